@@ -49,7 +49,9 @@ ROWS = {
     "Gap closed (%)": (f"{DEMO}.gap_closed", "%"),
     "Distinct model digests among five nodes": (f"{DEMO}.different_digests", ".0f"),
     "Peak memory of a volunteer (MB)": (f"{DEMO}.peak_rss", "MB"),
-    "Training time, including both baselines (s)": (f"{DEMO}.train_seconds", ".0f"),
+    "Wall time of the default demo (s)": (f"{DEMO}.wall_seconds", ".0f"),
+    "Slowest of five page loads (s)": ("dashboard:load_seconds.slowest", ".1f"),
+    "CPU use of the server with one open page (% of a core)": ("dashboard:server_cpu", ".1%"),
     "Merged loss (bpb)": (f"{EMULATION}.swarm.seed0.loss", "bpb"),
     "Centralized loss (bpb)": (f"{EMULATION}.centralized.seed0.loss", "bpb"),
     "Merged loss / centralized loss": (f"{EMULATION}.swarm.seed0.loss_ratio", ".3f"),
@@ -209,6 +211,7 @@ PHRASES = {
     "at most {} % of that limit": ("membership.poison:honest.scale_ratio", "%"),
     "Of {} random histories, {} break an invariant": ("membership.histories:{histories,failed}", ",.0f"),
     "takes {} times as long as mergekit": ("merge_checkpoints.avx2:in_process.times_mergekit_unwritten.wall", ".1f"),
+    "the swarm's loss is {} times as high": ("swarm_quality:loss_ratio", ".3f"),
     "differ by at most {}": ("train_step.avx512:loss.max_difference", ".1e"),
     "take {} % of the dense memory": ("train_step.avx512:memory.fraction", "%"),
     "of prose in {} minutes": ("billion.swarm:minutes", ".0f"),
@@ -229,7 +232,7 @@ PHRASES = {
 }
 
 MISSED_TARGETS = (
-    "swarm_quality:seed0.train_seconds",
+    "swarm_quality:loss_ratio",
     f"{EMULATION}.swarm.seed0.rate_shift.max",
     "merge_checkpoints.avx2:side.400MB.faster_than.crdt_merge",
     "merge_checkpoints.avx2:side.3GB.faster_than.{crdt_merge,crdt_merge_crdt,mergekit_linear}",

@@ -1,10 +1,10 @@
 from . import errors
 from .checkpoint import inspect, unmerge
+from .display.spike_figure import SpikeFigure
 from .huggingface.export import export_hf
 from .integrations.swarm import Swarm, attach
 from .integrations.transformers import SwarmCallback
 from .models.module import SpikingLM
-from .report.spike_figure import SpikeFigure
 from .run.api import create, join, open
 from .run.evaluation import evaluate
 from .run.generation import generate, watch

@@ -99,9 +99,11 @@ def test_attached_model_shows_its_own_loss(page: Page, tmp_path: Path) -> None:
             optimizer.step()
             swarm.log(loss=0.5, num_tokens=8)
         page.goto(url)
-        expect(get_fact(page, "Held-out loss")).to_have_text("0.2500")
+        expect(get_fact(page, "Held-out batch loss")).to_have_text("0.2500")
         expect(page.locator("#loss-by-time .u-legend")).to_contain_text("0.5000")
         assert page.locator("#loss-title").inner_text() == "Loss" and page.locator("#model-section").is_hidden()
+        swarm.close()
+        expect(page.locator("#summary")).to_contain_text("This node was stopped")
 
 
 @contextlib.contextmanager
@@ -171,7 +173,7 @@ def test_page_follows_a_partition_a_kill_and_restarts(page: Page, lab: Lab, text
         expect(page.locator("#layers canvas").first).to_be_visible()
 
         ada.kill()
-        expect(summary).to_contain_text("This node stopped")
+        expect(summary).to_contain_text("This node stopped unexpectedly")
         expect(page.locator("#advice code")).to_have_text(f"spikemesh join {run.path}")
         ada.start(str(run.path), reset_status=False)
         expect(get_spans(page, "ada")).to_have_count(2)

@@ -22,7 +22,7 @@ from tests.cli.conftest import Run
 from tests.dashboard.conftest import NUM_ROUNDS
 from tests.hang import HANG_S
 
-TOKEN = "a secret of 25 characters"
+TOKEN = "a-secret-of-25-characters"
 PATHS = ("", "events", "metrics")
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
@@ -63,7 +63,12 @@ def test_token_guards_every_path(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("bind", "token", "message"),
-    [("0.0.0.0:0", "", "needs a token"), ("[::]:0", "", "needs a token"), ("0.0.0.0:0", "short", "at least 16")],
+    [
+        ("0.0.0.0:0", "", "needs a token"),
+        ("[::]:0", "", "needs a token"),
+        ("0.0.0.0:0", "short", "at least 16"),
+        ("0.0.0.0:0", "a+b/" * 8, "letters, digits"),
+    ],
 )
 def test_public_address_needs_a_strong_token(
     run: Run, finished_run: Path, monkeypatch: pytest.MonkeyPatch, bind: str, token: str, message: str

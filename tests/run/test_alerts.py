@@ -15,7 +15,9 @@ from spikemesh.run.monitor.alerts import (
     ContributionExcluded,
     LowDiskSpace,
     LowSpikeRate,
+    MembershipEnded,
     ProgressUpdate,
+    UpdatesRemoved,
 )
 from spikemesh.run.monitor.relay import PERIOD_S, RelayMonitor
 from spikemesh.sim import VirtualClock, run_in_virtual_time
@@ -39,6 +41,7 @@ def make_statistics(*, spike_rate: float = 0.2, **changes: object) -> Any:
     )
     traffic = {"exit_in_s": None, "num_peers": 3, "num_contributions": 120, "sent_bytes": 2e6, "received_bytes": 1e6}
     fields = {"volunteer": volunteer, "excluded_contributions": (), "is_attached": False, "free_bytes": 10**12}
+    fields |= {"num_records": 120, "role": "member"}
     return SimpleNamespace(**fields | traffic | changes)
 
 
@@ -48,6 +51,12 @@ def test_alerts_fire_once_and_again_on_recurrence() -> None:
     emitted = [[type(event) for event in monitor.poll(stats)] for stats in (healthy, unhealthy, unhealthy)]
     assert emitted == [[], [ContributionExcluded, LowSpikeRate, LowDiskSpace], []]
     assert not [*monitor.poll(healthy)] and len([*monitor.poll(unhealthy)]) == 3
+
+
+def test_moderation_is_reported_once() -> None:
+    monitor, moderated = AlertMonitor(MISSING_FOLDER), make_statistics(num_records=125, role="banned")
+    emitted = [[*monitor.poll(stats)] for stats in (make_statistics(num_records=122), moderated, moderated)]
+    assert emitted == [[], [UpdatesRemoved(num_removed=5), MembershipEnded(role="banned")], []]
 
 
 def test_progress_update_once_a_minute() -> None:

@@ -22,16 +22,17 @@ SHAREABLE_EVENTS = frozenset(
         "device_chosen",
         "guest_update_judged",
         "loss_regressed",
+        "membership_ended",
         "node_returned",
         "node_stopped",
         "own_update_refused",
         "own_update_withheld",
         "peer_connected",
         "peer_diverged",
-        "peer_lost",
         "record_rejected",
         "rolled_back",
         "training_resumed",
+        "updates_removed",
     }
 )
 """The events whose messages contain no path, URL or network address."""

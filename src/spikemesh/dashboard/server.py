@@ -7,11 +7,12 @@ import contextlib
 import errno
 import hmac
 import ipaddress
+import re
 import socket
 import threading
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from urllib.parse import urlencode, urlsplit
+from urllib.parse import urlsplit
 
 import msgspec
 import uvicorn
@@ -35,7 +36,9 @@ DEFAULT_PORTS = (*range(8470, 8490), 0)
 """The ports to try in turn. A restarted dashboard usually gets the same one, so that open pages reconnect."""
 
 PERIOD_S = 1.0
-MIN_TOKEN_CHARS = 16
+TOKEN_PATTERN = re.compile(r"[A-Za-z0-9_-]{16,}")
+"""A token is hard to guess, and can be pasted into a URL as it is."""
+
 MAX_CONNECTIONS = 32
 """The server can share a process with a node, so its clients must not be able to starve that node."""
 
@@ -57,8 +60,8 @@ def serve_dashboard(folder: str | Path, bind: str | None = None, token: str | No
         token: A secret that every request must have, as `?token=` or as a bearer token. The URL includes it.
 
     Raises:
-        ValueError: If `bind` is invalid, if it is not a loopback address and there is no token, or if the token has
-            fewer than 16 characters.
+        ValueError: If `bind` is invalid, if it is not a loopback address and there is no token, or if the token is
+            not at least 16 letters, digits, hyphens or underscores.
         SpikemeshError: If the address is in use, or does not belong to this machine.
 
     Example:
@@ -73,8 +76,8 @@ def serve_dashboard(folder: str | Path, bind: str | None = None, token: str | No
             f"other machines could reach a dashboard on {host}, so it needs a token. Set SPIKEMESH_DASHBOARD_TOKEN to "
             "a secret, such as the output of `openssl rand -hex 16`, or use an SSH tunnel to the default address"
         )
-    if token is not None and len(token) < MIN_TOKEN_CHARS:
-        raise ValueError(f"the dashboard's token must have at least {MIN_TOKEN_CHARS} characters, got {len(token)}")
+    if token is not None and not TOKEN_PATTERN.fullmatch(token):
+        raise ValueError("the dashboard's token must have at least 16 characters, all of them letters, digits, - or _")
     stopping = threading.Event()
     config = uvicorn.Config(
         _Gate(_build_app(StateReader(Path(folder).absolute()), stopping), token),
@@ -88,7 +91,7 @@ def serve_dashboard(folder: str | Path, bind: str | None = None, token: str | No
     )
     server = uvicorn.Server(config)
     with _listen(host, DEFAULT_PORTS if bind is None else (int(port),)) as listener:
-        query = "" if token is None else f"?{urlencode({'token': token})}"
+        query = "" if token is None else f"?token={token}"
         url = f"http://{socket.gethostname() if host in ('0.0.0.0', '[::]') else host}:{listener.getsockname()[1]}/"
         thread = threading.Thread(target=server.run, args=([listener],), name="spikemesh dashboard", daemon=True)
         thread.start()
@@ -141,7 +144,9 @@ class _Gate:
         given = request.query_params.get("token") or request.headers.get("authorization", "").removeprefix("Bearer ")
         if hmac.compare_digest(given.encode(), self._token.encode()):
             return None
-        return PlainTextResponse("Add ?token=TOKEN to the address.\n", 401, {"www-authenticate": "Bearer"})
+        return PlainTextResponse(
+            "The token is missing or wrong. Add ?token=TOKEN to the address.\n", 401, {"www-authenticate": "Bearer"}
+        )
 
 
 def _build_app(reader: StateReader, stopping: threading.Event) -> Starlette:

@@ -35,7 +35,7 @@ State = dict[str, Any]
 MAX_EVENTS, MAX_MESSAGE_CHARS = 50, 400
 LOG_TAIL_BYTES = 128 << 10
 
-ALSO_SHOWN_EVENTS = frozenset({"peer_lost", "guest_update_judged"})
+ALSO_SHOWN_EVENTS = frozenset({"guest_update_judged"})
 HIDDEN_EVENTS = frozenset({"progress_update"})
 
 
@@ -109,10 +109,17 @@ class StateReader:
 
     def read(self) -> State:
         stats, is_running = self.read_statistics(), is_locked(self.folder)
-        health = assess_health(stats, is_running=is_running, now_s=time.time(), folder=quote_path(self.folder))
+        sections: State = {name: read() for name, read in self._sections.items()}
+        health = assess_health(
+            stats,
+            is_running=is_running,
+            now_s=time.time(),
+            folder=quote_path(self.folder),
+            has_stopped_cleanly=any(event.event == "node_stopped" for event in sections["events"][:1]),
+        )
         health = Health(health.level, _clean_message(health.summary), _clean_message(health.advice))
         node = NodeSection(health=health) if stats is None else _describe_node(stats, health, is_running=is_running)
-        return {"node": node, **{name: read() for name, read in self._sections.items()}}
+        return {"node": node, **sections}
 
 
 def find_changes(old: State, new: State) -> State:

@@ -130,8 +130,10 @@ class VolunteerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """Number of this node's updates since it started that failed the self-check or that the admin's node refused."""
     unpublished_reason: str = ""
     """Why the latest of these updates was not published."""
-    is_last_unpublished: bool = False
-    """Whether the update of the latest round is one of them."""
+    has_recent_unpublished: bool = False
+    """Whether one of them is from the last two rounds. The very last update of a guest may still await its verdict."""
+    is_loss_finite: bool = True
+    """Whether the latest step had a finite loss. `loss_nats` leaves out other steps."""
 
 
 class ThroughputMeter:

@@ -106,6 +106,7 @@ class Volunteer:
         self._state, self._step, self._num_tokens = "starting", 0, 0
         self._throughput = ThroughputMeter()
         self._loss: float | None = None
+        self._is_loss_finite = True
         self._spike_rate: float | None = None
         self._evaluated_round: tuple[int, int] | None = None  # An epoch, and the number of rounds completed in it.
         self._detector = RegressionDetector(node.events, is_attached=node.ledger.genesis.is_attached)
@@ -157,7 +158,8 @@ class Volunteer:
             regressions=tuple(self._detector.regressions),
             num_unpublished=self._rounds.num_unpublished,
             unpublished_reason=self._rounds.unpublished_reason,
-            is_last_unpublished=self._rounds.unpublished_round == self._rounds.num_completed,
+            has_recent_unpublished=0 < self._rounds.unpublished_round >= self._rounds.num_completed - 1,
+            is_loss_finite=self._is_loss_finite,
         )
 
     @property
@@ -185,5 +187,6 @@ class Volunteer:
         self._step += 1
         self._num_tokens += report.num_tokens
         self._spike_rate = report.spike_rate
-        if math.isfinite(report.loss):  # The trainer discards such a step, and one NaN would stay in the average.
+        self._is_loss_finite = math.isfinite(report.loss)
+        if self._is_loss_finite:  # The trainer discards such a step, and one NaN would stay in the average.
             self._loss = report.loss if self._loss is None else 0.9 * self._loss + 0.1 * report.loss

@@ -66,10 +66,11 @@ function showNode() {
   const parts = advice.split("`");
   setText("advice", parts.join(""), ...parts.map((part, index) => (index % 2 ? element("code", {}, part) : part)));
 
-  const heldOut = state.history.findLast((sample) => sample.held_out_loss != null)?.held_out_loss;
+  const measured = state.history.findLast((sample) => sample.held_out_loss != null);
+  const lossDetail = [node.loss_unit && "bpb", measured !== state.history.at(-1) && `at ${formatTime(measured?.time_s)}`];
   const round = `${whole.format(node.round)}${node.num_rounds ? ` of ${whole.format(node.num_rounds)}` : ""}`;
   showFacts("totals", [
-    heldOut != null && ["Held-out loss", formatLoss(heldOut * node.loss_scale), node.loss_unit && "bpb"],
+    measured && ["Held-out batch loss", formatLoss(measured.held_out_loss * node.loss_scale), lossDetail.filter(Boolean).join(" ")],
     node.round != null && ["Rounds", round, node.eta_s && `${formatDuration(node.eta_s)} left`],
     ["Merged updates", whole.format(node.num_updates), `${whole.format(node.num_own_updates)} yours`],
     node.num_tokens && ["Merged tokens", formatCount(node.num_tokens)],

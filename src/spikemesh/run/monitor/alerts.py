@@ -72,6 +72,28 @@ class ContributionExcluded(Event, frozen=True):
         return f"the admin has retracted your update {self.id[:10]}"
 
 
+class UpdatesRemoved(Event, frozen=True):
+    """The admin has retracted updates or rolled the run back."""
+
+    is_important: ClassVar[bool] = True
+    num_removed: int
+    """The number of all updates that have been removed from the run so far."""
+
+    def __str__(self) -> str:
+        return f"the admin has removed updates from the model; {self.num_removed} in all (see `spikemesh log`)"
+
+
+class MembershipEnded(Event, frozen=True):
+    """The admin has banned this node or closed its invite."""
+
+    is_important: ClassVar[bool] = True
+    role: str
+
+    def __str__(self) -> str:
+        cause = "banned this node" if self.role == "banned" else "closed this node's invite"
+        return f"the admin has {cause}, so it can only follow the run"
+
+
 class LowSpikeRate(Event, frozen=True):
     """The model's neurons have almost stopped firing."""
 
@@ -102,15 +124,12 @@ class AlertMonitor:
         self._folder, self._pause_reason = folder, ""
         self._excluded = frozenset[str]()
         self._has_low_spike_rate = self._has_low_disk_space = False
-        self._num_polls = 0
+        self._num_polls, self._role = 0, ""
+        self._num_removed: int | None = None
 
     def poll(self, stats: NodeStatistics) -> Iterator[Event]:
         """Yield an event for each change since the previous call."""
-        yield from (
-            ContributionExcluded(id=item) for item in stats.excluded_contributions if item not in self._excluded
-        )
-        self._excluded = frozenset(stats.excluded_contributions)
-
+        yield from self._poll_moderation(stats)
         reason, previous_reason = stats.volunteer.pause_reason if stats.volunteer else "", self._pause_reason
         self._pause_reason = reason
         if reason and not previous_reason:
@@ -130,6 +149,15 @@ class AlertMonitor:
         self._num_polls += 1
         if self._num_polls % POLLS_PER_PROGRESS_UPDATE == 0:
             yield ProgressUpdate.from_statistics(stats)
+
+    def _poll_moderation(self, stats: NodeStatistics) -> Iterator[Event]:
+        yield from (ContributionExcluded(id=id) for id in stats.excluded_contributions if id not in self._excluded)
+        num_removed = stats.num_records - stats.num_contributions
+        if self._num_removed is not None and num_removed > self._num_removed:
+            yield UpdatesRemoved(num_removed=num_removed)
+        if stats.role in ("banned", "revoked") and stats.role != self._role:
+            yield MembershipEnded(role=stats.role)
+        self._excluded, self._num_removed, self._role = frozenset(stats.excluded_contributions), num_removed, stats.role
 
 
 def _describe_progress(stats: NodeStatistics) -> Iterator[str]:

@@ -28,7 +28,9 @@ class Health(msgspec.Struct, frozen=True):
     advice: str = ""
 
 
-def assess_health(stats: NodeStatistics | None, *, is_running: bool, now_s: float, folder: str) -> Health:
+def assess_health(
+    stats: NodeStatistics | None, *, is_running: bool, now_s: float, folder: str, has_stopped_cleanly: bool = False
+) -> Health:
     """Return the most serious problem, or else what the node is doing. `folder` is quoted for use in commands."""
     start = f"Run `spikemesh join {folder}`"
     if stats is None:
@@ -40,7 +42,9 @@ def assess_health(stats: NodeStatistics | None, *, is_running: bool, now_s: floa
         if volunteer is not None and volunteer.state == "done":
             return Health("idle", "Training is complete, and this node has stopped.", _suggest_model_use(stats, folder))
         resume = "Start your training script again" if stats.is_attached and volunteer else start
-        return Health("error", f"This node stopped {age} ago.", f"{resume} to continue.")
+        if has_stopped_cleanly:
+            return Health("idle", f"This node was stopped {age} ago.", f"{resume} to continue.")
+        return Health("error", f"This node stopped unexpectedly {age} ago.", f"{resume} to continue.")
     if now_s - stats.time_s > STALE_AFTER_S:
         advice = "If this lasts, check its terminal for errors, and restart it."
         return Health("warning", f"This node is starting or stuck: it last reported {age} ago.", advice)
@@ -76,9 +80,11 @@ def _find_problems(stats: NodeStatistics, folder: str) -> Iterator[Health]:
 
 
 def _find_training_problems(volunteer: VolunteerStatistics, folder: str) -> Iterator[Health]:
-    if volunteer.is_last_unpublished:
+    if not volunteer.is_loss_finite:
+        yield Health("warning", "The training loss is not finite.", "Check your dataset and lower the learning rate.")
+    if volunteer.has_recent_unpublished:
         advice = f"It was {volunteer.unpublished_reason}. If this repeats, check your dataset and hardware."
-        yield Health("warning", "Your last update was not merged.", advice)
+        yield Health("warning", "One of your latest updates was not merged.", advice)
     if volunteer.spike_rate is not None and volunteer.spike_rate < MIN_SPIKE_RATE:
         advice = f"Continue with a lower learning rate in a new run: `spikemesh init NEW --from {folder}`."
         yield Health("warning", "The neurons have almost stopped firing, so the model cannot learn.", advice)

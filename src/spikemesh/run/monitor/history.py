@@ -43,7 +43,7 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         index: The number of samples that were ever taken before this one.
         loss: The training loss, in nats per byte or in the unit of an attached model. None unless training.
-        held_out_loss: The merged model's held-out loss when it was last measured, in the same unit.
+        held_out_loss: The merged model's held-out loss when it was last measured, in the same unit. None while paused.
     """
 
     index: int
@@ -78,7 +78,7 @@ class HistoryWriter:
             received_bytes=stats.received_bytes,
             stored_bytes=stats.stored_bytes,
             loss=volunteer.loss_nats if volunteer and volunteer.state == "training" else None,
-            held_out_loss=volunteer.merged_loss_nats if volunteer else None,
+            held_out_loss=volunteer.merged_loss_nats if volunteer and volunteer.state != "paused" else None,
             peers=peers,
         )
         self._samples.append(sample)

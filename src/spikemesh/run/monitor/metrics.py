@@ -31,6 +31,7 @@ def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, st
     yield "merged_authors", stats.num_authors, "Nodes with an update in the merged model."
     yield "peers_reachable", stats.num_peers, "Peers that this node can reach."
     yield "peers_diverged", stats.num_diverged, "Peers with the same updates as this node but other weights."
+    yield "buckets_unreachable", sum(bool(b.error) for b in stats.buckets), "Buckets whose last sync failed."
     yield "rejected_records_total", stats.num_rejected, "Invalid records and deltas received."
     yield "network_sent_bytes_total", stats.sent_bytes, "Bytes sent to peers."
     yield "network_received_bytes_total", stats.received_bytes, "Bytes received from peers."
@@ -47,10 +48,12 @@ def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, st
     yield "train_tokens_per_second", volunteer.tokens_per_s, "Training speed."
     yield "train_spike_rate", volunteer.spike_rate, "Spikes per neuron and token."
     yield "train_unpublished_updates_total", volunteer.num_unpublished, "Own updates that were withheld or refused."
+    if volunteer.state == "paused":  # The model keeps changing, but its loss is not measured.
+        return
     unit, scale = ("", 1.0) if stats.is_attached else ("_bits_per_byte", nats_to_bits(1.0))
     loss, held_out = volunteer.loss_nats, volunteer.merged_loss_nats
     yield f"loss_train{unit}", loss and loss * scale, "Moving average of this node's training loss."
-    yield f"loss_held_out{unit}", held_out and held_out * scale, "The merged model's loss on this node's held-out data."
+    yield f"loss_held_out{unit}", held_out and held_out * scale, "The merged model's loss on one held-out batch."
 
 
 class TensorBoardWriter:
