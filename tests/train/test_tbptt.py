@@ -94,6 +94,15 @@ def test_sequences_of_a_span_are_consecutive() -> None:
     assert not np.array_equal(steps[0].tokens, sample_tbptt_batch(text, seed=4, step=0, **SPAN_OPTIONS).tokens)
 
 
+@pytest.mark.parametrize("num_spans", [96, 97, 210])
+def test_each_epoch_reads_every_span_once_and_moves_the_boundaries(num_spans: int) -> None:
+    text = np.arange(16 * (num_spans + 1) + 1)  # Each token is its own offset.
+    steps = range(2 * num_spans)
+    starts = [sample_tbptt_batch(text, seed=2, step=s, batch_size=1, seq_len=16, span_sequences=1) for s in steps]
+    first, second = np.sort(np.reshape([batch.tokens[0, 0] for batch in starts], (2, num_spans)))
+    assert set(np.diff(first)) == set(np.diff(second)) == {16} and first[0] != second[0]
+
+
 def test_resets_mark_document_starts(text: Bytes) -> None:
     multi_document_text = split_documents(text[:200], 33, 1, 90)
     (batch,) = take_eval_spans(multi_document_text, num_bytes=200, seq_len=199, num_spans=1)

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import hashlib
 import heapq
+import math
 import os
 import sysconfig
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -156,6 +157,8 @@ def sample_batch(text: Text, *, seed: int, step: int, batch_size: int, seq_len: 
     return read_sequences(text, rng.integers(0, len(text) - seq_len, size=batch_size), seq_len + 1)
 
 
+GOLDEN_RATIO = (1 + 5**0.5) / 2
+
 INTERLEAVE_STEPS = 8
 """The number of training steps from one sequence of a span to the next sequence of that span.
 
@@ -178,23 +181,37 @@ def sample_tbptt_batch(
 ) -> TBPTTBatch:
     """Sample a batch in which each row continues where it ended `INTERLEAVE_STEPS` steps earlier.
 
-    After `span_sequences` sequences, a row starts a new span at a random offset. The rows are staggered, so they start
-    new spans at different steps. Spans are shortened if `text` is too short for them.
+    After `span_sequences` sequences, a row starts a new span. The rows are staggered, so they start new spans at
+    different steps. Spans are shortened if `text` is too short for them. They are drawn without replacement, so each
+    epoch reads nearly all of `text` once.
     """
     _check_length(text, seq_len)
     span_sequences = min(span_sequences, (len(text) - 1) // seq_len)
     group_step, group = divmod(step, INTERLEAVE_STEPS)
     row_steps = group_step + np.arange(batch_size) * span_sequences // batch_size
     span_indices, positions = np.divmod(row_steps, span_sequences)
-    start_limit = len(text) - span_sequences * seq_len
-    span_starts = {
-        span: np.random.default_rng([seed, group, span]).integers(0, start_limit, batch_size)
-        for span in set(span_indices.tolist())
-    }
-    starts = np.array([span_starts[span][row] for row, span in enumerate(span_indices.tolist())]) + positions * seq_len
+    numbers = (span_indices * INTERLEAVE_STEPS + group) * batch_size + np.arange(batch_size)
+    span_starts = [_find_span(len(text) - 1, span_sequences * seq_len, seed, number) for number in numbers.tolist()]
+    starts = np.array(span_starts) + positions * seq_len
     resets = find_document_starts(text, starts, seq_len)
     resets[:, 0] |= positions == 0
     return TBPTTBatch(read_sequences(text, starts, seq_len + 1), resets)
+
+
+def _find_span(num_bytes: int, span_bytes: int, seed: int, number: int) -> int:
+    """Return the offset of the `number`-th span that is drawn from a text.
+
+    Each epoch cuts the text into spans at new boundaries, and visits them with a stride that is coprime to their count.
+    Unlike a shuffled list, this needs no memory for a large text.
+    """
+    num_spans = max(1, num_bytes // span_bytes - 1)  # The bytes that are left over let the boundaries move.
+    epoch, index = divmod(number, num_spans)
+    rng = np.random.default_rng([seed, epoch])
+    shift, first = int(rng.integers(num_bytes - num_spans * span_bytes + 1)), int(rng.integers(num_spans))
+    stride = int(num_spans / GOLDEN_RATIO)  # This spreads any run of consecutive spans evenly over the text.
+    while math.gcd(stride, num_spans) != 1:
+        stride += 1
+    return shift + (first + index * stride) % num_spans * span_bytes
 
 
 def take_spaced_sequences(text: Text, *, num_sequences: int, seq_len: int) -> npt.NDArray[np.int64]:

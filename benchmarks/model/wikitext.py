@@ -1,0 +1,122 @@
+"""Compare spiking models with transformers on WikiText-2, in bits per byte, operations per byte and speed.
+
+    tune    Search hyperparameters at 0.25 M parameters, on the validation split (3 CPU hours).
+    sizes   Train each kind of model at each size for one epoch, and score the test split (2 CPU hours).
+
+The "aided" transformer has the spiking model's n-gram tables and copy head, and the "plain" one does not. Each job uses
+one core. An interrupted command resumes within a minute of where it stopped: finished runs are cached in
+benchmarks/results/wikitext, and unfinished ones have a checkpoint.
+"""
+
+from __future__ import annotations
+
+import argparse
+import multiprocessing
+import os
+from collections.abc import Mapping
+from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Literal, get_args
+
+from benchmarks import ROOT
+from benchmarks.common.cache import Rerun, add_rerun_option, load_or_measure
+from benchmarks.common.report import Report
+from benchmarks.model.wikitext_parts.measurement import SHA256_PREFIXES, Experiment, read_split
+from benchmarks.model.wikitext_parts.recipes import Kind, Recipe
+from benchmarks.model.wikitext_parts.tuning import Trial, find_best, tune
+from spikemesh.system import usable_cores
+
+STAGES = ("tune", "sizes")
+SIZES: Mapping[Kind, tuple[int, ...]] = {
+    "spiking": (250_000, 1_000_000, 4_000_000),
+    "aided": (250_000, 1_000_000),
+    "plain": (250_000, 1_000_000),
+}
+BPB = "bits per byte"
+
+Result = dict[str, Any]
+
+
+class Lab:
+    """Measures recipes in a pool of processes, and caches the results. Several threads may call `measure`."""
+
+    def __init__(self, pool: Executor, data: Path, checkpoints: Path, rerun: Rerun) -> None:
+        self._pool, self._data, self._checkpoints, self._rerun = pool, data, checkpoints, rerun
+        self._results: dict[str, Result] = {}
+
+    def measure(self, recipe: Recipe, split: Literal["valid", "test"]) -> Result:
+        experiment = Experiment(recipe, self._data, self._checkpoints)
+        name, work = f"{experiment.name}.{split}", experiment.validate if split == "valid" else experiment.test
+        if name not in self._results:
+            self._results[name] = load_or_measure(
+                "wikitext", name, experiment.inputs, lambda: self._pool.submit(work).result(), rerun=self._rerun
+            )
+        return self._results[name]
+
+    @property
+    def cpu_hours(self) -> float:
+        return sum(result.get("train_cpu_s", 0) + result["score_cpu_s"] for result in self._results.values()) / 3600
+
+
+def run_kind(lab: Lab, kind: Kind, stages: list[str]) -> tuple[list[Trial], dict[int, Result]]:
+    """Tune one kind of model, and then train it at each size. Return the trials, and the results by size."""
+    trials = tune(kind, lambda recipe: lab.measure(recipe, "valid")["bits_per_byte"])
+    recipes = [replace(find_best(trials).recipe, size=size) for size in SIZES[kind] if "sizes" in stages]
+    return trials, {recipe.size: lab.measure(recipe, "valid") | lab.measure(recipe, "test") for recipe in recipes}
+
+
+def report_kind(report: Report, kind: Kind, trials: list[Trial], results: Mapping[int, Result]) -> None:
+    for trial in trials:
+        report.record(f"tune.{kind}.{trial.change}", trial.bits_per_byte, BPB, note="validation split")
+    smaller_loss = None
+    for size, result in results.items():
+        name, note = f"{kind}.{size / 1e6:g}M", f"{result['num_parameters']:,} parameters, one epoch"
+        target = smaller_loss if kind == "spiking" else None
+        report.at_most(f"{name}.loss", result["bits_per_byte"], BPB, target=target, note=note)
+        report.record(
+            f"{name}.operations", result["operations_per_byte"], "per byte", note="additions or multiply-adds"
+        )
+        report.record(f"{name}.training", result["train_cpu_s"] / 60, "CPU minutes", note=result["precision"])
+        report.record(f"{name}.generation", result["generated_bytes_per_s"], "bytes/s", note="one core, float32")
+        if (bound := result.get("generated_bytes_per_s_bound")) is not None:
+            report.record(f"{name}.generation_bound", bound, "bytes/s", note="one BLAS product with all matrix weights")
+        smaller_loss = result["bits_per_byte"]
+
+
+def report_comparison(report: Report, ours: Result, theirs: Result) -> None:
+    for name, key, target in (("loss", "bits_per_byte", 1.01), ("operations", "operations_per_byte", 0.2)):
+        note = "spiking model / aided transformer"
+        report.at_most(f"ratio.1M.{name}", ours[key] / theirs[key], "times", target=target, note=note)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument(
+        "--data", type=Path, required=True, help="folder with train.txt, valid.txt and test.txt (or .gz)"
+    )
+    parser.add_argument("--checkpoints", type=Path, default=ROOT / "build" / "wikitext", help="default: build/wikitext")
+    parser.add_argument("--until", choices=STAGES, default=STAGES[-1], help="the last stage to run")
+    parser.add_argument("--jobs", type=int, default=usable_cores(), help="runs at a time; default: one per core")
+    add_rerun_option(parser)
+    report = Report(__file__, parser=parser)
+    arguments = report.arguments
+    try:
+        for split in SHA256_PREFIXES:
+            read_split(arguments.data, split)
+    except ValueError as error:
+        parser.error(str(error))
+    os.environ["OMP_NUM_THREADS"] = os.environ["OPENBLAS_NUM_THREADS"] = "1"  # The workers inherit these.
+    stages, kinds = [*STAGES[: STAGES.index(arguments.until) + 1]], get_args(Kind)
+    with (
+        ProcessPoolExecutor(arguments.jobs, multiprocessing.get_context("spawn")) as pool,
+        ThreadPoolExecutor() as threads,
+    ):
+        lab = Lab(pool, arguments.data, arguments.checkpoints, arguments.rerun)
+        outcomes = dict(zip(kinds, threads.map(lambda kind: run_kind(lab, kind, stages), kinds), strict=True))
+    for kind, (trials, results) in outcomes.items():
+        report_kind(report, kind, trials, results)
+    if "sizes" in stages:
+        report_comparison(report, outcomes["spiking"][1][1_000_000], outcomes["aided"][1][1_000_000])
+    report.at_most("cpu_hours", lab.cpu_hours, "hours", target=14, note="training and scoring of all runs")
+    return report.finish()

@@ -1,0 +1,1 @@
+"""The models, training loop, measurements and plot of the `wikitext` benchmark."""

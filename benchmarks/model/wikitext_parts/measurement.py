@@ -1,0 +1,173 @@
+"""Train a recipe, and measure its loss, its operations per byte and its generation speed.
+
+Shapes: B windows in a batch, L bytes in a window.
+"""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import json
+import statistics
+import time
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+
+from benchmarks.model.support.baselines import KVCache
+from benchmarks.model.wikitext_parts.recipes import SEQ_LEN, Recipe
+from benchmarks.model.wikitext_parts.training import USES_BF16, Model, Training
+from benchmarks.model.wikitext_parts.transformer import AidedTransformer
+from spikemesh.inference import EventEngine, sample, score_documents
+from spikemesh.inference.sampling import sample_token
+from spikemesh.models import ModelState, SpikingLM, measure_spike_rates
+from spikemesh.run.size import count_operations
+from spikemesh.system import keep_freed_memory
+from spikemesh.train import take_spaced_sequences
+from spikemesh.units import nats_to_bits
+
+SHA256_PREFIXES = {"train": "9e9fa1ad55b1c2c9", "valid": "f0737ed31fc13290", "test": "d790b833ef8cf03a"}
+
+STRIDE = 128
+"""A transformer scores the last `STRIDE` bytes of each window, so every byte has 128 to 255 bytes to attend to."""
+
+WINDOWS_PER_BATCH = 16
+CURVE_POINTS = 20
+GENERATED_BYTES, TIMING_REPEATS = 1024, 5
+
+
+def read_split(folder: Path, split: str) -> bytes:
+    """Read `SPLIT.txt` or `SPLIT.txt.gz`. Raise `ValueError` unless it is that split of tokenized WikiText-2."""
+    path = next((path for name in (f"{split}.txt", f"{split}.txt.gz") if (path := folder / name).is_file()), None)
+    if path is None:
+        raise ValueError(f"{folder} has no {split}.txt or {split}.txt.gz. docs/wikitext.md shows how to download them")
+    text = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
+    if not hashlib.sha256(text).hexdigest().startswith(SHA256_PREFIXES[split]):
+        raise ValueError(
+            f"{path} is not from wikitext-2-v1, so its results would not be comparable. See docs/wikitext.md"
+        )
+    return text
+
+
+@dataclass(frozen=True)
+class Experiment:
+    """The measurements of one recipe. Each method trains the model first, unless `checkpoints` has it already."""
+
+    recipe: Recipe
+    data: Path
+    checkpoints: Path
+
+    @property
+    def inputs(self) -> dict[str, Any]:
+        """Everything that the results depend on."""
+        recipe = self.recipe
+        shape = recipe.spiking_config.to_dict() if recipe.kind == "spiking" else asdict(recipe.transformer_shape)
+        return {"recipe": asdict(recipe), "shape": shape}
+
+    @property
+    def name(self) -> str:
+        digest = hashlib.sha256(json.dumps(self.inputs).encode()).hexdigest()
+        return f"{self.recipe.kind}.{self.recipe.size / 1e6:g}M.{digest[:8]}"
+
+    def validate(self) -> dict[str, Any]:
+        """Return the training curve and the validation loss."""
+        training, start_s = self._train(), time.process_time()
+        curve = [nats_to_bits(part.mean()) for part in np.array_split(np.array(training.losses), CURVE_POINTS)]
+        return {
+            "bits_per_byte": round(score(training.model, read_split(self.data, "valid")), 4),
+            "training_curve": " ".join(f"{bits:.3f}" for bits in curve),
+            "num_parameters": sum(values.numel() for values in training.model.parameters()),
+            "precision": "bf16" if USES_BF16 else "fp32",
+            "train_cpu_s": round(training.cpu_s),
+            "score_cpu_s": round(time.process_time() - start_s),
+        }
+
+    def test(self) -> dict[str, Any]:
+        """Return the test loss and the cost of inference."""
+        model, text, start_s = self._train().model, read_split(self.data, "test"), time.process_time()
+        cost = _measure_spiking_cost(model, text) if isinstance(model, SpikingLM) else _measure_transformer_cost(model)
+        bits_per_byte = round(score(model, text), 4)
+        return {"bits_per_byte": bits_per_byte, **cost, "score_cpu_s": round(time.process_time() - start_s)}
+
+    def _train(self) -> Training:
+        torch.set_num_threads(1)
+        keep_freed_memory()
+        training = Training(self.recipe, np.frombuffer(read_split(self.data, "train"), np.uint8))
+        training.run(self.checkpoints / f"{self.name}.safetensors")
+        return training
+
+
+def score(model: Model, text: bytes) -> float:
+    """Return the mean loss over every byte of `text`, in bits. The first byte is predicted from a newline."""
+    if isinstance(model, SpikingLM):
+        return nats_to_bits(score_documents(EventEngine(*model.to_weights()), [text]).total_nats / len(text))
+    return nats_to_bits(float(compute_window_losses(model, text).double().mean()))
+
+
+@torch.no_grad()
+def compute_window_losses(model: AidedTransformer, text: bytes) -> torch.Tensor:
+    """Return each byte's loss in nats. Attention sees overlapping windows, and the aids also see earlier text."""
+    padding = model.initial_state(1).last_tokens[:, 0]
+    tokens = torch.cat([padding, torch.tensor([*b"\n", *text])])
+    length = min(SEQ_LEN, len(text))
+    starts = [*range(0, len(text) - length, STRIDE), len(text) - length]
+    losses = torch.empty(len(text))
+    # A byte's earliest window gives it the most context, so the windows are written from last to first.
+    for first in reversed(range(0, len(starts), WINDOWS_PER_BATCH)):
+        batch = starts[first : first + WINDOWS_PER_BATCH]
+        rows = torch.stack([tokens[start : start + len(padding) + length + 1] for start in batch])
+        earlier, window = rows.split([len(padding), length + 1], 1)
+        logits, _ = model(window[:, :-1], ModelState(earlier.T, {}, {}, {}))
+        row_losses = F.cross_entropy(logits.transpose(1, 2), window[:, 1:], reduction="none")
+        for start, values in reversed([*zip(batch, row_losses, strict=True)]):
+            losses[start : start + length] = values
+    return losses
+
+
+def _measure_spiking_cost(model: SpikingLM, text: bytes) -> dict[str, Any]:
+    sequences = take_spaced_sequences(np.frombuffer(text, np.uint8), num_sequences=32, seq_len=1024)
+    rates = measure_spike_rates(model, torch.from_numpy(sequences))
+    engine = EventEngine(*model.to_weights())
+    return {
+        "operations_per_byte": round(sum(count_operations(model.graph, rates))),
+        "spike_rates": {name: round(rate, 3) for name, rate in rates.items()},
+        "generated_bytes_per_s": _measure_speed(lambda: bytes(sample(engine, b"", num_bytes=GENERATED_BYTES))),
+    }
+
+
+@torch.inference_mode()
+def _measure_transformer_cost(model: AidedTransformer) -> dict[str, Any]:
+    """Eager PyTorch spends most of its time on overhead, so also time one product with all weights, as a bound."""
+    shape, rng = model.recipe.transformer_shape, np.random.default_rng(0)
+    weights, x = (
+        torch.rand(model.num_matrix_weights // shape.width, shape.width).numpy(),
+        np.ones(shape.width, np.float32),
+    )
+
+    def generate() -> None:
+        token, state = ord("\n"), model.initial_state(1)
+        caches = [KVCache(shape, SEQ_LEN) for _ in range(shape.num_layers)]
+        for _ in range(GENERATED_BYTES):
+            logits, state = model(torch.tensor([[token]]), state, caches)
+            token = sample_token(logits[0, 0].numpy(), 0.8, rng)
+
+    return {
+        "operations_per_byte": round(model.count_operations()),
+        "generated_bytes_per_s": _measure_speed(generate),
+        "generated_bytes_per_s_bound": _measure_speed(lambda: [weights @ x for _ in range(GENERATED_BYTES)]),
+    }
+
+
+def _measure_speed(generate: Callable[[], object]) -> int:
+    """Return the median of `GENERATED_BYTES` per second of CPU time."""
+    speeds = []
+    for _ in range(TIMING_REPEATS):
+        start_s = time.process_time()
+        generate()
+        speeds.append(GENERATED_BYTES / (time.process_time() - start_s))
+    return round(statistics.median(speeds))

@@ -1,0 +1,121 @@
+"""Recipes: hyperparameters that do not depend on a model's size, and the shapes that follow from them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Literal
+
+from benchmarks.model.support.baselines import VOCAB, Shape
+from spikemesh.models import ModelConfig
+from spikemesh.models.burst import COLUMN_DIM, BurstConfig
+from spikemesh.train import TrainConfig
+
+Kind = Literal["spiking", "aided", "plain"]
+"""A block-sparse spiking model, a transformer with its n-gram tables and copy head, or one without."""
+
+BASE_SIZE = 250_000
+"""The number of trainable parameters at which recipes are tuned."""
+
+BATCH_SIZE, SEQ_LEN, SPAN_SEQUENCES = 8, 256, 16
+"""A span is as long as the copy head's window, so that training covers every distance that scoring uses."""
+
+NUM_TABLES = 3
+"""Words, bigrams and trigrams."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Recipe:
+    """Everything that determines a training run.
+
+    Attributes:
+        size: The number of trainable parameters, including the tables.
+        table_share: The fraction of `size` in the n-gram and word tables.
+        ff_ratio: The approximate ratio of hidden units to the width of the residual stream.
+        density: The fraction of each matrix that a spiking model has.
+        learning_rate: The peak learning rate at `BASE_SIZE`. Both kinds divide that of a matrix by its fan-in (muP).
+    """
+
+    kind: Kind
+    size: int = BASE_SIZE
+    epochs: float = 1.0
+    seed: int = 0
+    num_layers: int
+    table_share: float
+    ff_ratio: float
+    density: float = 1.0
+    learning_rate: float
+    embedding_lr_mult: float
+    weight_decay: float
+
+    @property
+    def scale(self) -> float:
+        """The factor by which widths exceed those at `BASE_SIZE`."""
+        return float((self.size / BASE_SIZE) ** 0.5)
+
+    @cached_property
+    def aids(self) -> BurstConfig:
+        """A config that has the tables and the copy head. Its other sizes are placeholders."""
+        width = round(32 * self.scale)
+        rows = max(1, round(self.table_share * self.size / (NUM_TABLES * width)))
+        return BurstConfig(ngram_dim=width, ngram_rows=rows, column_embedding=True)
+
+    @cached_property
+    def spiking_config(self) -> ModelConfig:
+        config = self.aids.replace(
+            d_model=1024,
+            block_sparse=True,
+            density=self.density,
+            num_layers=self.num_layers,
+            fast_weight_heads=max(1, round(2 * self.scale / self.num_layers)),
+            embedding_density=min(1.0, self.density**0.5),
+            ascii=True,
+        )
+
+        def count(d_model: int, d_ff: int) -> int:
+            return config.replace(d_model=d_model, d_ff=d_ff).graph.num_parameters
+
+        d_model, d_ff = self._fit_widths(count, width_step=16, hidden_step=config.num_groups)
+        return config.replace(d_model=d_model, d_ff=d_ff)
+
+    @cached_property
+    def transformer_shape(self) -> Shape:
+        shapes = self.aids.graph.tensor_shapes
+        names = [name for name in shapes if name.startswith(("ngrams.", "recall."))] if self.kind == "aided" else []
+        num_aid_parameters = sum(math.prod(shapes[name]) for name in names)
+
+        def count(width: int, hidden: int) -> int:
+            return num_aid_parameters + width * (2 * VOCAB + 1 + self.num_layers * (4 * width + 3 * hidden + 2))
+
+        width, hidden = self._fit_widths(count, width_step=8, hidden_step=1)
+        return Shape(width=width, hidden=hidden, num_layers=self.num_layers)
+
+    def _fit_widths(self, count: Callable[[int, int], int], *, width_step: int, hidden_step: int) -> tuple[int, int]:
+        """Return the model width that suits `ff_ratio` best, and then the hidden size that suits `size` best."""
+
+        def round_hidden(hidden: float) -> int:
+            return hidden_step * max(1, round(hidden / hidden_step))
+
+        narrowest = width_step * math.ceil((self.aids.ngram_dim + COLUMN_DIM) / width_step)
+        widths = range(narrowest, round(800 * self.scale), width_step)
+        width = min(widths, key=lambda width: abs(count(width, round_hidden(self.ff_ratio * width)) - self.size))
+        fixed, per_step = count(width, hidden_step), count(width, 2 * hidden_step) - count(width, hidden_step)
+        return width, round_hidden(hidden_step * (1 + (self.size - fixed) / per_step))
+
+    def make_train_config(self, num_train_bytes: int) -> TrainConfig:
+        """Return the batch shape, schedule and optimizer options. The fan-in options apply only to spiking models."""
+        return TrainConfig(
+            num_rounds=1,
+            inner_steps=round(self.epochs * num_train_bytes / (BATCH_SIZE * SEQ_LEN)),
+            batch_size=BATCH_SIZE,
+            seq_len=SEQ_LEN,
+            tbptt_sequences=SPAN_SEQUENCES,
+            learning_rate=self.learning_rate,
+            embedding_lr_mult=self.embedding_lr_mult,
+            weight_decay=self.weight_decay,
+            lr_base_fan_in=100,
+            head_lr_mult=0.65,
+            depth_lr_exponent=1.0,
+        )
