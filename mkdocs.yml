@@ -75,6 +75,7 @@ nav:
       - how-to/moderate.md
       - how-to/large-models.md
       - how-to/datasets.md
+      - how-to/wikitext.md
       - how-to/bucket.md
       - how-to/volunteer.md
       - how-to/merge-checkpoints.md

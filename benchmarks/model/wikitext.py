@@ -21,8 +21,9 @@ from typing import Any, Literal, get_args
 
 from benchmarks import ROOT
 from benchmarks.common.cache import Rerun, add_rerun_option, load_or_measure
-from benchmarks.common.report import Report
+from benchmarks.common.report import RESULTS, Report
 from benchmarks.model.wikitext_parts.measurement import SHA256_PREFIXES, Experiment, read_split
+from benchmarks.model.wikitext_parts.plot import plot_results
 from benchmarks.model.wikitext_parts.recipes import Kind, Recipe
 from benchmarks.model.wikitext_parts.tuning import Trial, find_best, tune
 from spikemesh.system import usable_cores
@@ -33,6 +34,7 @@ SIZES: Mapping[Kind, tuple[int, ...]] = {
     "aided": (250_000, 1_000_000),
     "plain": (250_000, 1_000_000),
 }
+LABELS: Mapping[Kind, str] = {"spiking": "spiking", "aided": "transformer with aids", "plain": "plain transformer"}
 BPB = "bits per byte"
 
 Result = dict[str, Any]
@@ -118,5 +120,8 @@ def main() -> int:
         report_kind(report, kind, trials, results)
     if "sizes" in stages:
         report_comparison(report, outcomes["spiking"][1][1_000_000], outcomes["aided"][1][1_000_000])
+        if arguments.commit:
+            curves = {LABELS[kind]: [*results.values()] for kind, (_, results) in outcomes.items()}
+            plot_results(curves, RESULTS / "wikitext.svg")
     report.at_most("cpu_hours", lab.cpu_hours, "hours", target=14, note="training and scoring of all runs")
     return report.finish()

@@ -45,11 +45,13 @@ def read_split(folder: Path, split: str) -> bytes:
     """Read `SPLIT.txt` or `SPLIT.txt.gz`. Raise `ValueError` unless it is that split of tokenized WikiText-2."""
     path = next((path for name in (f"{split}.txt", f"{split}.txt.gz") if (path := folder / name).is_file()), None)
     if path is None:
-        raise ValueError(f"{folder} has no {split}.txt or {split}.txt.gz. docs/wikitext.md shows how to download them")
+        raise ValueError(
+            f"{folder} has no {split}.txt or {split}.txt.gz. docs/how-to/wikitext.md shows how to download them"
+        )
     text = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
     if not hashlib.sha256(text).hexdigest().startswith(SHA256_PREFIXES[split]):
         raise ValueError(
-            f"{path} is not from wikitext-2-v1, so its results would not be comparable. See docs/wikitext.md"
+            f"{path} is not from wikitext-2-v1, so its results would not be comparable. See docs/how-to/wikitext.md"
         )
     return text
 
