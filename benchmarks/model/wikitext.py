@@ -99,6 +99,7 @@ def main() -> int:
     )
     parser.add_argument("--checkpoints", type=Path, default=ROOT / "build" / "wikitext", help="default: build/wikitext")
     parser.add_argument("--until", choices=STAGES, default=STAGES[-1], help="the last stage to run")
+    parser.add_argument("--kinds", nargs="+", choices=get_args(Kind), default=get_args(Kind), help="default: all")
     parser.add_argument("--jobs", type=int, default=usable_cores(), help="runs at a time; default: one per core")
     add_rerun_option(parser)
     report = Report(__file__, parser=parser)
@@ -109,7 +110,7 @@ def main() -> int:
     except ValueError as error:
         parser.error(str(error))
     os.environ["OMP_NUM_THREADS"] = os.environ["OPENBLAS_NUM_THREADS"] = "1"  # The workers inherit these.
-    stages, kinds = [*STAGES[: STAGES.index(arguments.until) + 1]], get_args(Kind)
+    stages, kinds = [*STAGES[: STAGES.index(arguments.until) + 1]], arguments.kinds
     with (
         ProcessPoolExecutor(arguments.jobs, multiprocessing.get_context("spawn")) as pool,
         ThreadPoolExecutor() as threads,
@@ -118,7 +119,7 @@ def main() -> int:
         outcomes = dict(zip(kinds, threads.map(lambda kind: run_kind(lab, kind, stages), kinds), strict=True))
     for kind, (trials, results) in outcomes.items():
         report_kind(report, kind, trials, results)
-    if "sizes" in stages:
+    if "sizes" in stages and {"spiking", "aided"} <= {*kinds}:
         report_comparison(report, outcomes["spiking"][1][1_000_000], outcomes["aided"][1][1_000_000])
         if arguments.commit:
             curves = {LABELS[kind]: [*results.values()] for kind, (_, results) in outcomes.items()}
