@@ -217,6 +217,6 @@ def test_windows_gets_one_sentence_that_recommends_wsl() -> None:
 
 
 def test_no_other_module_uses_linux_only_calls() -> None:
-    calls = re.compile(r"os\.(sched_|O_DIRECT\b|posix_f|setpriority|fdatasync)|CDLL|BOOTTIME|import (fcntl|resource)")
+    calls = re.compile(r"os\.(sched_|O_DIRECT\b|posix_f|setpriority|fdatasync)|CDLL|BOOTTIME|import (fcntl|resource)\b")
     package = Path(system.__file__).parent
     assert [path.name for path in package.rglob("*.py") if calls.search(path.read_text())] == ["system.py"]

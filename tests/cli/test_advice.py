@@ -74,7 +74,7 @@ def test_recommended_names_exist() -> None:
     [
         ('f"Run `spikemesh settings {folder}`."', "spikemesh settings"),
         ('f"start it with: spikemesh sync {folder} " "--bucket URL"', "sync --bucket"),
-        ('"See `export --column`."', "export --column"),
+        ('"See `export --data-shard`."', "export --data-shard"),
         ('"Pass --bucket."', "--bucket"),
         ('"See docs/how-to/nothing.md."', "docs/how-to/nothing.md"),
         ('"pip install spikemesh[s3]"', "pip install spikemesh"),
