@@ -44,7 +44,9 @@ class LineChart {
       ],
     };
     this.plot = new uPlot(options, [[], ...series.map(() => [])], container);
-    new ResizeObserver(() => this.plot.setSize({ width: container.clientWidth, height: CHART_HEIGHT })).observe(container);
+    new ResizeObserver(() => this.plot.setSize({ width: container.clientWidth, height: CHART_HEIGHT })).observe(
+      container,
+    );
   }
 
   /** Show rows of [x, ...y], where x ascends. `null` is a gap in a line, and `undefined` is skipped. */
@@ -111,10 +113,17 @@ function drawBand(spans, start, end) {
     element("i", {
       className: span.isReachable ? "" : "hatched",
       title: `${describe(span)} from ${formatTime(span.from)} to ${formatTime(span.to)}`,
-      style: { left: percent(span.from - start), width: percent(span.to - span.from), backgroundColor: `var(--${span.color})` },
+      style: {
+        left: percent(span.from - start),
+        width: percent(span.to - span.from),
+        backgroundColor: `var(--${span.color})`,
+      },
     }),
   );
-  const ariaLabel = parts.slice(-3).map((part) => part.title).join("; ");
+  const ariaLabel = parts
+    .slice(-3)
+    .map((part) => part.title)
+    .join("; ");
   return element("div", { className: "band", role: "img", ariaLabel }, ...parts);
 }
 

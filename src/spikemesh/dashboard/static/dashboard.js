@@ -52,7 +52,13 @@ function showFacts(id, rows) {
 
 function labelNode(tag, id, name) {
   const shown = id === state.node.id ? `${name || "this node"}${name && " (you)"}` : name;
-  return element(tag, { className: "node", title: `${name} ${id}` }, element("bdi", {}, shown), " ", element("code", {}, id));
+  return element(
+    tag,
+    { className: "node", title: `${name} ${id}` },
+    element("bdi", {}, shown),
+    " ",
+    element("code", {}, id),
+  );
 }
 
 function showNode() {
@@ -67,10 +73,17 @@ function showNode() {
   setText("advice", parts.join(""), ...parts.map((part, index) => (index % 2 ? element("code", {}, part) : part)));
 
   const measured = state.history.findLast((sample) => sample.held_out_loss != null);
-  const lossDetail = [node.loss_unit && "bpb", measured !== state.history.at(-1) && `at ${formatTime(measured?.time_s)}`];
+  const lossDetail = [
+    node.loss_unit && "bpb",
+    measured !== state.history.at(-1) && `at ${formatTime(measured?.time_s)}`,
+  ];
   const round = `${whole.format(node.round)}${node.num_rounds ? ` of ${whole.format(node.num_rounds)}` : ""}`;
   showFacts("totals", [
-    measured && ["Held-out batch loss", formatLoss(measured.held_out_loss * node.loss_scale), lossDetail.filter(Boolean).join(" ")],
+    measured && [
+      "Held-out batch loss",
+      formatLoss(measured.held_out_loss * node.loss_scale),
+      lossDetail.filter(Boolean).join(" "),
+    ],
     node.round != null && ["Rounds", round, node.eta_s && `${formatDuration(node.eta_s)} left`],
     ["Merged updates", whole.format(node.num_updates), `${whole.format(node.num_own_updates)} yours`],
     node.num_tokens && ["Merged tokens", formatCount(node.num_tokens)],
@@ -122,7 +135,9 @@ function showLoss(samples) {
   byId("loss-by-tokens").parentElement.hidden = !node.num_tokens;
   charts.byTime.show(rowsOverTime(samples, getLosses));
   const lastOfEach = keepAscending(samples.map((sample) => [sample.num_tokens, sample])).map(([, sample]) => sample);
-  charts.byTokens.show(lastOfEach.map((sample, index) => [sample.num_tokens, ...getLosses(sample, lastOfEach[index - 1])]));
+  charts.byTokens.show(
+    lastOfEach.map((sample, index) => [sample.num_tokens, ...getLosses(sample, lastOfEach[index - 1])]),
+  );
 }
 
 function showAgreement(samples) {
@@ -180,7 +195,10 @@ function showMembers() {
   });
   byId("members").replaceChildren(...rows);
   byId("all-members").hidden = members.length <= MEMBERS_SHOWN;
-  setText("all-members", view.showsAllMembers ? `Show the top ${MEMBERS_SHOWN}` : `Show all ${whole.format(members.length)}`);
+  setText(
+    "all-members",
+    view.showsAllMembers ? `Show the top ${MEMBERS_SHOWN}` : `Show all ${whole.format(members.length)}`,
+  );
 }
 
 function showModel() {
@@ -188,16 +206,27 @@ function showModel() {
   byId("model").hidden = !model;
   if (!model) {
     const isLarge = node.num_parameters > node.max_sampled_parameters;
-    const note = isLarge ? "This model is too large to sample here. Use spikemesh generate and spikemesh watch." : "No sample yet.";
+    const note = isLarge
+      ? "This model is too large to sample here. Use spikemesh generate and spikemesh watch."
+      : "No sample yet.";
     return setText("model-note", note);
   }
-  setText("model-note", `Sampled after ${whole.format(model.num_contributions)} updates. In a raster, rows are neurons and columns are bytes of the text.`);
+  setText(
+    "model-note",
+    `Sampled after ${whole.format(model.num_contributions)} updates. In a raster, rows are neurons and columns are bytes of the text.`,
+  );
   setText("sample", model.text);
   const layers = model.layers.flatMap((layer) => [
     element(
       "div",
       { className: "layer" },
-      element("span", {}, layer.name, " ", element("span", { className: "muted" }, `${whole.format(layer.num_neurons)} neurons`)),
+      element(
+        "span",
+        {},
+        layer.name,
+        " ",
+        element("span", { className: "muted" }, `${whole.format(layer.num_neurons)} neurons`),
+      ),
       layer.rate.toFixed(3),
     ),
     ...(layer.raster.length ? [drawRaster(layer)] : []),
@@ -207,7 +236,12 @@ function showModel() {
 
 function showEvents() {
   const items = state.events.map(({ time, message }) =>
-    element("li", {}, element("time", { dateTime: time }, formatTime(Date.parse(time) / 1000)), element("bdi", {}, message)),
+    element(
+      "li",
+      {},
+      element("time", { dateTime: time }, formatTime(Date.parse(time) / 1000)),
+      element("bdi", {}, message),
+    ),
   );
   byId("events").replaceChildren(...items);
 }

@@ -29,7 +29,11 @@ function formatBytes(bytes) {
 }
 
 function formatDuration(seconds) {
-  const [unit, length] = [["d", 86400], ["h", 3600], ["min", 60]].find(([, s]) => seconds >= 2 * s) ?? ["s", 1];
+  const [unit, length] = [
+    ["d", 86400],
+    ["h", 3600],
+    ["min", 60],
+  ].find(([, s]) => seconds >= 2 * s) ?? ["s", 1];
   return `${Math.round(seconds / length)} ${unit}`;
 }
 
