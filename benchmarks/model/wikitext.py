@@ -1,6 +1,6 @@
 """Compare spiking models with transformers on WikiText-2, in bits per byte, operations per byte and speed.
 
-    tune    Search hyperparameters at 0.25 M parameters, on the validation split (3 CPU hours).
+    tune    Search hyperparameters at 0.25 M parameters, on the validation split (3.5 CPU hours).
     sizes   Train each kind of model at each size for one epoch, and score the test split (2 CPU hours).
 
 The "aided" transformer has the spiking model's n-gram tables and copy head, and the "plain" one does not. Each job uses
