@@ -25,9 +25,7 @@ from spikemesh.sim.fixtures import make_contribution
 from tests.hang import HANG_S
 from tests.node.cluster import Cluster, run_in_cluster
 
-SAMPLE = Sample(
-    index=0, time_s=0, num_starts=1, digest="", num_tokens=0, sent_bytes=0, received_bytes=0, stored_bytes=0
-)
+SAMPLE = Sample(index=0, time_s=0, num_starts=1, digest="", num_tokens=0, sent_bytes=0, received_bytes=0)
 
 
 @given(st.lists(st.integers(1, 2000), min_size=1, max_size=6))

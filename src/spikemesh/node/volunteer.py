@@ -158,7 +158,7 @@ class Volunteer:
             regressions=tuple(self._detector.regressions),
             num_unpublished=self._rounds.num_unpublished,
             unpublished_reason=self._rounds.unpublished_reason,
-            has_recent_unpublished=0 < self._rounds.unpublished_round >= self._rounds.num_completed - 1,
+            has_recent_unpublished=self._rounds.unpublished_round >= max(1, self._rounds.num_completed - 1),
             is_loss_finite=self._is_loss_finite,
         )
 

@@ -16,7 +16,7 @@ from spikemesh.node.peers import Peer
 from spikemesh.run.monitor.history import ID_DIGITS, PeerSample
 
 GRACE_S = 10.0
-"""How long a peer may go on reporting other digests before it is out of sync."""
+"""A peer counts as out of sync after it has reported other digests for this many seconds."""
 
 MAX_TRACKED = 24
 FORGET_AFTER_S = 3600.0

@@ -53,7 +53,6 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     num_tokens: int
     sent_bytes: int
     received_bytes: int
-    stored_bytes: int
     loss: float | None = None
     held_out_loss: float | None = None
     peers: tuple[PeerSample, ...] = ()
@@ -76,7 +75,6 @@ class HistoryWriter:
             num_tokens=stats.num_tokens,
             sent_bytes=stats.sent_bytes,
             received_bytes=stats.received_bytes,
-            stored_bytes=stats.stored_bytes,
             loss=volunteer.loss_nats if volunteer and volunteer.state == "training" else None,
             held_out_loss=volunteer.merged_loss_nats if volunteer and volunteer.state != "paused" else None,
             peers=peers,
