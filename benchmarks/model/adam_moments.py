@@ -31,7 +31,7 @@ def main() -> int:
         for bits in (32, 8):
             spec = SpikingSpec(preset=PRESET, overrides=(("train.moment_bits", bits),))
             run = Run(model=spec, dataset=DATASET, num_steps=num_steps, seed=seed)
-            (models[bits], *_), steps[bits] = start_run(run, corpus.train_text)
+            models[bits], steps[bits] = start_run(run, corpus.train_text)
         time_ratios += [compact.seconds / full.seconds for compact, full in zip(steps[8], steps[32], strict=True)]
         for bits, model in models.items():
             losses[bits] = nats_to_bits(evaluate_loss(model, held_out))

@@ -25,9 +25,8 @@ from spikemesh.models import build_model_metadata, initialize, to_dense_tensors
 from spikemesh.models.burst import BurstConfig
 from spikemesh.outer import Layout
 from spikemesh.run.model_file import load_model_file, read_model
-from spikemesh.train import DocumentStream, streaming_loss
+from spikemesh.train import DocumentStream, evaluate_loss
 from spikemesh.train.data import documents, extraction
-from spikemesh.train.data.corpus import TBPTTBatch
 from spikemesh.units import nats_to_bits
 from tests.cli.conftest import Run
 from tests.hang import HANG_S
@@ -52,13 +51,12 @@ def write_rows(path: Path, rows: list[str]) -> Path:
     return path
 
 
-def test_loss_equals_the_streaming_loss_of_the_torch_model(model: Path, tmp_path: Path) -> None:
+def test_loss_equals_that_of_the_torch_model(model: Path, tmp_path: Path) -> None:
     texts, module, total_nats = [TEXT[:600], TEXT[5000:5300]], load_model_file(model), 0.0
     for number, text in enumerate(texts):
         (tmp_path / f"{number}.txt").write_bytes(text)
         tokens = np.frombuffer(b"\n" + text, np.uint8).astype(np.int64)[None]
-        batches = [TBPTTBatch(tokens[:, i : i + 101], np.zeros((1, 100), bool)) for i in range(0, len(text), 100)]
-        total_nats += streaming_loss(module, batches) * len(text)
+        total_nats += evaluate_loss(module, tokens) * len(text)
     result, num_words = spikemesh.evaluate(model, tmp_path), sum(len(text.split()) for text in texts)
     assert (result.num_bytes, result.num_words, result.num_documents) == (900, num_words, 2)
     assert result.bits_per_byte == pytest.approx(nats_to_bits(total_nats / 900), rel=1e-5)

@@ -16,14 +16,11 @@ from spikemesh.train import (
     TBPTTRunner,
     TrainConfig,
     Trainer,
-    evaluate_loss,
     sample_batch,
-    streaming_loss,
-    take_eval_spans,
     train_step,
 )
 from spikemesh.train.data.corpus import INTERLEAVE_STEPS, TBPTTBatch, sample_tbptt_batch
-from spikemesh.train.data.documents import Bytes, ConcatenatedText
+from spikemesh.train.data.documents import Bytes, ConcatenatedText, Text, find_document_starts, read_sequences
 from spikemesh.train.step import forward_with_resets
 from spikemesh.train.trainer import StepStatistics
 
@@ -61,8 +58,14 @@ def compute_logits(model: SpikingLM, batches: list[TBPTTBatch]) -> Tensor:
     return torch.cat(parts, 1)
 
 
+def cut_into_batches(text: Text, starts: list[int], num_bytes: int, seq_len: int) -> list[TBPTTBatch]:
+    """Return consecutive batches, whose rows read `num_bytes` bytes from each of `starts`."""
+    offsets = [np.array(starts) + offset for offset in range(0, num_bytes, seq_len)]
+    return [TBPTTBatch(read_sequences(text, x, seq_len + 1), find_document_starts(text, x, seq_len)) for x in offsets]
+
+
 def test_carried_state_equals_one_long_sequence(model: SpikingLM, text: Bytes) -> None:
-    parts, whole = (take_eval_spans(text[:401], num_bytes=400, seq_len=n, num_spans=2) for n in (40, 200))
+    parts, whole = (cut_into_batches(text, [0, 200], 200, seq_len) for seq_len in (40, 200))
     assert (len(parts), len(whole)) == (5, 1)
     torch.testing.assert_close(compute_logits(model, parts), compute_logits(model, whole), rtol=0, atol=1e-4)
 
@@ -71,9 +74,7 @@ def test_state_does_not_leak_between_documents(model: SpikingLM, text: Bytes) ->
     """This includes a document that starts mid-sequence in only one row."""
     one, sizes = text[:603], (130, 300)
     other = np.concatenate([one[:130][::-1], one[130:]])
-    batches = [
-        take_eval_spans(split_documents(part, *sizes), num_bytes=600, seq_len=50, num_spans=2) for part in (one, other)
-    ]
+    batches = [cut_into_batches(split_documents(part, *sizes), [0, 302], 300, 50) for part in (one, other)]
     before, after = (compute_logits(model, batch) for batch in batches)
     assert not torch.equal(before[0, 100:130], after[0, 100:130])
     assert torch.equal(before[0, 130:], after[0, 130:]) and torch.equal(before[1], after[1])
@@ -105,10 +106,12 @@ def test_each_epoch_reads_every_span_once_and_moves_the_boundaries(num_spans: in
 
 def test_resets_mark_document_starts(text: Bytes) -> None:
     multi_document_text = split_documents(text[:200], 33, 1, 90)
-    (batch,) = take_eval_spans(multi_document_text, num_bytes=200, seq_len=199, num_spans=1)
-    assert np.flatnonzero(batch.resets).tolist() == [0, 33, 34, 124]
-    (later,) = take_eval_spans(multi_document_text[30:], num_bytes=170, seq_len=169, num_spans=1)
-    assert np.flatnonzero(later.resets).tolist() == [0, 3, 4, 94]
+    options = {"seed": 0, "step": 0, "batch_size": 1, "span_sequences": 1}
+    whole = sample_tbptt_batch(multi_document_text, seq_len=198, **options)
+    later = sample_tbptt_batch(multi_document_text[30:], seq_len=168, **options)
+    for batch, start in ((whole, 0), (later, 30)):
+        start += not np.array_equal(batch.tokens[0], text[start:199])  # The span starts at one of two offsets.
+        assert np.flatnonzero(batch.resets).tolist() == [0, 33 - start, 34 - start, 124 - start]
 
 
 def test_short_text_gives_shorter_spans(text: Bytes) -> None:
@@ -143,11 +146,3 @@ def test_restart_continues_from_initial_neuron_state(
     _, continued_loss, _ = compute_losses(0, INTERLEAVE_STEPS, 1)
     (restarted_loss,) = compute_losses(INTERLEAVE_STEPS)
     assert continued_loss != restarted_loss == pytest.approx(continued_loss, abs=0.2)
-
-
-def test_streaming_loss_equals_loss_of_one_long_sequence(model: SpikingLM, text: Bytes) -> None:
-    parts, whole = (take_eval_spans(text[:401], num_bytes=400, seq_len=n, num_spans=2) for n in (40, 200))
-    assert streaming_loss(model, parts) == pytest.approx(evaluate_loss(model, whole[0].tokens), abs=1e-5)
-    assert streaming_loss(model, parts) != pytest.approx(
-        evaluate_loss(model, np.concatenate([w.tokens for w in parts]))
-    )

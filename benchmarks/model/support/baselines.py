@@ -1,7 +1,4 @@
-"""Standard dense language models with as many parameters as `nano`.
-
-Both map tokens [batch, length] to next-byte logits [batch, length, 256].
-"""
+"""A standard transformer, which maps tokens [batch, length] to next-byte logits [batch, length, 256]."""
 
 from __future__ import annotations
 
@@ -18,28 +15,12 @@ MAX_TOKENS = 4096
 
 @dataclass(frozen=True, kw_only=True)
 class Shape:
-    """The dimensions of a transformer."""
+    """The dimensions of a transformer. The defaults give it as many parameters as `nano`."""
 
     width: int = 64
     hidden: int = 184
     num_layers: int = 4
     num_heads: int = 4
-
-
-class LSTM(nn.Module):
-    """A one-layer LSTM (Hochreiter & Schmidhuber 1997) with torch's default initialization."""
-
-    def __init__(self, width: int, hidden: int, *, seed: int) -> None:
-        super().__init__()
-        with torch.random.fork_rng():
-            torch.manual_seed(seed)
-            self.embedding = nn.Embedding(VOCAB, width)
-            self.cells = nn.LSTM(width, hidden, batch_first=True)
-            self.head = nn.Linear(hidden, VOCAB, bias=False)
-
-    def forward(self, tokens: Tensor) -> Tensor:
-        logits: Tensor = self.head(self.cells(self.embedding(tokens))[0])
-        return logits
 
 
 class Transformer(nn.Module):
@@ -58,11 +39,6 @@ class Transformer(nn.Module):
             self.layers = nn.ModuleList(_Layer(shape) for _ in range(shape.num_layers))
             self.norm = nn.RMSNorm(shape.width)
             self.head = nn.Linear(shape.width, VOCAB, bias=False)
-
-    def count_multiplications(self, length: int) -> int:
-        """Return the mean multiplications per token in a sequence: one per matrix weight, plus attention."""
-        weights = sum(layer.weight.numel() for layer in self.modules() if isinstance(layer, nn.Linear))
-        return weights + len(self.layers) * self.embedding.embedding_dim * (length + 1)
 
     def forward(self, tokens: Tensor) -> Tensor:
         return self.decode(self.embedding(tokens))

@@ -1,11 +1,11 @@
 from .adamw import AdamW
 from .calibration import CalibrationReport, average_rates, calibrate, take_calibration_tokens
 from .config import TrainConfig
-from .data.corpus import Corpus, sample_batch, take_eval_sequences, take_eval_spans, take_spaced_sequences
+from .data.corpus import Corpus, sample_batch, take_eval_sequences, take_spaced_sequences
 from .data.discovery import DocumentStream
 from .data.documents import Text
 from .device import DevicePlan, plan_training
-from .evaluation import EVAL_BYTES, EVAL_SEQ_LEN, evaluate_loss, held_out_loss, streaming_loss
+from .evaluation import EVAL_BYTES, EVAL_SEQ_LEN, evaluate_loss, held_out_loss
 from .ngram_baseline import bigram_loss, unigram_loss
 from .step import train_step
 from .tbptt import TBPTTRunner
@@ -30,10 +30,8 @@ __all__ = [
     "held_out_loss",
     "plan_training",
     "sample_batch",
-    "streaming_loss",
     "take_calibration_tokens",
     "take_eval_sequences",
-    "take_eval_spans",
     "take_spaced_sequences",
     "train_step",
     "unigram_loss",

@@ -1,14 +1,12 @@
 """Measure a model's next-byte loss on held-out text, in nats per byte.
 
-The model is recurrent, and its *neuron state* is what it remembers of earlier bytes. By default, each sequence starts
-from the initial state. The *streaming* loss instead carries the state from one sequence to the next.
+The model is recurrent, and its *neuron state* is what it remembers of earlier bytes. Here, each sequence starts from
+the initial state. `spikemesh.inference.score_documents` instead carries the state through whole documents.
 
 Shape letters: B is the number of sequences and L is the sequence length.
 """
 
 from __future__ import annotations
-
-from collections.abc import Sequence
 
 import numpy as np
 import numpy.typing as npt
@@ -16,8 +14,8 @@ import torch
 
 from spikemesh.models import SpikingLM
 from spikemesh.progress import SILENT, Progress
-from spikemesh.train.data.corpus import Corpus, TBPTTBatch, take_eval_sequences
-from spikemesh.train.step import next_byte_loss, tbptt_loss
+from spikemesh.train.data.corpus import Corpus, take_eval_sequences
+from spikemesh.train.step import next_byte_loss
 
 EVAL_BYTES = 200_000
 EVAL_SEQ_LEN = 1024
@@ -42,18 +40,3 @@ def evaluate_loss(
             total += next_byte_loss(model, torch.from_numpy(batch)).item() * len(batch)
             progress.advance(len(batch))
     return total / len(sequences)
-
-
-def streaming_loss(model: SpikingLM, batches: Sequence[TBPTTBatch], progress: Progress = SILENT) -> float:
-    """Return the mean loss on `batches`. Each batch continues the texts of the previous batch (see `take_eval_spans`).
-
-    The neuron state is carried between batches, and reset where a new document (a file or a dataset row) starts.
-    """
-    total, state = 0.0, None
-    progress.begin("measuring the streaming loss", len(batches), "batches")
-    with torch.no_grad():
-        for batch in batches:
-            loss, state = tbptt_loss(model, torch.from_numpy(batch.tokens), torch.from_numpy(batch.resets), state)
-            total += loss.item()
-            progress.advance(1)
-    return total / len(batches)

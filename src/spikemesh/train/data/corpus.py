@@ -239,25 +239,6 @@ def take_eval_sequences(text: Text, *, num_bytes: int, seq_len: int) -> npt.NDAr
     return read_sequences(text, starts, length + 1)
 
 
-def take_eval_spans(text: Text, *, num_bytes: int, seq_len: int, num_spans: int) -> list[TBPTTBatch]:
-    """Take `num_spans` evenly spaced spans with about `num_bytes` in total.
-
-    Each returned batch has one row per span. A row of one batch continues the same row of the batch before it.
-    """
-    if len(text) < 2:
-        raise DataError(f"evaluation needs at least 2 bytes of held-out text, got {len(text)}. Use a larger dataset.")
-    length = min(seq_len, len(text) - 1)
-    span_sequences = max(1, min(num_bytes, len(text) - 1) // (num_spans * length))
-    starts = np.linspace(0, len(text) - span_sequences * length - 1, num_spans).astype(np.int64)
-    batches = []
-    for index in range(span_sequences):
-        offsets = starts + index * length
-        resets = find_document_starts(text, offsets, length)
-        resets[:, 0] |= index == 0
-        batches.append(TBPTTBatch(read_sequences(text, offsets, length + 1), resets))
-    return batches
-
-
 def _sort_non_empty(documents: Iterable[Document]) -> tuple[Document, ...]:
     return tuple(sorted((d for d in documents if len(d.text)), key=lambda d: d.name))
 
