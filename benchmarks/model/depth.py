@@ -20,7 +20,15 @@ from benchmarks.model.support.training import Run, SpikingSpec, train
 from spikemesh.units import nats_to_bits
 
 NUM_STEPS, LEARNING_RATES = 600, (0.035, 0.07)
-PROXY = {"model.ngram_rows": 2048, "model.ngram_dim": 64, "model.embedding_density": 0.25, "train.batch_size": 4}
+PROXY = {
+    "model.density": 0.0625,
+    "model.ngram_rows": 2048,
+    "model.ngram_dim": 64,
+    "model.embedding_density": 0.25,
+    "train.batch_size": 4,
+    "train.tbptt_sequences": 1,
+    "train.depth_lr_exponent": 0.0,
+}
 DEEP = {"model.num_layers": 7, "model.d_model": 512, "model.d_ff": 2048, "model.fast_weight_heads": 2}
 SHALLOW = {"model.num_layers": 1, "model.d_model": 1024, "model.d_ff": 9600, "model.fast_weight_heads": 8}
 

@@ -21,7 +21,7 @@ import torch.nn.functional as F
 
 from benchmarks.model.support.baselines import KVCache
 from benchmarks.model.wikitext_parts.recipes import SEQ_LEN, Recipe
-from benchmarks.model.wikitext_parts.training import USES_BF16, Model, Training
+from benchmarks.model.wikitext_parts.training import PRECISION, Model, Training
 from benchmarks.model.wikitext_parts.transformer import AidedTransformer
 from spikemesh.inference import EventEngine, sample, score_documents
 from spikemesh.inference.sampling import sample_token
@@ -84,7 +84,7 @@ class Experiment:
             "bits_per_byte": round(score(training.model, read_split(self.data, "valid")), 4),
             "training_curve": " ".join(f"{bits:.3f}" for bits in curve),
             "num_parameters": sum(values.numel() for values in training.model.parameters()),
-            "precision": "bf16" if USES_BF16 else "fp32",
+            "precision": PRECISION,
             "train_cpu_s": round(training.cpu_s),
             "score_cpu_s": round(time.process_time() - start_s),
         }
@@ -92,7 +92,7 @@ class Experiment:
     def test(self) -> dict[str, Any]:
         """Return the test loss and the cost of inference."""
         model, text, start_s = self._train().model, read_split(self.data, "test"), time.process_time()
-        cost = _measure_spiking_cost(model, text) if isinstance(model, SpikingLM) else _measure_transformer_cost(model)
+        cost = measure_spiking_cost(model, text) if isinstance(model, SpikingLM) else _measure_transformer_cost(model)
         bits_per_byte = round(score(model, text), 4)
         return {"bits_per_byte": bits_per_byte, **cost, "score_cpu_s": round(time.process_time() - start_s)}
 
@@ -131,7 +131,8 @@ def compute_window_losses(model: AidedTransformer, text: bytes) -> torch.Tensor:
     return losses
 
 
-def _measure_spiking_cost(model: SpikingLM, text: bytes) -> dict[str, Any]:
+def measure_spiking_cost(model: SpikingLM, text: bytes) -> dict[str, Any]:
+    """Return the operations per byte and the spike rates on a sample of `text`, and the generation speed."""
     sequences = take_spaced_sequences(np.frombuffer(text, np.uint8), num_sequences=32, seq_len=1024)
     rates = measure_spike_rates(model, torch.from_numpy(sequences))
     engine = EventEngine(*model.to_weights())

@@ -25,7 +25,7 @@ from spikemesh.train.step import forward_with_resets
 
 CHECKPOINT_PERIOD_S = 60.0
 
-USES_BF16 = torch.cpu._is_avx512_bf16_supported()
+PRECISION = "bf16" if torch.cpu._is_avx512_bf16_supported() else "fp32"
 """Matrix products are trained in bfloat16 if the CPU has instructions for it. Scoring always uses float32."""
 
 Model = SpikingLM | AidedTransformer
@@ -72,7 +72,7 @@ class Training:
             torch.from_numpy, sample_tbptt_batch(self._text, seed=self._recipe.seed, step=step, **shape)
         )
         state = self._states[step % INTERLEAVE_STEPS]
-        with torch.autocast("cpu", enabled=USES_BF16):
+        with torch.autocast("cpu", enabled=PRECISION == "bf16"):
             logits, state = forward_with_resets(self.model, tokens[:, :-1], resets, state)
             loss = F.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten())
         loss.backward()
