@@ -33,7 +33,6 @@ VOLUNTEERS = "swarm_scaling.volunteers"
 TRANSFORMER = "swarm_scaling.transformer:transformer"
 SETS = "{avx2,avx512}"
 FUZZ = "fuzz.{delta,record,manifest,page,message,ticket,genesis,safetensors}"
-QUALITY = "quality:{prose,code}.1500"
 RECALL = "800.{nano,nano_no_copy_head,transformer.0.004}"
 
 # Each table row's label, with the pattern and format of its cells. One further cell, if present, is the target.
@@ -152,27 +151,6 @@ ROWS = {
     "One layer": ("depth:one_layer.lr_0.035", "bpb"),
     "One layer with all learning rates doubled": ("depth:one_layer.lr_0.07", "bpb"),
     "One layer with random masks": ("depth:random_masks", "bpb"),
-    "`nano`, 3 MB": (f"{QUALITY}.nano", "bpb"),
-    "Plain transformer, 3 MB": (f"{QUALITY}.transformer", "bpb"),
-    "LSTM, 3 MB": (f"{QUALITY}.lstm", "bpb"),
-    "`nano`, 8 MB": ("quality:{prose,code}.4000.nano", "bpb"),
-    "Plain transformer, 8 MB": ("quality:{prose,code}.4000.transformer", "bpb"),
-    "`small` (1 M parameters), 3 MB": ("quality:small.{prose,code}.1500.small", "bpb"),
-    "Plain transformer (1 M parameters), 3 MB": ("quality:small.{prose,code}.1500.transformer", "bpb"),
-    "`base` with random masks (10 M parameters), 3 MB": ("quality:base.prose.1500.base", "bpb"),
-    "Plain transformer (10 M parameters), 3 MB": ("quality:base.prose.1500.transformer", "bpb"),
-    "Full `nano` (mean of two seeds)": (f"{QUALITY}.nano", "bpb"),
-    "Binary spikes": (f"{QUALITY}.nano.no_bursts", "bpb"),
-    "No n-gram or word embeddings (176,000 parameters)": (f"{QUALITY}.nano.no_ngrams", "bpb"),
-    "No word embedding (219,000 parameters)": (f"{QUALITY}.nano.no_words", "bpb"),
-    "No column embedding": (f"{QUALITY}.nano.no_columns", "bpb"),
-    "No fast weights": (f"{QUALITY}.nano.no_fast_weights", "bpb"),
-    "No copy head": (f"{QUALITY}.nano.no_copy_head", "bpb"),
-    "No leak in the readout": (f"{QUALITY}.nano.no_leaky_readout", "bpb"),
-    "Dense weights and fewer neurons": (f"{QUALITY}.nano.no_sparsity", "bpb"),
-    "Axonal delays of up to three bytes": (f"{QUALITY}.nano.with_delays", "bpb"),
-    "Two blocks of half the size": (f"{QUALITY}.nano.with_depth", "bpb"),
-    "State carried over eight training sequences": (f"{QUALITY}.nano.with_tbptt", "bpb"),
     "Recall 16 key-value pairs in 512 bytes": (f"associative_recall:recall.{RECALL}.16.512", "%"),
     "Recall 64 key-value pairs in 2,048 bytes": (f"associative_recall:recall.{RECALL}.64.2048", "%"),
     "Copy 64 bytes": (f"associative_recall:copying.{RECALL}.64", "%"),
@@ -224,14 +202,20 @@ PHRASES = {
     "The moments take {} bytes per parameter": ("adam_moments:size", ".1f"),
     "end {} bpb behind one layer": ("depth:gap.depth", "bpb"),
     "blocks are {} bpb behind random masks": ("depth:gap.blocks", "bpb"),
-    "takes {} times as long as the transformer's": ("quality:prose.1500.time", ".2f"),
-    "needs {} to {} % of its arithmetic": ("quality:{code,prose}.1500.operations", "%"),
-    "costs {} bpb on prose and {} on code": (f"{QUALITY}.nano.int4", "bpb"),
-    "reaches {} bpb, and {} with": ("quality:prose.single_pass.nano.{without,with}_datastore", "bpb"),
-    "`xz -9e` reaches {} bpb": ("quality:prose.xz -9e", "bpb"),
+    "needs {} % of the operations": ("wikitext:ratio.1M.operations", "%"),
+    "its loss is {} times as high. The aids": ("wikitext:ratio.1M.loss", ".3f"),
+    "could reach at most {} bytes/s": ("wikitext:aided.1M.generation_bound", ",.0f"),
 }
 
+WIKITEXT_ROWS = {
+    **{f"Spiking, {size} M": f"spiking.{size}M" for size in (0.25, 1, 4)},
+    **{f"Transformer with aids, {size} M": f"aided.{size}M" for size in (0.25, 1)},
+    **{f"Plain transformer, {size} M": f"plain.{size}M" for size in (0.25, 1)},
+}
+WIKITEXT_COLUMNS = {"loss": "bpb", "operations": ",.0f", "training": ".0f", "generation": ",.0f"}
+
 MISSED_TARGETS = (
+    "wikitext:ratio.1M.loss",
     "swarm_quality:loss_ratio",
     f"{EMULATION}.swarm.seed0.rate_shift.max",
     "merge_checkpoints.avx2:side.400MB.faster_than.crdt_merge",
@@ -276,9 +260,16 @@ def test_table_row_matches_the_results(label: str) -> None:
         assert {cell.lstrip("≤≥ ")} == ({format_figure(x["target"], x["unit"], style) for x in lines} or {""})
 
 
+@pytest.mark.parametrize(("label", "name"), WIKITEXT_ROWS.items())
+def test_wikitext_row_matches_the_results(label: str, name: str) -> None:
+    assert CELLS[label] == [
+        format_values(f"wikitext:{name}.{key}", style)[0] for key, style in WIKITEXT_COLUMNS.items()
+    ]
+
+
 def test_every_row_with_figures_is_checked() -> None:
     labels = [label.strip() for label, first, *_ in TABLE_ROWS if re.fullmatch(r"-?[\d.,* ]+", first)]
-    assert sorted(labels) == sorted(ROWS)
+    assert sorted(labels) == sorted([*ROWS, *WIKITEXT_ROWS])
 
 
 @pytest.mark.parametrize("phrase", PHRASES)

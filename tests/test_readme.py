@@ -55,6 +55,7 @@ def test_results_table_matches_the_committed_benchmarks() -> None:
         (f"{read_result('merge_checkpoints.avx512', 'shape.ours.peak_memory') / 1e6:.0f} MB", "merge_checkpoints"),
         (f"{read_result('merge_checkpoints.avx512', speedup):.1f}×", "merge_checkpoints"),
         (f"{read_result('merge_checkpoints.avx2', speedup):.1f}×", "merge_checkpoints"),
-        (f"{100 * read_result('quality', 'prose.1500.operations'):.0f} %", "quality"),
+        *((f"{read_result('wikitext', f'{kind}.1M.loss'):.3f} bpb", "wikitext") for kind in ("spiking", "aided")),
+        (f"{100 * read_result('wikitext', 'ratio.1M.operations'):.0f} %", "wikitext"),
     ]
     assert re.findall(r"^\| [^|]+ \| ([^|]+) \| `(\w+)` \|$", README, re.MULTILINE) == expected

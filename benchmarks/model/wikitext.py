@@ -1,6 +1,6 @@
 """Compare spiking models with transformers on WikiText-2, in bits per byte, operations per byte and speed.
 
-    tune    Search hyperparameters at 0.25 M parameters, on the validation split (3.5 CPU hours).
+    tune    Search hyperparameters at 0.25 M parameters, on the validation split (3.7 CPU hours).
     sizes   Train each kind of model at each size for one epoch, and score the test split (2 CPU hours).
     best    Train the preset `base` for four epochs with `spikemesh join`, and score its exports (5 CPU hours).
 
