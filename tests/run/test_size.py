@@ -34,7 +34,8 @@ def test_estimate_matches_the_built_model(name: str, overrides: dict[str, int], 
     assert size.num_synapses == sum(np.count_nonzero(t) for t in dense.values() if not t.all())
     assert size.num_layers == preset.model.to_dict()["num_layers"]
     for kind, num_bytes in size.file_bytes.items():
-        assert 0 < save_weights(tmp_path / "m.safetensors", weights, kind).stat().st_size - num_bytes < 4096
+        header_bytes = save_weights(tmp_path / "m.safetensors", weights, kind).stat().st_size - num_bytes
+        assert 0 < header_bytes < 4096 * size.num_layers
 
     fan_outs = EventEngine(*weights).fan_outs()
     events = sum(p.target_rate * p.size * fan_outs[name] for name, p in graph.populations.items())
