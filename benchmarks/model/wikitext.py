@@ -2,7 +2,7 @@
 
     tune    Search hyperparameters at 0.25 M parameters, on the validation split (3.7 CPU hours).
     sizes   Train each kind of model at each size for one epoch, and score the test split (2 CPU hours).
-    best    Train the preset `base` for four epochs with `spikemesh join`, and score its exports (5 CPU hours).
+    best    Train the preset `base` for three epochs with `spikemesh join`, and score its exports (5 CPU hours).
 
 The "aided" transformer has the spiking model's n-gram tables and copy head, and the "plain" one does not. Each job uses
 one core, and the best model uses one thread per job. An interrupted command resumes within minutes of where it stopped:
@@ -159,7 +159,7 @@ def main() -> int:
         report_comparison(report, outcomes["spiking"][1][1_000_000], outcomes["aided"][1][1_000_000])
         if arguments.commit:
             curves = {LABELS[kind]: [*results.values()] for kind, (_, results) in outcomes.items()}
-            curves |= {"spiking, four epochs": [best["float"]]} if best else {}
+            curves |= {"spiking, three epochs": [best["float"]]} if best else {}
             plot_results(curves, RESULTS / "wikitext.svg")
     report.at_most("cpu_hours", lab.cpu_hours, "hours", target=14, note="training and scoring of all runs")
     return report.finish()

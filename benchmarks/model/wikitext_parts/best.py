@@ -24,8 +24,8 @@ from spikemesh.run.config.presets import load_preset
 from spikemesh.run.folder import RunFolder
 
 PRESET = "base"
-OVERRIDES = {"train.num_rounds": 165, "train.weight_decay": 0.2, "outer.topk_fraction": 1.0}
-"""Four epochs. A volunteer that trains alone sends nothing, so sparse updates would only cost loss."""
+OVERRIDES = {"train.num_rounds": 124, "train.weight_decay": 0.2, "outer.topk_fraction": 1.0}
+"""Three epochs. A volunteer that trains alone sends nothing, so sparse updates would only cost loss."""
 
 WEIGHT_FORMATS = "float", "int8", "int4"
 POLL_S = 5.0
