@@ -141,7 +141,7 @@ class Volunteer:
         return rounds.is_finished or self._node.ledger.submission is not None or bool(rounds.get_pause_reason())
 
     def statistics(self) -> VolunteerStatistics:
-        remaining = self._rounds.num_rounds - self._rounds.num_completed
+        remaining_steps = (self._rounds.num_rounds - self._rounds.num_completed) * self._plan.inner_steps
         return VolunteerStatistics(
             state="paused" if self._rounds.pause_reason else self._state,
             pause_reason=self._rounds.pause_reason,
@@ -152,7 +152,7 @@ class Volunteer:
             tokens_per_s=self._throughput.tokens_per_s,
             loss_nats=self._loss,
             merged_loss_nats=self._losses[-1].loss_nats if self._losses else None,
-            eta_s=self._throughput.estimate_remaining_s(remaining) if self._plan.num_rounds else None,
+            eta_s=self._throughput.estimate_remaining_s(remaining_steps) if self._plan.num_rounds else None,
             spike_rate=self._spike_rate,
             progress=self._rounds.progress,
             regressions=tuple(self._detector.regressions),
@@ -181,7 +181,7 @@ class Volunteer:
         # After a pause, the round is already partly complete.
         progress += self._trainer.round_steps / (self._plan.inner_steps * self._rounds.num_rounds)
         self._trainer.train(num_steps, progress, self._rounds.poll, self._on_step)
-        self._throughput.record_round(self._num_tokens - tokens_before, self._clock.monotonic_s() - start_s)
+        self._throughput.record_round(num_steps, self._num_tokens - tokens_before, self._clock.monotonic_s() - start_s)
 
     def _on_step(self, report: StepReport) -> None:
         self._step += 1
