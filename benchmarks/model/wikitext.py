@@ -2,11 +2,12 @@
 
     tune    Search hyperparameters at 0.25 M parameters, on the validation split (3.7 CPU hours).
     sizes   Train each kind of model at each size for one epoch, and score the test split (2 CPU hours).
-    best    Train the preset `base` for three epochs with `spikemesh join`, and score its exports (5 CPU hours).
+    best    Train the preset `base` for three epochs with `spikemesh join`, and score its exports (4.5 CPU hours).
 
 The "aided" transformer has the spiking model's n-gram tables and copy head, and the "plain" one does not. Each job uses
 one core, and the best model uses one thread per job. An interrupted command resumes within minutes of where it stopped:
-finished runs are cached in benchmarks/results/wikitext, and unfinished ones have a checkpoint.
+finished runs are cached in benchmarks/results/wikitext, and unfinished ones have a checkpoint. The cache is committed,
+so pass `--rerun` to measure on your machine. With the checkpoints in place, `--rerun .speed` only times generation.
 """
 
 from __future__ import annotations
@@ -52,10 +53,10 @@ class Lab:
         self._pool, self._data, self._checkpoints, self._rerun = pool, data, checkpoints, rerun
         self._results: dict[str, Result] = {}
 
-    def measure(self, recipe: Recipe, split: Literal["valid", "test"]) -> Result:
+    def measure(self, recipe: Recipe, what: Literal["valid", "test", "speed"]) -> Result:
         experiment = Experiment(recipe, self._data, self._checkpoints)
-        work = experiment.validate if split == "valid" else experiment.test
-        return self._load_or_run(f"{experiment.name}.{split}", experiment.inputs, work)
+        work = {"valid": experiment.validate, "test": experiment.test, "speed": experiment.time_generation}[what]
+        return self._load_or_run(f"{experiment.name}.{what}", experiment.inputs, work)
 
     def measure_best(self, num_threads: int) -> dict[str, Result]:
         """Train the best model, and return its results by weight format."""
@@ -67,7 +68,9 @@ class Lab:
             return training | self._load_or_run(name, run.inputs, partial(run.test, weight_format))
 
         with ThreadPoolExecutor() as threads:
-            return dict(zip(WEIGHT_FORMATS, threads.map(test, WEIGHT_FORMATS), strict=True))
+            results = dict(zip(WEIGHT_FORMATS, threads.map(test, WEIGHT_FORMATS), strict=True))
+        results["float"] |= self._load_or_run(f"{run.name}.speed", run.inputs, run.time_generation)
+        return results
 
     def _load_or_run(self, name: str, inputs: dict[str, Any], work: Callable[[], Result]) -> Result:
         if name not in self._results:
@@ -151,6 +154,9 @@ def main() -> int:
         lab = Lab(pool, arguments.data, arguments.checkpoints, arguments.rerun)
         outcomes = dict(zip(kinds, threads.map(lambda kind: run_kind(lab, kind, stages), kinds), strict=True))
         best = lab.measure_best(arguments.jobs) if "best" in stages else {}
+        for trials, results in outcomes.values():  # One at a time, because a busy machine would skew the speeds.
+            for size in results:
+                results[size] |= lab.measure(replace(find_best(trials).recipe, size=size), "speed")
     for kind, (trials, results) in outcomes.items():
         report_kind(report, kind, trials, results)
     if best:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.model.support.processes import COMMAND, create_run, export
-from benchmarks.model.wikitext_parts.measurement import measure_spiking_cost, read_split
+from benchmarks.model.wikitext_parts.measurement import measure_generation, measure_operations, read_split
 from benchmarks.model.wikitext_parts.training import PRECISION
 from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converged
 from spikemesh.files import write_file_atomic
@@ -74,13 +74,16 @@ class BestRun:
         }
 
     def test(self, weight_format: str) -> dict[str, Any]:
-        """Export the trained model, and return the file's size and test loss. For floats, add the cost of inference."""
+        """Export the trained model, and return the file's size and test loss. For floats, add the operations."""
         path, start_s = export(self.folder.path, weight_format), sum(os.times()[:4])
         scores = json.loads(subprocess.check_output([*COMMAND, "eval", path, "--data", self.data, "--json"]))
         result = {"bits_per_byte": round(scores["bits_per_byte"], 4), "file_bytes": path.stat().st_size}
         if weight_format == "float":
-            result |= measure_spiking_cost(SpikingLM.from_pretrained(path), read_split(self.data, "test"))
+            result |= measure_operations(SpikingLM.from_pretrained(path), read_split(self.data, "test"))
         return result | {"score_cpu_s": round(sum(os.times()[:4]) - start_s)}
+
+    def time_generation(self) -> dict[str, int]:
+        return measure_generation(SpikingLM.from_pretrained(export(self.folder.path, "float")))
 
 
 def _read_cpu_seconds(pid: int | None) -> float:

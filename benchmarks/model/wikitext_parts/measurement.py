@@ -90,11 +90,13 @@ class Experiment:
         }
 
     def test(self) -> dict[str, Any]:
-        """Return the test loss and the cost of inference."""
+        """Return the test loss and the operations per byte."""
         model, text, start_s = self._train().model, read_split(self.data, "test"), time.process_time()
-        cost = measure_spiking_cost(model, text) if isinstance(model, SpikingLM) else _measure_transformer_cost(model)
-        bits_per_byte = round(score(model, text), 4)
-        return {"bits_per_byte": bits_per_byte, **cost, "score_cpu_s": round(time.process_time() - start_s)}
+        result = {"bits_per_byte": round(score(model, text), 4), **measure_operations(model, text)}
+        return result | {"score_cpu_s": round(time.process_time() - start_s)}
+
+    def time_generation(self) -> dict[str, int]:
+        return measure_generation(self._train().model)
 
     def _train(self) -> Training:
         torch.set_num_threads(1)
@@ -131,20 +133,28 @@ def compute_window_losses(model: AidedTransformer, text: bytes) -> torch.Tensor:
     return losses
 
 
-def measure_spiking_cost(model: SpikingLM, text: bytes) -> dict[str, Any]:
-    """Return the operations per byte and the spike rates on a sample of `text`, and the generation speed."""
+def measure_operations(model: Model, text: bytes) -> dict[str, Any]:
+    """Return the operations per byte. A spiking model's depend on its spike rates, which a sample of `text` gives."""
+    if not isinstance(model, SpikingLM):
+        return {"operations_per_byte": round(model.count_operations())}
     sequences = take_spaced_sequences(np.frombuffer(text, np.uint8), num_sequences=32, seq_len=1024)
     rates = measure_spike_rates(model, torch.from_numpy(sequences))
-    engine = EventEngine(*model.to_weights())
     return {
         "operations_per_byte": round(sum(count_operations(model.graph, rates))),
         "spike_rates": {name: round(rate, 3) for name, rate in rates.items()},
-        "generated_bytes_per_s": _measure_speed(lambda: bytes(sample(engine, b"", num_bytes=GENERATED_BYTES))),
     }
 
 
+def measure_generation(model: Model) -> dict[str, int]:
+    """Return the generation speed on one core."""
+    if not isinstance(model, SpikingLM):
+        return _measure_transformer_generation(model)
+    engine = EventEngine(*model.to_weights())
+    return {"generated_bytes_per_s": _measure_speed(lambda: bytes(sample(engine, b"", num_bytes=GENERATED_BYTES)))}
+
+
 @torch.inference_mode()
-def _measure_transformer_cost(model: AidedTransformer) -> dict[str, Any]:
+def _measure_transformer_generation(model: AidedTransformer) -> dict[str, int]:
     """Eager PyTorch spends most of its time on overhead, so also time one product with all weights, as a bound."""
     shape, rng = model.recipe.transformer_shape, np.random.default_rng(0)
     weights, x = (
@@ -160,7 +170,6 @@ def _measure_transformer_cost(model: AidedTransformer) -> dict[str, Any]:
             token = sample_token(logits[0, 0].numpy(), 0.8, rng)
 
     return {
-        "operations_per_byte": round(model.count_operations()),
         "generated_bytes_per_s": _measure_speed(generate),
         "generated_bytes_per_s_bound": _measure_speed(lambda: [weights @ x for _ in range(GENERATED_BYTES)]),
     }

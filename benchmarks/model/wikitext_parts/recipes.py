@@ -28,7 +28,7 @@ NUM_TABLES = 3
 
 @dataclass(frozen=True, kw_only=True)
 class Recipe:
-    """Everything that determines a training run.
+    """Everything that determines a training run of one epoch.
 
     Attributes:
         size: The number of trainable parameters, including the tables.
@@ -40,7 +40,6 @@ class Recipe:
 
     kind: Kind
     size: int = BASE_SIZE
-    epochs: float = 1.0
     seed: int = 0
     num_layers: int
     table_share: float
@@ -108,7 +107,7 @@ class Recipe:
         """Return the batch shape, schedule and optimizer options. The fan-in options apply only to spiking models."""
         return TrainConfig(
             num_rounds=1,
-            inner_steps=round(self.epochs * num_train_bytes / (BATCH_SIZE * SEQ_LEN)),
+            inner_steps=round(num_train_bytes / (BATCH_SIZE * SEQ_LEN)),
             batch_size=BATCH_SIZE,
             seq_len=SEQ_LEN,
             tbptt_sequences=SPAN_SEQUENCES,
