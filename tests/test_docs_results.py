@@ -203,8 +203,8 @@ PHRASES = {
     "end {} bpb behind one layer": ("depth:gap.depth", "bpb"),
     "blocks are {} bpb behind random masks": ("depth:gap.blocks", "bpb"),
     "needs {} % of the operations": ("wikitext:ratio.1M.operations", "%"),
-    "its loss is {} times as high. The aids": ("wikitext:ratio.1M.loss", ".3f"),
-    "could reach at most {} bytes/s": ("wikitext:aided.1M.generation_bound", ",.0f"),
+    "its loss is {} times as high, which": ("wikitext:ratio.1M.loss", ".3f"),
+    "with aids runs at {} bytes/s": ("wikitext:aided.1M.generation_bound", ",.0f"),
 }
 
 WIKITEXT_ROWS = {

@@ -7,7 +7,7 @@
 The "aided" transformer has the spiking model's n-gram tables and copy head, and the "plain" one does not. Each job uses
 one core, and the best model uses one thread per job. An interrupted command resumes within minutes of where it stopped:
 finished runs are cached in benchmarks/results/wikitext, and unfinished ones have a checkpoint. The cache is committed,
-so pass `--rerun` to measure on your machine. With the checkpoints in place, `--rerun .speed` only times generation.
+so delete it to measure on your machine. With the checkpoints in place, `--rerun .speed` times generation again.
 """
 
 from __future__ import annotations
@@ -129,9 +129,7 @@ def report_comparison(report: Report, ours: Result, theirs: Result) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument(
-        "--data", type=Path, required=True, help="folder with train.txt, valid.txt and test.txt (or .gz)"
-    )
+    parser.add_argument("--data", type=Path, required=True, help="the folder with the three splits of WikiText-2")
     parser.add_argument("--checkpoints", type=Path, default=ROOT / "build" / "wikitext", help="default: build/wikitext")
     parser.add_argument("--until", choices=STAGES, default=STAGES[-1], help="the last stage to run")
     parser.add_argument("--kinds", nargs="+", choices=get_args(Kind), default=get_args(Kind), help="default: all")

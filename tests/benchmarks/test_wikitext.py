@@ -80,9 +80,12 @@ def test_resumed_training_is_bit_identical(kind: Kind, tmp_path: Path) -> None:
     assert all(map(torch.equal, original.model.parameters(), resumed.model.parameters()))
 
 
-def test_other_text_is_refused(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["test.txt", "wiki.test.tokens"])
+def test_other_text_is_refused(tmp_path: Path, name: str) -> None:
+    with pytest.raises(ValueError, match="there is no folder"):
+        read_split(tmp_path / "missing", "test")
     with pytest.raises(ValueError, match=r"has no test\.txt"):
         read_split(tmp_path, "test")
-    (tmp_path / "test.txt").write_bytes(TEXT)
+    (tmp_path / name).write_bytes(TEXT)
     with pytest.raises(ValueError, match="not from wikitext-2-v1"):
         read_split(tmp_path, "test")

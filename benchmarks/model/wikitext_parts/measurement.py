@@ -42,12 +42,13 @@ GENERATED_BYTES, TIMING_REPEATS = 1024, 5
 
 
 def read_split(folder: Path, split: str) -> bytes:
-    """Read `SPLIT.txt` or `SPLIT.txt.gz`. Raise `ValueError` unless it is that split of tokenized WikiText-2."""
-    path = next((path for name in (f"{split}.txt", f"{split}.txt.gz") if (path := folder / name).is_file()), None)
+    """Read a split's file. Raise `ValueError` unless it is that split of tokenized WikiText-2."""
+    if not folder.is_dir():
+        raise ValueError(f"there is no folder {folder.resolve()}. Pass the folder with the three splits of WikiText-2")
+    names = f"{split}.txt", f"{split}.txt.gz", f"wiki.{split}.tokens"
+    path = next((folder / name for name in names if (folder / name).is_file()), None)
     if path is None:
-        raise ValueError(
-            f"{folder} has no {split}.txt or {split}.txt.gz. docs/how-to/wikitext.md shows how to download them"
-        )
+        raise ValueError(f"{folder} has no {' or '.join(names)}. docs/how-to/wikitext.md shows how to download them")
     text = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
     if not hashlib.sha256(text).hexdigest().startswith(SHA256_PREFIXES[split]):
         raise ValueError(
