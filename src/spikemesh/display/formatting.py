@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import unicodedata
 from collections.abc import Sequence
 
@@ -37,7 +36,7 @@ def format_percent(fraction: float | None, decimals: int = 1) -> str:
 
 
 def format_three_digits(value: float) -> str:
-    return f"{value:.{max(0, 2 - (math.floor(math.log10(value)) if value >= 1 else 0))}f}"
+    return f"{value:.{2 if value < 9.995 else 1 if value < 99.95 else 0}f}"
 
 
 def draw_sparkline(values: Sequence[float]) -> str:
