@@ -21,6 +21,7 @@ from spikemesh.train import (
 )
 from spikemesh.train.data.corpus import INTERLEAVE_STEPS, TBPTTBatch, sample_tbptt_batch
 from spikemesh.train.data.documents import Bytes, ConcatenatedText, Text, find_document_starts, read_sequences
+from spikemesh.train.memory import count_carried_state_bytes
 from spikemesh.train.step import forward_with_resets
 from spikemesh.train.trainer import StepStatistics
 
@@ -146,3 +147,11 @@ def test_restart_continues_from_initial_neuron_state(
     _, continued_loss, _ = compute_losses(0, INTERLEAVE_STEPS, 1)
     (restarted_loss,) = compute_losses(INTERLEAVE_STEPS)
     assert continued_loss != restarted_loss == pytest.approx(continued_loss, abs=0.2)
+
+
+@pytest.mark.parametrize("config", CONFIGS, ids=["classic", "burst"])
+def test_memory_estimate_counts_the_carried_states(config: ModelConfig) -> None:
+    state = SpikingLM(config).initial_state(INTERLEAVE_STEPS * 4)
+    tensors = state.last_tokens, *state.potentials.values(), *state.delay_buffers.values(), *state.fast_weights.values()
+    estimates = [count_carried_state_bytes(config.graph, TrainConfig(batch_size=4, tbptt_sequences=n)) for n in (1, 5)]
+    assert estimates == [0, sum(tensor.nbytes for tensor in tensors)]

@@ -37,7 +37,7 @@ import numpy.typing as npt
 
 from spikemesh.coordinates import TensorSpec
 from spikemesh.errors import InvalidData
-from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS
+from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS, HEAD_STATE_SIZE
 from spikemesh.kernels.spiking.ngrams import LINE, WORD, context_length, lookup_rows
 from spikemesh.snn.connectivity import COPY_WINDOW, compute_delay_bounds, sample_permutation
 
@@ -93,6 +93,11 @@ class Population:
     def num_heads(self) -> int:
         """The number of fast-weight heads."""
         return self.size // HEAD_DIM if self.fast_weights else 0
+
+    @property
+    def state_size(self) -> int:
+        """The number of potentials, delayed spikes and fast weights that are carried from one token to the next."""
+        return self.size * self.num_axon_delays + self.num_heads * HEAD_STATE_SIZE
 
     def delays(self) -> npt.NDArray[np.int64]:
         """Return each neuron's axonal delay in tokens, [size]."""

@@ -106,9 +106,7 @@ def estimate_size(preset: Preset) -> SizeEstimate:
         file_bytes={kind: _count_file_bytes(graph, kind) for kind in formats},
         inference_bytes={kind: _estimate_inference_bytes(graph, kind) for kind in formats},
         train_bytes=estimate_cpu_volunteer_bytes(graph, config),
-        gpu_bytes=estimate_device_bytes(
-            graph, config.seq_len, compiled=False, half=True, moment_bits=config.moment_bits
-        ),
+        gpu_bytes=estimate_device_bytes(graph, config, compiled=False, half=True),
         gpu_host_bytes=PROCESS_BYTES + estimate_host_bytes(num_parameters, has_gpu=True),
         follower_bytes=FOLLOWER_PROCESS_BYTES + estimate_host_bytes(num_parameters),
         folder_bytes=footprint.estimate_folder_bytes(),

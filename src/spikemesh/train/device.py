@@ -65,11 +65,11 @@ class DevicePlan:
         """Estimate the peak memory on the device during a step."""
         return estimate_device_bytes(
             graph,
-            self.micro_batch * config.seq_len,
+            config,
             compiled=self.is_compiled,
+            micro_batch=self.micro_batch,
             half=self.precision != "fp32",
             checkpointing=self.checkpointing,
-            moment_bits=config.moment_bits,
         )
 
     def __str__(self) -> str:

@@ -12,6 +12,7 @@ from spikemesh.models.graph import VOCAB_SIZE, Graph
 from spikemesh.snn.connectivity import COPY_WINDOW
 from spikemesh.system import keep_freed_memory
 from spikemesh.train.config import TrainConfig
+from spikemesh.train.data.corpus import INTERLEAVE_STEPS
 
 PROCESS_BYTES = 330_000_000
 """The memory of a volunteer's process with torch loaded and no model."""
@@ -51,7 +52,7 @@ def estimate_host_bytes(num_parameters: int, *, has_gpu: bool = False) -> int:
 
 def estimate_cpu_volunteer_bytes(graph: Graph, config: TrainConfig) -> int:
     """Estimate all the memory of a volunteer that trains on a CPU, one sequence at a time."""
-    device_bytes = estimate_device_bytes(graph, config.seq_len, compiled=True, moment_bits=config.moment_bits)
+    device_bytes = estimate_device_bytes(graph, config, compiled=True)
     return PROCESS_BYTES + estimate_host_bytes(graph.num_parameters) + device_bytes
 
 
@@ -72,33 +73,43 @@ def estimate_moment_bytes(graph: Graph, moment_bits: int) -> int:
     return 2 * sum(sizes) + FLOAT_MOMENT_BYTES * (num_blocks + graph.num_parameters - sum(sizes))
 
 
+def count_carried_state_bytes(graph: Graph, config: TrainConfig) -> int:
+    """Return the size of the neuron states that truncated backpropagation through time keeps between steps."""
+    if config.tbptt_sequences == 1:
+        return 0
+    num_floats = VOCAB_SIZE + sum(population.state_size for population in graph.populations.values())
+    return INTERLEAVE_STEPS * config.batch_size * (4 * num_floats + 8 * graph.history_length)
+
+
 def estimate_device_bytes(
     graph: Graph,
-    num_tokens: int,
+    config: TrainConfig,
     *,
     compiled: bool,
+    micro_batch: int = 1,
     half: bool = False,
     checkpointing: bool = False,
-    moment_bits: int = 32,
 ) -> int:
-    """Estimate the peak memory of weights, gradients, Adam's moments and activations during a training step.
+    """Estimate the peak memory of weights, gradients, Adam's moments, neuron states and activations during a step.
 
     Args:
         graph: The model's graph.
-        num_tokens: The tokens in one micro-batch.
+        config: The training options.
         compiled: True for a CPU with the compiled kernels, and False for plain torch, as on a GPU.
+        micro_batch: The sequences in one forward pass.
         half: Whether matrix products use 16-bit floats.
         checkpointing: Whether the backward pass recomputes each block's activations.
-        moment_bits: The bits per Adam moment, 32 or 8. See `select_quantized`.
     """
-    num_bytes = DEVICE_BYTES_PER_PARAMETER * graph.num_parameters + estimate_moment_bytes(graph, moment_bits)
+    num_bytes = DEVICE_BYTES_PER_PARAMETER * graph.num_parameters + estimate_moment_bytes(graph, config.moment_bits)
+    num_bytes += count_carried_state_bytes(graph, config)
     if not compiled:
-        quantized = select_quantized(graph, moment_bits)
+        quantized = select_quantized(graph, config.moment_bits)
         for name in graph.fan_ins:  # Float32 moments are dense like their matrix, but 8-bit moments are not.
             weight_bytes = DEVICE_BYTES_PER_MASKED_WEIGHT + (0 if name in quantized else FLOAT_MOMENT_BYTES)
             num_bytes += weight_bytes * math.prod(graph.tensor_shapes[name])
     if half and not checkpointing:
         num_bytes += 2 * graph.num_parameters  # The backward pass keeps a 16-bit copy of each matrix.
+    num_tokens = micro_batch * config.seq_len
     return num_bytes + num_tokens * _estimate_token_bytes(graph, compiled, 2 if half else 4, checkpointing)
 
 
