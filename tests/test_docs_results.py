@@ -205,9 +205,14 @@ PHRASES = {
     "needs {} % of the operations": ("wikitext:ratio.1M.operations", "%"),
     "its loss is {} times as high, which": ("wikitext:ratio.1M.loss", ".3f"),
     "with aids runs at {} bytes/s": ("wikitext:aided.1M.generation_bound", ",.0f"),
+    "Its {} MB file shrinks to {} MB with int8": ("wikitext:best.{float,int8}.file", "MB"),
+    "to {} MB with int4": ("wikitext:best.int4.file", "MB"),
+    "int8 weights ({} bpb)": ("wikitext:best.int8.loss", "bpb"),
+    "int4 weights ({} bpb)": ("wikitext:best.int4.loss", "bpb"),
 }
 
 WIKITEXT_ROWS = {
+    "Spiking, 10 M (`base`, three epochs)": "best.float",
     **{f"Spiking, {size} M": f"spiking.{size}M" for size in (0.25, 1, 4)},
     **{f"Transformer with aids, {size} M": f"aided.{size}M" for size in (0.25, 1)},
     **{f"Plain transformer, {size} M": f"plain.{size}M" for size in (0.25, 1)},

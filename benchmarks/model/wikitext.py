@@ -2,7 +2,7 @@
 
     tune    Search hyperparameters at 0.25 M parameters, on the validation split (3.7 CPU hours).
     sizes   Train each kind of model at each size for one epoch, and score the test split (2 CPU hours).
-    best    Train the preset `base` for three epochs with `spikemesh join`, and score its exports (4.5 CPU hours).
+    best    Train the preset `base` for three epochs with `spikemesh join`, and score its exports (3 CPU hours).
 
 The "aided" transformer has the spiking model's n-gram tables and copy head, and the "plain" one does not. Each job uses
 one core, and the best model uses one thread per job. An interrupted command resumes within minutes of where it stopped:
