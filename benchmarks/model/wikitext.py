@@ -5,7 +5,7 @@
     best    Train the preset `base` for three epochs with `spikemesh join`, and score its exports (3 CPU hours).
 
 The "aided" transformer has the spiking model's n-gram tables and copy head, and the "plain" one does not. Each job uses
-one core, and the best model uses one thread per job. An interrupted command resumes within minutes of where it stopped:
+one core, but the best model uses `--jobs` cores. An interrupted command resumes within minutes of where it stopped:
 finished runs are cached in benchmarks/results/wikitext, and unfinished ones have a checkpoint. The cache is committed,
 so delete it to measure on your machine. With the checkpoints in place, `--rerun .speed` times generation again.
 """
