@@ -110,7 +110,7 @@ def keep_freed_memory(max_block_bytes: int = 1 << 30) -> bool:
     By default glibc returns every freed block above 32 MB to the OS. Each training step must then get the memory for
     its activations from the OS again, which can nearly double the step time. This function makes glibc keep freed
     blocks. It also makes all threads share one heap (arena), because a per-thread heap always returns freed blocks
-    above 64 MB to the OS. See decision 013 in docs/decisions.
+    above 64 MB to the OS.
 
     The function also makes torch use huge pages, which speeds up access to large tensors. One neuron's activations at
     successive time steps lie kilobytes apart, so with 4 KiB pages each access would miss the CPU's address cache (TLB).

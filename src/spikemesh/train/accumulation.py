@@ -2,6 +2,7 @@
 
 Both failures have the same remedy: discard the gradient, adjust one setting, and compute the same batch again. Weights,
 optimizer moments and carried neuron state do not change until a gradient is complete, so no work is lost.
+`torch.amp.GradScaler` is not used, because it skips the batch that overflowed.
 
 Shape letters: B is the batch size and L is the sequence length.
 """
