@@ -62,7 +62,6 @@ LAYERS: Mapping[str, Layer] = {
         "a model needs no network, and no file but its own",
         "config coordinates kernels codec files outer snn",
         "numpy torch msgspec",
-        "nir",
     ),
     "inference": _layer("the event engine runs without torch", "kernels models snn", "numpy", "torch"),
     "train": _layer(
@@ -115,7 +114,6 @@ LAYERS: Mapping[str, Layer] = {
         "kernels coordinates crdt codec files store transport snn models inference train checkpoint node sim run "
         "huggingface display dashboard demo",
         "torch numpy msgspec typer rich",
-        "nir",
     ),
     "__init__": _layer("importing the package must be cheap", "checkpoint display huggingface integrations models run"),
     "__main__": _layer("the entry point only starts the command line", "cli"),

@@ -117,15 +117,13 @@ for name in ("a", "b"):
 def test_model_family_trains_merges_generates_and_exports(project: Project, tmp_path: Path) -> None:
     (project.path / "family.toml").write_text("[train]\nbatch_size = 2\nseq_len = 16\ninner_steps = 2\n")
     project.run_python("-c", TRAIN_TWO_MODELS)
-    merged, graph = tmp_path / "merged.safetensors", tmp_path / "model.nir"
+    merged = tmp_path / "merged.safetensors"
     for name in "ab":
         project.run_cli("export", name, "-o", tmp_path / f"{name}.safetensors")
     project.run_cli("merge", tmp_path / "a.safetensors", tmp_path / "b.safetensors", "-o", merged)
     for options in ([], ["--quantize", "int4"]):
         text = project.run_cli("generate", merged, *options)
         assert text.startswith("def ") and len(text) > 100
-    project.run_cli("export", merged, "--format", "nir", "-o", graph)
-    assert graph.stat().st_size > 10_000
 
 
 def test_nodes_converge_through_the_sync_backend_alone(project: Project, tmp_path: Path) -> None:

@@ -135,7 +135,7 @@ def test_merging_inference_and_help_need_no_other_packages(inputs: list[Path], t
         ["unmerge", adapted, loras[0], "-o", tmp_path / "back.safetensors"],
         ["init", "--show", "nano"],
         ["inspect", "--preset", "nano"],
-        ["generate", model, "--length", "2", "--quantize", "int8", "--datastore", __file__],
+        ["generate", model, "--length", "2", "--quantize", "int8"],
         ["eval", model, "--data", __file__],
         ["watch", model, "--length", "2", "--quantize", "int8"],
         ["export", model, "-o", tmp_path / "dense.safetensors", "--dense"],

@@ -20,15 +20,10 @@ Shapes: B batch, L tokens.
 from __future__ import annotations
 
 import argparse
-import os
 import statistics
-import subprocess
-import sys
-import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -37,16 +32,15 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from benchmarks.common.instruction_sets import INSTRUCTION_SETS, run_per_instruction_set, target_if_simd
+from benchmarks.common.instruction_sets import run_per_instruction_set, target_if_simd
 from benchmarks.common.report import Report, Spread
-from spikemesh.codec import write_tensors
-from spikemesh.inference import EventEngine, compute_engine_loss
+from spikemesh.inference import EventEngine
 from spikemesh.inference.engine import WeightFormat
 from spikemesh.kernels import instruction_set
-from spikemesh.models import ClassicConfig, SpikingLM, build_model_metadata, initialize, to_dense_tensors
+from spikemesh.models import ClassicConfig, SpikingLM, initialize, to_dense_tensors
 from spikemesh.run.config.presets import PRESET_NAMES, load_preset
 from spikemesh.snn import lif_step
-from spikemesh.train import AdamW, Corpus, sample_batch, take_eval_sequences, train_step
+from spikemesh.train import Corpus, sample_batch
 
 FORMATS: tuple[WeightFormat, ...] = ("float", "int8", "int4")
 SYNAPSE_BYTES = {"float": 6.0, "int8": 3.0, "int4": 2.5}
@@ -293,71 +287,6 @@ def _report_bytes(
     )
 
 
-def measure_quantization(report: Report, corpus: Corpus, num_steps: int) -> SpikingLM:
-    """Briefly train `classic-nano`, report its held-out loss in each weight format, and return the model."""
-    config, train_config, _ = load_preset("classic-nano")
-    train_config = train_config.replace(num_rounds=num_steps, inner_steps=1)
-    text = corpus.get_shard(0, 4)
-    batch_shape = {"batch_size": train_config.batch_size, "seq_len": train_config.seq_len}
-    model = initialize(config, sample_batch(text, seed=0, step=0, batch_size=16, seq_len=128)[:, :-1], seed=0)
-    optimizer = AdamW(model, train_config)
-    for step in range(num_steps):
-        sequences = torch.from_numpy(sample_batch(text, seed=0, step=step, **batch_shape))
-        train_step(model, optimizer, sequences, train_config.lr_at(step / num_steps), train_config)
-    sequences = take_eval_sequences(corpus.held_out_text, num_bytes=LOSS_BYTES, seq_len=1024)
-    losses = {}
-    for kind in FORMATS:
-        losses[kind] = compute_engine_loss(EventEngine(config, to_dense_tensors(model), weight_format=kind), sequences)
-        note = f"{losses[kind] - losses['float']:+.4f} relative to float"
-        report.record(f"classic-nano.loss.{kind}", losses[kind], "nats per held-out byte", note=note)
-    session = EventEngine(config, to_dense_tensors(model)).new_session(32)
-    for token in sequences[:32, :256].T:
-        session.step(token)
-    rates = session.rates()
-    report.record(
-        "classic-nano.rate.lowest",
-        min(rates.values()),
-        "spikes per neuron and token",
-        note="among the populations, after training",
-    )
-    report.record(
-        "classic-nano.rate.highest",
-        max(rates.values()),
-        "spikes per neuron and token",
-        note="among the populations, after training",
-    )
-    return model
-
-
-def measure_first_byte(report: Report, model: SpikingLM, num_runs: int = 5) -> None:
-    """Time `spikemesh generate` from process start to the first byte, with the event engine and with torch."""
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder, "model.safetensors")
-        path.write_bytes(write_tensors(to_dense_tensors(model), build_model_metadata(model.config)))
-        seconds: dict[str, list[float]] = {"engine": [], "torch": []}
-        for _ in range(num_runs):
-            for name, kernels in (("engine", instruction_set), ("torch", "numpy")):
-                seconds[name].append(_time_first_byte(path, kernels))
-    times = {name: statistics.median(values) for name, values in seconds.items()}
-    report.record("first_byte.engine", times["engine"], "s", note=f"torch: {times['torch']:.2f} s")
-    report.record(
-        "first_byte.ratio", times["torch"] / times["engine"], "times as fast", note="compared with generating in torch"
-    )
-
-
-def _time_first_byte(path: Path, kernels: str) -> float:
-    prompt = "def "
-    command = [sys.executable, "-m", "spikemesh", "generate", str(path), "--prompt", prompt, "--length", "20"]
-    start = time.perf_counter()
-    with subprocess.Popen(command, stdout=subprocess.PIPE, env=os.environ | {"SPIKEMESH_KERNELS": kernels}) as process:
-        assert process.stdout is not None
-        process.stdout.read(len(prompt) + 1)
-        seconds = time.perf_counter() - start
-        process.stdout.read()
-    assert process.returncode == 0
-    return seconds
-
-
 def measure(report: Report) -> None:
     arguments = report.arguments
     torch.set_num_threads(1)
@@ -366,13 +295,10 @@ def measure(report: Report) -> None:
     report.record("kernels", instruction_set, "instruction set", note="")
     with torch.no_grad():
         measure_speed(report, config, corpus, arguments.rounds)
-    if report.instruction_set == INSTRUCTION_SETS[0]:
-        measure_first_byte(report, measure_quantization(report, corpus, arguments.steps))
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--preset", choices=PRESET_NAMES, default="classic-140m")
     parser.add_argument("--rounds", type=int, default=30, help="timed rounds")
-    parser.add_argument("--steps", type=int, default=240, help="training steps of the model whose loss is measured")
     return run_per_instruction_set(__file__, parser, measure)

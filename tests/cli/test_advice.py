@@ -116,8 +116,8 @@ def test_hugging_face_model_leads_to_transformers(run: Run, tmp_path: Path, weig
 def test_column_is_recommended_only_where_it_works(run: Run, tmp_path: Path) -> None:
     model, table = SpikingLM(ClassicConfig(d_model=8, d_ff=8)).save_pretrained(tmp_path), tmp_path / "rows.jsonl"
     table.write_text("".join(f'{{"body": "row {number} of the table"}}\n' for number in range(99)))
-    generate = ("generate", model, "--length", "2", "--datastore", table)
-    assert "--column" in run(*generate)[2] and run(*generate, "--column", "body")[0] == 0
+    evaluate = ("eval", model, "--data", table)
+    assert "--column" in run(*evaluate)[2] and run(*evaluate, "--column", "body")[0] == 0
     for command in (
         ("merge", model, model, "-o", tmp_path / "out.safetensors", "--calibrate", table),
         ("demo", "--folder", tmp_path / "demo", "--data", table),

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import numpy as np
 import pytest
-import torch
 
 from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
-from spikemesh.models import ClassicConfig, SpikingLM, build_model_metadata, to_dense_tensors
+from spikemesh.models import build_model_metadata, to_dense_tensors
 from spikemesh.run.model_file import load_model_file
 from tests.cli.conftest import Run
 from tests.cli.test_model_files import CONFIG, parents
@@ -54,28 +52,6 @@ def test_quantized_file_is_not_quantized_again(run: Run, source: Path, tmp_path:
     assert not other.exists()
 
 
-def test_block_sparse_nir_has_the_matrices_of_the_torch_model(run: Run, tmp_path: Path) -> None:
-    nir = pytest.importorskip("nir", reason="pip install '.[nir]'")
-    model = SpikingLM(CONFIG.replace(block_sparse=True))
-    layer = model.get_submodule("blocks.0.w_in")
-    layer.reset_parameters()
-    assert run("export", model.save_pretrained(tmp_path), "-o", tmp_path / "out.nir", "--format", "nir")[0] == 0
-    expected = layer.to_matrix()[:, model.get_submodule("blocks.0.stream.shuffle").inverse]
-    np.testing.assert_array_equal(nir.read(tmp_path / "out.nir").nodes["blocks_0_w_in"].weight, expected.detach())
-
-
-@pytest.mark.parametrize(("form", "size"), [("nir", 256), ("nir-core", 2 * 32)])
-def test_nir(run: Run, source: Path, tmp_path: Path, form: str, size: int) -> None:
-    nir = pytest.importorskip("nir", reason="pip install '.[nir]'")
-    out = tmp_path / "out.nir"
-    code, output, _ = run("export", source, "-o", out, "--format", form)
-    assert code == 0 and "SpikingJelly and snnTorch" in output
-    graph = nir.read(out)
-    (input_node,) = graph.inputs.values()
-    assert input_node.input_type["input"].tolist() == [size]
-    assert json.loads(graph.metadata["spikemesh.model"]) == {"family": "classic", **CONFIG.to_dict()}
-
-
 def test_overwrite_requires_force(run: Run, source: Path, tmp_path: Path) -> None:
     before = source.read_bytes()
     (folder := tmp_path / "folder.safetensors").mkdir()
@@ -102,9 +78,7 @@ def test_non_model_file_is_rejected(run: Run, tmp_path: Path) -> None:
         ("-o m.h5", "Name it m.safetensors"),
         ("-o m/", "Name it m.safetensors"),
         ("-o .", "Name it model.safetensors"),
-        ("-o m.nir", "Name it m.safetensors, or pass --format nir"),
-        ("-o m.safetensors --format nir-core", "Name it m.nir, or pass --format safetensors"),
-        ("-o m.nir --format nir-core --dense", "applies only to --format safetensors"),
+        ("-o m --format hf --dense", "applies only to --format safetensors"),
     ],
 )
 def test_output_must_match_the_format(
@@ -114,23 +88,3 @@ def test_output_must_match_the_format(
     monkeypatch.chdir(folder)
     code, _, err = run("export", source, *options.split())
     assert code == 2 and advice in " ".join(err.split()) and not any(folder.iterdir())
-
-
-@pytest.mark.parametrize("simulator", [pytest.param("spikingjelly", marks=pytest.mark.long), "snntorch"])
-def test_documented_simulators_run_the_core_but_not_the_whole_model(run: Run, tmp_path: Path, simulator: str) -> None:
-    for package in ("nirtorch", simulator):
-        pytest.importorskip(package, reason="make develop")
-    from examples import run_nir
-
-    torch.manual_seed(0)
-    model = SpikingLM(ClassicConfig(d_model=4, d_ff=4, num_layers=2, density=0.5))
-    for name, parameter in model.named_parameters():
-        parameter.data.normal_(std=0.5 if name.endswith("threshold") else 1)  # Some thresholds are negative.
-    source, tokens = model.save_pretrained(tmp_path), torch.randint(256, (60,))
-    for form in ("nir", "nir-core"):
-        assert run("export", source, "-o", tmp_path / f"{form}.nir", "--format", form)[0] == 0
-    load, expected = run_nir.LOADERS[simulator], run_nir.run_model(model, tokens)
-    assert 0.1 < expected.mean() < 0.9
-    assert torch.equal(run_nir.run_graph(load(tmp_path / "nir-core.nir"), model, tokens), expected)
-    with pytest.raises((ValueError, AssertionError), match=r"Delay|all neurons"):
-        load(tmp_path / "nir.nir")

@@ -61,9 +61,4 @@ def test_all_subcommands_support_family(
     texts = {run_ok("generate", model, "--length", "40", "--temperature", "0") for model in (merged, calibrated)}
     assert all(len(written) > 20 for written in texts)
 
-    nir = tmp_path / "model.nir"
-    code, _, err = run("export", folders[0], "-o", nir, "--format", "nir")
-    assert nir.exists() == (code == 0)
-    assert code == 0 or "which NIR cannot express" in err
-
     run_ok("init", tmp_path / "next", "--from", folders[0])

@@ -14,12 +14,10 @@ import numpy as np
 import pytest
 import torch
 
-import spikemesh
-from spikemesh import kernels, merge
+from spikemesh import merge
 from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
-from spikemesh.errors import DataError, InvalidData
+from spikemesh.errors import InvalidData
 from spikemesh.inference import generate
-from spikemesh.kernels import native
 from spikemesh.models import ClassicConfig, initialize, measure_spike_rates
 from spikemesh.outer import Layout
 from spikemesh.run.model_file import calibrate_model_file, load_model_file
@@ -64,32 +62,6 @@ def test_generate_reads_a_model_file(run: Run, parents: list[Path]) -> None:
     assert (code, out) == (0, "class " + expected.decode(errors="replace") + "\n")
 
 
-def test_generate_with_datastore(run: Run, parents: list[Path], tmp_path: Path) -> None:
-    notes = tmp_path / "notes"
-    notes.mkdir()
-    (notes / "harbour.txt").write_bytes(b"The password of the harbour is heron.\r\nAsk for Ada.\r\n")
-    (notes / "picture.png").write_bytes(bytes(range(256)) * 9)
-    command = ("generate", parents[0], "--prompt", "The password of the harbour is", "--stop", "Ada")
-    code, out, err = run(*command, "--datastore", notes)
-    assert (code, out) == (0, "The password of the harbour is heron.\nAsk for \n")
-    assert err.startswith("left out of the datastore: picture.png: binary") and len(err.splitlines()) == 1
-    assert "heron" not in run(*command)[1]
-    assert spikemesh.generate(parents[0], "the harbour is", temperature=0, num_bytes=6, datastore=notes) == " heron"
-    with pytest.raises(DataError, match="dataset path is empty"):
-        spikemesh.generate(parents[0], datastore="")
-    code, out, err = run(*command, "--datastore", tmp_path / "nowhere")
-    assert (code, out) == (8, "") and "nowhere" in err
-
-
-def test_datastore_larger_than_memory_is_rejected(
-    run: Run, parents: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "text").write_bytes(b"So much of it. " * 200_000)
-    monkeypatch.setattr("spikemesh.run.model_file.available_memory_bytes", lambda: 50 << 20)
-    code, out, err = run("generate", parents[0], "--datastore", tmp_path / "text")
-    assert (code, out) == (8, "") and "memory allows at most 1.09 MB" in err
-
-
 def test_prompts_file_has_one_prompt_per_line(
     run: Run, parents: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -112,7 +84,7 @@ def test_terminal_output_is_whole_characters_without_control_codes(run: Run, mon
     pieces = list[str]()
     monkeypatch.setattr("spikemesh.inference.sample", written)
     monkeypatch.setattr("spikemesh.cli.commands.generate.read_model", lambda *_: (None, None))
-    monkeypatch.setattr("spikemesh.cli.commands.generate.make_inference_model", lambda *_: None)
+    monkeypatch.setattr("spikemesh.inference.EventEngine", lambda *_, **__: None)
     monkeypatch.setattr(sys, "stdout", SimpleNamespace(isatty=lambda: True, write=pieces.append, flush=lambda: None))
     run("generate", ".", "--prompt", ">")
     assert [piece for piece in pieces if piece] == [">", *"é\ufffd[2J€\ufffd.\ufffd", "\n"]
@@ -187,7 +159,6 @@ def test_generate_quantizes(run: Run, parents: list[Path]) -> None:
     assert run("generate", parents[0], "--quantize", "int2")[0] == 2
 
 
-@pytest.mark.skipif(native is None, reason="without compiled kernels, generation uses torch")
 def test_generate_loads_no_torch(parents: list[Path]) -> None:
     code = (
         "import sys\n"
@@ -198,11 +169,3 @@ def test_generate_loads_no_torch(parents: list[Path]) -> None:
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S, check=False)
     assert result.returncode == 0, result.stderr
-
-
-def test_generate_runs_on_torch_without_kernels(run: Run, parents: list[Path], monkeypatch: pytest.MonkeyPatch) -> None:
-    arguments = ("generate", parents[0], "--length", "40", "--seed", "2")
-    expected = run(*arguments)
-    monkeypatch.setattr(kernels, "native", None)
-    monkeypatch.setattr("spikemesh.inference.engine.EventEngine", None)
-    assert run(*arguments) == expected

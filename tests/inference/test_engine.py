@@ -18,7 +18,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from spikemesh.errors import InvalidData
-from spikemesh.inference import EventEngine, compute_engine_loss, generate
+from spikemesh.inference import EventEngine, generate, score_documents
 from spikemesh.inference.engine import Tensors, WeightFormat
 from spikemesh.inference.sampling import sample_token
 from spikemesh.models import FAMILIES, ClassicConfig, SpikingLM, initialize, measure_spike_rates, to_dense_tensors
@@ -175,11 +175,14 @@ def test_sampled_text_matches_torch_for_same_seed(trained: SpikingLM) -> None:
 
 def test_loss_matches_torch_and_quantization_costs_little(trained: SpikingLM) -> None:
     sequences = TEXT[10_000 : 10_000 + 40 * 65].reshape(40, 65).astype(np.int64)
-    expected, tensors = evaluate_loss(trained, sequences), to_dense_tensors(trained)
-    losses = [
-        compute_engine_loss(EventEngine(trained.config, tensors, weight_format=weight_format), sequences)
-        for weight_format in FORMATS
-    ]
+    sequences[:, 0] = ord("\n")  # Scoring predicts a document's first byte from a newline.
+    documents = [bytes(sequence[1:].tolist()) for sequence in sequences]
+    expected = evaluate_loss(trained, sequences)
+    losses = []
+    for weight_format in FORMATS:
+        engine = EventEngine(trained.config, to_dense_tensors(trained), weight_format=weight_format)
+        score = score_documents(engine, documents)
+        losses.append(score.total_nats / score.num_bytes)
     assert expected < 3.2, "the model must be trained"
     for loss, tolerance in zip(losses, (1e-3, 0.02, 0.2), strict=True):
         assert loss == pytest.approx(expected, abs=tolerance)

@@ -150,7 +150,7 @@ def test_commands_use_the_unit_of_the_loss_or_say_what_they_need(tmp_path: Path,
     ):
         code, _, err = run(*command)
         assert code == 3 and "needs one of spikemesh's own spiking models" in err, command
-    for options in (["out.nir", "--format", "nir"], ["out.safetensors", "--quantize", "int8"]):
+    for options in (["out", "--format", "hf"], ["out.safetensors", "--quantize", "int8"]):
         code, _, err = run("export", folder, "-o", tmp_path / options[0], *options[1:])
         assert code == 2 and "Omit --format and --quantize" in " ".join(err.split())
 

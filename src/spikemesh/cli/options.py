@@ -60,8 +60,7 @@ EVAL_DATA_HELP = (
     "`rollback` measure the loss. Default: the held-out part of the dataset."
 )
 PROMPT_OPTION = typer.Option(help='Text for the model to continue. Default: "def ".', show_default=False)
-TEMPERATURE_HELP = "Sampling temperature. 0 always picks the most likely byte."
-TEMPERATURE_OPTION = typer.Option(min=0.0, help=TEMPERATURE_HELP)
+TEMPERATURE_OPTION = typer.Option(min=0.0, help="Sampling temperature. 0 always picks the most likely byte.")
 SEED_OPTION = typer.Option(min=0, max=MAX_SEED, help="Sampling seed. The same seed gives the same text.")
 
 

@@ -24,7 +24,8 @@ from spikemesh.models.graph import VOCAB_SIZE
 from spikemesh.models.weights import expand_tensor
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.evaluation import Evaluation, evaluate_weights
-from spikemesh.run.model_file import get_default_temperature, read_model_and_run
+from spikemesh.run.generation import DEFAULT_TEMPERATURE
+from spikemesh.run.model_file import read_model_and_run
 from spikemesh.train import DocumentStream
 
 if TYPE_CHECKING:
@@ -116,7 +117,7 @@ def export_hf(
 def _check_destination(out: Path, *, force: bool) -> None:
     if not out.parent.is_dir():
         raise CheckpointError(f"The folder {out.parent} does not exist. Create it, or choose another output path.")
-    if out.is_file() or out.suffix in (".safetensors", ".nir"):
+    if out.is_file() or out.suffix == ".safetensors":
         raise CheckpointError(f"a Hugging Face model is a folder, but {out} names a file. Choose another name.")
     if out.resolve() == Path.cwd():
         raise CheckpointError("the export cannot replace the current folder. Name a new folder, such as my-model.")
@@ -178,8 +179,7 @@ def _describe_part(part: Population | Projection) -> dict[str, Any]:
 
 def _build_generation_config() -> dict[str, Any]:
     """Return the sampling defaults of `spikemesh generate`."""
-    temperature = get_default_temperature(has_datastore=False)
-    sampling = {"do_sample": True, "temperature": temperature, "top_k": 0}
+    sampling = {"do_sample": True, "temperature": DEFAULT_TEMPERATURE, "top_k": 0}
     return {**TOKEN_IDS, **sampling, "suppress_tokens": [*SPECIAL_IDS.values()]}
 
 

@@ -1,4 +1,4 @@
-"""Run trained models without torch: an event-driven engine, text sampling and retrieval from a reference text."""
+"""Run trained models without torch: an event-driven engine, text sampling and scoring."""
 
 import lazy_loader
 

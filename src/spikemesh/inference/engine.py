@@ -31,14 +31,13 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.inference.network import Tensors, build_network
-from spikemesh.kernels.spiking.event_network import NUM_LANES, get_values
+from spikemesh.kernels.spiking.event_network import get_values
 from spikemesh.kernels.spiking.events import EventRunner, EventState, TracingEventRunner
 from spikemesh.models.config import ModelConfig
 from spikemesh.models.graph import VOCAB_SIZE
 from spikemesh.models.quantization import WeightFormat
-from spikemesh.progress import SILENT, Progress
 
-__all__ = ["EventEngine", "Session", "Tensors", "TracingSession", "WeightFormat", "compute_engine_loss"]
+__all__ = ["EventEngine", "Session", "Tensors", "TracingSession", "WeightFormat"]
 
 Floats = npt.NDArray[np.float32]
 
@@ -209,20 +208,3 @@ class TracingSession(Session):
                 distances, added = copies
                 row[position - distances] = added
         return logits
-
-
-def compute_engine_loss(
-    engine: EventEngine, sequences: npt.NDArray[np.integer[Any]], progress: Progress = SILENT
-) -> float:
-    """Return the mean loss in nats per byte on `sequences` [count, L + 1], each starting from the initial state."""
-    total = 0.0
-    progress.begin("measuring the held-out loss", sequences[:, 1:].size, "bytes of text")
-    for start in range(0, len(sequences), NUM_LANES):
-        rows = sequences[start : start + NUM_LANES]
-        session = engine.new_session(len(rows))
-        for tokens, targets in zip(rows.T[:-1], rows.T[1:], strict=True):
-            logits = session.step(tokens).astype(np.float64)
-            logits -= logits.max(axis=1, keepdims=True)
-            total -= float((logits[np.arange(len(rows)), targets] - np.log(np.exp(logits).sum(axis=1))).sum())
-            progress.advance(len(rows))
-    return total / sequences[:, 1:].size

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.inference.datastore import MAX_MATCH, Datastore
 from spikemesh.inference.engine import EventEngine, Session
 
 if TYPE_CHECKING:
@@ -47,7 +46,6 @@ def sample(
     top_k: int = 0,
     top_p: float = 1.0,
     stop: Sequence[bytes] = (),
-    datastore: Datastore | None = None,
 ) -> Iterator[int]:
     """Yield up to `num_bytes` bytes that continue `prompt`. The same seed gives the same bytes.
 
@@ -60,8 +58,6 @@ def sample(
         top_k: Sample only from this many of the most likely bytes. 0 disables the limit.
         top_p: Sample only from the most likely bytes whose probabilities add up to `top_p` (nucleus sampling).
         stop: End just before the first occurrence of any of these strings.
-        datastore: An indexed reference text. If the latest bytes also occur in the reference text, the bytes that
-            follow those occurrences become more likely.
 
     Raises:
         ValueError: An argument is out of range, or a stop string is empty.
@@ -72,7 +68,7 @@ def sample(
         raise ValueError(f"expected top_k >= 0 and 0 < top_p <= 1, got {top_k} and {top_p}")
     if b"" in stop:
         raise ValueError("stop strings must not be empty")
-    return _truncate_at_stop(stop, _iter_tokens(model, prompt, num_bytes, temperature, seed, top_k, top_p, datastore))
+    return _truncate_at_stop(stop, _iter_tokens(model, prompt, num_bytes, temperature, seed, top_k, top_p))
 
 
 def _iter_tokens(
@@ -83,18 +79,13 @@ def _iter_tokens(
     seed: int,
     top_k: int,
     top_p: float,
-    datastore: Datastore | None,
 ) -> Iterator[int]:
     next_logits = _make_logits_fn(model)
     rng = np.random.default_rng(seed % (1 << 64))
     text, generated = prompt or b"\n", False
-    context = b""
     decoder = codecs.getincrementaldecoder("utf-8")(errors="ignore")
     for num_remaining in range(num_bytes, 0, -1):
         logits = next_logits(text, generated)
-        if datastore is not None:
-            context = (context + text)[-MAX_MATCH:]
-            logits = datastore.interpolate(logits, context)
         decoder.decode(text)
         allowed = NEXT_BYTES.get(decoder.getstate()[0], CONTINUATION_BYTES)
         token = int(allowed[sample_token(logits[allowed], temperature, rng, top_k=top_k, top_p=top_p)])

@@ -11,7 +11,6 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from contextlib import closing
-from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,20 +18,16 @@ import numpy.typing as npt
 
 from spikemesh.coordinates import MASK_PREFIX
 from spikemesh.crdt import Genesis
-from spikemesh.errors import DataError, InvalidData, ModelMismatch, TicketError, require_extras
+from spikemesh.errors import InvalidData, ModelMismatch, TicketError
 from spikemesh.files.safetensors_header import WEIGHT_FORMAT_KEY
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.config.parsing import suggest_run_folder
-from spikemesh.system import available_memory_bytes
-from spikemesh.units import format_bytes
 
 if TYPE_CHECKING:
-    from spikemesh.inference import Datastore, EventEngine
     from spikemesh.models import ModelConfig, ModelWeights, SpikingLM
     from spikemesh.models.quantization import WeightFormat
-    from spikemesh.models.weights import ModelTensors
     from spikemesh.run.merged_weights import MergedWeights
-    from spikemesh.train import CalibrationReport, Corpus
+    from spikemesh.train import CalibrationReport
 
 Tensors = Mapping[str, npt.NDArray[Any]]
 
@@ -116,58 +111,6 @@ def _read_run_model(source: Path) -> tuple[ModelWeights, MergedWeights]:
     genesis, theta, _, _ = merged = read_merged_weights(source)
     masks = read_initial_tensors(source, genesis, [MASK_PREFIX + spec.name for spec in genesis.tensors if spec.masked])
     return ModelWeights.from_flat(config, theta, masks), merged
-
-
-def make_inference_model(
-    config: ModelConfig, tensors: ModelTensors, weights: WeightFormat = "float"
-) -> SpikingLM | EventEngine:
-    """Return a model for generating text, with its weights in the number format `weights`.
-
-    The result is normally an `EventEngine`, which runs on compiled (C++) kernels and does not need torch. If those
-    kernels are not installed and `weights` is "float", the result is the torch module instead. A model that is already
-    quantized keeps its format.
-    """
-    from spikemesh.kernels import native
-
-    if native is None and weights == "float":
-        require_extras("train")
-        from spikemesh.models import ModelWeights, SpikingLM
-
-        return SpikingLM.from_weights(ModelWeights(config, tensors))
-    from spikemesh.inference import EventEngine
-
-    return EventEngine(config, tensors, weight_format=weights)
-
-
-def get_default_temperature(*, has_datastore: bool) -> float:
-    """Return the default sampling temperature.
-
-    A datastore is a text that is searched during generation for ways to continue the output. The default is lower with
-    a datastore, because a high temperature often makes sampling stray from the continuation that the search found.
-    """
-    return 0.2 if has_datastore else 0.7
-
-
-def build_datastore(corpus: Corpus, progress: Progress = SILENT) -> Datastore:
-    """Index a whole dataset, so that continuations can be retrieved from it during generation.
-
-    CRLF line endings are converted to LF, because models generate LF, which would not match CRLF in the indexed text.
-
-    Raises:
-        DataError: If the index would not fit in the available memory.
-    """
-    from spikemesh.inference import Datastore
-
-    texts = [document.text for document in sorted((*corpus.train, *corpus.held_out), key=attrgetter("name"))]
-    num_bytes = sum(map(len, texts))
-    max_bytes = min(Datastore.MAX_BYTES, available_memory_bytes() // Datastore.PEAK_MEMORY_PER_BYTE)
-    if num_bytes > max_bytes:
-        raise DataError(
-            f"the datastore text is {format_bytes(num_bytes)}, but the available memory allows at most "
-            f"{format_bytes(max_bytes)}; use a smaller part of the text"
-        )
-    progress.begin("indexing the datastore", 0)
-    return Datastore(b"".join(map(bytes, texts)).replace(b"\r\n", b"\n"))
 
 
 def load_model_file(path: Path) -> SpikingLM:

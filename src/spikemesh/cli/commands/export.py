@@ -1,8 +1,7 @@
-"""`spikemesh export`: save a model as safetensors, as a Hugging Face folder, or as a graph for SNN simulators."""
+"""`spikemesh export`: save a model as safetensors or as a Hugging Face folder."""
 
 from __future__ import annotations
 
-import io
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -12,53 +11,30 @@ import typer
 from spikemesh.cli.options import COLUMN_HELP, FORCE_OPTION, MODEL_ARGUMENT, Quantization, require_new_file
 from spikemesh.cli.render.text import format_count, format_model_size
 from spikemesh.display.progress import show_progress
-from spikemesh.files import write_file_atomic
 from spikemesh.files.lock import is_locked
 from spikemesh.run.model_file import read_model_and_run
 from spikemesh.units import format_bytes
 
 if TYPE_CHECKING:
-    from spikemesh.models import ModelWeights
     from spikemesh.run.folder import RunFolder
 
 
 class Format(StrEnum):
     SAFETENSORS = "safetensors"
     HF = "hf"
-    NIR = "nir"
-    NIR_CORE = "nir-core"
-
-
-CONTENTS = {
-    Format.NIR: (
-        "the whole model. The input is one byte, as a spike on one of 256 channels, and the output is the logits of "
-        "the next byte. If the model's neurons can spike several times per byte, simulate two time steps per byte, "
-        "and feed the input only in the first. SpikingJelly and snnTorch cannot load this graph. For them, export a "
-        "`classic` model with --format nir-core"
-    ),
-    Format.NIR_CORE: (
-        "only the spiking layers, which turn input currents into spikes. The embedding, the spike delays and the "
-        "output layer are omitted, because most simulators cannot load them. examples/run_nir.py shows how to run "
-        "this graph in SpikingJelly and snnTorch"
-    ),
-}
-"""What each NIR format contains, printed after the export."""
 
 
 def export(
     source: Annotated[Path, MODEL_ARGUMENT],
     out: Annotated[
         Path,
-        typer.Option("--out", "-o", help="A .safetensors or .nir file, or a folder for --format hf or a LoRA adapter."),
+        typer.Option("--out", "-o", help="A .safetensors file, or a folder for --format hf or a LoRA adapter."),
     ],
     file_format: Annotated[
         Format,
         typer.Option(
             "--format",
-            help="`safetensors`: a model file. `hf`: a folder that Hugging Face transformers loads without spikemesh. "
-            "`nir`: the whole model in the NIR format. `nir-core`: only the spiking layers in the NIR format, "
-            "without the embedding and the output layer. `nir-core` uses only basic operations, so SpikingJelly and "
-            "snnTorch can load it.",
+            help="`safetensors`: a model file. `hf`: a folder that Hugging Face transformers loads without spikemesh.",
         ),
     ] = Format.SAFETENSORS,
     quantize: Annotated[
@@ -78,10 +54,7 @@ def export(
     column: Annotated[str, typer.Option(help=COLUMN_HELP)] = "text",
     force: Annotated[bool, FORCE_OPTION] = False,
 ) -> None:
-    """Export a model as safetensors, for Hugging Face transformers, or for a spiking network simulator.
-
-    Simulators load the Neuromorphic Intermediate Representation (NIR), a standard file format for spiking neural
-    networks.
+    """Export a model as safetensors, or for Hugging Face transformers.
 
     A run that is trained with `spikemesh.attach` is exported as a float32 state dict, or as a PEFT adapter if it trains
     LoRA.
@@ -91,12 +64,9 @@ def export(
       spikemesh export my-run -o model.safetensors
       spikemesh export my-run -o model-int8.safetensors --quantize int8
       spikemesh export my-run -o my-model --format hf --data test.txt
-      spikemesh export my-run -o model.nir --format nir
     """
     if quantize is not Quantization.NONE and (dense or file_format is not Format.SAFETENSORS):
-        raise typer.BadParameter(
-            "dense files, Hugging Face folders and NIR graphs are always float32", param_hint="--quantize"
-        )
+        raise typer.BadParameter("dense files and Hugging Face folders are always float32", param_hint="--quantize")
     if dense and file_format is not Format.SAFETENSORS:
         raise typer.BadParameter("applies only to --format safetensors", param_hint="--dense")
     if data is not None and file_format is not Format.HF:
@@ -113,7 +83,7 @@ def export(
             return _export_attached(folder, out, force=force)
     if file_format is Format.HF:
         return _export_hf(source, out, data, column, force=force)
-    _check_suffix(out, file_format)
+    _check_suffix(out)
     require_new_file(out, force=force)
     from spikemesh.models import write_model_file
 
@@ -122,14 +92,10 @@ def export(
         weights, run = read_model_and_run(source)
         size = format_model_size(weights.config.graph.num_weights, weights.num_parameters)
         progress.begin(f"writing {out.name}", 0)
-        if file_format is Format.SAFETENSORS:
-            write_model_file(out, weights if dense else weights.quantize(quantize.weight_format), dense=dense)
-            number_format = "float32" if quantize is Quantization.NONE else quantize.value
-            contents = f"{'dense matrices' if dense else 'the trainable parameters'} in {number_format}"
-        else:
-            write_file_atomic(out, _serialize_nir(file_format, weights))
-            contents = CONTENTS[file_format]
-    print(f"{out}: {contents}.")
+        write_model_file(out, weights if dense else weights.quantize(quantize.weight_format), dense=dense)
+    contents = "dense matrices" if dense else "the trainable parameters"
+    number_format = "float32" if quantize is Quantization.NONE else quantize.value
+    print(f"{out}: {contents} in {number_format}.")
     print(f"{size}, {format_bytes(out.stat().st_size)}")
     if run is not None:
         _print_updates(source, run.records.num_visible)
@@ -153,12 +119,10 @@ def _print_updates(folder: Path, num_updates: int) -> None:
     print(f"the model has {format_count(num_updates, 'update')}{note}")
 
 
-def _check_suffix(out: Path, file_format: Format) -> None:
-    """Require the format's suffix, because other tools choose their loader by it."""
-    suffix, expected = out.suffix.lower(), ".safetensors" if file_format is Format.SAFETENSORS else ".nir"
-    if suffix != expected:
-        alternative = f", or pass --format {suffix[1:]}" if suffix in (".nir", ".safetensors") else ""
-        message = f"expected a {expected} file, got {out}. Name it {out.stem or 'model'}{expected}{alternative}"
+def _check_suffix(out: Path) -> None:
+    """Require the suffix .safetensors, because other tools choose their loader by it."""
+    if out.suffix.lower() != ".safetensors":
+        message = f"expected a .safetensors file, got {out}. Name it {out.stem or 'model'}.safetensors"
         raise typer.BadParameter(message, param_hint="--out")
 
 
@@ -173,19 +137,8 @@ def _export_attached(folder: RunFolder, out: Path, *, force: bool) -> None:
         export_adapter(folder, merged := read_merged_weights(folder.path), out)
         print(f"{out}: a LoRA adapter for PeftModel.from_pretrained.")
     else:
-        _check_suffix(out, Format.SAFETENSORS)
+        _check_suffix(out)
         require_new_file(out, force=force)
         export_state_dict(folder, merged := read_merged_weights(folder.path), out)
         print(f"{out}: the state dict in float32, {format_bytes(out.stat().st_size)}.")
     _print_updates(folder.path, merged.records.num_visible)
-
-
-def _serialize_nir(file_format: Format, weights: ModelWeights) -> bytes:
-    from spikemesh.models.nir import to_nir_core, to_nir_graph
-
-    graph = (to_nir_core if file_format is Format.NIR_CORE else to_nir_graph)(weights.config, weights.to_dense())
-    import nir  # Safe to import: building the graph above fails with a clear error if `nir` is not installed.
-
-    data = io.BytesIO()
-    nir.write(data, graph)
-    return data.getvalue()

@@ -9,28 +9,23 @@ from collections.abc import Iterator
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
 import typer
 
 from spikemesh.cli.options import (
-    COLUMN_HELP,
     MODEL_ARGUMENT,
     PROMPT_OPTION,
     QUANTIZE_OPTION,
     SEED_OPTION,
-    TEMPERATURE_HELP,
+    TEMPERATURE_OPTION,
     Quantization,
 )
-from spikemesh.cli.render.text import escape_name
 from spikemesh.display.formatting import sanitize_text
-from spikemesh.display.progress import show_progress
 from spikemesh.files.os_errors import os_errors
-from spikemesh.run.model_file import build_datastore, get_default_temperature, make_inference_model, read_model
-
-if TYPE_CHECKING:
-    from spikemesh.inference import Datastore
+from spikemesh.run.generation import DEFAULT_TEMPERATURE
+from spikemesh.run.model_file import read_model
 
 
 def _check_stop_strings(stop: list[str] | None) -> list[str] | None:
@@ -57,25 +52,13 @@ def generate(
         list[str] | None,
         typer.Option(callback=_check_stop_strings, help="Stop just before this string is generated. Can be repeated."),
     ] = None,
-    temperature: Annotated[
-        float | None, typer.Option(min=0.0, help=f"{TEMPERATURE_HELP} Default: 0.7, or 0.2 with --datastore.")
-    ] = None,
+    temperature: Annotated[float, TEMPERATURE_OPTION] = DEFAULT_TEMPERATURE,
     top_k: Annotated[int, typer.Option(min=0, help="Sample only from the k most likely bytes. 0 allows all.")] = 0,
     top_p: Annotated[
         float,
         typer.Option(min=1e-9, max=1.0, help="Sample only from the most likely bytes, up to this total probability."),
     ] = 1.0,
     seed: Annotated[int, SEED_OPTION] = 0,
-    datastore_path: Annotated[
-        Path | None,
-        typer.Option(
-            "--datastore",
-            help="Steer the output toward the wording of this text file or folder. For example, if the output so far "
-            "ends in `import nu` and this text contains `import numpy`, then `m` becomes more likely as the next "
-            "byte.",
-        ),
-    ] = None,
-    column: Annotated[str, typer.Option(help=f"{COLUMN_HELP} Applies to --datastore.")] = "text",
     quantize: Annotated[Quantization, QUANTIZE_OPTION] = Quantization.NONE,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per prompt.")] = False,
 ) -> None:
@@ -88,16 +71,13 @@ def generate(
       spikemesh generate my-run --prompt "import " --length 400
       spikemesh generate model.safetensors --quantize int4
     """
-    config, tensors = read_model(source, quantize.weight_format)
-    model = make_inference_model(config, tensors, quantize.weight_format)
-    datastore = None if datastore_path is None else _load_datastore(datastore_path, column, hidden=as_json)
-    from spikemesh.inference import sample
+    from spikemesh.inference import EventEngine, sample
 
-    if temperature is None:
-        temperature = get_default_temperature(has_datastore=datastore is not None)
+    config, tensors = read_model(source, quantize.weight_format)
+    engine = EventEngine(config, tensors, weight_format=quantize.weight_format)
     stops = [text.encode() for text in stop or ()]
     sampler = partial(sample, temperature=temperature, top_k=top_k, top_p=top_p, seed=seed)
-    complete = partial(sampler, model, num_bytes=length, stop=stops, datastore=datastore)
+    complete = partial(sampler, engine, num_bytes=length, stop=stops)
     all_prompts = _read_lines(prompts) if prompts is not None else iter([prompt.encode()])
     if as_json:
         for prompt_bytes in all_prompts:
@@ -107,21 +87,6 @@ def generate(
         return
     for prompt_bytes in all_prompts:
         _stream_text(prompt_bytes, complete(prompt_bytes))
-
-
-def _load_datastore(path: Path, column: str, *, hidden: bool) -> Datastore:
-    """Index all text under `path`, so that sampling can favor continuations that occur in that text.
-
-    Skipped files are reported on stderr. `hidden` hides the progress bar.
-    """
-    from spikemesh.run.monitor.events import DatasetLoaded
-    from spikemesh.train import Corpus
-
-    with show_progress(hidden=hidden) as progress:
-        corpus = Corpus.load(path, column=column, progress=progress)
-        for reason, names in DatasetLoaded.from_corpus(corpus).skipped.items():
-            print(escape_name(f"left out of the datastore: {', '.join(names)}: {reason}"), file=sys.stderr)
-        return build_datastore(corpus, progress)
 
 
 def _read_lines(path: Path) -> Iterator[bytes]:

@@ -26,6 +26,7 @@ from spikemesh.display.raster import BLOCKS, format_legend, render_raster
 from spikemesh.errors import require_extras
 from spikemesh.files import write_file_atomic
 from spikemesh.inference.watch import watch as run
+from spikemesh.run.generation import DEFAULT_TEMPERATURE
 from spikemesh.run.model_file import read_model
 
 IMAGE_SUFFIXES = (".svg", ".png")
@@ -41,7 +42,7 @@ def watch(
     source: Annotated[Path, MODEL_ARGUMENT],
     prompt: Annotated[str, PROMPT_OPTION] = "def ",
     length: Annotated[int, typer.Option(min=0, help="Number of bytes to generate. 0 shows just the prompt.")] = 40,
-    temperature: Annotated[float, TEMPERATURE_OPTION] = 0.7,
+    temperature: Annotated[float, TEMPERATURE_OPTION] = DEFAULT_TEMPERATURE,
     seed: Annotated[int, SEED_OPTION] = 0,
     quantize: Annotated[Quantization, QUANTIZE_OPTION] = Quantization.NONE,
     out: Annotated[
