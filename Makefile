@@ -32,11 +32,11 @@ $(VENV)/developed: $(VENV)/installed
 demo: install
 	$(BIN)/spikemesh demo $(ARGS)
 
-# Builds a wheel in dist/ that installs without a compiler. Unlike `pip install .`, it fails if the kernels do not build.
+# Builds a wheel in dist/ that installs without a compiler.
 # From Python 3.12 on, the wheel uses the stable ABI and so also serves later versions.
 wheel:
 	@$(STEP) 1/1 120 'Building a wheel' $(PYTHON) -m pip wheel --quiet --disable-pip-version-check --no-deps \
-		--wheel-dir dist --config-settings wheel.cmake=true --config-settings wheel.py-api=cp312 .
+		--wheel-dir dist --config-settings wheel.py-api=cp312 .
 
 # Builds the documentation site in build/site. Broken links and other warnings are errors.
 docs: develop

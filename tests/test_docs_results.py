@@ -103,8 +103,6 @@ ROWS = {
     "LIF neurons, against SpikingJelly 2.0": (f"neuron_kernels.{SETS}:neurons.over_spikingjelly", ".1f"),
     "LIF neurons, against snnTorch 1.0": (f"neuron_kernels.{SETS}:neurons.over_snntorch", ".1f"),
     "LIF neurons, against norse 1.1": (f"neuron_kernels.{SETS}:neurons.over_norse", ".1f"),
-    "Sparse layer, against masked dense weights": (f"neuron_kernels.{SETS}:synapses.over_masked", ".1f"),
-    "Training step, against masked dense PyTorch": (f"train_step.{SETS}:one_core.ratio", ".1f"),
     "Generation, against the same model in dense PyTorch": (f"generation.{SETS}:batch1.float.over_dense", ".1f"),
     "Generation, against a dense model with as many parameters": (
         f"generation.{SETS}:batch1.float.over_equal_size",
@@ -190,8 +188,6 @@ PHRASES = {
     "Of {} random histories, {} break an invariant": ("membership.histories:{histories,failed}", ",.0f"),
     "takes {} times as long as mergekit": ("merge_checkpoints.avx2:in_process.times_mergekit_unwritten.wall", ".1f"),
     "the swarm's loss is {} times as high": ("swarm_quality:loss_ratio", ".3f"),
-    "differ by at most {}": ("train_step.avx512:loss.max_difference", ".1e"),
-    "take {} % of the dense memory": ("train_step.avx512:memory.fraction", "%"),
     "of prose in {} minutes": ("billion.swarm:minutes", ".0f"),
     "this swarm peaked at {} MB": ("billion.swarm:memory", "MB"),
     "matrix products take {} % of a step": ("billion.speed:profile.aten::bmm", "%"),
@@ -292,7 +288,7 @@ def test_results_name_their_command_date_and_hardware(stem: str) -> None:
     document, benchmark = DOCUMENTS[stem], stem.partition(".")[0]
     assert document["command"].startswith(f"python -m benchmarks {benchmark} ")
     assert document["date"] and document["hardware"]["cpu"]
-    if benchmark in ("neuron_kernels", "train_step", "generation", "accumulate"):
+    if benchmark in ("neuron_kernels", "generation", "accumulate"):
         assert stem == f"{benchmark}.{document['set']}"
 
 

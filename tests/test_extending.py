@@ -86,8 +86,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Project:
         shutil.copytree(ROOT / name, path / name, ignore=ignore)
     for name in ("pyproject.toml", "CMakeLists.txt", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, path)
-    if native is not None:
-        shutil.copy(native.__file__, path / "src" / "spikemesh" / "kernels")
+    shutil.copy(native.__file__, path / "src" / "spikemesh" / "kernels")
     for name, language, text in read_edits():
         file, is_diff = path / name, language == "diff"
         assert file.exists() == is_diff, f"{name} {'does not exist' if is_diff else 'already exists'}"
@@ -148,16 +147,6 @@ def test_nodes_converge_through_the_sync_backend_alone(project: Project, tmp_pat
     run_in_cluster(None, scenario)
 
 
-def test_merge_method_works_from_the_command_line(project: Project, tmp_path: Path) -> None:
-    inputs = [
-        write_safetensors(tmp_path / "a.safetensors", {"w": f32(1, 0, 3, 0)}),
-        write_safetensors(tmp_path / "b.safetensors", {"w": f32(2, 2, 0, 0)}),
-    ]
-    output = tmp_path / "out.safetensors"
-    project.run_cli("merge", "--method", "unanimous", *inputs, "-o", output, SPIKEMESH_KERNELS="numpy")
-    assert np.array_equal(load_file(output)["w"], np.array([1.5, 0, 0, 0], np.float32))
-
-
 @pytest.mark.long
 def test_compiled_merge_method_matches_the_oracle(project: Project, tmp_path: Path) -> None:
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet"]
@@ -170,6 +159,13 @@ def test_compiled_merge_method_matches_the_oracle(project: Project, tmp_path: Pa
         (extension,) = (name for name in archive.namelist() if Path(name).name.startswith("_native"))
         archive.extract(extension, project.path / "src")
     project.run_pytest("tests/kernels/merge/test_combine.py", "-k", "unanimous and not golden")
+    inputs = [
+        write_safetensors(tmp_path / "a.safetensors", {"w": f32(1, 0, 3, 0)}),
+        write_safetensors(tmp_path / "b.safetensors", {"w": f32(2, 2, 0, 0)}),
+    ]
+    output = tmp_path / "out.safetensors"
+    project.run_cli("merge", "--method", "unanimous", *inputs, "-o", output)
+    assert np.array_equal(load_file(output)["w"], np.array([1.5, 0, 0, 0], np.float32))
 
 
 def test_subcommand_prints_the_model_size(project: Project, tmp_path: Path) -> None:

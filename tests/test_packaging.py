@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -18,6 +19,7 @@ from packaging.requirements import Requirement
 
 from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from spikemesh.cli import SUBCOMMANDS
+from spikemesh.kernels import native
 from spikemesh.models import ClassicConfig, SpikingLM
 from tests.checkpoint.adapter_folders import write_adapter, write_base
 from tests.checkpoint.files import f32, write_safetensors
@@ -41,6 +43,16 @@ def test_every_imported_package_is_declared_exactly_once() -> None:
     assert LAYERS["checkpoint"].packages <= {name.replace("-", "_") for name in BASE}
 
 
+def test_failed_build_fails_the_installation_with_advice(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "pip", "wheel", ROOT, "--no-deps", "--no-index", "--no-build-isolation"]
+    command += ["-C", f"build-dir={tmp_path / 'build'}", "-w", tmp_path]
+    environment = os.environ | {"CXX": "false"}  # a compiler that always fails
+    result = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, env=environment)
+    assert result.returncode != 0
+    assert "Install a C++17 compiler" in result.stderr
+    assert not list(tmp_path.glob("*.whl"))
+
+
 def resolve_installed(requirements: Sequence[str]) -> dict[str, metadata.Distribution]:
     """Return the installed distributions that satisfy `requirements`, including their dependencies."""
     found: dict[str, metadata.Distribution] = {}
@@ -62,7 +74,7 @@ def top_level_names(distribution: metadata.Distribution) -> set[str]:
 def bare(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the bin folder of an environment with only this package and its base dependencies, built offline.
 
-    The kernels are not compiled, which is faster. Their NumPy reference implementations give the same bytes.
+    To save minutes, the kernels are copied from this environment instead of being compiled again.
     """
     folder = tmp_path_factory.mktemp("bare")
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet"]
@@ -74,6 +86,7 @@ def bare(tmp_path_factory: pytest.TempPathFactory) -> Path:
     install = ["--python", python, "install", "--no-deps", "--no-index", "--no-compile", wheel]
     subprocess.run([*pip, *install], check=True, timeout=HANG_S)
     (site,) = (folder / "venv/lib").glob("python*/site-packages")
+    shutil.copy(native.__file__, site / "spikemesh" / "kernels")
     (own,) = metadata.distributions(name="spikemesh", path=[str(site)])
     for distribution in resolve_installed(own.requires or ()).values():
         for name in top_level_names(distribution):

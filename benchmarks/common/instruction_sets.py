@@ -24,7 +24,7 @@ import numpy as np
 from benchmarks.common.report import RESULTS, Report
 from spikemesh.kernels import native
 
-INSTRUCTION_SETS: tuple[str, ...] = tuple(native.instruction_sets) if native is not None else ("numpy",)
+INSTRUCTION_SETS: tuple[str, ...] = tuple(native.instruction_sets)
 """The instruction sets that this CPU supports, fastest first."""
 
 LIMITS = {

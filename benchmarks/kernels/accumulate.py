@@ -9,7 +9,7 @@ returns freed memory to the system, every new accumulator is zeroed page by page
 with MALLOC_TRIM_THRESHOLD_ and MALLOC_MMAP_THRESHOLD_.
 
 `encode.*` times the sender's side, from float32 values to bytes. `*_speedup` compares with the NumPy reference
-implementations of the kernels.
+implementations in `tests/support/reference_kernels`.
 
 Values are Laplace-distributed, so the selected positions are uniformly random. Paired timings alternate in one process
 and use CPU time. The benchmark runs once per instruction set, with NumPy limited to the same set. The C library always
@@ -24,8 +24,7 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 
 import numpy as np
 import numpy.typing as npt
@@ -46,7 +45,8 @@ from spikemesh.codec import (
 )
 from spikemesh.coordinates import CHUNK_COORDINATES
 from spikemesh.crdt import Accumulator
-from spikemesh.kernels import dispatch, instruction_set
+from spikemesh.kernels import instruction_set
+from tests.support.reference_kernels import use_reference_kernels
 
 NUM_COORDINATES = 1 << 20
 LARGE_NUM_COORDINATES = 1 << 24
@@ -57,17 +57,6 @@ TARGET = 0.25
 
 Floats = npt.NDArray[np.float32]
 Work = Callable[[], object]
-
-
-@contextmanager
-def use_reference_kernels() -> Iterator[None]:
-    """Disable the compiled kernels, so that the NumPy reference implementations run."""
-    native = dispatch.native
-    dispatch.native = None
-    try:
-        yield
-    finally:
-        dispatch.native = native
 
 
 def with_reference_kernels(work: Work) -> Work:

@@ -5,10 +5,8 @@ The parts are:
     neurons      Forward and backward pass of leaky integrate-and-fire neurons (8 steps, batch 4,096, width 512). The
                  baselines are SpikingJelly 2.0 (torch backend), snnTorch 1.0, norse 1.1, our own loop in torch, and
                  the bandwidth at which this core copies or adds arrays of the same size.
-    synapses     One training step of a 512 x 2048 layer with 93% zeros on 4,096 tokens. The baseline multiplies dense
-                 weights with a mask in torch.
-    each_kernel  Every kernel in isolation at small shapes, including the delta and merge kernels. The baseline is
-                 the same kernel compiled for plain x86-64.
+    each_kernel  The neuron, delta and merge kernels in isolation, at small shapes. The baseline is the same kernel
+                 compiled for plain x86-64.
 
 Each contender runs in its own process, and the processes take turns. A ratio is the median over paired steps. The
 benchmark runs once per instruction set, with the baselines limited to the same set. The other libraries are installed
@@ -29,7 +27,6 @@ from benchmarks.common.instruction_sets import run_per_instruction_set, target_i
 from benchmarks.common.report import Report, Spread
 from benchmarks.kernels.workers.driver import Worker, build_command, extract_seconds, run_in_turns
 
-TORCH_LOOP_ENV = {"SPIKEMESH_KERNELS": "numpy"}
 GENERIC_ENV = {"SPIKEMESH_KERNELS": "generic"}
 PACKAGES = ("spikingjelly==2.0.0", "snntorch==1.0.0", "norse==1.1.0", "nir==1.0.8", "nirtorch==2.6")
 DEPENDENCIES = ("numpy", "h5py", "loguru")
@@ -51,7 +48,7 @@ def measure_neurons(report: Report, work_dir: Path, rounds: int) -> None:
         "kernel": partial(Worker, build_command("lif", "spikemesh")),
         "copy": partial(Worker, build_command("bandwidth", "copy")),
         "add": partial(Worker, build_command("bandwidth", "add")),
-        "loop": partial(Worker, build_command("lif", "spikemesh"), TORCH_LOOP_ENV),
+        "loop": partial(Worker, build_command("lif", "spikemesh_torch")),
         **{name: partial(Worker, build_command("lif", name, python=python), {"PYTHONPATH": ""}) for name in LIBRARIES},
     }
     replies = run_in_turns(factories, rounds)
@@ -96,21 +93,6 @@ def check_equal_rates(rates: Mapping[str, float]) -> None:
         raise RuntimeError(f"expected equal spike rates, got {rates}; check the parameters in workers/lif.py")
 
 
-def measure_synapses(report: Report, rounds: int) -> None:
-    factories = {
-        variant: partial(Worker, build_command("layer", variant)) for variant in ("masked", "sparse", "relayout")
-    }
-    seconds = extract_seconds(run_in_turns(factories, rounds))
-    for name, values in seconds.items():
-        report_ms(report, f"synapses.{name}", values, "forward, backward, AdamW")
-    note = "dense weights with a mask in torch"
-    ratio = Spread.from_ratios(seconds["masked"], seconds["sparse"])
-    report.at_least("synapses.over_masked", ratio, "times faster", target=target_if_simd(report, 4.0), note=note)
-    relayout_ratio = Spread.from_ratios(seconds["masked"], seconds["relayout"])
-    note = f"{note}; includes converting the memory layout before and after"
-    report.record("synapses.relayout_over_masked", relayout_ratio, "times faster", note=note)
-
-
 def measure_each_kernel(report: Report, rounds: int) -> None:
     """Check that each SIMD kernel is at least as fast as its generic build, within the spread of the samples."""
     command = build_command("each_kernel")
@@ -133,7 +115,7 @@ def measure_each_kernel(report: Report, rounds: int) -> None:
             )
 
 
-PARTS = ("neurons", "synapses", "each_kernel")
+PARTS = ("neurons", "each_kernel")
 
 
 def measure(report: Report) -> None:
@@ -141,8 +123,6 @@ def measure(report: Report) -> None:
     parts = (arguments.only,) if arguments.only else PARTS
     if "neurons" in parts:
         measure_neurons(report, arguments.work_dir.resolve(), arguments.rounds)
-    if "synapses" in parts:
-        measure_synapses(report, arguments.rounds)
     if "each_kernel" in parts:
         measure_each_kernel(report, arguments.rounds)
 

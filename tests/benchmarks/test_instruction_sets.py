@@ -15,7 +15,7 @@ from benchmarks import ROOT
 from spikemesh.kernels import native
 from tests.hang import HANG_S
 
-SETS = native.instruction_sets if native is not None else []
+SETS = native.instruction_sets
 X86 = "avx2" in SETS
 
 SCRIPT = """
@@ -34,8 +34,6 @@ def measure(report):
 
 sys.exit(instruction_sets.run_per_instruction_set(__file__, argparse.ArgumentParser(), measure))
 """
-
-pytestmark = pytest.mark.skipif(native is None, reason="the kernels are not compiled")
 
 
 def run_trial(folder: Path, *arguments: str) -> tuple[dict[str, dict[str, dict[str, object]]], str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 
@@ -12,10 +13,6 @@ from benchmarks import ROOT
 from benchmarks.kernels.workers.driver import Worker, build_command, extract_seconds, run_in_turns
 from spikemesh.kernels import native
 from tests.hang import HANG_S
-
-TORCH_LOOP_ENV = {"SPIKEMESH_KERNELS": "numpy"}
-
-pytestmark = pytest.mark.skipif(native is None, reason="the kernels are not compiled")
 
 
 def run_benchmark(name: str, *arguments: str) -> dict[str, dict[str, object]]:
@@ -28,8 +25,7 @@ def run_benchmark(name: str, *arguments: str) -> dict[str, dict[str, object]]:
 
 
 def test_lif_kernel_and_torch_loop_have_equal_spike_rates() -> None:
-    command = build_command("lif", "spikemesh")
-    factories = {"kernel": lambda: Worker(command), "loop": lambda: Worker(command, TORCH_LOOP_ENV)}
+    factories = {name: partial(Worker, build_command("lif", name)) for name in ("spikemesh", "spikemesh_torch")}
     replies = run_in_turns(factories, 1)
     kernel, loop = (replies[name][0]["rate"] for name in factories)
     assert kernel == pytest.approx(loop, abs=1e-4) and 0.05 < kernel < 0.5
@@ -41,18 +37,9 @@ def test_failed_worker_raises_with_its_exit_code() -> None:
         pass
 
 
-def test_synapses_part_reports_all_variants() -> None:
-    lines = run_benchmark("neuron_kernels", "--only", "synapses", "--rounds", "1")
-    assert lines["synapses.over_masked"]["target"] == (None if native.instruction_sets[0] == "generic" else 4.0)
-    minimum, maximum = lines["synapses.over_masked"]["spread"]
-    assert 0 < minimum == lines["synapses.over_masked"]["value"] == maximum, "a single pair has no spread"
-    assert {"synapses.masked", "synapses.sparse", "synapses.relayout"} <= set(lines)
-
-
 def test_each_kernel_is_compared_with_the_generic_build() -> None:
     lines = run_benchmark("neuron_kernels", "--only", "each_kernel", "--rounds", "1")
-    kernels = {"product", "transposed", "gradient", "token", "select", "quantize", "encode", "accumulate", "combine"}
-    kernels |= {f"{kind}_{direction}" for kind in ("lif", "currents") for direction in ("forward", "backward")}
+    kernels = {"lif_forward", "lif_backward", "select", "quantize", "encode", "accumulate", "combine"}
     assert {f"each_kernel.{kernel}" for kernel in kernels} <= set(lines)
     compared = {f"each_kernel.{kernel}.over_generic" for kernel in kernels}
     assert (compared <= set(lines)) == (native.instruction_sets[0] != "generic")
@@ -63,10 +50,3 @@ def test_bandwidth_counts_reads_and_writes(loop: str) -> None:
     with Worker(build_command("bandwidth", loop)) as worker:
         reply = worker.step()
     assert reply["bytes"] == {"copy": 4, "add": 6}[loop] * 4 * 8 * 4096 * 512 and reply["seconds"] > 0
-
-
-def test_train_step_runs_on_a_small_model() -> None:
-    lines = run_benchmark("train_step", "--shape", "large", "--d-model", "64", "--d-ff", "160", "--steps", "3")
-    assert lines["loss.max_difference"]["holds"] and lines["one_core.ratio"]["target"] in (5.0, None)
-    assert lines["memory.fraction"]["target"] == 0.12 and lines["peak.sparse"]["unit"] == "bytes"
-    assert not lines["model.weights"]["holds"], "this model is smaller than the target size"

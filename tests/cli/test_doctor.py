@@ -105,11 +105,6 @@ def test_missing_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def test_uncompiled_kernels() -> None:
-    assert machine.check_kernels("numpy").state == "note"
-    assert machine.check_kernels("avx2").state == "ok"
-
-
 def test_too_little_memory(tmp_path: Path) -> None:
     assert machine.check_memory(300_000_000).state == "error"
     assert machine.check_memory(2_000_000_000).state == "ok"

@@ -1,20 +1,19 @@
-"""Select a kernel implementation by name: "numpy" or one of the instruction sets that this CPU supports."""
+"""Select a kernel implementation by name: "numpy" for the reference, or an instruction set of this CPU."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
-from unittest import mock
 
 import numpy as np
 
-from spikemesh.kernels import DType, dispatch, instruction_set, native
-from spikemesh.kernels.merge import combine_reference
-from spikemesh.kernels.merge.combine_reference import Bytes
+from spikemesh.kernels import DType, instruction_set, native
+from spikemesh.kernels.merge.combine import Bytes
 from tests.kernels.merge.oracle import MergeCase, Stats
+from tests.support.reference_kernels import use_reference_kernels
 
-COMPILED: tuple[str, ...] = () if native is None else native.instruction_sets
+COMPILED: tuple[str, ...] = native.instruction_sets
 ALL = ("numpy", *COMPILED)
 GUARD = np.full(67, 0xA5, np.uint8)
 """Placed on both sides of an output to detect stray writes. Its odd length makes the output unaligned."""
@@ -24,7 +23,7 @@ GUARD = np.full(67, 0xA5, np.uint8)
 def using(name: str) -> Iterator[None]:
     """Run the kernels that are called or constructed in this block on the named implementation."""
     if name == "numpy":
-        with mock.patch.object(dispatch, "native", None):
+        with use_reference_kernels():
             yield
         return
     native.use_instruction_set(name)
@@ -40,7 +39,7 @@ def unaligned(data: bytes) -> Bytes:
 
 
 def combine(name: str, case: MergeCase, num_out_bytes: int | None = None) -> tuple[bytes, Stats]:
-    """Run `combine` on one implementation, and assert that it writes nothing outside its output."""
+    """Run `combine` on one instruction set, and assert that it writes nothing outside its output."""
     size = case.num_coordinates * case.out_dtype.size_bytes if num_out_bytes is None else num_out_bytes
     memory = np.concatenate([GUARD, np.zeros(size, np.uint8), GUARD])
     out = memory[len(GUARD) : len(GUARD) + size]
@@ -55,20 +54,14 @@ def combine(name: str, case: MergeCase, num_out_bytes: int | None = None) -> tup
         case.out_dtype.code,
         out,
     )
-    if name == "numpy":
-        *stats, first_nonfinite, first_nonfinite_base = combine_reference.combine(*arguments)
-    else:
-        with using(name):
-            *stats, first_nonfinite, first_nonfinite_base = native.combine(*arguments)
+    with using(name):
+        *stats, first_nonfinite, first_nonfinite_base = native.combine(*arguments)
     assert np.array_equal(memory[: len(GUARD)], GUARD)
     assert np.array_equal(memory[len(GUARD) + size :], GUARD)
     return out.tobytes(), Stats(*stats, tuple(first_nonfinite), first_nonfinite_base)
 
 
 def scan(name: str, data: bytes, dtype: DType) -> tuple[int, int, float, float]:
-    if name == "numpy":
-        assert dtype.code is not None
-        return combine_reference.scan(unaligned(data), dtype.code)
     with using(name):
         nonzero, non_finite, smallest, largest = native.scan(unaligned(data), dtype.code)
     return nonzero, non_finite, smallest, largest

@@ -1,15 +1,14 @@
-"""Test how the kernel implementation is selected, and the warning when the compiled kernels are missing."""
+"""Test how the instruction set is selected, and the error when the compiled kernels are missing."""
 
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 
 import pytest
 
-from spikemesh.kernels import instruction_set, native
+from spikemesh.kernels import native
 from tests.hang import HANG_S
 from tests.kernels.implementations import COMPILED
 
@@ -33,46 +32,28 @@ def run_python(code: str, requested: str | None = None) -> subprocess.CompletedP
     )
 
 
-def test_kernels_are_built_if_a_compiler_is_available() -> None:
-    """Installation succeeds even if the kernels fail to compile, so only this test would notice."""
-    compiler = next(filter(None, map(shutil.which, ("c++", "g++", "clang++"))), None)
-    if compiler is None or os.environ.get("SPIKEMESH_KERNELS") == "numpy":
-        pytest.skip("no C++ compiler is installed, or SPIKEMESH_KERNELS=numpy is set")
-    assert native is not None, f"{compiler} is available, but the install did not build the kernels"
-    assert instruction_set in COMPILED
-    assert "generic" in COMPILED
-
-
-@pytest.mark.parametrize("name", ["numpy", *COMPILED])
-def test_environment_variable_selects_the_implementation(name: str) -> None:
+@pytest.mark.parametrize("name", COMPILED)
+def test_environment_variable_selects_the_instruction_set(name: str) -> None:
     result = run_python(SCRIPT, name)
     assert result.stdout == f"{name} [2.0, 4.0, 6.0] 3.0\n", result.stderr
     assert result.stderr == ""
 
 
-@pytest.mark.skipif(not COMPILED, reason="the kernels are not compiled")
 def test_best_instruction_set_is_the_default() -> None:
     for requested in (None, ""):
         assert run_python(SCRIPT, requested).stdout.startswith(f"{COMPILED[0]} ")
 
 
-@pytest.mark.skipif(not COMPILED, reason="the kernels are not compiled")
 def test_rejects_unknown_instruction_set() -> None:
     result = run_python(SCRIPT, "avx3")
-    choices = ", ".join((*COMPILED, "numpy"))
+    choices = ", ".join(COMPILED)
     assert f"ValueError: SPIKEMESH_KERNELS must be one of {choices}, got 'avx3'" in result.stderr
     with pytest.raises(ValueError, match="this CPU does not support the instruction set 'avx3'"):
         native.use_instruction_set("avx3")
 
 
-def test_missing_kernels_warn_once_and_fall_back_to_numpy() -> None:
-    result = run_python(
-        "import sys; sys.modules['spikemesh.kernels._native'] = None\n"
-        + SCRIPT
-        + "import spikemesh.kernels.merge.combine_reference"
-    )
-    assert result.stdout == "numpy [2.0, 4.0, 6.0] 3.0\n", result.stderr
-    assert result.stderr == (
-        "The compiled kernels are missing, so spikemesh falls back to much slower NumPy code. Install a C++ "
-        "compiler (g++ or clang), then reinstall spikemesh.\n"
-    )
+def test_missing_kernels_are_reported_with_advice() -> None:
+    result = run_python("import sys; sys.modules['spikemesh.kernels._native'] = None\n" + SCRIPT)
+    message = result.stderr.splitlines()[-1]
+    assert message.startswith("ImportError: cannot load spikemesh's compiled kernels")
+    assert "wheel" in message and "C++17 compiler" in message

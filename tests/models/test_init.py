@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
+import hashlib
 from dataclasses import replace
 
 import numpy as np
@@ -13,13 +11,14 @@ import pytest
 import torch
 from torch import Tensor
 
+from spikemesh.codec import write_tensors
 from spikemesh.coordinates import get_initial_shapes
 from spikemesh.kernels import sample_columns
-from spikemesh.models import ModelConfig, SpikingLM, init, initialize, random_init, to_flat_tensors
+from spikemesh.models import ClassicConfig, ModelConfig, SpikingLM, init, initialize, random_init, to_flat_tensors
 from spikemesh.models.burst import BurstConfig
 from spikemesh.outer import Layout
 from spikemesh.snn import LIF, MaskedLinear, StdpWindow, stdp_drift
-from tests.kernels.implementations import ALL
+from tests.kernels.implementations import ALL, using
 
 Spikes = dict[str, Tensor]
 
@@ -106,34 +105,29 @@ def test_first_predictions_are_close_to_uniform(model: SpikingLM, tokens: npt.ND
     assert float(logits.abs().max()) < 3.0
 
 
-DIGEST_SCRIPT = """
-import hashlib, numpy as np
-from spikemesh.codec import write_tensors
-from spikemesh.models import ClassicConfig, init, random_init
-from spikemesh.models.burst import BurstConfig
-text = np.arange(900) ** 2 % 251
-for num_threads in (1, 3):
-    for config in (CONFIGS):
-        sink = random_init.InMemorySink(config.graph)
-        init.write_initial_weights(config, text.reshape(18, 50), seed=11, sink=sink, num_threads=num_threads)
-        print(hashlib.sha256(write_tensors(sink.tensors)).hexdigest())
-"""
-GOLDEN_DIGESTS = {
-    "ClassicConfig(d_model=24, d_ff=40, num_layers=2, density=0.25, mask_seed=5)": (
-        "f2d9bc63a0370daad8ce73aa6f7cba25d6a9e2056f83bb7f4fa7f505a41c60b2"
+GOLDEN_DIGESTS = [
+    (
+        ClassicConfig(d_model=24, d_ff=40, num_layers=2, density=0.25, mask_seed=5),
+        "f2d9bc63a0370daad8ce73aa6f7cba25d6a9e2056f83bb7f4fa7f505a41c60b2",
     ),
-    "BurstConfig(d_model=24, d_ff=40, density=0.25, num_axon_delays=4, ngram_rows=9, ngram_dim=9, "
-    "fast_weight_heads=2)": "2ba0a457b36582be7312731722b7ec7382c8f7eeccf099b1768aa15be4b42d6d",
-}
+    (
+        BurstConfig(
+            d_model=24, d_ff=40, density=0.25, num_axon_delays=4, ngram_rows=9, ngram_dim=9, fast_weight_heads=2
+        ),
+        "2ba0a457b36582be7312731722b7ec7382c8f7eeccf099b1768aa15be4b42d6d",
+    ),
+]
 
 
 @pytest.mark.parametrize("name", ALL)
-def test_golden_digests_on_every_kernel_backend(name: str) -> None:
-    """The backend is selected at import time, so each one needs its own process."""
-    code = DIGEST_SCRIPT.replace("CONFIGS", ", ".join(GOLDEN_DIGESTS))
-    environment = os.environ | {"SPIKEMESH_KERNELS": name}
-    result = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=False)
-    assert result.stdout.split() == 2 * [*GOLDEN_DIGESTS.values()], result.stderr
+@pytest.mark.parametrize("num_threads", [1, 3])
+def test_golden_digests_on_every_kernel_backend(name: str, num_threads: int) -> None:
+    text = np.arange(900) ** 2 % 251
+    for config, digest in GOLDEN_DIGESTS:
+        sink = random_init.InMemorySink(config.graph)
+        with using(name):
+            init.write_initial_weights(config, text.reshape(18, 50), seed=11, sink=sink, num_threads=num_threads)
+        assert hashlib.sha256(write_tensors(sink.tensors)).hexdigest() == digest
 
 
 def test_tensor_specs_match_model_layout(model: SpikingLM) -> None:

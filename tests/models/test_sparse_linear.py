@@ -12,7 +12,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from spikemesh.kernels import native
 from spikemesh.models import (
     ModelConfig,
     SpikingLM,
@@ -177,7 +176,6 @@ def test_sparse_and_dense_models_give_same_logits_and_gradients(
     np.testing.assert_allclose(gradients[0] / scale, gradients[1] / scale, atol=1e-4)
 
 
-@pytest.mark.skipif(native is None, reason="the kernels are not compiled")
 def test_activations_stay_feature_major(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> None:
     sparse, seen, packed = sparse_copy(model), [], []
 

@@ -8,12 +8,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from spikemesh.kernels import native
 from spikemesh.snn import LIF, AxonDelay, SparseLinear, make_balanced_mask
 from spikemesh.snn.memory_format import to_feature_major
 from spikemesh.snn.packed import PackedSpikes
-
-pytestmark = pytest.mark.skipif(native is None, reason="the kernels are not compiled")
 
 LENGTH, BATCH, NEURONS, DELAYS = 11, 5, 7, 4
 

@@ -90,7 +90,7 @@ def test_backward_pass_saves_little(layer: Layer, max_bytes_per_current: int) ->
 
 @pytest.mark.parametrize("layer", [run_lif, run_leaky_integral, run_fast_weights, run_copy_head])
 def test_float16_is_rounded_only_at_the_output(monkeypatch: pytest.MonkeyPatch, layer: Layer) -> None:
-    monkeypatch.setattr("spikemesh.snn.compiled.native", None)
+    monkeypatch.setattr("spikemesh.snn.compiled.KERNEL_DEVICES", ())
     half = torch.randn(20, BATCH, NEURONS, generator=torch.Generator().manual_seed(0)).half().requires_grad_()
     full = half.detach().float().requires_grad_()
     with torch.autocast("cpu", torch.float16):

@@ -22,7 +22,7 @@ TRAIN_CONFIG = TrainConfig(num_rounds=1, inner_steps=12, batch_size=4, seq_len=4
 @pytest.fixture
 def model(text: Bytes, monkeypatch: pytest.MonkeyPatch) -> SpikingLM:
     """Return a model that runs only torch operations, as it does on a GPU without Triton."""
-    monkeypatch.setattr(compiled, "native", None)
+    monkeypatch.setattr(compiled, "KERNEL_DEVICES", ())
     return initialize(CONFIG, sample_batch(text, seed=1, step=0, batch_size=8, seq_len=64)[:, :-1], seed=2)
 
 

@@ -30,7 +30,7 @@ def main() -> None:
         torch.add(second, third, alpha=2.0, out=fourth)
         return {"bytes": 6 * first.nbytes}
 
-    serve_steps({"copy": copy, "add": add}[sys.argv[1]], {})
+    serve_steps({"copy": copy, "add": add}[sys.argv[1]])
 
 
 if __name__ == "__main__":

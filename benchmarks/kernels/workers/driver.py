@@ -1,7 +1,7 @@
 """Time several long-lived worker processes in alternation.
 
 A worker prints one JSON line when it is ready. It then runs one step for each line that it reads, and replies with the
-step's duration: CPU time, or wall time if it has several threads.
+step's CPU time.
 
 Workers take turns, so that background load affects all of them equally. A turn has two steps. Only the second is timed,
 because the other workers have evicted the caches, and on some machines memory pages, since the last turn.
@@ -43,7 +43,7 @@ class Worker:
             cwd=ROOT,
             env={**os.environ, **KEEP_MEMORY, **(environment or {})},
         )
-        self.info = self._read_reply()
+        self._read_reply()  # Wait until the worker is ready.
 
     def step(self) -> dict[str, Any]:
         assert self._process.stdin is not None

@@ -30,6 +30,14 @@ def make_spikemesh() -> Population:
     return lambda x: neurons(x)[0]
 
 
+def make_spikemesh_torch() -> Population:
+    """Return our neurons as a loop in torch, which is how they run on a GPU without Triton."""
+    from spikemesh.snn import compiled
+
+    compiled.KERNEL_DEVICES = ()
+    return make_spikemesh()
+
+
 def make_spikingjelly() -> Population:
     from spikingjelly.activation_based import functional, neuron, surrogate
 
@@ -85,6 +93,7 @@ def make_norse() -> Population:
 
 POPULATIONS = {
     "spikemesh": make_spikemesh,
+    "spikemesh_torch": make_spikemesh_torch,
     "spikingjelly": make_spikingjelly,
     "snntorch": make_snntorch,
     "norse": make_norse,
@@ -105,7 +114,7 @@ def main() -> None:
         run(x).backward(grad_spikes)
         return {"rate": rate}
 
-    serve_steps(step, {})
+    serve_steps(step)
 
 
 if __name__ == "__main__":

@@ -12,15 +12,14 @@ from collections.abc import Callable
 from typing import Any
 
 
-def serve_steps(step: Callable[[], dict[str, Any] | None], info: dict[str, Any], clock: str = "cpu") -> None:
-    """Print `info`, then run and time `step` once for every line on stdin.
+def serve_steps(step: Callable[[], dict[str, Any] | None]) -> None:
+    """Announce that the worker is ready, then run and time `step` once for every line on stdin.
 
-    Each reply is a JSON line with `seconds` and the fields that `step` returns. `clock` is "cpu" or "wall".
+    Each reply is a JSON line with the CPU `seconds` and the fields that `step` returns.
     """
-    now = time.process_time if clock == "cpu" else time.perf_counter
-    print(json.dumps(info), flush=True)
+    print(json.dumps({"ready": True}), flush=True)
     for _line in sys.stdin:
-        start = now()
+        start = time.process_time()
         fields = step()
-        seconds = now() - start
+        seconds = time.process_time() - start
         print(json.dumps({"seconds": seconds, **(fields or {})}), flush=True)

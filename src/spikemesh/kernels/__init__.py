@@ -4,9 +4,8 @@
 - `delta` selects, quantizes, encodes and sums the sparse weight updates that training nodes exchange.
 - `spiking` initializes, trains and runs spiking networks.
 
-The kernels do not depend on torch. Each kernel has a slower reference implementation. Most of these use NumPy (the
-`*_reference.py` files), and `dispatch` falls back to them when the C++ module was not built. The kernels that are used
-only for training have no NumPy version. Their reference implementations use torch and are in `spikemesh.snn`.
+The kernels do not depend on torch, and run only on a CPU. `spikemesh.snn` has torch versions of the training kernels
+for other devices. The tests compare each kernel with an independent implementation.
 """
 
 from spikemesh.kernels.dispatch import instruction_set, native

@@ -1,53 +1,41 @@
-"""Choose between the compiled (C++) kernels and their slower NumPy reference implementations.
-
-Importing this module logs a warning if the compiled kernels are missing.
-"""
+"""Load the compiled (C++) kernels and select their instruction set."""
 
 from __future__ import annotations
 
-import logging
 import os
 from importlib import import_module
 from typing import Any
 
 import numpy.typing as npt
 
-native: Any = None
-"""The compiled module, or None if it was not built or `SPIKEMESH_KERNELS=numpy` is set."""
 
-instruction_set: str = "numpy"
-"""The instruction set in use: "avx512", "avx2" or "generic", or "numpy" for the reference implementations.
+def _load_native() -> Any:
+    try:
+        return import_module("spikemesh.kernels._native")
+    except ImportError as error:
+        raise ImportError(
+            f"cannot load spikemesh's compiled kernels ({error}). Reinstall spikemesh from a wheel, or with "
+            "`pip install .` on a machine that has a C++17 compiler"
+        ) from error
+
+
+def _select_instruction_set() -> str:
+    name: str = os.environ.get("SPIKEMESH_KERNELS") or native.instruction_sets[0]
+    if name not in native.instruction_sets:
+        choices = ", ".join(native.instruction_sets)
+        raise ValueError(f"SPIKEMESH_KERNELS must be one of {choices}, got {name!r}")
+    native.use_instruction_set(name)
+    return name
+
+
+native: Any = _load_native()
+"""The compiled module."""
+
+instruction_set: str = _select_instruction_set()
+"""The instruction set in use: "avx512", "avx2" or "generic".
 
 It defaults to the best set that the CPU supports. Set the environment variable `SPIKEMESH_KERNELS` to choose another.
 """
-
-_requested = os.environ.get("SPIKEMESH_KERNELS", "")
-if _requested != "numpy":
-    try:
-        native = import_module("spikemesh.kernels._native")
-    except ImportError:
-        logging.getLogger("spikemesh").warning(
-            "The compiled kernels are missing, so spikemesh falls back to much slower NumPy code. Install a C++ "
-            "compiler (g++ or clang), then reinstall spikemesh."
-        )
-    else:
-        instruction_set = _requested or native.instruction_sets[0]
-        if instruction_set not in native.instruction_sets:
-            choices = ", ".join((*native.instruction_sets, "numpy"))
-            raise ValueError(f"SPIKEMESH_KERNELS must be one of {choices}, got {_requested!r}")
-        native.use_instruction_set(instruction_set)
-
-
-def implementation(reference: str) -> Any:
-    """Return the compiled module, or a reference module if the compiled one is unavailable.
-
-    Both expose the same functions with the same arguments.
-
-    Args:
-        reference: Module name relative to this package, such as "merge.combine_reference". It is imported only if it is
-            needed.
-    """
-    return native if native is not None else import_module(f"spikemesh.kernels.{reference}")
 
 
 def flat_view(array: npt.NDArray[Any]) -> npt.NDArray[Any]:

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
-from spikemesh.kernels import SparsityPattern, currents_backward, currents_forward, lif_backward, lif_forward, native
+from spikemesh.kernels import SparsityPattern, currents_backward, currents_forward, lif_backward, lif_forward
 from spikemesh.kernels.spiking.copy_head import copy_head_backward, copy_head_forward
 from spikemesh.snn.memory_format import (
     concat_neurons,
@@ -38,18 +38,18 @@ from spikemesh.snn.packed import empty_bits, make_carrier
 
 FloatArray = npt.NDArray[np.float32]
 
+KERNEL_DEVICES: tuple[str, ...] = ("cpu",)
+"""The device types that the compiled kernels run on. Other devices use torch operations or Triton."""
+
 
 def prefers_sparse() -> bool:
-    """Return whether a model on the CPU should use `SparseLinear` layers instead of `MaskedLinear` layers.
-
-    `SparseLinear` is the faster layer only if the compiled kernels are available.
-    """
-    return native is not None
+    """Return whether a model on the CPU should use `SparseLinear` layers instead of `MaskedLinear` layers."""
+    return "cpu" in KERNEL_DEVICES
 
 
 def has_kernels(*tensors: Tensor) -> bool:
-    """Return whether the compiled kernels are available and all tensors are float32 tensors on the CPU."""
-    return native is not None and all(x.device.type == "cpu" and x.dtype == torch.float32 for x in tensors)
+    """Return whether the compiled kernels support all of these tensors, which must be float32 and on the CPU."""
+    return all(x.device.type in KERNEL_DEVICES and x.dtype == torch.float32 for x in tensors)
 
 
 def _as_numpy(x: Tensor) -> FloatArray:

@@ -443,7 +443,6 @@ def _assert_rejected(
             call(*changed)
 
 
-@pytest.mark.skipif(native is None, reason="the kernels are not compiled")
 def test_bindings_reject_mismatched_arrays() -> None:
     """Wrong sizes, wrong dtypes and read-only outputs are rejected before anything is written."""
     f32, i64, u8, u16 = (

@@ -18,9 +18,8 @@ from hypothesis import strategies as st
 
 import spikemesh.kernels as kernels
 from spikemesh.kernels import ALL_DTYPES, MAX_WEIGHT, DType, Method
-from spikemesh.kernels.merge import combine_reference
 from spikemesh.kernels.merge.combine import MAX_INPUTS
-from tests.kernels.implementations import ALL, COMPILED, combine
+from tests.kernels.implementations import COMPILED, combine
 from tests.kernels.merge import oracle
 from tests.kernels.merge.oracle import MergeCase, Stats
 from tests.kernels.merge.strategies import FLOATS, merge_cases
@@ -33,17 +32,17 @@ ACTIVE_METHODS = (Method.ACTIVE_MEAN, Method.TRIMMED_MEAN, Method.SIGN_ELECT, Me
 
 by_method = pytest.mark.parametrize("method", Method, ids=lambda method: method.name.lower())
 by_dtype = pytest.mark.parametrize("dtype", FLOATS, ids=lambda dtype: dtype.name)
-by_implementation = pytest.mark.parametrize("implementation", ALL)
+by_implementation = pytest.mark.parametrize("implementation", COMPILED)
 
 
 def split_elements(data: bytes, dtype: DType) -> list[bytes]:
     return [data[index : index + dtype.size_bytes] for index in range(0, len(data), dtype.size_bytes)]
 
 
-def check(case: MergeCase, implementations: Sequence[str] = ALL) -> oracle.Expected:
-    """Assert that the implementations agree with the oracle, and return its result."""
+def check(case: MergeCase) -> oracle.Expected:
+    """Assert that all instruction sets agree with the oracle, and return its result."""
     expected = oracle.combine(case)
-    for name in implementations:
+    for name in COMPILED:
         data, stats = combine(name, case)
         assert stats == expected.stats, name
         for index, (actual, expected_bytes) in enumerate(
@@ -125,7 +124,7 @@ FAST_PATH_DTYPES = {F32: torch.float32, BF16: torch.bfloat16, F16: torch.float16
 @by_method
 @pytest.mark.parametrize("dtype", FAST_PATH_DTYPES, ids=lambda dtype: dtype.name)
 @pytest.mark.parametrize("out_dtype", FAST_PATH_DTYPES, ids=lambda dtype: dtype.name)
-@pytest.mark.parametrize("implementation", COMPILED)
+@by_implementation
 def test_fast_path_matches_general_path(implementation: str, method: Method, dtype: DType, out_dtype: DType) -> None:
     """Any mask, even an all-zero one, disables the fast path, so the two calls take different paths."""
     rng = np.random.default_rng(0)
@@ -165,9 +164,7 @@ def test_hard_values_on_the_fast_path(case: MergeCase, method: Method, equal_wei
     case, size = replace(case, method=method, weights=weights, divisor=1, mask=None), case.dtype.size_bytes
     for index in range(0, min(case.num_coordinates, 4) * size, size):
         inputs = tuple(data[index : index + size] for data in case.inputs)
-        check(
-            repeat_case(replace(case, inputs=inputs, base=case.base and case.base[index : index + size]), 16), COMPILED
-        )
+        check(repeat_case(replace(case, inputs=inputs, base=case.base and case.base[index : index + size]), 16))
 
 
 def repeat_case(case: MergeCase, times: int) -> MergeCase:
@@ -181,12 +178,13 @@ def repeat_case(case: MergeCase, times: int) -> MergeCase:
 
 @by_implementation
 def test_reported_indices_are_relative_to_the_tile(implementation: str) -> None:
-    size = combine_reference.BLOCK_SIZE + 5000
+    offset = 1 << 14
+    size = offset + 5000
     first, second, base = np.ones((3, size), np.float32)
-    first[combine_reference.BLOCK_SIZE + 700 :: 11] = np.nan
-    second[combine_reference.BLOCK_SIZE + 1300 :: 13] = -np.inf
+    first[offset + 700 :: 11] = np.nan
+    second[offset + 1300 :: 13] = -np.inf
     first[900], second[901:903] = 3e38, 3.2e38
-    base[combine_reference.BLOCK_SIZE + 3] = np.inf
+    base[offset + 3] = np.inf
     case = MergeCase(
         method=Method.SUM,
         dtype=F32,
@@ -197,8 +195,8 @@ def test_reported_indices_are_relative_to_the_tile(implementation: str) -> None:
     )
     _, stats = combine(implementation, case)
     assert (stats.first_nonfinite, stats.first_nonfinite_base) == (
-        (combine_reference.BLOCK_SIZE + 700, combine_reference.BLOCK_SIZE + 1300),
-        combine_reference.BLOCK_SIZE + 3,
+        (offset + 700, offset + 1300),
+        offset + 3,
     )
     assert stats.first_overflow == 900
     assert stats.active == 3
@@ -354,7 +352,7 @@ def test_the_order_of_inputs_does_not_matter(case: MergeCase, data: st.DataObjec
         inputs=tuple(case.inputs[i] for i in order),
         weights=tuple(case.weights[i] for i in order),
     )
-    for name in ALL:
+    for name in COMPILED:
         result, stats = combine(name, case)
         again, stats_again = combine(name, shuffled)
         assert again == result
@@ -364,7 +362,7 @@ def test_the_order_of_inputs_does_not_matter(case: MergeCase, data: st.DataObjec
 @settings(max_examples=50)
 @given(case=merge_cases())
 def test_a_repeated_run_gives_the_same_bytes(case: MergeCase) -> None:
-    for name in ALL:
+    for name in COMPILED:
         assert combine(name, case) == combine(name, case)
 
 
@@ -400,7 +398,7 @@ def test_single_active_input_keeps_its_value(dtype: DType, data: st.DataObject) 
     expected = b"".join(zero if oracle.decode_one(int.from_bytes(x, "little"), dtype) == 0 else x for x in values)
     for method in ACTIVE_METHODS:
         case = replace(sample, method=method, inputs=inputs, out_dtype=dtype, base=None, mask=None)
-        for name in ALL:
+        for name in COMPILED:
             result, stats = combine(name, case)
             assert result == expected
             assert stats.active == stats.nonzero == sum(x != zero for x in split_elements(expected, dtype))
@@ -411,7 +409,7 @@ def test_no_active_input_gives_the_base(case: MergeCase) -> None:
     base = case.inputs[0]
     same = replace(case, inputs=(base,) * len(case.inputs), base=base, mask=None, out_dtype=case.dtype)
     for method in Method:
-        for name in ALL:
+        for name in COMPILED:
             result, stats = combine(name, replace(same, method=method))
             assert oracle.decode(result, same.dtype) == oracle.decode(base, same.dtype)
             assert stats.active == 0
@@ -515,7 +513,7 @@ def test_golden_bytes(implementation: str) -> None:
     assert hasher.hexdigest() == "fb5d7e0c7a2c9769722f0d13f7751540a8a0b45785900037741b2efee7721197"
 
 
-@pytest.mark.parametrize("implementation", COMPILED)
+@by_implementation
 def test_flush_to_zero_mode_does_not_affect_results(implementation: str) -> None:
     """Calling `torch.set_flush_denormal` must not change the result."""
     case = MergeCase(
@@ -533,12 +531,3 @@ def test_flush_to_zero_mode_does_not_affect_results(implementation: str) -> None
         assert combine(implementation, case) == expected
     finally:
         torch.set_flush_denormal(False)
-
-
-def test_reference_constants_match_methods_and_dtypes() -> None:
-    assert [getattr(combine_reference, method.name) for method in Method] == list(Method)
-    for dtype in FLOATS:
-        assert dtype.code is not None
-        format = combine_reference.FORMATS[dtype.code]
-        assert (format.name, format.size_bytes) == (dtype.name, dtype.size_bytes)
-        assert format.largest == oracle.max_finite(dtype)

@@ -11,15 +11,14 @@ from hypothesis import strategies as st
 
 import spikemesh.kernels as kernels
 from spikemesh.kernels import ALL_DTYPES, DType
-from spikemesh.kernels.merge import combine_reference
 from spikemesh.kernels.merge.combine import ScanResult
-from tests.kernels.implementations import ALL, scan
+from tests.kernels.implementations import COMPILED, scan
 from tests.kernels.merge import oracle
 from tests.kernels.merge.strategies import FLOATS, merge_cases
 
 pytestmark = pytest.mark.filterwarnings("error")
 
-by_implementation = pytest.mark.parametrize("implementation", ALL)
+by_implementation = pytest.mark.parametrize("implementation", COMPILED)
 by_dtype = pytest.mark.parametrize("dtype", FLOATS, ids=lambda dtype: dtype.name)
 
 
@@ -28,7 +27,7 @@ by_dtype = pytest.mark.parametrize("dtype", FLOATS, ids=lambda dtype: dtype.name
 @given(data=st.data())
 def test_matches_oracle_for_every_dtype(dtype: DType, data: st.DataObject) -> None:
     sample = data.draw(merge_cases(dtype=dtype, max_inputs=1)).inputs[0] * data.draw(st.sampled_from([1, 1, 29]))
-    for name in ALL:
+    for name in COMPILED:
         assert scan(name, sample, dtype) == oracle.scan(sample, dtype)
 
 
@@ -43,7 +42,7 @@ def test_every_bit_pattern_of_small_dtypes(implementation: str, dtype: DType) ->
 
 @by_implementation
 def test_input_longer_than_one_block(implementation: str) -> None:
-    values = np.zeros(2 * combine_reference.BLOCK_SIZE + 3, np.float32)
+    values = np.zeros((1 << 15) + 3, np.float32)
     values[1000::7] = 0.5
     values[[-1, 5]] = -3, 8
     values[[6, -2]] = np.nan, np.inf

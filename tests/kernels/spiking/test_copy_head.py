@@ -8,14 +8,11 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from spikemesh.kernels import native
 from spikemesh.kernels.spiking.copy_head import copy_head_backward, copy_head_forward
 from spikemesh.snn import copy_head
 from spikemesh.snn.copy_head import COPY_GAIN_SCALE, CopyHead
 from tests.kernels.guards import GuardedArrays
 from tests.kernels.implementations import COMPILED, using
-
-pytestmark = pytest.mark.skipif(native is None, reason="the kernels are not compiled")
 
 
 @pytest.mark.parametrize("name", COMPILED)

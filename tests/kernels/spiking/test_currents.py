@@ -8,12 +8,10 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.kernels import currents_backward, currents_forward, native
+from spikemesh.kernels import currents_backward, currents_forward
 from spikemesh.models import ClassicConfig, SpikingLM
 from tests.kernels.guards import GuardedArrays
 from tests.kernels.implementations import COMPILED, using
-
-pytestmark = pytest.mark.skipif(native is None, reason="the kernels are not compiled")
 
 
 @pytest.mark.parametrize("name", COMPILED)

@@ -78,7 +78,7 @@ def _assert_matches_reference(network: EventNetwork, tokens: npt.NDArray[np.int3
 def test_push_and_pull_modes_are_bit_identical(spec: NetworkSpec) -> None:
     alone, together = make_network(spec), make_network(spec, pull=True)
     tokens = _tokens(spec, NUM_LANES)
-    name = COMPILED[0] if COMPILED else "numpy"
+    name = COMPILED[0]
     logits, state = run(name, together, tokens)
     spikes = np.zeros_like(state.spike_counts)
     for lane in range(NUM_LANES):
@@ -160,14 +160,11 @@ def test_synapse_lists_reproduce_the_matrix(matrix: npt.NDArray[np.float32], dty
 
 # Only the compiled class validates its arguments, because only it could access invalid memory.
 
-needs_compiled = pytest.mark.skipif(native is None, reason="the kernels are not compiled")
-
 
 def _without_last(array: npt.NDArray[np.generic]) -> npt.NDArray[np.generic]:
     return array[:-1]
 
 
-@needs_compiled
 @pytest.mark.parametrize("pull", [False, True])
 @pytest.mark.parametrize("dtype", WeightDType)
 def test_rejects_inconsistent_networks(dtype: WeightDType, pull: bool) -> None:
@@ -253,7 +250,6 @@ def test_rejects_inconsistent_networks(dtype: WeightDType, pull: bool) -> None:
             pytest.fail(f"accepted: {argument_index}, {value!s:.300}")
 
 
-@needs_compiled
 @pytest.mark.parametrize("dtype", WeightDType)
 def test_rejects_inconsistent_blocks(dtype: WeightDType) -> None:
     *others, (slots, blocks) = backend_arguments(make_network(replace(EXAMPLE, dtype=dtype, num_groups=2)))
@@ -272,7 +268,6 @@ def test_rejects_inconsistent_blocks(dtype: WeightDType) -> None:
         native.EventRunner(others[0], True, *others[2:], (slots, blocks))
 
 
-@needs_compiled
 def test_step_rejects_invalid_arguments() -> None:
     network = make_network(EXAMPLE)
     events = native.EventRunner(*backend_arguments(network))
@@ -290,7 +285,6 @@ def test_step_rejects_invalid_arguments() -> None:
         events.step(*valid[:4], state.potentials.astype(np.float64).reshape(-1), *valid[5:])
 
 
-@needs_compiled
 def test_runner_keeps_network_arrays_alive() -> None:
     """The compiled runner holds references to its arrays, so Python may drop its own."""
     events = EventRunner(make_network(EXAMPLE))

@@ -9,7 +9,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from spikemesh.kernels import native
 from spikemesh.kernels.spiking.fast_weights import (
     HEAD_DIM,
     HEAD_INPUTS,
@@ -22,8 +21,6 @@ from spikemesh.kernels.spiking.fast_weights import (
 from spikemesh.snn.fast_weights import fast_weights, initial_state
 from tests.kernels.guards import GuardedArrays
 from tests.kernels.implementations import COMPILED, using
-
-needs_compiled = pytest.mark.skipif(native is None, reason="the kernels are not compiled")
 
 
 def _currents(length: int, batch: int, heads: int, seed: int) -> Tensor:
@@ -40,7 +37,6 @@ sizes = {
 }
 
 
-@needs_compiled
 @pytest.mark.parametrize("name", COMPILED)
 @settings(max_examples=25, deadline=None)
 @given(**sizes)
@@ -81,7 +77,6 @@ def test_kernels_match_numpy_and_torch(
     np.testing.assert_allclose(grad_initial[..., :rows], torch_initial.grad[..., :rows], rtol=1e-3, atol=1e-3)
 
 
-@needs_compiled
 @settings(max_examples=25, deadline=None)
 @given(**sizes)
 def test_gradients_do_not_depend_on_where_a_sequence_is_split(
@@ -121,7 +116,6 @@ def _zero_state(batch: int, heads: int) -> Tensor:
     return initial_state(torch.zeros(()), batch, heads)
 
 
-@needs_compiled
 def test_rejects_mismatched_arrays() -> None:
     x, y = np.zeros((5, 2, HEAD_INPUTS), np.float32), np.zeros((5, 2, HEAD_DIM), np.float32)
     state = np.zeros((2, 1, HEAD_STATE_SIZE), np.float32)

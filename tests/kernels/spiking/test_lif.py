@@ -21,8 +21,6 @@ from tests.kernels.guards import Floats, GuardedArrays
 from tests.kernels.implementations import COMPILED, using
 from tests.kernels.spiking.test_spikes import packed
 
-pytestmark = pytest.mark.skipif(native is None, reason="the kernels are not compiled")
-
 
 def test_rejects_output_of_wrong_dtype() -> None:
     """Otherwise the kernel would silently write to a converted copy."""

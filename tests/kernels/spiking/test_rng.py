@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 
 from spikemesh.kernels import sample_columns
 from spikemesh.kernels.spiking.rng import MAX_SEED, hash_tensor_name, sample_normals
-from spikemesh.kernels.spiking.rng_reference import inverse_normal_cdf, philox, portable_log
 from spikemesh.models import ClassicConfig
 from tests.kernels.implementations import ALL, using
+from tests.support.reference_kernels.rng import inverse_normal_cdf, philox, portable_log
 
 SEEDS = st.one_of(st.integers(0, 3), st.integers(0, MAX_SEED))
 

@@ -146,7 +146,7 @@ def test_pack_detects_non_binary_values(name: str, value: float) -> None:
         assert not pattern.pack(x, pattern.empty_bits(300))
 
 
-CONSTRUCTORS: list[Callable[..., object]] = [ReferencePattern, *([] if native is None else [native.SparsityPattern])]
+CONSTRUCTORS: list[Callable[..., object]] = [ReferencePattern, native.SparsityPattern]
 
 
 @pytest.mark.parametrize("constructor", CONSTRUCTORS)
@@ -170,7 +170,6 @@ def test_rejects_invalid_patterns(constructor: Callable[..., object], starts: li
         constructor(np.array(starts, np.int64), np.array(columns, np.int32), 3)
 
 
-@pytest.mark.skipif(native is None, reason="the kernels are not compiled")
 def test_rejects_mismatched_arrays() -> None:
     pattern, bits = SparsityPattern.from_mask(np.ones((2, 3), np.bool_)), np.zeros(96, np.uint8)
     w, x, y = np.zeros(6, np.float32), np.zeros((3, 5), np.float32), np.zeros((2, 5), np.float32)

@@ -14,8 +14,6 @@ several ways to encode the positions (see `positions_reference`). Only the short
 
 An *accumulator* is an int64 array that holds the exact sum of many deltas for one chunk.
 
-The compiled kernels and the NumPy fallback in `delta_reference` give identical results.
-
 Shapes: A coordinates, K sent values, C chunks, G groups.
 """
 
@@ -23,7 +21,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -32,7 +29,7 @@ from spikemesh.coordinates.chunks import Integers, compute_chunk_sizes, count_ch
 from spikemesh.kernels.delta import delta_reference
 from spikemesh.kernels.delta.codes import Levels, num_groups
 from spikemesh.kernels.delta.positions_reference import Bytes, Positions
-from spikemesh.kernels.dispatch import implementation
+from spikemesh.kernels.dispatch import native
 
 Floats = npt.NDArray[np.float32]
 
@@ -68,7 +65,7 @@ def select_largest(values: Floats, num_sent: int) -> Integers | None:
         Their coordinates [K] in ascending order, or None if any value is not finite. Ties go to the lower coordinate.
     """
     values, indices = np.ascontiguousarray(values, np.float32), np.empty(num_sent, np.int64)
-    finite = not num_sent or _implementation().select_largest(values, indices)
+    finite = not num_sent or native.select_largest(values, indices)
     return indices if finite else None
 
 
@@ -96,7 +93,7 @@ def quantize(
     for num_values, chunk_groups in zip(num_sent.tolist(), groups.tolist(), strict=True):
         part = slice(value_start, value_start + num_values)
         group_part = slice(group_start, group_start + chunk_groups)
-        if not _implementation().quantize(values[part], levels, nearest, shift, codes[part], scales[group_part]):
+        if not native.quantize(values[part], levels, nearest, shift, codes[part], scales[group_part]):
             return None
         value_start, group_start = part.stop, group_part.stop
     return codes, scales
@@ -112,7 +109,7 @@ def encode_positions(indices: Integers, num_coordinates: int) -> EncodedPosition
     capacity = min(-(-num_coordinates // 8), 17 * len(indices) // 8 + chunk_count)  # size in the worst case
     table = np.empty(chunk_count, np.uint8), np.empty(chunk_count, np.int64), np.empty(chunk_count, np.int64)
     data = np.empty(capacity, np.uint8)
-    num_bytes = _implementation().encode_positions(np.ascontiguousarray(indices), num_coordinates, *table, data)
+    num_bytes = native.encode_positions(np.ascontiguousarray(indices), num_coordinates, *table, data)
     if num_bytes < 0:
         raise ValueError(f"indices must be strictly ascending and in 0..{num_coordinates - 1}")
     return EncodedPositions(*table, data[:num_bytes])
@@ -134,7 +131,7 @@ def decode_sections(
     """
     positions = np.empty(int(num_sent[num_sent != compute_chunk_sizes(num_coordinates)].sum()), np.uint16)
     arguments = forms, num_sent, num_bytes, sections, num_coordinates, positions
-    if not _implementation().decode_sections(*arguments):
+    if not native.decode_sections(*arguments):
         delta_reference.decode_sections(*arguments)  # unlike the compiled kernel, this raises a descriptive error
     return positions
 
@@ -167,9 +164,5 @@ def accumulate(
         ValueError: If the arguments are inconsistent. The contents of `after` are then undefined.
     """
     arguments = num_sent, num_bytes, num_coordinates, positions, sections, levels, weight, before, after
-    if not _implementation().accumulate(*arguments):
+    if not native.accumulate(*arguments):
         raise ValueError("positions must be strictly ascending within each chunk, and scales must be in range")
-
-
-def _implementation() -> Any:
-    return implementation("delta.delta_reference")

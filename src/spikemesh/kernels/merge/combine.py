@@ -3,8 +3,6 @@
 A *tile* is a slice of consecutive tensor elements, passed as raw bytes. A *coordinate* is an index into a tile. The
 *inputs* of a merge are the same tile from several checkpoints, and each input has an integer *weight* (its merge
 coefficient). The optional *base* is that tile from the model that the inputs were fine-tuned from.
-
-The compiled kernels and the NumPy fallback in `combine_reference` give identical results.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.kernels.dispatch import implementation
+from spikemesh.kernels.dispatch import native
 from spikemesh.kernels.merge.dtypes import DType
 
 Bytes = npt.NDArray[np.uint8]
@@ -117,7 +115,7 @@ def combine(
     Raises:
         ValueError: If the sizes do not match or the weights are out of range.
     """
-    active, nonzero, underflowed, first_overflow, first_nonfinite, first_nonfinite_base = _implementation().combine(
+    active, nonzero, underflowed, first_overflow, first_nonfinite, first_nonfinite_base = native.combine(
         int(method), list(inputs), list(weights), divisor, base, mask, dtype.float_code, out_dtype.float_code, out
     )
     return CombineStats(active, nonzero, underflowed, first_overflow, tuple(first_nonfinite), first_nonfinite_base)
@@ -125,8 +123,4 @@ def combine(
 
 def scan(data: Bytes, dtype: DType) -> ScanResult:
     """Count the nonzero and non-finite floats in the raw bytes `data`, and find the range of the finite ones."""
-    return ScanResult(*_implementation().scan(data, dtype.float_code))
-
-
-def _implementation() -> Any:
-    return implementation("merge.combine_reference")
+    return ScanResult(*native.scan(data, dtype.float_code))

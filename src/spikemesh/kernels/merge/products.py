@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.kernels.dispatch import implementation
+from spikemesh.kernels.dispatch import native
 from spikemesh.kernels.merge.dtypes import DType
 from spikemesh.kernels.merge.upcast import FloatArray
 
@@ -84,7 +84,7 @@ def add_products(
     Raises:
         ValueError: If the sizes do not match or the weights or divisor are out of range.
     """
-    backend = implementation("merge.products_reference")
+    backend = native
     kernel = backend.add_products_f32 if factors.left_MK.dtype == np.float32 else backend.add_products_f64
     num_columns = factors.right_KN.shape[1]
     matrices = factors.left_MK.reshape(-1), factors.right_KN.reshape(-1), factors.right_max_K

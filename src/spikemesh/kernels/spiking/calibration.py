@@ -8,7 +8,7 @@ the sum of the neuron's weights. This change is called the *drift*, and the offs
 A *population* is a layer of neurons. Spikes are packed into bits, in the layout that the `spikes` module describes.
 
 Every float operation is rounded separately and every sum has a fixed order. The compiled kernel therefore gives
-bit-identical results on all CPUs, as does the NumPy fallback in `calibration_reference`.
+bit-identical results on all CPUs.
 
 Shapes: R neurons (rows of the weight matrix), K synapses per neuron, L tokens per sequence, B sequences.
 """
@@ -21,7 +21,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.kernels.dispatch import implementation
+from spikemesh.kernels.dispatch import native
 from spikemesh.kernels.spiking.spikes import BLOCK_BYTES
 from spikemesh.kernels.spiking.spikes_reference import pack_rows
 
@@ -130,8 +130,7 @@ def calibrate_neurons(
     sizes = first_neuron, num_neurons, incoming.num_inputs, config.num_steps, config.num_sequences
     search = config.max_spikes, config.leak, config.steady_state_gain, config.rate_steps, config.drift_steps
     stdp = config.potentiation_leak, config.depression_leak, config.potentiation, config.depression, config.max_offset
-    kernel = implementation("spiking.calibration_reference").calibrate_neurons
-    kernel(*inputs, thresholds, spikes, *sizes, *search, *stdp, num_threads)
+    native.calibrate_neurons(*inputs, thresholds, spikes, *sizes, *search, *stdp, num_threads)
     return thresholds
 
 

@@ -2,8 +2,8 @@
 
     u[t] = sum over k of mix[k] * embedding[token[t-k]]
 
-These functions require the compiled (C++) kernels. The torch reference implementation is `SpikingLM.input_currents`,
-whose forward pass gives bit-identical results. All float arrays are contiguous float32.
+The torch reference implementation is `SpikingLM.input_currents`, whose forward pass gives bit-identical results. All
+float arrays are contiguous float32.
 
 Shapes: L tokens, B batch, K convolution size, V vocabulary size, D channels.
 """

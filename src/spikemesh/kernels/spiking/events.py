@@ -34,7 +34,7 @@ from typing import Any, Protocol
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.kernels.dispatch import implementation
+from spikemesh.kernels.dispatch import native
 from spikemesh.kernels.spiking.event_network import (
     NUM_READOUTS,
     EventNetwork,
@@ -130,7 +130,7 @@ class EventRunner:
         self._stepper: Stepper = self._kernels().EventRunner(*_backend_arguments(network))
 
     def _kernels(self) -> Any:
-        return implementation("spiking.events_reference")
+        return native
 
     def step(
         self,

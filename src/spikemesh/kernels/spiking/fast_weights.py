@@ -6,8 +6,8 @@ strength. In each group, the key with the highest score *wins*. The head updates
 winners so that the mean of these rows moves toward the 32 input values (the delta rule). It then outputs twice the mean
 of the current winners' rows. `snn/fast_weights.py` has the equations and the torch reference implementation.
 
-`fast_weights_forward` and `fast_weights_backward` require the compiled (C++) kernels. `step_fast_weights` computes one
-token in NumPy, and matches the compiled forward pass bit for bit. All arrays are contiguous float32.
+`step_fast_weights` computes one token in NumPy, and matches the compiled forward pass bit for bit. All arrays are
+contiguous float32.
 
 Shapes: L tokens, B batch, H heads.
 """

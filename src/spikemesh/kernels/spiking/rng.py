@@ -15,8 +15,8 @@ The words become masks and weights as follows:
   draw an integer below n, two consecutive words are read as a 64-bit number x, and the result is `x * n >> 64`.
 - A normal value is the inverse normal CDF (algorithm AS 241, PPND7, Wichura 1988) of (word + 1/2) / 2**32.
 
-Only integer operations and correctly rounded IEEE 754 double operations are used, in a fixed order. The compiled
-kernels and the NumPy fallback in `rng_reference` therefore give bit-identical results.
+Only integer operations and correctly rounded IEEE 754 double operations are used, in a fixed order. The results are
+therefore bit-identical on all CPUs.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ import zlib
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.kernels.dispatch import implementation
+from spikemesh.kernels.dispatch import native
 
 Floats = npt.NDArray[np.float32]
 Columns = npt.NDArray[np.int32]
@@ -50,9 +50,7 @@ def sample_columns(
         Column indices as int32 [len(rows), fan_in], ascending within each row.
     """
     columns = np.empty(len(rows) * fan_in, np.int32)
-    implementation("spiking.rng_reference").sample_columns(
-        *_stream_arguments(seed, tensor, COLUMNS, rows), num_columns, columns, num_threads
-    )
+    native.sample_columns(*_stream_arguments(seed, tensor, COLUMNS, rows), num_columns, columns, num_threads)
     return columns.reshape(len(rows), fan_in)
 
 
@@ -64,7 +62,7 @@ def sample_normals(seed: int, tensor: str, rows: range, *, count: int, std: floa
     """
     values = np.empty(len(rows) * count, np.float32)
     stream = _stream_arguments(seed, tensor, NORMALS, rows)
-    implementation("spiking.rng_reference").sample_normals(*stream, std, values, num_threads)
+    native.sample_normals(*stream, std, values, num_threads)
     return values.reshape(len(rows), count)
 
 

@@ -23,7 +23,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.kernels.dispatch import flat_view, implementation
+from spikemesh.kernels.dispatch import flat_view, native
 from spikemesh.kernels.spiking.spikes import num_bit_bytes
 
 Floats = npt.NDArray[np.float32]
@@ -52,7 +52,7 @@ class SparsityPattern:
         self.num_rows = len(starts) - 1
         self.num_columns = num_columns
         self.num_synapses = len(columns)
-        self._kernels: Any = implementation("spiking.sparse_reference").SparsityPattern(starts, columns, num_columns)
+        self._kernels: Any = native.SparsityPattern(starts, columns, num_columns)
 
     @classmethod
     def from_mask(cls, mask: npt.NDArray[np.bool_]) -> SparsityPattern:

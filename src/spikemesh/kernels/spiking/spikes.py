@@ -18,7 +18,7 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.kernels.dispatch import flat_view, implementation
+from spikemesh.kernels.dispatch import flat_view, native
 
 Floats = npt.NDArray[np.float32]
 Bits = npt.NDArray[np.uint8]
@@ -64,7 +64,7 @@ def delay_spikes(bits: Bits, delays: npt.NDArray[np.int64], num_tokens: int, out
     To delay a neuron by one time step, shift it by `batch_size` positions. The vacated positions at the start become
     zero. Spikes that are shifted past the last token are dropped.
     """
-    implementation("spiking.spikes_reference").delay_spikes(bits, delays, num_tokens, out)
+    native.delay_spikes(bits, delays, num_tokens, out)
 
 
 def unpack_spikes(bits: Bits, num_neurons: int, num_tokens: int, first_token: int, out: Floats) -> None:
@@ -72,4 +72,4 @@ def unpack_spikes(bits: Bits, num_neurons: int, num_tokens: int, first_token: in
 
     `num_tokens` is the number of tokens in `bits`. The size of `out` determines how many of them are unpacked.
     """
-    implementation("spiking.spikes_reference").unpack_spikes(bits, num_neurons, num_tokens, first_token, flat_view(out))
+    native.unpack_spikes(bits, num_neurons, num_tokens, first_token, flat_view(out))

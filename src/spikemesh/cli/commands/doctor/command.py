@@ -19,7 +19,7 @@ from rich.table import Table
 from rich.text import Text
 
 from spikemesh.cli.commands.doctor import machine
-from spikemesh.cli.commands.doctor.finding import Finding
+from spikemesh.cli.commands.doctor.finding import Finding, ok
 from spikemesh.cli.commands.doctor.folder import check_folder, load_genesis
 from spikemesh.cli.options import JSON_OPTION, parse_option
 from spikemesh.cli.render.text import escape_name
@@ -78,7 +78,7 @@ def _run_checks(run: str | None, folder: Path | None, bind: str | None) -> Itera
     wall_s, monotonic_s = time.time(), time.monotonic()
     run_folder, contacts = _resolve_target(run, folder)
     yield machine.check_version()
-    yield machine.check_kernels(instruction_set)
+    yield ok("kernels", f"compiled for {instruction_set}")
     if run_folder.has_genesis:
         genesis = load_genesis(run_folder)
         if isinstance(genesis, Genesis):

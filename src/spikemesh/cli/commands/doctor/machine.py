@@ -41,17 +41,6 @@ def check_version() -> Finding:
     return ok("version", f"spikemesh {__version__}, Python {platform.python_version()}, torch {torch}")
 
 
-def check_kernels(instruction_set: str) -> Finding:
-    """Check that the C++ kernels are in use. `instruction_set` is "numpy" if they are not."""
-    if instruction_set == "numpy":
-        return note(
-            "kernels",
-            "not compiled, so the slow NumPy fallback is used",
-            "Install a C++ compiler (g++ or clang) and reinstall spikemesh.",
-        )
-    return ok("kernels", f"compiled for {instruction_set}")
-
-
 def check_memory(available_bytes: int) -> Finding:
     message = f"{format_bytes(available_bytes)} available; training needs at least {format_bytes(BASE_MEMORY_BYTES)}"
     if available_bytes < BASE_MEMORY_BYTES:

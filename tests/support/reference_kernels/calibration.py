@@ -1,4 +1,4 @@
-"""NumPy reference implementation of `calibration`. It does the same arithmetic as `cpp/spiking/calibration.cpp`.
+"""NumPy reference implementation of the calibration kernel, with the same arithmetic as `cpp/spiking/calibration.cpp`.
 
 Calibration initializes leaky integrate-and-fire neurons from a sample of input. It finds two numbers per neuron. The
 *threshold* makes the neuron fire at a target rate. The *offset* is added to all of the neuron's incoming weights, and

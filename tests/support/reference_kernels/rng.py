@@ -1,4 +1,4 @@
-"""NumPy reference implementation of `rng`, which generates a new model's random sparsity masks and weights.
+"""NumPy reference implementation of the kernels that generate a new model's random sparsity masks and weights.
 
 It follows `cpp/spiking/rng.cpp` operation by operation, so the results are bit-identical.
 
