@@ -81,7 +81,6 @@ LAYERS: Mapping[str, Layer] = {
         "coordinates crdt codec files store transport",
         "numpy msgspec blake3 cryptography",
     ),
-    "sim": _layer("the simulator runs real nodes", "coordinates node crdt codec files store transport", "numpy blake3"),
     "run": _layer(
         "run composes the lower layers and displays nothing",
         "config kernels coordinates crdt codec files store transport snn outer models inference train checkpoint node",
@@ -111,7 +110,7 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "cli": _layer(
         "a subcommand only parses and prints",
-        "kernels coordinates crdt codec files store transport snn models inference train checkpoint node sim run "
+        "kernels coordinates crdt codec files store transport snn models inference train checkpoint node run "
         "huggingface display dashboard demo",
         "torch numpy msgspec typer rich",
     ),
@@ -139,7 +138,7 @@ PURE_STDLIB = frozenset(
 )
 """The standard modules that `crdt` may use. None of them exposes files, sockets, clocks, threads or randomness."""
 
-ASYNC_SUBPACKAGES = frozenset({"node", "transport", "sim", "run", "dashboard", "demo", "cli"})
+ASYNC_SUBPACKAGES = frozenset({"node", "transport", "run", "dashboard", "demo", "cli"})
 
 INJECTED = "a node receives its clock and rng as arguments, so that simulations are reproducible"
 UNSAFE = frozenset(["pickle", "cPickle", "_pickle", "dill", "cloudpickle", "joblib", "shelve", "marshal"])
@@ -434,7 +433,7 @@ def test_checker_accepts_valid_code(path: str, source: str) -> None:
 
 TORCH_FREE = [
     subpackage
-    for subpackage in ("kernels", "crdt", "codec", "store", "transport", "checkpoint", "node", "sim")
+    for subpackage in ("kernels", "crdt", "codec", "store", "transport", "checkpoint", "node")
     if (PACKAGE / subpackage / "__init__.py").exists()
 ]
 

@@ -21,10 +21,10 @@ from safetensors.numpy import load_file
 from spikemesh.crdt.moderation import Retract
 from spikemesh.kernels import native
 from spikemesh.node import Node
-from spikemesh.sim.fixtures import make_contribution
 from tests.checkpoint.files import f32, write_safetensors
 from tests.hang import HANG_S
 from tests.node.cluster import Cluster, run_in_cluster
+from tests.support.sim.fixtures import make_contribution
 
 ROOT = Path(__file__).parent.parent
 GUIDE = ROOT / "docs" / "how-to" / "extend.md"

@@ -21,7 +21,7 @@ from benchmarks.byzantine.parts.attacks import ATTACKS
 from benchmarks.common.cache import Rerun, add_rerun_option, load_or_measure
 from benchmarks.common.report import Report
 from benchmarks.swarm.swarm_scale import NUM_RECORDS, populate_swarm, time_spread
-from spikemesh.sim import Swarm, run_in_virtual_time
+from tests.support.sim import Swarm, run_in_virtual_time
 
 SIZES = (1000, 10_000)
 ATTACKER_FRACTIONS = (0.01, 0.1)

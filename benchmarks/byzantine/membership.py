@@ -28,9 +28,9 @@ from typing import Any
 from benchmarks.byzantine.support.instrumented_node import ASCENT_SCALES, CLAIMED_LOSS_CHANGE, LR_FACTOR
 from benchmarks.byzantine.support.local_run import NUM_HONEST, LocalRun, Node
 from benchmarks.common.report import Report
-from spikemesh.errors import InvariantViolation
 from spikemesh.outer.optimizer import MAX_LOSS_RATIO
-from spikemesh.sim.membership import run_random_history
+from tests.support.sim.history import InvariantViolation
+from tests.support.sim.membership import run_random_history
 
 NATS = "nats per byte"
 ROUNDS_UNNOTICED = 2
@@ -160,7 +160,7 @@ def measure_histories(report: Report, _: Runs) -> None:
         except InvariantViolation as error:
             print(error, file=sys.stderr)
     report.record("histories", num_histories, "histories", note="real nodes in virtual time, one history per seed")
-    note = "histories that broke an invariant of `spikemesh.sim.membership`"
+    note = "histories that broke an invariant of `tests.support.sim.membership`"
     report.at_most("failed", num_histories - len(results), "histories", target=0, note=note)
     report.record("counted", sum(r.num_counted for r in results), "updates", note="in the final models")
     report.record("moderated", sum(r.num_moderated for r in results), "updates", note="excluded by a decision")

@@ -27,11 +27,11 @@ from benchmarks.common.report import RESULTS, Report
 from benchmarks.swarm.support.history import seal_tail
 from spikemesh.crdt import Replica
 from spikemesh.node import Ledger, Node
-from spikemesh.sim import Swarm, run_in_virtual_time
-from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.fixtures import ADMIN_KEY, GENESIS, RUN_ID, THETA0, make_contribution, make_delta, peer_id
-from spikemesh.sim.swarm import Member
 from spikemesh.transport import PeerAddress
+from tests.support.sim import Swarm, run_in_virtual_time
+from tests.support.sim.disk import MemoryStore
+from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, RUN_ID, THETA0, make_contribution, make_delta, peer_id
+from tests.support.sim.swarm import Member
 
 SIZES = (10, 30, 100, 300, 1000, 3000, 10_000)
 NUM_RECORDS = 8

@@ -27,7 +27,7 @@ from spikemesh.codec import (
     quantize,
     select_top_k,
 )
-from spikemesh.sim.fixtures import make_contribution
+from tests.support.sim.fixtures import make_contribution
 
 NUM_COORDINATES = 1 << 20
 FIXED_POINT_EXPONENT = -26

@@ -13,7 +13,6 @@ weight update that a node has published. A *blob* is a file identified by its ha
     ├── ModerationError        an admin's command cannot be carried out
     ├── DuplicateKey           another node signs with this node's key
     ├── UpdateWithheld         a volunteer's own update failed the self-check
-    ├── InvariantViolation     a simulated network of nodes behaved incorrectly
     ├── MissingPackage         an optional dependency is not installed (also an ImportError)
     ├── UnsupportedPlatform    the operating system is not supported (also an ImportError)
     ├── InsufficientMemory     the model does not fit in the memory of this machine or its GPU
@@ -67,10 +66,6 @@ class UpdateWithheld(SpikemeshError):
 
 class UpdateOutOfScale(UpdateWithheld):
     """A round has changed the weights by more than the run allows."""
-
-
-class InvariantViolation(SpikemeshError):
-    """In a simulation, an update was lost or counted twice, or the nodes ended up with different weights."""
 
 
 class MissingPackage(SpikemeshError, ImportError):

@@ -34,14 +34,13 @@ from spikemesh.inference import sample
 from spikemesh.models import ClassicConfig, build_model_metadata, initialize, to_dense_tensors
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.merged_weights import read_records
-from spikemesh.sim.fixtures import make_delta, peer_id
-from spikemesh.sim.simulate import SimulationResult
 from spikemesh.train import Corpus
 from spikemesh.train.data.discovery import Document
 from spikemesh.transport import PeerAddress
 from tests.checkpoint.adapter_folders import write_adapter, write_base
 from tests.checkpoint.files import f32, write_safetensors
 from tests.run.moderated import add_update
+from tests.support.sim.fixtures import make_delta, peer_id
 from tests.volunteers.join import create_fake_run
 
 CODES = {0, *(code for code, _, _ in EXIT_CODES)}
@@ -240,10 +239,6 @@ def stub_networking_and_training(patch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object, **__: object) -> None:
         raise InsufficientMemory("the test does not train")
 
-    def fake_simulation(scenario: Any) -> SimulationResult:
-        scenario.close()
-        return SimulationResult(**dict.fromkeys(SimulationResult.__dataclass_fields__, 0) | {"metrics": {}})
-
     def sample_one_byte(model: Any, prompt: bytes, *, num_bytes: int, **options: Any) -> Iterator[int]:
         return sample(model, prompt, num_bytes=min(1, num_bytes), **options)
 
@@ -255,7 +250,6 @@ def stub_networking_and_training(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("spikemesh.dashboard.serve_dashboard", lambda *_: contextlib.nullcontext("http://127.0.0.1/"))
     patch.setattr("spikemesh.train.benchmark.measure_device", refuse)
     patch.setattr("spikemesh.demo.runner._create_run", refuse)
-    patch.setattr(sys.modules["spikemesh.sim.simulate"], "run_in_virtual_time", fake_simulation)
     patch.setattr(spikemesh.inference, "sample", sample_one_byte)
     patch.setattr(spikemesh.run.create, "store_initial_weights", lambda store, *_, **__: store.blobs.put(b"start"))
     patch.setattr(spikemesh.run.create, "_upload_to_buckets", nothing)

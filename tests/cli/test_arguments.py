@@ -46,7 +46,7 @@ def new_run(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
         (("join", "RUN", "--keep-gb", "nan"), "expected a finite number"),
         (("join", "RUN", "--data-shard", ""), "expected a data shard I/N"),
         (("join", "RUN", "--keep-gb", "inf"), "inf is not in the range"),
-        (("simulate", "--nodes", "1000000000"), "is not in the range"),
+        (("join", "RUN", "--nice", "1000000000"), "is not in the range"),
         (("join", "RUN", "--data", "p.txt"), "p.txt is a named pipe"),
         (("join", "RUN", "--data", ""), "Is a shell variable unset?"),
         (("inspect", "p.txt"), "p.txt is a named pipe"),
@@ -123,7 +123,7 @@ def test_full_stdout_is_an_error_and_closed_stdout_is_not(arguments: tuple[str, 
 
 
 def test_broken_pipe_prints_no_error() -> None:
-    ended = ["sh", "-c", '"$@" | true', "sh", *SPIKEMESH, "simulate", "--list"]
+    ended = ["sh", "-c", '"$@" | true', "sh", *SPIKEMESH, "plan"]
     assert subprocess.run(ended, capture_output=True, text=True, timeout=HANG_S).stderr == ""
 
 

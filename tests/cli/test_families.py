@@ -1,6 +1,6 @@
 """Tests that every model-related subcommand works for every model family, from `init` to merging and generating.
 
-`demo` is covered in test_swarm.py, and `simulate` uses no model.
+`demo` is covered in test_swarm.py.
 """
 
 from __future__ import annotations

@@ -22,10 +22,10 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import JoinPlan, run_node
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE, get_admin_key_path
 from spikemesh.run.merged_weights import read_merged_weights, read_records
-from spikemesh.sim.fixtures import make_delta
 from tests.cli.conftest import Run
 from tests.hang import HANG_S, POLL_S, wait_until
 from tests.run.moderated import LOOPBACK, add_update, assert_no_secrets, create_tiny_run, set_options
+from tests.support.sim.fixtures import make_delta
 from tests.volunteers.join import create_fake_run
 
 

@@ -21,11 +21,11 @@ from spikemesh.node import Identity
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.merged_weights import read_merged_weights, read_records
-from spikemesh.sim.fixtures import make_delta, peer_id
 from spikemesh.transport import PeerAddress
 from tests.cli.conftest import Run
 from tests.hang import HANG_S, wait_until
 from tests.run.moderated import BOB, DESKTOP, LAPTOP, LOOPBACK, PoisonedRun, add_update, make_noise, set_options
+from tests.support.sim.fixtures import make_delta, peer_id
 from tests.volunteers.join import create_fake_run
 
 MODERATION_ERROR = 12

@@ -21,7 +21,7 @@ from spikemesh.crdt import (
     SignedManifest,
 )
 from spikemesh.crdt.moderation import Decision, decide
-from spikemesh.sim.fixtures import GENESIS, RUN_ID
+from tests.support.sim.fixtures import GENESIS, RUN_ID
 
 MAX_VALUE = (1 << FIXED_POINT_BITS) - 1
 START = RecordSet(Head.initial(GENESIS, RUN_ID))

@@ -22,8 +22,8 @@ from spikemesh.crdt.moderation import (
     find_lost_decisions,
 )
 from spikemesh.errors import ModerationError
-from spikemesh.sim.fixtures import ADMIN_KEY, GENESIS
 from tests.crdt.builders import ADA, BO, CY, DEFAULT, FOUNDER, LAB, START, apply, make_record
+from tests.support.sim.fixtures import ADMIN_KEY, GENESIS
 
 FRESH = b"fresh".ljust(32)
 """A key that has never published."""

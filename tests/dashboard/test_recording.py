@@ -21,9 +21,9 @@ from spikemesh.run.monitor import history
 from spikemesh.run.monitor.agreement import GRACE_S, AgreementTracker
 from spikemesh.run.monitor.health import assess_health
 from spikemesh.run.monitor.history import NUM_OLDER, NUM_RECENT, HistoryWriter, Sample, read_history, thin_samples
-from spikemesh.sim.fixtures import make_contribution
 from tests.hang import HANG_S
 from tests.node.cluster import Cluster, run_in_cluster
+from tests.support.sim.fixtures import make_contribution
 
 SAMPLE = Sample(index=0, time_s=0, num_starts=1, digest="", num_tokens=0, sent_bytes=0, received_bytes=0)
 

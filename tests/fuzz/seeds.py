@@ -12,7 +12,7 @@ from spikemesh.coordinates import CHUNK_COORDINATES, TensorSpec
 from spikemesh.crdt.manifest import Invite, Removal, describe_page, pack_records
 from spikemesh.crdt.records import Guest
 from spikemesh.files.safetensors_header import pack_header
-from spikemesh.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, make_contribution, make_proof, peer_id
+from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, make_contribution, make_proof, peer_id
 
 MODEL_SIZES = (1, 67, 300, CHUNK_COORDINATES + 9)
 """The numbers of coordinates for which deltas are decoded. The first byte of an input selects one."""

@@ -27,9 +27,9 @@ from spikemesh.codec.canonical import encode
 from spikemesh.codec.signatures import SIGNATURE_BYTES
 from spikemesh.crdt.manifest import pack_records
 from spikemesh.errors import InvalidData, TicketError
-from spikemesh.sim.fixtures import GENESIS, RUN_ID
 from tests.fuzz import seeds
 from tests.fuzz.mutators import mutate_delta, mutate_header, mutate_msgpack
+from tests.support.sim.fixtures import GENESIS, RUN_ID
 
 T = TypeVar("T")
 

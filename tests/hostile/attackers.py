@@ -14,12 +14,12 @@ from spikemesh.codec import BlobPart, GetBlob, Hello, Refusal, Welcome, decode_m
 from spikemesh.crdt import Rank, Record, SyncMessage
 from spikemesh.errors import PeerRefused, PeerUnreachable
 from spikemesh.node import Identity, call_peer, to_peer_info
-from spikemesh.sim.fixtures import make_contribution, make_identity
 from spikemesh.transport import PeerAddress, Transport
 from spikemesh.transport.base import HEADER, FrameKind
 from spikemesh.transport.binding import IROH_ERRORS
 from spikemesh.transport.p2p import P2PTransport
 from tests.hostile.attacks import agree_with
+from tests.support.sim.fixtures import make_contribution, make_identity
 
 PAUSE_S, RETRY_S = 10.0, 0.2
 LONG_BYTES = 16 << 20

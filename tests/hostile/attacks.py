@@ -12,8 +12,8 @@ from spikemesh.codec import GetBlob, Hello, Message, PeerInfo, Welcome, decode_m
 from spikemesh.codec.messages import MAX_PEERS
 from spikemesh.crdt import Accumulator, ArrayChunk, Record, Replica, SyncMessage, make_push
 from spikemesh.node import Identity, Node
-from spikemesh.sim.fixtures import INVITE, RUN_ID, make_contribution, make_identity
 from tests.node.cluster import Cluster
+from tests.support.sim.fixtures import INVITE, RUN_ID, make_contribution, make_identity
 from tests.transport.memory import MemoryTransport
 
 INITIAL_WEIGHTS = b"the initial weights: a blob that every node has, but that is not a delta"

@@ -33,10 +33,10 @@ from spikemesh.node import BucketBackend, BucketClient, BucketConfig, Identity, 
 from spikemesh.node.backends.bucket import format_rank
 from spikemesh.node.backends.bucket_guests import DELTAS, UPDATES
 from spikemesh.node.clock import run_inline
-from spikemesh.sim.disk import MemoryBucket
-from spikemesh.sim.fixtures import GENESIS, NUM_COORDINATES, THETA0, make_contribution, make_proof, peer_id
 from tests.hostile.attacks import agree_with
 from tests.node.cluster import Cluster, run_in_cluster
+from tests.support.sim.disk import MemoryBucket
+from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, THETA0, make_contribution, make_proof, peer_id
 from tests.transport.memory import MemoryTransport
 
 Backend = Literal["gossip", "bucket"]

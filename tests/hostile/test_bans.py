@@ -9,8 +9,8 @@ import pytest
 from spikemesh.crdt.moderation import AddInvite, BanInvite, BanKey
 from spikemesh.node import admission
 from spikemesh.node.catch_up import MAX_SOURCES
-from spikemesh.sim.fixtures import ADMIN_KEY, peer_id
 from tests.hostile.runs import BACKENDS, FIRST_KEY, Attacker, Backend, Run, run_scenario
+from tests.support.sim.fixtures import ADMIN_KEY, peer_id
 
 INVITE = ADMIN_KEY.derive_invite("attacker")
 

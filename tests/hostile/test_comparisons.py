@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from spikemesh.codec import decode_message, encode_message
 from spikemesh.crdt import SyncMessage
-from spikemesh.sim.fixtures import make_contribution
 from tests.hostile.attacks import ATTACKER, agree_with
 from tests.node.cluster import Cluster, run_in_cluster
+from tests.support.sim.fixtures import make_contribution
 
 CONTRIBUTIONS = [make_contribution(1, seq) for seq in range(1, 6)]
 

@@ -19,7 +19,6 @@ from spikemesh.crdt.moderation import BanKey, Retract, Rollback
 from spikemesh.node import BucketConfig, TrainingPlan, Volunteer
 from spikemesh.node.guests import MAX_QUEUED, TOLERANCE_NATS
 from spikemesh.node.rounds import QUIET_WAIT_S
-from spikemesh.sim.fixtures import peer_id
 from tests.hostile import runs
 from tests.hostile.runs import (
     BACKENDS,
@@ -33,6 +32,7 @@ from tests.hostile.runs import (
     run_scenario,
 )
 from tests.node.cluster import FakeUpdate, NumpyTrainer
+from tests.support.sim.fixtures import peer_id
 
 GUEST = 20
 HELPFUL = make_step(-0.05, seed=999)

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from spikemesh.node import EventBus, RoundManager, SystemClock, peers
-from spikemesh.sim.fixtures import make_contribution, make_identity
 from spikemesh.transport import PeerAddress
 from tests.hostile.attacks import ATTACKER, assert_still_syncing, connect_sybils, forge_addresses
 from tests.node.cluster import Cluster, NumpyTrainer, run_in_cluster
+from tests.support.sim.fixtures import make_contribution, make_identity
 
 ID = (1).to_bytes(32, "big")
 ORIGINAL, MOVED, FORGED = (PeerAddress(id=ID, addresses=(f"127.0.0.1:{port}",)) for port in (1, 2, 3))

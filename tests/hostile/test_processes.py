@@ -29,11 +29,11 @@ from spikemesh.errors import PeerRefused
 from spikemesh.node import Identity, to_peer_address
 from spikemesh.node.events import PERIOD_S
 from spikemesh.node.transfer import fetch_blob
-from spikemesh.sim.fixtures import make_delta, peer_id
 from spikemesh.store import Store
 from spikemesh.transport import Limits, PeerAddress
 from tests.hostile.attackers import EMPTY_MESSAGE, Attacker, in_background
 from tests.hostile.attacks import ATTACKER
+from tests.support.sim.fixtures import make_delta, peer_id
 from tests.volunteers.audit import audit
 from tests.volunteers.join import create_fake_run
 from tests.volunteers.processes import ControlledVolunteer, start_all, train_more_rounds, wait_for, wait_until_equal

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from spikemesh.sim.membership import run_random_history
+from tests.support.sim.membership import run_random_history
 
 SITUATIONS = {
     *("AddInvite", "BanKey", "BanInvite", "Retract", "Rollback", "TakeOver", "absent admin", "admin fork"),

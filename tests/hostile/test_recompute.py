@@ -6,9 +6,9 @@ from spikemesh.crdt.moderation import Seal
 from spikemesh.node import Event, EventBus, Node
 from spikemesh.node.catch_up import RECOMPUTE_PAUSE_S
 from spikemesh.node.events import Recomputed
-from spikemesh.sim.fixtures import make_contribution
 from tests.hostile.attacks import ATTACKER, forge_replica
 from tests.node.cluster import Cluster, get_digests, run_in_cluster
+from tests.support.sim.fixtures import make_contribution
 
 
 async def start_pair(cluster: Cluster, events: list[Event]) -> tuple[Node, Node]:

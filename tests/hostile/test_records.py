@@ -18,7 +18,6 @@ from spikemesh.errors import InvalidData, PeerRefused
 from spikemesh.node import EventBus, Node, SystemClock, call_peer
 from spikemesh.node.peers import THROTTLE_S
 from spikemesh.run.bootstrap import load_or_fetch_initial_weights
-from spikemesh.sim.fixtures import GENESIS, RUN_ID, make_contribution, make_identity, peer_id
 from spikemesh.store import Store
 from tests.hostile.attacks import (
     ATTACKER,
@@ -28,6 +27,7 @@ from tests.hostile.attacks import (
     push_records,
 )
 from tests.node.cluster import Cluster, run_in_cluster
+from tests.support.sim.fixtures import GENESIS, RUN_ID, make_contribution, make_identity, peer_id
 
 
 def test_record_is_admitted_only_if_its_blob_is_a_matching_delta(tmp_path: Path) -> None:

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from spikemesh.node import GossipConfig, Node
-from spikemesh.sim.fixtures import RUN_ID, make_contribution, make_identity
 from spikemesh.transport import FairSlots
 from tests.hostile.attackers import Attacker, in_background
 from tests.hostile.attacks import ATTACKER, delay_replies, forge_contribution, push_records
 from tests.node.cluster import Cluster, run_in_cluster
+from tests.support.sim.fixtures import RUN_ID, make_contribution, make_identity
 from tests.transport.memory import MemoryTransport
 
 NUM_SYBILS = 40

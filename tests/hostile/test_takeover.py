@@ -21,10 +21,10 @@ from spikemesh.codec.signatures import SIGNATURE_BYTES
 from spikemesh.crdt import BlobRef, Record, SignedManifest
 from spikemesh.crdt.moderation import AddInvite, BanKey, Retract, Seal
 from spikemesh.node import Identity, Node, RoundManager
-from spikemesh.sim.fixtures import ADMIN_KEY, make_identity
 from tests.hostile.attacks import forge_replica
 from tests.hostile.runs import BACKENDS, FIRST_KEY, GUEST_SLOTS, NEWCOMER, Attacker, Backend, Run, run_scenario
 from tests.node.cluster import NumpyTrainer, get_digests
+from tests.support.sim.fixtures import ADMIN_KEY, make_identity
 
 NON_MEMBERS = ("outsider", "guest", "banned")
 ATTACKER_INVITE = ADMIN_KEY.derive_invite("attacker")

@@ -13,9 +13,9 @@ from spikemesh.errors import PeerUnreachable
 from spikemesh.node import Node
 from spikemesh.node.admission import MAX_FETCHES, MAX_FETCHES_PER_SENDER, OverdueFetches
 from spikemesh.node.transfer import GRACE_S
-from spikemesh.sim.fixtures import make_contribution
 from tests.hostile.attacks import ATTACKER, delay_replies, forge_contribution
 from tests.node.cluster import Cluster, run_in_cluster
+from tests.support.sim.fixtures import make_contribution
 
 
 async def start_contributors(cluster: Cluster, *numbers: int) -> list[Node]:

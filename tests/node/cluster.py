@@ -19,10 +19,10 @@ from spikemesh.crdt import Genesis
 from spikemesh.node import BUDGET_BYTES, Identity, Ledger, Node
 from spikemesh.node.clock import run_inline
 from spikemesh.node.storage import NodeStorage
-from spikemesh.sim import VirtualClock, run_in_virtual_time
-from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, THETA0, make_identity
 from spikemesh.store import Store
+from tests.support.sim import VirtualClock, run_in_virtual_time
+from tests.support.sim.disk import MemoryStore
+from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, THETA0, make_identity
 from tests.transport.memory import Link, MemoryNetwork, MemoryTransport
 
 

@@ -25,10 +25,10 @@ from spikemesh.crdt.moderation import Retract, Seal
 from spikemesh.errors import StoreError
 from spikemesh.node import Ledger, Node, TrainingPlan, Volunteer
 from spikemesh.node.clock import run_inline
-from spikemesh.sim import Swarm, VirtualClock, run_in_virtual_time
-from spikemesh.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, RUN_ID, THETA0, make_identity
 from spikemesh.store import Store
 from tests.node.cluster import NumpyTrainer
+from tests.support.sim import Swarm, VirtualClock, run_in_virtual_time
+from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, RUN_ID, THETA0, make_identity
 from tests.transport.memory import MemoryNetwork, MemoryTransport
 
 NUM_SEALED, NUM_ROUNDS = 12, 2

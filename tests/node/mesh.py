@@ -20,9 +20,9 @@ from spikemesh.node import BucketBackend, BucketClient, BucketConfig, Event, Eve
 from spikemesh.node.backends.bucket_client import ObjectStore
 from spikemesh.node.clock import run_inline
 from spikemesh.node.rounds import never_pause
-from spikemesh.sim import run_in_virtual_time
-from spikemesh.sim.fixtures import GENESIS, make_contribution
 from tests.node.cluster import Cluster, NumpyTrainer, get_digests
+from tests.support.sim import run_in_virtual_time
+from tests.support.sim.fixtures import GENESIS, make_contribution
 
 EventType = TypeVar("EventType", bound=Event)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from spikemesh.crdt.moderation import AddInvite, BanKey, Retract, Rollback, Seal, TakeOver
 from spikemesh.node.admin import MIN_INTERVAL_S
 from spikemesh.node.events import DecisionsLost
-from spikemesh.sim.fixtures import ADMIN_KEY, peer_id
 from tests.node.mesh import Mesh, each_backend, run_in_mesh
+from tests.support.sim.fixtures import ADMIN_KEY, peer_id
 
 LARGE_TAIL = 30
 """Enough updates to make the admin's node seal them."""

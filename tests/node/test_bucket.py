@@ -20,11 +20,11 @@ from spikemesh.errors import InvalidData, TransportError
 from spikemesh.node import BucketClient, Node
 from spikemesh.node.backends.bucket import MAX_DOWNLOADS_PER_POLL, format_rank
 from spikemesh.node.clock import run_inline
-from spikemesh.sim.fixtures import GENESIS, RUN_ID, make_contribution
 from spikemesh.transport.bucket import Bucket
 from tests.node.cluster import Cluster, get_digests, run_in_cluster
 from tests.node.mesh import Mesh, add_bucket, run_in_mesh
 from tests.s3_server import make_bucket, s3_server, use_s3
+from tests.support.sim.fixtures import GENESIS, RUN_ID, make_contribution
 
 
 class FaultyBucket:

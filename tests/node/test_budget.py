@@ -14,10 +14,10 @@ from spikemesh.crdt.moderation import Retract, Rollback, Seal
 from spikemesh.errors import ModerationError
 from spikemesh.node import Ledger
 from spikemesh.node.rounds import FULL_PAUSE
-from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0
 from spikemesh.store import Store
 from tests.node.cluster import get_digests
 from tests.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
+from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0
 
 
 def count_delta_bytes(ledger: Ledger) -> int:

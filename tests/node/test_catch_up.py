@@ -11,9 +11,9 @@ from spikemesh.coordinates import CHUNK_COORDINATES, TensorSpec
 from spikemesh.crdt.manifest import PAGE_RECORDS, Manifest
 from spikemesh.crdt.moderation import Retract, Seal
 from spikemesh.node import Node
-from spikemesh.sim.fixtures import GENESIS, NUM_COORDINATES
 from tests.node.cluster import get_digests
 from tests.node.mesh import Mesh, each_backend, run_in_mesh
+from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES
 
 NUM_CHUNKS = 6
 WIDTH = NUM_CHUNKS * CHUNK_COORDINATES

@@ -13,11 +13,11 @@ from spikemesh.crdt.moderation import Retract, Seal
 from spikemesh.errors import ModerationError, StoreCorrupt
 from spikemesh.node import Ledger, Node
 from spikemesh.node.events import DeltaMissing, PeerDiverged, Recomputed
-from spikemesh.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, make_contribution
 from spikemesh.store import Store
 from spikemesh.store.blobs import get_blob_path
 from tests.node.cluster import get_digests
 from tests.node.mesh import Mesh, each_backend, run_in_mesh
+from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, make_contribution
 
 
 def flip_first_bit(data: bytes) -> bytes:

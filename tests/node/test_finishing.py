@@ -9,8 +9,8 @@ import pytest
 
 from spikemesh.codec import Hello, decode_message
 from spikemesh.node import Node
-from spikemesh.sim.fixtures import make_contribution
 from tests.node.cluster import Cluster, get_digests, run_in_cluster
+from tests.support.sim.fixtures import make_contribution
 
 EXIT_TIMEOUT_S = 60.0
 

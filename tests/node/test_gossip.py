@@ -14,9 +14,9 @@ from blake3 import blake3
 from spikemesh.codec import Refusal, decode_message, encode_message, sign_record
 from spikemesh.crdt import make_push
 from spikemesh.node import Node
-from spikemesh.sim.fixtures import make_contribution, make_delta, make_identity
 from tests.hostile.attacks import delay_replies
 from tests.node.cluster import Cluster, get_digests, run_in_cluster
+from tests.support.sim.fixtures import make_contribution, make_delta, make_identity
 
 
 def test_contribution_reaches_all_nodes_through_any_peer(tmp_path: Path) -> None:

@@ -16,10 +16,10 @@ from spikemesh.node.admission import MAX_OTHER_SOURCES
 from spikemesh.node.backends.gossip import MAX_ADMISSIONS, MAX_INBOX
 from spikemesh.node.catch_up import MAX_CANDIDATES, MAX_SOURCES
 from spikemesh.node.peers import MAX_PEERS
-from spikemesh.sim.fixtures import RUN_ID, make_contribution, make_identity
 from spikemesh.transport import PeerAddress
 from tests.hostile.attacks import delay_replies
 from tests.node.cluster import Cluster, run_in_cluster
+from tests.support.sim.fixtures import RUN_ID, make_contribution, make_identity
 
 
 def test_full_inbox_refuses_records_until_it_drains(tmp_path: Path) -> None:

@@ -20,9 +20,9 @@ from spikemesh.files import scratch
 from spikemesh.node import Ledger, admission, chunks, transfer
 from spikemesh.node.backends import bucket_client
 from spikemesh.node.chunks import SLOT_BYTES, ChunkPool, WeightsView
-from spikemesh.sim.fixtures import GENESIS, make_contribution
 from spikemesh.store import Store, blobs
 from tests.node.mesh import Mesh, each_backend, run_in_mesh
+from tests.support.sim.fixtures import GENESIS, make_contribution
 
 SIZE = 4 * CHUNK_COORDINATES + 5
 

@@ -12,9 +12,9 @@ from spikemesh.node import Node
 from spikemesh.node.backends.gossip import GossipConfig
 from spikemesh.node.events import EventBus
 from spikemesh.node.peers import MAX_PEERS, PeerTable
-from spikemesh.sim.fixtures import make_contribution, make_identity
 from spikemesh.transport import PeerAddress
 from tests.node.cluster import Cluster, get_digests, run_in_cluster
+from tests.support.sim.fixtures import make_contribution, make_identity
 
 
 class FakeClock:

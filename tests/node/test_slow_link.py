@@ -11,8 +11,8 @@ from blake3 import blake3
 from spikemesh.codec import BlobPart, GetBlob, decode_message, encode_message
 from spikemesh.errors import PeerUnreachable
 from spikemesh.node.transfer import Downlink, fetch_blob
-from spikemesh.sim import run_in_virtual_time
 from spikemesh.transport import PeerAddress
+from tests.support.sim import run_in_virtual_time
 
 BYTES_PER_S = 62_500
 DELTA_BYTES = 300_000

@@ -19,11 +19,11 @@ from spikemesh.node.clock import run_inline
 from spikemesh.node.statistics import ThroughputMeter
 from spikemesh.run.join import _enforce_time_limit, _TimeLimit
 from spikemesh.run.session import NodeSession
-from spikemesh.sim import run_in_virtual_time
-from spikemesh.sim.clock import VirtualTimeLoop
-from spikemesh.sim.fixtures import make_contribution
 from spikemesh.transport.bucket import Bucket
 from tests.node.cluster import Cluster, run_in_cluster
+from tests.support.sim import run_in_virtual_time
+from tests.support.sim.clock import VirtualTimeLoop
+from tests.support.sim.fixtures import make_contribution
 
 NIGHT_S = 8 * 3600.0
 SOON_S = 30.0

@@ -24,10 +24,10 @@ from spikemesh.codec import (
 from spikemesh.errors import PeerUnreachable
 from spikemesh.node.clock import run_inline
 from spikemesh.node.transfer import GRACE_S, DiskPartCache, MemoryPartCache, PartCache, fetch_blob
-from spikemesh.sim import run_in_virtual_time
-from spikemesh.sim.fixtures import make_identity
 from spikemesh.store import BlobStore
 from spikemesh.transport import PeerAddress
+from tests.support.sim import run_in_virtual_time
+from tests.support.sim.fixtures import make_identity
 from tests.transport.memory import MemoryNetwork, MemoryTransport
 
 BLOB = random.Random(5).randbytes(8 * PART_BYTES + 1234)

@@ -25,9 +25,9 @@ from spikemesh.node.clock import NICENESS, run_in_thread
 from spikemesh.node.events import ImportantFailure, OwnUpdateWithheld
 from spikemesh.node.participation import estimate_completed_rounds, estimate_participation
 from spikemesh.node.rounds import never_pause
-from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution, make_identity
 from tests.node.cluster import Cluster, NumpyTrainer, get_digests, run_in_cluster
 from tests.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
+from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution, make_identity
 
 
 def make_volunteer(

@@ -18,9 +18,9 @@ from spikemesh.node import Identity, Ledger
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import require_admin_key
 from spikemesh.run.merged_weights import read_merged_weights, read_records
-from spikemesh.sim.fixtures import make_contribution
 from spikemesh.store import Store
 from tests.hang import HANG_S
+from tests.support.sim.fixtures import make_contribution
 
 LOOPBACK: dict[str, Any] = {"bind": "127.0.0.1:0", "threads": 1}
 LAPTOP, DESKTOP, BOB = 1, 2, 3

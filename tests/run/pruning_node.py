@@ -20,8 +20,8 @@ from spikemesh.crdt import Head, Record
 from spikemesh.crdt.moderation import Decision, Seal, decide
 from spikemesh.node import Ledger
 from spikemesh.run.folder import RunFolder
-from spikemesh.sim.fixtures import ADMIN_KEY, GENESIS, make_contribution
 from spikemesh.store import Store
+from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, make_contribution
 
 SIZE = 3 * CHUNK_COORDINATES + 100
 THETA0 = np.linspace(-1, 1, SIZE, dtype=np.float32)

@@ -20,7 +20,7 @@ from spikemesh.run.monitor.alerts import (
     UpdatesRemoved,
 )
 from spikemesh.run.monitor.relay import PERIOD_S, RelayMonitor
-from spikemesh.sim import VirtualClock, run_in_virtual_time
+from tests.support.sim import VirtualClock, run_in_virtual_time
 
 MISSING_FOLDER = Path("/nonexistent")
 

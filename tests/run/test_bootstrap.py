@@ -33,10 +33,10 @@ from spikemesh.node import to_peer_info
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import Contact, open_node
-from spikemesh.sim.fixtures import ADMIN_KEY, INVITE, make_identity
 from spikemesh.store import Store
 from spikemesh.transport import PeerAddress
 from spikemesh.transport.p2p import P2PTransport
+from tests.support.sim.fixtures import ADMIN_KEY, INVITE, make_identity
 
 NUM_COORDINATES = 1_300_000
 THETA0 = np.random.default_rng(3).standard_normal(NUM_COORDINATES, np.float32)

@@ -11,9 +11,9 @@ from spikemesh.crdt.moderation import Retract, Rollback
 from spikemesh.node import DatasetStatistics
 from spikemesh.node.statistics import MAX_LOSSES, LossPoint
 from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics
-from spikemesh.sim.fixtures import make_contribution
 from spikemesh.train import sample_batch
 from tests.node.cluster import Cluster, run_in_cluster
+from tests.support.sim.fixtures import make_contribution
 
 
 def test_only_own_retracted_updates_are_listed(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The simulator's checker detects each kind of invariant violation and prints how to reproduce it."""
+"""The simulator's checker detects each kind of invariant violation."""
 
 from __future__ import annotations
 
@@ -7,12 +7,11 @@ from collections.abc import Iterable
 import pytest
 
 from spikemesh.crdt import Record, Replica
-from spikemesh.errors import InvariantViolation
 from spikemesh.node import Ledger
-from spikemesh.sim import Swarm, run_in_virtual_time, scenarios, simulate
-from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution
-from spikemesh.sim.history import History
+from tests.support.sim import Swarm, run_in_virtual_time, scenarios, simulate
+from tests.support.sim.disk import MemoryStore
+from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution
+from tests.support.sim.history import History, InvariantViolation
 
 
 def make_history(*numbers: int) -> tuple[History, list[Record]]:
@@ -98,7 +97,7 @@ def test_settle_times_out_during_a_partition() -> None:
     run_in_virtual_time(scenario())
 
 
-def test_failure_includes_the_command_to_reproduce_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("spikemesh.sim.history.History._compute_reference", lambda self, replica: 0)
-    with pytest.raises(InvariantViolation, match="simulate --scenario flapping-peer --nodes 4 --seed 9"):
+def test_violation_fails_the_scenario(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(History, "_compute_reference", lambda self, replica: 0)
+    with pytest.raises(InvariantViolation, match="does not equal the sum of the visible contributions"):
         simulate("flapping-peer", num_nodes=4, seed=9)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from spikemesh.node import GossipConfig, peers
-from spikemesh.sim import NetworkConditions, Swarm, run_in_virtual_time, scenarios
-from spikemesh.sim.fixtures import make_contribution
+from tests.support.sim import NetworkConditions, Swarm, run_in_virtual_time, scenarios
+from tests.support.sim.fixtures import make_contribution
 
 PUSH_ONLY = GossipConfig(period_s=1800.0)
 

@@ -11,12 +11,12 @@ import pytest
 
 from spikemesh.errors import BlobMissing, PeerUnreachable
 from spikemesh.node import Ledger
-from spikemesh.sim import Links, NetworkConditions, run_in_virtual_time
-from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution
-from spikemesh.sim.links import Network, SimulatedTransport
 from spikemesh.store import Store
 from spikemesh.transport import PeerAddress
+from tests.support.sim import Links, NetworkConditions, run_in_virtual_time
+from tests.support.sim.disk import MemoryStore
+from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution
+from tests.support.sim.links import Network, SimulatedTransport
 
 A, B = bytes([1]) * 32, bytes([2]) * 32
 

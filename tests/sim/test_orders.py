@@ -7,9 +7,9 @@ import random
 from spikemesh.crdt import Accumulator, Head, Record
 from spikemesh.crdt.moderation import BanKey, Retract
 from spikemesh.node import Ledger
-from spikemesh.sim import Swarm, run_in_virtual_time
-from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution, make_delta, peer_id
+from tests.support.sim import Swarm, run_in_virtual_time
+from tests.support.sim.disk import MemoryStore
+from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution, make_delta, peer_id
 
 NUM_NODES = 1000
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from spikemesh.sim import SCENARIOS, simulate
+from tests.support.sim import SCENARIOS, simulate
 
 SINGLE_FAULT_SCENARIOS = [name for name in SCENARIOS if name != "chaos"]
 

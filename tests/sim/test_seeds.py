@@ -2,33 +2,31 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
-from typing import Any
+from pathlib import Path
 
 import pytest
 
-from spikemesh.sim import simulate
 from tests.hang import HANG_S
+from tests.support.sim import simulate
+
+ROOT = Path(__file__).parents[2]
 
 
-def simulate_in_subprocess(seed: int, hash_seed: int) -> dict[str, Any]:
-    """Run the chaos scenario in a subprocess and return its JSON result."""
-    command = [sys.executable, "-m", "spikemesh", "simulate", "--scenario", "chaos", "--nodes", "40", "--json"]
+def simulate_in_subprocess(seed: int, hash_seed: int) -> str:
+    """Run the chaos scenario in a subprocess and return its printed result."""
+    code = f"from tests.support.sim import simulate; print(simulate('chaos', num_nodes=40, seed={seed}))"
     environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
-    result = subprocess.run(
-        [*command, "--seed", str(seed)], env=environment, capture_output=True, text=True, timeout=HANG_S, check=True
-    )
-    outcome: dict[str, Any] = json.loads(result.stdout)
-    return outcome
+    output = subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, env=environment, text=True, timeout=HANG_S)
+    return output.strip()
 
 
 def test_same_seed_gives_the_same_trace_across_processes() -> None:
-    first, second = simulate_in_subprocess(3, hash_seed=1), simulate_in_subprocess(3, hash_seed=2)
-    assert first == second
-    assert first["trace"] == simulate("chaos", num_nodes=40, seed=3).trace
+    expected = str(simulate("chaos", num_nodes=40, seed=3))
+    assert simulate_in_subprocess(3, hash_seed=1) == expected
+    assert simulate_in_subprocess(3, hash_seed=2) == expected
 
 
 @pytest.mark.parametrize("name", ["chaos", "flapping-peer"])

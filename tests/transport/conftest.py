@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from spikemesh.sim import run_in_virtual_time
 from spikemesh.transport import (
     Handler,
     Limits,
@@ -22,6 +21,7 @@ from spikemesh.transport import (
 )
 from spikemesh.transport.p2p import P2PTransport
 from tests.hang import HANG_S
+from tests.support.sim import run_in_virtual_time
 from tests.transport.memory import MemoryNetwork, MemoryTransport
 
 ECHO_PEER = Path(__file__).with_name("echo_peer.py")

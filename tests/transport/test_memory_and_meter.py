@@ -8,9 +8,9 @@ import random
 import pytest
 
 from spikemesh.errors import PeerUnreachable
-from spikemesh.sim import run_in_virtual_time
 from spikemesh.transport import MeteredTransport
 from spikemesh.transport.base import HEADER, PeerStatistics
+from tests.support.sim import run_in_virtual_time
 from tests.transport.memory import MemoryNetwork, MemoryTransport
 
 

@@ -8,11 +8,11 @@ import pytest
 
 from spikemesh.node import BucketClient
 from spikemesh.node.clock import run_inline
-from spikemesh.sim import run_in_virtual_time
 from spikemesh.transport.base import HEADER, FrameKind
 from spikemesh.transport.connection import write_frame
 from spikemesh.transport.rate_limit import BURST_S, MIN_MBIT, STEP_BYTES, RateLimiter, check_max_mbit
 from tests.hang import HANG_S
+from tests.support.sim import run_in_virtual_time
 
 MBIT_BYTES = 125_000
 LONG = bytes(1 << 20)

@@ -32,9 +32,9 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import save_admin_key
 from spikemesh.run.session import NodeSession
 from spikemesh.run.volunteer import TrainingSetup
-from spikemesh.sim.fixtures import NUM_COORDINATES, THETA0
 from spikemesh.store import Store
 from tests.node.cluster import NumpyTrainer
+from tests.support.sim.fixtures import NUM_COORDINATES, THETA0
 
 GATE, WAITING, ACKNOWLEDGED, PERIODS = "gate", "waiting", "acknowledged", "periods"
 POLL_S = 0.02

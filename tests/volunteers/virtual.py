@@ -21,9 +21,9 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import JoinPlan, run_node
 from spikemesh.run.session import NodeSession
 from spikemesh.run.volunteer import TrainingSetup
-from spikemesh.sim.clock import VirtualClock, VirtualTimeLoop
 from spikemesh.transport import PeerAddress
 from tests.node.cluster import NumpyTrainer
+from tests.support.sim.clock import VirtualClock, VirtualTimeLoop
 from tests.transport.memory import MemoryNetwork, MemoryTransport
 
 NUM_ROUNDS = 1 << 20

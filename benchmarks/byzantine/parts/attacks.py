@@ -18,7 +18,7 @@ from spikemesh.codec import GetBlob, Hello, Message, decode_message, encode_mess
 from spikemesh.crdt import Accumulator, ArrayChunk, Record, Replica, SyncMessage, make_push
 from spikemesh.errors import InvalidData, PeerUnreachable
 from spikemesh.node import Node, call_peer
-from spikemesh.sim.fixtures import make_contribution
+from tests.support.sim.fixtures import make_contribution
 
 Attack = Callable[[Node], None]
 """A function that makes a node malicious. It must be called before the node starts."""

@@ -19,13 +19,13 @@ from benchmarks.common.report import Report, Spread
 from spikemesh.node import Ledger, Node
 from spikemesh.node.clock import SystemClock
 from spikemesh.node.service import DeferredHandler
-from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution, make_identity
 from spikemesh.transport import Limits, PeerAddress
 from spikemesh.transport.base import HEADER, FrameKind
 from spikemesh.transport.binding import IROH_ERRORS
 from spikemesh.transport.p2p import P2PTransport
 from spikemesh.transport.pool import ALPN
+from tests.support.sim.disk import MemoryStore
+from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution, make_identity
 
 LIMITS = Limits()
 NUM_ATTACKERS = LIMITS.max_connections + 2

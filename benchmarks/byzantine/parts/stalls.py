@@ -27,9 +27,9 @@ from spikemesh.crdt import Head, Rank, Record, SyncMessage
 from spikemesh.crdt.sync import FINGERPRINT_BYTES, MAX_LISTED_IDS, MAX_RANGES, MAX_RECORDS
 from spikemesh.node import Ledger, Node
 from spikemesh.node.clock import SystemClock
-from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution, make_identity, peer_id
-from spikemesh.sim.links import Links, Network, NetworkConditions, SimulatedTransport
+from tests.support.sim.disk import MemoryStore
+from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution, make_identity, peer_id
+from tests.support.sim.links import Links, Network, NetworkConditions, SimulatedTransport
 
 VICTIM, ATTACKER = 1, 2
 NUM_AUTHORS, RECORDS_PER_AUTHOR = 50, 100

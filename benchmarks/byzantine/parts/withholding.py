@@ -13,9 +13,9 @@ from benchmarks.byzantine.parts.attacks import forge_contributions, push_records
 from benchmarks.common.report import Report
 from benchmarks.swarm.swarm_scale import make_history, start_from_history
 from spikemesh.node import Node
-from spikemesh.sim import Swarm, run_in_virtual_time
-from spikemesh.sim.fixtures import peer_id
 from spikemesh.transport import PeerAddress
+from tests.support.sim import Swarm, run_in_virtual_time
+from tests.support.sim.fixtures import peer_id
 
 HONEST = range(2)
 OTHERS = range(2, 42)

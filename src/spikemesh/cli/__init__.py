@@ -31,14 +31,14 @@ SECTIONS = {
     "Manage a node": ("pause", "resume", "config", "identity", "service"),
     "Use a model": ("generate", "eval", "watch", "export"),
     "Merge checkpoints": ("merge", "unmerge", "verify", "inspect"),
-    "Diagnose": ("doctor", "bench", "simulate"),
+    "Diagnose": ("doctor", "bench"),
 }
 """The subcommands under each heading of `--help`. For example, `join` is the function `join` in `commands/join.py`."""
 
 SUBCOMMANDS = {name: section for section, names in SECTIONS.items() for name in names}
 """The help section of each subcommand."""
 
-NO_BLAS_SUBCOMMANDS = (*SECTIONS["Use a model"], *SECTIONS["Merge checkpoints"], "simulate")
+NO_BLAS_SUBCOMMANDS = (*SECTIONS["Use a model"], *SECTIONS["Merge checkpoints"])
 """Subcommands that do not use NumPy's matrix multiplication library (BLAS).
 
 `main` limits BLAS to one thread for these subcommands, because idle BLAS threads spin and waste CPU time.

@@ -5,11 +5,11 @@ named failure scenario, and checks that all nodes end in the same state and that
 Use `Swarm` to write your own scenario.
 """
 
-from spikemesh.sim.clock import VirtualClock, run_in_virtual_time
-from spikemesh.sim.links import Links, NetworkConditions
-from spikemesh.sim.scenarios import SCENARIOS, Scenario
-from spikemesh.sim.simulate import SimulationResult, simulate
-from spikemesh.sim.swarm import Swarm
+from tests.support.sim.clock import VirtualClock, run_in_virtual_time
+from tests.support.sim.links import Links, NetworkConditions
+from tests.support.sim.scenarios import SCENARIOS, Scenario
+from tests.support.sim.simulate import SimulationResult, simulate
+from tests.support.sim.swarm import Swarm
 
 __all__ = [
     "SCENARIOS",

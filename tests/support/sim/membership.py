@@ -24,15 +24,15 @@ from itertools import count
 
 from spikemesh.crdt import Head, Record, RecordSet
 from spikemesh.crdt.moderation import AddInvite, BanInvite, BanKey, Decision, Retract, Rollback, TakeOver
-from spikemesh.errors import BlobMissing, InvariantViolation, ModerationError, TransportError
+from spikemesh.errors import BlobMissing, ModerationError, TransportError
 from spikemesh.node import BucketBackend, BucketClient, BucketConfig, GossipConfig, Identity, Node
 from spikemesh.node.admin import SEAL_DELTAS
 from spikemesh.node.clock import run_inline
-from spikemesh.sim.clock import run_in_virtual_time
-from spikemesh.sim.disk import MemoryBlobs, MemoryBucket
-from spikemesh.sim.fixtures import ADMIN_KEY, INVITE, make_contribution, make_delta, peer_id
-from spikemesh.sim.history import History
-from spikemesh.sim.swarm import Member, Swarm
+from tests.support.sim.clock import run_in_virtual_time
+from tests.support.sim.disk import MemoryBlobs, MemoryBucket
+from tests.support.sim.fixtures import ADMIN_KEY, INVITE, make_contribution, make_delta, peer_id
+from tests.support.sim.history import History, InvariantViolation
+from tests.support.sim.swarm import Member, Swarm
 
 NUM_STEPS = 20
 FIRST_NODES, MAX_NODES = 3, 5

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from spikemesh.errors import PeerUnreachable
 from spikemesh.transport import Handler, PeerAddress, TransportStatistics
 
-log = logging.getLogger("spikemesh.sim")
+log = logging.getLogger(__name__)
 
 RETRANSMIT_S = 1.5
 """The time before an unanswered request is first sent again. Each later wait is twice as long as the previous one."""

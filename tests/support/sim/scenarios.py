@@ -3,9 +3,9 @@
 In volunteer training, peers (*nodes*) can join, leave or fail at any time. Most scenarios reproduce one problem that
 users of other volunteer training systems have reported. The `chaos` scenario combines many faults.
 
-Each scenario has a *script*, an async function that controls a `Swarm` of simulated nodes and returns metrics. The
-script raises `InvariantViolation` if the nodes misbehave. Every script ends with `Swarm.settle`, which checks that all
-online nodes have converged to the same state.
+Each scenario has a *script*, an async function that controls a `Swarm` of simulated nodes. The script raises
+`InvariantViolation` if the nodes misbehave. Every script ends with `Swarm.settle`, which checks that all online nodes
+have converged to the same state.
 
 Nodes do not really train. `Swarm.publish` makes a node publish a *contribution*, which is a small signed *record* that
 refers to a random weight update (a *delta*). Peers receive the record first and then download its delta.
@@ -18,13 +18,12 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from spikemesh.crdt import SyncMessage, make_push
-from spikemesh.errors import InvariantViolation
 from spikemesh.node import GossipConfig, call_peer
-from spikemesh.sim.links import NetworkConditions
-from spikemesh.sim.swarm import Swarm
+from tests.support.sim.history import InvariantViolation
+from tests.support.sim.links import NetworkConditions
+from tests.support.sim.swarm import Swarm
 
-Metrics = dict[str, float]
-Script = Callable[[Swarm, int], Awaitable[Metrics]]
+Script = Callable[[Swarm, int], Awaitable[None]]
 
 HOUR_S = 3600.0
 
@@ -36,16 +35,10 @@ class Scenario:
     `num_nodes` is the default number of nodes. `gossip` sets how often nodes exchange records with their peers.
     """
 
-    name: str
     script: Script
     num_nodes: int
-    min_nodes: int
     conditions: NetworkConditions = field(default_factory=NetworkConditions)
     gossip: GossipConfig = field(default_factory=GossipConfig)
-
-    @property
-    def description(self) -> str:
-        return (self.script.__doc__ or "").partition("\n")[0]
 
 
 SCENARIOS: dict[str, Scenario] = {}
@@ -54,19 +47,16 @@ SCENARIOS: dict[str, Scenario] = {}
 def scenario(
     *,
     num_nodes: int,
-    min_nodes: int = 3,
     conditions: NetworkConditions | None = None,
     gossip: GossipConfig | None = None,
 ) -> Callable[[Script], Script]:
-    """Register a script in `SCENARIOS` under its function name. The script's docstring describes the scenario."""
+    """Register a script in `SCENARIOS` under its function name."""
 
     def register(script: Script) -> Script:
-        name = getattr(script, "__name__", "").replace("_", "-")
+        name = script.__name__.replace("_", "-")
         SCENARIOS[name] = Scenario(
-            name=name,
             script=script,
             num_nodes=num_nodes,
-            min_nodes=min_nodes,
             conditions=conditions or NetworkConditions(),
             gossip=gossip or GossipConfig(),
         )
@@ -75,8 +65,8 @@ def scenario(
     return register
 
 
-@scenario(num_nodes=2, min_nodes=2)
-async def only_peer_leaves(swarm: Swarm, num_nodes: int) -> Metrics:
+@scenario(num_nodes=2)
+async def only_peer_leaves(swarm: Swarm, num_nodes: int) -> None:
     """All nodes but one leave. The remaining node must keep publishing without delay."""
     await start_swarm(swarm, num_nodes)
     await swarm.settle()
@@ -89,11 +79,11 @@ async def only_peer_leaves(swarm: Swarm, num_nodes: int) -> Metrics:
         await swarm.clock.sleep(30.0)
     for index in range(1, num_nodes):
         await swarm.start(index)
-    return {"convergence_s": await swarm.settle()}
+    await swarm.settle()
 
 
 @scenario(num_nodes=6)
-async def all_peers_leave_during_join(swarm: Swarm, num_nodes: int) -> Metrics:
+async def all_peers_leave_during_join(swarm: Swarm, num_nodes: int) -> None:
     """All peers crash while a new node is joining. The join must still finish."""
     existing, longest_s = [*range(num_nodes - 1)], 0.0
     await start_swarm(swarm, len(existing))
@@ -111,11 +101,11 @@ async def all_peers_leave_during_join(swarm: Swarm, num_nodes: int) -> Metrics:
         await swarm.publish(joiner)
         await restart_all(swarm, existing)
     expect(longest_s <= 120.0, f"joining took {longest_s:.0f} s after all peers had left")
-    return {"longest_join_s": longest_s, "convergence_s": await swarm.settle()}
+    await swarm.settle()
 
 
 @scenario(num_nodes=8)
-async def flapping_peer(swarm: Swarm, num_nodes: int) -> Metrics:
+async def flapping_peer(swarm: Swarm, num_nodes: int) -> None:
     """One peer crashes and restarts every second or two. The other nodes must not slow down."""
     await start_swarm(swarm, num_nodes)
     await swarm.settle()
@@ -128,26 +118,22 @@ async def flapping_peer(swarm: Swarm, num_nodes: int) -> Metrics:
         await swarm.publish(flapping)
         await swarm.clock.sleep(swarm.rng.uniform(0.0, 1.5))
     expect(longest_s <= 5 * swarm.gossip.period_s, f"a flapping peer delayed the others for {longest_s:.1f} s")
-    return {"longest_spread_s": longest_s, "convergence_s": await swarm.settle()}
+    await swarm.settle()
 
 
 @scenario(num_nodes=200)
-async def join_storm(swarm: Swarm, num_nodes: int) -> Metrics:
+async def join_storm(swarm: Swarm, num_nodes: int) -> None:
     """All nodes join at the same time through a single peer."""
     await swarm.start(0)
     for _ in range(20):
         await swarm.publish(0)
-    start_s = swarm.clock.monotonic_s()
     await asyncio.gather(*(swarm.start(index, 0) for index in range(1, num_nodes)))
-    joined_s = swarm.clock.monotonic_s() - start_s
     await asyncio.gather(*(swarm.publish(index) for index in range(0, num_nodes, 10)))
-    settled_s = await swarm.settle()
-    snapshots = sum(swarm.node(index).catch_up.started_from_snapshot for index in range(1, num_nodes))
-    return {"all_joined_s": joined_s, "snapshots": snapshots, "convergence_s": settled_s}
+    await swarm.settle()
 
 
 @scenario(num_nodes=5, gossip=GossipConfig(period_s=1800.0))
-async def week_offline(swarm: Swarm, num_nodes: int) -> Metrics:
+async def week_offline(swarm: Swarm, num_nodes: int) -> None:
     """One node goes offline for a week with an unsent contribution, while the others keep training."""
     await start_swarm(swarm, num_nodes)
     await swarm.settle(within_s=20 * HOUR_S)
@@ -161,11 +147,11 @@ async def week_offline(swarm: Swarm, num_nodes: int) -> Metrics:
         await swarm.clock.sleep(2 * HOUR_S)
         await swarm.publish(swarm.rng.choice(others))
     await swarm.start(offline_node)
-    return {"convergence_s": await swarm.settle(within_s=2 * HOUR_S)}
+    await swarm.settle(within_s=2 * HOUR_S)
 
 
-@scenario(num_nodes=40, min_nodes=4)
-async def split_brain(swarm: Swarm, num_nodes: int) -> Metrics:
+@scenario(num_nodes=40)
+async def split_brain(swarm: Swarm, num_nodes: int) -> None:
     """The network splits in two for half of the run. Both halves keep training and must converge afterwards."""
     await start_swarm(swarm, num_nodes)
     await swarm.settle()
@@ -180,11 +166,11 @@ async def split_brain(swarm: Swarm, num_nodes: int) -> Metrics:
             await swarm.clock.sleep(5 * swarm.gossip.period_s)
         if is_partitioned:
             await asyncio.gather(*(swarm.wait_until_equal(half) for half in halves))
-    return {"convergence_s": await swarm.settle()}
+    await swarm.settle()
 
 
 @scenario(num_nodes=10, conditions=NetworkConditions(duplication=1.0))
-async def duplicate_flood(swarm: Swarm, num_nodes: int) -> Metrics:
+async def duplicate_flood(swarm: Swarm, num_nodes: int) -> None:
     """Every message arrives twice, and one peer resends its records 1,000 times. No record may be applied twice."""
     await start_swarm(swarm, num_nodes)
     await swarm.publish(0)
@@ -200,11 +186,11 @@ async def duplicate_flood(swarm: Swarm, num_nodes: int) -> Metrics:
     for index in range(num_nodes):
         num_refetched = swarm.node(index).admission.num_deltas_fetched - fetched[index]
         expect(num_refetched == 0, f"node {index} downloaded {num_refetched} deltas that it already had")
-    return {"convergence_s": await swarm.settle()}
+    await swarm.settle()
 
 
-@scenario(num_nodes=10, min_nodes=4)
-async def slow_blob_owner_dies(swarm: Swarm, num_nodes: int) -> Metrics:
+@scenario(num_nodes=10)
+async def slow_blob_owner_dies(swarm: Swarm, num_nodes: int) -> None:
     """A slow node crashes while others download its deltas. No node may be blocked, and no delta may be lost."""
     await start_swarm(swarm, num_nodes)
     await swarm.settle()
@@ -225,11 +211,11 @@ async def slow_blob_owner_dies(swarm: Swarm, num_nodes: int) -> Metrics:
     await swarm.wait_until_equal(others)
     swarm.links.heal()
     await swarm.start(owner, 1)
-    return {"spread_despite_slow_peer_s": spread_s, "convergence_s": await swarm.settle()}
+    await swarm.settle()
 
 
 @scenario(num_nodes=12)
-async def one_way_links(swarm: Swarm, num_nodes: int) -> Metrics:
+async def one_way_links(swarm: Swarm, num_nodes: int) -> None:
     """A third of the nodes can receive but cannot send. The other nodes must not be blocked."""
     await start_swarm(swarm, num_nodes)
     await swarm.settle()
@@ -238,18 +224,17 @@ async def one_way_links(swarm: Swarm, num_nodes: int) -> Metrics:
     for _ in range(5):
         await asyncio.gather(swarm.publish(muted[0]), swarm.publish(healthy[0]))
         await swarm.clock.sleep(5 * swarm.gossip.period_s)
-    spread_s = await swarm.wait_until_equal(healthy)
+    await swarm.wait_until_equal(healthy)
     swarm.links.heal()
-    return {"spread_among_healthy_s": spread_s, "convergence_s": await swarm.settle()}
+    await swarm.settle()
 
 
 @scenario(
     num_nodes=1000,
-    min_nodes=20,
     conditions=NetworkConditions(loss=0.3, duplication=0.3, delay_s=(0.01, 0.4)),
     gossip=GossipConfig(period_s=5.0),
 )
-async def chaos(swarm: Swarm, num_nodes: int) -> Metrics:
+async def chaos(swarm: Swarm, num_nodes: int) -> None:
     """Messages are lost (30%), duplicated (30%) and reordered, the network splits twice, and 10% of nodes crash."""
     all_nodes, period_s = [*range(num_nodes)], swarm.gossip.period_s
     starting = [asyncio.ensure_future(start_swarm(swarm, num_nodes, num_publishers=0))]
@@ -264,9 +249,8 @@ async def chaos(swarm: Swarm, num_nodes: int) -> Metrics:
         starting.append(asyncio.ensure_future(restart_all(swarm, victims)))
         swarm.links.heal()
         await swarm.clock.sleep(period_s)
-    settled_s = await swarm.settle()
+    await swarm.settle()
     await asyncio.gather(*starting)
-    return {"convergence_s": settled_s}
 
 
 async def start_swarm(swarm: Swarm, num_nodes: int, num_publishers: int | None = None) -> None:

@@ -17,16 +17,24 @@ from typing import Any
 from blake3 import blake3
 
 from spikemesh.codec import decode_message
-from spikemesh.errors import InvariantViolation
 from spikemesh.node import BUDGET_BYTES, GossipConfig, Identity, Ledger, Node
 from spikemesh.node.clock import run_inline
-from spikemesh.sim.clock import VirtualClock
-from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, RUN_ID, THETA0, make_contribution, make_identity, peer_id
-from spikemesh.sim.history import History
-from spikemesh.sim.links import Links, Network, NetworkConditions, SimulatedTransport
-from spikemesh.sim.traffic import TrafficMeter
 from spikemesh.transport import PeerAddress
+from tests.support.sim.clock import VirtualClock
+from tests.support.sim.disk import MemoryStore
+from tests.support.sim.fixtures import (
+    ADMIN_KEY,
+    GENESIS,
+    INVITE,
+    RUN_ID,
+    THETA0,
+    make_contribution,
+    make_identity,
+    peer_id,
+)
+from tests.support.sim.history import History, InvariantViolation
+from tests.support.sim.links import Links, Network, NetworkConditions, SimulatedTransport
+from tests.support.sim.traffic import TrafficMeter
 
 POLL_S = 0.5
 """Virtual time between two checks in `Swarm.wait_until`."""

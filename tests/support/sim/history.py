@@ -18,8 +18,11 @@ from blake3 import blake3
 
 from spikemesh.codec import decode_delta
 from spikemesh.crdt import Record, Replica
-from spikemesh.errors import InvariantViolation
-from spikemesh.sim.fixtures import NUM_COORDINATES
+from tests.support.sim.fixtures import NUM_COORDINATES
+
+
+class InvariantViolation(AssertionError):
+    """An update was lost or counted twice, or the nodes ended up with different weights."""
 
 
 class History:
