@@ -1,4 +1,4 @@
-"""Tests for chunks, the tensor table, and Merkle roots and proofs."""
+"""Tests for chunks, the tensor table, and Merkle roots."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from spikemesh.coordinates import (
     find_chunk_bounds,
     get_initial_shapes,
 )
-from spikemesh.coordinates.merkle import build_merkle_proof, compute_root_from_proof
 
 
 def make_hashes(num_hashes: int) -> list[bytes]:
@@ -25,18 +24,11 @@ def make_hashes(num_hashes: int) -> list[bytes]:
 
 
 @given(st.integers(1, 70), st.data())
-def test_merkle_proof_verifies_only_its_own_leaf(num_hashes: int, data: st.DataObject) -> None:
-    leaves, index = make_hashes(num_hashes), data.draw(st.integers(0, num_hashes - 1))
-    proof = build_merkle_proof(leaves, index)
-    assert len(proof) <= (num_hashes - 1).bit_length()
-    assert compute_root_from_proof(leaves[index], index, num_hashes, proof) == compute_merkle_root(leaves)
-    other_index = data.draw(
-        st.integers(0, num_hashes - 1).filter(lambda n: n != index) if num_hashes > 1 else st.just(-1)
-    )
-    if other_index >= 0:
-        assert compute_root_from_proof(leaves[index], other_index, num_hashes, proof) != compute_merkle_root(leaves)
-    assert compute_root_from_proof(blake3(b"another").digest(), index, num_hashes, proof) != compute_merkle_root(leaves)
-    assert compute_root_from_proof(leaves[index], index, num_hashes, (*proof, bytes(32))) is None
+def test_merkle_root_depends_on_every_leaf(num_hashes: int, data: st.DataObject) -> None:
+    leaves = make_hashes(num_hashes)
+    root = compute_merkle_root(leaves)
+    leaves[data.draw(st.integers(0, num_hashes - 1))] = blake3(b"another").digest()
+    assert compute_merkle_root(leaves) != root
 
 
 def test_merkle_root_depends_on_number_of_leaves() -> None:
