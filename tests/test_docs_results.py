@@ -21,7 +21,6 @@ DOCUMENTS = {path.stem: json.loads(path.read_text()) for path in (ROOT / "benchm
 LINES = {f"{stem}:{line['name']}": line for stem, document in DOCUMENTS.items() for line in document["results"]}
 
 DEMO = "swarm_quality:seed{0,1}"
-EMULATION = "swarm_emulation.nano:nano"
 MERGE = "merge_checkpoints.{avx512,avx2}:side.{400MB,3GB}"
 LARGE_MERGE = "merge_checkpoints.{avx512,avx2}:shape"
 COMPRESSION = "swarm_scaling.compression:nano"
@@ -51,11 +50,6 @@ ROWS = {
     "Wall time of the default demo (s)": (f"{DEMO}.wall_seconds", ".0f"),
     "Slowest of five page loads (s)": ("dashboard:load_seconds.slowest", ".1f"),
     "CPU use of the server with one open page (% of a core)": ("dashboard:server_cpu", ".1%"),
-    "Merged loss (bpb)": (f"{EMULATION}.swarm.seed0.loss", "bpb"),
-    "Centralized loss (bpb)": (f"{EMULATION}.centralized.seed0.loss", "bpb"),
-    "Merged loss / centralized loss": (f"{EMULATION}.swarm.seed0.loss_ratio", ".3f"),
-    "Mean shift of firing rates by a merge (%)": (f"{EMULATION}.swarm.seed0.rate_shift", "%"),
-    "Largest shift of firing rates by a merge (%)": (f"{EMULATION}.swarm.seed0.rate_shift.max", "%"),
     "snnTorch, three workers": ("attach.examples:snntorch_digits.loss.{alone,together}", ".3f"),
     "SpikingJelly with BatchNorm, three workers": ("attach.examples:spikingjelly_digits.loss.{alone,together}", ".3f"),
     "Transformer, three workers": ("attach.examples:transformer.loss.{alone,together}", ".3f"),
@@ -67,9 +61,6 @@ ROWS = {
     "Time that the loop is blocked per round (s)": ("attach.overhead:blocked_per_round", ".1f"),
     "Extra memory while training (bytes per parameter)": ("attach.overhead:memory.extra.loop.per_parameter", ".0f"),
     "Extra memory on exit (bytes per parameter)": ("attach.overhead:memory.extra.exit.per_parameter", ".0f"),
-    "Never wait (spikemesh)": ("heterogeneous:ours.{139,278,557}s", "bpb"),
-    "Drop late updates": ("heterogeneous:drop.{139,278,557}s", "bpb"),
-    "Wait for the slowest": ("heterogeneous:wait.{139,278,557}s", "bpb"),
     "Top 1/4 (default)": ("wire:wire.top25", ".4f"),
     "Top 1/64 (`1b` and `10b`)": ("wire:wire.top1_64", ".4f"),
     "Top 1/4 in the demo, with all protocol overhead": ("swarm_quality:seed0.wire.transport", ".4f"),
@@ -80,8 +71,6 @@ ROWS = {
     "Time without failures (s)": ("convergence_time:{ours,hivemind}.undisturbed.seconds", ".1f"),
     "Time with one peer killed per round (s)": ("convergence_time:{ours,hivemind}.killed.seconds", ".1f"),
     "Traffic without failures (MB)": ("convergence_time:{ours,hivemind}.undisturbed.bytes", "MB"),
-    "Time until new work reaches a peer (s)": ("fault_recovery:{slept,offline,killed1,disk_full}.recovery", ".1f"),
-    "Work lost (rounds)": ("fault_recovery:{slept,offline,killed1,disk_full}.lost", ".2f"),
     "Loss of the clean run (nats per byte)": ("membership.{poison:loss.clean,guests:loss.guests}", ".3f"),
     "Loss of the attacked run (nats per byte)": ("membership.{poison:loss.recovered,guests:loss.attacked}", ".3f"),
     "Honest updates that the self-check withheld": ("membership.{poison,guests}:honest.withheld", ".0f"),
@@ -168,10 +157,6 @@ PHRASES = {
     "by {} bpb with sixteen volunteers": ("swarm_scaling.ablations:no_momentum.change", "bpb"),
     "by {} bpb with four": ("swarm_scaling.ablations:no_swarm_beta1.change", "bpb"),
     "one process by {} and {} of its norm": ("attach.ranks:{ddp,fsdp2}.local_update_error", ".1e"),
-    "ready to train after {} s": ("late_join:join.seconds", ".0f"),
-    "downloads {} times the size of both, or {} times": ("late_join:{join,killed}.bytes", ".2f"),
-    "starts training after {} s": ("fault_recovery:large_dataset.seconds", ".0f"),
-    "and needs {} MB": ("fault_recovery:large_dataset.peak", "MB"),
     "measures a rise of {} nats": ("membership.poison:found.loss_change", ".0f"),
     "when the loss is {} nats per byte": ("membership.poison:loss.poisoned", ",.0f"),
     "removes {} updates": ("membership.poison:rolled_back", ".0f"),
@@ -218,7 +203,6 @@ WIKITEXT_COLUMNS = {"loss": "bpb", "operations": ",.0f", "training": ".0f", "gen
 MISSED_TARGETS = (
     "wikitext:ratio.1M.loss",
     "swarm_quality:loss_ratio",
-    f"{EMULATION}.swarm.seed0.rate_shift.max",
     "merge_checkpoints.avx2:side.400MB.faster_than.crdt_merge",
     "merge_checkpoints.avx2:side.3GB.faster_than.{crdt_merge,crdt_merge_crdt,mergekit_linear}",
     "merge_checkpoints.avx2:in_process.times_mergekit_unwritten.wall",

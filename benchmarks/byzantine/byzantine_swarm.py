@@ -17,7 +17,7 @@ import statistics
 from dataclasses import asdict, dataclass, fields
 from functools import partial
 
-from benchmarks.byzantine.parts.attacks import ATTACKS
+from benchmarks.byzantine.support.attacks import ATTACKS
 from benchmarks.common.cache import Rerun, add_rerun_option, load_or_measure
 from benchmarks.common.report import Report
 from benchmarks.swarm.swarm_scale import NUM_RECORDS, populate_swarm, time_spread

@@ -17,7 +17,7 @@ from spikemesh.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta,
 from spikemesh.coordinates import Vector
 from spikemesh.crdt import Genesis
 from spikemesh.node import BUDGET_BYTES, Identity, Ledger, Node
-from spikemesh.node.clock import run_inline
+from spikemesh.node.clock import Offload, run_inline
 from spikemesh.node.storage import NodeStorage
 from spikemesh.store import Store
 from tests.support.sim import VirtualClock, run_in_virtual_time
@@ -62,6 +62,7 @@ class Cluster:
         budget_bytes: int = BUDGET_BYTES,
         invite: Identity | None = INVITE,
         has_admin_key: bool | None = None,
+        offload: Offload = run_inline,
         **options: Any,
     ) -> Node:
         """Start or restart node `number`, and bootstrap it from `contacts`. `prepare` can modify it first.
@@ -79,7 +80,7 @@ class Cluster:
             transport=transport,
             clock=self.clock,
             rng=random.Random(number),
-            offload=run_inline,
+            offload=offload,
             invite=invite,
             admin_key=ADMIN_KEY if (number == 0 if has_admin_key is None else has_admin_key) else None,
             **options,

@@ -1,1 +1,1 @@
-"""Helpers of the `membership` benchmark."""
+"""Helpers of the `byzantine_swarm` and `membership` benchmarks."""

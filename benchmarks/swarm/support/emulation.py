@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
@@ -138,21 +138,19 @@ class Volunteer:
     Attributes:
         step_duration: The time that one step takes.
         time: When the next step starts.
-        break_duration: The time for which the volunteer is away after each round.
     """
 
     worker: Worker
     step_duration: float
     time: float = 0.0
-    break_duration: float = 0.0
     num_steps: int = 0
     inbox: list[tuple[float, bytes, WeightedDelta]] = field(default_factory=list)
     """The arrival time, author and delta of each update that has not been applied yet."""
     activity: Counter[bytes | int] = field(default_factory=Counter)
     round_starts: tuple[Activity, Activity] = ({}, {})
 
-    def receive(self) -> bool:
-        """Apply the updates that have arrived, and return whether there were any."""
+    def receive(self) -> None:
+        """Apply the updates that have arrived."""
         arrived = [item for item in self.inbox if item[0] <= self.time]
         if arrived:
             self.inbox = [item for item in self.inbox if item[0] > self.time]
@@ -161,7 +159,6 @@ class Volunteer:
                 delta.add_to(theta)
                 self.activity[author] += 1
             self.worker.outer_optimizer.rebase(theta)
-        return bool(arrived)
 
     def end_round(self, key: bytes, num_peers: int) -> Update:
         participation = estimate_participation(self.round_starts, self.activity, key, num_peers)
@@ -177,28 +174,20 @@ def stagger(workers: Sequence[Worker], inner_steps: int) -> list[Volunteer]:
     ]
 
 
-def run_swarm(
-    volunteers: Sequence[Volunteer],
-    config: TrainConfig,
-    latency: float,
-    on_change: Callable[[Volunteer, str], None] = lambda *_: None,
-) -> Iterator[Snapshot]:
+def run_swarm(volunteers: Sequence[Volunteer], config: TrainConfig, latency: float) -> Iterator[Snapshot]:
     """Train asynchronously until every volunteer has finished, and yield a snapshot after each update.
 
     Args:
         volunteers: The swarm.
         config: Provides the number and length of the rounds.
         latency: The time that an update takes to reach the other volunteers.
-        on_change: Called with a volunteer and "merge" or "step" after that has changed its weights.
     """
     theta, sent_bytes = volunteers[0].worker.outer_optimizer.base.copy(), 0
     unfinished = {str(index).encode(): volunteer for index, volunteer in enumerate(volunteers)}
     while unfinished:
         key, volunteer = min(unfinished.items(), key=lambda item: item[1].time + item[1].step_duration)
-        if volunteer.receive():
-            on_change(volunteer, "merge")
+        volunteer.receive()
         volunteer.worker.train(1, volunteer.num_steps / config.num_steps)
-        on_change(volunteer, "step")
         volunteer.num_steps += 1
         volunteer.time += volunteer.step_duration
         if volunteer.num_steps % config.inner_steps:
@@ -210,7 +199,6 @@ def run_swarm(
             other.inbox.append((volunteer.time + (0 if other is volunteer else latency), key, delta))
         sent_bytes += len(update.delta)
         yield Snapshot(volunteer.time, theta, sent_bytes)
-        volunteer.time += volunteer.break_duration
         if volunteer.num_steps == config.num_steps:
             del unfinished[key]
 

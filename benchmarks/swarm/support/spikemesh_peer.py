@@ -28,12 +28,10 @@ TOPK_FRACTION = 0.25
 WEIGHT = 512
 
 
-def sample_delta(
-    num_coordinates: int, fixed_point_exponent: int, seed: int, round_index: int, topk_fraction: float = TOPK_FRACTION
-) -> bytes:
+def sample_delta(num_coordinates: int, fixed_point_exponent: int, seed: int, round_index: int) -> bytes:
     """Encode a random update as a volunteer would: its largest values, quantized to 4 bits."""
     update = np.random.default_rng([seed, round_index]).standard_normal(num_coordinates, np.float32) * np.float32(1e-3)
-    indices = select_top_k(update, topk_fraction)
+    indices = select_top_k(update, TOPK_FRACTION)
     return encode_delta(
         QuantizedDelta.from_values(update[indices], indices, num_coordinates, TOP_K, fixed_point_exponent)
     )
@@ -65,9 +63,6 @@ def read_status(session: NodeSession) -> dict[str, object]:
     statistics = session.statistics()
     return {
         "received_bytes": statistics.received_bytes,
-        "peak_rss_bytes": statistics.peak_rss_bytes,
-        "from_snapshot": statistics.started_from_snapshot,
-        "deltas_fetched": statistics.num_deltas_fetched,
         "digest": replica.accumulator.digest.hex(),
         "rounds": {author.hex(): count for author, count in replica.records.counts.items()},
     }

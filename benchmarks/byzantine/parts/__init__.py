@@ -1,1 +1,0 @@
-"""The attacks and measurements of the Byzantine benchmarks."""
