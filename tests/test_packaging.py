@@ -185,7 +185,7 @@ def test_missing_extra_is_reported_with_the_install_command(bare: Path, tmp_path
     assert result.returncode == 1 and result.stderr.endswith(f"\nspikemesh: {both}")
     result = run(bare / "python", "-c", "import spikemesh; spikemesh.join('TICKET')")
     assert result.returncode and result.stderr.endswith(f"spikemesh.errors.MissingPackage: {both}")
-    result = run(bare / "spikemesh", "simulate")  # Fails on an import, without checking first.
+    result = run(bare / "spikemesh", "sync", tmp_path)  # Fails on an import, without checking first.
     expected = f'this needs cryptography, which is not installed. {advice} ".[node]"\n'
     assert result.returncode == 1 and result.stderr.endswith(f"spikemesh: {expected}")
     with zipfile.ZipFile(tmp_path / "old.pt", "w") as file:
