@@ -109,10 +109,9 @@ def start_dashboard(context: typer.Context, folder: Path, bind: str | None) -> s
 
 PRESET_HELP = (
     "A preset sets the model size and the training hyperparameters. Give the path of a TOML file or one of these "
-    f"names: {', '.join(PRESET_NAMES)}. `tiny` trains in seconds and is meant for testing. `nano`, `small` and `base` "
-    "have about 0.25, 1 and 10 million trainable parameters. The `classic` presets use a simpler architecture. `140m`, "
-    "`618m`, `1b` and `10b` are named after their dense weight counts, and have 12, 51, 82 and 682 million trainable "
-    "parameters. `spikemesh inspect --preset NAME` shows what a preset needs."
+    f"names: {', '.join(PRESET_NAMES)}. `tiny` trains in seconds and is meant for testing. `nano` and `base` have "
+    "about 0.25 and 10 million trainable parameters. `1b` and `10b` are named after their dense weight counts, and "
+    "have 83 and 683 million trainable parameters. `spikemesh inspect --preset NAME` shows what a preset needs."
 )
 
 
@@ -141,8 +140,8 @@ class Precision(StrEnum):
 
 
 DEVICE_HELP = (
-    "Device to train on: `cuda` is an NVIDIA GPU, and `mps` an Apple GPU. `auto` uses a GPU if there is one and the "
-    "model is block-sparse, like the presets `base`, `140m`, `618m`, `1b` and `10b`."
+    "Device to train on: `cuda` is an NVIDIA GPU, and `mps` an Apple GPU. `auto` uses a GPU if there is one, except "
+    "for small models such as `tiny` and `nano`."
 )
 PRECISION_HELP = (
     "Number format of the matrix products. Weights always stay in fp32. `auto` uses bf16 if the hardware has it, fp16 "

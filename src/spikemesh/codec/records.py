@@ -209,7 +209,6 @@ def _find_body_problems(body: Contribution) -> Iterator[str]:
 def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
     yield from _find_compatibility_problems(genesis.format, genesis.rules)
     yield from check_range("length of the run's name", len(genesis.name), 1, MAX_NAME_CHARS)
-    yield from check_range("length of the family's name", len(genesis.family), 1, MAX_NAME_CHARS)
     keys = {name: (getattr(genesis, name), ID_BYTES) for name in ("admin", "founder", "default_invite")}
     yield from check_lengths({**keys, "init_hash": (genesis.init_hash, HASH_BYTES)})
     yield from check_range("guest_slots", genesis.guest_slots, 0, MAX_GUEST_SLOTS)

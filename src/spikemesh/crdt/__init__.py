@@ -14,12 +14,11 @@ This package is pure: it uses no files, sockets, clocks or randomness.
 from spikemesh.crdt.accumulator import FIXED_POINT_BITS, Accumulator, Addend, ArrayChunk, Chunk, Delta
 from spikemesh.crdt.manifest import DEFAULT_INVITE, BlobRef, Head, Invite, Manifest, Rank, Removal, SignedManifest
 from spikemesh.crdt.record_set import RecordSet
-from spikemesh.crdt.records import ATTACHED_FAMILY, WEIGHT_ONE, Contribution, Genesis, Guest, LocalTensor, Proof, Record
+from spikemesh.crdt.records import WEIGHT_ONE, Contribution, Genesis, Guest, LocalTensor, Proof, Record
 from spikemesh.crdt.replica import Replica, Term, find_terms
 from spikemesh.crdt.sync import SyncMessage, drop_unasked, make_push, respond, start_comparison
 
 __all__ = [
-    "ATTACHED_FAMILY",
     "DEFAULT_INVITE",
     "FIXED_POINT_BITS",
     "WEIGHT_ONE",

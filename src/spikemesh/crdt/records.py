@@ -27,9 +27,6 @@ Scalar = bool | int | float | str
 FORMAT = 4
 """The format version of records, deltas, accumulators and the genesis. It never changes during a run."""
 
-ATTACHED_FAMILY = "torch"
-"""The `Genesis.family` of a run that trains its users' own model through `spikemesh.attach`."""
-
 
 class LocalTensor(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """An entry of an attached model's state dict that is not in the flat parameter vector, and so is never sent.
@@ -48,7 +45,7 @@ class LocalTensor(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The immutable description of a run. The hash of its canonical encoding is the run id.
 
-    `family`, `model`, `train` and `outer` are settings for the training code. They do not affect merging.
+    `model`, `train` and `outer` are settings for the training code. They do not affect merging.
 
     Attributes:
         format: The run's format version.
@@ -57,7 +54,8 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         founder: Public key of the run's first node.
         default_invite: Public key of the run's first invite.
         guest_slots: In a public run, the number of volunteers that all guests together count as. 0 in a private run.
-        family: Name of the model family.
+        is_attached: Whether the users' own code defines the model, through `spikemesh.attach`. spikemesh then has its
+            weights, but cannot run it.
         model: The model configuration.
         train: The configuration of local training.
         outer: The configuration of the outer optimizer.
@@ -78,7 +76,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     founder: bytes
     default_invite: bytes
     guest_slots: int = 0
-    family: str
+    is_attached: bool = False
     model: dict[str, Scalar]
     train: dict[str, Scalar]
     outer: dict[str, Scalar]
@@ -93,11 +91,6 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     def num_coordinates(self) -> int:
         """The length of the flat parameter vector, which is the number of trainable parameters."""
         return sum(spec.num_coordinates for spec in self.tensors)
-
-    @property
-    def is_attached(self) -> bool:
-        """Whether the model is defined by the users' code. spikemesh then has its weights, but cannot run it."""
-        return self.family == ATTACHED_FAMILY
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -74,4 +74,4 @@ def _sample_current_model(run: RunFolder) -> ModelSample | None:
     if not can_sample(run.read_genesis()):
         return None
     genesis, theta, digest, records = read_merged_weights(run.path)
-    return clean_sample(sample_model(run.path, genesis, theta, digest, records.num_visible))
+    return clean_sample(sample_model(genesis, theta, digest, records.num_visible))

@@ -18,11 +18,12 @@ from collections.abc import Collection
 import msgspec
 
 from spikemesh.codec import read_tensor_file
+from spikemesh.coordinates import INITIAL_WEIGHTS_KEY
 from spikemesh.demo.swarm import NUM_SHARDS
 from spikemesh.models import SpikingLM
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.model_file import build_model
+from spikemesh.run.model_file import read_model_config
 from spikemesh.store import Store
 from spikemesh.train import AdamW, Corpus, TBPTTRunner, TrainConfig, held_out_loss
 
@@ -69,4 +70,5 @@ def load_initial_model(founder: RunFolder) -> SpikingLM:
     """Build the run's model with its initial weights. The founder's node must not be running."""
     genesis = founder.read_genesis()
     with Store.open(founder.path, create=False) as store:
-        return build_model(genesis, read_tensor_file(bytes(store.blobs.get(genesis.init_hash))))
+        tensors = read_tensor_file(bytes(store.blobs.get(genesis.init_hash)))
+    return SpikingLM.from_flat(read_model_config(genesis), tensors[INITIAL_WEIGHTS_KEY])

@@ -13,7 +13,6 @@ from spikemesh.demo.swarm import FOUNDER, KILLED, LATE, NAMES
 from spikemesh.display.formatting import format_bpb, format_count, format_percent
 from spikemesh.errors import SpikemeshError
 from spikemesh.inference import generate
-from spikemesh.models import compute_weight_densities
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
@@ -85,7 +84,7 @@ def evaluate_demo(folder: Path, state: DemoState, corpus: Corpus, progress: Prog
         num_rounds=state.num_rounds,
         full_rounds=state.full_rounds,
         num_parameters=num_parameters,
-        density=compute_weight_densities(model)["total"],
+        density=model.graph.density,
         volunteers=[
             VolunteerResult(
                 name=name,

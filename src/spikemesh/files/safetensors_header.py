@@ -17,7 +17,7 @@ ALIGNMENT = 8
 
 WEIGHT_FORMAT_KEY = "spikemesh.weight_format"
 """The metadata key that marks a compact spikemesh model file. Its value is "float", "int8" or "int4"."""
-MASK_SEED_NAME = "mask_seed"
+SHUFFLE_SEED_NAME = "shuffle_seed"
 """The int64 scalar that records, in a compact file or a state dict, which sparsity pattern the weights belong to."""
 
 Entry = tuple[str, str, tuple[int, ...], int]

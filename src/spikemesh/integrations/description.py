@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 
 from spikemesh.codec import write_tensors
 from spikemesh.coordinates import INITIAL_WEIGHTS_KEY, MASK_PREFIX, TensorSpec
-from spikemesh.crdt import ATTACHED_FAMILY, LocalTensor
+from spikemesh.crdt import LocalTensor
 from spikemesh.integrations.mirror import count_weights, read_flat, read_masks
 from spikemesh.integrations.model import AttachedModel
 from spikemesh.integrations.tensors import unwrap
@@ -124,7 +124,7 @@ def create_attached_run(
     else:
         largest = RANGE_MARGIN / ADAM_MARGIN * max_change
     fields = {
-        "family": ATTACHED_FAMILY,
+        "is_attached": True,
         "model": description.lora_config,
         "train": AttachConfig(sync_every=sync_every, max_change=max_change).to_dict(),
         "outer": outer_config.to_dict(),

@@ -16,9 +16,6 @@ from spikemesh.kernels.merge.upcast import FloatArray, upcast
 from spikemesh.kernels.spiking.calibration import MAX_BURST
 from spikemesh.kernels.spiking.currents import currents_backward, currents_forward
 from spikemesh.kernels.spiking.lif import lif_backward, lif_forward
-from spikemesh.kernels.spiking.rng import sample_columns
-from spikemesh.kernels.spiking.sparse import SparsityPattern
-from spikemesh.kernels.spiking.spikes import delay_spikes, join_spikes, num_bit_bytes, unpack_spikes
 
 __all__ = [
     "ALL_DTYPES",
@@ -28,20 +25,14 @@ __all__ = [
     "FloatArray",
     "LowRankFactors",
     "Method",
-    "SparsityPattern",
     "add_products",
     "combine",
     "currents_backward",
     "currents_forward",
-    "delay_spikes",
     "instruction_set",
-    "join_spikes",
     "lif_backward",
     "lif_forward",
     "native",
-    "num_bit_bytes",
-    "sample_columns",
     "scan",
-    "unpack_spikes",
     "upcast",
 ]

@@ -21,7 +21,7 @@ from spikemesh.files import write_file_atomic
 from spikemesh.files.atomic import make_folder
 from spikemesh.files.capacity import check_space
 from spikemesh.files.os_errors import os_errors
-from spikemesh.files.safetensors_header import MASK_SEED_NAME, WEIGHT_FORMAT_KEY
+from spikemesh.files.safetensors_header import SHUFFLE_SEED_NAME, WEIGHT_FORMAT_KEY
 from spikemesh.models.config import ModelConfig
 from spikemesh.models.metadata import build_model_metadata, parse_model_metadata
 from spikemesh.models.quantization import SCALE_SUFFIX, QuantizedTensor, WeightFormat, get_stored_shapes
@@ -35,8 +35,8 @@ MAX_FLOAT = float(np.finfo(np.float32).max)
 def read_model_file(path: Path) -> ModelWeights:
     """Memory-map and validate a model file, or the file `model.safetensors` in a folder.
 
-    A dense file is converted to the compact form unless its model is unstructured. The result stays valid if the file
-    is deleted or replaced by renaming, but not if another program rewrites it in place.
+    A dense file is converted to the compact form. The result stays valid if the file is deleted or replaced by
+    renaming, but not if another program rewrites it in place.
 
     Raises:
         CheckpointError: If there is no such file.
@@ -61,18 +61,19 @@ def read_model_file(path: Path) -> ModelWeights:
 
 
 def _parse_compact(config: ModelConfig, arrays: Mapping[str, npt.NDArray[Any]], weight_format: str) -> ModelWeights:
-    """Validate the arrays of a compact file. This samples no mask, so its cost is linear in the size of the file."""
+    """Validate the arrays of a compact file."""
     if weight_format not in get_args(WeightFormat):
         raise UnsupportedFormat(f"unknown weight format {weight_format[:40]!r}. Upgrade spikemesh")
     graph = config.graph
-    stored = get_stored_shapes(graph, cast("WeightFormat", weight_format)) | {MASK_SEED_NAME: (np.dtype(np.int64), ())}
+    stored = get_stored_shapes(graph, cast("WeightFormat", weight_format))
+    stored[SHUFFLE_SEED_NAME] = np.dtype(np.int64), ()
     expected = {name: f"{dtype} {[*shape]}" for name, (dtype, shape) in stored.items()}
     found = {name: f"{array.dtype} {[*array.shape]}" for name, array in arrays.items()}
     for name in sorted(expected.keys() | found.keys()):
         if (wanted := expected.get(name, "no tensor")) != (actual := found.get(name, "no tensor")):
             raise InvalidData(f"expected {wanted} under {name[:100]!r}, got {actual:.100}")
-    if (seed := int(arrays[MASK_SEED_NAME])) != graph.mask_seed:
-        raise InvalidData(f"the tensors are for mask_seed {seed}, but the config has {graph.mask_seed}")
+    if (seed := int(arrays[SHUFFLE_SEED_NAME])) != graph.shuffle_seed:
+        raise InvalidData(f"the tensors are for shuffle_seed {seed}, but the config has {graph.shuffle_seed}")
     for name, array in arrays.items():
         if array.dtype == np.float32:
             _require_finite(name, array)
@@ -92,7 +93,6 @@ def write_model_file(
         metadata: Entries to add to the file's metadata, or to replace in it.
 
     Raises:
-        CheckpointError: If the model is unstructured and `dense` is not set.
         StoreFull: If the disk has too little space. Nothing is written.
     """
     graph = weights.config.graph
@@ -101,19 +101,14 @@ def write_model_file(
     if dense:
         for name, shape in graph.tensor_shapes.items():
             tensors[name] = LazyTensor(np.dtype(np.float32), shape, partial(_iter_dense_tiles, weights, name))
-    elif weights.is_compact:
+    else:
         metadata[WEIGHT_FORMAT_KEY] = weights.weight_format
-        tensors[MASK_SEED_NAME] = np.array(graph.mask_seed, np.int64)
+        tensors[SHUFFLE_SEED_NAME] = np.array(graph.shuffle_seed, np.int64)
         for name, tensor in weights.tensors.items():
             if isinstance(tensor, QuantizedTensor):
                 tensors |= {name: tensor.values, name + SCALE_SUFFIX: tensor.scale}
             else:
                 tensors[name] = tensor
-    else:
-        raise CheckpointError(
-            "the model has no compact form, because it has weights outside the masks of its config, as a merge of "
-            "models with different masks does. Use --dense."
-        )
     layout = TensorFileLayout.from_shapes({name: (t.dtype, t.shape) for name, t in tensors.items()}, metadata)
     with os_errors("writing", path):
         check_space(path.parent, layout.num_bytes)
@@ -127,7 +122,7 @@ def _iter_dense_tiles(weights: ModelWeights, name: str) -> Iterator[Floats]:
 def save_weights(path: Path, weights: ModelWeights, weight_format: WeightFormat) -> Path:
     """Write to `path` if it ends in .safetensors, and otherwise into the folder `path`. Return the file's path.
 
-    Missing folders are created. The file is compact unless the model is unstructured.
+    Missing folders are created.
     """
     for name in weights.tensors:  # A model that has diverged must not replace a good file with an unreadable one.
         _require_finite(name, weights.get_floats(name))
@@ -135,7 +130,7 @@ def save_weights(path: Path, weights: ModelWeights, weight_format: WeightFormat)
     file_path = path if path.suffix == ".safetensors" else path / MODEL_FILE_NAME
     with os_errors("creating", file_path.parent):
         make_folder(file_path.parent)
-    write_model_file(file_path, weights, dense=not weights.is_compact)
+    write_model_file(file_path, weights)
     return file_path
 
 

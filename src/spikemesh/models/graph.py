@@ -1,17 +1,16 @@
 """A framework-independent description of a model's structure.
 
-The torch module, the inference engine, the initializer and the export to neuromorphic simulators are all built from one
-`Graph`. The terms come from PyNN (Davison et al. 2009):
+The torch module, the inference engine, the initializer and the Hugging Face export are all built from one `Graph`. The
+terms come from PyNN (Davison et al. 2009):
 
 - A *population* is a layer of spiking neurons, and a *current* is a real-valued input to such a layer.
-- A *projection* is a sparse weight matrix. It is either *masked*, with a fixed random mask that keeps most of its
-  weights at zero, or *block-sparse* (see `snn.BlockSparseLinear`).
+- A *projection* is a block-sparse weight matrix (see `snn.BlockSparseLinear`).
 - A *synapse* is a trainable weight of a projection. The *fan-in* of a row is its number of synapses.
 
 To process a token, compute the residual stream and then run `Graph.parts` in order:
 
     stream      = sum_k delay_mix[k] * embedding[token[t - k]] + embeddings of the latest n-grams
-    population:   turns its input current into spikes, which may be delayed by a few tokens
+    population:   turns its input current into spikes
     projection:   adds weights @ (spikes of its sources) to its target current
     logits      = leaky integral of the readout current + bias + copy head
 
@@ -20,7 +19,7 @@ that followed earlier occurrences of the current context.
 
 Three tensor names need explaining. `delay_mix` is the kernel of the causal convolution in the first equation.
 `recall` is the copy head, whose tensors are named `recall.*`. The sigmoid of a `leak_logit` tensor is the fraction of
-its potential that each neuron retains per token. Do not rename tensors: their names seed the random masks and the
+its potential that each neuron retains per token. Do not rename tensors: their names seed the shuffles and the
 initial weights.
 """
 
@@ -39,7 +38,7 @@ from spikemesh.coordinates import TensorSpec
 from spikemesh.errors import InvalidData
 from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS, HEAD_STATE_SIZE
 from spikemesh.kernels.spiking.ngrams import LINE, WORD, context_length, lookup_rows
-from spikemesh.snn.connectivity import COPY_WINDOW, compute_delay_bounds, sample_permutation
+from spikemesh.snn.connectivity import COPY_WINDOW, sample_permutation
 
 VOCAB_SIZE = 256
 """Tokens are bytes."""
@@ -48,13 +47,13 @@ STREAM = "stream"
 """Name of the residual stream: the current that starts as the embedding and that projections add to."""
 READOUT = "readout"
 """Name of the current that drives the 256 output neurons."""
+EMBEDDING = "embedding"
+"""Name of the byte embedding [256, d_model]."""
 
-MAX_WEIGHTS = 1 << 31
-"""The most weights that a model may store. Masked matrices may be stored with their zeros, but blocks never are."""
+MAX_PARAMETERS = 1 << 31
+"""The most trainable parameters that a model may have."""
 MAX_COPY_LENGTH = 255
 """The upper limit of `CopyHeadSpec.max_match`."""
-RARE_BYTE_DIVISOR = 8
-"""For a byte in `Graph.rare_bytes`, the synapse counts of its embedding row and readout neuron are divided by this."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,8 +67,6 @@ class Population:
 
     A private current has the name of its population, and no other population reads it.
     """
-    num_axon_delays: int = 1
-    """The neurons form this many equal groups, and the spikes of group k are delayed by k tokens."""
     target_rate: float = 0.2
     """Spikes per neuron and token at initialization."""
     beta: float = 0.15
@@ -96,18 +93,13 @@ class Population:
 
     @property
     def state_size(self) -> int:
-        """The number of potentials, delayed spikes and fast weights that are carried from one token to the next."""
-        return self.size * self.num_axon_delays + self.num_heads * HEAD_STATE_SIZE
-
-    def delays(self) -> npt.NDArray[np.int64]:
-        """Return each neuron's axonal delay in tokens, [size]."""
-        bounds = compute_delay_bounds(self.size, self.num_axon_delays)
-        return np.repeat(np.arange(self.num_axon_delays), np.diff(bounds))
+        """The number of potentials and fast weights that are carried from one token to the next."""
+        return self.size + self.num_heads * HEAD_STATE_SIZE
 
 
 @dataclass(frozen=True, kw_only=True)
 class Projection:
-    """A sparse weight matrix `<name>.weight` [outputs, inputs] that maps spikes to a current.
+    """A block-sparse weight matrix `<name>.weight` [outputs, inputs] that maps spikes to a current.
 
     Its input is the concatenated spikes of the populations named in `sources`. In `Graph.parts`, a projection must come
     after its last source, with no other population in between. Only the residual stream can be the target of more than
@@ -118,12 +110,12 @@ class Projection:
     sources: tuple[str, ...]
     target: str
     """`STREAM`, `READOUT`, or the name of a population that has a private current."""
+    num_groups: int
+    """The number of blocks. See `Graph.get_block_indices`."""
     fan_in: int
-    """Synapses per output. The readout neurons of `Graph.rare_bytes` have fewer."""
+    """Synapses per output: the number of inputs divided by `num_groups`."""
     gain: float = 1.0
     """Standard deviation of the output at initialization. For comparison, that of the embedding is 1."""
-    num_groups: int = 0
-    """The number of blocks of a block-sparse projection, or 0 for a masked one. See `Graph.get_block_indices`."""
 
     @property
     def weight_name(self) -> str:
@@ -137,6 +129,11 @@ class BlockIndices(NamedTuple):
     """The outputs of each group [groups, outputs / groups]."""
     columns: npt.NDArray[np.int64]
     """The inputs of each group [groups, inputs / groups], as indices into the concatenated sources."""
+
+    def locate_rows(self, rows: range) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
+        """Return the group of each of these rows of the dense matrix, and the row's position within that group."""
+        flat_indices = self.rows.reshape(-1).argsort()[rows.start : rows.stop]
+        return np.divmod(flat_indices, self.rows.shape[1])
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -200,14 +197,10 @@ class Graph:
 
     If it is 0, the readout is stateless and has no `readout.leak_logit` tensor.
     """
-    mask_seed: int
+    shuffle_seed: int
     parts: tuple[Population | Projection, ...]
     ngrams: tuple[NgramTable, ...] = ()
     copy_head: CopyHeadSpec | None = None
-    embedding_fan_out: int | None = None
-    """The number of synapses in each byte's embedding row. None means a dense embedding."""
-    rare_bytes: frozenset[int] = frozenset()
-    """Bytes whose embedding rows and readout neurons have 1/8 of the usual synapses."""
 
     def __post_init__(self) -> None:
         orders = [table.order for table in self.ngrams]
@@ -215,8 +208,6 @@ class Graph:
         _require(orders == sorted({*orders} & possible), f"n-gram orders {orders} are unsorted, repeated or too long")
         inside = all(0 <= table.first_channel < table.channels.stop <= self.d_model for table in self.ngrams)
         _require(inside, "an n-gram table extends beyond the residual stream")
-        fan_out = self.embedding_fan_out
-        _require(fan_out is None or 0 < fan_out <= self.d_model, "embedding_fan_out must be between 1 and d_model")
         # Populations seen so far (a dict, to keep their order), and currents that already have an input.
         defined, driven = dict[str, None](), {STREAM}
         for part in self.parts:
@@ -235,40 +226,36 @@ class Graph:
                 targets = {STREAM, READOUT, *self.populations} - defined.keys()
                 _require(part.target in targets, f"no later part reads {part.target!r}, the target of {part.name}")
                 _require(part.target == STREAM or part.target not in driven, f"two projections target {part.target!r}")
-                _require(0 < part.fan_in <= self.shape(part)[1], f"{part.name} has a fan-in of {part.fan_in}")
                 self._check_groups(part)
                 driven.add(part.target)
         _require(READOUT in driven, f"no projection targets {READOUT!r}")
         max_match = 1 if self.copy_head is None else self.copy_head.max_match
         _require(0 < max_match <= MAX_COPY_LENGTH, f"the copy head's max_match must be in 1..{MAX_COPY_LENGTH}")
-        num_stored = self.num_parameters if self.is_block_sparse else self.num_weights
-        _require(num_stored <= MAX_WEIGHTS, f"it stores {num_stored} weights, more than {MAX_WEIGHTS}")
+        num_parameters = self.num_parameters
+        _require(num_parameters <= MAX_PARAMETERS, f"it has {num_parameters} parameters, more than {MAX_PARAMETERS}")
 
     def _check_groups(self, projection: Projection) -> None:
-        name, groups = projection.name, projection.num_groups
-        _require(bool(groups) == self.is_block_sparse, "either all projections must be block-sparse, or none")
-        if groups:
-            outputs, inputs = self.shape(projection)
-            for size in (outputs, *(self.populations[source].size for source in projection.sources)):
-                _require(size % groups == 0, f"{name} cannot split {size} neurons into {groups} equal groups")
-            _require(projection.fan_in == inputs // groups, f"the fan-in of {name} must be {inputs // groups}")
-
-    @cached_property
-    def is_block_sparse(self) -> bool:
-        """Whether the projections are block-sparse instead of masked."""
-        return any(projection.num_groups for projection in self.projections.values())
+        name = projection.name
+        groups = projection.num_groups
+        outputs, inputs = self.shape(projection)
+        for size in (outputs, *(self.populations[source].size for source in projection.sources)):
+            _require(size % groups == 0, f"{name} cannot split {size} neurons into {groups} equal groups")
+        _require(projection.fan_in == inputs // groups, f"the fan-in of {name} must be {inputs // groups}")
 
     def get_block_indices(self, projection: Projection) -> BlockIndices:
-        """Return where the blocks of a block-sparse projection lie in its dense matrix.
+        """Return where the blocks of a projection lie in its dense matrix.
 
         Each population has one shuffle, which all projections that read the population share. Group g reads the g-th
         slice of every shuffled source. The outputs of a group are consecutive, except in the readout, where byte b is
         in group b mod G. With consecutive bytes, all lowercase letters would depend on only two groups of neurons.
         """
-        groups, offset, columns = projection.num_groups, 0, []
+        groups = projection.num_groups
+        columns = []
+        offset = 0
         for name in projection.sources:
             size = self.populations[name].size
-            columns.append(offset + sample_permutation(size, seed=self.mask_seed, name=name).reshape(groups, -1))
+            permutation = sample_permutation(size, seed=self.shuffle_seed, name=name)
+            columns.append(offset + permutation.reshape(groups, -1))
             offset += size
         outputs = np.arange(self.num_channels(projection.target))
         rows = outputs.reshape(-1, groups).T if projection.target == READOUT else outputs.reshape(groups, -1)
@@ -309,7 +296,7 @@ class Graph:
 
     @property
     def num_weights(self) -> int:
-        """The dense weight count: all tensor elements, including masked ones."""
+        """The dense weight count: all tensor elements, including those outside the blocks."""
         return sum(math.prod(shape) for shape in self.tensor_shapes.values())
 
     @property
@@ -317,39 +304,25 @@ class Graph:
         """The number of trainable parameters."""
         return sum(math.prod(shape) for shape in self.compact_shapes.values())
 
+    @property
+    def num_synapses(self) -> int:
+        """The number of trainable parameters in projections."""
+        return sum(math.prod(self.compact_shapes[name]) for name in self.projections)
+
+    @property
+    def density(self) -> float:
+        """The fraction of the entries of all projections that are trainable."""
+        return self.num_synapses / sum(math.prod(self.tensor_shapes[name]) for name in self.projections)
+
     def describe_size(self) -> str:
         """Return a phrase with both the dense weight count and the number of trainable parameters."""
         return f"{self.num_weights:,} weights, of which {self.num_parameters:,} are trainable"
-
-    @property
-    def embedding_name(self) -> str:
-        """The name of the embedding tensor [256, d_model]."""
-        return "embedding" if self.embedding_fan_out is None else "embedding.weight"
-
-    @cached_property
-    def fan_ins(self) -> Mapping[str, npt.NDArray[np.int64]]:
-        """The number of synapses in each row of each masked tensor, by tensor name. Blocks have no mask."""
-        fan_ins = {
-            name: self._compute_byte_fan_ins(projection.fan_in)
-            if projection.target == READOUT
-            else np.full(self.shape(projection)[0], projection.fan_in)
-            for name, projection in self.projections.items()
-            if not projection.num_groups
-        }
-        if self.embedding_fan_out is not None:
-            fan_ins[self.embedding_name] = self._compute_byte_fan_ins(self.embedding_fan_out)
-        return fan_ins
-
-    def _compute_byte_fan_ins(self, fan_in: int) -> npt.NDArray[np.int64]:
-        counts = np.full(VOCAB_SIZE, fan_in)
-        counts[sorted(self.rare_bytes)] = max(1, fan_in // RARE_BYTE_DIVISOR)
-        return counts
 
     @cached_property
     def tensor_shapes(self) -> Mapping[str, tuple[int, ...]]:
         """The dense shape of every tensor, by name."""
         shapes: dict[str, tuple[int, ...]] = {
-            self.embedding_name: (VOCAB_SIZE, self.d_model),
+            EMBEDDING: (VOCAB_SIZE, self.d_model),
             "delay_mix": (self.conv_size, self.d_model),
             **({"readout.leak_logit": (VOCAB_SIZE,)} if self.readout_beta else {}),
             "readout.bias": (VOCAB_SIZE,),
@@ -366,23 +339,18 @@ class Graph:
     def compact_shapes(self) -> Mapping[str, tuple[int, ...]]:
         """The shape of every tensor's trainable parameters, by name.
 
-        A masked matrix is the vector of its synapses in row-major order. A block-sparse matrix has the shape
-        [groups, inputs / groups, outputs / groups]. Other tensors have their dense shape.
+        A projection has the shape [groups, inputs / groups, outputs / groups]. Other tensors have their dense shape.
         """
-        shapes = {**self.tensor_shapes, **{name: (int(counts.sum()),) for name, counts in self.fan_ins.items()}}
+        shapes = dict(self.tensor_shapes)
         for name, projection in self.projections.items():
-            if groups := projection.num_groups:
-                shapes[name] = groups, projection.fan_in, self.num_channels(projection.target) // groups
+            groups = projection.num_groups
+            shapes[name] = groups, projection.fan_in, self.num_channels(projection.target) // groups
         return shapes
 
     def tensor_specs(self) -> tuple[TensorSpec, ...]:
-        """Return the layout of the flat parameter vector: tensors in name order, counting only unmasked weights."""
-        return tuple(
-            TensorSpec(name, self.tensor_shapes[name], math.prod(shape), True)
-            if name in self.fan_ins
-            else TensorSpec(name, shape, math.prod(shape), False)
-            for name, shape in sorted(self.compact_shapes.items())
-        )
+        """Return the layout of the flat parameter vector: the compact tensors in name order."""
+        shapes = sorted(self.compact_shapes.items())
+        return tuple(TensorSpec(name, shape, math.prod(shape), masked=False) for name, shape in shapes)
 
     def validate_tensors(self, tensors: Mapping[str, npt.NDArray[Any]]) -> None:
         """Raise `InvalidData` unless `tensors` have this model's names and shapes and are finite float32 arrays."""

@@ -1,8 +1,7 @@
 """Data-dependent weight initialization for spiking models.
 
-A *population* is a layer of spiking neurons, and a *current* is its real-valued input. A *projection* is a sparse
-weight matrix, and its trainable weights are *synapses*. Layers are initialized in order on a sample of
-real text, because each layer's input depends on the layers before it. Each layer takes three steps:
+Layers are initialized in order on a sample of real text, because each layer's input depends on the layers before it.
+Each layer takes three steps:
 
 1. Fluctuation-driven weights (Rossbroich, Gygax & Zenke 2022). Weights have zero mean, so that spikes are caused by
    fluctuations of the input. Each projection specifies `gain`, the desired standard deviation of its output. To reach
@@ -15,15 +14,13 @@ real text, because each layer's input depends on the layers before it. Each laye
    added to all of its incoming weights. Bisection finds the offset at which STDP would change the weights least, and
    repeats step 2 for every trial offset. STDP serves only as this criterion, and training does not use it.
 
-The same config, sample and seed give bit-identical weights on every machine, with any kernel backend and thread count.
+The same config, sample and seed give bit-identical weights on every machine and with any number of threads.
 Random numbers come from a counter-based generator, and no result depends on a math library's rounding.
 
 The neurons of a layer are independent, so they are sampled, calibrated and written to a `WeightSink` in *tiles* of a
 few rows. Memory holds only one tile, the residual stream and one block's bit-packed spikes, never the whole model.
 
-Two optional parts of a model are written without calibration. *Fast weights* are an associative memory that is updated
-at every token. The *copy head* looks for *matches*, which are earlier occurrences of the most recent bytes. It scores
-each match, and raises the logit of the byte that followed the match. In tensor names, the copy head is called `recall`.
+The fast weights and the copy head are written without calibration.
 
 Shapes: L tokens per sequence, B sequences in the sample, D model width, N neurons, H fast-weight heads.
 """
@@ -41,7 +38,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.kernels import MAX_BURST, delay_spikes, join_spikes, num_bit_bytes, unpack_spikes
+from spikemesh.kernels import MAX_BURST
 from spikemesh.kernels.spiking.calibration import (
     CalibrationConfig,
     IncomingSynapses,
@@ -49,9 +46,11 @@ from spikemesh.kernels.spiking.calibration import (
     calibrate_neurons,
 )
 from spikemesh.kernels.spiking.fast_weights import HEAD_INPUTS, HEAD_STATE_SIZE, step_fast_weights
+from spikemesh.kernels.spiking.spikes import Bits, join_spikes, num_bit_bytes, unpack_rows
 from spikemesh.models.config import ModelConfig
-from spikemesh.models.graph import READOUT, STREAM, VOCAB_SIZE, CopyHeadSpec, Population, Projection
-from spikemesh.models.random_init import Bits, Floats, InMemorySink, WeightSink, WeightWriter, iter_tiles
+from spikemesh.models.graph import EMBEDDING, READOUT, STREAM, VOCAB_SIZE, CopyHeadSpec, Population, Projection
+from spikemesh.models.random_init import WeightSink, WeightWriter, iter_tiles
+from spikemesh.models.weights import Floats
 from spikemesh.progress import SILENT, Progress
 from spikemesh.snn.plasticity import StdpWindow
 
@@ -66,8 +65,8 @@ NGRAM_STD = 0.5
 GATE_WEIGHT_SCALE = 2.0**-10
 """Shrinks the initial weights that compute the *gate* of the fast weights. The gate sets the strength of each write.
 
-With tiny weights, the gate starts near 0, which means half strength. The weights cannot be exactly 0, because a zero in
-a model file means that there is no synapse.
+With tiny weights, the gate starts near 0, which means half strength. The weights cannot be exactly 0, because merging
+reads a zero as a missing synapse.
 """
 MEAN_BURST_SIZE = 2
 """Typical spikes per burst.
@@ -99,16 +98,20 @@ def initialize(
 
     Args:
         tokens: A few thousand bytes of training text [B, L] to calibrate on.
-        seed: Seed of the weights. The masks use `mask_seed` from the config.
+        seed: Seed of the weights. The shuffles use `shuffle_seed` from the config.
         window: How STDP changes a weight as a function of spike timing. None uses the default `StdpWindow`.
     """
-    from spikemesh.models.serialization import model_from_flat_tensors
+    from spikemesh.models.module import SpikingLM
 
-    sink = InMemorySink(config.graph)
+    theta = np.zeros(config.graph.num_parameters, np.float32)
+
+    def sink(start: int, values: Floats) -> None:
+        theta[start : start + len(values)] = values
+
     write_initial_weights(
         config, tokens, seed=seed, sink=sink, window=window, num_threads=num_threads, progress=progress
     )
-    return model_from_flat_tensors(config, sink.tensors)
+    return SpikingLM.from_flat(config, theta)
 
 
 def write_initial_weights(
@@ -123,14 +126,11 @@ def write_initial_weights(
 ) -> None:
     """Stream the weights that `initialize` would create to `sink`, without holding the model in memory.
 
-    The sink receives one flat vector of all trainable parameters, and the masks (see `coordinates.get_initial_shapes`).
-
     Raises:
         ValueError: `seed` is outside 0..2**64-1, or `tokens` is not a non-empty array [B, L].
     """
     graph = config.graph
-    num_synapses = sum(math.prod(graph.compact_shapes[name]) for name in {*graph.projections, *graph.fan_ins})
-    progress.begin("initializing weights", num_synapses, "synapses")
+    progress.begin("initializing weights", graph.num_synapses, "synapses")
     writer = WeightWriter(graph, sink, seed=seed, num_threads=num_threads, progress=progress)
     _Initializer(writer, tokens, window or StdpWindow()).write()
 
@@ -194,7 +194,8 @@ class _Initializer:
         """Write the embeddings and the input convolution, and return the residual stream [D, L * B]."""
         d_model, conv_size = self.graph.d_model, self.graph.conv_size
         channels = np.arange(d_model)
-        embedding = self._init_embedding()
+        embedding = self.writer.sample_normals(EMBEDDING, range(VOCAB_SIZE), d_model, 1.0)
+        self.writer.put(EMBEDDING, 0, embedding)
         mix = self.writer.sample_normals("delay_mix", range(conv_size), d_model, MIX_STD)
         mix[channels % conv_size, channels] = 1.0  # at first, channel c mostly sees the token (c % conv_size) steps ago
         self.writer.put("delay_mix", 0, mix)
@@ -205,22 +206,6 @@ class _Initializer:
             self.writer.put(table.name, 0, rows)
             u[table.channels] += rows[table.lookup_rows(context, self.tokens.shape[1]).reshape(-1)].T
         return u
-
-    def _init_embedding(self) -> Floats:
-        """Write and return the embedding.
-
-        A dense embedding is sampled from N(0, 1). A sparse embedding gets larger values, so that its rows have the same
-        expected norm as dense rows.
-        """
-        name, d_model = self.graph.embedding_name, self.graph.d_model
-        if self.graph.embedding_fan_out is None:
-            embedding = self.writer.sample_normals(name, range(VOCAB_SIZE), d_model, 1.0)
-            self.writer.put(name, 0, embedding)
-            return embedding
-        embedding = np.zeros((VOCAB_SIZE, d_model), np.float32)
-        for rows, columns, weights in self.writer.write_matrix(name, lambda fan_out: math.sqrt(d_model / fan_out)):
-            np.put_along_axis(embedding[rows.start : rows.stop], columns, weights, axis=1)
-        return embedding
 
     def _init_copy_head(self, spec: CopyHeadSpec) -> None:
         agreement = np.linspace(*MATCH_LOGIT_RANGE, spec.max_match, dtype=np.float32)
@@ -260,26 +245,24 @@ class _Initializer:
                 calibrate_bursts(calibration, x, thresholds, spikes=spikes, first_neuron=rows.start, num_neurons=size)
             self.writer.put(f"{population.name}.threshold", rows.start, thresholds)
             if source is not None and incoming is not None:
-                self.writer.put_rows(source[0].weight_name, rows, incoming.weights[:, :fan_in])
+                self.writer.put_rows(source[0], rows, incoming.weights[:, :fan_in])
         self.writer.put(f"{population.name}.leak_logit", 0, np.full(size, _logit(population.beta), np.float32))
-        delayed = tuple(self._apply_delays(population, bits, calibration) for bits in spikes)
-        return _RecordedSpikes(delayed, size, population.target_rate)
+        return _RecordedSpikes(spikes, size, population.target_rate)
 
     def _init_fast_weights(self, projection: Projection, source: _RecordedSpikes) -> Floats:
         """Write the fast-weight projection without calibrating it, and return the memory's output [N, L * B]."""
-        spikes, level = np.zeros((2, source.num_inputs, self.tokens.size), np.float32)
+        spikes = np.zeros((source.num_inputs, self.tokens.size), np.float32)
         for bits in source.spikes:
-            unpack_spikes(bits, source.num_inputs, self.tokens.size, 0, level)
-            spikes += level
-        x = np.zeros((*self.tokens.T.shape, self.graph.shape(projection)[0]), np.float32)
-        name, fan_in = projection.weight_name, projection.fan_in
-        for tile in self.writer.iter_tiles(name):
-            ((rows, columns),) = self.writer.write_mask(name, tile)
-            weights = self.writer.sample_normals(name, rows, fan_in, projection.gain / math.sqrt(fan_in * source.rate))
+            spikes += unpack_rows(bits, source.num_inputs, self.tokens.size)
+        num_outputs, _ = self.graph.shape(projection)
+        x = np.zeros((*self.tokens.T.shape, num_outputs), np.float32)
+        for rows in iter_tiles(num_outputs, projection.fan_in):
+            columns = self.writer.get_columns(projection, rows)
+            weights = self._sample_weights(projection, rows, source.rate)
             weights[np.arange(rows.start, rows.stop) % HEAD_INPUTS == HEAD_INPUTS - 1] *= GATE_WEIGHT_SCALE
-            self.writer.put_rows(name, rows, weights)
+            self.writer.put_rows(projection, rows, weights)
             currents = np.zeros((len(rows), self.tokens.size), np.float32)
-            for k in range(fan_in):  # a fixed summation order keeps the result reproducible
+            for k in range(projection.fan_in):  # a fixed summation order keeps the result reproducible
                 currents += weights[:, k, None] * spikes[columns[:, k]]
             x[:, :, rows.start : rows.stop] = currents.T.reshape(*self.tokens.T.shape, -1)
         heads = x.reshape(len(x), -1, HEAD_INPUTS)
@@ -290,32 +273,28 @@ class _Initializer:
     def _init_head(self, head: Projection) -> None:
         """Write the output head. It needs no calibration, because the readout does not spike."""
         rate = statistics.mean(self.graph.populations[name].target_rate for name in head.sources)
-        for _ in self.writer.write_matrix(head.weight_name, lambda fan_in: head.gain / math.sqrt(fan_in * rate)):
-            pass
+        for rows in iter_tiles(VOCAB_SIZE, head.fan_in):
+            self.writer.put_rows(head, rows, self._sample_weights(head, rows, rate))
+
+    def _sample_weights(self, projection: Projection, rows: range, input_rate: float) -> Floats:
+        """Sample the fluctuation-driven weights [rows, fan-in] of a projection whose inputs fire at `input_rate`."""
+        std = projection.gain / math.sqrt(projection.fan_in * input_rate)
+        return self.writer.sample_normals(projection.weight_name, rows, projection.fan_in, std)
 
     def _sample_synapses(self, projection: Projection, source: _RecordedSpikes, rows: range) -> IncomingSynapses:
-        """Write the mask of `rows` and sample their weights. The caller writes the weights after calibration."""
-        name, fan_in = projection.weight_name, projection.fan_in
-        ((_, columns),) = self.writer.write_mask(name, rows)
-        weights = self.writer.sample_normals(name, rows, fan_in, projection.gain / math.sqrt(fan_in * source.rate))
+        """Sample the weights of `rows`. The caller writes them after calibration."""
+        columns = self.writer.get_columns(projection, rows)
+        weights = self._sample_weights(projection, rows, source.rate)
         levels = len(source.spikes)  # a burst of n spikes is treated as n binary inputs that share one weight
         columns = np.concatenate([columns + k * source.num_inputs for k in range(levels)], axis=1)
         return IncomingSynapses(columns, np.tile(weights, levels), source.stacked_bits, source.num_inputs * levels)
 
-    def _apply_delays(self, population: Population, spikes: Bits, calibration: CalibrationConfig) -> Bits:
-        """Apply the population's axonal delays, as `snn.AxonDelay` does."""
-        if population.num_axon_delays == 1:
-            return spikes
-        delayed = np.empty_like(spikes)
-        delay_spikes(spikes, population.delays() * calibration.num_sequences, calibration.num_tokens, delayed)
-        return delayed
-
 
 def _concat_spikes(sources: Sequence[_RecordedSpikes]) -> _RecordedSpikes:
-    """Concatenate the spikes of several populations. Average the rates, and fill missing burst levels with zeros."""
-    sizes, levels = [source.num_inputs for source in sources], max(len(source.spikes) for source in sources)
-    padded = [source.spikes + (np.zeros_like(source.spikes[0]),) * (levels - len(source.spikes)) for source in sources]
-    spikes = tuple(join_spikes(level_bits, sizes) for level_bits in zip(*padded, strict=True))
+    """Concatenate the spikes of several populations, and average their rates."""
+    sizes = [source.num_inputs for source in sources]
+    levels = zip(*(source.spikes for source in sources), strict=True)
+    spikes = tuple(join_spikes(level, sizes) for level in levels)
     return _RecordedSpikes(spikes, sum(sizes), statistics.mean(source.rate for source in sources))
 
 

@@ -9,19 +9,15 @@ import json
 from collections.abc import Mapping
 
 from spikemesh.errors import InvalidData
-from spikemesh.models.config import ModelConfig
-from spikemesh.models.registry import parse_model_config
+from spikemesh.models.config import ModelConfig, parse_model_config
 
 MODEL_KEY = "spikemesh.model"
-FAMILY_KEY = "family"
-"""The JSON key that names the model family (the architecture). All other keys are config fields."""
 MAX_CONFIG_BYTES = 1 << 16
 
 
 def build_model_metadata(config: ModelConfig) -> dict[str, str]:
     """Return the safetensors metadata that describes `config`. Equal configs give identical strings."""
-    values = {**config.to_dict(), FAMILY_KEY: config.family}
-    return {MODEL_KEY: json.dumps(values, sort_keys=True, separators=(",", ":"))}
+    return {MODEL_KEY: json.dumps(config.to_dict(), sort_keys=True, separators=(",", ":"))}
 
 
 def parse_model_metadata(metadata: Mapping[str, str]) -> ModelConfig:
@@ -40,6 +36,4 @@ def parse_model_metadata(metadata: Mapping[str, str]) -> ModelConfig:
         raise InvalidData(f"expected JSON under {MODEL_KEY!r} in the file's metadata: {error!s:.100}") from error
     if not isinstance(values, dict):
         raise InvalidData(f"expected a JSON object under {MODEL_KEY!r}, got {type(values).__name__}")
-    if FAMILY_KEY not in values:
-        raise InvalidData(f"the model config under {MODEL_KEY!r} in the file's metadata has no {FAMILY_KEY!r} key")
-    return parse_model_config(str(values.pop(FAMILY_KEY)), values)
+    return parse_model_config(values)

@@ -1,17 +1,12 @@
 """The PyTorch implementation of a model `Graph`: a byte-level spiking language model with one time step per token.
 
-A model consists of *populations* (layers of spiking neurons) and *projections* (weight matrices that multiply spikes).
-A projection either is block-sparse or has a fixed random *mask*. The real-valued input of a population is its
-*current*. The *readout* is a final layer of non-spiking neurons that produces the logits.
-
 There is no attention. Earlier tokens affect later ones only through a state of fixed size, so the model is causal by
 construction. The state consists of:
 
 - The membrane potentials.
-- Spikes that are held back for a few tokens by *axonal delays*.
-- Optional *fast weights*, an associative memory that is updated at every token.
-- A window of recent bytes. The embeddings read it, and so does the optional *copy head*, which predicts bytes from
-  earlier occurrences of the current context. In attribute and tensor names, the copy head is called `recall`.
+- The fast weights, if the model has any.
+- A window of recent bytes, which the embeddings and the copy head read. In attribute and tensor names, the copy head is
+  called `recall`.
 
 Shapes: B batch, L tokens, D model width, N neurons in a population. Internal activations have the axes [L, B, N], but
 their order in memory depends on the kernels in use (see `snn.memory_format`).
@@ -19,42 +14,27 @@ their order in memory depends on the kernels in use (see `snn.memory_format`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal, Self
 
 import numpy as np
-import numpy.typing as npt
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from spikemesh.coordinates import Vector, is_finite
+from spikemesh.errors import InvalidData
 from spikemesh.files.capacity import require_memory
 from spikemesh.models.config import ModelConfig
 from spikemesh.models.file_format import read_model_file, save_weights
 from spikemesh.models.graph import READOUT, STREAM, VOCAB_SIZE, Graph, Population, Projection
-from spikemesh.models.state_dict import (
-    add_mask_seed,
-    convert_state_dict,
-    estimate_model_bytes,
-    extract_weights,
-    load_weights_,
-)
-from spikemesh.models.weights import ModelWeights, make_seed_mask
-from spikemesh.snn import (
-    LIF,
-    AnyLinear,
-    AxonDelay,
-    BlockSparseLinear,
-    FusedProjections,
-    LeakyReadout,
-    MaskedLinear,
-    Shuffle,
-    SparseLinear,
-    Spikes,
-)
+from spikemesh.models.state_dict import add_shuffle_seed, convert_state_dict
+from spikemesh.models.weights import ModelWeights
+from spikemesh.outer.layout import ParameterVector
+from spikemesh.snn import LIF, BlockSparseLinear, LeakyReadout, Shuffle
 from spikemesh.snn.compiled import InputCurrents, has_kernels
 from spikemesh.snn.copy_head import CopyHead
 from spikemesh.snn.fast_weights import fast_weights, initial_state
@@ -69,8 +49,6 @@ class ModelState:
     """The most recent tokens [history_length, B], padded with -1 before the start of the text."""
     potentials: Mapping[str, Tensor]
     """Membrane potentials [B, N] of each population and of the readout."""
-    delay_buffers: Mapping[str, Tensor]
-    """Spikes that are still in transit, for each population with axonal delays."""
     fast_weights: Mapping[str, Tensor]
     """The memory of each population with fast weights. See `snn.fast_weights`."""
     num_generated: int = 0
@@ -109,7 +87,6 @@ def _combine_states(states: Sequence[ModelState], combine: Callable[[list[Tensor
     return ModelState(
         combine([state.last_tokens for state in states], 1),
         {name: combine([state.potentials[name] for state in states], 0) for name in first.potentials},
-        {name: combine([state.delay_buffers[name] for state in states], 1) for name in first.delay_buffers},
         {name: combine([state.fast_weights[name] for state in states], 0) for name in first.fast_weights},
     )
 
@@ -120,19 +97,10 @@ class _Activations:
 
     currents: Mapping[str, Tensor]
     """The residual stream, and any other currents that no population has read yet."""
-    spikes: Mapping[str, Spikes]
+    spikes: Mapping[str, Tensor]
     """The outputs of the populations that later projections read."""
     state: ModelState
     """The state after the last token for the blocks that have run, and before the first token for the others."""
-
-
-MaskSource = Callable[[str, int, int], npt.NDArray[np.bool_]]
-"""A function that maps (weight name, rows, columns) to that weight's mask."""
-
-
-def make_random_masks(graph: Graph) -> MaskSource:
-    """Return a `MaskSource` that samples each mask from `graph.mask_seed`. A new training run uses these masks."""
-    return lambda name, _rows, _columns: make_seed_mask(graph, name)
 
 
 class SpikingLM(nn.Module):
@@ -141,73 +109,53 @@ class SpikingLM(nn.Module):
     The constructor leaves the weights at zero. Use `initialize` or `from_pretrained` to get a usable model.
 
     `load_state_dict` accepts the state dict of any model with the same config, and the tensors of a float32 model file.
-    It raises `RuntimeError` for weights that belong to other synapses, such as those of another `mask_seed`.
+    It raises `RuntimeError` for weights that belong to other synapses, such as those of another `shuffle_seed`.
 
     Under `torch.autocast`, the matrix products run in half precision while the potentials and the residual stream
     stay in float32. Do not convert the model itself to half precision.
-
-    Args:
-        sparse: Store only the unmasked weights of masked layers. This is faster on a CPU if the compiled kernels are
-            installed, and slower on a GPU. The choice does not affect tensor names or parameter values, and affects
-            the outputs only through rounding.
-        masks: Supplies the sparsity masks. By default they are sampled from the config's `mask_seed`.
 
     Attributes:
         activation_checkpointing: If set to True, the backward pass recomputes each block's activations. This roughly
             halves the memory for activations, and costs a second forward pass.
     """
 
-    def __init__(self, config: ModelConfig, *, sparse: bool = False, masks: MaskSource | None = None) -> None:
+    def __init__(self, config: ModelConfig) -> None:
         super().__init__()
-        self.config, self.graph = config, config.graph
-        get_mask = make_random_masks(self.graph) if masks is None else masks
-        linear_cls = SparseLinear if sparse else MaskedLinear
-        self.embedding: nn.Parameter | AnyLinear
-        if self.graph.embedding_fan_out is None:
-            self.embedding = nn.Parameter(torch.zeros(VOCAB_SIZE, self.graph.d_model))
-        else:
-            self._register("embedding", linear_cls(get_mask(self.graph.embedding_name, VOCAB_SIZE, self.graph.d_model)))
+        self.config = config
+        self.graph = config.graph
+        self.embedding = nn.Parameter(torch.zeros(VOCAB_SIZE, self.graph.d_model))
         # The kernel of a causal convolution over the embeddings. Do not rename it: its name seeds its initial weights.
         self.delay_mix = nn.Parameter(torch.zeros(self.graph.conv_size, self.graph.d_model))
-        self._sources = {name for projection in self.graph.projections.values() for name in projection.sources}
-        self._fused: dict[tuple[str, ...], FusedProjections] = {}
-        self._axons: dict[str, AxonDelay] = {}
         self._blocks = _split_into_blocks(self.graph.parts)
         self.activation_checkpointing = False
         for part in self.graph.parts:
             if isinstance(part, Population):
                 neurons = LIF(part.size, beta=part.beta, surrogate_slope=part.surrogate_slope, bursts=part.bursts)
+                neurons.shuffle = Shuffle(part.size, seed=self.graph.shuffle_seed, name=part.name)
                 self._register(part.name, neurons)
-                if part.num_axon_delays > 1:
-                    self._axons[part.name] = AxonDelay(part.size, num_delays=part.num_axon_delays)
-                if self.graph.is_block_sparse:
-                    neurons.shuffle = Shuffle(part.size, seed=self.graph.mask_seed, name=part.name)
-            elif part.num_groups:
-                self._register(part.name, _make_block_layer(self.graph, part))
             else:
-                self._register(part.name, linear_cls(get_mask(part.weight_name, *self.graph.shape(part))))
+                self._register(part.name, _make_block_layer(self.graph, part))
         self.readout = LeakyReadout(VOCAB_SIZE, beta=self.graph.readout_beta)
         for table in self.graph.ngrams:
             self._register(table.name, nn.Parameter(torch.zeros(table.num_rows, table.width)))
         if self.graph.copy_head is not None:
             self.recall = CopyHead(self.graph.copy_head.max_match)  # do not rename: model files call it "recall"
-        self.register_state_dict_post_hook(add_mask_seed)  # type: ignore[no-untyped-call]
+        self.register_state_dict_post_hook(add_shuffle_seed)  # type: ignore[no-untyped-call]
         self.register_load_state_dict_pre_hook(convert_state_dict)  # type: ignore[no-untyped-call]
 
     @classmethod
-    def from_pretrained(cls, path: str | Path, *, sparse: bool = False) -> Self:
+    def from_pretrained(cls, path: str | Path) -> Self:
         """Load a model onto the CPU, with trainable float32 parameters. Quantized weights are dequantized.
 
         Args:
             path: A file from `save_pretrained`, `spikemesh export` or `spikemesh merge`, or a folder that holds it as
                 `model.safetensors`. For the folder of a run, use `spikemesh.open(folder).load_model()`.
-            sparse: As for the constructor.
 
         Raises:
             CheckpointError: If there is no model file at `path`.
             InvalidData: If the file does not contain a spikemesh model.
         """
-        return cls.from_weights(read_model_file(Path(path)), sparse=sparse)
+        return cls.from_weights(read_model_file(Path(path)))
 
     def save_pretrained(self, path: str | Path, *, quantize: Literal["int8", "int4"] | None = None) -> Path:
         """Save the config and the trainable parameters in one safetensors file, replacing any old file atomically.
@@ -221,21 +169,38 @@ class SpikingLM(nn.Module):
 
         Raises:
             InvalidData: If a weight is not finite.
-            CheckpointError: If `quantize` is set for a merge of models with different masks, which is saved densely.
         """
         return save_weights(Path(path), self.to_weights(), quantize or "float")
 
     @classmethod
-    def from_weights(cls, weights: ModelWeights, *, sparse: bool = False) -> Self:
+    def from_weights(cls, weights: ModelWeights) -> Self:
         """Build a model with a copy of `weights`. Raise `SpikemeshError` if it would not fit in memory."""
-        require_memory(estimate_model_bytes(weights.config.graph, sparse=sparse), "this model")
-        model = cls(weights.config, sparse=sparse, masks=lambda name, *_: weights.get_mask(name))
-        load_weights_(model, weights)
+        require_memory(4 * weights.config.graph.num_parameters, "this model")
+        model = cls(weights.config)
+        with torch.no_grad():
+            for name, parameter in model.named_parameters():
+                parameter.copy_(torch.tensor(weights.get_floats(name)))
+        return model
+
+    @classmethod
+    def from_flat(cls, config: ModelConfig, theta: Vector) -> Self:
+        """Build a model from an untrusted flat parameter vector, which is read in slices and so may be on disk.
+
+        Raises:
+            InvalidData: If `theta` does not match `config`, or a weight is not finite.
+        """
+        size = config.graph.num_parameters
+        if theta.dtype != np.float32 or theta.shape != (size,):
+            raise InvalidData(f"expected {size} float32 weights, got {theta.dtype} of shape {theta.shape[:4]}")
+        if not is_finite(theta):
+            raise InvalidData("expected finite weights, got an infinity or NaN")
+        model = cls(config)
+        ParameterVector(model).copy_(theta)
         return model
 
     def to_weights(self) -> ModelWeights:
-        """Return a copy of the parameters as NumPy arrays."""
-        return extract_weights(self, self.config)
+        """Return a copy of the parameters as float32 NumPy arrays."""
+        return ModelWeights.from_flat(self.config, ParameterVector(self)[:])
 
     def _register(self, name: str, module: nn.Module | nn.Parameter) -> None:
         """Register a module or parameter under a dotted name, creating empty parent modules as needed."""
@@ -246,31 +211,6 @@ class SpikingLM(nn.Module):
                 parent.add_module(parent_name, nn.Module())
             parent = parent.get_submodule(parent_name)
         setattr(parent, attribute, module)
-        if isinstance(module, MaskedLinear | SparseLinear):  # masks follow from the seed, so state dicts omit them
-            for buffer_name, buffer in [*module.named_buffers()]:
-                module.register_buffer(buffer_name, buffer, persistent=False)
-
-    def layers(self) -> Iterator[tuple[str, AnyLinear]]:
-        """Yield the masked layers with their names: the embedding if it is masked, then the projections in order."""
-        if not isinstance(self.embedding, nn.Parameter):
-            yield "embedding", self.embedding
-        for projection in self.graph.projections.values():
-            if isinstance(layer := self.get_submodule(projection.name), MaskedLinear | SparseLinear):
-                yield projection.name, layer
-
-    def to_sparse(self) -> SpikingLM:
-        """Convert masked layers to `SparseLinear` in place. This replaces parameters, so rebuild any optimizer."""
-        for name, layer in [*self.layers()]:
-            if isinstance(layer, MaskedLinear):
-                self._register(name, layer.to_sparse())
-        return self
-
-    def to_dense(self) -> SpikingLM:
-        """Convert masked layers to `MaskedLinear` in place. This replaces parameters, so rebuild any optimizer."""
-        for name, layer in [*self.layers()]:
-            if isinstance(layer, SparseLinear):
-                self._register(name, layer.to_dense())
-        return self
 
     def initial_state(self, batch_size: int) -> ModelState:
         """Return the state before the first token."""
@@ -279,7 +219,6 @@ class SpikingLM(nn.Module):
         return ModelState(
             torch.full((history_length, batch_size), -1, dtype=torch.int64, device=self.delay_mix.device),
             potentials | {READOUT: self.readout.initial_state(batch_size)},
-            {name: axons.initial_state(self.delay_mix, batch_size) for name, axons in self._axons.items()},
             {
                 name: initial_state(self.delay_mix, batch_size, population.num_heads)
                 for name, population in self.graph.populations.items()
@@ -324,60 +263,39 @@ class SpikingLM(nn.Module):
     def _run_block(self, parts: Sequence[Population | Projection], inputs: _Activations, *_: Tensor) -> _Activations:
         """Run `parts` without modifying `inputs`, so that activation checkpointing can run them again."""
         currents, outputs, state = {**inputs.currents}, {**inputs.spikes}, inputs.state
-        projected = dict[str, Tensor]()
         for part in parts:
             if isinstance(part, Population):
                 # A current other than the residual stream has only one reader, so pop it to free memory.
                 x = currents[part.reads] if part.reads else currents.pop(part.name)
                 outputs[part.name], state = self._run_population(part, x, state)
             else:
-                if part.name not in projected:  # projections with the same sources are computed together
-                    projected |= self._project(part.sources, outputs)
-                x = projected.pop(part.name)
+                x = self.get_submodule(part.name)(*(outputs[name] for name in part.sources))
                 currents[part.target] = currents[part.target] + x if part.target in currents else x
         later_parts = self.graph.parts[self.graph.parts.index(parts[-1]) + 1 :]
         needed = {name for part in later_parts if isinstance(part, Projection) for name in part.sources}
         return _Activations(currents, {name: outputs[name] for name in outputs.keys() & needed}, state)
 
-    def _run_population(self, population: Population, x: Tensor, state: ModelState) -> tuple[Spikes, ModelState]:
-        """Turn the currents `x` [L, B, N] into spikes, ready for the projections. Also return the updated state."""
-        name, neurons = population.name, self.get_submodule(population.name)
-        compiled = self._is_sparse() and has_kernels(self.delay_mix)
-        if compiled:
+    def _run_population(self, population: Population, x: Tensor, state: ModelState) -> tuple[Tensor, ModelState]:
+        """Turn the currents `x` [L, B, N] into shuffled spikes. Also return the updated state."""
+        name = population.name
+        neurons = self.get_submodule(name)
+        if has_kernels(self.delay_mix):
             x = x.float()  # under autocast, projections return half precision, which the compiled kernels do not read
         if population.fast_weights:
             x, memory = fast_weights(x, state.fast_weights[name])
             state = replace(state, fast_weights={**state.fast_weights, name: memory})
-        packed = compiled and name in self._sources and not self.graph.is_block_sparse
-        spikes, potentials = neurons(x, state.potentials[name], packed=packed)
+        spikes, potentials = neurons(x, state.potentials[name])
         state = replace(state, potentials={**state.potentials, name: potentials})
-        if name in self._axons:
-            spikes, buffer = self._axons[name](spikes, state.delay_buffers[name])
-            state = replace(state, delay_buffers={**state.delay_buffers, name: buffer})
-        return (neurons.get_submodule("shuffle")(spikes) if self.graph.is_block_sparse else spikes), state
-
-    def _project(self, sources: tuple[str, ...], outputs: Mapping[str, Spikes]) -> dict[str, Tensor]:
-        """Return the output of every projection whose inputs are exactly `sources`, by projection name."""
-        names = [projection.name for projection in self.graph.projections.values() if projection.sources == sources]
-        spikes = [outputs[name] for name in sources]
-        if self.graph.is_block_sparse:
-            return {name: self.get_submodule(name)(*spikes) for name in names}
-        layers = [layer for name, layer in self.layers() if name in names]
-        fused = self._fused.setdefault(sources, FusedProjections())
-        return dict(zip(names, fused.project(layers, spikes), strict=True))
-
-    def _is_sparse(self) -> bool:
-        return all(isinstance(layer, SparseLinear) for _, layer in self.layers())
+        return neurons.get_submodule("shuffle")(spikes), state
 
     def embed(self, tokens: Tensor, last_tokens: Tensor) -> tuple[Tensor, Tensor]:
         """Embed `tokens` [L, B] into the residual stream [L, B, D]. Also return the updated `last_tokens`."""
         length, padding = tokens.shape[0], self.graph.conv_size - 1
         context = torch.cat([last_tokens, tokens])
         history = context[len(context) - length - padding :]
-        layer = self.embedding
-        embedding = layer if isinstance(layer, nn.Parameter) else layer.to_matrix(layer.weight)
+        embedding = self.embedding
         ngrams = self._embed_ngrams(context, length)
-        if self._is_sparse() and has_kernels(embedding):
+        if has_kernels(embedding):
             u: Tensor = InputCurrents.apply(history, embedding, self.delay_mix, ngrams)  # type: ignore[no-untyped-call]
             return u, context[length:]
         e = F.embedding(history.clamp_min(0), embedding) * (history >= 0).unsqueeze(2)

@@ -2,8 +2,7 @@
 
 | tensor                                         | `int8` | `int4` | one scale per |
 |------------------------------------------------|--------|--------|---------------|
-| masked projection [S]                          | 8 bits | 4 bits | output neuron |
-| block-sparse projection [G, I / G, O / G]      | 8 bits | 4 bits | output neuron |
+| projection [G, I / G, O / G]                   | 8 bits | 4 bits | output neuron |
 | blocks of the output head and of fast weights  | 8 bits | 8 bits | output neuron |
 | n-gram table [rows, width]                     | 8 bits | 8 bits | row           |
 
@@ -53,7 +52,7 @@ def get_weight_dtype(graph: Graph, name: str, weight_format: WeightFormat) -> We
     # These blocks are a small part of a large model, and their rounding errors do not pass through a spike threshold
     # before they reach the logits or the memory.
     is_sensitive = projection.target == READOUT or (target is not None and target.fast_weights)
-    return min(dtype, WeightDType.INT8) if projection.num_groups and is_sensitive else dtype
+    return min(dtype, WeightDType.INT8) if is_sensitive else dtype
 
 
 def quantize_tensor(graph: Graph, name: str, values: Floats, weight_format: WeightFormat) -> Floats | QuantizedTensor:
@@ -61,8 +60,6 @@ def quantize_tensor(graph: Graph, name: str, values: Floats, weight_format: Weig
     dtype = get_weight_dtype(graph, name, weight_format)
     if dtype is WeightDType.FLOAT:
         return values
-    if name in graph.fan_ins:
-        return quantize_rows(values, graph.fan_ins[name], dtype)
     if name in graph.projections:
         return quantize_blocks(values, dtype)
     table = quantize_rows(values.reshape(-1), np.full(len(values), values.shape[1]), dtype)
@@ -73,8 +70,7 @@ def dequantize_tensor(graph: Graph, name: str, tensor: Floats | QuantizedTensor)
     """Return the tensor `name` as a compact float32 array. An array is returned unchanged."""
     if not isinstance(tensor, QuantizedTensor):
         return tensor
-    scale = np.repeat(tensor.scale, graph.fan_ins[name]) if name in graph.fan_ins else tensor.scale[:, None]
-    values: Floats = tensor.unpack(graph.compact_shapes[name][-1]) * scale
+    values: Floats = tensor.unpack(graph.compact_shapes[name][-1]) * tensor.scale[:, None]
     return values
 
 
@@ -88,6 +84,6 @@ def get_stored_shapes(graph: Graph, weight_format: WeightFormat) -> dict[str, tu
             continue
         packed_shape = *shape[:-1], (shape[-1] + 1) // 2
         stored[name] = (np.dtype(np.uint8), packed_shape) if dtype is WeightDType.INT4 else (np.dtype(np.int8), shape)
-        scale_shape = (shape[0], shape[2]) if len(shape) == 3 else graph.tensor_shapes[name][:1]
+        scale_shape = (shape[0], shape[2]) if len(shape) == 3 else shape[:1]
         stored[name + SCALE_SUFFIX] = np.dtype(np.float32), scale_shape
     return stored

@@ -1,5 +1,5 @@
 from .config import OuterConfig
-from .layout import Layout
+from .layout import ParameterVector
 from .optimizer import OuterOptimizer, Update
 
-__all__ = ["Layout", "OuterConfig", "OuterOptimizer", "Update"]
+__all__ = ["OuterConfig", "OuterOptimizer", "ParameterVector", "Update"]

@@ -19,7 +19,6 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -41,7 +40,7 @@ from spikemesh.coordinates import Vector, is_finite, iter_tiles
 from spikemesh.errors import InvalidData, UpdateOutOfScale, UpdateWithheld
 from spikemesh.files.scratch import Blob, Scratch
 from spikemesh.outer.config import OuterConfig
-from spikemesh.outer.layout import Layout, ParameterVector
+from spikemesh.outer.layout import ParameterVector
 from spikemesh.outer.step import (
     MAX_SENT_VALUE,
     compress,
@@ -91,7 +90,7 @@ class OuterOptimizer:
     from the training thread.
 
     Args:
-        model: The model being trained. Its `Layout` must match the run's.
+        model: The model being trained. Its parameters must have the names and shapes that the run lists.
         config: The fraction of the parameters that each update sends.
         fixed_point_exponent: Every value in an update is an integer multiple of `2 ** fixed_point_exponent`.
         lr_multipliers: The relative learning rate of each parameter tensor, by name. By default all are equal. Top-k
@@ -122,15 +121,18 @@ class OuterOptimizer:
         base: Vector | None = None,
         scratch_folder: Path | None = None,
     ) -> None:
-        self.model, self.config, self.layout = model, config, Layout.from_model(model)
-        bounds = pairwise(accumulate((tensor.num_coordinates for tensor in self.layout.tensors), initial=0))
+        self.model = model
+        self.config = config
+        live = ParameterVector(model)
+        self.num_coordinates = live.shape[0]
         # A multiplier of 0 means a frozen tensor, which has no changes to rescale.
-        multipliers = ((lr_multipliers or {}).get(tensor.name) or 1.0 for tensor in self.layout.tensors)
-        self._lr_multipliers = [*zip(bounds, multipliers, strict=True)]
+        self._lr_multipliers = [
+            ((span.start, span.stop), (lr_multipliers or {}).get(name) or 1.0) for name, span in live.spans.items()
+        ]
         self._exponent, self._evaluate, self._scratch_folder = fixed_point_exponent, evaluate, scratch_folder
         self.max_change = max_change
         """The limit of the scale check. Set it before `compute_update` to make it follow a learning-rate schedule."""
-        self._base: Vector = self.layout.flatten(model) if base is None else _keep(base)
+        self._base: Vector = live[:] if base is None else _keep(base)
         self._num_rounds = 0  # Since the last reset.
         self._kept_change = 0.0  # The size of the local update at the start of this round, in units of `max_change`.
         self.num_tokens = 0
@@ -153,21 +155,21 @@ class OuterOptimizer:
 
     def reset(self, theta: Vector) -> None:
         """Make `theta` [A] both the base and the live weights, like a worker that has just joined."""
-        self.layout.unflatten_(self.model, theta)
+        ParameterVector(self.model).copy_(theta)
         self._base, self.num_tokens, self._num_rounds, self._kept_change = _keep(theta), 0, 0, 0.0
 
     @contextmanager
     def use_merged_weights(self) -> Iterator[None]:
         """Load the merged weights into the model for the duration of a `with` block, to evaluate or save them."""
-        live, size = ParameterVector(self.model), self.layout.num_coordinates
+        live, size = ParameterVector(self.model), self.num_coordinates
         stash = Scratch(live.dtype.itemsize * size, self._scratch_folder)
         for span in iter_tiles(size):
             stash.write(live.dtype.itemsize * span.start, live[span].data)
         try:
-            self.layout.unflatten_(self.model, self._base)
+            live.copy_(self._base)
             yield
         finally:
-            self.layout.unflatten_(self.model, StoredVector(stash.read, 0, live.dtype, (size,)))
+            live.copy_(StoredVector(stash.read, 0, live.dtype, (size,)))
 
     def compute_update(self, num_authors: int, staleness: float = 0.0) -> Update:
         """End the round: move the largest changes out of the model and into an update for publishing.
@@ -184,7 +186,7 @@ class OuterOptimizer:
         Raises:
             UpdateWithheld: If the update is not finite, far out of scale or clearly harmful. Call `reset` afterward.
         """
-        fraction, size = self.config.topk_fraction, self.layout.num_coordinates
+        fraction, size = self.config.topk_fraction, self.num_coordinates
         weight = compute_contribution_weight(fraction, num_authors, staleness)
         top_k, sum_of_squares, largest = TiledTopK(fraction), 0.0, 0.0
         for span, local_update in self._iter_local_update():
@@ -210,7 +212,7 @@ class OuterOptimizer:
     def _iter_local_update(self) -> Iterator[tuple[slice, Floats]]:
         """Yield each tile's slice, and a new array with `live - base` for it."""
         live = ParameterVector(self.model)
-        return ((span, live[span] - self._base[span]) for span in iter_tiles(self.layout.num_coordinates))
+        return ((span, live[span] - self._base[span]) for span in iter_tiles(self.num_coordinates))
 
     def _extract_tiles(self, top_k: TiledTopK, momentum: float) -> Iterator[QuantizedDelta]:
         """Yield what each tile sends, and leave the rest of its local update in the model."""
@@ -222,7 +224,7 @@ class OuterOptimizer:
             sum_of_squares += _sum_squares(self._divide_by_lr(local_update, span))
             live[span] = self._base[span] + local_update
             yield sent
-        self._kept_change = math.sqrt(sum_of_squares / self.layout.num_coordinates)
+        self._kept_change = math.sqrt(sum_of_squares / self.num_coordinates)
 
     def _divide_by_lr(self, changes: Floats, span: slice) -> Floats:
         """Return a copy of the `changes` at the coordinates `span`, divided by their learning-rate multipliers."""
@@ -251,7 +253,7 @@ class OuterOptimizer:
             return None
         with self.use_merged_weights():
             before, live = self._evaluate(), ParameterVector(self.model)
-            for span in iter_tiles(self.layout.num_coordinates):
+            for span in iter_tiles(self.num_coordinates):
                 sent, updated = delta.get_tile(span).unpack(), live[span]
                 updated[sent.indices] += sent.dequantize(self._exponent) * np.float32(weight / WEIGHT_ONE)
                 live[span] = updated
@@ -271,7 +273,7 @@ class OuterOptimizer:
 
         The arrays are not copies, so the caller must save them before the next training step.
         """
-        dtype, shape = np.dtype(np.float32), (self.layout.num_coordinates,)
+        dtype, shape = np.dtype(np.float32), (self.num_coordinates,)
         return {
             "local_update": LazyTensor(dtype, shape, lambda: (tile for _, tile in self._iter_local_update())),
             "counters": np.array([self.num_tokens, self._num_rounds], np.int64),
@@ -293,7 +295,7 @@ class OuterOptimizer:
             "kept_change": ((1,), np.float64),
         }
         check_state(state, spec)
-        for span in iter_tiles(self.layout.num_coordinates):
+        for span in iter_tiles(self.num_coordinates):
             live[span] = self._base[span] + state["local_update"][span]
         self.num_tokens, self._num_rounds = state["counters"][:].tolist()
         self._kept_change = state["kept_change"][:].item()

@@ -23,7 +23,7 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.codec import TensorFileLayout, compute_run_id
-from spikemesh.coordinates import get_initial_shapes
+from spikemesh.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes
 from spikemesh.crdt import DEFAULT_INVITE, Genesis
 from spikemesh.errors import DataError
 from spikemesh.models import ModelConfig, ModelWeights, write_initial_weights, write_pretrained_weights
@@ -44,7 +44,6 @@ from spikemesh.run.keys import save_admin_key
 from spikemesh.run.model_file import is_run_folder, read_model
 from spikemesh.run.session import open_bucket
 from spikemesh.store import Store
-from spikemesh.store.writer import BlobWriter
 from spikemesh.system import usable_cores
 from spikemesh.train import Corpus, TrainConfig, take_spaced_sequences
 from spikemesh.train.data.corpus import DEFAULT_COLUMN
@@ -72,7 +71,7 @@ def create_run(
     node_options: Mapping[str, object] = {},
     public: bool = False,
     progress: Progress = SILENT,
-) -> ModelConfig:
+) -> None:
     """Create a run with newly initialized weights in `folder`.
 
     Args:
@@ -86,9 +85,6 @@ def create_run(
         public: Whether anybody may contribute as a guest, whose updates the founder's node validates.
         progress: Receives progress updates.
 
-    Returns:
-        The preset's model config, adapted to the byte values that occur in the dataset.
-
     Raises:
         ValueError: If the preset or an override is invalid.
         TicketError: If the folder already holds a run.
@@ -98,14 +94,12 @@ def create_run(
     config, train_config, outer_config = configs = load_preset(preset, overrides)
     _check_capacity(folder, configs, node_options)
     corpus = data if isinstance(data, Corpus) else Corpus.load(data)
-    config = config.adapt_to_data(corpus.sample_bytes())
     is_huge = config.graph.num_parameters > HUGE_MODEL_PARAMETERS
     seq_len = min(train_config.seq_len, HUGE_MODEL_SEQ_LEN) if is_huge else train_config.seq_len
     sample = take_spaced_sequences(corpus.train_text, num_sequences=CALIBRATION_SEQUENCES, seq_len=seq_len)
     store_weights = partial(store_initial_weights, config=config, sample=sample, seed=seed, progress=progress)
     description = _describe_model(config, train_config, outer_config)
     write_run_folder(folder, name, description, store_weights, node_options, public=public)
-    return config
 
 
 @dataclass(frozen=True)
@@ -136,7 +130,7 @@ class PretrainedModel:
             InvalidData: If the file does not contain a spikemesh model.
         """
         config, tensors = read_model(source)
-        source_values = flatten_sections({"model": {"family": config.family, **config.to_dict()}})
+        source_values = flatten_sections({"model": config.to_dict()})
         if preset is None and is_run_folder(source):
             genesis = RunFolder(source).read_genesis()
             source_values |= flatten_sections({"train": genesis.train, "outer": genesis.outer})
@@ -189,8 +183,8 @@ def _format_values(values: Mapping[str, object]) -> str:
 
 
 def _get_layout_key(config: ModelConfig) -> tuple[object, ...]:
-    """Return the parts of a config that determine the model's tensor shapes and sparsity masks."""
-    return config.family, config.graph.mask_seed, config.graph.tensor_specs(), config.graph.rare_bytes
+    """Return the parts of a config that determine the model's tensor shapes and shuffles."""
+    return config.shuffle_seed, config.graph.tensor_specs()
 
 
 def create_run_from_model(
@@ -217,7 +211,6 @@ def _check_capacity(folder: RunFolder, preset: Preset, node_options: Mapping[str
 
 def _describe_model(config: ModelConfig, train_config: TrainConfig, outer_config: OuterConfig) -> dict[str, Any]:
     return {
-        "family": config.family,
         "model": config.to_dict(),
         "train": train_config.to_dict(),
         "outer": outer_config.to_dict(),
@@ -293,34 +286,25 @@ def store_initial_weights(
     Returns:
         The hash of the blob.
     """
-    write = partial(write_initial_weights, config, sample, seed=seed, progress=progress)
-    return _write_weights_blob(store, config, write, num_threads)
+    num_threads = num_threads or usable_cores()
+    write = partial(write_initial_weights, config, sample, seed=seed, num_threads=num_threads, progress=progress)
+    return _write_weights_blob(store, config, write)
 
 
 def _store_pretrained_weights(store: Store, *, weights: ModelWeights, progress: Progress) -> bytes:
     return _write_weights_blob(store, weights.config, partial(write_pretrained_weights, weights, progress=progress))
 
 
-def _write_weights_blob(
-    store: Store, config: ModelConfig, write: Callable[..., None], num_threads: int | None = None
-) -> bytes:
+def _write_weights_blob(store: Store, config: ModelConfig, write: Callable[..., None]) -> bytes:
     file = TensorFileLayout.from_shapes(get_initial_shapes(config.graph.tensor_specs()))
     with store.blobs.writing(file.num_bytes) as blob:
+
+        def sink(start: int, values: npt.NDArray[np.float32]) -> None:
+            blob.write(file.offsets[INITIAL_WEIGHTS_KEY] + start * values.itemsize, values.data)
+
         blob.write(0, file.header)
-        write(sink=_BlobSink(blob, file.offsets), num_threads=num_threads or usable_cores())
+        write(sink=sink)
     return blob.digest
-
-
-@dataclass(frozen=True)
-class _BlobSink:
-    """Writes pieces of tensors at their byte offsets in a blob."""
-
-    blob: BlobWriter
-    offsets: Mapping[str, int]
-
-    def put(self, name: str, start: int, values: npt.NDArray[Any]) -> None:
-        """Write `values` into the tensor `name`, starting at index `start` of the flattened tensor."""
-        self.blob.write(self.offsets[name] + start * values.itemsize, values.data)
 
 
 async def _upload_to_buckets(store: Store, genesis: Genesis, urls: Sequence[str]) -> None:

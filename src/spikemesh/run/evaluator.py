@@ -8,11 +8,8 @@ from functools import cache
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.coordinates import MASK_PREFIX
 from spikemesh.crdt import Genesis
 from spikemesh.run.config.node_config import NodeConfig, decode_path
-from spikemesh.run.folder import RunFolder
-from spikemesh.run.merged_weights import read_initial_tensors
 from spikemesh.run.model_file import read_model_config
 
 Evaluator = Callable[[npt.NDArray[np.float32]], float]
@@ -24,7 +21,7 @@ MAX_SAMPLE_COST = 1 << 34
 """Within the limits above, the sample has at most this many bytes times trainable parameters."""
 
 
-def make_evaluator(folder: RunFolder, genesis: Genesis, config: NodeConfig) -> Evaluator:
+def make_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
     """Return an evaluator on a fixed sample of `config.eval_data`, or else of the dataset's held-out part.
 
     Raises:
@@ -44,17 +41,16 @@ def make_evaluator(folder: RunFolder, genesis: Genesis, config: NodeConfig) -> E
     sample = [
         row.astype(np.uint8).tobytes() for row in take_eval_sequences(text, num_bytes=num_bytes, seq_len=SEQUENCE_BYTES)
     ]
-    masks = read_initial_tensors(folder.path, genesis, [MASK_PREFIX + s.name for s in genesis.tensors if s.masked])
 
     def evaluate(theta: npt.NDArray[np.float32]) -> float:
         with np.errstate(all="ignore"):  # A poisoned model can overflow. Its loss is then infinite or NaN.
-            score = score_documents(EventEngine(*ModelWeights.from_flat(model_config, theta, masks)), sample)
+            score = score_documents(EventEngine(*ModelWeights.from_flat(model_config, theta)), sample)
         return score.total_nats / score.num_bytes
 
     return evaluate
 
 
-def make_lazy_evaluator(folder: RunFolder, genesis: Genesis, config: NodeConfig) -> Evaluator:
+def make_lazy_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
     """Return an evaluator that loads its text when it is first called."""
-    load = cache(lambda: make_evaluator(folder, genesis, config))
+    load = cache(lambda: make_evaluator(genesis, config))
     return lambda theta: load()(theta)

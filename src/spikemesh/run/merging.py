@@ -22,7 +22,7 @@ from spikemesh import checkpoint
 from spikemesh.checkpoint.full.conversion import Conversion
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorView
 from spikemesh.errors import CheckpointError, InvalidData
-from spikemesh.files.safetensors_header import MASK_SEED_NAME, WEIGHT_FORMAT_KEY
+from spikemesh.files.safetensors_header import SHUFFLE_SEED_NAME, WEIGHT_FORMAT_KEY
 from spikemesh.kernels import ALL_DTYPES
 from spikemesh.models.config import ModelConfig
 from spikemesh.models.file_format import read_model_file
@@ -45,7 +45,7 @@ def convert_model_files(models: Sequence[Checkpoint], mask: Checkpoint | None) -
     is_dense = config is None or len(patterns) > 1 or None in patterns
     metadata: dict[str, str | None] = {} if config is None else {**build_model_metadata(config)}
     metadata[WEIGHT_FORMAT_KEY] = None if is_dense else "float"
-    return Conversion([_convert(file, dense=is_dense) for file in files], metadata, _describe_masks(configs))
+    return Conversion([_convert(file, dense=is_dense) for file in files], metadata, _describe_blocks(configs))
 
 
 def read_config(file: Checkpoint) -> ModelConfig | None:
@@ -78,7 +78,7 @@ def _reject_sparse_state_dicts(models: Sequence[Checkpoint], configs: Configs) -
     """Reject a `SpikingLM` state dict with sparse layers next to a model file, because it cannot be expanded."""
     for model, (path, config) in product(models, configs.items()):
         shapes = config.graph.tensor_shapes
-        is_state_dict = model.path not in configs and MASK_SEED_NAME in model.tensors
+        is_state_dict = model.path not in configs and SHUFFLE_SEED_NAME in model.tensors
         if is_state_dict and any(len(t.shape) != len(shapes.get(name, t.shape)) for name, t in model.tensors.items()):
             raise CheckpointError(
                 f"{model.path} holds sparse layers without a config, so they cannot be matched with those of the model "
@@ -86,35 +86,35 @@ def _reject_sparse_state_dicts(models: Sequence[Checkpoint], configs: Configs) -
             )
 
 
-def _describe_masks(configs: Configs) -> tuple[str, ...]:
-    """Return a warning if the models have different masks."""
-    if (files := _find_differing(configs, _get_masks)) is None:
+def _describe_blocks(configs: Configs) -> tuple[str, ...]:
+    """Return a warning if the models have different blocks."""
+    if (files := _find_differing(configs, _get_blocks)) is None:
         return ()
     return (
-        f"{files} have different masks, for example from another mask_seed or density. Unless they descend from the "
-        "same model, their merge is likely to be worse than either. Check it with `spikemesh eval`. The output is a "
-        "dense file, which `init --from` does not accept.",
+        f"{files} connect different neurons, because their shuffle_seed or density differs. Unless they descend from "
+        "the same model, their merge is likely to be worse than either. Check it with `spikemesh eval`. The output is "
+        "a dense file, which loads as a model with density 1.",
     )
 
 
 def _get_architecture(config: ModelConfig) -> tuple[object, ...]:
-    """Return what determines a model's output besides its dense tensors. Masks and initialization do not."""
+    """Return what determines a model's output besides its dense tensors. Shuffles and initialization do not."""
     graph = config.graph
-    populations = [(p.name, p.reads, p.num_axon_delays, p.bursts, p.fast_weights) for p in graph.populations.values()]
+    populations = [(p.name, p.reads, p.bursts, p.fast_weights) for p in graph.populations.values()]
     projections = [(p.name, p.sources, p.target) for p in graph.projections.values()]
-    return config.family, graph.tensor_shapes, graph.ngrams, populations, projections
+    return graph.tensor_shapes, graph.ngrams, populations, projections
 
 
 def _get_pattern(file: Checkpoint) -> tuple[object, ...] | None:
     """Return what determines the positions of a compact file's values, or None for any other file."""
     if WEIGHT_FORMAT_KEY not in file.metadata or (config := read_config(file)) is None:
         return None
-    return _get_masks(config)
+    return _get_blocks(config)
 
 
-def _get_masks(config: ModelConfig) -> tuple[object, ...]:
+def _get_blocks(config: ModelConfig) -> tuple[object, ...]:
     graph = config.graph
-    return graph.mask_seed, graph.rare_bytes, tuple(graph.compact_shapes.items())
+    return graph.shuffle_seed, tuple(graph.compact_shapes.items())
 
 
 def _convert(file: Checkpoint, *, dense: bool) -> Checkpoint:
@@ -130,7 +130,7 @@ def _convert(file: Checkpoint, *, dense: bool) -> Checkpoint:
     reader = _Reader(read_model_file(file.files[0].path), dense=dense)
     if not file.files[0].is_unchanged:
         raise InvalidData(f"{file.path} changed while it was being read. Try again.")
-    tensors: dict[str, Tensor] = {} if dense else {MASK_SEED_NAME: file.tensors[MASK_SEED_NAME]}
+    tensors: dict[str, Tensor] = {} if dense else {SHUFFLE_SEED_NAME: file.tensors[SHUFFLE_SEED_NAME]}
     for name, shape in reader.shapes.items():
         tensors[name] = TensorView(name=name, dtype=ALL_DTYPES["F32"], shape=shape, read=partial(reader.read, name))
     return replace(file, tensors=dict(sorted(tensors.items())))

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy.typing as npt
 
-from spikemesh.coordinates import MASK_PREFIX
 from spikemesh.crdt import Genesis
 from spikemesh.errors import InvalidData, ModelMismatch, TicketError
 from spikemesh.files.safetensors_header import WEIGHT_FORMAT_KEY
@@ -49,18 +48,10 @@ def read_model_config(genesis: Genesis) -> ModelConfig:
             "this needs one of spikemesh's own spiking models, but the run trains a PyTorch model through "
             "`spikemesh.attach`. Save its weights with `spikemesh export`, and load them in your own code."
         )
-    config = parse_model_config(genesis.family, genesis.model)
+    config = parse_model_config(genesis.model)
     if config.graph.tensor_specs() != genesis.tensors:
         raise InvalidData("the run's tensor layout does not match its model config; another version created the run")
     return config
-
-
-def build_model(genesis: Genesis, initial_weights: Tensors) -> SpikingLM:
-    """Build the run's model with its initial weights. Raise `InvalidData` if they do not fit the genesis."""
-    from spikemesh.models import model_from_flat_tensors
-    from spikemesh.snn import prefers_sparse
-
-    return model_from_flat_tensors(read_model_config(genesis), initial_weights, sparse=prefers_sparse())
 
 
 def is_run_folder(source: Path) -> bool:
@@ -105,20 +96,18 @@ def read_model_and_run(source: Path) -> tuple[ModelWeights, MergedWeights | None
 def _read_run_model(source: Path) -> tuple[ModelWeights, MergedWeights]:
     from spikemesh.models import ModelWeights
     from spikemesh.run.folder import RunFolder  # These are slow to import.
-    from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights
+    from spikemesh.run.merged_weights import read_merged_weights
 
     config = read_model_config(RunFolder.open_existing(source).read_genesis())
-    genesis, theta, _, _ = merged = read_merged_weights(source)
-    masks = read_initial_tensors(source, genesis, [MASK_PREFIX + spec.name for spec in genesis.tensors if spec.masked])
-    return ModelWeights.from_flat(config, theta, masks), merged
+    merged = read_merged_weights(source)
+    return ModelWeights.from_flat(config, merged.theta), merged
 
 
 def load_model_file(path: Path) -> SpikingLM:
     """Load a model file or a run's folder as a torch module. See `read_model`."""
     from spikemesh.models import SpikingLM
-    from spikemesh.snn import prefers_sparse
 
-    return SpikingLM.from_weights(read_model(path), sparse=prefers_sparse())
+    return SpikingLM.from_weights(read_model(path))
 
 
 def calibrate_model_file(

@@ -222,7 +222,7 @@ async def open_node(
             admin_key = load_admin_key(genesis)
             if admin_key is not None and genesis.guest_slots and not genesis.is_attached:
                 is_needed = ledger.head.manifest.admin_node == identity.id
-                evaluator = await asyncio.to_thread(_make_evaluator, folder, genesis, config, theta0, check=is_needed)
+                evaluator = await asyncio.to_thread(_make_evaluator, genesis, config, theta0, check=is_needed)
             node = Node(
                 identity=identity,
                 ledger=ledger,
@@ -280,11 +280,9 @@ def load_ledger(store: Store, genesis: Genesis, theta0: Vector, config: NodeConf
         return Ledger(store, genesis, compute_run_id(genesis), theta0, round(config.keep_gb * 1e9))
 
 
-def _make_evaluator(
-    folder: RunFolder, genesis: Genesis, config: NodeConfig, theta: Vector, *, check: bool
-) -> Evaluator:
+def _make_evaluator(genesis: Genesis, config: NodeConfig, theta: Vector, *, check: bool) -> Evaluator:
     """Return the evaluator for the guests of a public run. With `check`, first try it on the weights `theta`."""
-    evaluate = make_lazy_evaluator(folder, genesis, config)
+    evaluate = make_lazy_evaluator(genesis, config)
     if check:
         try:
             evaluate(theta[:])

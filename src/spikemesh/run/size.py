@@ -4,8 +4,7 @@ Everything is derived from the training config and the model's *graph*. The grap
 (*populations*) and the weight matrices between them (*projections*). No weights are allocated, so the estimate is fast
 for any model size.
 
-Weight matrices are sparse, with a fixed random *mask* or in blocks. Each entry that exists is a *synapse*. A token
-is one byte. A *volunteer* is a machine that takes part in training.
+A token is one byte. A *volunteer* is a machine that takes part in training.
 
 Some models have two more components. *Fast weights* are small key-value memories that are updated at every token. Each
 memory, called a *head*, is a matrix from which a key selects a few rows. The second component, the *copy head*, is
@@ -38,8 +37,6 @@ if TYPE_CHECKING:
     from spikemesh.models.graph import Projection
     from spikemesh.run.config.presets import Preset
 
-FLOAT_BYTES, INDEX_BYTES = 4, 2
-"""For a masked matrix, the inference engine stores a neuron index of `INDEX_BYTES` with each synapse."""
 BYTE_MATCH_RATE = 1 / 16
 """The approximate fraction of earlier bytes that equal the latest byte. Each match costs the copy head one addition.
 
@@ -58,7 +55,6 @@ INFERENCE_PROCESS_BYTES = 50_000_000
 class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
     """The size and cost of one model."""
 
-    family: str
     num_layers: int
     num_neurons: int
     num_weights: int
@@ -93,10 +89,9 @@ class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
 def estimate_size(preset: Preset) -> SizeEstimate:
     """Estimate the size and cost of a preset's model."""
     graph, config, formats = preset.model.graph, preset.train, get_args(WeightFormat)
-    num_synapses = sum(math.prod(graph.compact_shapes[name]) for name in {*graph.projections, *graph.fan_ins})
+    num_synapses = graph.num_synapses
     num_parameters, operations, footprint = graph.num_parameters, count_operations(graph), Footprint.from_preset(preset)
     return SizeEstimate(
-        family=preset.model.family,
         num_layers=graph.num_layers,
         num_neurons=sum(population.size for population in graph.populations.values()),
         num_weights=graph.num_weights,
@@ -104,9 +99,9 @@ def estimate_size(preset: Preset) -> SizeEstimate:
         num_other_parameters=num_parameters - num_synapses,
         num_parameters=num_parameters,
         file_bytes={kind: _count_file_bytes(graph, kind) for kind in formats},
-        inference_bytes={kind: _estimate_inference_bytes(graph, kind) for kind in formats},
+        inference_bytes={kind: INFERENCE_PROCESS_BYTES + _count_file_bytes(graph, kind) for kind in formats},
         train_bytes=estimate_cpu_volunteer_bytes(graph, config),
-        gpu_bytes=estimate_device_bytes(graph, config, compiled=False, half=True),
+        gpu_bytes=estimate_device_bytes(graph, config, on_cpu=False, half=True),
         gpu_host_bytes=PROCESS_BYTES + estimate_host_bytes(num_parameters, has_gpu=True),
         follower_bytes=FOLLOWER_PROCESS_BYTES + estimate_host_bytes(num_parameters),
         folder_bytes=footprint.estimate_folder_bytes(),
@@ -159,13 +154,3 @@ def _count_synapses(graph: Graph, projection: Projection) -> int:
 def _count_file_bytes(graph: Graph, weight_format: WeightFormat) -> int:
     """Return the size of a model file's tensors. The header adds a few kilobytes."""
     return sum(dtype.itemsize * math.prod(shape) for dtype, shape in get_stored_shapes(graph, weight_format).values())
-
-
-def _estimate_inference_bytes(graph: Graph, weight_format: WeightFormat) -> int:
-    """Add up the process, the mapped file, and what the engine builds from it."""
-    file_bytes = _count_file_bytes(graph, weight_format)
-    num_bytes = INFERENCE_PROCESS_BYTES + file_bytes + FLOAT_BYTES * VOCAB_SIZE * graph.d_model  # a dense embedding
-    if not graph.is_block_sparse:  # The engine reads blocks in place, but copies masked matrices into lists.
-        num_synapses = sum(_count_synapses(graph, projection) for projection in graph.projections.values())
-        num_bytes += file_bytes + INDEX_BYTES * num_synapses
-    return num_bytes

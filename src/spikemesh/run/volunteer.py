@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from spikemesh.coordinates import INITIAL_WEIGHTS_KEY
 from spikemesh.crdt import Genesis
 from spikemesh.errors import DataError
 from spikemesh.node import DatasetStatistics, SystemClock, TrainingPlan, Volunteer, make_low_priority_offload
@@ -147,7 +148,7 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
     genesis, corpus = session.node.ledger.genesis, training.corpus
     assert corpus is not None, "load_dataset must be called first"
     train_config, text = TrainConfig.from_dict(genesis.train), corpus.get_shard(*parse_data_shard(config.data_shard))
-    session.node.events.emit(DatasetLoaded.from_corpus(corpus, read_model_config(genesis)))
+    session.node.events.emit(DatasetLoaded.from_corpus(corpus))
     session.node.events.emit(TrainingStarted.from_corpus(training.config, len(text), corpus, training.fingerprint))
     fingerprint = DatasetFingerprint.from_corpus(config.data, corpus)
     session.folder.write_fingerprint(fingerprint)
@@ -159,7 +160,7 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
         model_config,
         train_config,
         OuterConfig.from_dict(genesis.outer),
-        session.initial_weights,
+        session.initial_weights[INITIAL_WEIGHTS_KEY],
         text,
         seed=config.seed,
         held_out=corpus.held_out_text,

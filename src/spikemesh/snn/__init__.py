@@ -1,4 +1,4 @@
-"""Building blocks of spiking neural networks: neurons, sparse linear layers, axonal delays and plasticity.
+"""Building blocks of spiking neural networks: neurons and block-sparse linear layers.
 
 Exports are loaded lazily, so that code can use the torch-free `connectivity` module without importing torch.
 """

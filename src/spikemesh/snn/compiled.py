@@ -4,16 +4,11 @@ The wrappers take float32 tensors and hand them to the kernels as NumPy views, w
 axes [L, B, N] and are stored in one of two orders. A *time-major* tensor is contiguous as [L, B, N], and a
 *feature-major* tensor is contiguous as [N, L, B].
 
-Spikes can also be *packed* into bits. Autograd tracks only float tensors, so packed spikes come with a *carrier*: a
-float placeholder that has the shape of the spikes and receives their gradient. The carrier's values are never read.
-
-Shapes: L tokens (time), B batch, N neurons, I input neurons, S synapses (the stored weights of a sparse matrix), D
-model width, K convolution size.
+Shapes: L tokens (time), B batch, N neurons, D model width, K convolution size.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -22,29 +17,21 @@ import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
-from spikemesh.kernels import SparsityPattern, currents_backward, currents_forward, lif_backward, lif_forward
+from spikemesh.kernels import currents_backward, currents_forward, lif_backward, lif_forward
 from spikemesh.kernels.spiking.copy_head import copy_head_backward, copy_head_forward
 from spikemesh.snn.memory_format import (
-    concat_neurons,
     empty_feature_major,
     empty_like,
-    get_shape,
     is_feature_major,
     match_format,
     to_feature_major,
     use_huge_pages,
 )
-from spikemesh.snn.packed import empty_bits, make_carrier
 
 FloatArray = npt.NDArray[np.float32]
 
 KERNEL_DEVICES: tuple[str, ...] = ("cpu",)
 """The device types that the compiled kernels run on. Other devices use torch operations or Triton."""
-
-
-def prefers_sparse() -> bool:
-    """Return whether a model on the CPU should use `SparseLinear` layers instead of `MaskedLinear` layers."""
-    return "cpu" in KERNEL_DEVICES
 
 
 def has_kernels(*tensors: Tensor) -> bool:
@@ -108,58 +95,26 @@ class CompiledLif(torch.autograd.Function):
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, grad_y: Tensor | None, grad_v: Tensor | None) -> tuple[Tensor | None, ...]:
-        return *_compute_lif_gradients(ctx, grad_y, grad_v), None
-
-
-def _compute_lif_gradients(ctx: Any, grad_y: Tensor | None, grad_v: Tensor | None) -> tuple[Tensor | None, ...]:
-    """Return the gradients of `x`, `v0`, `beta` and `threshold`, followed by None for `surrogate_slope`."""
-    x, v0, beta, threshold = ctx.saved_tensors
-    grad_x, grad_beta = empty_like(x), torch.empty_like(beta)
-    grad_v0 = torch.empty_like(v0) if ctx.needs_input_grad[1] else None
-    grad_threshold = None if threshold is None else torch.empty_like(threshold)
-    lif_backward(
-        _as_numpy(x),
-        _maybe_numpy(v0),
-        _as_numpy(beta),
-        _maybe_numpy(threshold),
-        ctx.surrogate_slope,
-        _as_numpy(torch.zeros_like(x) if grad_y is None else match_format(grad_y, x)),
-        _maybe_numpy(_match_state_format(grad_v, x)),
-        bursts=ctx.bursts,
-        grad_x=_as_numpy(grad_x),
-        grad_v0=_maybe_numpy(grad_v0),
-        grad_leak=_as_numpy(grad_beta),
-        grad_threshold=_maybe_numpy(grad_threshold),
-        num_threads=torch.get_num_threads(),
-    )
-    return grad_x, grad_v0, grad_beta, grad_threshold, None
-
-
-class PackedLif(torch.autograd.Function):
-    """A variant of `CompiledLif` that packs the spikes into bits.
-
-    It returns three tensors: the carrier [L, B, N], the packed spikes, and the final potentials [B, N].
-    """
-
-    @staticmethod
-    def forward(
-        ctx: Any, x: Tensor, v0: Tensor, beta: Tensor, threshold: Tensor, surrogate_slope: float, bursts: bool
-    ) -> tuple[Tensor, Tensor, Tensor]:
-        x = to_feature_major(x)
-        v0, beta, threshold = v0.T.contiguous().T, beta.contiguous(), threshold.contiguous()
-        bits, v = empty_bits(get_shape(x), 2 if bursts else 1), torch.empty_like(v0)
-        inputs = _as_numpy(x), _as_numpy(v0), _as_numpy(beta), _as_numpy(threshold)
-        lif_forward(*inputs, bursts=bursts, bits=bits.numpy(), v=_as_numpy(v), num_threads=torch.get_num_threads())
-        ctx.save_for_backward(x, v0, beta, threshold)
-        ctx.set_materialize_grads(False)
-        ctx.surrogate_slope, ctx.bursts = surrogate_slope, bursts
-        ctx.mark_non_differentiable(bits)
-        return make_carrier(get_shape(x)), bits, v
-
-    @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, grad_y: Tensor | None, _grad_bits: None, grad_v: Tensor | None) -> tuple[Tensor | None, ...]:
-        return *_compute_lif_gradients(ctx, grad_y, grad_v), None
+        x, v0, beta, threshold = ctx.saved_tensors
+        grad_x, grad_beta = empty_like(x), torch.empty_like(beta)
+        grad_v0 = torch.empty_like(v0) if ctx.needs_input_grad[1] else None
+        grad_threshold = None if threshold is None else torch.empty_like(threshold)
+        lif_backward(
+            _as_numpy(x),
+            _maybe_numpy(v0),
+            _as_numpy(beta),
+            _maybe_numpy(threshold),
+            ctx.surrogate_slope,
+            _as_numpy(torch.zeros_like(x) if grad_y is None else match_format(grad_y, x)),
+            _maybe_numpy(_match_state_format(grad_v, x)),
+            bursts=ctx.bursts,
+            grad_x=_as_numpy(grad_x),
+            grad_v0=_maybe_numpy(grad_v0),
+            grad_leak=_as_numpy(grad_beta),
+            grad_threshold=_maybe_numpy(grad_threshold),
+            num_threads=torch.get_num_threads(),
+        )
+        return grad_x, grad_v0, grad_beta, grad_threshold, None, None
 
 
 class InputCurrents(torch.autograd.Function):
@@ -228,66 +183,6 @@ class CompiledCopyHead(torch.autograd.Function):
         gradients = copy_head_backward(tokens, weight, decay, prior, gain, _as_numpy(grad.contiguous()))
         grad_weight, grad_decay, grad_scalars = map(torch.from_numpy, gradients)
         return None, None, grad_weight, grad_decay, grad_scalars[:1], grad_scalars[1:]
-
-
-class SparseProduct(torch.autograd.Function):
-    """The sparse matrix product y = W x, where W has the `values` [S] at the positions in `pattern`.
-
-    The input x [L, B, I] is the concatenation of `parts` along the neuron axis. The output y [L, B, N] is
-    feature-major.
-
-    If `bits` is given, it must hold x as packed spikes, and the product reads x from `bits`. `parts` then only receive
-    the gradient of x, so they may be carriers. Passing `bits` saves memory, because `bits` is kept for the backward
-    pass instead of a much larger float copy of x.
-    """
-
-    @staticmethod
-    def forward(ctx: Any, pattern: SparsityPattern, values: Tensor, bits: Tensor | None, *parts: Tensor) -> Tensor:
-        length, batch, _ = parts[0].shape
-        y = empty_feature_major((length, batch, pattern.num_rows), values)
-        if bits is None:
-            x = to_feature_major(concat_neurons(parts))
-            pattern.multiply(_as_numpy(values), _as_matrix(x), _as_matrix(y), num_threads=torch.get_num_threads())
-        else:
-            x = bits
-            pattern.multiply_spikes(_as_numpy(values), bits.numpy(), _as_matrix(y), num_threads=torch.get_num_threads())
-        ctx.save_for_backward(values, x)
-        ctx.pattern, ctx.is_packed, ctx.sizes = pattern, bits is not None, [part.shape[2] for part in parts]
-        return y
-
-    @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, grad_y: Tensor) -> tuple[Tensor | None, ...]:
-        values, x = ctx.saved_tensors
-        pattern, threads, grad = ctx.pattern, torch.get_num_threads(), _as_matrix(to_feature_major(grad_y))
-        grad_parts: tuple[Tensor | None, ...] = (None,) * len(ctx.sizes)
-        grad_values = None
-        if any(ctx.needs_input_grad[3:]):
-            grad_x = empty_feature_major((*grad_y.shape[:2], pattern.num_columns), grad_y)
-            pattern.multiply_transposed(_as_numpy(values), grad, _as_matrix(grad_x), num_threads=threads)
-            grad_parts = torch.split(grad_x, ctx.sizes, 2)
-        if ctx.needs_input_grad[1]:
-            grad_values = torch.empty_like(values)
-            if ctx.is_packed:
-                pattern.correlate_spikes(grad, x.numpy(), _as_numpy(grad_values), num_threads=threads)
-            else:
-                pattern.correlate(grad, _as_matrix(x), _as_numpy(grad_values), num_threads=threads)
-        return None, grad_values, None, *grad_parts
-
-
-def pack_spikes(pattern: SparsityPattern, parts: Sequence[Tensor]) -> Tensor | None:
-    """Concatenate the float spikes in `parts` along the neuron axis, and pack them into bits.
-
-    Returns:
-        The `bits` argument for a `SparseProduct` with this `pattern`, or None if any value is neither 0 nor 1.
-    """
-    bits, first_neuron = pattern.empty_bits(parts[0].shape[0] * parts[0].shape[1]), 0
-    for part in parts:
-        x = _as_matrix(to_feature_major(part))
-        if not pattern.pack(x, bits, first=first_neuron, num_threads=torch.get_num_threads()):
-            return None
-        first_neuron += len(x)
-    return torch.from_numpy(bits)
 
 
 def _as_matrix(x: Tensor) -> FloatArray:

@@ -1,8 +1,8 @@
 """The two memory formats of activations, whose axes are always [L, B, N]: tokens (time), batch, neurons.
 
 - Time-major tensors are contiguous as [L, B, N], so each time step is one block of memory.
-- Feature-major tensors are contiguous as [N, L, B], so each neuron's activity is one block of memory. A sparse layer
-  can then apply one weight to all tokens with a single vector operation.
+- Feature-major tensors are contiguous as [N, L, B], so each neuron's activity is one block of memory. A shuffle
+  then copies whole blocks, and each group of a block-sparse layer reads one contiguous matrix.
 
 The neuron functions in `snn.functional` accept both formats and return their input's format. Elementwise arithmetic
 does too. A model therefore chooses a format once, for its input, and never transposes between layers.
@@ -10,18 +10,10 @@ does too. A model therefore chooses a format once, for its input, and never tran
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
-
 import torch
 from torch import Tensor
 
 from spikemesh.system import request_huge_pages
-
-
-def get_shape(x: Tensor) -> tuple[int, int, int]:
-    length, batch, neurons = x.shape
-    return length, batch, neurons
 
 
 def is_feature_major(x: Tensor) -> bool:
@@ -77,24 +69,3 @@ def use_huge_pages(x: Tensor) -> Tensor:
     if x.device.type == "cpu" and not torch.compiler.is_compiling():  # traced tensors have no address
         request_huge_pages(x.data_ptr(), x.nbytes)
     return x
-
-
-class SplitNeurons(torch.autograd.Function):
-    """`torch.split` along the neuron axis, with a backward pass that keeps the gradient feature-major."""
-
-    @staticmethod
-    def forward(_ctx: Any, x: Tensor, *sizes: int) -> tuple[Tensor, ...]:
-        return torch.split(x, [*sizes], 2)
-
-    @staticmethod
-    def backward(_ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
-        return concat_neurons([to_feature_major(grad) for grad in grads]), *(None for _ in grads)
-
-
-def concat_neurons(parts: Sequence[Tensor]) -> Tensor:
-    """Concatenate tensors along the neuron axis. The result is feature-major if any part is."""
-    if len(parts) == 1:
-        return parts[0]
-    if any(is_feature_major(part) for part in parts):
-        return torch.cat([part.permute(2, 0, 1) for part in parts]).permute(1, 2, 0)
-    return torch.cat(list(parts), 2)

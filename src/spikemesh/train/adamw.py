@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -16,10 +15,8 @@ from torch.optim.adamw import adamw
 from spikemesh.codec import LazyTensor
 from spikemesh.errors import InvalidData
 from spikemesh.models import Graph, SpikingLM
-from spikemesh.models.graph import READOUT, STREAM
-from spikemesh.outer.layout import iter_parameters
+from spikemesh.models.graph import EMBEDDING, READOUT, STREAM
 from spikemesh.outer.optimizer import State
-from spikemesh.snn import AnyLinear, MaskedLinear
 from spikemesh.train.config import TrainConfig
 from spikemesh.train.memory import select_quantized
 from spikemesh.train.quantized_moments import QuantizedMoments
@@ -45,18 +42,17 @@ class AdamW:
         self.exp_avg_sq: dict[str, Tensor] = {}
         """The float32 first and second moments of the gradient, by parameter name."""
         self._quantized: dict[str, QuantizedMoments] = {}
-        self._vectors: dict[str, list[_Buffer]] = {}  # Each saved vector is the concatenation of its buffers.
+        self._vectors: dict[str, list[Tensor]] = {}  # Each saved vector is the concatenation of its buffers.
         quantized_names = select_quantized(model.graph, train_config.moment_bits)
-        for name, values, layer in iter_parameters(model):
+        for name, values in self._parameters.items():
             self._groups.setdefault(_get_param_group(name, model.graph, train_config), []).append(name)
-            size = math.prod(model.graph.compact_shapes[name])
             if name in quantized_names:
-                mask = layer.mask if isinstance(layer, MaskedLinear) else None
-                self._quantized[name] = QuantizedMoments(values, size, mask)
-                buffers = {key: _Buffer(vector, len(vector)) for key, vector in self._quantized[name].buffers.items()}
+                self._quantized[name] = QuantizedMoments(values)
+                buffers = self._quantized[name].buffers
             else:
-                buffers = {key: _Buffer(torch.zeros_like(values), size, layer) for key in ("exp_avg", "exp_avg_sq")}
-                self.exp_avg[name], self.exp_avg_sq[name] = (buffer.tensor for buffer in buffers.values())
+                self.exp_avg[name] = torch.zeros_like(values)
+                self.exp_avg_sq[name] = torch.zeros_like(values)
+                buffers = {"exp_avg": self.exp_avg[name], "exp_avg_sq": self.exp_avg_sq[name]}
             for key, buffer in buffers.items():
                 self._vectors.setdefault(f"adam.{key}", []).append(buffer)
         self.num_steps = 0
@@ -72,7 +68,7 @@ class AdamW:
         """Clear the moments and the step count."""
         for buffers in self._vectors.values():
             for buffer in buffers:
-                buffer.tensor.zero_()
+                buffer.zero_()
         self.num_steps = 0
 
     def step(self, lr: float) -> None:
@@ -116,8 +112,8 @@ class AdamW:
         counters = np.array([self.num_steps, self.in_swarm], np.int64)
         state = {"adam.counters": LazyTensor(counters.dtype, counters.shape, lambda: [counters])}
         for key, buffers in self._vectors.items():
-            dtype, size = DTYPES[buffers[0].tensor.dtype], sum(buffer.size for buffer in buffers)
-            state[key] = LazyTensor(dtype, (size,), partial(map, _Buffer.read, buffers))
+            size = sum(buffer.numel() for buffer in buffers)
+            state[key] = LazyTensor(DTYPES[buffers[0].dtype], (size,), partial(map, _read_buffer, buffers))
         return state
 
     def load_state(self, state: State) -> None:
@@ -137,26 +133,16 @@ class AdamW:
         for key, buffers in self._vectors.items():
             start = 0
             for buffer in buffers:
-                values = state[key][start : (start := start + buffer.size)]
+                stop = start + buffer.numel()
+                values = state[key][start:stop]
                 if not np.isfinite(values).all():
                     raise InvalidData(f"the saved training state is damaged: {key} has non-finite values")
-                buffer.write(values)
+                buffer.copy_(torch.tensor(values).view_as(buffer))
+                start = stop
 
 
-class _Buffer(NamedTuple):
-    """A tensor of optimizer state. If it is shaped like the weight of a masked `layer`, only its synapses are saved."""
-
-    tensor: Tensor
-    size: int
-    """The number of values that are saved."""
-    layer: AnyLinear | None = None
-
-    def read(self) -> npt.NDArray[Any]:
-        return (self.tensor.flatten() if self.layer is None else self.layer.to_synapses(self.tensor)).cpu().numpy()
-
-    def write(self, values: npt.NDArray[Any]) -> None:
-        flat = torch.tensor(values, device=self.tensor.device)
-        self.tensor.copy_(flat.view_as(self.tensor) if self.layer is None else self.layer.from_synapses(flat))
+def _read_buffer(buffer: Tensor) -> npt.NDArray[Any]:
+    return buffer.flatten().cpu().numpy()
 
 
 class _ParamGroup(NamedTuple):
@@ -172,7 +158,7 @@ def _get_param_group(name: str, graph: Graph, train_config: TrainConfig) -> _Par
     Only projections (the weight matrices between layers) have weight decay. The projection that targets `READOUT` is
     the output head.
     """
-    if name == graph.embedding_name or name in {table.name for table in graph.ngrams}:
+    if name == EMBEDDING or name in {table.name for table in graph.ngrams}:
         return _ParamGroup(train_config.embedding_lr_mult, 0.0)
     if name not in graph.projections:
         return _ParamGroup(1.0, 0.0)

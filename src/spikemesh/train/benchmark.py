@@ -84,8 +84,7 @@ def measure_device(
     sample = sample_batch(text, seed=0, step=0, batch_size=SAMPLE_SEQUENCES, seq_len=SAMPLE_SEQ_LEN)
 
     def make_model(config: ModelConfig) -> SpikingLM:
-        model = initialize(config, sample[:, :-1], seed=0, num_threads=usable_cores(), progress=progress)
-        return model.to_sparse() if plan.is_compiled else model
+        return initialize(config, sample[:, :-1], seed=0, num_threads=usable_cores(), progress=progress)
 
     with explain_out_of_memory():
         agreements = _compare_with_cpu(make_model(config.replace(num_layers=1)), Batch(torch.from_numpy(sample)), plan)
@@ -148,7 +147,7 @@ def _compute_gradient(model: SpikingLM, batch: Batch, plan: DevicePlan) -> tuple
 
 def _describe_neuron_kernel(plan: DevicePlan) -> str:
     if plan.device == "cpu":
-        return "C++" if plan.is_compiled else "plain torch"
+        return "C++"
     problem = find_fused_lif_problem(torch.device(plan.device))
     return "Triton" if problem is None else f"plain torch ({problem})"
 

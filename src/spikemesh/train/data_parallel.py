@@ -9,7 +9,6 @@ overflowing fp16. The other ranks also need no code for merging, resuming or rol
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
 from typing import Any
 
 import msgspec
@@ -18,10 +17,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from spikemesh.codec import read_tensor_file, write_tensors
-from spikemesh.coordinates import INITIAL_WEIGHTS_KEY, Vector
 from spikemesh.errors import SpikemeshError
-from spikemesh.models import ModelConfig, SpikingLM, model_from_flat_tensors, parse_model_config
+from spikemesh.models import ModelConfig, SpikingLM, parse_model_config
 from spikemesh.train.accumulation import Batch, GradientAccumulator
 from spikemesh.train.config import TrainConfig
 from spikemesh.train.data.documents import Text
@@ -31,13 +28,10 @@ from spikemesh.train.tbptt import TBPTTRunner
 
 
 class _Setup(msgspec.Struct, tag=True):
-    """What another rank needs to build the model. `masks` is a safetensors file."""
+    """What another rank needs to build the model."""
 
-    family: str
     model: dict[str, Any]
     train: dict[str, Any]
-    masks: bytes
-    sparse: bool
     plan: DevicePlan
 
 
@@ -57,23 +51,14 @@ def init_ranks() -> Ranks:
     return Ranks()
 
 
-def send_setup(
-    ranks: Ranks,
-    config: ModelConfig,
-    train_config: TrainConfig,
-    tensors: Mapping[str, Vector],
-    plan: DevicePlan,
-    *,
-    sparse: bool,
-) -> None:
+def send_setup(ranks: Ranks, config: ModelConfig, train_config: TrainConfig, plan: DevicePlan) -> None:
     """On rank 0, have the other ranks build the model. See `Trainer` for the arguments."""
     if train_config.batch_size < ranks.size:
         raise SpikemeshError(
             f"the run's batches have {train_config.batch_size} sequences, which is too few for {ranks.size} processes. "
             "Start fewer processes, or start several volunteers."
         )
-    masks = write_tensors({name: values[:] for name, values in tensors.items() if name != INITIAL_WEIGHTS_KEY})
-    ranks.send(_Setup(config.family, config.to_dict(), train_config.to_dict(), masks, sparse, plan))
+    ranks.send(_Setup(config.to_dict(), train_config.to_dict(), plan))
 
 
 def follow(ranks: Ranks) -> None:
@@ -92,12 +77,12 @@ def follow(ranks: Ranks) -> None:
 
 
 def _build(ranks: Ranks, setup: _Setup) -> tuple[SpikingLM, DataParallelRunner]:
-    config, train_config = parse_model_config(setup.family, setup.model), TrainConfig.from_dict(setup.train)
+    config = parse_model_config(setup.model)
+    train_config = TrainConfig.from_dict(setup.train)
     plan = plan_training(
         config.graph, train_config, device=setup.plan.device, precision=setup.plan.precision, is_volunteer=False
     )
-    tensors = read_tensor_file(setup.masks) | {INITIAL_WEIGHTS_KEY: np.zeros(config.graph.num_parameters, np.float32)}
-    model = model_from_flat_tensors(config, tensors, sparse=setup.sparse).to(plan.device)
+    model = SpikingLM(config).to(plan.device)
     no_text = np.empty(0, np.uint8)
     return model, DataParallelRunner(ranks, no_text, train_config, seed=0, accumulator=GradientAccumulator(plan))
 

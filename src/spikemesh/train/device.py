@@ -14,7 +14,6 @@ import torch
 
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.models import Graph
-from spikemesh.snn import prefers_sparse
 from spikemesh.snn.functional import find_fused_lif_problem
 from spikemesh.system import available_memory_bytes
 from spikemesh.train.config import TrainConfig
@@ -26,6 +25,8 @@ DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 
 USABLE_FRACTION = 0.85
 """The part of the free memory that a plan may use. The rest is left for fragmentation and library workspaces."""
+SMALL_MODEL_PARAMETERS = 1 << 21
+"""Below this size, matrix products are too small a part of a step for "auto" to choose a GPU or 16 bits on a CPU."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,11 +45,6 @@ class DevicePlan:
     micro_batch: int
     checkpointing: bool = False
 
-    @property
-    def is_compiled(self) -> bool:
-        """Whether the compiled CPU kernels run the neurons."""
-        return self.device == "cpu" and prefers_sparse()
-
     def autocast(self) -> AbstractContextManager[object]:
         """Return a context in which matrix products use the plan's precision."""
         if self.precision == "fp32":
@@ -66,7 +62,7 @@ class DevicePlan:
         return estimate_device_bytes(
             graph,
             config,
-            compiled=self.is_compiled,
+            on_cpu=self.device == "cpu",
             micro_batch=self.micro_batch,
             half=self.precision != "fp32",
             checkpointing=self.checkpointing,
@@ -150,14 +146,13 @@ def _iter_candidates(largest: DevicePlan) -> Iterator[DevicePlan]:
 def select_device(name: str, graph: Graph | None = None) -> str:
     """Resolve "auto", or check that the machine has the device `name`.
 
-    "auto" prefers CUDA, then Apple's MPS, then the CPU. A model with random masks stays on the CPU, because only the
-    CPU kernels skip its zeros.
+    "auto" prefers CUDA, then Apple's MPS, then the CPU. A small model such as `nano` stays on the CPU.
 
     Raises:
         SpikemeshError: torch does not find the device.
     """
     if name == "auto":
-        suits_gpu = graph is None or graph.is_block_sparse or not prefers_sparse()
+        suits_gpu = graph is None or graph.num_parameters >= SMALL_MODEL_PARAMETERS
         return next((gpu for gpu in ("cuda", "mps") if suits_gpu and _has_device(gpu)), "cpu")
     if name != "cpu" and not _has_device(name):
         kind = "NVIDIA" if name == "cuda" else "Apple"
@@ -171,14 +166,12 @@ def select_precision(name: str, device: str, graph: Graph) -> str:
     """Resolve "auto", or check that `device` supports the precision `name`.
 
     "auto" is bf16 where the hardware has it natively, fp16 on other GPUs such as the T4, and fp32 on other CPUs. On a
-    CPU, a model with random masks always uses fp32, because the sparse kernels have no other format.
+    CPU, a small model such as `nano` uses fp32.
 
     Raises:
         SpikemeshError: The precision is not supported.
     """
-    if device == "cpu" and not graph.is_block_sparse:
-        if name not in ("auto", "fp32"):
-            raise SpikemeshError(f"on a CPU, only block-sparse models can train in {name}; pass --precision auto")
+    if name == "auto" and device == "cpu" and graph.num_parameters < SMALL_MODEL_PARAMETERS:
         return "fp32"
     if name == "auto":
         return "bf16" if _has_native_bf16(device) else "fp32" if device == "cpu" else "fp16"

@@ -22,16 +22,12 @@ HOST_BYTES_PER_PARAMETER, MAX_HOST_BYTES = 22, 220_000_000
 """The memory for merging and publishing updates. It stops growing once the accumulator has to be kept on disk."""
 DEVICE_BYTES_PER_PARAMETER = 8
 """The float32 weight and its gradient."""
-DEVICE_BYTES_PER_MASKED_WEIGHT = 16
-"""Without the compiled kernels, a masked matrix is dense. Besides 8 bytes, it needs the mask and masked copies."""
 FLOAT_MOMENT_BYTES = 8
 """Adam's two moments of one weight, in float32."""
 MOMENT_BLOCK_SIZE = 256
 """The number of 8-bit moments that share one float32 scale. The kernels of bitsandbytes fix this value."""
 MIN_QUANTIZED_SIZE = 4096
 """A matrix with fewer trainable weights keeps float32 moments."""
-PACKED_BYTES_PER_CURRENT = 35
-"""The activations of a masked model under the compiled kernels, per token and per input of a neuron."""
 
 
 def tune_allocator(graph: Graph) -> None:
@@ -52,7 +48,7 @@ def estimate_host_bytes(num_parameters: int, *, has_gpu: bool = False) -> int:
 
 def estimate_cpu_volunteer_bytes(graph: Graph, config: TrainConfig) -> int:
     """Estimate all the memory of a volunteer that trains on a CPU, one sequence at a time."""
-    device_bytes = estimate_device_bytes(graph, config, compiled=True)
+    device_bytes = estimate_device_bytes(graph, config, on_cpu=True)
     return PROCESS_BYTES + estimate_host_bytes(graph.num_parameters) + device_bytes
 
 
@@ -85,7 +81,7 @@ def estimate_device_bytes(
     graph: Graph,
     config: TrainConfig,
     *,
-    compiled: bool,
+    on_cpu: bool,
     micro_batch: int = 1,
     half: bool = False,
     checkpointing: bool = False,
@@ -95,32 +91,25 @@ def estimate_device_bytes(
     Args:
         graph: The model's graph.
         config: The training options.
-        compiled: True for a CPU with the compiled kernels, and False for plain torch, as on a GPU.
+        on_cpu: True for a CPU, which runs the compiled kernels, and False for a GPU.
         micro_batch: The sequences in one forward pass.
         half: Whether matrix products use 16-bit floats.
         checkpointing: Whether the backward pass recomputes each block's activations.
     """
     num_bytes = DEVICE_BYTES_PER_PARAMETER * graph.num_parameters + estimate_moment_bytes(graph, config.moment_bits)
     num_bytes += count_carried_state_bytes(graph, config)
-    if not compiled:
-        quantized = select_quantized(graph, config.moment_bits)
-        for name in graph.fan_ins:  # Float32 moments are dense like their matrix, but 8-bit moments are not.
-            weight_bytes = DEVICE_BYTES_PER_MASKED_WEIGHT + (0 if name in quantized else FLOAT_MOMENT_BYTES)
-            num_bytes += weight_bytes * math.prod(graph.tensor_shapes[name])
     if half and not checkpointing:
         num_bytes += 2 * graph.num_parameters  # The backward pass keeps a 16-bit copy of each matrix.
     num_tokens = micro_batch * config.seq_len
-    return num_bytes + num_tokens * _estimate_token_bytes(graph, compiled, 2 if half else 4, checkpointing)
+    return num_bytes + num_tokens * _estimate_token_bytes(graph, on_cpu, 2 if half else 4, checkpointing)
 
 
-def _estimate_token_bytes(graph: Graph, compiled: bool, spike_bytes: int, checkpointing: bool) -> int:
+def _estimate_token_bytes(graph: Graph, on_cpu: bool, spike_bytes: int, checkpointing: bool) -> int:
     """Estimate the bytes of activations per token."""
     currents = [graph.num_channels(population.current) for population in graph.populations.values()]
-    if compiled and not graph.is_block_sparse:
-        return PACKED_BYTES_PER_CURRENT * (sum(currents) + VOCAB_SIZE)
     # The output head reads the spikes of every block, so these spikes and their gradients are never recomputed.
     num_bytes = 2 * spike_bytes * sum(currents) + 16 * max(currents)
     num_bytes += 4 * (sum(currents) // graph.num_layers if checkpointing else sum(currents))
-    if graph.copy_head is not None and not compiled:
+    if graph.copy_head is not None and not on_cpu:
         num_bytes += 8 * COPY_WINDOW
     return num_bytes

@@ -41,19 +41,12 @@ def import_kernels(device: str) -> ModuleType:
 
 
 class QuantizedMoments:
-    """The two 8-bit moments of one parameter.
+    """The two 8-bit moments of one parameter."""
 
-    Only trainable weights have moments, so a `MaskedLinear` and the equivalent `SparseLinear` have the same buffers.
-
-    Args:
-        parameter: The parameter to update.
-        size: The number of its trainable weights.
-        mask: The mask of a `MaskedLinear`, which selects these weights. None if all are trainable.
-    """
-
-    def __init__(self, parameter: Tensor, size: int, mask: Tensor | None = None) -> None:
+    def __init__(self, parameter: Tensor) -> None:
         self._kernels = import_kernels(parameter.device.type)
-        self._parameter, self._size, self._mask = parameter, size, mask
+        self._parameter = parameter
+        size = parameter.numel()
         num_blocks = math.ceil(size / MOMENT_BLOCK_SIZE)
         self.buffers = {
             "exp_avg.codes": parameter.new_zeros(size, dtype=torch.uint8),
@@ -67,14 +60,10 @@ class QuantizedMoments:
         """Take AdamW's step number `step`, counted from 1, if the parameter has a gradient."""
         if self._parameter.grad is None:
             return
-        all_weights = weights = self._parameter.detach().view(-1)
+        weights = self._parameter.detach().view(-1)
         gradient = self._parameter.grad.flatten()
-        if self._mask is not None:
-            # Unlike indexing with the mask, this does not wait for a GPU.
-            synapses = torch.nonzero_static(self._mask.flatten(), size=self._size).flatten()
-            weights, gradient = weights[synapses], gradient[synapses]
-        tile_size = CPU_TILE_SIZE if weights.is_cpu else self._size
-        for start in range(0, self._size, tile_size):
+        tile_size = CPU_TILE_SIZE if weights.is_cpu else len(weights)
+        for start in range(0, len(weights), tile_size):
             tile = slice(start, start + tile_size)
             blocks = slice(start // MOMENT_BLOCK_SIZE, math.ceil(tile.stop / MOMENT_BLOCK_SIZE))
             self._kernels.optimizer_update_8bit_blockwise(
@@ -96,8 +85,6 @@ class QuantizedMoments:
                 beta3=0.0,  # Adam uses neither `beta3` nor `alpha`.
                 alpha=0.0,
             )
-        if self._mask is not None:
-            all_weights[synapses] = weights
 
 
 @cache

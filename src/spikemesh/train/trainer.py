@@ -10,7 +10,7 @@ Shape letters: A is the number of trainable parameters.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -20,8 +20,8 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.codec import LazyTensor
-from spikemesh.coordinates import INITIAL_WEIGHTS_KEY, Vector
-from spikemesh.models import ModelConfig, SpikeMeter, SpikingLM, model_from_flat_tensors
+from spikemesh.coordinates import Vector
+from spikemesh.models import ModelConfig, SpikeMeter, SpikingLM
 from spikemesh.outer.config import OuterConfig
 from spikemesh.outer.optimizer import OuterOptimizer, State, Update, check_state
 from spikemesh.train.accumulation import GradientAccumulator, explain_out_of_memory
@@ -68,13 +68,11 @@ class Trainer:
         config: The model's architecture.
         train_config: Hyperparameters of the inner loop.
         outer_config: Hyperparameters of the outer optimizer.
-        tensors: The run's initial weights and sparsity masks (see `models.to_flat_tensors`).
+        initial_weights: The run's initial weights [A].
         text: The part of the training text that this worker trains on.
         seed: This worker's seed for sampling batches.
         held_out: Text for `evaluate`, which no worker trains on.
         fixed_point_exponent: Every value in an update is an integer multiple of `2 ** fixed_point_exponent`.
-        sparse: Whether to store only the unmasked weights instead of dense matrices. None picks the faster form.
-            Updates and saved states have the same format either way.
         plan: The device, precision and micro-batch size (see `plan_training`). None runs whole batches on the CPU in
             float32.
         on_shrink: Called with the smaller plan that the trainer switches to after running out of memory.
@@ -82,7 +80,7 @@ class Trainer:
         scratch_folder: Where large temporary files go (see `Scratch`).
 
     Raises:
-        InvalidData: If `tensors` does not match `config`.
+        InvalidData: If `initial_weights` does not match `config`.
         InsufficientMemory: If the model does not fit on the device.
     """
 
@@ -91,13 +89,12 @@ class Trainer:
         config: ModelConfig,
         train_config: TrainConfig,
         outer_config: OuterConfig,
-        tensors: Mapping[str, Vector],
+        initial_weights: Vector,
         text: Text,
         *,
         seed: int,
         held_out: Text | None = None,
         fixed_point_exponent: int = -26,
-        sparse: bool | None = None,
         plan: DevicePlan | None = None,
         on_shrink: Callable[[DevicePlan], None] | None = None,
         ranks: Ranks | None = None,
@@ -106,9 +103,8 @@ class Trainer:
         tune_allocator(config.graph)
         plan = plan or DevicePlan(micro_batch=train_config.batch_size)
         self.train_config, self._accumulator = train_config, GradientAccumulator(plan, on_shrink)
-        sparse = plan.is_compiled if sparse is None else sparse
         with explain_out_of_memory():
-            self.model: SpikingLM = model_from_flat_tensors(config, tensors, sparse=sparse).to(plan.device)
+            self.model = SpikingLM.from_flat(config, initial_weights).to(plan.device)
             self._optimizer = AdamW(self.model, train_config)
         self._held_out = held_out
         self.outer_optimizer = OuterOptimizer(
@@ -117,11 +113,11 @@ class Trainer:
             fixed_point_exponent=fixed_point_exponent,
             lr_multipliers=self._optimizer.lr_multipliers,
             evaluate=None if held_out is None else partial(self._compute_loss, held_out),
-            base=tensors[INITIAL_WEIGHTS_KEY],
+            base=initial_weights,
             scratch_folder=scratch_folder,
         )
         if ranks is not None:
-            send_setup(ranks, config, train_config, tensors, plan, sparse=sparse)
+            send_setup(ranks, config, train_config, plan)
         make_runner = TBPTTRunner if ranks is None else partial(DataParallelRunner, ranks)
         self._runner = make_runner(text, train_config, seed=seed, accumulator=self._accumulator)
         self._step = self._round_steps = 0

@@ -17,7 +17,7 @@ from spikemesh.checkpoint.hf.quantization import find_scales
 from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS, TensorTable, guess_prefix
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
 from spikemesh.errors import CheckpointError
-from spikemesh.files.safetensors_header import MASK_SEED_NAME
+from spikemesh.files.safetensors_header import SHUFFLE_SEED_NAME
 
 LORA_FACTOR = re.compile(r"(?P<module>.+)\.lora[_.](embedding_)?(?P<side>A|B|down|up)(\..*)?", re.S)
 """Matches the name of a LoRA factor as PEFT, diffusers or kohya save it."""
@@ -47,7 +47,7 @@ def check_plan(plan: Plan, *, disjoint: bool, recorded: bool = False) -> None:
         _require_shared_names(plan)
     _reject_lora_factors(plan)
     _require_equal_scales(plan)
-    _require_equal_mask_seeds(plan)
+    _require_equal_shuffle_seeds(plan)
     _require_consistent_tying(plan, None if recorded else plan.base)
     _require_same_form(plan)
     if not recorded:
@@ -102,10 +102,10 @@ def _format_first_names(names: Collection[str]) -> str:
     return ", ".join(name[:200] for name in sorted(names)[:3]) + (", …" if len(names) > 3 else "")
 
 
-def _require_equal_mask_seeds(plan: Plan) -> None:
+def _require_equal_shuffle_seeds(plan: Plan) -> None:
     """Reject state dicts of spikemesh models in which equal indices stand for different synapses."""
     tables = plan.inputs if plan.base is None else [*plan.inputs, plan.base]
-    for name in (tensor.name for tensor in plan.tensors if tensor.name.rpartition(".")[2] == MASK_SEED_NAME):
+    for name in (tensor.name for tensor in plan.tensors if tensor.name.rpartition(".")[2] == SHUFFLE_SEED_NAME):
         paths = {_read_scale(table.tensors[name]): table.checkpoint.path for table in tables if name in table.tensors}
         if len(paths) > 1:
             first, second, *_ = paths.values()

@@ -75,7 +75,7 @@ def init(
         typer.Option(
             min=0,
             max=MAX_SEED,
-            help="Seed for the initial weights. To change the sparse connectivity, use --set model.mask_seed=N.",
+            help="Seed for the initial weights. To change the sparse connectivity, use --set model.shuffle_seed=N.",
         ),
     ] = 0,
     rounds: Annotated[
@@ -188,7 +188,7 @@ def _create_from_model(
             run, model, name=name, node_options={**options, "bucket": buckets}, public=public, progress=progress
         )
     if corpus is not None:
-        _print_dataset(DatasetLoaded.from_corpus(corpus, model.weights.config))
+        _print_dataset(DatasetLoaded.from_corpus(corpus))
     dataset = options.get("data", "Python's standard library, unless you pass --data to `spikemesh join`")
     print(escape_name(f"the node will train on {dataset}"))
     if others := [option for option in options if option not in ("data", "column", "keep-gb")]:
@@ -219,11 +219,11 @@ def _create_from_scratch(
         corpus = Corpus.load(data, column=column, progress=progress)
     if data is not None:
         _print_dataset(DatasetLoaded.from_corpus(corpus))
-    config = parse_option(partial(load_preset, overrides=overrides), preset).model
+    parse_option(partial(load_preset, overrides=overrides), preset)
     from spikemesh.run.create import create_run  # Importing torch is slow, so invalid options are rejected first.
 
     with show_progress() as progress:
-        actual_config = create_run(
+        create_run(
             run,
             data=corpus,
             name=name,
@@ -233,12 +233,4 @@ def _create_from_scratch(
             node_options={**options, **make_dataset_options(data, column)},
             public=public,
             progress=progress,
-        )
-    if actual_config != config:
-        actual, expected = (
-            sum(spec.num_coordinates for spec in variant.graph.tensor_specs()) for variant in (actual_config, config)
-        )
-        print(
-            f"the dataset is not ASCII, so the model gets weights for all 256 byte values. It has {actual:,} trainable "
-            f"parameters instead of {expected:,}"
         )

@@ -73,11 +73,11 @@ def inspect(
     _print_report(report)
     if model is not None:
         size = format_model_size(model["num_weights"], model["num_parameters"])
-        print(f"A spikemesh {model['family']} model with {size}. Weight format: {model['weight_format']}.")
+        print(f"A spikemesh model with {size}. Weight format: {model['weight_format']}.")
 
 
 def _describe_model(path: Path) -> dict[str, Any] | None:
-    """Return the family, sizes and weight format of a spikemesh model, or None if `path` holds no usable one."""
+    """Return the sizes and weight format of a spikemesh model, or None if `path` holds no usable one."""
     from spikemesh.checkpoint import open_checkpoint
     from spikemesh.models import MODEL_KEY, read_model_file
 
@@ -89,9 +89,8 @@ def _describe_model(path: Path) -> dict[str, Any] | None:
     except InvalidData:  # `inspect` is how users examine damaged files.
         return None
     return {
-        "family": weights.config.family,
         "num_weights": weights.config.graph.num_weights,
-        "num_parameters": weights.num_parameters,
+        "num_parameters": weights.config.graph.num_parameters,
         "weight_format": weights.weight_format,
     }
 
@@ -105,7 +104,7 @@ def _inspect_preset(preset: str, *, as_json: bool) -> None:
         print(msgspec.json.encode({"preset": preset, **msgspec.to_builtins(size)}).decode())
         return
     layers = format_count(size.num_layers, "layer")
-    print(f"{escape_name(preset)}: {size.family}, {layers}, {size.num_neurons:,} neurons")
+    print(f"{escape_name(preset)}: {layers}, {size.num_neurons:,} neurons")
     for name, text in _iter_size_rows(size):
         print(f"  {name:<22}{text}")
 

@@ -9,8 +9,8 @@ set(PER_INSTRUCTION_SET
   merge/combine.cpp merge/products.cpp
   delta/accumulate.cpp delta/positions.cpp delta/quantize.cpp delta/select.cpp
   spiking/currents.cpp spiking/events.cpp spiking/fast_weights.cpp spiking/lif_feature_major.cpp
-  spiking/lif_time_major.cpp spiking/copy_head.cpp spiking/calibration.cpp spiking/sparse.cpp)
-set_source_files_properties(merge/products.cpp spiking/lif_feature_major.cpp spiking/lif_time_major.cpp spiking/sparse.cpp
+  spiking/lif_time_major.cpp spiking/copy_head.cpp spiking/calibration.cpp)
+set_source_files_properties(merge/products.cpp spiking/lif_feature_major.cpp spiking/lif_time_major.cpp
   PROPERTIES COMPILE_OPTIONS "-ffp-contract=fast")
 
 function(add_kernels name)

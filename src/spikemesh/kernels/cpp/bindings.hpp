@@ -12,8 +12,6 @@ void bind_fast_weights(nanobind::module_& m);
 void bind_lif(nanobind::module_& m);
 void bind_copy_head(nanobind::module_& m);
 void bind_calibration(nanobind::module_& m);
-void bind_sparse(nanobind::module_& m);
-void bind_spikes(nanobind::module_& m);
 void bind_delta(nanobind::module_& m);
 void bind_events(nanobind::module_& m);
 

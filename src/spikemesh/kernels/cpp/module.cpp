@@ -34,8 +34,6 @@ NB_MODULE(_native, m) {
     spikemesh::bind_lif(m);
     spikemesh::bind_copy_head(m);
     spikemesh::bind_calibration(m);
-    spikemesh::bind_sparse(m);
-    spikemesh::bind_spikes(m);
     spikemesh::bind_delta(m);
     spikemesh::bind_events(m);
 }

@@ -22,8 +22,7 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.kernels.dispatch import native
-from spikemesh.kernels.spiking.spikes import BLOCK_BYTES
-from spikemesh.kernels.spiking.spikes_reference import pack_rows
+from spikemesh.kernels.spiking.spikes import BLOCK_BYTES, pack_rows
 
 MAX_BURST = 3
 """The most spikes that a bursting neuron emits per token. It must match `kMaxBurst` in the C++ sources."""

@@ -34,11 +34,10 @@ def lif_forward(
     *,
     bursts: bool = False,
     v: Floats,
-    y: Floats | None = None,
-    bits: npt.NDArray[np.uint8] | None = None,
+    y: Floats,
     num_threads: int = 1,
 ) -> None:
-    """Run the neurons over a sequence. Pass exactly one of `y` and `bits`.
+    """Run the neurons over a sequence.
 
     Args:
         x: Input currents [L, B, N].
@@ -48,12 +47,10 @@ def lif_forward(
         bursts: Whether to emit one spike per multiple of the threshold that u reaches, up to 3 per token.
         v: Receives the final potentials [B, N].
         y: Receives the spike counts [L, B, N].
-        bits: Receives the spikes packed into bits, as the `spikes` module describes. To use `bits`, the other arrays
-            must be feature-major.
     """
-    layout = _Layout(x, force_feature_major=bits is not None)
+    layout = _Layout(x)
     inputs = layout.flatten(x), layout.flatten_optional(v0), leak, threshold, bursts
-    outputs = layout.flatten_optional(y), bits, layout.flatten(v)
+    outputs = layout.flatten(y), layout.flatten(v)
     native.lif_forward(*inputs, *outputs, *layout.arguments, num_threads)
 
 
@@ -89,8 +86,8 @@ def lif_backward(
 class _Layout:
     """The memory layout of a call, which is detected from `x` and enforced for the other arrays."""
 
-    def __init__(self, x: Floats, *, force_feature_major: bool = False) -> None:
-        self.feature_major = force_feature_major or not x.flags.c_contiguous
+    def __init__(self, x: Floats) -> None:
+        self.feature_major = not x.flags.c_contiguous
         self.arguments = (x.shape[0], x.shape[1], self.feature_major)
 
     def flatten_optional(self, array: Floats | None) -> Floats | None:

@@ -142,7 +142,7 @@ def read_log(
     listed = [*records][-(limit or len(records)) :]
     entries = {record.id: _describe_update(records.head, record) for record in listed}
     if merged is not None:
-        evaluate = make_evaluator(folder, merged.genesis, folder.read_config())
+        evaluate = make_evaluator(merged.genesis, folder.read_config())
         newest_first = [record for record in reversed(listed) if record.id in records.visible]
         progress.begin("measuring the held-out loss", len(newest_first), "updates")
         for record, before, after in _measure_backward(folder, merged, newest_first, evaluate):
@@ -204,7 +204,7 @@ def measure_removal(
     if merged.genesis.is_attached:
         return None, None
     try:
-        evaluate = make_evaluator(folder, merged.genesis, folder.read_config())
+        evaluate = make_evaluator(merged.genesis, folder.read_config())
     except (DataError, InvalidData) as error:
         logging.getLogger(__name__).warning("cannot measure the held-out loss: %s", error)
         return None, None

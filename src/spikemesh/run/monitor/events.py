@@ -24,7 +24,6 @@ from spikemesh.run.dataset import DatasetFingerprint, count_bytes, sanitize_name
 from spikemesh.units import format_bytes, format_duration
 
 if TYPE_CHECKING:
-    from spikemesh.models import ModelConfig
     from spikemesh.train import Corpus
 
 SMALL_DATASET_BYTES = 100_000
@@ -160,11 +159,9 @@ class DatasetLoaded(Event, frozen=True):
     skipped: Mapping[str, Sequence[str]]
     """Maps each reason for skipping files to the file names. The reasons, and each list, are cut to `MAX_LISTED`."""
     has_validation_split: bool = False
-    suits_model: bool = True
-    """False if the model was built for ASCII text and the dataset is not ASCII."""
 
     @classmethod
-    def from_corpus(cls, corpus: Corpus, model: ModelConfig | None = None) -> DatasetLoaded:
+    def from_corpus(cls, corpus: Corpus) -> DatasetLoaded:
         reasons: dict[str, list[str]] = {}
         for name, reason in corpus.skipped.items():
             reasons.setdefault(reason, []).append(sanitize_name(name))
@@ -175,7 +172,6 @@ class DatasetLoaded(Event, frozen=True):
             num_skipped=len(corpus.skipped),
             skipped={reason: names[:MAX_LISTED] for reason, names in islice(reasons.items(), MAX_LISTED)},
             has_validation_split=corpus.has_validation_split,
-            suits_model=model is None or model.adapt_to_data(corpus.sample_bytes()) == model,
         )
 
     def __str__(self) -> str:
@@ -183,11 +179,6 @@ class DatasetLoaded(Event, frozen=True):
         lines = [f"data   {total}, of which {held_out} held out; documents: {self.num_documents}"]
         if self.has_validation_split:
             lines.append("       The held-out text is the dataset's validation split.")
-        if not self.suits_model:
-            lines.append(
-                "       This dataset is not ASCII, but the model has few weights for other bytes and will learn it "
-                "poorly. For a model that suits it, create a new run with `spikemesh init --data`, without --from."
-            )
         if self.num_bytes < SMALL_DATASET_BYTES:
             lines.append(
                 "       This dataset is small, so the model will soon memorize it. Pass more text with --data."

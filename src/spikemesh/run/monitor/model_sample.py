@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.coordinates import MASK_PREFIX
 from spikemesh.crdt import Genesis
-from spikemesh.run.merged_weights import read_initial_tensors
 from spikemesh.run.model_file import read_model_config
 
 FILE_NAME = "model_sample.json"
@@ -52,19 +48,17 @@ def can_sample(genesis: Genesis) -> bool:
 
 
 def sample_model(
-    folder: Path, genesis: Genesis, theta: npt.NDArray[np.float32], digest: bytes, num_contributions: int
+    genesis: Genesis, theta: npt.NDArray[np.float32], digest: bytes, num_contributions: int
 ) -> ModelSample:
     """Sample the model whose flat parameter vector is `theta`. This does not import torch.
 
     Raises:
         InvalidData: If the run's model is not one that this version of spikemesh can build.
-        StoreError: If the initial weights in `folder`, which hold the masks, are missing or damaged.
     """
     from spikemesh.inference.watch import watch
     from spikemesh.models import ModelWeights
 
-    masks = read_initial_tensors(folder, genesis, [MASK_PREFIX + spec.name for spec in genesis.tensors if spec.masked])
-    config, tensors = ModelWeights.from_flat(read_model_config(genesis), theta, masks)
+    config, tensors = ModelWeights.from_flat(read_model_config(genesis), theta)
     with np.errstate(all="ignore"):  # A poisoned model can overflow.
         trace = watch(config, tensors, b"", num_bytes=NUM_BYTES, temperature=TEMPERATURE, seed=num_contributions)
     drawn = set(_spread(len(trace.spikes), RASTER_LAYERS))

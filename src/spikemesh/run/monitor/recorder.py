@@ -107,7 +107,7 @@ class Recorder:
         ledger, accumulator = self._node.ledger, replica.accumulator
         with self._logging_errors("a sample of the model"):
             theta, num_updates = ledger.materialize(accumulator)[:], replica.records.num_visible
-            sample = model_sample.sample_model(self._folder, ledger.genesis, theta, accumulator.digest, num_updates)
+            sample = model_sample.sample_model(ledger.genesis, theta, accumulator.digest, num_updates)
             write_file_atomic(self._folder / model_sample.FILE_NAME, msgspec.json.encode(sample))
 
     @contextlib.contextmanager

@@ -131,10 +131,6 @@ class Corpus:
         bounds = np.linspace(0, len(text), num_shards + 1).astype(np.int64)
         return text[int(bounds[index]) : int(bounds[index + 1])]
 
-    def sample_bytes(self) -> npt.NDArray[np.int64]:
-        """Return evenly spaced pieces of the training text, which show the byte values that occur in it."""
-        return take_eval_sequences(self.train_text, num_bytes=SAMPLE_BYTES, seq_len=256)
-
     @property
     def train_text(self) -> Text:
         """All training documents, concatenated."""

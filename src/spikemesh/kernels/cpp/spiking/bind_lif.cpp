@@ -6,7 +6,6 @@
 #include <nanobind/stl/optional.h>
 
 #include <algorithm>
-#include <cstring>
 #include <optional>
 #include <vector>
 
@@ -14,7 +13,6 @@
 #include "../bindings.hpp"
 #include "../dispatch.hpp"
 #include "lif.hpp"
-#include "spikes.hpp"
 #include "../threads.hpp"
 
 namespace spikemesh {
@@ -66,23 +64,17 @@ void for_each_part(const LifShape& shape, bool feature_major, int num_threads, c
     });
 }
 
-void lif_forward(In<float> x, OptionalIn v0, In<float> leak, OptionalIn threshold, bool bursts, OptionalOut y,
-                 std::optional<Out<uint8_t>> bits, Out<float> v, int64_t num_steps, int64_t batch_size, bool feature_major,
-                 int num_threads) {
+void lif_forward(In<float> x, OptionalIn v0, In<float> leak, OptionalIn threshold, bool bursts, Out<float> y, Out<float> v,
+                 int64_t num_steps, int64_t batch_size, bool feature_major, int num_threads) {
     const LifShape shape = make_shape(num_steps, batch_size, leak);
     const int64_t num_neurons = shape.num_neurons, num_lanes = batch_size * num_neurons;
     require_size(x, num_steps * num_lanes);
-    require(y.has_value() != bits.has_value(), "pass exactly one of `y` and `bits`");
-    require(!bits || (feature_major && threshold), "`bits` requires a threshold and the [N, L, B] layout");
     require_size(y, num_steps * num_lanes);
-    require_size(bits, num_blocks(num_steps * batch_size) * num_neurons * (bursts ? 2 : 1) * kBlockBytes);
     require_size(v0, num_lanes);
     require_size(v, num_lanes);
     require_size(threshold, num_neurons);
     require(num_threads > 0, "expected at least one thread");
-    if (bits) std::memset(bits->data(), 0, bits->size());
-    const LifForward job{shape, bursts, x.data(), data_or_null(v0), leak.data(), data_or_null(threshold),
-                         y ? y->data() : nullptr, v.data(), bits ? bits->data() : nullptr};
+    const LifForward job{shape, bursts, x.data(), data_or_null(v0), leak.data(), data_or_null(threshold), y.data(), v.data()};
     for_each_part(shape, feature_major, num_threads, [&](int64_t, int64_t first, int64_t last, float* scratch) {
         (feature_major ? DISPATCH(lif_forward_feature_major) : DISPATCH(lif_forward_time_major))(job, first, last, scratch);
     });
@@ -130,8 +122,7 @@ void lif_backward(In<float> x, OptionalIn v0, In<float> leak, OptionalIn thresho
 
 void bind_lif(nb::module_& m) {
     m.def("lif_forward", &lif_forward, nb::arg("x"), nb::arg("v0").none(), nb::arg("leak"), nb::arg("threshold").none(), nb::arg("bursts"),
-          nb::arg("y").none(), nb::arg("bits").none(), nb::arg("v"), nb::arg("num_steps"), nb::arg("batch_size"), nb::arg("feature_major"),
-          nb::arg("num_threads"));
+          nb::arg("y"), nb::arg("v"), nb::arg("num_steps"), nb::arg("batch_size"), nb::arg("feature_major"), nb::arg("num_threads"));
     m.def("lif_backward", &lif_backward, nb::arg("x"), nb::arg("v0").none(), nb::arg("leak"), nb::arg("threshold").none(),
           nb::arg("bursts"), nb::arg("surrogate_slope"), nb::arg("grad_y"), nb::arg("grad_v").none(), nb::arg("grad_x"),
           nb::arg("grad_v0").none(), nb::arg("grad_leak"), nb::arg("grad_threshold").none(), nb::arg("num_steps"),

@@ -27,14 +27,11 @@ struct LifShape {
 // - If `v0` is null, the potentials start at zero.
 // - If `threshold` is null, the neurons never fire and `y` receives the potentials.
 // - With `bursts`, a neuron emits up to 3 spikes per step.
-// - If `bits` is not null, the spikes are packed into `bits` (see spikes.hpp) instead of being written to `y`. `bits`
-//   must be zero on entry, and the layout must be feature-major.
 struct LifForward {
     LifShape shape;
     bool bursts;
     const float *x, *v0, *leak, *threshold;
     float *y, *v;
-    uint8_t* bits;
 };
 
 struct LifBackward {

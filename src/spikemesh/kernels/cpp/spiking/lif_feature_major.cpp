@@ -1,21 +1,19 @@
 // Leaky integrate-and-fire (LIF) kernels for arrays stored as [N neurons, L steps, B batch rows] (see lif.hpp).
 //
 // A *lane* is one neuron in one batch row. The kernels take one *tile* of consecutive lanes at a time through all
-// steps. Spikes can be written as bits (see spikes.hpp). Each bit of the spike count then forms a *plane*: one plane
-// normally, and two for neurons that emit *bursts* of up to three spikes.
+// steps.
 //
 // The file is compiled once per instruction set. Like torch, it uses fused multiply-add where the CPU has it. Rounding
 // like torch matters, because the last bit of a potential can decide whether a neuron fires.
 #include "lif.hpp"
 #include "lif_steps.hpp"
-#include "spikes.hpp"
 
 namespace spikemesh::ISA {
 
 // Vectors per tile. Each step must wait for the previous one, so several vectors are interleaved to keep the CPU busy.
 constexpr int kVectors = 4;
 constexpr int64_t kTileLanes = kVectors * kVecSize;
-static_assert(kTileLanes <= kMaxTileLanes && kTileLanes % 8 == 0);
+static_assert(kTileLanes <= kMaxTileLanes);
 
 // ---- tiles of lanes -------------------------------------------------------------------------------------------------
 
@@ -199,85 +197,10 @@ INLINE void forward_steps(const NeuronParams& neurons, int64_t num_steps, const 
         }
 }
 
-// Like forward_steps, but packs the spikes of each step into one word per bit plane. `spikes` is [planes, L].
-template <Firing firing, int parts>
-INLINE void forward_bits(const NeuronParams& neurons, int64_t num_steps, const TileView<const float, parts>& x, Floats* v, uint64_t* spikes) {
-    constexpr int max_spikes = firing == Firing::bursts ? kMaxBurst : 1;
-    for (int64_t t = 0; t < num_steps; ++t) {
-        uint64_t reached[max_spikes] = {};  // reached[k] marks the lanes with potential >= (k + 1) * threshold
-        for (int i = 0; i < kVectors; ++i) {
-            const Floats u = read(x, i, t) + neurons.leak[i] * v[i];
-            for (int k = 0; k < max_spikes; ++k)
-                reached[k] |= static_cast<uint64_t>(to_bitmask(u >= splat(k + 1.0f) * neurons.threshold[i])) << (i * kVecSize);
-            v[i] = zero_if_fired<firing>(u, u, neurons.threshold[i]);
-        }
-        if constexpr (firing == Firing::bursts) {
-            spikes[t] = reached[0] ^ reached[1] ^ reached[2];
-            spikes[num_steps + t] = (reached[0] & reached[1]) | (reached[2] & (reached[0] | reached[1]));
-        } else {
-            spikes[t] = reached[0];
-        }
-    }
-}
-
-INLINE void or_word(uint8_t* ptr, uint64_t bits) {
-    uint64_t word;
-    std::memcpy(&word, ptr, sizeof word);
-    word |= bits;
-    std::memcpy(ptr, &word, sizeof word);
-}
-
-template <int planes>
-INLINE void write_run_bits(const LifShape& shape, const uint64_t* spikes, int64_t offset, int64_t neuron, int64_t row,
-                           int64_t count, uint8_t* bits) {
-    const uint64_t mask = count == 64 ? ~uint64_t{0} : (uint64_t{1} << count) - 1;
-    for (int64_t t = 0; t < shape.num_steps; ++t) {
-        const int64_t token = t * shape.batch_size + row, shift = token % 64;
-        const uint64_t run = spikes[t] >> offset & mask;
-        const auto word = [&](int64_t offset) { return bits + word_offset(offset, neuron * planes, shape.num_neurons * planes); };
-        or_word(word(token / 64), run << shift);
-        if (shift + count > 64) or_word(word(token / 64 + 1), run >> (64 - shift));
-    }
-}
-
-// Fast path for batch sizes that are multiples of 8, where eight rows fill exactly one byte.
-template <int planes>
-INLINE void write_byte(const LifShape& shape, const uint64_t* spikes, int64_t offset, int64_t neuron, int64_t row, uint8_t* bits) {
-    uint8_t* ptr = bits + neuron * (planes * kBlockBytes);
-    for (int64_t t = 0, byte = row / 8; t < shape.num_steps; ++t, byte += shape.batch_size / 8)
-        ptr[byte / kBlockBytes * (shape.num_neurons * planes * kBlockBytes) + byte % kBlockBytes] = static_cast<uint8_t>(spikes[t] >> offset);
-}
-
-// Writes one bit plane of a tile's spikes to the packed output.
-template <int planes>
-INLINE void write_bits(const LifShape& shape, const Tile& tile, const uint64_t* spikes, uint8_t* bits) {
-    for_each_run(shape, tile, [&](int64_t offset, int64_t neuron, int64_t row, int64_t count) {
-        if (shape.batch_size % 8 != 0) return write_run_bits<planes>(shape, spikes, offset, neuron, row, count, bits);
-        for (int64_t first = 0; first < count; first += 8) write_byte<planes>(shape, spikes, offset + first, neuron, row + first, bits);
-    });
-}
-
-enum class Output { floats, streamed_floats, bits };
-
-// Runs the forward pass of one tile. `x` and `y` may point to the real arrays or to scratch memory.
-template <Firing firing, Output output, int parts>
-INLINE void forward_tile(const LifForward& job, const Tile& tile, const NeuronParams& neurons,
-                         const TileView<const float, parts>& x, Floats* v, const TileView<float, parts>& y, uint64_t* spikes) {
-    if (output == Output::bits) {
-        constexpr int planes = count_planes(firing);
-        forward_bits<firing>(neurons, job.shape.num_steps, x, v, spikes);
-        for (int plane = 0; plane < planes; ++plane)
-            write_bits<planes>(job.shape, tile, spikes + plane * job.shape.num_steps, job.bits + plane * kBlockBytes);
-    } else {
-        forward_steps<firing, parts == 1 && output == Output::streamed_floats>(neurons, job.shape.num_steps, x, v, y);
-    }
-}
-
-template <Firing firing, Output output>
+template <Firing firing, bool streaming>
 static void forward(const LifForward& job, int64_t first, int64_t last, float* scratch) {
     const LifShape& shape = job.shape;
-    const int64_t end = last * shape.batch_size;
-    uint64_t* spikes = reinterpret_cast<uint64_t*>(scratch + kTileLanes * shape.num_steps);
+    const int64_t num_steps = shape.num_steps, end = last * shape.batch_size;
     for (int64_t lane = first * shape.batch_size; lane < end; lane += kTileLanes) {
         const Tile tile = make_tile(shape, lane, end);
         const NeuronParams neurons = load_neurons(shape, tile, job.leak, job.threshold);
@@ -285,28 +208,21 @@ static void forward(const LifForward& job, int64_t first, int64_t last, float* s
         load_lanes(tile, job.v0, v);
         const int parts = count_parts(shape, tile);
         if (parts == 1) {
-            forward_tile<firing, output, 1>(job, tile, neurons, view_in_place<1>(shape, tile, job.x), v,
-                                            view_in_place<1>(shape, tile, job.y), spikes);
+            forward_steps<firing, streaming>(neurons, num_steps, view_in_place<1>(shape, tile, job.x), v, view_in_place<1>(shape, tile, job.y));
         } else if (parts == 2) {
-            forward_tile<firing, output, 2>(job, tile, neurons, view_in_place<2>(shape, tile, job.x), v,
-                                            view_in_place<2>(shape, tile, job.y), spikes);
+            forward_steps<firing, false>(neurons, num_steps, view_in_place<2>(shape, tile, job.x), v, view_in_place<2>(shape, tile, job.y));
         } else {
-            constexpr Output scratch_output = output == Output::bits ? Output::bits : Output::floats;
             gather(shape, tile, job.x, scratch);
-            forward_tile<firing, scratch_output, 1>(job, tile, neurons, view_scratch<const float>(scratch), v, view_scratch(scratch), spikes);
-            if (output != Output::bits) scatter(shape, tile, scratch, job.y);
+            forward_steps<firing, false>(neurons, num_steps, view_scratch<const float>(scratch), v, view_scratch(scratch));
+            scatter(shape, tile, scratch, job.y);
         }
         store_lanes(tile, v, job.v);
     }
 }
 
 void lif_forward_feature_major(const LifForward& job, int64_t first, int64_t last, float* scratch) {
-    if (job.bits)
-        return (job.bursts ? forward<Firing::bursts, Output::bits> : forward<Firing::once, Output::bits>)(job, first, last, scratch);
     const bool streaming = should_stream(job.shape, job.shape.batch_size, job.y);
-    const auto kernel = dispatch_firing(job, [&](auto firing) {
-        return streaming ? forward<firing.value, Output::streamed_floats> : forward<firing.value, Output::floats>;
-    });
+    const auto kernel = dispatch_firing(job, [&](auto firing) { return streaming ? forward<firing.value, true> : forward<firing.value, false>; });
     kernel(job, first, last, scratch);
 }
 

@@ -29,8 +29,6 @@ INLINE Floats count_spikes(Floats u, Floats threshold) {
     return spikes;
 }
 
-constexpr int count_planes(Firing firing) { return firing == Firing::bursts ? 2 : 1; }
-
 // Passes a compile-time bool to a generic lambda.
 template <bool flag>
 struct BoolTag {

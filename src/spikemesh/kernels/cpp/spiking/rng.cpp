@@ -1,4 +1,4 @@
-// Generates the random sparsity masks and weights of a new model with Philox4x32-10 (see rng.hpp). The file is compiled
+// Generates the random shuffles and weights of a new model with Philox4x32-10 (see rng.hpp). The file is compiled
 // without fused multiply-add, so every operation is rounded as written and all machines get the same values.
 #include "rng.hpp"
 
@@ -6,8 +6,11 @@
 
 namespace spikemesh {
 
+// The last word of the counter: the letters "init".
+constexpr uint32_t kPurpose = 0x696E6974;
+
 Block philox(const RandomStream& stream, uint32_t index) {
-    Block block{{index, stream.row, stream.tensor, stream.purpose}};
+    Block block{{index, stream.row, stream.tensor, kPurpose}};
     uint32_t* word = block.word;
     uint32_t key0 = static_cast<uint32_t>(stream.seed), key1 = static_cast<uint32_t>(stream.seed >> 32);
     for (int round = 0; round < 10; ++round) {
@@ -18,30 +21,6 @@ Block philox(const RandomStream& stream, uint32_t index) {
         key0 += 0x9E3779B9, key1 += 0xBB67AE85;
     }
     return block;
-}
-
-// Maps a 64-bit random number to [0, bound) by taking the high word of their product.
-static uint32_t scale_to_bound(uint32_t low, uint32_t high, uint64_t bound) {
-    return static_cast<uint32_t>((high * bound + (low * bound >> 32)) >> 32);
-}
-
-// Uses Floyd's sampling algorithm (Bentley & Floyd 1987), which needs one random number per sampled column. It marks
-// the columns in the bitmap `taken`, and then lists them in ascending order.
-void sample_columns(const RandomStream& stream, int64_t num_columns, int64_t fan_in, uint64_t* taken, int32_t* columns) {
-    Block block{};
-    for (int64_t i = 0; i < fan_in; ++i) {
-        if (i % 2 == 0) block = philox(stream, static_cast<uint32_t>(i / 2));
-        const int64_t last = num_columns - fan_in + i;
-        const uint32_t* pair = block.word + i % 2 * 2;
-        int64_t column = scale_to_bound(pair[0], pair[1], static_cast<uint64_t>(last + 1));
-        if (taken[column / 64] >> column % 64 & 1) column = last;
-        taken[column / 64] |= uint64_t{1} << column % 64;
-    }
-    for (int64_t word = 0; word < (num_columns + 63) / 64; ++word) {
-        for (uint64_t bits = taken[word]; bits; bits &= bits - 1)
-            *columns++ = static_cast<int32_t>(word * 64 + __builtin_ctzll(bits));
-        taken[word] = 0;
-    }
 }
 
 // Returns ln(x) for 0 < x < 1, accurate to 1e-11. Unlike std::log, it gives the same bits on every platform. It splits

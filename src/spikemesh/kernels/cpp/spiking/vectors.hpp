@@ -1,8 +1,8 @@
 // SIMD helpers for float vectors that fill exactly one register.
 //
-// Loops use kVecSize (floats per register) and kRegisters (number of registers) to decide how much they process at
-// once, so that their running sums stay in registers. The compiler would split a wider vector type and keep its sums on
-// the stack. This header is compiled once per instruction set, into the namespace that the macro ISA names.
+// Loops use kVecSize (floats per register) to decide how much they process at once, so that their running sums stay in
+// registers. The compiler would split a wider vector type and keep its sums on the stack. This header is compiled once
+// per instruction set, into the namespace that the macro ISA names.
 #pragma once
 #include <cstdint>
 #include <cstring>
@@ -16,13 +16,11 @@
 namespace spikemesh::ISA {
 
 #if defined(__AVX512F__)
-constexpr int kVecSize = 16, kRegisters = 32;
+constexpr int kVecSize = 16;
 #elif defined(__AVX2__)
-constexpr int kVecSize = 8, kRegisters = 16;
-#elif defined(__ARM_NEON)
-constexpr int kVecSize = 4, kRegisters = 32;
+constexpr int kVecSize = 8;
 #else
-constexpr int kVecSize = 4, kRegisters = 16;
+constexpr int kVecSize = 4;
 #endif
 
 typedef float Floats __attribute__((vector_size(4 * kVecSize)));
@@ -85,35 +83,6 @@ INLINE uint32_t to_bitmask(Ints mask) {
     return bits;
 #endif
 }
-
-// expand_bits converts one vector's worth of bits to 0.0 and 1.0, lowest bit first.
-#if defined(__AVX512F__)
-
-INLINE Floats expand_bits(const uint8_t* bits, int64_t vector) {
-    uint16_t mask;
-    std::memcpy(&mask, bits + 2 * vector, sizeof mask);
-    return (Floats)_mm512_maskz_mov_ps(mask, _mm512_set1_ps(1.0f));
-}
-
-#else
-
-// Maps each bit pattern to its vector. On CPUs without mask registers, this makes the expansion a single load.
-struct BitTable {
-    alignas(4 * kVecSize) float lanes[1 << kVecSize][kVecSize];
-    constexpr BitTable() : lanes() {
-        for (int bits = 0; bits < 1 << kVecSize; ++bits)
-            for (int l = 0; l < kVecSize; ++l) lanes[bits][l] = static_cast<float>(bits >> l & 1);
-    }
-};
-static constexpr BitTable kBitTable;
-
-INLINE Floats expand_bits(const uint8_t* bits, int64_t vector) {
-    constexpr int per_byte = 8 / kVecSize;
-    const int byte = bits[vector / per_byte];
-    return load(kBitTable.lanes[byte >> vector % per_byte * kVecSize & ((1 << kVecSize) - 1)]);
-}
-
-#endif
 
 // Returns x / y to within about one ulp, for nonzero y. With AVX-512, a reciprocal estimate and one Newton step are
 // faster than 16 divisions.

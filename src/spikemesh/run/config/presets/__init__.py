@@ -33,11 +33,8 @@ PRESET_NAMES = tuple(sorted(_FILES))
 
 DEFAULT_PRESET = "nano"
 """The preset that new runs and the demo use unless another one is given."""
-DEFAULT_FAMILY = "classic"
-"""The architecture (model family) of a preset that does not set `model.family`."""
 
 ROUNDS_KEY = "train.num_rounds"
-FAMILY_KEY = "model.family"
 
 COMMON_NAMES = {
     "lr": "learning_rate",
@@ -84,13 +81,13 @@ def load_preset(preset: str | Path, overrides: Mapping[str, object] = {}) -> Pre
 
 
 def find_closest_preset(model: ModelConfig) -> str:
-    """Return the built-in preset of the same family that differs in the fewest values. Size breaks a tie."""
+    """Return the built-in preset that differs in the fewest values. Size breaks a tie."""
 
-    def measure_distance(name: str) -> tuple[bool, int, int]:
+    def measure_distance(name: str) -> tuple[int, int]:
         other = load_preset(name).model
         values = other.to_dict()
         num_different = sum(values.get(key) != value for key, value in model.to_dict().items())
-        return other.family != model.family, num_different, abs(other.graph.num_weights - model.graph.num_weights)
+        return num_different, abs(other.graph.num_weights - model.graph.num_weights)
 
     return min(PRESET_NAMES, key=measure_distance)
 
@@ -99,7 +96,7 @@ def format_preset(preset: str | Path, overrides: Mapping[str, object] = {}) -> s
     """Return a preset as TOML that lists every key with its description. The file's leading comment is preserved."""
     lines = [*takewhile(lambda line: line.startswith("#"), _read_toml(preset).splitlines())]
     model, train, outer = load_preset(preset, overrides)
-    lines += ["", "[model]", f"family = {json.dumps(model.family)}", *_format_fields(model)]
+    lines += ["", "[model]", *_format_fields(model)]
     lines += ["", "[train]", *_format_fields(train), "", "[outer]", *_format_fields(outer)]
     return "\n".join(lines) + "\n"
 
@@ -141,41 +138,29 @@ def build_preset(values: Mapping[str, object]) -> Preset:
         ValueError: A key is unknown, or a value has the wrong type or is out of bounds.
     """
     # Imported here so that commands which only need the preset names start quickly.
-    from spikemesh.models import FAMILIES
+    from spikemesh.models import ModelConfig
     from spikemesh.outer import OuterConfig
     from spikemesh.train import TrainConfig
 
-    family = values.get(FAMILY_KEY, DEFAULT_FAMILY)
-    if not isinstance(family, str) or family not in FAMILIES:
-        raise ValueError(f"expected {FAMILY_KEY} to be {' or '.join(FAMILIES)}, got {family!r}")
-    classes: Mapping[str, type[BaseConfig]] = {"model": FAMILIES[family], "train": TrainConfig, "outer": OuterConfig}
-    valid_keys = [
-        FAMILY_KEY,
-        *(f"{section}.{name}" for section, cls in classes.items() for name in cls.__struct_fields__),
-    ]
+    classes: Mapping[str, type[BaseConfig]] = {"model": ModelConfig, "train": TrainConfig, "outer": OuterConfig}
+    valid_keys = [f"{section}.{name}" for section, cls in classes.items() for name in cls.__struct_fields__]
     sections: dict[str, dict[str, object]] = {section: {} for section in classes}
     for key, value in values.items():
         if key not in valid_keys:
-            raise ValueError(f"unknown config key {key!r}; {_suggest_key(key, valid_keys, family)}")
+            raise ValueError(f"unknown config key {key!r}; {_suggest_key(key, valid_keys)}")
         section, _, name = key.partition(".")
-        if key != FAMILY_KEY:
-            sections[section][name] = value
+        sections[section][name] = value
     try:
-        model = FAMILIES[family].from_dict(sections["model"])
+        model = ModelConfig.from_dict(sections["model"])
         return Preset(model, TrainConfig.from_dict(sections["train"]), OuterConfig.from_dict(sections["outer"]))
     except InvalidData as error:
         raise ValueError(str(error)) from error
 
 
-def _suggest_key(key: str, valid_keys: Sequence[str], family: str) -> str:
+def _suggest_key(key: str, valid_keys: Sequence[str]) -> str:
     """Return advice for an unknown key. Sections are ignored, because they would make unrelated keys look similar."""
-    from spikemesh.models import FAMILIES
-
     name = key.rpartition(".")[2]
     keys_by_name = {valid.partition(".")[2]: valid for valid in valid_keys}
-    owners = [other for other, cls in FAMILIES.items() if name in cls.__struct_fields__]
-    if owners and name not in keys_by_name:
-        return f"it belongs to the {owners[0]} family, but this model's family is {family}. Remove it, or change preset"
     matches = difflib.get_close_matches(COMMON_NAMES.get(name, name), keys_by_name, n=1, cutoff=0.7)
     hint = f"did you mean {keys_by_name[matches[0]]}? " if matches else ""
     return f"{hint}`spikemesh init --show PRESET` lists all keys"

@@ -1,12 +1,7 @@
-"""Measure the two kinds of sparsity in a model: weight density and spike rate.
-
-The *density* of a weight matrix is the fraction of its weights that are trainable. The others are always
-zero. The *spike rate* of a population (a layer of spiking neurons) is its mean number of spikes per neuron and token.
-"""
+"""Measure spike rates. The rate of a population is its mean number of spikes per neuron and token."""
 
 from __future__ import annotations
 
-import math
 from types import TracebackType
 from typing import Any
 
@@ -14,8 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from spikemesh.models.module import SpikingLM
-from spikemesh.snn import LIF, BlockSparseLinear, Spikes
-from spikemesh.snn.packed import PackedSpikes
+from spikemesh.snn import LIF
 
 
 class SpikeMeter:
@@ -30,7 +24,7 @@ class SpikeMeter:
     def __init__(self, model: nn.Module) -> None:
         self._populations = {name: m for name, m in model.named_modules() if isinstance(m, LIF)}
         self._handles: list[torch.utils.hooks.RemovableHandle] = []
-        self._rates: dict[str, float | Tensor] = {}  # Tensors, because reading a value makes the CPU wait for a GPU.
+        self._rates: dict[str, Tensor] = {}  # Tensors, because reading a value makes the CPU wait for a GPU.
 
     @property
     def rates(self) -> dict[str, float]:
@@ -56,11 +50,9 @@ class SpikeMeter:
         self._handles.clear()
 
     def _make_hook(self, name: str) -> Any:
-        def hook(_module: nn.Module, _inputs: tuple[Tensor, ...], outputs: tuple[Spikes, Tensor]) -> None:
-            spikes = outputs[0]
-            self._rates[name] = (
-                spikes.rate if isinstance(spikes, PackedSpikes) else spikes.detach().mean(dtype=torch.float32)
-            )
+        def hook(_module: nn.Module, _inputs: tuple[Tensor, ...], outputs: tuple[Tensor, Tensor]) -> None:
+            spikes, _ = outputs
+            self._rates[name] = spikes.detach().mean(dtype=torch.float32)
 
         return hook
 
@@ -70,12 +62,3 @@ def measure_spike_rates(model: SpikingLM, tokens: Tensor) -> dict[str, float]:
     with torch.no_grad(), SpikeMeter(model) as meter:
         model(tokens)
     return meter.rates
-
-
-def compute_weight_densities(model: SpikingLM) -> dict[str, float]:
-    """Return the density of each weight matrix by name. The key "total" has the density of all matrices together."""
-    synapses = {name: layer.num_synapses for name, layer in model.layers()}
-    synapses |= {name: m.weight.numel() for name, m in model.named_modules() if isinstance(m, BlockSparseLinear)}
-    sizes = {name: math.prod(model.graph.tensor_shapes[f"{name}.weight"]) for name in synapses}
-    densities = {name: synapses[name] / sizes[name] for name in synapses}
-    return densities | {"total": sum(synapses.values()) / sum(sizes.values())}
