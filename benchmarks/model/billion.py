@@ -2,7 +2,7 @@
 
 The benchmark has three parts, and saves each as its own result file:
 
-    speed       Blocks against random masks on one core: a projection, a training step and generation. 5 minutes.
+    speed       The time of a projection, of a training step and of generation, on one core. 3 minutes.
     device      GPU memory at 8 x 512 bytes, from counting live tensors on the `meta` device. 3 minutes.
     swarm       Two volunteers, one of them killed, and a late peer that does not train. 45 minutes of training.
 
@@ -52,7 +52,7 @@ def run_swarm(report: Report, preset: str) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--part", choices=PARTS, help="run only this part")
-    parser.add_argument("--preset", default="1b", help="a block-sparse preset")
+    parser.add_argument("--preset", default="1b", help="default: 1b")
     parser.add_argument("--minutes", type=float, default=45, help="how long the swarm trains")
     only, code = parser.parse_known_args()[0].part, 0
     for part in (only,) if only else PARTS:

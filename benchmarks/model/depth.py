@@ -1,4 +1,4 @@
-"""Compare seven block-sparse layers with one, and tune the rule that scales learning rates with depth.
+"""Compare seven layers with one, and tune the rule that scales learning rates with depth.
 
 The proxies for `1b` have about 2 million trainable parameters, and train for 600 steps of 1,024 bytes on prose.
 
@@ -12,56 +12,84 @@ Runs are cached in benchmarks/results/depth. All of them together take about 45 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+import torch
 
 from benchmarks.common.cache import add_rerun_option, load_or_measure
+from benchmarks.common.datasets import PROSE
 from benchmarks.common.report import Report
-from benchmarks.model.support.training import Run, SpikingSpec, train
+from spikemesh.models import initialize, measure_spike_rates
+from spikemesh.run.config.presets import Preset, load_preset
+from spikemesh.system import keep_freed_memory
+from spikemesh.train import AdamW, Corpus, TBPTTRunner, evaluate_loss, sample_batch, take_eval_sequences
 from spikemesh.units import nats_to_bits
 
-NUM_STEPS, LEARNING_RATES = 600, (0.035, 0.07)
+LEARNING_RATES = (0.035, 0.07)
+HELD_OUT_BYTES = 400_000
 PROXY = {
     "model.density": 0.0625,
     "model.ngram_rows": 2048,
     "model.ngram_dim": 64,
-    "model.embedding_density": 0.25,
+    "train.num_rounds": 1,
+    "train.inner_steps": 600,
     "train.batch_size": 4,
+    "train.seq_len": 256,
     "train.tbptt_sequences": 1,
-    "train.depth_lr_exponent": 0.0,
 }
 DEEP = {"model.num_layers": 7, "model.d_model": 512, "model.d_ff": 2048, "model.fast_weight_heads": 2}
 SHALLOW = {"model.num_layers": 1, "model.d_model": 1024, "model.d_ff": 9600, "model.fast_weight_heads": 8}
 
 
-def make_run(overrides: Mapping[str, float], learning_rate: float = LEARNING_RATES[0]) -> Run:
-    model = SpikingSpec(preset="base", overrides=(*(PROXY | overrides).items(),), learning_rate=learning_rate)
-    return Run(model=model, dataset="prose", num_steps=NUM_STEPS)
+def make_preset(shape: dict[str, int], learning_rate: float, exponent: float) -> Preset:
+    schedule = {"train.learning_rate": learning_rate, "train.depth_lr_exponent": exponent}
+    return load_preset("base", PROXY | shape | schedule)
 
 
-def iter_runs() -> Iterator[tuple[str, Run]]:
+def iter_runs() -> Iterator[tuple[str, Preset]]:
     for rate in LEARNING_RATES:
-        yield f"seven_layers.exponent_1.lr_{rate}", make_run(DEEP | {"train.depth_lr_exponent": 1.0}, rate)
-        yield f"one_layer.lr_{rate}", make_run(SHALLOW, rate)
+        yield f"seven_layers.exponent_1.lr_{rate}", make_preset(DEEP, rate, 1.0)
+        yield f"one_layer.lr_{rate}", make_preset(SHALLOW, rate, 0.0)
+    rate = LEARNING_RATES[0]
     for exponent in (0.0, 0.5):
-        run = make_run(DEEP | {"train.depth_lr_exponent": exponent})
-        yield f"seven_layers.exponent_{exponent:g}.lr_{LEARNING_RATES[0]}", run
-    yield "random_masks", make_run(SHALLOW | {"model.block_sparse": False})
+        yield f"seven_layers.exponent_{exponent:g}.lr_{rate}", make_preset(DEEP, rate, exponent)
+
+
+def train(preset: Preset) -> dict[str, Any]:
+    """Train a model on one thread, and return its held-out loss in nats per byte, its spike rates and its size."""
+    torch.set_num_threads(1)
+    keep_freed_memory()
+    corpus = Corpus.load(PROSE)
+    config = preset.train
+    sample = sample_batch(corpus.train_text, seed=0, step=0, batch_size=8, seq_len=config.seq_len)
+    model = initialize(preset.model, sample[:, :-1], seed=0)
+    optimizer = AdamW(model, config)
+    runner = TBPTTRunner(corpus.train_text, config, seed=100)
+    for step in range(config.num_steps):
+        runner.train_step(model, optimizer, step, config.lr_at(step / config.num_steps))
+    held_out = take_eval_sequences(corpus.held_out_text, num_bytes=HELD_OUT_BYTES, seq_len=config.seq_len)
+    rates = measure_spike_rates(model, torch.from_numpy(held_out[:32, :-1]))
+    return {
+        "loss": round(evaluate_loss(model, held_out), 4),
+        "rates": {name: round(rate, 4) for name, rate in rates.items()},
+        "num_parameters": model.graph.num_parameters,
+    }
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     add_rerun_option(parser)
-    report, losses = Report(__file__, parser=parser), {}
-    for name, run in iter_runs():
+    report = Report(__file__, parser=parser)
+    losses = {}
+    for name, preset in iter_runs():
         report.begin(name)
-        result = load_or_measure(
-            "depth", name, run.describe(), lambda run=run: train(run), rerun=report.arguments.rerun
-        )
+        inputs = {"model": preset.model.to_dict(), "train": preset.train.to_dict()}
+        result = load_or_measure("depth", name, inputs, partial(train, preset), rerun=report.arguments.rerun)
         losses[name] = nats_to_bits(result["loss"])
         note = f"{result['num_parameters']:,} parameters; highest spike rate {max(result['rates'].values()):.2f}"
         report.record(name, losses[name], "bits per byte", note=note)
     deep, shallow = (min(loss for name, loss in losses.items() if name.startswith(kind)) for kind in ("seven", "one"))
     report.record("gap.depth", deep - shallow, "bits per byte", note="best seven layers minus best one layer")
-    gap = losses[f"one_layer.lr_{LEARNING_RATES[0]}"] - losses["random_masks"]
-    report.record("gap.blocks", gap, "bits per byte", note="blocks minus random masks, one layer, same learning rate")
     return report.finish()

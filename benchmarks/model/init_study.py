@@ -21,8 +21,7 @@ from benchmarks.common.cache import add_rerun_option, load_or_measure
 from benchmarks.common.report import Report
 from benchmarks.model.support.divergence import EVAL_ROUNDS, train_separately
 from benchmarks.model.support.init_schemes import SCHEMES, initialize_with_scheme
-from benchmarks.model.support.training import describe_training
-from spikemesh.run.config.presets import load_preset
+from spikemesh.run.config.presets import Preset, load_preset
 from spikemesh.train import Corpus, sample_batch
 
 SEEDS = (0, 1)
@@ -55,9 +54,8 @@ def measure(scheme: str, seed: int) -> dict[str, Any]:
     )
 
 
-def _load_configs() -> Any:
-    config, train_config, outer_config = load_preset("nano")
-    return config, train_config.replace(num_rounds=EVAL_ROUNDS[-1]), outer_config
+def _load_configs() -> Preset:
+    return load_preset("nano", {"train.num_rounds": EVAL_ROUNDS[-1]})
 
 
 def main() -> int:
@@ -68,7 +66,7 @@ def main() -> int:
     report = Report(__file__, parser=parser)
     arguments = report.arguments
     config, train_config, _ = _load_configs()
-    inputs = {"model": config.to_dict(), "train": describe_training(train_config)}
+    inputs = {"model": config.to_dict(), "train": train_config.to_dict()}
     for scheme in arguments.init:
         runs = [
             load_or_measure(

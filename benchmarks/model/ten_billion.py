@@ -30,6 +30,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from benchmarks import ROOT
+from benchmarks.common.datasets import PROSE
 from benchmarks.common.report import Report, Spread
 from benchmarks.model.support.meta_device import report_device_memory
 from benchmarks.model.support.processes import (
@@ -45,7 +46,6 @@ from benchmarks.model.support.processes import (
     wait_until,
     write_held_out_text,
 )
-from benchmarks.model.support.training import DATASETS
 from spikemesh.demo.processes import LocalSwarm, VolunteerProcess
 from spikemesh.files.capacity import check_space
 from spikemesh.outer import OuterConfig
@@ -101,9 +101,7 @@ class Experiment:
         note = f"{preset}, with {plan.size.num_layers} layers" + " because the disk is small" * bool(overrides)
         self.report.record("weights", plan.size.num_weights, "weights", note=note)
         self.report.record("parameters", plan.size.num_parameters, "trainable parameters", note="all others are zero")
-        seconds, peak_bytes = create_run(
-            self.root / "initial", preset, {**TRAIN, **overrides}, "--data", DATASETS["prose"]
-        )
+        seconds, peak_bytes = create_run(self.root / "initial", preset, {**TRAIN, **overrides}, "--data", PROSE)
         self._check("init.seconds", seconds, "s", "`spikemesh init` on all cores")
         self._check("init.memory", peak_bytes, "bytes", "peak private memory")
 
@@ -182,7 +180,7 @@ class Experiment:
 
     def measure_loss(self, trained: Path) -> None:
         """Score the initial weights and the 4-bit file `trained` on held-out text, at the same time."""
-        text = write_held_out_text(path := self.root / "held_out.txt", Corpus.load(DATASETS["prose"]), HELD_OUT_BYTES)
+        text = write_held_out_text(path := self.root / "held_out.txt", Corpus.load(PROSE), HELD_OUT_BYTES)
         self._lap_s = time.monotonic()
         with ThreadPoolExecutor(2) as threads:
             before, after = threads.map(lambda model: score(model, path), (self.root / "initial", trained))
@@ -262,7 +260,7 @@ def run_part(report: Report, part: str, root: Path) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--part", choices=PARTS, nargs="+", default=PARTS, help="run only these parts")
-    parser.add_argument("--preset", help="a block-sparse preset to use instead of both 1b and 10b")
+    parser.add_argument("--preset", help="a preset to use instead of both 1b and 10b")
     parser.add_argument("--folder", type=Path, help="work in this folder, and keep it")
     arguments, code = parser.parse_known_args()[0], 0
     with contextlib.nullcontext(arguments.folder) if arguments.folder else tempfile.TemporaryDirectory() as folder:

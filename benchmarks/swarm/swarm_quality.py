@@ -67,7 +67,7 @@ def report_demo(report: Report, name: str, run: dict[str, Any]) -> None:
     peak_bytes = max(volunteer["peak_rss_bytes"] for volunteer in volunteers)
     report.at_most(f"{name}.peak_rss", peak_bytes, "bytes", target=1.5e9, note="the largest volunteer")
     report.record(f"{name}.num_parameters", run["num_parameters"], "trainable parameters", note="")
-    report.record(f"{name}.density", run["density"], "fraction", note="nonzero weights in the masked tensors")
+    report.record(f"{name}.density", run["density"], "fraction", note="of the block-sparse matrices")
 
 
 def main() -> int:

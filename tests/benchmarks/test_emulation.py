@@ -10,7 +10,7 @@ import pytest
 from benchmarks.model.support.baselines import Shape, Transformer
 from benchmarks.swarm.support import emulation
 from benchmarks.swarm.support.emulation import Task
-from spikemesh.outer import Layout, OuterConfig
+from spikemesh.outer import OuterConfig, ParameterVector
 from spikemesh.train import Corpus, TrainConfig
 
 CONFIG = TrainConfig(num_rounds=3, inner_steps=2, batch_size=1, seq_len=16)
@@ -22,7 +22,8 @@ def task() -> Task:
 
 
 def test_every_method_with_one_worker_and_dense_updates_is_plain_training(task: Task) -> None:
-    plain, start = emulation.run_centralized(task, 1), Layout.from_model(task.model).flatten(task.model)
+    plain = emulation.run_centralized(task, 1)
+    start = ParameterVector(task.model)[:]
     diloco, sparseloco, ours = ([task.make_worker(task.corpus.train_text, 0, CONFIG)] for _ in range(3))
     results = (
         emulation.run_diloco(diloco, CONFIG, 1.0, 0.0),

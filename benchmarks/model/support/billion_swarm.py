@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 import spikemesh
+from benchmarks.common.datasets import PROSE
 from benchmarks.common.report import Report
 from benchmarks.model.support.processes import (
     LOCAL,
@@ -18,7 +19,6 @@ from benchmarks.model.support.processes import (
     wait_until,
     write_held_out_text,
 )
-from benchmarks.model.support.training import DATASETS
 from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converged
 from spikemesh.run.config.presets import load_preset
 from spikemesh.run.folder import RunFolder
@@ -48,7 +48,7 @@ def estimate_rounds(root: Path, preset: str, duration_s: float) -> int:
 
 
 def start_volunteers(root: Path, preset: str, num_rounds: int) -> list[VolunteerProcess]:
-    data = str(DATASETS["prose"])
+    data = str(PROSE)
     create_run(root / "first", preset, SWARM_TRAIN | {"train.num_rounds": num_rounds}, "--data", data)
     first, second = (
         VolunteerProcess(
@@ -89,7 +89,7 @@ def measure_swarm(report: Report, root: Path, preset: str, duration_s: float) ->
 
 def report_losses(report: Report, run: Path, num_bytes: int) -> None:
     """Score the run's model, a bigram model and `nano` on the same held-out text."""
-    corpus, path = Corpus.load(DATASETS["prose"]), run.with_name("held_out.txt")
+    corpus, path = Corpus.load(PROSE), run.with_name("held_out.txt")
     text = write_held_out_text(path, corpus, HELD_OUT_BYTES)
     bigram = nats_to_bits(bigram_loss(Corpus(train=corpus.train, held_out=(Document("held_out", text),))))
     report.record("loss.bigram", bigram, "bits per byte", note="fitted on the whole training split")
@@ -101,9 +101,9 @@ def report_losses(report: Report, run: Path, num_bytes: int) -> None:
         "nano",
         {"train.num_rounds": count_nano_rounds(num_bytes)},
         "--data",
-        DATASETS["prose"],
+        PROSE,
     )
-    volunteer = VolunteerProcess(RunFolder(nano), [*LOCAL, "--data", str(DATASETS["prose"])])
+    volunteer = VolunteerProcess(RunFolder(nano), [*LOCAL, "--data", str(PROSE)])
     with LocalSwarm([volunteer]):
         volunteer.start(str(nano))
         wait_until([volunteer], lambda: have_converged([volunteer.statistics()]))

@@ -16,9 +16,8 @@ import torch
 from torch import Tensor
 
 from benchmarks.model.support.init_schemes import record_spikes
-from spikemesh.models import SpikingLM, to_flat_tensors
-from spikemesh.outer import Layout, OuterConfig
-from spikemesh.snn import prefers_sparse
+from spikemesh.models import SpikingLM
+from spikemesh.outer import OuterConfig, ParameterVector
 from spikemesh.snn.functional import leaky_integral
 from spikemesh.train import Corpus, TrainConfig, Trainer, evaluate_loss, take_eval_sequences
 
@@ -40,12 +39,10 @@ def train_separately(
     model: SpikingLM, train_config: TrainConfig, outer_config: OuterConfig, corpus: Corpus, seed: int
 ) -> dict[str, Any]:
     """Train each parent on half of the corpus. Return the metrics at the start and after each of `EVAL_ROUNDS`."""
-    tensors = to_flat_tensors(model)
-    if prefers_sparse():
-        model.to_sparse()
+    theta = ParameterVector(model)[:]
     sequences = take_eval_sequences(corpus.held_out_text, num_bytes=HELD_OUT_BYTES, seq_len=SEQ_LEN)
     trainers = [
-        Trainer(model.config, train_config, outer_config, tensors, corpus.get_shard(half, 2), seed=2 * seed + half)
+        Trainer(model.config, train_config, outer_config, theta, corpus.get_shard(half, 2), seed=2 * seed + half)
         for half in (0, 1)
     ]
     metrics = {
@@ -58,7 +55,7 @@ def train_separately(
         for trainer in trainers:
             trainer.train((rounds - before) * train_config.inner_steps, trainer.step / train_config.num_steps)
         metrics[f"round{rounds}"] = _compare_parents(
-            model, [trainer.outer_optimizer.layout.flatten(trainer.model) for trainer in trainers], sequences
+            model, [ParameterVector(trainer.model)[:] for trainer in trainers], sequences
         )
     return metrics
 
@@ -67,20 +64,20 @@ def _compare_parents(
     model: SpikingLM, parent_weights: list[Floats], sequences: npt.NDArray[np.int64]
 ) -> dict[str, Any]:
     """Compute the metrics for two flat parameter vectors. This overwrites the weights of `model`."""
-    layout = Layout.from_model(model)
+    parameters = ParameterVector(model)
 
     def loss(fraction: float) -> float:
-        layout.unflatten_(model, ((1 - fraction) * parent_weights[0] + fraction * parent_weights[1]).astype(np.float32))
+        parameters.copy_(((1 - fraction) * parent_weights[0] + fraction * parent_weights[1]).astype(np.float32))
         return evaluate_loss(model, sequences)
 
     first, second = loss(0.0), loss(1.0)
     line = {fraction: loss(fraction) for fraction in INTERPOLATION_POINTS}
     barrier = max(value - ((1 - fraction) * first + fraction * second) for fraction, value in line.items())
-    layout.unflatten_(model, ((parent_weights[0] + parent_weights[1]) / 2).astype(np.float32))
+    parameters.copy_(((parent_weights[0] + parent_weights[1]) / 2).astype(np.float32))
     merged = _record_spikes(model, sequences)
     parents = []
     for weights in parent_weights:
-        layout.unflatten_(model, weights)
+        parameters.copy_(weights)
         parents.append(_record_spikes(model, sequences))
     return {
         "loss": _round((first + second) / 2),

@@ -1,23 +1,23 @@
 """Five initialization schemes, from random weights to pretraining with STDP.
 
-STDP is spike-timing-dependent plasticity. Shapes: L tokens, B batch, N postsynaptic neurons, I presynaptic neurons.
+STDP is spike-timing-dependent plasticity. Shapes: L tokens, B batch, N neurons.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
+from functools import partial
 
 import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from spikemesh.models import ModelConfig, SpikingLM, initialize
-from spikemesh.models.graph import Population, Projection
-from spikemesh.snn import LIF, MaskedLinear, Spikes, StdpWindow, stdp_drift
-from spikemesh.snn.packed import PackedSpikes
-from spikemesh.train import calibrate
+from spikemesh.models import ModelConfig, Population, Projection, SpikingLM, initialize, measure_spike_rates
+from spikemesh.snn import LIF, StdpWindow
+from tests.support.stdp import stdp_drift
 
 RANDOM = "random"
 """Random weights and thresholds of 1, as in most libraries. Nothing is fitted to data."""
@@ -32,9 +32,12 @@ SHUFFLED = "shuffled"
 SCHEMES = (RANDOM, CALIBRATED, STATIONARY, STDP, SHUFFLED)
 
 NO_STDP = StdpWindow(potentiation=0.0)
-STDP_STEPS, STDP_BATCH_SIZE = 40, 4
+STDP_STEPS = 40
+STDP_BATCH_SIZE = 4
 STDP_STEP_SIZE = 0.1
 """The size of one STDP step, relative to the root mean square of the layer's weights."""
+MAX_THRESHOLD_FACTOR = 16.0
+BISECTION_STEPS = 10
 
 
 def initialize_with_scheme(
@@ -49,8 +52,7 @@ def initialize_with_scheme(
     if scheme in (STDP, SHUFFLED):
         for step in range(STDP_STEPS):
             _apply_stdp(model, torch.from_numpy(sample_sequences(step)[:STDP_BATCH_SIZE]), shuffle=scheme == SHUFFLED)
-        rates = {name: population.target_rate for name, population in config.graph.populations.items()}
-        calibrate(model, rates, torch.from_numpy(sample_sequences(0)))
+        _restore_rates(model, torch.from_numpy(sample_sequences(0)))
     return model
 
 
@@ -60,39 +62,35 @@ def get_populations(model: SpikingLM) -> Mapping[str, LIF]:
 
 def record_spikes(model: SpikingLM, tokens: Tensor) -> dict[str, Tensor]:
     """Return the spikes [L, B, N] of every population on `tokens` [B, L]."""
-    captured: dict[str, Tensor] = {}
+    spikes: dict[str, Tensor] = {}
+
+    def hook(name: str, _module: nn.Module, _inputs: object, outputs: tuple[Tensor, Tensor]) -> None:
+        spikes[name] = outputs[0]
+
     with torch.no_grad(), ExitStack() as stack:
         for name, neurons in get_populations(model).items():
-            stack.enter_context(_capture(neurons, captured, name, lambda _, outputs: _unpack(outputs[0])))
+            stack.enter_context(neurons.register_forward_hook(partial(hook, name)))
         model(tokens)
-    return captured
+    return spikes
 
 
-def _unpack(spikes: Spikes) -> Tensor:
-    return spikes.unpack() if isinstance(spikes, PackedSpikes) else spikes
-
-
+@torch.no_grad()
 def _apply_stdp(model: SpikingLM, tokens: Tensor, *, shuffle: bool) -> None:
     """Move each synapse by its expected STDP drift on the tokens.
 
     Each neuron keeps the mean and standard deviation of its weights (synaptic scaling), because its threshold was
     fitted to them.
     """
-    pre_spikes: dict[str, Tensor] = {}
-    layers = {name: layer for name, layer in model.layers() if isinstance(layer, MaskedLinear)}
-    with ExitStack() as stack:
-        for name, layer in layers.items():
-            stack.enter_context(_capture(layer, pre_spikes, name, lambda inputs, _: torch.cat(inputs, -1)))
-        spikes = record_spikes(model, tokens)
+    spikes = record_spikes(model, tokens)
     order = torch.randperm(tokens.shape[1], generator=torch.Generator().manual_seed(0))
-    with torch.no_grad():
-        for projection, neurons in _iter_plastic_pairs(model):
-            layer, post = layers[projection.name], spikes[neurons.name]
-            drift = stdp_drift(pre_spikes[projection.name], post[order] if shuffle else post, StdpWindow()) * layer.mask
-            drift_rms = drift.square().sum().sqrt() / layer.num_synapses**0.5
-            weight_rms = layer.weight.square().sum().sqrt() / layer.num_synapses**0.5
-            updated = layer.weight + STDP_STEP_SIZE * weight_rms / drift_rms * drift
-            layer.weight.copy_(_match_moments(updated, like=layer.weight, mask=layer.mask))
+    for projection, neurons in _iter_plastic_pairs(model):
+        pre = torch.cat([spikes[name] for name in projection.sources], -1)
+        post = spikes[neurons.name][order] if shuffle else spikes[neurons.name]
+        rows, columns = model.graph.get_block_indices(projection)
+        drift = stdp_drift(pre, post, StdpWindow())[rows[:, None, :], columns[:, :, None]]
+        weight = model.get_parameter(projection.weight_name)
+        updated = weight + STDP_STEP_SIZE * weight.norm() / drift.norm() * drift
+        weight.copy_(_match_moments(updated, like=weight))
 
 
 def _iter_plastic_pairs(model: SpikingLM) -> Iterator[tuple[Projection, Population]]:
@@ -108,32 +106,25 @@ def _iter_plastic_pairs(model: SpikingLM) -> Iterator[tuple[Projection, Populati
             yield from ((part, neurons) for neurons in [*downstream][:1] if not neurons.fast_weights)
 
 
-def _match_moments(weights: Tensor, *, like: Tensor, mask: Tensor) -> Tensor:
-    """Rescale each row of `weights` [N, I] to the mean and standard deviation of `like`, over the unmasked entries."""
-    count = mask.sum(1, keepdim=True)
-
-    def moments(values: Tensor) -> tuple[Tensor, Tensor]:
-        mean = (values * mask).sum(1, keepdim=True) / count
-        return mean, (((values - mean) * mask).square().sum(1, keepdim=True) / count).sqrt()
-
-    (mean, std), (old_mean, old_std) = moments(weights), moments(like)
-    return ((weights - mean) / std * old_std + old_mean) * mask
+def _match_moments(weights: Tensor, *, like: Tensor) -> Tensor:
+    """Give each neuron in `weights` [groups, inputs, neurons] the mean and standard deviation it has in `like`."""
+    std, mean = torch.std_mean(weights, 1, keepdim=True)
+    old_std, old_mean = torch.std_mean(like, 1, keepdim=True)
+    return (weights - mean) / std * old_std + old_mean
 
 
-@contextmanager
-def _capture(
-    module: nn.Module,
-    captured: dict[str, Tensor],
-    name: str,
-    extract: Callable[[tuple[Tensor, ...], tuple[Tensor, ...]], Tensor],
-) -> Iterator[None]:
-    """Store `extract(inputs, outputs)` in `captured[name]` on every forward pass of `module`."""
-
-    def hook(_: nn.Module, inputs: tuple[Tensor, ...], outputs: tuple[Tensor, ...]) -> None:
-        captured[name] = extract(inputs, outputs)
-
-    handle = module.register_forward_hook(hook)
-    try:
-        yield
-    finally:
-        handle.remove()
+@torch.no_grad()
+def _restore_rates(model: SpikingLM, tokens: Tensor) -> None:
+    """Scale each population's thresholds by the factor at which it fires at its target rate, found by bisection."""
+    for name, population in model.graph.populations.items():
+        threshold = model.get_parameter(f"{name}.threshold")
+        original = threshold.clone()
+        low = 1 / MAX_THRESHOLD_FACTOR
+        high = MAX_THRESHOLD_FACTOR
+        for _ in range(BISECTION_STEPS):
+            factor = math.sqrt(low * high)
+            threshold.copy_(torch.where(original > 0, original * factor, original / factor))
+            if measure_spike_rates(model, tokens)[name] > population.target_rate:
+                low = factor
+            else:
+                high = factor

@@ -127,7 +127,7 @@ def compute_window_losses(model: AidedTransformer, text: bytes) -> torch.Tensor:
         batch = starts[first : first + WINDOWS_PER_BATCH]
         rows = torch.stack([tokens[start : start + len(padding) + length + 1] for start in batch])
         earlier, window = rows.split([len(padding), length + 1], 1)
-        logits, _ = model(window[:, :-1], ModelState(earlier.T, {}, {}, {}))
+        logits, _ = model(window[:, :-1], ModelState(earlier.T, {}, {}))
         row_losses = F.cross_entropy(logits.transpose(1, 2), window[:, 1:], reduction="none")
         for start, values in reversed([*zip(batch, row_losses, strict=True)]):
             losses[start : start + length] = values

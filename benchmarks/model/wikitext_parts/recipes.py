@@ -10,11 +10,11 @@ from typing import Literal
 
 from benchmarks.model.support.baselines import VOCAB, Shape
 from spikemesh.models import ModelConfig
-from spikemesh.models.burst import COLUMN_DIM, BurstConfig
+from spikemesh.models.config import COLUMN_DIM
 from spikemesh.train import TrainConfig
 
 Kind = Literal["spiking", "aided", "plain"]
-"""A block-sparse spiking model, a transformer with its n-gram tables and copy head, or one without."""
+"""A spiking model, a transformer with its n-gram tables and copy head, or one without."""
 
 BASE_SIZE = 250_000
 """The number of trainable parameters at which recipes are tuned."""
@@ -55,22 +55,19 @@ class Recipe:
         return float((self.size / BASE_SIZE) ** 0.5)
 
     @cached_property
-    def aids(self) -> BurstConfig:
+    def aids(self) -> ModelConfig:
         """A config that has the tables and the copy head. Its other sizes are placeholders."""
         width = round(32 * self.scale)
         rows = max(1, round(self.table_share * self.size / (NUM_TABLES * width)))
-        return BurstConfig(ngram_dim=width, ngram_rows=rows, column_embedding=True)
+        return ModelConfig(ngram_dim=width, ngram_rows=rows, column_embedding=True)
 
     @cached_property
     def spiking_config(self) -> ModelConfig:
         config = self.aids.replace(
             d_model=1024,
-            block_sparse=True,
             density=self.density,
             num_layers=self.num_layers,
             fast_weight_heads=max(1, round(2 * self.scale / self.num_layers)),
-            embedding_density=min(1.0, self.density**0.5),
-            ascii=True,
         )
 
         def count(d_model: int, d_ff: int) -> int:

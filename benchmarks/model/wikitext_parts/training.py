@@ -18,7 +18,6 @@ from benchmarks.model.wikitext_parts.transformer import AidedTransformer
 from spikemesh.files import write_file_atomic
 from spikemesh.models import ModelState, SpikingLM, initialize
 from spikemesh.run.create import CALIBRATION_SEQUENCES
-from spikemesh.snn import prefers_sparse
 from spikemesh.train import AdamW, Text, take_spaced_sequences
 from spikemesh.train.data.corpus import INTERLEAVE_STEPS, sample_tbptt_batch
 from spikemesh.train.step import forward_with_resets
@@ -46,7 +45,7 @@ class Training:
         if recipe.kind == "spiking":
             sample = take_spaced_sequences(text, num_sequences=CALIBRATION_SEQUENCES, seq_len=self.config.seq_len)
             self.model = initialize(recipe.spiking_config, sample, seed=recipe.seed)
-            self._optimizer = AdamW(self.model.to_sparse() if prefers_sparse() else self.model, self.config)
+            self._optimizer = AdamW(self.model, self.config)
         else:
             self.model = AidedTransformer(recipe)
             self._optimizer = self.model.make_optimizer()
@@ -123,5 +122,5 @@ class Training:
 
 def _iter_state_tensors(state: ModelState) -> Iterator[Tensor]:
     yield state.last_tokens
-    for tensors in (state.potentials, state.delay_buffers, state.fast_weights):
+    for tensors in (state.potentials, state.fast_weights):
         yield from (tensors[name] for name in sorted(tensors))

@@ -42,7 +42,7 @@ class AidedTransformer(nn.Module):
         self.copy_head = _make_copy_head(recipe.aids.copy_length) if recipe.kind == "aided" else None
 
     def initial_state(self, batch_size: int) -> ModelState:
-        return ModelState(torch.full((self._history_length, batch_size), -1), {}, {}, {})
+        return ModelState(torch.full((self._history_length, batch_size), -1), {}, {})
 
     def forward(
         self, tokens: Tensor, state: ModelState, caches: Sequence[KVCache] | None = None
@@ -56,7 +56,7 @@ class AidedTransformer(nn.Module):
         logits = self.decoder.decode(x, caches)
         if self.copy_head is not None:
             logits = logits + self.copy_head(context, length).transpose(0, 1)
-        return logits, ModelState(context[length:], {}, {}, {})
+        return logits, ModelState(context[length:], {}, {})
 
     def count_operations(self) -> float:
         """Return the multiply-adds and additions per byte, when generating with a full cache of `SEQ_LEN` tokens.

@@ -5,10 +5,10 @@ from __future__ import annotations
 import argparse
 
 import spikemesh
+from benchmarks.common.datasets import DICTIONARY
 from benchmarks.model.support.baselines import Shape, Transformer
-from benchmarks.model.support.training import DATASETS
 from benchmarks.swarm.support.emulation import Task, TransformerWorker
-from spikemesh.outer import Layout
+from spikemesh.outer import ParameterVector
 from spikemesh.run.attached_model import AttachConfig
 from spikemesh.run.config.presets import load_preset
 from spikemesh.train import Corpus
@@ -19,7 +19,7 @@ def make_task(num_steps: int) -> Task:
     sync_every = AttachConfig().sync_every
     overrides = {"train.inner_steps": sync_every, "train.num_rounds": -(-num_steps // sync_every)}
     _, train_config, outer_config = load_preset("nano", overrides)
-    return Task(Transformer(Shape(), seed=0), Corpus.load(DATASETS["dictionary"]), train_config, outer_config)
+    return Task(Transformer(Shape(), seed=0), Corpus.load(DICTIONARY), train_config, outer_config)
 
 
 def main() -> None:
@@ -31,10 +31,9 @@ def main() -> None:
     task = make_task(args.steps)
     worker = task.make_worker(task.corpus.get_shard(*args.shard), args.shard[0], task.train_config)
     assert isinstance(worker, TransformerWorker)
-    model = worker.trainable.model
-    with spikemesh.attach(model, worker.trainable.optimizer, args.run):
+    with spikemesh.attach(worker.model, worker.optimizer, args.run):
         worker.train(args.steps, 0.0)
-    print(f"held-out loss {task.compute_loss(Layout.from_model(model).flatten(model)):.4f}")
+    print(f"held-out loss {task.compute_loss(ParameterVector(worker.model)[:]):.4f}")
 
 
 if __name__ == "__main__":

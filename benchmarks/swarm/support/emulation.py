@@ -21,11 +21,10 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from benchmarks.model.support.baselines import Shape, Transformer
-from benchmarks.model.support.training import build_baseline
 from spikemesh.codec import WEIGHT_ONE, decode_delta, encode_delta, select_top_k
-from spikemesh.models import SpikingLM, to_flat_tensors
+from spikemesh.models import SpikingLM
 from spikemesh.node.participation import Activity, estimate_participation
-from spikemesh.outer import Layout, OuterConfig, OuterOptimizer, Update
+from spikemesh.outer import OuterConfig, OuterOptimizer, ParameterVector, Update
 from spikemesh.outer.step import compress
 from spikemesh.train import Corpus, Text, TrainConfig, Trainer, held_out_loss, sample_batch, take_eval_sequences
 from spikemesh.train.device import DevicePlan
@@ -42,6 +41,7 @@ TRANSFORMER_LR = 6e-3
 class Worker(Protocol):
     """The part of `Trainer` that the emulation uses."""
 
+    model: nn.Module
     outer_optimizer: OuterOptimizer
 
     def train(self, num_steps: int, progress: float) -> None: ...
@@ -54,7 +54,13 @@ class TransformerWorker:
     def __init__(self, model: Transformer, config: TrainConfig, outer: OuterConfig, text: Text, seed: int) -> None:
         self.outer_optimizer = OuterOptimizer(model, outer)
         self.compute_update = self.outer_optimizer.compute_update
-        self.trainable, self._config = build_baseline(model, TRANSFORMER_LR, config.beta2), config
+        self.model = model
+        groups = [
+            {"params": [values for values in model.parameters() if values.ndim == 2], "weight_decay": 0.1},
+            {"params": [values for values in model.parameters() if values.ndim != 2], "weight_decay": 0.0},
+        ]
+        self.optimizer = torch.optim.AdamW(groups, lr=TRANSFORMER_LR, betas=(0.9, config.beta2))
+        self._config = config
         self._batches = (
             sample_batch(text, seed=seed, step=step, batch_size=config.batch_size, seq_len=config.seq_len)
             for step in range(config.num_steps)
@@ -62,8 +68,19 @@ class TransformerWorker:
 
     def train(self, num_steps: int, progress: float) -> None:
         for index in range(num_steps):
-            loss = _compute_transformer_loss(self.trainable.model, next(self._batches))
-            self.trainable.step(loss, progress + index / self._config.num_steps)
+            self._step(progress + index / self._config.num_steps)
+
+    def _step(self, progress: float) -> None:
+        """Take one step, with linear warmup and cosine decay."""
+        warmup = min(1.0, progress / 0.05 + 1e-3)
+        cosine = 0.5 * (1 + math.cos(math.pi * progress))
+        for group in self.optimizer.param_groups:
+            group["lr"] = TRANSFORMER_LR * warmup * (0.02 + 0.98 * cosine)
+        loss = _compute_transformer_loss(self.model, next(self._batches))
+        self.optimizer.zero_grad()
+        loss.backward()  # type: ignore[no-untyped-call]
+        nn.utils.clip_grad_norm_(self.model.parameters(), 1.0)
+        self.optimizer.step()
 
 
 def _compute_transformer_loss(model: nn.Module, sequences: npt.NDArray[np.int64]) -> Tensor:
@@ -90,12 +107,13 @@ class Task:
         if isinstance(self.model, Transformer):
             model = Transformer(Shape(), seed=self.seed)
             return TransformerWorker(model, config, self.outer_config, text, seed)
-        plan, tensors = DevicePlan(micro_batch=min(config.batch_size, MAX_MICRO_BATCH)), to_flat_tensors(self.model)
-        return Trainer(self.model.config, config, self.outer_config, tensors, text, seed=seed, plan=plan)
+        plan = DevicePlan(micro_batch=min(config.batch_size, MAX_MICRO_BATCH))
+        theta = ParameterVector(self.model)[:]
+        return Trainer(self.model.config, config, self.outer_config, theta, text, seed=seed, plan=plan)
 
     def compute_loss(self, theta: Floats) -> float:
         """Return the held-out loss of the parameters `theta` [A], in nats per byte."""
-        Layout.from_model(self.model).unflatten_(self.model, theta)
+        ParameterVector(self.model).copy_(theta)
         if isinstance(self.model, SpikingLM):
             return held_out_loss(self.model, self.corpus)
         rows = take_eval_sequences(self.corpus.held_out_text, num_bytes=EVAL_BYTES, seq_len=self.train_config.seq_len)
@@ -208,7 +226,7 @@ def run_centralized(task: Task, num_volunteers: int) -> Floats:
     config = task.train_config.replace(batch_size=task.train_config.batch_size * num_volunteers, swarm_beta1=0.0)
     worker = task.make_worker(task.corpus.train_text, 0, config)
     worker.train(config.num_steps, 0.0)
-    return worker.outer_optimizer.layout.flatten(worker.outer_optimizer.model)
+    return ParameterVector(worker.model)[:]
 
 
 def _iter_local_updates(workers: Sequence[Worker], config: TrainConfig, theta: Floats) -> Iterator[list[Floats]]:
@@ -217,8 +235,7 @@ def _iter_local_updates(workers: Sequence[Worker], config: TrainConfig, theta: F
         for worker in workers:
             worker.outer_optimizer.reset(theta)
             worker.train(config.inner_steps, index / config.num_rounds)
-        optimizers = [worker.outer_optimizer for worker in workers]
-        yield [optimizer.layout.flatten(optimizer.model) - theta for optimizer in optimizers]
+        yield [ParameterVector(worker.model)[:] - theta for worker in workers]
 
 
 def run_diloco(workers: Sequence[Worker], config: TrainConfig, outer_lr: float, momentum: float) -> Snapshot:

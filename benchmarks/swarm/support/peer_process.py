@@ -84,7 +84,6 @@ def create_vector_run(folder: Path, num_values: int) -> None:
             admin=admin.id,
             founder=identity.id,
             default_invite=invite.id,
-            family="none",
             model={},
             train={},
             outer={},

@@ -17,9 +17,9 @@ from unittest import mock
 import torch
 
 from benchmarks.common.cache import Rerun, load_or_measure
+from benchmarks.common.datasets import DICTIONARY
 from benchmarks.model.support.baselines import Shape, Transformer
 from benchmarks.model.support.processes import LOCAL, create_run, wait_until
-from benchmarks.model.support.training import DATASETS
 from benchmarks.swarm.support import emulation
 from benchmarks.swarm.support.emulation import Floats, Task
 from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converged
@@ -73,7 +73,9 @@ class Run:
     def describe(self) -> dict[str, Any]:
         """Return everything that the result depends on, for use as a cache key."""
         config, train_config, _ = load_preset(PRESET, self.overrides)
-        inputs = asdict(self) | {"topk": str(self.topk), "config": config.to_dict(), "train": train_config.to_dict()}
+        inputs = asdict(self) | {"topk": str(self.topk), "train": train_config.to_dict()}
+        if self.model == "nano":
+            inputs["config"] = config.to_dict()
         if self.method not in ("centralized", "diloco", "sparseloco"):
             inputs["outer"] = {
                 "weight": step.compute_contribution_weight(float(self.topk), self.volunteers),
@@ -90,9 +92,9 @@ def measure(run: Run, rerun: Rerun = None) -> Mapping[str, Any]:
 
 @cache
 def _load_corpus() -> Corpus:
-    if not DATASETS["dictionary"].exists():
+    if not DICTIONARY.exists():
         sys.exit(f"{DATASETS['dictionary']} is missing. Install it with: apt-get install dict-gcide")
-    return Corpus.load(DATASETS["dictionary"])
+    return Corpus.load(DICTIONARY)
 
 
 def _train(run: Run) -> dict[str, Any]:
@@ -127,7 +129,7 @@ def _emulate(run: Run, task: Task) -> tuple[Floats, int]:
 
 def _train_processes(run: Run) -> tuple[Floats, int]:
     """Train with `spikemesh join` processes that exchange updates over QUIC. All start their first round together."""
-    data = str(DATASETS["dictionary"])
+    data = str(DICTIONARY)
     with tempfile.TemporaryDirectory() as root:
         folders = [RunFolder(Path(root) / f"volunteer{index}") for index in range(run.volunteers)]
         create_run(folders[0].path, PRESET, run.overrides, "--data", data)
