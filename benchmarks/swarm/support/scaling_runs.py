@@ -93,7 +93,7 @@ def measure(run: Run, rerun: Rerun = None) -> Mapping[str, Any]:
 @cache
 def _load_corpus() -> Corpus:
     if not DICTIONARY.exists():
-        sys.exit(f"{DATASETS['dictionary']} is missing. Install it with: apt-get install dict-gcide")
+        sys.exit(f"{DICTIONARY} is missing. Install it with: apt-get install dict-gcide")
     return Corpus.load(DICTIONARY)
 
 
