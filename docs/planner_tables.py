@@ -54,10 +54,10 @@ def render_saturation() -> str:
 
 
 def render_settings() -> str:
-    small = load_preset("small")
-    short = {"train.inner_steps": small.train.inner_steps, "train.batch_size": small.train.batch_size}
-    dense = {"outer.topk_fraction": small.outer.topk_fraction}
-    settings = {"`10b`": {}, "Updates of `small`": dense, "Rounds of `small`": short, "Both": short | dense}
+    base = load_preset("base")
+    short = {"train.inner_steps": base.train.inner_steps, "train.batch_size": base.train.batch_size}
+    dense = {"outer.topk_fraction": base.outer.topk_fraction}
+    settings = {"`10b`": {}, "Updates of `base`": dense, "Rounds of `base`": short, "Both": short | dense}
     return _format_plans("settings", {name: _plan(overrides) for name, overrides in settings.items()})
 
 

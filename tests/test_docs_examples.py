@@ -55,10 +55,7 @@ def check_spikemesh_call(arguments: list[str]) -> Iterator[str]:
     if assignments := [value for flag, value in pairwise(arguments) if flag == "--set"]:
         preset = dict(pairwise(arguments)).get("--preset", DEFAULT_PRESET)
         try:
-            overrides = parse_overrides(assignments)
-            if overrides.get("model.family") == "plain":  # The reader adds this family in docs/how-to/extend.md.
-                del overrides["model.family"]
-            load_preset(DEFAULT_PRESET if preset.endswith(".toml") else preset, overrides)
+            load_preset(DEFAULT_PRESET if preset.endswith(".toml") else preset, parse_overrides(assignments))
         except ValueError as error:
             yield str(error)
 

@@ -32,7 +32,6 @@ VOLUNTEERS = "swarm_scaling.volunteers"
 TRANSFORMER = "swarm_scaling.transformer:transformer"
 SETS = "{avx2,avx512}"
 FUZZ = "fuzz.{delta,record,manifest,page,message,ticket,genesis,safetensors}"
-RECALL = "800.{nano,nano_no_copy_head,transformer.0.004}"
 
 # Each table row's label, with the pattern and format of its cells. One further cell, if present, is the target.
 ROWS = {
@@ -103,11 +102,8 @@ ROWS = {
     ),
     "Accumulating a top-1/4 update, against a memory copy": (f"accumulate.{SETS}:accumulate.top25", ".2f"),
     "Accumulating a top-1/64 update, against a memory copy": (f"accumulate.{SETS}:accumulate.top1_64", ".2f"),
-    "One projection in fp32, forward and backward": ("billion.speed:projection.fp32.ratio", ".1f"),
-    "One projection in bf16, against masks in fp32": ("billion.speed:projection.bf16.ratio", ".1f"),
-    "Whole training step in fp32": ("billion.speed:step.fp32.ratio", ".1f"),
-    "Whole training step in bf16, against masks in fp32": ("billion.speed:step.bf16.ratio", ".1f"),
-    "Generation in int8": ("billion.speed:generation.int8.ratio", ".1f"),
+    "One projection, forward and backward, for 4 x 256 bytes (ms)": ("billion.speed:projection.{fp32,bf16}", ",.0f"),
+    "Whole training step of 4 x 256 bytes (ms)": ("billion.speed:step.{fp32,bf16}", ",.0f"),
     "Estimated GPU memory at 8 x 512 bytes (MB)": ("billion.device:memory", "MB"),
     "The same with activation checkpointing (MB)": ("billion.device:memory.checkpointing", "MB"),
     "Peak private memory of a CPU volunteer (MB)": ("ten_billion.1b:memory", "MB"),
@@ -137,11 +133,6 @@ ROWS = {
     "The same with all learning rates doubled": ("depth:seven_layers.exponent_1.lr_0.07", "bpb"),
     "One layer": ("depth:one_layer.lr_0.035", "bpb"),
     "One layer with all learning rates doubled": ("depth:one_layer.lr_0.07", "bpb"),
-    "One layer with random masks": ("depth:random_masks", "bpb"),
-    "Recall 16 key-value pairs in 512 bytes": (f"associative_recall:recall.{RECALL}.16.512", "%"),
-    "Recall 64 key-value pairs in 2,048 bytes": (f"associative_recall:recall.{RECALL}.64.2048", "%"),
-    "Copy 64 bytes": (f"associative_recall:copying.{RECALL}.64", "%"),
-    "Copy 2,048 bytes": (f"associative_recall:copying.{RECALL}.2048", "%"),
 }
 
 # Phrases in the page's prose, with the pattern and format of their figures.
@@ -178,11 +169,7 @@ PHRASES = {
     "matrix products take {} % of a step": ("billion.speed:profile.aten::bmm", "%"),
     "held-out text fell from {} to {} bpb": ("ten_billion.model:loss.{before,after}", ".2f"),
     "Its largest error is {} %": ("ten_billion.planner:10b.memory.estimate_error", "%"),
-    "{} bpb with 32-bit moments and {} bpb with 8-bit": ("adam_moments:loss.{32,8}.seed1", "bpb"),
-    "A step takes {} times as long on a CPU": ("adam_moments:step_time", ".2f"),
-    "The moments take {} bytes per parameter": ("adam_moments:size", ".1f"),
     "end {} bpb behind one layer": ("depth:gap.depth", "bpb"),
-    "blocks are {} bpb behind random masks": ("depth:gap.blocks", "bpb"),
     "needs {} % of the operations": ("wikitext:ratio.1M.operations", "%"),
     "its loss is {} times as high, which": ("wikitext:ratio.1M.loss", ".3f"),
     "with aids runs at {} bytes/s": ("wikitext:aided.1M.generation_bound", ",.0f"),

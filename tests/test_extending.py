@@ -103,28 +103,6 @@ def test_examples_pass_lint_and_import_rules(project: Project) -> None:
     project.run_pytest("tests/test_architecture.py", "-k", "imports or cycle")
 
 
-TRAIN_TWO_MODELS = """
-import spikemesh
-overrides = {"model.family": "plain", "model.d_model": 64}
-for name in ("a", "b"):
-    run = spikemesh.create(name, overrides=overrides, preset="family.toml", rounds=2)
-    with spikemesh.join(run, bind="127.0.0.1:0", threads=1, seed=ord(name)) as node:
-        node.wait()
-"""
-
-
-def test_model_family_trains_merges_generates_and_exports(project: Project, tmp_path: Path) -> None:
-    (project.path / "family.toml").write_text("[train]\nbatch_size = 2\nseq_len = 16\ninner_steps = 2\n")
-    project.run_python("-c", TRAIN_TWO_MODELS)
-    merged = tmp_path / "merged.safetensors"
-    for name in "ab":
-        project.run_cli("export", name, "-o", tmp_path / f"{name}.safetensors")
-    project.run_cli("merge", tmp_path / "a.safetensors", tmp_path / "b.safetensors", "-o", merged)
-    for options in ([], ["--quantize", "int4"]):
-        text = project.run_cli("generate", merged, *options)
-        assert text.startswith("def ") and len(text) > 100
-
-
 def test_nodes_converge_through_the_sync_backend_alone(project: Project, tmp_path: Path) -> None:
     spec = importlib.util.spec_from_file_location("spool", project.path / "src/spikemesh/node/backends/spool.py")
     assert spec is not None and spec.loader is not None
