@@ -55,7 +55,7 @@ LAYERS: Mapping[str, Layer] = {
     "snn": _layer("neurons and layers do not depend on any model", "kernels", "numpy torch triton"),
     "outer": _layer(
         "the outer optimizer does not depend on any model",
-        "config coordinates crdt codec files snn",
+        "config coordinates crdt codec files",
         "numpy torch msgspec",
     ),
     "models": _layer(
@@ -105,7 +105,7 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "demo": _layer(
         "the demo orchestrates runs and parses no arguments",
-        "codec files store models inference train node run display dashboard",
+        "coordinates codec files store models inference train node run display dashboard",
         "torch numpy msgspec rich",
     ),
     "cli": _layer(

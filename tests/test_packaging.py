@@ -20,7 +20,7 @@ from packaging.requirements import Requirement
 from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from spikemesh.cli import SUBCOMMANDS
 from spikemesh.kernels import native
-from spikemesh.models import ClassicConfig, SpikingLM
+from spikemesh.models import ModelConfig, SpikingLM
 from tests.checkpoint.adapter_folders import write_adapter, write_base
 from tests.checkpoint.files import f32, write_safetensors
 from tests.hang import HANG_S
@@ -138,7 +138,7 @@ def test_merging_inference_and_help_need_no_other_packages(inputs: list[Path], t
     for number in range(2):
         write_adapter(tmp_path / f"lora{number}", seed=number)
     out, adapted, loras = tmp_path / "out.safetensors", tmp_path / "adapted.safetensors", sorted(tmp_path.glob("lora?"))
-    model = SpikingLM(ClassicConfig(d_model=8, d_ff=8)).save_pretrained(tmp_path / "model")
+    model = SpikingLM(ModelConfig(d_model=32, d_ff=8)).save_pretrained(tmp_path / "model")
     commands = [
         *([name, "--help"] for name in SUBCOMMANDS),
         ["merge", *inputs, "-o", out],

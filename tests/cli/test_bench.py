@@ -17,7 +17,6 @@ PRESET = """
 [model]
 d_model = 64
 d_ff = 128
-block_sparse = true
 density = 0.25
 [train]
 batch_size = 4

@@ -6,12 +6,14 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 
 from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
-from spikemesh.models import build_model_metadata, to_dense_tensors
+from spikemesh.models import build_model_metadata, read_model_file
 from spikemesh.run.model_file import load_model_file
 from tests.cli.conftest import Run
 from tests.cli.test_model_files import CONFIG, parents
+from tests.support.dense_model import to_dense_model
 
 assert parents  # A fixture, imported for pytest.
 
@@ -21,7 +23,7 @@ FIXED = {"readout.bias": np.linspace(-1, 1, 256, dtype=np.float32)}
 @pytest.fixture
 def source(parents: list[Path], tmp_path: Path) -> Path:
     path = tmp_path / "source.safetensors"
-    path.write_bytes(write_tensors(to_dense_tensors(load_model_file(parents[0])) | FIXED, build_model_metadata(CONFIG)))
+    path.write_bytes(write_tensors(read_model_file(parents[0]).to_dense() | FIXED, build_model_metadata(CONFIG)))
     return path
 
 
@@ -37,6 +39,18 @@ def test_safetensors(run: Run, source: Path, tmp_path: Path) -> None:
     assert tensors.keys() == expected.keys()
     assert all(np.array_equal(tensors[name], expected[name]) for name in expected)
     assert run("generate", out, "--length", "3")[0] == 0
+
+
+def test_dense_export_round_trips(run: Run, parents: list[Path], tmp_path: Path) -> None:
+    dense, compact = tmp_path / "dense.safetensors", tmp_path / "compact.safetensors"
+    assert run("export", parents[0], "-o", dense, "--dense")[0] == 0
+    tensors = read_tensor_file(dense.read_bytes())
+    assert {name: values.shape for name, values in tensors.items()} == CONFIG.graph.tensor_shapes
+    tokens = torch.tensor([[*b"def area(width, height):"]])
+    logits, _ = to_dense_model(CONFIG, tensors).double()(tokens)
+    torch.testing.assert_close(logits, load_model_file(parents[0]).double()(tokens)[0])
+    assert run("export", dense, "-o", compact)[0] == 0
+    assert compact.read_bytes() == parents[0].read_bytes()
 
 
 def test_quantized_file_is_not_quantized_again(run: Run, source: Path, tmp_path: Path) -> None:

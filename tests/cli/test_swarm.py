@@ -13,19 +13,15 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 from spikemesh import join
-from spikemesh.codec import read_tensor_file
 from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converged
 from spikemesh.errors import StoreBusy
-from spikemesh.models import FAMILIES
 from spikemesh.node import Identity
 from spikemesh.node.storage import HEAD_KEY
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records
-from spikemesh.run.model_file import read_model
 from spikemesh.store import Store
 from tests import hang
 from tests.cli.conftest import Run
@@ -95,20 +91,6 @@ def test_models_are_identical_after_kill_and_late_join(finished_run: Path) -> No
 def test_honest_volunteers_withhold_nothing(finished_run: Path) -> None:
     logs = [path.read_text() for path in finished_run.glob("*/events.jsonl")]
     assert len(logs) == 4 and not any("withheld" in log for log in logs)
-
-
-def test_masked_weights_are_exactly_zero_through_training_merging_and_export(finished_run: Path) -> None:
-    run = RunFolder(finished_run / "node-0")
-    genesis = run.read_genesis()
-    with Store.open(run.path, create=False) as store:
-        start = read_tensor_file(store.blobs.get(genesis.init_hash))
-    model = read_model(run.path).to_dense()
-    masked = [spec for spec in genesis.tensors if spec.masked]
-    assert masked
-    for spec in masked:
-        bits = np.unpackbits(start[f"mask.{spec.name}"])[: model[spec.name].size].reshape(spec.shape).astype(bool)
-        assert bits.sum() == spec.num_coordinates < bits.size
-        assert not model[spec.name][~bits].any()
 
 
 def test_status_and_generate_print_text_and_json(finished_run: Path, tmp_path: Path, run: Run) -> None:
@@ -236,10 +218,9 @@ def test_corrupt_store_is_reported(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("family", FAMILIES)
-def test_demo_stops_cleanly_resumes_and_compares(tmp_path: Path, text: Path, family: str) -> None:
+def test_demo_stops_cleanly_resumes_and_compares(tmp_path: Path, text: Path) -> None:
     preset = tmp_path / "preset.toml"
-    overrides = ("--set", f"model.family={family}", "--set", "train.num_rounds=20")
+    overrides = ("--set", "train.num_rounds=20")
     preset.write_text(spikemesh("init", "--show", "tiny", *overrides).stdout)
     command = [sys.executable, "-m", "spikemesh", "demo", "--preset", str(preset), "--data", str(text), "--folder"]
     process = subprocess.Popen([*command, str(tmp_path / "demo")], stdout=subprocess.PIPE, text=True)
@@ -260,7 +241,7 @@ def test_demo_stops_cleanly_resumes_and_compares(tmp_path: Path, text: Path, fam
     assert "http://" not in again.stdout and f"spikemesh dashboard {first.path}" in again.stdout
     report = json.loads((tmp_path / "demo" / "report.json").read_text())
     volunteers = report["volunteers"]
-    assert len(volunteers) == 5 and first.read_genesis().family == family and report["baselines"] is None
+    assert len(volunteers) == 5 and report["baselines"] is None
     assert {volunteer["digest"] for volunteer in volunteers} == {read_merged_weights(first.path).digest.hex()}
     assert {record.body.name for record in read_records(first.path)} <= {volunteer["name"] for volunteer in volunteers}
     assert "Held-out loss" in (tmp_path / "demo" / "report.html").read_text()

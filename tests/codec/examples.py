@@ -58,7 +58,6 @@ GENESIS = Genesis(
     founder=AUTHOR,
     default_invite=INVITE,
     guest_slots=2,
-    family="classic",
     model={"width": 64, "leak": 0.5, "hard_reset": True, "neuron": "lif"},
     train={"lr": 0.001},
     outer={},

@@ -161,7 +161,6 @@ def test_genesis_round_trip(data: st.DataObject) -> None:
         admin=ADMIN,
         founder=AUTHOR,
         default_invite=INVITE,
-        family="classic",
         model=data.draw(configs),
         train=data.draw(configs),
         outer=data.draw(configs),

@@ -1,7 +1,7 @@
 """Test the generic kernels on ARM (as on a Raspberry Pi or a Mac) by cross-compiling them and running them in qemu.
 
-Merging, deltas, events, products with spikes and input currents must be bit-identical to the host. Potentials,
-gradients and products with floats must match within the tolerance of the other tests.
+Merging, deltas, events and input currents must be bit-identical to the host. Potentials and gradients must match
+within the tolerance of the other tests.
 """
 
 from __future__ import annotations
@@ -19,8 +19,7 @@ pytestmark = pytest.mark.long
 
 SET = "generic"
 LIF = [f"lif_{way}_{layout}_major" for way in ("backward", "forward") for layout in ("feature", "time")]
-NOT_EXACT = ("correlate", "correlate_spikes", "currents_backward", *LIF, "multiply")
-NOT_EXACT += ("multiply_transposed",)
+NOT_EXACT = ("currents_backward", *LIF)
 
 
 def test_arm_has_the_same_kernels() -> None:

@@ -23,10 +23,6 @@ MEASURED: dict[str, tuple[float, float]] = {
     "combine_sign_bf16": (10.171, 31.171),
     "combine_sum_f16": (5.713, 27.921),
     "combine_trimmed_f32": (11.403, 30.253),
-    "correlate": (0.358, 1.313),
-    "correlate_spikes@0.05": (0.366, 1.342),
-    "correlate_spikes@0.10": (0.366, 1.342),
-    "correlate_spikes@0.23": (0.366, 1.342),
     "currents_backward": (13.332, 16.684),
     "currents_forward": (6.138, 8.702),
     "decode_sections": (14.844, 31.809),
@@ -38,12 +34,6 @@ MEASURED: dict[str, tuple[float, float]] = {
     "lif_backward_time_major": (3.597, 9.313),
     "lif_forward_feature_major": (4.369, 6.494),
     "lif_forward_time_major": (1.847, 4.476),
-    "multiply": (0.298, 1.152),
-    "multiply_spikes@0.05": (0.338, 1.255),
-    "multiply_spikes@0.10": (0.338, 1.255),
-    "multiply_spikes@0.23": (0.338, 1.255),
-    "multiply_transposed": (0.311, 1.170),
-    "pack_spikes": (2.396, 5.646),
     "pull_bursts": (52341, 109475),
     "pull_float": (26792, 63751),
     "pull_int4": (29021, 67008),
@@ -61,8 +51,7 @@ MEASURED: dict[str, tuple[float, float]] = {
 }
 """Instructions per unit of work as (AVX2, generic), measured with GCC 12.2. The units are:
 
-- multiply, correlate: one synapse and token
-- lif, pack_spikes, currents: one neuron (or channel) and token
+- lif, currents: one neuron (or channel) and token
 - fast_weights: one head and token
 - push, pull: one token of one sequence, with 128 channels, 512 hidden neurons and 7% density; the `bursts` cases also
   include n-grams and the copy head, and so do the `blocks` cases, which have 8 groups

@@ -1,4 +1,4 @@
-"""Fixtures that provide a small initialized model of each family."""
+"""Fixtures that provide two small initialized models: one with every component, and a pure LIF network."""
 
 from __future__ import annotations
 
@@ -10,25 +10,16 @@ import numpy.typing as npt
 import pytest
 import torch
 
-from spikemesh.models import ClassicConfig, ModelConfig, SpikingLM, initialize
-from spikemesh.models.burst import BurstConfig
+from spikemesh.models import ModelConfig, SpikingLM, initialize
 
-CONFIGS: dict[str, ModelConfig] = {
-    "classic": ClassicConfig(d_model=48, d_ff=64, num_layers=2, density=0.25),
-    "burst": BurstConfig(
-        d_model=48,
-        d_ff=64,
-        num_layers=2,
-        num_axon_delays=4,
-        density=0.25,
-        ascii=True,
-        ngram_rows=64,
-        ngram_dim=16,
-        column_embedding=True,
-        fast_weight_heads=2,
-    ),
-}
-BLOCK_CONFIG = CONFIGS["burst"].replace(block_sparse=True, ascii=False)
+FULL_CONFIG = ModelConfig(
+    d_model=48, d_ff=64, num_layers=2, ngram_rows=64, ngram_dim=16, column_embedding=True, fast_weight_heads=2
+)
+LIF_CONFIG = ModelConfig(
+    d_model=48, d_ff=64, num_layers=2, bursts=False, ngram_order=1, word_embedding=False, copy_length=0
+)
+"""Binary spikes, and no tables, fast weights or copy head."""
+CONFIGS = {"full": FULL_CONFIG, "lif": LIF_CONFIG}
 
 
 @pytest.fixture(scope="session", params=CONFIGS)

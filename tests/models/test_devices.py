@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from spikemesh.models import ModelConfig, SpikingLM
-from spikemesh.snn import LIF, MaskedLinear, lif
+from spikemesh.snn import LIF, BlockSparseLinear, lif
 from spikemesh.snn.functional import leaky_integral
 from spikemesh.train.step import next_byte_loss
 
@@ -33,14 +33,14 @@ def test_autocast_uses_bfloat16_only_for_projections(model: SpikingLM, tokens: n
         output = outputs if isinstance(outputs, torch.Tensor) else outputs[1]  # type: ignore[index]
         dtypes.setdefault(type(module), set()).add(output.dtype)
 
-    handles = [m.register_forward_hook(record_dtype) for m in model.modules() if isinstance(m, LIF | MaskedLinear)]
+    handles = [m.register_forward_hook(record_dtype) for m in model.modules() if isinstance(m, LIF | BlockSparseLinear)]
     with torch.autocast("cpu", torch.bfloat16):
         loss = next_byte_loss(model, sequences)
         logits, state = model(sequences)
     for handle in handles:
         handle.remove()
     loss.backward()  # type: ignore[no-untyped-call]
-    assert dtypes == {LIF: {torch.float32}, MaskedLinear: {torch.bfloat16}}
+    assert dtypes == {LIF: {torch.float32}, BlockSparseLinear: {torch.bfloat16}}
     assert logits.dtype == state.potentials["output"].dtype == torch.float32
     gradient = torch.cat([values.grad.flatten() for values in model.parameters() if values.grad is not None])
     model.zero_grad()
@@ -54,5 +54,5 @@ def test_autocast_uses_bfloat16_only_for_projections(model: SpikingLM, tokens: n
 def test_initial_state_is_on_model_device(config: ModelConfig) -> None:
     """The meta device substitutes for a GPU."""
     state = SpikingLM(config).to("meta").initial_state(3)
-    tensors = [state.last_tokens, *state.potentials.values(), *state.delay_buffers.values()]
+    tensors = [state.last_tokens, *state.potentials.values(), *state.fast_weights.values()]
     assert {values.device.type for values in tensors} == {"meta"}

@@ -19,20 +19,17 @@ from spikemesh.errors import CheckpointError, InvalidData, SpikemeshError, Store
 from spikemesh.files import capacity
 from spikemesh.files.safetensors_header import HEADER_LENGTH, WEIGHT_FORMAT_KEY
 from spikemesh.models import (
-    ClassicConfig,
     ModelConfig,
     ModelWeights,
     SpikingLM,
     build_model_metadata,
     read_model_file,
-    to_dense_tensors,
     write_model_file,
 )
 from spikemesh.models import weights as weights_module
-from tests.models.conftest import BLOCK_CONFIG, CONFIGS
+from tests.models.conftest import FULL_CONFIG
 
 TOKENS = torch.tensor([[*b"def area(width, height):"]])
-each_config = pytest.mark.parametrize("config", [CONFIGS["burst"], BLOCK_CONFIG], ids=["masked", "blocks"])
 
 
 def make_weights(config: ModelConfig, seed: int = 0) -> ModelWeights:
@@ -40,15 +37,14 @@ def make_weights(config: ModelConfig, seed: int = 0) -> ModelWeights:
     return ModelWeights.from_flat(config, theta)
 
 
-def make_model(config: ModelConfig, *, sparse: bool = False) -> SpikingLM:
-    return SpikingLM.from_weights(make_weights(config), sparse=sparse)
+def make_model(config: ModelConfig) -> SpikingLM:
+    return SpikingLM.from_weights(make_weights(config))
 
 
 def assert_same_weights(first: SpikingLM, second: SpikingLM) -> None:
-    np.testing.assert_equal(to_dense_tensors(first), to_dense_tensors(second))
+    np.testing.assert_equal(first.to_weights().to_dense(), second.to_weights().to_dense())
 
 
-@each_config
 def test_saved_model_loads_trains_and_saves_onto_its_own_file(config: ModelConfig, tmp_path: Path) -> None:
     model = make_model(config)
     path = model.save_pretrained(tmp_path / "new" / "folder")
@@ -59,7 +55,7 @@ def test_saved_model_loads_trains_and_saves_onto_its_own_file(config: ModelConfi
     loaded(TOKENS)[0].square().mean().backward()
     torch.optim.SGD(loaded.parameters(), 0.1).step()
     loaded.save_pretrained(path)
-    assert_same_weights(SpikingLM.from_pretrained(path, sparse=True), loaded)
+    assert_same_weights(SpikingLM.from_pretrained(path), loaded)
     assert_same_weights(SpikingLM.from_weights(mapped), model)
     assert not torch.equal(loaded(TOKENS)[0], model(TOKENS)[0])
     with torch.no_grad():
@@ -70,7 +66,6 @@ def test_saved_model_loads_trains_and_saves_onto_its_own_file(config: ModelConfi
         SpikingLM.from_pretrained(tmp_path)
 
 
-@each_config
 @pytest.mark.parametrize(("quantize", "tolerance"), [("int8", 0.01), ("int4", 0.2)])
 def test_quantized_file(config: ModelConfig, quantize: Any, tolerance: float, tmp_path: Path) -> None:
     path = make_model(config).save_pretrained(tmp_path, quantize=quantize)
@@ -85,74 +80,71 @@ def test_quantized_file(config: ModelConfig, quantize: Any, tolerance: float, tm
         loaded.load_state_dict(load_file(path))
 
 
-@each_config
-@pytest.mark.parametrize("sparse", [False, True])
 def test_load_state_dict_accepts_every_form(
-    config: ModelConfig, sparse: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    config: ModelConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(weights_module, "TILE_ELEMENTS", 500)
     model = make_model(config)
     write_model_file(tmp_path / "dense", model.to_weights(), dense=True)
-    assert read_model_file(tmp_path / "dense").is_compact
+    assert read_model_file(tmp_path / "dense").config == config
     files = [load_file(path) for path in (tmp_path / "dense", model.save_pretrained(tmp_path))]
-    for state_dict in (model.state_dict(), make_model(config, sparse=True).state_dict(), *files):
-        parent = copy.deepcopy(torch.nn.ModuleDict({"lm": SpikingLM(config, sparse=sparse)}))
+    for state_dict in (model.state_dict(), *files):
+        parent = copy.deepcopy(torch.nn.ModuleDict({"lm": SpikingLM(config)}))
         parent.load_state_dict({f"lm.{name}": values for name, values in state_dict.items()})
         assert_same_weights(parent["lm"], model)
 
 
-@each_config
-@pytest.mark.parametrize("sparse", [False, True])
-def test_load_state_dict_rejects_other_synapses_and_reports_wrong_keys(config: ModelConfig, sparse: bool) -> None:
-    model, foreign = make_model(config, sparse=sparse), make_model(config.replace(mask_seed=1), sparse=sparse)
-    dense = {name: torch.from_numpy(values) for name, values in to_dense_tensors(foreign).items()}
+def test_load_state_dict_rejects_other_synapses_and_reports_wrong_keys(config: ModelConfig) -> None:
+    model = make_model(config)
+    foreign = make_model(config.replace(shuffle_seed=1))
+    dense = {name: torch.from_numpy(values) for name, values in foreign.to_weights().to_dense().items()}
     for state_dict in (foreign.state_dict(), dense):
-        with pytest.raises(RuntimeError, match="mask_seed"):
+        with pytest.raises(RuntimeError, match="shuffle_seed"):
             model.load_state_dict(state_dict, strict=False)
     assert_same_weights(model, make_model(config))
-    state_dict = make_model(config, sparse=True).state_dict() | {"extra": torch.zeros(1)}
-    del state_dict["mask_seed"], state_dict["head.weight"]
-    assert model.load_state_dict(state_dict, strict=False) == (["mask_seed", "head.weight"], ["extra"])
+    state_dict = make_model(config).state_dict() | {"extra": torch.zeros(1)}
+    del state_dict["shuffle_seed"], state_dict["head.weight"]
+    assert model.load_state_dict(state_dict, strict=False) == (["shuffle_seed", "head.weight"], ["extra"])
     with pytest.raises(RuntimeError, match=r"size mismatch for head\.weight"):
         model.load_state_dict(model.state_dict() | {"head.weight": torch.zeros(3)})
 
 
-@each_config
-def test_unstructured_model_stays_dense(config: ModelConfig, tmp_path: Path) -> None:
-    """The masks of another seed have the config's fan-ins, so nothing but their positions reveals them."""
-    dense = make_weights(config.replace(mask_seed=1)).to_dense()
-    model = SpikingLM.from_weights(ModelWeights.from_dense(config, dense), sparse=True)
+def test_weights_outside_the_blocks_load_with_density_1(config: ModelConfig, tmp_path: Path) -> None:
+    foreign = make_model(config.replace(shuffle_seed=1)).double()
+    dense = foreign.to_weights().to_dense()
+    model = SpikingLM.from_weights(ModelWeights.from_dense(config, dense))
     loaded = SpikingLM.from_pretrained(model.save_pretrained(tmp_path))
-    np.testing.assert_equal(to_dense_tensors(loaded), dense)
-    loaded.load_state_dict(model.state_dict())
-    with pytest.raises(RuntimeError, match="no synapse"):
-        SpikingLM(config, sparse=True).load_state_dict(model.state_dict())
-    with pytest.raises(CheckpointError, match="different masks"):
-        model.save_pretrained(tmp_path, quantize="int8")
+    assert loaded.config == config.replace(density=1.0)
+    assert_same_weights(loaded, foreign)
+    torch.testing.assert_close(loaded.double()(TOKENS)[0], foreign(TOKENS)[0])
+    with pytest.raises(RuntimeError, match="size mismatch"):
+        SpikingLM(config).load_state_dict(model.state_dict())
 
 
 NAME = "blocks.0.w_in.weight"
 DAMAGE: list[Callable[[dict[str, Any], dict[str, str]], object]] = [
     lambda tensors, _: tensors.pop(NAME + ".scale"),
-    lambda tensors, _: tensors.pop("mask_seed"),
+    lambda tensors, _: tensors.pop("shuffle_seed"),
     lambda tensors, _: tensors.update(extra=np.zeros(1, np.float32)),
     lambda tensors, _: tensors.update({NAME: tensors[NAME].reshape(-1)}),
     lambda tensors, _: tensors.update({NAME: tensors[NAME].view(np.uint8)}),
-    lambda tensors, _: tensors["mask_seed"].fill(1),
+    lambda tensors, _: tensors["shuffle_seed"].fill(1),
     lambda tensors, _: tensors[NAME + ".scale"].put(3, np.nan),
     lambda tensors, _: tensors[NAME + ".scale"].put(3, 1e38),
     lambda tensors, _: tensors["delay_mix"].put(3, -np.inf),
     lambda _, metadata: metadata.update({WEIGHT_FORMAT_KEY: "int4"}),
     lambda _, metadata: metadata.update({WEIGHT_FORMAT_KEY: "int2"}),
     lambda _, metadata: metadata.pop(WEIGHT_FORMAT_KEY),
-    lambda _, metadata: metadata.update(build_model_metadata(ClassicConfig(d_model=1 << 14, d_ff=1 << 15))),
+    lambda _, metadata: metadata.update(build_model_metadata(ModelConfig(d_model=1 << 14, d_ff=1 << 15))),
 ]
 
 
-def test_damaged_files_are_rejected_before_any_mask_is_sampled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path = make_model(BLOCK_CONFIG).save_pretrained(tmp_path, quantize="int8")
+def test_damaged_files_are_rejected_before_any_shuffle_is_sampled(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = make_model(FULL_CONFIG).save_pretrained(tmp_path, quantize="int8")
     data = path.read_bytes()
-    monkeypatch.setattr(weights_module, "make_balanced_mask", None)
+    monkeypatch.setattr("spikemesh.snn.connectivity.sample_normals", None)
     for damage in DAMAGE:
         tensors, metadata = read_tensor_file(data), read_metadata(data)
         damage(tensors, metadata)
@@ -181,17 +173,20 @@ def test_small_file_with_huge_matrices_is_mapped_but_not_expanded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "model.safetensors"
-    write_model_file(path, make_weights(ClassicConfig(d_model=1 << 13, d_ff=1 << 15, density=1e-3)))
+    write_model_file(path, make_weights(ModelConfig(d_model=1 << 11, d_ff=1 << 13, density=1 / 32)))
     tracemalloc.start()
     weights = read_model_file(path)
     peak_bytes = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert peak_bytes < path.stat().st_size / 3
-    monkeypatch.setattr(capacity, "available_memory_bytes", lambda: 1 << 30)
-    for expand in (weights.to_dense, lambda: SpikingLM.from_pretrained(path)):
-        with pytest.raises(SpikemeshError, match="of memory"):
-            expand()
-    usage = capacity.shutil.disk_usage(tmp_path)._replace(free=1 << 30)
+    monkeypatch.setattr(capacity, "available_memory_bytes", lambda: 1 << 26)
+    SpikingLM.from_pretrained(path)
+    with pytest.raises(SpikemeshError, match="of memory"):
+        weights.to_dense()
+    monkeypatch.setattr(capacity, "available_memory_bytes", lambda: 1 << 20)
+    with pytest.raises(SpikemeshError, match="of memory"):
+        SpikingLM.from_pretrained(path)
+    usage = capacity.shutil.disk_usage(tmp_path)._replace(free=1 << 26)
     monkeypatch.setattr(capacity.shutil, "disk_usage", lambda _: usage)
     with pytest.raises(StoreFull):
         write_model_file(tmp_path / "dense", weights, dense=True)

@@ -19,10 +19,10 @@ from spikemesh.models.quantization import (
     quantize_tensor,
 )
 from spikemesh.run.config.presets import load_preset
-from tests.models.conftest import BLOCK_CONFIG, CONFIGS
+from tests.models.conftest import CONFIGS, FULL_CONFIG
 
 
-@pytest.mark.parametrize("config", [*CONFIGS.values(), BLOCK_CONFIG.replace(d_ff=68)])
+@pytest.mark.parametrize("config", [*CONFIGS.values(), FULL_CONFIG.replace(d_ff=68)])
 @pytest.mark.parametrize(("weight_format", "tolerance"), [("float", 0), ("int8", 0.01), ("int4", 0.15)])
 def test_tensors_have_the_stored_shapes_and_round_trip(
     config: ModelConfig, weight_format: WeightFormat, tolerance: float

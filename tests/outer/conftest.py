@@ -1,4 +1,4 @@
-"""Reuse the small models of each family as fixtures."""
+"""Reuse the small models as fixtures."""
 
 from tests.models.conftest import config, model, tokens
 

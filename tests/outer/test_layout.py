@@ -4,35 +4,33 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+import torch
+from torch import nn
 
-from spikemesh.models import ModelConfig, SpikingLM, to_dense_tensors
-from spikemesh.outer import Layout
-
-
-def test_layout_is_in_name_order_row_major_and_skips_masked_weights(model: SpikingLM) -> None:
-    layout = Layout.from_model(model)
-    names = [tensor.name for tensor in layout.tensors]
-    assert names == sorted(names) == sorted(name for name, _ in model.named_parameters())
-    expected = []
-    for tensor in layout.tensors:
-        values = model.get_parameter(tensor.name).detach().numpy()
-        assert tensor.shape == values.shape
-        if tensor.masked:
-            values = values[model.get_buffer(tensor.name.replace("weight", "mask")).numpy()]
-        expected.append(values.ravel())
-        assert tensor.num_coordinates == values.size
-    weights = layout.flatten(model)
-    assert weights.dtype == np.float32 and layout.num_coordinates == len(weights)
-    assert np.array_equal(weights, np.concatenate(expected))
+from spikemesh.models import SpikingLM
+from spikemesh.outer import ParameterVector
 
 
-def test_unflatten_inverts_flatten(model: SpikingLM, config: ModelConfig) -> None:
-    layout = Layout.from_model(model)
-    weights = np.random.default_rng(0).standard_normal(layout.num_coordinates).astype(np.float32)
-    layout.unflatten_(model, weights)
-    assert np.array_equal(layout.flatten(model), weights)
-    dense = to_dense_tensors(model)
-    for tensor in layout.tensors:
-        assert np.count_nonzero(dense[tensor.name]) == tensor.num_coordinates
-    with pytest.raises(ValueError):
-        layout.unflatten_(model, weights[:-1])
+def test_vector_is_in_name_order_and_row_major(model: SpikingLM) -> None:
+    vector = ParameterVector(model)
+    parameters = {name: values.detach().numpy().ravel() for name, values in sorted(model.named_parameters())}
+    assert [*vector.spans] == [*parameters]
+    assert vector[:].dtype == np.float32
+    assert np.array_equal(vector[:], np.concatenate([*parameters.values()]))
+    for name, span in vector.spans.items():
+        assert np.array_equal(vector[span], parameters[name])
+
+
+def test_copy_sets_every_parameter(model: SpikingLM) -> None:
+    weights = np.random.default_rng(0).standard_normal(model.graph.num_parameters).astype(np.float32)
+    ParameterVector(model).copy_(weights)
+    assert np.array_equal(ParameterVector(model)[:], weights)
+    with pytest.raises(ValueError, match="coordinates"):
+        ParameterVector(model).copy_(weights[:-1])
+
+
+def test_slice_can_span_tensors_that_are_not_contiguous() -> None:
+    model = nn.ParameterDict({"a": torch.zeros(2, 2).T, "b": torch.zeros(2)})
+    ParameterVector(model)[2:5] = np.float32([1, 2, 3])
+    assert model["a"].tolist() == [[0, 0], [1, 2]]
+    assert model["b"].tolist() == [3, 0]

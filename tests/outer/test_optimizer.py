@@ -20,7 +20,7 @@ from spikemesh.coordinates import CHUNK_COORDINATES, vector
 from spikemesh.errors import UpdateWithheld
 from spikemesh.files import scratch, write_file_atomic
 from spikemesh.node.saved_state import open_state
-from spikemesh.outer import OuterConfig, OuterOptimizer, Update
+from spikemesh.outer import OuterConfig, OuterOptimizer, ParameterVector, Update
 from spikemesh.outer.step import UNSENT_DECAY, compute_momentum
 
 SIZE = 512
@@ -32,11 +32,11 @@ def make_optimizer(topk_fraction: float = 0.25, size: int = SIZE, **options: Any
 
 
 def get_live(optimizer: OuterOptimizer) -> np.ndarray:
-    return optimizer.layout.flatten(optimizer.model)
+    return ParameterVector(optimizer.model)[:]
 
 
 def move(optimizer: OuterOptimizer, change: np.ndarray | float) -> None:
-    optimizer.layout.unflatten_(optimizer.model, (get_live(optimizer) + change).astype(np.float32))
+    ParameterVector(optimizer.model).copy_((get_live(optimizer) + change).astype(np.float32))
 
 
 def make_noise(seed: int, scale: float = 0.05) -> np.ndarray:

@@ -47,7 +47,6 @@ GENESIS = Genesis(
     admin=ADMIN_KEY.id,
     founder=make_identity(1).id,
     default_invite=INVITE.id,
-    family="none",
     model={},
     train={},
     outer={},

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from spikemesh.crdt.records import ATTACHED_FAMILY
 from spikemesh.errors import StoreFull
 from spikemesh.run.capacity import Footprint, check_join
 from spikemesh.run.config.presets import load_preset
@@ -102,7 +101,7 @@ def test_a_restart_counts_what_the_folder_holds(
 
 
 def test_the_disk_of_an_attached_run_is_checked(founder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
-    genesis = replace(founder.read_genesis(), family=ATTACHED_FAMILY, train={"sync_every": 5})
+    genesis = replace(founder.read_genesis(), is_attached=True, train={"sync_every": 5})
     set_free_bytes(monkeypatch, TINY.initial_bytes)
     with pytest.raises(StoreFull, match=r"a volunteer needs .* another disk\.$"):
         check_join(founder.path, genesis, state_bytes=0, keep_gb=4)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import queue
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -12,15 +11,14 @@ import pytest
 
 import spikemesh
 from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
-from spikemesh.errors import DataError, InvalidData
+from spikemesh.errors import DataError
 from spikemesh.models import ModelWeights, write_model_file
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.presets import PRESET_NAMES, find_closest_preset, load_preset
 from spikemesh.run.evaluator import make_evaluator
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
-from spikemesh.run.model_file import read_model_config
-from spikemesh.run.monitor.events import DatasetLoaded
+from spikemesh.run.model_file import read_model, read_model_config
 from spikemesh.store import Store
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
 from tests.run.moderated import add_update, make_noise
@@ -42,7 +40,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Any:
     assert np.abs(theta - initial_weights["theta0"]).mean() > 0.5
     file = folder.path.with_suffix(".safetensors")
     write_model_file(file, ModelWeights.from_flat(read_model_config(genesis), theta), dense=True)
-    return SimpleNamespace(folder=folder, file=file, genesis=genesis, initial_weights=initial_weights, theta=theta)
+    return SimpleNamespace(folder=folder, file=file, genesis=genesis, theta=theta)
 
 
 def test_init_from_run_copies_weights_and_configs(trained: Any, tmp_path: Path, run: Run) -> None:  # noqa: F811
@@ -51,18 +49,17 @@ def test_init_from_run_copies_weights_and_configs(trained: Any, tmp_path: Path, 
     for name in ("library", "command"):
         new = RunFolder(tmp_path / name)
         initial_weights, genesis = read_initial_weights(new), new.read_genesis()
-        assert np.array_equal(initial_weights.pop("theta0"), trained.theta)
-        assert all(np.array_equal(mask, trained.initial_weights[key]) for key, mask in initial_weights.items())
+        np.testing.assert_equal(initial_weights, {"theta0": trained.theta})
         assert genesis.model == trained.genesis.model and genesis.tensors == trained.genesis.tensors
         assert genesis.train == {**trained.genesis.train, "num_rounds": 9} and genesis.outer == trained.genesis.outer
         assert new.read_run_id() != trained.folder.read_run_id()
 
 
 def test_init_from_file_takes_train_config_from_preset(trained: Any, tmp_path: Path, run: Run) -> None:  # noqa: F811
-    options = ("--preset", "140m", "--set", "model.surrogate_slope=0.75")
+    options = ("--preset", "1b", "--set", "model.surrogate_slope=0.75")
     assert run("init", tmp_path / "new", "--from", trained.file, *options)[0] == 0
     genesis = RunFolder(tmp_path / "new").read_genesis()
-    assert [genesis.train, genesis.outer] == [config.to_dict() for config in load_preset("140m")[1:]]
+    assert [genesis.train, genesis.outer] == [config.to_dict() for config in load_preset("1b")[1:]]
     assert genesis.model == {**trained.genesis.model, "surrogate_slope": 0.75}
 
 
@@ -71,8 +68,8 @@ def test_init_from_file_uses_the_closest_preset(trained: Any, tmp_path: Path, ru
     assert code == 0 and "closest preset, tiny" in out and "will train on Python's standard library" in out
     assert RunFolder(tmp_path / "new").read_genesis().train == load_preset("tiny").train.to_dict()
     for name in PRESET_NAMES:
-        assert find_closest_preset(load_preset(name, {"model.mask_seed": 5}).model) == name
-    assert find_closest_preset(load_preset("small", {"model.ascii": False, "model.d_model": 512}).model) == "small"
+        assert find_closest_preset(load_preset(name, {"model.shuffle_seed": 5}).model) == name
+    assert find_closest_preset(load_preset("base", {"model.d_model": 512}).model) == "base"
 
 
 def test_init_from_run_keeps_the_dataset_and_options(tmp_path: Path, run: Run) -> None:  # noqa: F811
@@ -96,31 +93,17 @@ def test_init_from_run_keeps_the_dataset_and_options(tmp_path: Path, run: Run) -
     assert RunFolder(tmp_path / "other").read_config() == NodeConfig(data=str(prose), hours="22-7", keep_gb=16)
 
 
-def test_ascii_model_warns_about_other_text(tmp_path: Path, run: Run) -> None:  # noqa: F811
-    english, chinese, old = tmp_path / "english.txt", tmp_path / "chinese.txt", tmp_path / "old"
-    english.write_text("some prose " * 300)
-    chinese.write_bytes("春眠不觉晓".encode() * 300)
-    spikemesh.create(old, data=english, overrides={"model.d_model": 64, "model.d_ff": 64, "train.seq_len": 32})
-    assert "not ASCII" not in run("init", tmp_path / "a", "--from", old)[1]
-    assert "not ASCII" in run("init", tmp_path / "b", "--from", old, "--data", chinese)[1]
-    events: queue.Queue[object] = queue.Queue()
-    with spikemesh.join(old, data=chinese, bind="127.0.0.1:0", on_event=events.put):
-        while not isinstance(event := events.get(timeout=120), DatasetLoaded):
-            pass
-    assert "not ASCII" in str(event)
-
-
 def test_eval_data_with_splits_uses_the_validation_split(trained: Any, tmp_path: Path) -> None:
     losses = []
     for train, validation in (("a", "b"), ("c", "b"), ("c", "d")):
         (tmp_path / "train.txt").write_text(train * 99)
         (tmp_path / "valid.txt").write_text(validation * 99)
-        evaluate = make_evaluator(trained.folder, trained.genesis, NodeConfig(eval_data=str(tmp_path)))
+        evaluate = make_evaluator(trained.genesis, NodeConfig(eval_data=str(tmp_path)))
         losses.append(evaluate(trained.theta))
     assert losses[0] == losses[1] != losses[2]
 
 
-def test_preset_of_another_family_supplies_only_train_config(trained: Any, tmp_path: Path) -> None:
+def test_preset_of_another_model_supplies_only_train_config(trained: Any, tmp_path: Path) -> None:
     spikemesh.create(tmp_path / "new", init_from=trained.folder.path, preset="nano")
     genesis = RunFolder(tmp_path / "new").read_genesis()
     assert genesis.model == trained.genesis.model
@@ -128,7 +111,7 @@ def test_preset_of_another_family_supplies_only_train_config(trained: Any, tmp_p
 
 
 @pytest.mark.parametrize(
-    "setting", ["model.d_model=64", "model.density=0.5", "model.mask_seed=1", "model.num_layers=2"]
+    "setting", ["model.d_model=64", "model.density=0.5", "model.shuffle_seed=1", "model.num_layers=2"]
 )
 def test_init_from_rejects_overrides_that_change_the_layout(
     trained: Any,
@@ -150,10 +133,11 @@ def test_generate_accepts_a_single_stop_string(trained: Any) -> None:
         spikemesh.generate(trained.folder.path, quantize="int5")  # type: ignore[arg-type]
 
 
-def test_init_from_rejects_model_with_different_masks(trained: Any, tmp_path: Path) -> None:
+def test_init_from_model_with_weights_outside_its_blocks_has_density_1(trained: Any, tmp_path: Path) -> None:
     data = trained.file.read_bytes()
     tensors = {name: np.ones_like(values) for name, values in read_tensor_file(data).items()}
     (tmp_path / "merged.safetensors").write_bytes(write_tensors(tensors, read_metadata(data)))
-    with pytest.raises(InvalidData, match="different masks"):
-        spikemesh.create(tmp_path / "new", init_from=tmp_path / "merged.safetensors")
-    assert not (tmp_path / "new").exists()
+    spikemesh.create(tmp_path / "new", init_from=tmp_path / "merged.safetensors")
+    weights = read_model(tmp_path / "new")
+    assert weights.config.density == 1
+    np.testing.assert_equal(weights.to_dense(), tensors)

@@ -45,7 +45,7 @@ def test_show_prints_complete_preset_as_toml(name: str, tmp_path: Path, run: Run
     model, train_config, outer_config = load_preset(name)
     assert code == 0 and toml.startswith(f"# {name}: ")
     assert tomllib.loads(toml) == {
-        "model": {"family": model.family, **model.to_dict()},
+        "model": model.to_dict(),
         "train": train_config.to_dict(),
         "outer": outer_config.to_dict(),
     }
@@ -96,7 +96,6 @@ INVALID_OPTIONS = [
     ("--set train.lr=0.1", "'train.lr'; did you mean train.learning_rate?"),
     ("--set model.batch_size=2", "did you mean train.batch_size?"),
     ("--set model.dropout=0.1", "'model.dropout'; `spikemesh init --show PRESET` lists all keys"),
-    ("--set model.family=classic --set model.ngram_order=1", "belongs to the burst family"),
     ("--set network.width=64", "'network.width'"),
     ("--set model=64", "'model'"),
     ("--set model.=64", "'model.'"),
@@ -112,14 +111,14 @@ INVALID_OPTIONS = [
     ("--set model.d_model=" + "[" * 100_000, "[[[': Expected `int`, got `str`"),
     ("--set model.d_model=" + "9" * 5_000, "999': Expected `int`, got `str`"),
     ("--set model.d_model=0", "d_model = 0: Expected `int` >= 1"),
-    ("--set model.density=nan", "density = nan: Expected `float` >="),
+    ("--set model.density=nan", "density must be one of"),
     ("--set train.learning_rate=inf", "learning_rate = inf: Expected `float` <= 10"),
     ("--set train.batch_size=65536 --set train.seq_len=65536", "reduce batch_size or seq_len"),
     ("--set model.d_model=64 --set model.d_model=65", "model.d_model is given twice"),
     ("--set train.num_rounds=5 --rounds 5", "rounds and train.num_rounds set the same value"),
     ("--rounds 0", "num_rounds = 0: Expected `int` >= 1"),
-    ("--preset large", "one of 10b, 140m, 1b, 618m, base, classic-140m, classic-nano, nano, small, tiny, or pass"),
-    ("--preset .", "one of 10b, 140m, 1b, 618m, base, classic-140m, classic-nano, nano, small, tiny, or pass"),
+    ("--preset large", "one of 10b, 1b, base, nano, tiny, or pass"),
+    ("--preset .", "one of 10b, 1b, base, nano, tiny, or pass"),
 ]
 
 
@@ -158,14 +157,3 @@ def test_unknown_preset_does_not_delete_existing_demo(tmp_path: Path, run: Run) 
     (tmp_path / "demo.json").write_text("{}")
     assert run("demo", "--fresh", "--preset", "large", "--folder", tmp_path)[0] == 2
     assert (tmp_path / "demo.json").exists()
-
-
-def test_non_ascii_data_disables_ascii_mode(tmp_path: Path, text: Path, run: Run) -> None:  # noqa: F811
-    other = tmp_path / "other.txt"
-    other.write_text("Все счастливые семьи похожи друг на друга.\n" * 2000)
-    options = ("--set", "model.d_model=48", "--set", "model.d_ff=48")
-    for source, is_ascii in ((text, True), (other, False)):
-        folder = RunFolder(tmp_path / f"run-{is_ascii}")
-        code, out, _ = run("init", folder.path, "--data", source, *options)
-        assert code == 0 and folder.read_genesis().model["ascii"] is is_ascii, out
-        assert ("the dataset is not ASCII" in out) is not is_ascii

@@ -55,19 +55,17 @@ def test_documented_table_matches_the_estimates() -> None:
         size = estimate_size(load_preset(name))
         amounts = size.num_parameters, size.num_weights
         memory = size.train_bytes, size.inference_bytes["int8"]
-        cells = [f"`{name}`", size.family, *map(format_count, amounts), *map(format_bytes, memory)]
+        cells = [f"`{name}`", *map(format_count, amounts), *map(format_bytes, memory)]
         row = " | ".join([*cells, format_count(size.operations), format_bytes(size.contribution_bytes)])
         assert f"| {row} |" in text, row
 
 
 def test_inspect_preset_prints_text_and_json(run: Run) -> None:  # noqa: F811
-    code, out, _ = run("inspect", "--preset", "small")
-    assert (
-        code == 0
-        and out.startswith("small: burst, 1 layer, 2,944 neurons\n")
-        and "trainable parameters 1,002,651" in " ".join(out.split())
-    )
-    assert json.loads(run("inspect", "--preset", "small", "--json")[1])["num_parameters"] == 1_002_651
+    num_parameters = load_preset("tiny").model.graph.num_parameters
+    code, out, _ = run("inspect", "--preset", "tiny")
+    assert code == 0 and out.startswith("tiny: 1 layer, 128 neurons\n")
+    assert f"trainable parameters {num_parameters:,}" in " ".join(out.split())
+    assert json.loads(run("inspect", "--preset", "tiny", "--json")[1])["num_parameters"] == num_parameters
     for args in (["inspect"], ["inspect", "x", "--preset", "tiny"], ["inspect", "--recipe", "--preset", "tiny"]):
         code, _, err = run(*args)
         assert code == 2 and "expected either a checkpoint or --preset" in err

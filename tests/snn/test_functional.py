@@ -5,12 +5,11 @@ from __future__ import annotations
 import math
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from torch import Tensor
 
-from spikemesh.snn import LIF, SparseLinear, lif, lif_step
+from spikemesh.snn import LIF, BlockSparseLinear, lif, lif_step
 from spikemesh.snn.functional import arctan_surrogate, leaky_integral
 
 SLOPE = 1.3
@@ -140,14 +139,14 @@ def test_lif_module_rejects_beta_outside_unit_interval(beta: float) -> None:
         LIF(8, beta=beta, surrogate_slope=2.0)
 
 
-def test_torch_compile_works_around_lif_and_sparse_linear() -> None:
-    neurons, synapses = LIF(8, beta=0.9, surrogate_slope=SLOPE), SparseLinear(np.eye(8) > 0)
+def test_torch_compile_works_around_lif_and_block_sparse_linear() -> None:
+    neurons = LIF(8, beta=0.9, surrogate_slope=SLOPE)
+    synapses = BlockSparseLinear(8, 8, 4)
     torch.nn.init.constant_(synapses.weight, 2.0)
-    uncompiled = torch.compiler.disable(synapses)
     x = (torch.rand(5, 2, 8, generator=torch.Generator().manual_seed(3)) < 0.5).float()
 
     def network(x: Tensor) -> Tensor:
-        return neurons(uncompiled(x) + 0.1)[0]
+        return neurons(synapses(x) + 0.1)[0]
 
     assert torch.equal(torch.compile(network, backend="eager")(x), network(x)) and network(x).any()
 

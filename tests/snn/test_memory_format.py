@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from spikemesh.snn import LIF, AxonDelay, LeakyReadout
-from spikemesh.snn.memory_format import concat_neurons, is_feature_major, match_format, to_feature_major
+from spikemesh.snn import LIF, BlockSparseLinear, LeakyReadout
+from spikemesh.snn.memory_format import is_feature_major, match_format, to_feature_major
 
 
 def make_activations(seed: int = 0, *shape: int) -> Tensor:
@@ -36,40 +36,13 @@ def test_dimensions_of_size_zero_and_one(shape: tuple[int, ...]) -> None:
         assert spikes.shape == x.shape and v.shape == x.shape[1:]
 
 
-def test_concat_neurons_matches_torch_cat() -> None:
-    a, b = make_activations(0), make_activations(1, 6, 3, 2)
-    assert torch.equal(concat_neurons([a, b]), torch.cat([a, b], 2)) and concat_neurons([a, b]).is_contiguous()
-    assert torch.equal(concat_neurons([to_feature_major(a), b]), torch.cat([a, b], 2)) and is_feature_major(
-        concat_neurons([to_feature_major(a), b])
-    )
-    assert concat_neurons([a]) is a
-
-
 def test_layers_preserve_feature_major_format() -> None:
     x = to_feature_major(make_activations(2, 7, 4, 12)).requires_grad_()
-    neurons, axons, readout = (
-        LIF(12, beta=0.5, surrogate_slope=1.0),
-        AxonDelay(12, num_delays=3),
-        LeakyReadout(12, beta=0.5),
-    )
+    neurons = LIF(12, beta=0.5, surrogate_slope=1.0)
+    readout = LeakyReadout(12, beta=0.5)
     spikes, _ = neurons(x, neurons.initial_state(4))
-    delayed, _ = axons(spikes, axons.initial_state(spikes, 4))
-    y, _ = readout(delayed, readout.initial_state(4))
-    assert all(is_feature_major(values) for values in (spikes, delayed, y))
+    currents = BlockSparseLinear(12, 12, 3)(spikes)
+    y, _ = readout(currents, readout.initial_state(4))
+    assert all(is_feature_major(values) for values in (spikes, currents, y))
     y.sum().backward()
     assert x.grad is not None and is_feature_major(x.grad)
-
-
-@pytest.mark.parametrize("length", [1, 2, 3, 6])
-@pytest.mark.parametrize("convert", [torch.Tensor.contiguous, to_feature_major])
-def test_axon_delay_output_and_gradient(length: int, convert: object) -> None:
-    axons = AxonDelay(7, num_delays=4)
-    spikes, buffer = (make_activations(n, *shape).double() for n, shape in enumerate(((length, 2, 7), (3, 2, 7))))
-    spikes = convert(spikes)  # type: ignore[operator]
-    delayed, new_buffer = axons(spikes, buffer)
-    history = torch.cat([buffer, spikes])
-    for n in range(7):
-        delay = next(k for k in range(4) if n < axons.bounds[k + 1])
-        assert torch.equal(delayed[:, :, n], history[3 - delay : 3 - delay + length, :, n])
-    assert torch.equal(new_buffer, history[-3:])
-    assert torch.autograd.gradcheck(axons, (spikes.requires_grad_(), buffer.requires_grad_()))

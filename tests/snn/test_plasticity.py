@@ -6,8 +6,8 @@ import math
 
 import torch
 
-from spikemesh.snn import StdpWindow, neuron_drift, stdp_drift
-from spikemesh.snn.plasticity import compute_pre_trace
+from spikemesh.snn import StdpWindow
+from tests.support.stdp import stdp_drift
 
 WINDOW = StdpWindow(potentiation=0.7, potentiation_tau=3.0, depression_tau=5.0, depression_ratio=1.1)
 
@@ -37,13 +37,6 @@ def test_drift_matches_sum_over_all_spike_pairs() -> None:
         for j in range(4):
             expected = sum(pair_drift(pre[:, b, j], post[:, b, i]) for b in range(2)) / (20 * 2)
             assert math.isclose(drift[i, j].item(), expected, rel_tol=1e-9, abs_tol=1e-12)
-
-
-def test_neuron_drift_matches_masked_row_sum() -> None:
-    pre, post = make_spike_trains(3, 6), make_spike_trains(4, 5)
-    mask = make_spike_trains(5, 6, length=5)[:, 0]
-    by_neuron = neuron_drift(pre @ mask.T, compute_pre_trace(pre, WINDOW) @ mask.T, post, WINDOW)
-    torch.testing.assert_close(by_neuron, (stdp_drift(pre, post, WINDOW) * mask).sum(1))
 
 
 def test_causal_pairs_potentiate_and_the_reverse_depresses() -> None:

@@ -31,23 +31,6 @@ def stdp_drift(pre: Tensor, post: Tensor, window: StdpWindow) -> Tensor:
     return (window.potentiation * causal - window.depression * anticausal) / num_samples
 
 
-def neuron_drift(pre_sum: Tensor, pre_trace_sum: Tensor, post: Tensor, window: StdpWindow) -> Tensor:
-    """Return each postsynaptic neuron's drift [N], summed over its synapses.
-
-    This equals the row sums of `mask * stdp_drift(...)`, where `mask` [N, I] is 1 for the synapses that exist.
-
-    The drift is linear in the presynaptic spikes, so only their sums over each neuron's synapses are needed.
-
-    Args:
-        pre_sum: mask @ presynaptic spikes, [L, B, N].
-        pre_trace_sum: mask @ presynaptic traces, [L, B, N].
-        post: Postsynaptic spikes [L, B, N].
-    """
-    causal = (post * pre_trace_sum).mean((0, 1))
-    anticausal = (compute_post_trace(post, window) * pre_sum).mean((0, 1))
-    return window.potentiation * causal - window.depression * anticausal
-
-
 def _compute_trace(spikes: Tensor, decay: float) -> Tensor:
     start = torch.zeros_like(spikes[0])
     return leaky_integral(spikes, start, torch.full_like(start[0], decay))

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 import pytest
 import torch
 
-from spikemesh.models import ClassicConfig, initialize, to_flat_tensors
-from spikemesh.outer import OuterConfig
+from spikemesh.models import ModelConfig, initialize
+from spikemesh.models.weights import Floats
+from spikemesh.outer import OuterConfig, ParameterVector
 from spikemesh.train import TrainConfig, Trainer, sample_batch
 from spikemesh.train.data.documents import Bytes
-
-Tensors = Mapping[str, npt.NDArray[Any]]
+from tests.models.conftest import LIF_CONFIG
 
 OUTER_CONFIG = OuterConfig()
 
@@ -28,8 +26,8 @@ def text() -> Bytes:
 
 
 @pytest.fixture(scope="session")
-def config() -> ClassicConfig:
-    return ClassicConfig(d_model=48, d_ff=64, num_layers=1, density=0.25)
+def config() -> ModelConfig:
+    return LIF_CONFIG.replace(num_layers=1)
 
 
 @pytest.fixture(scope="session")
@@ -45,15 +43,15 @@ def train_config() -> TrainConfig:
 
 
 @pytest.fixture(scope="session")
-def initial_weights(config: ClassicConfig, text: Bytes) -> Tensors:
+def initial_weights(config: ModelConfig, text: Bytes) -> Floats:
     torch.set_num_threads(1)
     sample = sample_batch(text, seed=1, step=0, batch_size=16, seq_len=64)[:, :-1]
-    return to_flat_tensors(initialize(config, sample, seed=2))
+    return ParameterVector(initialize(config, sample, seed=2))[:]
 
 
 @pytest.fixture
 def make_trainer(
-    config: ClassicConfig, train_config: TrainConfig, initial_weights: Tensors, text: Bytes
+    config: ModelConfig, train_config: TrainConfig, initial_weights: Floats, text: Bytes
 ) -> Callable[..., Trainer]:
     return lambda seed=7, train_config=train_config, outer_config=OUTER_CONFIG, **options: Trainer(
         config, train_config, outer_config, initial_weights, text, seed=seed, **options

@@ -11,13 +11,14 @@ import pytest
 import torch
 
 from spikemesh.errors import InsufficientMemory, SpikemeshError
-from spikemesh.models import ModelConfig, SpikingLM, initialize, to_flat_tensors
+from spikemesh.models import ModelConfig, SpikingLM, initialize
+from spikemesh.outer import ParameterVector
 from spikemesh.snn import compiled
 from spikemesh.train import DevicePlan, TrainConfig, Trainer
 from spikemesh.train.accumulation import MAX_NON_FINITE_STEPS, Batch, GradientAccumulator, accumulate_gradients
 from spikemesh.train.data.corpus import INTERLEAVE_STEPS
 from spikemesh.train.data.documents import Bytes
-from tests.models.conftest import BLOCK_CONFIG
+from tests.models.conftest import FULL_CONFIG
 
 MakeTrainer = Callable[..., Trainer]
 OUT_OF_MEMORY = (
@@ -29,16 +30,16 @@ OUT_OF_MEMORY = (
 
 @pytest.fixture(scope="module")
 def config() -> ModelConfig:
-    return BLOCK_CONFIG
+    return FULL_CONFIG
 
 
 @pytest.fixture(scope="module")
 def initial_weights(config: ModelConfig, text: Bytes) -> Any:
-    return to_flat_tensors(initialize(config, text[:512].reshape(8, 64).astype(np.int64), seed=2))
+    return ParameterVector(initialize(config, text[:512].reshape(8, 64).astype(np.int64), seed=2))[:]
 
 
 def get_weights(trainer: Trainer) -> np.ndarray:
-    return trainer.outer_optimizer.layout.flatten(trainer.model)
+    return ParameterVector(trainer.model)[:]
 
 
 def get_gradient(model: SpikingLM) -> torch.Tensor:
@@ -51,12 +52,11 @@ def make_batch(text: Bytes, start: int = 0) -> torch.Tensor:
     return torch.from_numpy(text[start : start + 5 * 17].reshape(5, 17).astype(np.int64))
 
 
-@pytest.mark.parametrize("sparse", [False, True])
 @pytest.mark.parametrize(("micro_batch", "checkpointing"), [(2, False), (1, False), (5, True), (3, True)])
 def test_gradient_and_carried_state_do_not_depend_on_the_plan(
-    make_trainer: MakeTrainer, text: Bytes, sparse: bool, micro_batch: int, checkpointing: bool
+    make_trainer: MakeTrainer, text: Bytes, micro_batch: int, checkpointing: bool
 ) -> None:
-    model, resets = make_trainer(sparse=sparse).model, torch.zeros(5, 16, dtype=torch.bool)
+    model, resets = make_trainer().model, torch.zeros(5, 16, dtype=torch.bool)
     resets[1, 0] = resets[3, 7] = True
     with torch.no_grad():
         batch = Batch(make_batch(text), resets, model(make_batch(text, 900))[1])

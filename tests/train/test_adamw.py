@@ -13,38 +13,36 @@ import torch
 from spikemesh.codec import read_tensor_file, write_tensors
 from spikemesh.errors import InvalidData, MissingPackage, SpikemeshError
 from spikemesh.models import SpikingLM
-from spikemesh.outer.layout import Layout, ParameterVector
+from spikemesh.outer import ParameterVector
 from spikemesh.train import AdamW, TrainConfig, device, plan_training, quantized_moments
 from spikemesh.train.memory import estimate_moment_bytes, select_quantized
-from tests.models.conftest import BLOCK_CONFIG
+from tests.models.conftest import FULL_CONFIG
 
-CONFIG = BLOCK_CONFIG.replace(d_model=104, d_ff=136, num_layers=1, ngram_rows=512, ngram_dim=16)
-KINDS = "masked", "sparse", "blocks"
+CONFIG = FULL_CONFIG.replace(d_model=104, d_ff=136, num_layers=1, ngram_rows=512, ngram_dim=16)
 
 
 class Learner:
     """A model with random weights, whose optimizer steps on random gradients."""
 
-    def __init__(self, kind: str, moment_bits: int) -> None:
-        self.model = SpikingLM(CONFIG.replace(block_sparse=kind == "blocks"), sparse=kind == "sparse")
-        self.layout = Layout.from_model(self.model)
-        self.layout.unflatten_(self.model, self.draw(0))
+    def __init__(self, moment_bits: int) -> None:
+        self.model = SpikingLM(CONFIG)
+        self.weights = ParameterVector(self.model)
+        self.weights.copy_(self.draw(0))
         config = TrainConfig(moment_bits=moment_bits, weight_decay=0.5, swarm_beta1=0.5, lr_base_fan_in=20.0)
         self.optimizer = AdamW(self.model, config)
 
     def draw(self, seed: int) -> np.ndarray:
-        return np.random.default_rng(seed).standard_normal(self.layout.num_coordinates, np.float32)
+        return np.random.default_rng(seed).standard_normal(self.weights.shape, np.float32)
 
     def train(self, seeds: Iterable[int]) -> np.ndarray:
         """Take one step per seed, and return the weights."""
         for seed in seeds:
-            gradients = {name: torch.zeros_like(values) for name, values in self.model.named_parameters()}
-            ParameterVector(self.model, gradients)[:] = self.draw(seed)
+            gradient = torch.from_numpy(self.draw(seed))
             for name, values in self.model.named_parameters():
-                values.grad = gradients[name]
+                values.grad = gradient[self.weights.spans[name]].view_as(values)
             with torch.no_grad():
                 self.optimizer.step(0.01)
-        return self.layout.flatten(self.model)
+        return self.weights[:]
 
     def save(self) -> dict[str, np.ndarray]:
         return read_tensor_file(write_tensors(self.optimizer.state()))
@@ -61,40 +59,30 @@ class SlicesOnly:
         return self._values[span]
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_8_bit_steps_are_close_for_projections_and_exact_for_the_rest(kind: str) -> None:
-    compact, full = Learner(kind, 8), Learner(kind, 32)
+def test_8_bit_steps_are_close_for_projections_and_exact_for_the_rest() -> None:
+    compact, full = Learner(8), Learner(32)
     expected, actual = (learner.train(range(1, 9)) - learner.draw(0) for learner in (full, compact))
-    start, inexact = 0, set()
-    for tensor in full.layout.tensors:
-        span = slice(start, start := start + tensor.num_coordinates)
+    inexact = set()
+    for name, span in full.weights.spans.items():
         if error := np.linalg.norm(actual[span] - expected[span]):
-            assert error < 0.05 * np.linalg.norm(expected[span]), tensor.name
-            inexact.add(tensor.name)
+            assert error < 0.05 * np.linalg.norm(expected[span]), name
+            inexact.add(name)
     graph = full.model.graph
     assert inexact == select_quantized(graph, 8)
     assert set() < inexact < set(graph.projections)  # The smallest projection is not quantized.
 
 
-def test_masked_and_sparse_layers_take_the_same_8_bit_steps() -> None:
-    masked, sparse = Learner("masked", 8), Learner("sparse", 8)
-    assert np.allclose(masked.train([1, 2, 3]), sparse.train([1, 2, 3]), rtol=0, atol=1e-6)
-    assert np.array_equal(masked.save()["adam.exp_avg.codes"], sparse.save()["adam.exp_avg.codes"])
-    assert not masked.model.head.weight[~masked.model.head.mask].any()
-
-
 def test_tiles_do_not_change_the_result(monkeypatch: pytest.MonkeyPatch) -> None:
-    expected = Learner("blocks", 8).train([1, 2, 3])
+    expected = Learner(8).train([1, 2, 3])
     monkeypatch.setattr(quantized_moments, "CPU_TILE_SIZE", 1024)
-    assert np.array_equal(Learner("blocks", 8).train([1, 2, 3]), expected)
+    assert np.array_equal(Learner(8).train([1, 2, 3]), expected)
 
 
 @pytest.mark.parametrize("moment_bits", [32, 8])
-@pytest.mark.parametrize("kind", KINDS)
-def test_state_has_the_estimated_size_and_resumes_bit_for_bit(kind: str, moment_bits: int) -> None:
-    first, resumed = Learner(kind, moment_bits), Learner(kind, moment_bits)
+def test_state_has_the_estimated_size_and_resumes_bit_for_bit(moment_bits: int) -> None:
+    first, resumed = Learner(moment_bits), Learner(moment_bits)
     first.optimizer.in_swarm = True
-    resumed.layout.unflatten_(resumed.model, first.train([1, 2]))
+    resumed.weights.copy_(first.train([1, 2]))
     state: dict[str, Any] = first.save()
     num_bytes = sum(values.nbytes for key, values in state.items() if key != "adam.counters")
     assert num_bytes == estimate_moment_bytes(first.model.graph, moment_bits)
@@ -103,17 +91,17 @@ def test_state_has_the_estimated_size_and_resumes_bit_for_bit(kind: str, moment_
 
 
 def test_reset_clears_8_bit_moments() -> None:
-    used, fresh = Learner("blocks", 8), Learner("blocks", 8)
-    fresh.layout.unflatten_(fresh.model, used.train([1, 2]))
+    used, fresh = Learner(8), Learner(8)
+    fresh.weights.copy_(used.train([1, 2]))
     used.optimizer.reset()
     assert np.array_equal(used.train([3]), fresh.train([3]))
 
 
 def test_invalid_state_is_rejected() -> None:
-    learner = Learner("blocks", 8)
+    learner = Learner(8)
     state = learner.save()
     for bad_state, reason in (
-        (Learner("blocks", 32).save(), "another run"),
+        (Learner(32).save(), "another run"),
         (state | {"adam.exp_avg.codes": state["adam.exp_avg.codes"][:-1]}, "another run"),
         (state | {"adam.exp_avg.scales": state["adam.exp_avg.scales"] + np.float32("nan")}, "non-finite"),
         (state | {"adam.counters": np.array([-1, 0])}, "step count"),

@@ -51,11 +51,20 @@ class Machine:
         (Machine(host_gb=32), "1b", "cpu, fp32, micro-batch 8"),
         (Machine(host_gb=32, has_cpu_bf16=True), "1b", "cpu, bf16, micro-batch 8"),
         (Machine(gpu="cuda", has_triton=True), "10b", "cuda, fp16, micro-batch 1, activation checkpointing"),
-        (Machine(gpu="cuda", has_cpu_bf16=True), "nano", "cpu, fp32, micro-batch 8"),
+        (Machine(gpu="cuda"), "base", "cuda, fp16, micro-batch 8"),
     ],
 )
 def test_automatic_choices(machine: Machine, preset: str, expected: str) -> None:
     assert str(machine.plan(preset)) == expected
+
+
+@pytest.mark.parametrize("preset", ["tiny", "nano"])
+@pytest.mark.parametrize("gpu", ["cuda", "mps"])
+def test_small_models_stay_on_the_cpu_in_fp32_unless_told_otherwise(preset: str, gpu: str) -> None:
+    machine = Machine(gpu=gpu, has_cpu_bf16=True)
+    assert str(machine.plan(preset)) == "cpu, fp32, micro-batch 8"
+    assert str(machine.plan(preset, precision="bf16")) == "cpu, bf16, micro-batch 8"
+    assert str(machine.plan(preset, device=gpu)) == f"{gpu}, fp16, micro-batch 8"
 
 
 def test_less_memory_never_gives_a_larger_micro_batch() -> None:
@@ -83,7 +92,6 @@ def test_a_model_that_cannot_fit_is_refused_with_the_numbers(machine: Machine, m
         (Machine(), {"device": "cuda"}, "no usable NVIDIA GPU; pass --device cpu"),
         (Machine(), {"device": "mps"}, "no usable Apple GPU"),
         (Machine(gpu="cuda"), {"precision": "bf16"}, "Tesla T4 does not support bf16"),
-        (Machine(), {"precision": "bf16", "preset": "nano"}, "only block-sparse models"),
     ],
 )
 def test_impossible_requests_are_refused(machine: Machine, options: dict[str, str], message: str) -> None:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import numpy as np
-import pytest
 import torch
 
-from spikemesh.models import ClassicConfig, initialize
+from spikemesh.models import ModelConfig, initialize
 from spikemesh.train import AdamW, TrainConfig, sample_batch, train_step
 
 GOLDEN = (5.55914, 5.56414, 4.73557, 3.76800, 3.01163, 2.74884, 2.75526, 2.37965, 2.30033, 2.21531, 2.12124, 2.00403)
@@ -14,16 +13,13 @@ TOLERANCE = 5e-3
 """Other CPUs sum in a different order, and a single flipped spike affects all later steps."""
 
 
-@pytest.mark.parametrize("sparse", [True, False])
-def test_golden_loss_curve(sparse: bool) -> None:
+def test_golden_loss_curve() -> None:
     torch.manual_seed(0)
     text = np.frombuffer(b"".join(b"def f%d(x):\n    return x + %d\n\n" % (n, n * n) for n in range(400)), np.uint8)
     train_config = TrainConfig(num_rounds=2, inner_steps=10, batch_size=4, seq_len=32)
-    config = ClassicConfig(d_model=32, d_ff=64, num_layers=1, density=0.25)
+    config = ModelConfig(d_model=32, d_ff=64, ngram_rows=64, ngram_dim=8)
     sample = sample_batch(text, seed=0, step=0, batch_size=8, seq_len=32)[:, :-1]
     model = initialize(config, sample, seed=0)
-    if sparse:
-        model.to_sparse()
     optimizer = AdamW(model, train_config)
     losses = []
     for step in range(len(GOLDEN)):

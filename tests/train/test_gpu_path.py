@@ -13,9 +13,9 @@ from spikemesh.snn import compiled
 from spikemesh.train import AdamW, DevicePlan, TBPTTRunner, TrainConfig, sample_batch
 from spikemesh.train.accumulation import Batch, GradientAccumulator
 from spikemesh.train.data.documents import Bytes
-from tests.models.conftest import BLOCK_CONFIG, CONFIGS
+from tests.models.conftest import CONFIGS, FULL_CONFIG
 
-CONFIG = BLOCK_CONFIG.replace(d_model=128, d_ff=256, num_layers=3, num_axon_delays=1)
+CONFIG = FULL_CONFIG.replace(d_model=128, d_ff=256, num_layers=3)
 TRAIN_CONFIG = TrainConfig(num_rounds=1, inner_steps=12, batch_size=4, seq_len=48, learning_rate=0.01)
 
 
@@ -52,7 +52,7 @@ def test_fp16_training_follows_fp32(model: SpikingLM, text: Bytes) -> None:
     assert losses["fp16"] == pytest.approx(losses["fp32"], abs=0.1) and losses["fp16"][-1] < losses["fp16"][0] - 1
 
 
-@pytest.mark.parametrize("config", [*CONFIGS.values(), BLOCK_CONFIG])
+@pytest.mark.parametrize("config", CONFIGS.values(), ids=CONFIGS)
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_step_keeps_all_tensors_on_the_device(config: ModelConfig, checkpointing: bool) -> None:
     train_config = TrainConfig(batch_size=3, seq_len=4, tbptt_sequences=2 if checkpointing else 1)
@@ -66,12 +66,11 @@ def test_a_tensor_left_on_the_cpu_is_detected(monkeypatch: pytest.MonkeyPatch) -
         SpikingLM, "embed", lambda self, *args: embed(self, *(torch.zeros_like(x, device="cpu") for x in args))
     )
     with pytest.raises(RuntimeError, match="mixes the devices"):
-        step_on_meta(BLOCK_CONFIG, TrainConfig(batch_size=2, seq_len=4), DevicePlan(micro_batch=2))
+        step_on_meta(FULL_CONFIG, TrainConfig(batch_size=2, seq_len=4), DevicePlan(micro_batch=2))
 
 
-@pytest.mark.parametrize("block_sparse", [False, True])
-def test_estimate_matches_the_memory_that_8_bit_moments_save(block_sparse: bool) -> None:
-    config = BLOCK_CONFIG.replace(d_model=512, d_ff=1024, num_layers=1, block_sparse=block_sparse)
+def test_estimate_matches_the_memory_that_8_bit_moments_save() -> None:
+    config = FULL_CONFIG.replace(d_model=512, d_ff=1024, num_layers=1)
     plan = DevicePlan(device="meta", micro_batch=1)
     train_configs = [TrainConfig(batch_size=1, seq_len=2, moment_bits=bits) for bits in (32, 8)]
     full, compact = (step_on_meta(config, train_config, plan) for train_config in train_configs)

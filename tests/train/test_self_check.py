@@ -11,7 +11,8 @@ import torch
 
 from spikemesh.codec import WEIGHT_ONE, decode_delta
 from spikemesh.errors import UpdateWithheld
-from spikemesh.models import initialize, to_flat_tensors
+from spikemesh.models import initialize
+from spikemesh.outer import ParameterVector
 from spikemesh.outer.optimizer import Update
 from spikemesh.run.config.presets import load_preset
 from spikemesh.train import TrainConfig, Trainer, sample_batch
@@ -99,7 +100,7 @@ def test_tiny_preset_is_not_withheld_although_its_loss_rises(text: Bytes) -> Non
     """A lone worker's first updates are the most harmful honest ones."""
     model, config, outer_config = load_preset("tiny")
     sample = sample_batch(text, seed=1, step=0, batch_size=16, seq_len=64)[:, :-1]
-    weights = to_flat_tensors(initialize(model, sample, seed=2))
+    weights = ParameterVector(initialize(model, sample, seed=2))[:]
     trainer = Trainer(model, config, outer_config, weights, text, seed=7, held_out=text)
     changes = [update.loss_change or 0.0 for number in range(6) if (update := train_round(trainer, number))]
     assert len(changes) == 6 and max(changes) > 0.1
@@ -158,7 +159,7 @@ def test_reset_leaves_no_trace_of_earlier_training(make_trainer: MakeTrainer, tr
         trainer.rebase(theta + 10 * make_remote_update(trainer, seed))
         train_round(trainer, 1)
         trainer.train(2, 0.5)
-    trainers[1].outer_optimizer.layout.unflatten_(trainers[1].model, np.full_like(theta, np.nan))
+    ParameterVector(trainers[1].model).copy_(np.full_like(theta, np.nan))
     for trainer in trainers:
         trainer.reset(theta)
         assert trainer.round_steps == 0 and np.array_equal(get_live_weights(trainer), theta)

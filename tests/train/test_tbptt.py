@@ -9,8 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from spikemesh.models import ClassicConfig, ModelConfig, SpikingLM, initialize
-from spikemesh.models.burst import BurstConfig
+from spikemesh.models import ModelConfig, SpikingLM, initialize
 from spikemesh.train import (
     AdamW,
     TBPTTRunner,
@@ -24,23 +23,22 @@ from spikemesh.train.data.documents import Bytes, ConcatenatedText, Text, find_d
 from spikemesh.train.memory import count_carried_state_bytes
 from spikemesh.train.step import forward_with_resets
 from spikemesh.train.trainer import StepStatistics
+from tests.models.conftest import CONFIGS
 
-SMALL = {"d_model": 48, "d_ff": 64, "density": 0.25}
-CONFIGS = [ClassicConfig(**SMALL), BurstConfig(**SMALL, ngram_rows=64, ngram_dim=16)]
 SPAN_OPTIONS = {"batch_size": 4, "seq_len": 16, "span_sequences": 5}
 
 
-@pytest.fixture(params=[(config, sparse) for config in CONFIGS for sparse in (False, True)], ids=str)
+@pytest.fixture(params=CONFIGS)
 def model(request: pytest.FixtureRequest, text: Bytes) -> SpikingLM:
     torch.set_num_threads(1)
-    config: ModelConfig = request.param[0]
+    config = CONFIGS[request.param]
     model = initialize(config, sample_batch(text, seed=1, step=0, batch_size=16, seq_len=64)[:, :-1], seed=2)
     with torch.no_grad():
         for name, values in model.named_parameters():
             if name == "recall.gain":
                 values.fill_(1.0)
-    # Dense matmuls of different sizes round differently, which can flip a spike, so the dense model uses float64.
-    return model.to_sparse() if request.param[1] else model.double()
+    # Products of different sizes round differently, which can flip a spike in float32.
+    return model.double()
 
 
 def split_documents(text: Bytes, *sizes: int) -> ConcatenatedText:
@@ -149,9 +147,9 @@ def test_restart_continues_from_initial_neuron_state(
     assert continued_loss != restarted_loss == pytest.approx(continued_loss, abs=0.2)
 
 
-@pytest.mark.parametrize("config", CONFIGS, ids=["classic", "burst"])
+@pytest.mark.parametrize("config", CONFIGS.values(), ids=CONFIGS)
 def test_memory_estimate_counts_the_carried_states(config: ModelConfig) -> None:
     state = SpikingLM(config).initial_state(INTERLEAVE_STEPS * 4)
-    tensors = state.last_tokens, *state.potentials.values(), *state.delay_buffers.values(), *state.fast_weights.values()
+    tensors = state.last_tokens, *state.potentials.values(), *state.fast_weights.values()
     estimates = [count_carried_state_bytes(config.graph, TrainConfig(batch_size=4, tbptt_sequences=n)) for n in (1, 5)]
     assert estimates == [0, sum(tensor.nbytes for tensor in tensors)]

@@ -9,9 +9,8 @@ import pytest
 
 from spikemesh.codec import decode_delta, read_tensor_file, write_tensors
 from spikemesh.errors import InvalidData
-from spikemesh.models import to_dense_tensors
+from spikemesh.outer import ParameterVector
 from spikemesh.outer.step import compute_contribution_weight
-from spikemesh.snn import MaskedLinear, SparseLinear, prefers_sparse
 from spikemesh.train import TrainConfig, Trainer, evaluate_loss, take_eval_sequences
 from spikemesh.train.data.documents import Bytes
 from spikemesh.train.trainer import StepStatistics
@@ -20,7 +19,7 @@ MakeTrainer = Callable[..., Trainer]
 
 
 def get_live_weights(trainer: Trainer) -> np.ndarray:
-    return trainer.outer_optimizer.layout.flatten(trainer.model)
+    return ParameterVector(trainer.model)[:]
 
 
 def round_trip_state(trainer: Trainer) -> dict[str, np.ndarray]:
@@ -30,7 +29,7 @@ def round_trip_state(trainer: Trainer) -> dict[str, np.ndarray]:
 
 def make_remote_update(trainer: Trainer, seed: int) -> np.ndarray:
     rng = np.random.default_rng(seed)
-    return (rng.standard_normal(trainer.outer_optimizer.layout.num_coordinates) * 0.01).astype(np.float32)
+    return (rng.standard_normal(trainer.outer_optimizer.num_coordinates) * 0.01).astype(np.float32)
 
 
 def test_rebase_preserves_local_update(make_trainer: MakeTrainer) -> None:
@@ -67,7 +66,7 @@ def test_compute_update_sends_top_k(make_trainer: MakeTrainer, train_config: Tra
     assert (update.num_tokens, update.weight) == (3 * 4 * 32, compute_contribution_weight(0.25, 4))
     delta = decode_delta(update.delta, num_coordinates=len(base))
     assert len(delta.indices) == update.num_sent == -(-len(base) // 4)
-    tensors = trainer.outer_optimizer.layout.tensors
+    tensors = trainer.model.graph.tensor_specs()
     lr_multipliers = np.repeat(
         [2.0 if t.name == "embedding" else 1.0 for t in tensors], [t.num_coordinates for t in tensors]
     )
@@ -103,15 +102,14 @@ def test_swarm_beta1_applies_only_with_peers_and_survives_restart(
     assert (deltas[0] == deltas[1]) == (num_authors == 1)
 
 
-@pytest.mark.parametrize("sparse", [True, False])
-def test_resume_is_bit_exact(make_trainer: MakeTrainer, sparse: bool) -> None:
-    first = make_trainer(sparse=sparse)
+def test_resume_is_bit_exact(make_trainer: MakeTrainer) -> None:
+    first = make_trainer()
     first.train(3, 0.0)
     first.compute_update(2)
     first.rebase(first.outer_optimizer.base + make_remote_update(first, 3))
     first.train(2, 0.25)  # mid-round: live and base differ
     state = round_trip_state(first)
-    resumed = make_trainer(sparse=sparse)
+    resumed = make_trainer()
     for trainer in (first, resumed):
         trainer.rebase(first.outer_optimizer.base)  # A node that starts does this first.
     resumed.load_state(state)
@@ -123,25 +121,6 @@ def test_resume_is_bit_exact(make_trainer: MakeTrainer, sparse: bool) -> None:
         trainer.train(1, 0.6)
     ours, theirs = round_trip_state(first), round_trip_state(resumed)
     assert {k: v.tobytes() for k, v in ours.items()} == {k: v.tobytes() for k, v in theirs.items()}
-
-
-@pytest.mark.parametrize("sparse", [True, False])
-def test_state_is_portable_between_sparse_and_masked_models(make_trainer: MakeTrainer, sparse: bool) -> None:
-    first, second = make_trainer(sparse=sparse), make_trainer(sparse=not sparse)
-    first.train(3, 0.1)
-    second.load_state(round_trip_state(first))
-    ours, theirs = round_trip_state(first), round_trip_state(second)
-    assert {name: array.tobytes() for name, array in ours.items()} == {n: a.tobytes() for n, a in theirs.items()}
-    losses: list[StepStatistics] = []
-    for trainer in (first, second):
-        trainer.train(3, 0.2, None, losses.append)
-    assert first.compute_update(2).num_sent == second.compute_update(2).num_sent
-    assert [s.loss for s in losses[:3]] == pytest.approx([s.loss for s in losses[3:]], abs=1e-3)
-
-
-def test_default_layer_type_is_the_faster_one(make_trainer: MakeTrainer) -> None:
-    kind = SparseLinear if prefers_sparse() else MaskedLinear
-    assert isinstance(make_trainer().model.head, kind)
 
 
 def test_evaluate_measures_the_merged_weights_without_side_effects(make_trainer: MakeTrainer, text: Bytes) -> None:
@@ -168,26 +147,6 @@ def test_load_state_rejects_invalid_state(make_trainer: MakeTrainer) -> None:
     ):
         with pytest.raises(InvalidData):
             trainer.load_state(bad_state)
-
-
-@pytest.mark.parametrize("sparse", [True, False])
-def test_masked_weights_stay_zero_through_rounds_and_merging(make_trainer: MakeTrainer, sparse: bool) -> None:
-    trainers = [make_trainer(seed, sparse=sparse) for seed in (1, 2)]
-    merged = trainers[0].outer_optimizer.base.copy()
-    for number in range(3):
-        for trainer in trainers:
-            trainer.train(2, number / 4)
-            update = trainer.compute_update(2)
-            delta = decode_delta(update.delta, num_coordinates=len(merged))
-            merged[delta.indices] += np.float32(update.weight / 4096) * delta.dequantize(-26)
-        for trainer in trainers:
-            trainer.rebase(merged)
-    for trainer in trainers:
-        dense = to_dense_tensors(trainer.model)
-        for name, layer in trainer.model.named_modules():
-            if isinstance(layer, MaskedLinear | SparseLinear):
-                assert not dense[f"{name}.weight"][~layer.mask.numpy()].any()
-        assert np.array_equal(trainer.outer_optimizer.base, merged)
 
 
 def test_training_lowers_the_loss(make_trainer: MakeTrainer) -> None:

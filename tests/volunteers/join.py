@@ -95,7 +95,6 @@ def create_fake_run(path: Path) -> RunFolder:
             admin=admin.id,
             founder=founder,
             default_invite=invite.id,
-            family="none",
             model={},
             train={},
             outer={},

@@ -14,7 +14,6 @@
 #include "spiking/currents.hpp"
 #include "spiking/events.hpp"
 #include "spiking/lif.hpp"
-#include "spiking/sparse.hpp"
 
 namespace driver {
 
@@ -23,9 +22,9 @@ using namespace spikemesh;
 // Kernels holds a function pointer for each kernel of one instruction set.
 #define FOR_KERNELS(X)                                                                                              \
     X(combine) X(scan) X(select_largest) X(quantize) X(encode_positions) X(decode_sections) X(accumulate)           \
-    X(currents_forward) X(currents_backward) X(step_events) X(pack_spikes)                                          \
+    X(currents_forward) X(currents_backward) X(step_events)                                                         \
     X(lif_forward_feature_major) X(lif_backward_feature_major) X(lif_forward_time_major) X(lif_backward_time_major) \
-    X(multiply) X(correlate) X(fast_weights_forward) X(fast_weights_backward)
+    X(fast_weights_forward) X(fast_weights_backward)
 struct Kernels {
 #define MEMBER(name) decltype(&generic::name) name;
     FOR_KERNELS(MEMBER)

@@ -2,128 +2,39 @@
 #include <memory>
 
 #include "driver.hpp"
-#include "spiking/spikes.hpp"
 
 namespace driver {
 namespace {
 
-// ---- products -------------------------------------------------------------------------------------------------------
-
-constexpr int64_t kInputs = 512, kRows = 256, kTokens = 1024;
-constexpr float kDensity = 0.07f;
-
-// A random sparse matrix, split into partial sums as described in sparse.hpp.
-struct Pattern {
-    int64_t num_inputs, num_rows;
-    Array<int32_t> bounds;
-    Array<uint16_t> inputs;
-    Array<float> values;
-
-    Pattern(int64_t num_rows, int64_t num_inputs) : num_inputs(num_inputs), num_rows(num_rows) {
-        Random random(4);
-        for (int64_t row = 0; row < num_rows; ++row)
-            for (int64_t input = 0; input < num_inputs; ++input) {
-                if (input % kSumInputs == 0) bounds.push_back(static_cast<int32_t>(inputs.size()));
-                if (random.chance(kDensity)) inputs.push_back(static_cast<uint16_t>(input));
-            }
-        bounds.push_back(static_cast<int32_t>(inputs.size()));
-        values = random.normals(static_cast<int64_t>(inputs.size()), 0.2f);
-    }
-    Synapses synapses() const { return {num_inputs, num_rows, num_sums(num_inputs), bounds.data(), inputs.data(), true, values.data()}; }
-    int64_t work() const { return static_cast<int64_t>(inputs.size()) * kTokens; }
-};
-
-struct Product {
-    Pattern pattern;
-    Array<float> x, y, grad_values, tile;
-    Array<uint8_t> bits;
-
-    Product(int64_t num_rows, int64_t num_inputs, float rate)
-        : pattern(num_rows, num_inputs), x(Random(5).normals(num_inputs * kTokens, 1.0f)),
-          y(Random(6).normals(num_rows * kTokens, 0.01f)), grad_values(pattern.inputs.size()),
-          tile(static_cast<size_t>(tile_size(num_inputs))), bits(static_cast<size_t>(num_blocks(kTokens) * num_inputs * kBlockBytes)) {
-        Random random(7);
-        for (int64_t bit = 0; bit < num_blocks(kTokens) * num_inputs * kBlockTokens; ++bit)
-            bits[static_cast<size_t>(bit / 8)] |= static_cast<uint8_t>(random.chance(rate) << bit % 8);
-    }
-    Activations floats() const { return {kTokens, x.data(), nullptr, 0}; }
-    Activations spikes() const { return {kTokens, nullptr, bits.data(), 1}; }
-};
-
-Case multiply_spikes(const Kernels& kernels, float rate) {
-    auto p = std::make_shared<Product>(kRows, kInputs, rate);
-    return {[=] {
-                for (int64_t token = 0; token < kTokens; token += kTileTokens)
-                    kernels.multiply(p->pattern.synapses(), p->spikes(), {token, token + kTileTokens}, p->y.data(), p->tile.data());
-            },
-            p->pattern.work(), [=] { print("y", p->y); }};
-}
-
-Case multiply(const Kernels& kernels, int64_t num_rows, int64_t num_inputs) {
-    auto p = std::make_shared<Product>(num_rows, num_inputs, 0.0f);
-    return {[=] {
-                for (int64_t token = 0; token < kTokens; token += kTileTokens)
-                    kernels.multiply(p->pattern.synapses(), p->floats(), {token, token + kTileTokens}, p->y.data(), p->tile.data());
-            },
-            p->pattern.work(), [=] { print("y", p->y); }};
-}
-
-Case correlate_spikes(const Kernels& kernels, float rate) {
-    auto p = std::make_shared<Product>(kRows, kInputs, rate);
-    return {[=] {
-                kernels.correlate(p->pattern.synapses(), p->spikes(), p->y.data(), {0, kRows}, p->grad_values.data(), p->tile.data());
-            },
-            p->pattern.work(), [=] { print("grad_values", p->grad_values); }};
-}
-
-Case correlate(const Kernels& kernels) {
-    auto p = std::make_shared<Product>(kRows, kInputs, 0.0f);
-    return {[=] {
-                kernels.correlate(p->pattern.synapses(), p->floats(), p->y.data(), {0, kRows}, p->grad_values.data(), p->tile.data());
-            },
-            p->pattern.work(), [=] { print("grad_values", p->grad_values); }};
-}
-
-Case pack_spikes(const Kernels& kernels, float rate) {
-    auto p = std::make_shared<Product>(kRows, kInputs, 0.0f);
-    Random random(8);
-    for (float& x : p->x) x = random.chance(rate) ? 1.0f : 0.0f;
-    return {[=] { kernels.pack_spikes(p->x.data(), kTokens, {0, kInputs}, 0, kInputs, p->bits.data()); },
-            kInputs * kTokens, [=] { print("bits", p->bits); }};
-}
-
 // ---- neurons --------------------------------------------------------------------------------------------------------
 
-constexpr int64_t kSteps = 128, kBatch = 8, kNeurons = 256;
+constexpr int64_t kSteps = 128, kBatch = 8, kNeurons = 256, kTokens = kSteps * kBatch;
 
 struct Neurons {
     LifShape shape{kSteps, kBatch, kNeurons};
     Array<float> x, grad_y, grad_x, v, leak, threshold, scratch;
     Array<double> grad_leak, grad_threshold;
-    Array<uint8_t> bits;
 
     explicit Neurons(float rate)
         : x(Random(9).normals(kSteps * kBatch * kNeurons, 1.0f)), grad_y(Random(10).normals(kSteps * kBatch * kNeurons, 1.0f)),
           grad_x(x.size()), v(kBatch * kNeurons), leak(kNeurons),
           scratch(static_cast<size_t>(std::max(lif_scratch_size(kSteps, false), lif_scratch_size(kSteps, true)))),
-          grad_leak(kNeurons), grad_threshold(kNeurons), bits(static_cast<size_t>(num_blocks(kSteps * kBatch) * kNeurons * kBlockBytes)) {
+          grad_leak(kNeurons), grad_threshold(kNeurons) {
         for (float& value : leak) value = 0.9f;
         threshold = Array<float>(kNeurons, rate < 0.1f ? 2.5f : 1.5f);
     }
 };
 
-// The feature-major case writes packed spikes, and the time-major case writes floats.
 Case lif_forward(const Kernels& kernels, float rate, bool feature_major) {
     auto n = std::make_shared<Neurons>(rate);
-    const LifForward job{n->shape, false, n->x.data(), nullptr, n->leak.data(), n->threshold.data(),
-                         feature_major ? nullptr : n->grad_x.data(), n->v.data(), feature_major ? n->bits.data() : nullptr};
+    const LifForward job{n->shape, false, n->x.data(), nullptr, n->leak.data(), n->threshold.data(), n->grad_x.data(), n->v.data()};
     return {[=] {
                 if (feature_major) kernels.lif_forward_feature_major(job, 0, kNeurons, n->scratch.data());
                 else kernels.lif_forward_time_major(job, 0, kBatch * kNeurons, n->scratch.data());
             },
             kSteps * kBatch * kNeurons, [=] {
                 print("v", n->v);
-                feature_major ? print("bits", n->bits) : print("y", n->grad_x);
+                print("y", n->grad_x);
             }};
 }
 
@@ -215,7 +126,7 @@ struct Lists {
     Lists(Random& random, int pre, int post, bool pull) : scale(static_cast<size_t>(post), 0.02f) {
         for (int list = 0; list < (pull ? post : pre); ++list) {
             for (int other = 0; other < (pull ? pre : post); ++other)
-                if (random.chance(kDensity)) indices.push_back(static_cast<uint16_t>(other));
+                if (random.chance(0.07f)) indices.push_back(static_cast<uint16_t>(other));
             if (indices.size() % 2) indices.push_back(0);
             starts.push_back(static_cast<uint32_t>(indices.size()));
         }
@@ -323,12 +234,6 @@ Case events(const Kernels& kernels, WeightDType dtype, bool pull, bool bursts, f
 }  // namespace
 
 void add_spiking(Cases& cases, float rate) {
-    cases["multiply_spikes"] = [=](const Kernels& kernels) { return multiply_spikes(kernels, rate); };
-    cases["multiply"] = [](const Kernels& kernels) { return multiply(kernels, kRows, kInputs); };
-    cases["multiply_transposed"] = [](const Kernels& kernels) { return multiply(kernels, kInputs, kRows); };
-    cases["correlate_spikes"] = [=](const Kernels& kernels) { return correlate_spikes(kernels, rate); };
-    cases["correlate"] = correlate;
-    cases["pack_spikes"] = [=](const Kernels& kernels) { return pack_spikes(kernels, rate); };
     cases["lif_forward_feature_major"] = [=](const Kernels& kernels) { return lif_forward(kernels, rate, true); };
     cases["lif_forward_time_major"] = [=](const Kernels& kernels) { return lif_forward(kernels, rate, false); };
     cases["lif_backward_feature_major"] = [=](const Kernels& kernels) { return lif_backward(kernels, rate, true); };

@@ -10,14 +10,13 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from spikemesh.kernels import num_bit_bytes
 from spikemesh.kernels.spiking.calibration import (
     CalibrationConfig,
     IncomingSynapses,
     calibrate_bursts,
     calibrate_neurons,
 )
-from spikemesh.kernels.spiking.spikes_reference import pack_rows, unpack_rows
+from spikemesh.kernels.spiking.spikes import num_bit_bytes, pack_rows, unpack_rows
 from tests.kernels.guards import Floats
 from tests.kernels.implementations import ALL, using
 

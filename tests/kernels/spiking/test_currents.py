@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import numpy as np
 import pytest
 import torch
@@ -9,9 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spikemesh.kernels import currents_backward, currents_forward
-from spikemesh.models import ClassicConfig, SpikingLM
+from spikemesh.models import SpikingLM
 from tests.kernels.guards import GuardedArrays
 from tests.kernels.implementations import COMPILED, using
+from tests.models.conftest import LIF_CONFIG
 
 
 @pytest.mark.parametrize("name", COMPILED)
@@ -27,13 +30,14 @@ def test_currents_match_the_torch_model(
     name: str, length: int, batch: int, width: int, delays: int, seed: int, num_threads: int
 ) -> None:
     random = torch.Generator().manual_seed(seed)
-    model = SpikingLM(ClassicConfig(d_model=width, d_ff=1, conv_size=delays))
+    model = SpikingLM(LIF_CONFIG.replace(d_model=width, d_ff=1, density=1.0, conv_size=delays))
     with torch.no_grad():
         model.embedding.normal_(generator=random)
         model.delay_mix.normal_(generator=random)
     tokens = torch.randint(0, 256, (length, batch), generator=random)
     prefix = torch.randint(-1, 2, (delays - 1, batch), generator=random)
-    expected, _ = model.embed(tokens, prefix)
+    with mock.patch("spikemesh.snn.compiled.KERNEL_DEVICES", ()):
+        expected, _ = model.embed(tokens, prefix)
     grad_u = torch.randn(expected.shape, generator=random)
     expected.backward(grad_u)
 

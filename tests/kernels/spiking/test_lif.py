@@ -15,18 +15,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from spikemesh.kernels import lif_backward, lif_forward, native, num_bit_bytes
+from spikemesh.kernels import lif_backward, lif_forward, native
 from spikemesh.snn.functional import _LeakyIntegral, _Lif
 from tests.kernels.guards import Floats, GuardedArrays
 from tests.kernels.implementations import COMPILED, using
-from tests.kernels.spiking.test_spikes import packed
 
 
 def test_rejects_output_of_wrong_dtype() -> None:
     """Otherwise the kernel would silently write to a converted copy."""
     one = np.ones(4, np.float32)
     sizes = {"num_steps": 1, "batch_size": 1, "feature_major": False, "num_threads": 1}
-    given = {"x": one, "v0": None, "leak": one, "threshold": one, "bursts": False, "bits": None, **sizes}
+    given = {"x": one, "v0": None, "leak": one, "threshold": one, "bursts": False, **sizes}
     with pytest.raises(TypeError):
         native.lif_forward(**given, y=np.zeros(4), v=one.copy())
 
@@ -134,23 +133,6 @@ def test_kernel_matches_torch_loop(name: str, case: Case, fires: bool, bursts: b
         np.testing.assert_allclose(actual, expected_part.numpy(), rtol=2e-5, atol=2e-5)
 
 
-@pytest.mark.parametrize("name", COMPILED)
-@given(case=cases(), bursts=st.booleans())
-def test_packed_spikes_match_torch_loop(name: str, case: Case, bursts: bool) -> None:
-    case, (length, batch, neurons) = replace(case, axes=FEATURE_MAJOR), case.x.shape
-    planes = 2 if bursts else 1
-    size, v = num_bit_bytes(neurons, length * batch, planes), np.full((batch, neurons), np.nan, np.float32, "F")
-    memory = np.full(size + 2 * 67, 0xA5, np.uint8)
-    inputs = [case.to_layout(values) for values in (case.x, case.v0, case.leak, case.threshold)]
-    with using(name):
-        lif_forward(*inputs, bursts=bursts, bits=memory[67 : 67 + size], v=v, num_threads=case.num_threads)
-    expected, expected_v, *_ = run_reference(case, fires=True, bursts=bursts)
-    spikes = expected.permute(2, 0, 1).reshape(neurons, length * batch).numpy().astype(np.uint8)
-    assert memory[67 : 67 + size].tobytes() == packed(spikes, planes).tobytes()
-    assert (memory[:67] == 0xA5).all() and (memory[67 + size :] == 0xA5).all()
-    assert np.array_equal(v, expected_v.numpy())
-
-
 @pytest.mark.parametrize("fires", [True, False])
 def test_empty_sequence_leaves_state_unchanged(fires: bool) -> None:
     sizes = {"x": (0, 3, 5), "v0": (3, 5), "leak": (5,), "threshold": (5,), "grad_y": (0, 3, 5), "grad_v": (3, 5)}
@@ -209,17 +191,8 @@ def test_rejects_mismatched_arrays() -> None:
         {"v": v.T.copy().T},
         {"y": x[:3].copy()},
         {"num_threads": 0},
-        {"y": None},
-        {"bits": np.zeros(160, np.uint8)},
-        {"y": None, "bits": np.zeros(160, np.uint8)},
-        {"y": None, "bits": np.zeros(160, np.uint8), "x": feature_major, "v": v.T.copy().T, "v0": None, "bursts": True},
     ):
         arguments = {"x": x, "v0": v, "leak": n, "threshold": n, "y": x.copy(), "v": v.copy()} | invalid
         with pytest.raises(ValueError):
             lif_forward(**arguments)
             pytest.fail(f"{list(invalid)} was accepted")
-    currents, potentials = feature_major, np.zeros((5, 3), np.float32).T
-    lif_forward(currents, potentials, n, n, bits=np.zeros(160, np.uint8), v=potentials.copy("K"))
-    for threshold, size in ((None, 160), (n, 128)):
-        with pytest.raises(ValueError):
-            lif_forward(currents, potentials, n, threshold, bits=np.zeros(size, np.uint8), v=potentials.copy("K"))

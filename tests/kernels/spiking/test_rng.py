@@ -1,9 +1,9 @@
-"""Test that the random number generator is reproducible on every implementation and has the right distributions."""
+"""Test that the random number generator is reproducible on every implementation and has the right distribution."""
 
 from __future__ import annotations
 
 import hashlib
-from itertools import combinations
+import zlib
 from statistics import NormalDist
 
 import numpy as np
@@ -11,13 +11,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.kernels import sample_columns
-from spikemesh.kernels.spiking.rng import MAX_SEED, hash_tensor_name, sample_normals
-from spikemesh.models import ClassicConfig
+from spikemesh.kernels.spiking.rng import MAX_SEED, sample_normals
+from spikemesh.models import ModelConfig
 from tests.kernels.implementations import ALL, using
 from tests.support.reference_kernels.rng import inverse_normal_cdf, philox, portable_log
 
 SEEDS = st.one_of(st.integers(0, 3), st.integers(0, MAX_SEED))
+COUNTS = st.one_of(st.integers(0, 70), st.integers(0, 3000))
 
 
 @pytest.mark.parametrize(
@@ -39,66 +39,43 @@ def test_the_generator_is_philox(key: int, counter: list[int], block: str) -> No
     assert " ".join(f"{word:08x}" for word in words[0].tolist()) == block
 
 
-@given(SEEDS, st.sampled_from(["a", "head.weight"]), st.integers(0, 9), st.integers(0, 5), st.data())
-def test_implementations_give_identical_samples(
-    seed: int, tensor: str, first: int, count: int, data: st.DataObject
-) -> None:
-    num_columns = data.draw(st.one_of(st.integers(1, 70), st.integers(1, 3000)))
-    fan_in = data.draw(st.integers(0, num_columns))
-    rows, results = range(first, first + count), set()
+@given(SEEDS, st.sampled_from(["a", "head.weight"]), st.integers(0, 9), st.integers(0, 5), COUNTS)
+def test_implementations_give_identical_samples(seed: int, tensor: str, first: int, num_rows: int, count: int) -> None:
+    results = set()
     for name in ALL:
         with using(name):
-            columns = sample_columns(seed, tensor, rows, num_columns=num_columns, fan_in=fan_in, num_threads=2)
-            normals = sample_normals(seed, tensor, rows, count=fan_in, std=0.3, num_threads=2)
-        assert columns.shape == normals.shape == (count, fan_in)
-        assert (np.diff(columns) > 0).all() and ((columns >= 0) & (columns < num_columns)).all()
-        results.add(columns.tobytes() + normals.tobytes())
+            normals = sample_normals(seed, tensor, range(first, first + num_rows), count=count, std=0.3, num_threads=2)
+        assert normals.shape == (num_rows, count)
+        results.add(normals.tobytes())
     assert len(results) == 1
 
 
 @pytest.mark.parametrize("name", ALL)
 def test_golden_samples(name: str) -> None:
-    """A run is identified by its initial weights, so these digests must never change."""
+    """A run is identified by its initial weights, so this digest must never change."""
     with using(name):
-        columns = sample_columns(7, "blocks.0.w_in.weight", range(50), num_columns=2048, fan_in=143)
         normals = sample_normals(7, "blocks.0.w_in.weight", range(50), count=143, std=0.5)
-    assert hashlib.sha256(columns.tobytes()).hexdigest()[:16] == "796c11f77e774219"
     assert hashlib.sha256(normals.tobytes()).hexdigest()[:16] == "dd05cceb16c4d438"
 
 
 @pytest.mark.parametrize("name", ALL)
 def test_rows_can_be_sampled_independently(name: str) -> None:
     with using(name):
-        together = sample_columns(1, "x", range(3, 9), num_columns=100, fan_in=20)
         normals = sample_normals(1, "x", range(3, 9), count=7, std=1.0)
         for index, row in enumerate(range(3, 9)):
-            alone = sample_columns(1, "x", range(row, row + 1), num_columns=100, fan_in=20)
-            assert np.array_equal(alone[0], together[index])
             assert np.array_equal(sample_normals(1, "x", range(row, row + 1), count=7, std=1.0)[0], normals[index])
-    assert len({row.tobytes() for row in together}) == 6
+    assert len({row.tobytes() for row in normals}) == 6
 
 
 @pytest.mark.parametrize("name", ALL)
 def test_samples_depend_on_seed_and_tensor_name(name: str) -> None:
     with using(name):
         samples = {
-            sample_columns(seed, tensor, range(1), num_columns=1000, fan_in=50).tobytes()
+            sample_normals(seed, tensor, range(1), count=50, std=1.0).tobytes()
             for seed in (0, 1, 1 << 32, MAX_SEED)
             for tensor in ("x", "y")
         }
     assert len(samples) == 8
-
-
-@pytest.mark.parametrize("fan_in", [1, 3, 5])
-def test_column_subsets_are_uniform(fan_in: int) -> None:
-    """Run a chi-squared test over the subsets of 6 columns. The seed is fixed, so the test is deterministic."""
-    columns = sample_columns(5, "x", range(20_000), num_columns=6, fan_in=fan_in)
-    sets = [list(chosen) for chosen in combinations(range(6), fan_in)]
-    counts = np.array([(columns == chosen).all(1).sum() for chosen in sets])
-    expected = len(columns) / len(sets)
-    degrees_of_freedom = len(sets) - 1
-    assert counts.sum() == len(columns)
-    assert ((counts - expected) ** 2 / expected).sum() < degrees_of_freedom + 3 * (2 * degrees_of_freedom) ** 0.5
 
 
 def test_inverse_normal_cdf_is_accurate() -> None:
@@ -120,8 +97,9 @@ def test_normals_have_the_expected_moments() -> None:
 
 
 def test_tensor_name_hashes_do_not_collide_in_the_largest_model() -> None:
-    names = list(ClassicConfig(d_model=4, d_ff=4, num_layers=64).graph.tensor_shapes)
-    assert len({hash_tensor_name(name) for name in names}) == len(names)
+    graph = ModelConfig(num_layers=64, fast_weight_heads=1, column_embedding=True).graph
+    names = list(graph.tensor_shapes) + [f"{name}.shuffle" for name in graph.populations]
+    assert len({zlib.crc32(name.encode()) for name in names}) == len(names)
 
 
 @pytest.mark.parametrize("name", ALL)
@@ -130,7 +108,5 @@ def test_rejects_invalid_arguments(name: str) -> None:
         for seed in (-1, MAX_SEED + 1):
             with pytest.raises(ValueError, match="expected a seed"):
                 sample_normals(seed, "x", range(1), count=1, std=1.0)
-        with pytest.raises(ValueError, match="fan_in must not exceed"):
-            sample_columns(0, "x", range(1), num_columns=3, fan_in=4)
         with pytest.raises(ValueError, match="consecutive rows"):
             sample_normals(0, "x", range(0, 4, 2), count=1, std=1.0)

@@ -10,15 +10,12 @@ from contextlib import ExitStack, contextmanager
 from unittest import mock
 
 from spikemesh.kernels.delta import delta_reference
-from spikemesh.kernels.spiking import sparse_reference, spikes_reference
 from tests.support.reference_kernels import calibration, rng
 
 REFERENCES = {
     "spikemesh.kernels.delta.delta": delta_reference,
     "spikemesh.kernels.spiking.calibration": calibration,
     "spikemesh.kernels.spiking.rng": rng,
-    "spikemesh.kernels.spiking.sparse": sparse_reference,
-    "spikemesh.kernels.spiking.spikes": spikes_reference,
 }
 """The modules that call compiled kernels, each with the reference that can take the compiled module's place."""
 

@@ -19,8 +19,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.kernels.spiking.spikes import BLOCK_BYTES, Bits
-from spikemesh.kernels.spiking.spikes_reference import pack_rows, unpack_rows
+from spikemesh.kernels.spiking.spikes import BLOCK_BYTES, Bits, pack_rows, unpack_rows
 
 Floats = npt.NDArray[np.float32]
 Bools = npt.NDArray[np.bool_]

@@ -1,10 +1,9 @@
-"""NumPy reference implementation of the kernels that generate a new model's random sparsity masks and weights.
+"""NumPy reference implementation of the kernel that generates a new model's random shuffles and weights.
 
 It follows `cpp/spiking/rng.cpp` operation by operation, so the results are bit-identical.
 
 The generator is Philox4x32-10 (Salmon et al. 2011). It maps the seed and a counter to a *block* of four random 32-bit
-*words*. The counter is (block index, matrix row, `tensor`, `purpose`). `tensor` is a hash of the tensor's name, and
-`purpose` is a constant that gives masks and weights separate random streams.
+*words*. The counter is (block index, matrix row, `tensor`, `PURPOSE`). `tensor` is a hash of the tensor's name.
 
 Shapes: R matrix rows.
 """
@@ -20,59 +19,28 @@ Doubles = npt.NDArray[np.float64]
 WORD_MASK = np.uint64(0xFFFFFFFF)
 WORD_BITS = np.uint64(32)
 ROUNDS = 10
+PURPOSE = 0x696E6974
 MULTIPLIERS = (np.uint64(0xD2511F53), np.uint64(0xCD9E8D57))
 KEY_STEPS = (0x9E3779B9, 0xBB67AE85)
 
 
-def sample_columns(
-    seed: int,
-    tensor: int,
-    purpose: int,
-    first_row: int,
-    num_rows: int,
-    num_columns: int,
-    out: npt.NDArray[np.int32],
-    _num_threads: int,
-) -> None:
-    """Fill the flat array `out` with distinct, ascending columns for each row (Floyd's algorithm)."""
-    fan_in = len(out) // num_rows if num_rows else 0
-    if fan_in > num_columns:
-        raise ValueError("fan_in must not exceed num_columns")
-    for row in range(num_rows):  # one row at a time, to bound memory use
-        taken = np.zeros(num_columns, np.bool_)
-        words = _generate_blocks(seed, tensor, purpose, np.array([first_row + row]), -(-fan_in // 2)).reshape(-1, 2)
-        bounds = np.arange(num_columns - fan_in + 1, num_columns + 1, dtype=np.uint64)
-        low, high = words[:fan_in, 0], words[:fan_in, 1]
-        candidates = (high * bounds + (low * bounds >> WORD_BITS)) >> WORD_BITS
-        for column, last in zip(candidates.tolist(), range(num_columns - fan_in, num_columns), strict=True):
-            taken[last if taken[column] else column] = True
-        out[row * fan_in : (row + 1) * fan_in] = taken.nonzero()[0]
-
-
 def sample_normals(
-    seed: int,
-    tensor: int,
-    purpose: int,
-    first_row: int,
-    num_rows: int,
-    std: float,
-    out: npt.NDArray[np.float32],
-    _num_threads: int,
+    seed: int, tensor: int, first_row: int, num_rows: int, std: float, out: npt.NDArray[np.float32], _num_threads: int
 ) -> None:
     """Fill the flat array `out` with normally distributed values, `len(out) // num_rows` for each row."""
     if num_rows == 0:
         return
     count = len(out) // num_rows
-    words = _generate_blocks(seed, tensor, purpose, np.arange(first_row, first_row + num_rows), -(-count // 4))
+    words = _generate_blocks(seed, tensor, np.arange(first_row, first_row + num_rows), -(-count // 4))
     out[:] = (inverse_normal_cdf(words.reshape(num_rows, -1)[:, :count]) * std).astype(np.float32).reshape(-1)
 
 
-def _generate_blocks(seed: int, tensor: int, purpose: int, rows: npt.NDArray[np.int64], num_blocks: int) -> Words:
+def _generate_blocks(seed: int, tensor: int, rows: npt.NDArray[np.int64], num_blocks: int) -> Words:
     """Return the first `num_blocks` Philox blocks of each row, as words [R, num_blocks, 4]."""
     shape = (len(rows), num_blocks)
     index: Words = np.broadcast_to(np.arange(num_blocks, dtype=np.uint64), shape)
     row: Words = np.broadcast_to(rows.astype(np.uint64)[:, None], shape)
-    return philox(seed, (index, row, np.full(shape, tensor, np.uint64), np.full(shape, purpose, np.uint64)))
+    return philox(seed, (index, row, np.full(shape, tensor, np.uint64), np.full(shape, PURPOSE, np.uint64)))
 
 
 def philox(key: int, counter: tuple[Words, Words, Words, Words]) -> Words:

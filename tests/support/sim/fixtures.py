@@ -42,7 +42,6 @@ GENESIS = Genesis(
     admin=ADMIN_KEY.id,
     founder=peer_id(0),
     default_invite=INVITE.id,
-    family="none",
     model={},
     train={},
     outer={},

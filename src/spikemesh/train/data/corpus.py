@@ -46,8 +46,6 @@ If shards of whole documents would exceed this ratio, the text is cut into equal
 MAX_UNSPLIT_BYTES = 64 << 10
 """A document up to this size is held out entirely or not at all. A larger document has its last 5% held out."""
 
-SAMPLE_BYTES = 256 << 10
-
 DEFAULT_COLUMN = "text"
 """The default name of the text column in tables."""
 
