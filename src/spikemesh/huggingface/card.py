@@ -44,8 +44,8 @@ def render_card(weights: ModelWeights, run: MergedWeights | None, measurement: M
     """Return the text of `README.md`. `run` is None for a model that comes from a file."""
     title = "spikemesh model" if run is None else _sanitize(run.genesis.name)
     summary = (
-        f"A byte-level spiking language model of the `{weights.config.family}` family, with "
-        f"{weights.num_parameters:,} trainable parameters. Exported by spikemesh {__version__}."
+        f"A byte-level spiking language model with {weights.config.graph.num_parameters:,} trainable parameters. "
+        f"Exported by spikemesh {__version__}."
     )
     sections = [
         "\n".join(["---", *_iter_front_matter(title, measurement), "---"]),

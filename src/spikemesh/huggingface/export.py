@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import numpy.typing as npt
 
 from spikemesh.codec import iter_tensor_file_parts
@@ -21,7 +20,6 @@ from spikemesh.huggingface.tokenizer import SPECIAL_IDS, build_tokenizer, build_
 from spikemesh.kernels.spiking import ngrams
 from spikemesh.models import Graph, ModelWeights, Population, Projection
 from spikemesh.models.graph import VOCAB_SIZE
-from spikemesh.models.weights import expand_tensor
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.evaluation import Evaluation, evaluate_weights
 from spikemesh.run.generation import DEFAULT_TEMPERATURE
@@ -130,15 +128,14 @@ def _check_destination(out: Path, *, force: bool) -> None:
 
 
 def _convert_tensors(weights: ModelWeights) -> tuple[Arrays, Arrays]:
-    """Return the parameters and the block indices, so that a reader needs no seed to find the synapses."""
-    graph, indices = weights.config.graph, {}
+    """Return the parameters and the block indices, so that a reader needs no seed to place the blocks."""
+    graph = weights.config.graph
     parameters = {name: weights.get_floats(name) for name in graph.tensor_shapes}
-    parameters |= {name: expand_tensor(graph, name, parameters[name]) for name in graph.fan_ins}
+    indices = {}
     for projection in graph.projections.values():
-        if projection.num_groups:
-            rows, columns = graph.get_block_indices(projection)
-            indices[f"{projection.name}.input_indices"] = columns
-            indices[f"{projection.name}.output_indices"] = rows.reshape(-1).argsort()
+        rows, columns = graph.get_block_indices(projection)
+        indices[f"{projection.name}.input_indices"] = columns
+        indices[f"{projection.name}.output_indices"] = rows.reshape(-1).argsort()
     return parameters, indices
 
 
@@ -154,7 +151,6 @@ def _build_config(graph: Graph, parameters: Arrays, indices: Arrays) -> dict[str
         "dtype": "float32",
         "vocab_size": VOCAB_SIZE,
         **TOKEN_IDS,
-        "embedding_name": graph.embedding_name,
         "history_length": graph.history_length,
         "ngrams": [{"name": t.name, "order": t.order, "first_channel": t.first_channel} for t in graph.ngrams],
         "parts": [_describe_part(part) for part in graph.parts],
@@ -173,7 +169,6 @@ def _describe_part(part: Population | Projection) -> dict[str, Any]:
         "current": part.current,
         "bursts": part.bursts,
         "num_heads": part.num_heads,
-        "delay_group_sizes": np.bincount(part.delays()).tolist(),
     }
 
 

@@ -1,8 +1,8 @@
 """A byte-level spiking language model for Hugging Face transformers, exported by spikemesh.
 
 The config describes the model as a list of *parts*. A *population* is a layer of leaky integrate-and-fire neurons,
-which turns a real-valued *current* into spikes. A *projection* is a weight matrix, which turns spikes into a current.
-There is no attention: the model reads one token at a time, and keeps a state of fixed size.
+which turns a real-valued *current* into spikes. A *projection* is a block-sparse weight matrix, which turns spikes into
+a current. There is no attention: the model reads one token at a time, and keeps a state of fixed size.
 
 Shapes: B batch, L tokens, N neurons, H fast-weight heads, G groups, W copy window.
 """
@@ -39,12 +39,11 @@ class SpikemeshConfig(PretrainedConfig):  # type: ignore[no-untyped-call]
     """The populations and projections, in execution order."""
     ngrams: list[dict[str, Any]]
     """The embedding tables for hashed n-grams, the current word and the position in the line."""
-    embedding_name: str
     history_length: int
     """The number of previous tokens that the state holds."""
     parameter_shapes: dict[str, list[int]]
     index_shapes: dict[str, list[int]]
-    """The shapes of the integer tensors that locate the blocks of block-sparse projections."""
+    """The shapes of the integer tensors that locate the blocks of the projections."""
 
 
 @dataclass
@@ -175,8 +174,8 @@ def _make_initial_state(config: SpikemeshConfig, batch_size: int, device: torch.
     shapes = {"logits": [config.vocab_size], "readout": [config.vocab_size]}
     for part in config.parts:
         if part["type"] == "population":
-            name, size = part["name"], part["size"]
-            shapes |= {f"{name}.potential": [size], f"{name}.spikes": [len(part["delay_group_sizes"]), size]}
+            name = part["name"]
+            shapes[f"{name}.potential"] = [part["size"]]
             if heads := part["num_heads"]:
                 shapes |= {f"{name}.rows": [heads, NUM_KEYS, HEAD_DIM], f"{name}.winners": [heads, NUM_KEYS, 1]}
     state = {
@@ -208,7 +207,7 @@ def _step(config: SpikemeshConfig, weights: Tensors, state: Tensors, token: Tens
 def _embed(config: SpikemeshConfig, weights: Tensors, history: Tensor) -> Tensor:
     """Return the residual stream: a causal convolution over the byte embeddings, plus the n-gram embeddings."""
     recent = history[:, -len(weights["delay_mix"]) :].flip(1)
-    embeddings = weights[config.embedding_name][recent] * (recent >= 0)[:, :, None]
+    embeddings = weights["embedding"][recent] * (recent >= 0)[:, :, None]
     stream = (weights["delay_mix"] * embeddings).sum(1)
     for table in config.ngrams:
         values, first = weights[table["name"]], table["first_channel"]
@@ -218,25 +217,22 @@ def _embed(config: SpikemeshConfig, weights: Tensors, history: Tensor) -> Tensor
 
 
 def _project(name: str, weights: Tensors, spikes: Tensor) -> Tensor:
-    """Multiply by a matrix [outputs, inputs], or by blocks [G, inputs / G, outputs / G]."""
+    """Multiply by blocks [G, inputs / G, outputs / G]."""
     weight = weights[f"{name}.weight"]
-    if weight.ndim == 2:
-        return F.linear(spikes, weight)
     outputs = torch.einsum("bgi,gio->bgo", spikes[:, weights[f"{name}.input_indices"]], weight)
     return outputs.flatten(1)[:, weights[f"{name}.output_indices"]]
 
 
 def _run_population(part: dict[str, Any], weights: Tensors, state: Tensors, x: Tensor) -> Tensor:
-    """Turn the current `x` into spike counts [B, N]. The spikes of the k-th group of neurons arrive k tokens late."""
+    """Turn the current `x` into spike counts [B, N]."""
     name = part["name"]
     if part["num_heads"]:
         x = _run_fast_weights(name, state, x.reshape(len(x), part["num_heads"], -1))
     u = weights[f"{name}.leak_logit"].sigmoid() * state[f"{name}.potential"] + x
     threshold = weights[f"{name}.threshold"]
     state[f"{name}.potential"] = u.masked_fill(u >= threshold, 0)
-    counts = torch.stack([u >= k * threshold for k in range(1, MAX_BURST + 1 if part["bursts"] else 2)]).sum(0)
-    recent = state[f"{name}.spikes"] = torch.cat([counts[:, None].float(), state[f"{name}.spikes"][:, :-1]], 1)
-    return torch.cat([group[:, k] for k, group in enumerate(torch.split(recent, part["delay_group_sizes"], 2))], 1)
+    max_spikes = MAX_BURST if part["bursts"] else 1
+    return torch.stack([u >= k * threshold for k in range(1, max_spikes + 1)]).sum(0).float()
 
 
 def _run_fast_weights(name: str, state: Tensors, x: Tensor) -> Tensor:

@@ -1,20 +1,10 @@
 """An event-driven inference engine that does not need torch.
 
-A model consists of *populations* (layers of spiking neurons) and sparse weight matrices, whose nonzero weights are the
-*synapses*. Every matrix takes spikes as its input, so the engine needs no matrix multiplication. For each neuron that
-fired, the engine adds the weight of each outgoing synapse to the input of that synapse's target neuron.
+Every weight matrix of a model takes spikes as its input, so the engine needs no matrix multiplication. For each neuron
+that fired, it adds one contiguous row of a block to the inputs of the next layer. It reads the blocks in place, so a
+memory-mapped model file needs no other memory.
 
-In a block-sparse model, a neuron's synapses are one contiguous row of a block. The engine reads the blocks in place, so
-a memory-mapped model file needs no other memory. Such models run one text at a time, which is called *push* mode.
-
-Other models are converted to lists of synapses. For them, batches of 8 or more texts use *pull* mode, in which each
-target neuron sums over its incoming synapses for 32 texts at once (see `kernels.spiking.events`). A text's logits are
-bit-identical in both modes and do not depend on the rest of the batch.
-
-Some models have a *copy head*. It finds earlier occurrences of the most recent bytes, and raises the logits of the
-bytes that followed those occurrences. In tensor names, the copy head is called `recall`.
-
-Shapes: B texts in a batch, L tokens (bytes), N neurons in a population.
+Shapes: L tokens (bytes), N neurons in a population.
 
 Example:
     engine = EventEngine(config, tensors)  # the contents of a model file
@@ -25,35 +15,32 @@ Example:
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.inference.network import Tensors, build_network
-from spikemesh.kernels.spiking.event_network import get_values
-from spikemesh.kernels.spiking.events import EventRunner, EventState, TracingEventRunner
-from spikemesh.models.config import ModelConfig
+from spikemesh.inference.network import build_network
+from spikemesh.kernels.spiking.events import EventRunner, EventState
+from spikemesh.kernels.spiking.events_reference import Copies, ReferenceRunner
 from spikemesh.models.graph import VOCAB_SIZE
-from spikemesh.models.quantization import WeightFormat
 
-__all__ = ["EventEngine", "Session", "Tensors", "TracingSession", "WeightFormat"]
+if TYPE_CHECKING:
+    from spikemesh.models import ModelConfig
+    from spikemesh.models.quantization import WeightFormat
+    from spikemesh.models.weights import ModelTensors
 
 Floats = npt.NDArray[np.float32]
 
-MIN_PULL_BATCH = 8
-"""The smallest batch for which pull mode is faster than push mode."""
-
 
 class EventEngine:
-    """A model's weights, as blocks or lists of synapses. The engine is read-only, so threads can share it."""
+    """A model's weights, prepared for inference. The engine is read-only, so threads can share it."""
 
-    def __init__(self, config: ModelConfig, tensors: Tensors, *, weight_format: WeightFormat = "float") -> None:
+    def __init__(self, config: ModelConfig, tensors: ModelTensors, *, weight_format: WeightFormat = "float") -> None:
         """Prepare a model for inference. Blocks and n-gram tables are not copied, so do not modify them afterwards.
 
         Args:
-            tensors: The tensors by name. Each is a dense or compact float32 array, or a `QuantizedTensor`, and may be
-                read-only. If a dense matrix has weights outside its blocks, the whole model runs as lists of synapses.
+            tensors: The tensors by name, as in `ModelWeights`. They may be read-only.
             weight_format: `int8` and `int4` quantize float tensors as a model file does (see `models.quantization`).
                 Tensors that are already quantized are used as they are.
 
@@ -62,137 +49,84 @@ class EventEngine:
             ValueError: `weight_format` is unknown.
         """
         self.config = config
-        self.weight_format: WeightFormat = weight_format
-        self._push = EventRunner(build_network(config.graph, tensors, weight_format))
-        self._pull: EventRunner | None = None
-        self._names = [*config.graph.populations]
+        self._runner = EventRunner(build_network(config.graph, tensors, weight_format))
+        self._population_names = list(config.graph.populations)
 
-    def new_session(self, batch_size: int = 1) -> Session:
-        """Start `batch_size` new texts."""
-        if batch_size < 1:
-            raise ValueError(f"batch_size must be at least 1, got {batch_size}")
-        if batch_size < MIN_PULL_BATCH or self.is_block_sparse:
-            return Session(self._push, self._names, batch_size)
-        if self._pull is None:
-            self._pull = EventRunner(self._push.network.to_pull())
-        return Session(self._pull, self._names, batch_size)
+    def new_session(self) -> Session:
+        """Start a new text."""
+        return Session(self._runner, self._population_names)
 
     def new_tracing_session(self) -> TracingSession:
-        """Start one new text, and record which neurons fire at each token."""
-        return TracingSession(TracingEventRunner(self._push.network), self._names)
-
-    @property
-    def is_block_sparse(self) -> bool:
-        """Whether the engine reads blocks. If so, a batch is no faster than its texts one after another."""
-        return self._push.network.is_block_sparse
-
-    @property
-    def num_synapses(self) -> int:
-        """The number of stored synapses. Lists of 4-bit weights include dummy synapses that fill half-used bytes."""
-        return sum(self._count_outgoing_synapses())
-
-    @property
-    def num_bytes(self) -> int:
-        """The bytes of memory that the synapses use. After the first use of pull mode, this includes a second copy."""
-        runners = [runner for runner in (self._push, self._pull) if runner is not None]
-        list_bytes = sum(synapses.num_bytes for runner in runners for synapses in runner.network.synapses)
-        projections = self._push.network.projections
-        return list_bytes + sum(get_values(p.blocks).nbytes for p in projections if p.blocks is not None)
-
-    def fan_outs(self) -> dict[str, float]:
-        """Return the mean number of outgoing synapses per neuron, by population name."""
-        counts = zip(self.config.graph.populations.values(), self._count_outgoing_synapses(), strict=True)
-        return {population.name: count / population.size for population, count in counts}
-
-    def _count_outgoing_synapses(self) -> list[int]:
-        graph, network = self.config.graph, self._push.network
-        if not network.is_block_sparse:
-            return [len(synapses.indices) for synapses in network.synapses]
-        row_lengths = [graph.compact_shapes[name][2] for name in graph.projections]
-        return [
-            population.size * sum(row_lengths[i] for i in outgoing)
-            for population, outgoing in zip(graph.populations.values(), network.outgoing, strict=True)
-        ]
+        """Start a new text, and record which neurons fire at each token."""
+        return TracingSession(ReferenceRunner(self._runner.network), self._population_names)
 
 
 class Session:
-    """The recurrent state of a batch of texts. The state does not grow as the texts get longer."""
+    """The recurrent state of one text. The state does not grow as the text gets longer."""
 
-    def __init__(self, runner: EventRunner, population_names: Sequence[str], batch_size: int) -> None:
-        self.batch_size = batch_size
+    def __init__(self, runner: EventRunner | ReferenceRunner, population_names: Sequence[str]) -> None:
         self.num_tokens = 0
-        """The number of tokens processed so far in each text."""
+        """The number of tokens processed so far."""
         self._num_generated = 0
-        self._runner, self._names = runner, population_names
-        lanes = runner.network.num_lanes  # the kernels process the batch in groups of this many texts
-        self._group_sizes = [min(lanes, batch_size - start) for start in range(0, batch_size, lanes)]
-        self._states = [EventState.initial(runner.network) for _ in self._group_sizes]
-        self._tokens = np.zeros((len(self._group_sizes), lanes), np.int32)
-        self._logits = np.empty((len(self._group_sizes), lanes, VOCAB_SIZE), np.float32)
+        self._runner = runner
+        self._names = population_names
+        self._state = EventState.initial(runner.network)
+        self._logits = np.empty(VOCAB_SIZE, np.float32)
 
-    def step(self, tokens: npt.ArrayLike, *, generated: bool = False) -> Floats:
-        """Process one token of each text.
+    def step(self, token: int, *, generated: bool = False) -> Floats:
+        """Process one token.
 
         Args:
-            tokens: Bytes [B].
-            generated: Whether the model produced these tokens. The copy head does not copy from generated text, and
+            token: A byte.
+            generated: Whether the model produced this token. The copy head does not copy from generated text, and
                 does not copy the same passage twice. Without these limits, generation would soon get stuck in a loop.
 
         Returns:
-            The logits [B, 256] of the next token. The next call overwrites this array.
+            The logits [256] of the next token. The next call overwrites this array.
         """
-        token_array = np.asarray(tokens)
+        if not 0 <= token < VOCAB_SIZE:
+            raise ValueError(f"expected a token in the range 0..255, got {token}")
         self._num_generated = self._num_generated + 1 if generated else 0
-        if token_array.shape != (self.batch_size,) or not ((token_array >= 0) & (token_array < VOCAB_SIZE)).all():
-            raise ValueError(f"expected {self.batch_size} tokens in the range 0..255, got {token_array!s:.100}")
-        self._tokens.reshape(-1)[: self.batch_size] = token_array
-        for token, state, logits, size in zip(self._tokens, self._states, self._logits, self._group_sizes, strict=True):
-            self._runner.step(
-                self.num_tokens, token, state, logits, num_sequences=size, num_generated=self._num_generated
-            )
+        self._runner.step(self.num_tokens, token, self._state, self._logits, num_generated=self._num_generated)
         self.num_tokens += 1
-        rows: Floats = self._logits.reshape(-1, VOCAB_SIZE)
-        return rows[: self.batch_size]
+        return self._logits
 
     def feed(self, text: bytes, *, generated: bool = False) -> Floats:
-        """Process a non-empty `text` with `step` and return the last logits [256]. The batch size must be 1."""
+        """Process a non-empty `text` with `step`, and return the last logits [256]."""
         if not text:
             raise ValueError("the text must have at least one byte")
         for byte in text:
-            logits = self.step([byte], generated=generated)
-        last_logits: Floats = logits[0]
-        return last_logits
+            self.step(byte, generated=generated)
+        return self._logits
 
     def rates(self) -> dict[str, float]:
         """Return the mean spikes per neuron and token so far, by population name."""
-        network = self._runner.network
-        spikes = sum(state.spike_counts for state in self._states)
-        steps = max(1, self.num_tokens * self.batch_size)
-        return {
-            name: float(count) / (steps * len(population.leak))
-            for name, count, population in zip(self._names, np.atleast_1d(spikes), network.populations, strict=True)
-        }
+        sizes = np.array([len(population.leak) for population in self._runner.network.populations])
+        rates = self._state.spike_counts / (max(1, self.num_tokens) * sizes)
+        return dict(zip(self._names, rates.tolist(), strict=True))
 
 
 class TracingSession(Session):
-    """A single-text session that records every spike. It runs in NumPy and gives the same logits as a `Session`."""
+    """A session that records every spike. It runs in NumPy and gives the same logits as a `Session`."""
 
-    def __init__(self, runner: TracingEventRunner, population_names: Sequence[str]) -> None:
-        super().__init__(runner, population_names, 1)
-        self._tracer = runner
-        self._spikes: list[npt.NDArray[np.uint8]] = []
-        self._copies: list[tuple[npt.NDArray[Any], npt.NDArray[Any]] | None] = []
+    _runner: ReferenceRunner
 
-    def step(self, tokens: npt.ArrayLike, *, generated: bool = False) -> Floats:
-        logits = super().step(tokens, generated=generated)
-        self._spikes.append(np.concatenate(self._tracer.last_spikes())[:, 0].astype(np.uint8))
-        self._copies.append(self._tracer.last_copies())
+    def __init__(self, runner: ReferenceRunner, population_names: Sequence[str]) -> None:
+        super().__init__(runner, population_names)
+        self._spikes: dict[str, list[npt.NDArray[np.uint8]]] = {name: [] for name in population_names}
+        self._copies: list[Copies] = []
+
+    def step(self, token: int, *, generated: bool = False) -> Floats:
+        logits = super().step(token, generated=generated)
+        for name, spikes in zip(self._names, self._runner.spikes, strict=True):
+            self._spikes[name].append(spikes)
+        if self._runner.copies is not None:
+            self._copies.append(self._runner.copies)
         return logits
 
     def spikes(self) -> dict[str, npt.NDArray[np.uint8]]:
         """Return the spike counts [L, N] so far, by population name."""
-        ends = np.cumsum([len(neurons.leak) for neurons in self._tracer.network.populations])
-        return dict(zip(self._names, np.split(np.stack(self._spikes), ends[:-1], axis=1), strict=True))
+        return {name: np.stack(spikes) for name, spikes in self._spikes.items()}
 
     def copy_logits(self) -> Floats | None:
         """Return the copy head's contributions [L, L], or None if the model has no copy head.
@@ -200,11 +134,9 @@ class TracingSession(Session):
         Entry [t, s] is how much the copy head favored copying the byte at position s to position t + 1. This amount
         was added to that byte's logit.
         """
-        if self._tracer.network.copy_head is None:
+        if self._runner.network.copy_head is None:
             return None
-        logits = np.zeros((len(self._copies), len(self._copies)), np.float32)
-        for position, (row, copies) in enumerate(zip(logits, self._copies, strict=True)):
-            if copies is not None:
-                distances, added = copies
-                row[position - distances] = added
+        logits = np.zeros((self.num_tokens, self.num_tokens), np.float32)
+        for position, copies in enumerate(self._copies):
+            logits[position, position - copies.distances] = copies.logits
         return logits

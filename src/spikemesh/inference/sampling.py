@@ -1,28 +1,14 @@
-"""Sample text from a model one byte at a time, in constant memory.
-
-The model can be a torch `SpikingLM` or a torch-free `EventEngine`. A given seed draws the same random numbers for both.
-"""
+"""Sample text from a model one byte at a time, in constant memory."""
 
 from __future__ import annotations
 
 import codecs
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 import numpy.typing as npt
 
 from spikemesh.inference.engine import EventEngine, Session
-
-if TYPE_CHECKING:
-    from spikemesh.models.module import ModelState, SpikingLM
-
-LogitsFn = Callable[[bytes, bool], npt.NDArray[np.floating]]
-"""A function `(text, generated)` that feeds `text` to a model and returns the logits [256] of the next byte.
-
-`generated` is true if the model produced `text` itself.
-"""
 
 FIRST_BYTES = np.r_[0x00:0x80, 0xC2:0xF5]
 CONTINUATION_BYTES: npt.NDArray[np.int64] = np.r_[0x80:0xC0]
@@ -37,7 +23,7 @@ NEXT_BYTES = {
 
 
 def sample(
-    model: SpikingLM | EventEngine | Session,
+    model: EventEngine | Session,
     prompt: bytes,
     *,
     num_bytes: int,
@@ -52,7 +38,7 @@ def sample(
     Only bytes that keep the text valid UTF-8 are sampled. The output ends early if its next character would not fit.
 
     Args:
-        model: A model, or a `Session` with batch size 1. A session continues from the text that it has already read.
+        model: An engine, or a `Session`, which continues from the text that it has already read.
         prompt: The start of the text. An empty prompt is treated as a newline.
         temperature: Softmax temperature. 0 always picks the most likely byte.
         top_k: Sample only from this many of the most likely bytes. 0 disables the limit.
@@ -68,11 +54,12 @@ def sample(
         raise ValueError(f"expected top_k >= 0 and 0 < top_p <= 1, got {top_k} and {top_p}")
     if b"" in stop:
         raise ValueError("stop strings must not be empty")
-    return _truncate_at_stop(stop, _iter_tokens(model, prompt, num_bytes, temperature, seed, top_k, top_p))
+    session = model.new_session() if isinstance(model, EventEngine) else model
+    return _truncate_at_stop(stop, _iter_tokens(session, prompt, num_bytes, temperature, seed, top_k, top_p))
 
 
 def _iter_tokens(
-    model: SpikingLM | EventEngine | Session,
+    session: Session,
     prompt: bytes,
     num_bytes: int,
     temperature: float,
@@ -80,19 +67,20 @@ def _iter_tokens(
     top_k: int,
     top_p: float,
 ) -> Iterator[int]:
-    next_logits = _make_logits_fn(model)
     rng = np.random.default_rng(seed % (1 << 64))
-    text, generated = prompt or b"\n", False
+    text = prompt or b"\n"
+    generated = False
     decoder = codecs.getincrementaldecoder("utf-8")(errors="ignore")
     for num_remaining in range(num_bytes, 0, -1):
-        logits = next_logits(text, generated)
+        logits = session.feed(text, generated=generated)
         decoder.decode(text)
         allowed = NEXT_BYTES.get(decoder.getstate()[0], CONTINUATION_BYTES)
         token = int(allowed[sample_token(logits[allowed], temperature, rng, top_k=top_k, top_p=top_p)])
         if 1 + (token >= 0xC0) + (token >= 0xE0) + (token >= 0xF0) > num_remaining:  # the character's length
             return
         yield token
-        text, generated = bytes([token]), True
+        text = bytes([token])
+        generated = True
 
 
 def _truncate_at_stop(stops: Sequence[bytes], text: Iterator[int]) -> Iterator[int]:
@@ -116,7 +104,7 @@ def _is_stop_prefix(suffix: bytes, stops: Sequence[bytes]) -> bool:
 
 
 def generate(
-    model: SpikingLM | EventEngine, prompt: bytes, *, num_bytes: int, temperature: float = 0.8, seed: int = 0
+    model: EventEngine | Session, prompt: bytes, *, num_bytes: int, temperature: float = 0.8, seed: int = 0
 ) -> bytes:
     """Return the output of `sample` as one byte string, without the prompt."""
     return bytes(sample(model, prompt, num_bytes=num_bytes, temperature=temperature, seed=seed))
@@ -145,27 +133,3 @@ def _find_filtered(unnormalized_probs: npt.NDArray[np.float64], top_k: int, top_
     order = np.argsort(-unnormalized_probs, kind="stable")
     cumulative = np.cumsum(unnormalized_probs[order][:top_k])
     return order[1 + int(np.searchsorted(cumulative, top_p * cumulative[-1])) :]
-
-
-def _make_logits_fn(model: SpikingLM | EventEngine | Session) -> LogitsFn:
-    if not isinstance(model, EventEngine | Session):
-        return _make_torch_logits_fn(model)
-    session = model.new_session() if isinstance(model, EventEngine) else model
-    return lambda text, generated: session.feed(text, generated=generated)
-
-
-def _make_torch_logits_fn(model: SpikingLM) -> LogitsFn:
-    import torch
-
-    state: ModelState | None = None
-
-    def next_logits(text: bytes, generated: bool) -> npt.NDArray[np.floating]:
-        nonlocal state
-        if state is not None:
-            state = replace(state, num_generated=state.num_generated + len(text) if generated else 0)
-        with torch.no_grad():
-            logits, state = model(torch.tensor([list(text)]), state)
-        last: npt.NDArray[np.floating] = logits[0, -1].numpy()
-        return last
-
-    return next_logits

@@ -1,8 +1,6 @@
 """Record what happens inside a spiking model while it reads a prompt and continues it.
 
-The recording has the spikes of every *population* (layer of neurons). It also has the activity of the *copy head*, if
-the model has one. The copy head finds earlier occurrences of the most recent bytes, and raises the logits of the bytes
-that followed those occurrences.
+The recording has the spikes of every population, and the activity of the copy head if the model has one.
 
 Shapes: L bytes of text (time), N neurons in a population.
 """
@@ -20,8 +18,9 @@ import numpy.typing as npt
 from spikemesh.progress import SILENT, Progress
 
 if TYPE_CHECKING:
-    from spikemesh.inference.engine import Tensors, WeightFormat
     from spikemesh.models import ModelConfig
+    from spikemesh.models.quantization import WeightFormat
+    from spikemesh.models.weights import ModelTensors
 
 MAX_BYTES = 1000
 """The longest text to record. Plots of longer texts are unreadable, and memory grows quadratically with the length."""
@@ -75,7 +74,7 @@ class SpikeTrace:
 
 def watch(
     config: ModelConfig,
-    tensors: Tensors,
+    tensors: ModelTensors,
     prompt: bytes,
     *,
     num_bytes: int,
@@ -90,7 +89,7 @@ def watch(
     of the compiled kernels, so large models are slow.
 
     Args:
-        tensors: The tensors of a model file, in any form that `EventEngine` accepts.
+        tensors: The tensors by name, as in `ModelWeights`.
         prompt: The start of the text. An empty prompt is treated as a newline.
         weight_format: `int8` or `int4` quantizes the weights before the model runs. `float` leaves them unchanged.
 
@@ -109,13 +108,13 @@ def watch(
     progress.begin("watching", len(prompt_bytes) + num_bytes, "bytes of text")
     text = bytearray(prompt_bytes)
     for byte in prompt_bytes[:-1]:
-        session.step([byte])
+        session.step(byte)
         progress.advance(1)
     for byte in sample(session, prompt_bytes[-1:], num_bytes=num_bytes, temperature=temperature, seed=seed):
         text.append(byte)
         progress.advance(1)
     if session.num_tokens < len(text):  # `sample` feeds the last byte only if it ends early
-        session.step([text[-1]], generated=num_bytes > 0)
+        session.step(text[-1], generated=num_bytes > 0)
     copy_logits = session.copy_logits()
     if copy_logits is not None:  # shift down by one row: the session's row t - 1 holds the prediction of byte t
         copy_logits = np.pad(copy_logits, ((1, 0), (0, 0)))[:-1]

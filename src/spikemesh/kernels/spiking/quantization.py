@@ -3,7 +3,7 @@
 A weight is approximately `scale * integer`. 8-bit integers are stored as int8. 4-bit integers are stored as uint8, two
 per byte (see `pack_int4`).
 
-Shapes: G groups, I inputs per group, N outputs per group or rows, S synapses (trainable weights of a masked matrix).
+Shapes: G groups, I inputs per group, N outputs per group or rows.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
-// Propagates spikes through block-sparse projections in push mode (see events.hpp). Each spike adds one contiguous row
-// of a block to the sums of that block's outputs.
+// Propagates spikes through block-sparse projections (see events.hpp). Each spike adds one contiguous row of a
+// block to the sums of that block's outputs.
 //
 // Rows are added kBatch at a time, so that the sums are loaded and stored once per batch. Reading the rows from memory
 // takes most of the time, so later rows are prefetched at the pace at which the current ones are read.
 #pragma once
 #include <cstring>
+#include <type_traits>
 
 #include "event_common.hpp"
 
@@ -14,6 +15,14 @@ namespace {
 constexpr int kBatch = 8;  // 8 rows times 3 spikes times an 8-bit weight fit in 16 bits
 constexpr int kLineBytes = 64;
 constexpr int kPrefetchBytes = 8192;  // how far ahead rows are prefetched
+
+// The type in which weights are summed, and the type that holds a weight times a spike count.
+template <WeightDType dtype>
+using SumOf = std::conditional_t<dtype == WeightDType::Float, float, int32_t>;
+template <WeightDType dtype>
+using ProductOf = std::conditional_t<dtype == WeightDType::Float, float, int16_t>;
+
+INLINE int32_t low_nibble(uint8_t pair) { return static_cast<int8_t>(pair << 4) >> 4; }
 
 // Rows of one block that are added together.
 struct RowBatch {
@@ -99,8 +108,8 @@ INLINE void prefetch_rows(const RowBatch& batch, int offset) {
 }
 
 template <WeightDType dtype>
-INLINE void add_batch(const RowBatch& batch, const BlockRows& blocks, typename WeightTraits<dtype>::Sum* __restrict sums) {
-    using Count = typename WeightTraits<dtype>::Product;
+INLINE void add_batch(const RowBatch& batch, const BlockRows& blocks, SumOf<dtype>* __restrict sums) {
+    using Count = ProductOf<dtype>;
     constexpr int lanes = kRegisterBytes / sizeof(Count), column_bytes = dtype == WeightDType::Float ? 4 : 1;
     constexpr int per_line = kLineBytes / column_bytes;
     Count counts[kBatch];
@@ -115,14 +124,14 @@ INLINE void add_batch(const RowBatch& batch, const BlockRows& blocks, typename W
     prefetch_rows(batch, half - 1);  // rows are not aligned to cache lines
     add_tail<dtype, lanes>(batch, counts, j, end, half, sums);
     if (dtype == WeightDType::Int4 && end < half)  // the last byte of an odd row holds only one weight
-        for (int r = 0; r < kBatch; ++r) sums[end] += counts[r] * WeightTraits<dtype>::at(batch.rows[r] + end, 0, 0);
+        for (int r = 0; r < kBatch; ++r) sums[end] += counts[r] * low_nibble(batch.rows[r][end]);
 }
 
 // Adds the rows of `events`, which are positions in a shuffled population of `size` neurons, to the projection's `sums`.
 // `rows` is scratch space for one pointer per event.
 template <WeightDType dtype>
 __attribute__((noinline)) static void add_rows(const BlockRows& blocks, int size, const SpikeList& events, const uint8_t** __restrict rows,
-                                               typename WeightTraits<dtype>::Sum* __restrict sums) {
+                                               SumOf<dtype>* __restrict sums) {
     const int per_group = size / blocks.num_groups, count = events.count;
     for (int group = 0, i = 0; group < blocks.num_groups; ++group) {
         const uint8_t* block = blocks.weights + group * blocks.block_bytes;

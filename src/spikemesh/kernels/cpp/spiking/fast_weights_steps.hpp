@@ -40,8 +40,7 @@ INLINE Winners find_winners(const float* x) {
     return winners;
 }
 
-// The piece of a row that fits in one SIMD register. The types in vectors.hpp cannot be used here, because their names
-// clash with those in event_pull.hpp.
+// The piece of a row that fits in one SIMD register.
 constexpr int kPart = kRegisterBytes / 4;
 typedef float Part __attribute__((vector_size(kRegisterBytes)));
 INLINE Part load_part(const float* data) {
