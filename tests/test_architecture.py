@@ -63,7 +63,7 @@ LAYERS: Mapping[str, Layer] = {
         "config coordinates kernels codec files outer snn",
         "numpy torch msgspec",
     ),
-    "inference": _layer("the event engine runs without torch", "kernels models snn", "numpy", "torch"),
+    "inference": _layer("the event engine runs without torch", "kernels models snn", "numpy"),
     "train": _layer(
         "training runs without a network, once its dataset is loaded",
         "config coordinates snn models outer codec files",

@@ -11,7 +11,6 @@ import sys
 import tracemalloc
 from pathlib import Path
 from types import SimpleNamespace
-from unittest import mock
 
 import numpy as np
 import pyarrow as pa
@@ -19,10 +18,8 @@ import pytest
 from pyarrow import parquet
 
 import spikemesh
-from spikemesh.codec import write_tensors
-from spikemesh.inference import EventEngine, score_documents, scoring
-from spikemesh.models import build_model_metadata, initialize, to_dense_tensors
-from spikemesh.models.burst import BurstConfig
+from spikemesh.inference import EventEngine, score_documents
+from spikemesh.models import ModelConfig, initialize
 from spikemesh.outer import Layout
 from spikemesh.run.model_file import load_model_file, read_model
 from spikemesh.train import DocumentStream, evaluate_loss
@@ -36,14 +33,12 @@ TEXT = Path(argparse.__file__).read_bytes()[:20_000]
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    config = BurstConfig(d_model=32, d_ff=32, ngram_rows=64, ngram_dim=8)
+    config = ModelConfig(d_model=32, d_ff=32, ngram_rows=64, ngram_dim=8)
     module = initialize(config, np.frombuffer(TEXT[:1024], np.uint8).reshape(16, 64).astype(np.int64), seed=1)
     layout = Layout.from_model(module)
     theta = layout.flatten(module)
     layout.unflatten_(module, theta + np.random.default_rng(0).standard_normal(len(theta), np.float32) / 10)
-    path = tmp_path_factory.mktemp("model") / "model.safetensors"
-    path.write_bytes(write_tensors(to_dense_tensors(module), build_model_metadata(config)))
-    return path
+    return module.save_pretrained(tmp_path_factory.mktemp("model"))
 
 
 def write_rows(path: Path, rows: list[str]) -> Path:
@@ -74,13 +69,11 @@ def test_changing_any_byte_changes_the_loss(model: Path, tmp_path: Path) -> None
     assert len(losses) == len(positions) + 1
 
 
-def test_batching_does_not_change_the_score(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scoring, "SORTED_DOCUMENTS", 50)
-    engine, texts = EventEngine(*read_model(model)), [TEXT[:3000], *(TEXT[99 * n : 102 * n + 1] for n in range(70))]
+def test_documents_are_scored_independently(model: Path) -> None:
+    engine = EventEngine(*read_model(model))
+    texts = [TEXT[:3000], *(TEXT[99 * n : 102 * n + 1] for n in range(70))]
     alone = [score_documents(engine, [text]) for text in texts]
-    with mock.patch.object(engine, "new_session", wraps=engine.new_session) as new_session:
-        together = score_documents(engine, texts)
-    assert new_session.call_args_list[0].args == (1,) and new_session.call_count < 10
+    together = score_documents(engine, texts)
     assert together.total_nats == pytest.approx(sum(score.total_nats for score in alone), rel=1e-12)
     assert (together.num_bytes, together.num_words) == (sum(map(len, texts)), sum(len(t.split()) for t in texts))
 
@@ -112,9 +105,9 @@ def test_output_and_skipped_files(run: Run, model: Path, tmp_path: Path) -> None
 
 
 def test_memory_does_not_grow_with_the_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module, name in ((documents, "BLOCK_BYTES"), (extraction, "READ_BYTES"), (scoring, "SORTED_DOCUMENTS")):
+    for module, name in ((documents, "BLOCK_BYTES"), (extraction, "READ_BYTES")):
         monkeypatch.setattr(module, name, 256)
-    engine = SimpleNamespace(is_block_sparse=False, new_session=lambda _: SimpleNamespace(step=lambda _: 0.0))
+    engine = SimpleNamespace(new_session=lambda: SimpleNamespace(step=lambda _: 0.0))
     peaks = []
     for size in (1000, 10_000):
         write_rows(tmp_path / "rows.jsonl", ["ab"] * size)

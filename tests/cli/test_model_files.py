@@ -17,13 +17,13 @@ import torch
 from spikemesh import merge
 from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
 from spikemesh.errors import InvalidData
-from spikemesh.inference import generate
 from spikemesh.models import ClassicConfig, initialize, measure_spike_rates
 from spikemesh.outer import Layout
 from spikemesh.run.model_file import calibrate_model_file, load_model_file
 from spikemesh.train import take_calibration_tokens
 from tests.cli.conftest import Run
 from tests.hang import HANG_S
+from tests.support.torch_session import generate_in_torch
 
 TEXT = Path(argparse.__file__)
 CONFIG = ClassicConfig(d_model=32, d_ff=64, num_layers=1, density=0.25)
@@ -54,7 +54,7 @@ def merged(parents: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_generate_reads_a_model_file(run: Run, parents: list[Path]) -> None:
-    expected = generate(load_model_file(parents[0]), b"class ", num_bytes=30, temperature=0.7, seed=3)
+    expected = generate_in_torch(load_model_file(parents[0]), b"class ", num_bytes=30, temperature=0.7, seed=3)
     code, out, _ = run("generate", parents[0], "--prompt", "class ", "--length", "30", "--seed", "3", "--json")
     assert code == 0
     assert json.loads(out) == {"prompt": "class ", "text": expected.decode(errors="replace")}

@@ -19,6 +19,16 @@ __all__ = ["run", "text"]
 SOURCE = Path(argparse.__file__).read_bytes()
 TOKENS = torch.tensor([[*SOURCE[start : start + 64]] for start in range(5000, 85000, 10000)])
 """Eight texts [8, 64]."""
+CONFIG = ModelConfig(
+    d_model=48,
+    d_ff=64,
+    num_layers=2,
+    density=0.25,
+    ngram_rows=64,
+    ngram_dim=16,
+    column_embedding=True,
+    fast_weight_heads=2,
+)
 
 
 @pytest.fixture(scope="session", autouse=True)

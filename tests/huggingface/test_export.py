@@ -23,8 +23,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from tests.cli.conftest import Run
 from tests.hang import HANG_S
-from tests.huggingface.conftest import SOURCE, TOKENS, assert_rows_match, export_model, make_model
-from tests.models.conftest import BLOCK_CONFIG, CONFIGS
+from tests.huggingface.conftest import CONFIG, SOURCE, TOKENS, assert_rows_match, export_model, make_model
 from tests.run.moderated import add_update, create_tiny_run, make_noise, train
 from tests.test_docs_examples import ROOT, iter_commands
 
@@ -52,12 +51,12 @@ def read_files(folder: Path) -> dict[Path, bytes]:
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return make_model(CONFIGS["classic"]).save_pretrained(tmp_path_factory.mktemp("source"))
+    return make_model(CONFIG).save_pretrained(tmp_path_factory.mktemp("source"))
 
 
 @pytest.mark.long
 def test_example_runs_and_logits_match_without_spikemesh(tmp_path: Path) -> None:
-    export_model(ours := make_model(BLOCK_CONFIG), tmp_path)
+    export_model(ours := make_model(CONFIG), tmp_path)
     save_file({"tokens": TOKENS}, tmp_path / "inputs")
     code = "from safetensors.torch import load_file, save_file\n"
     code += "save_file({'logits': model(load_file('inputs')['tokens']).logits}, 'outputs')"

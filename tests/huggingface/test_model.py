@@ -15,26 +15,25 @@ from transformers import AutoTokenizer, pipeline
 
 import spikemesh
 from spikemesh.huggingface import modeling_spikemesh
-from spikemesh.models import FAMILIES, SpikingLM, to_dense_tensors
+from spikemesh.models import SpikingLM
 from spikemesh.models.weights import ModelWeights
 from spikemesh.snn import connectivity
-from tests.huggingface.conftest import SOURCE, TOKENS, assert_rows_match, export_model, load_model, make_model
-from tests.models.conftest import BLOCK_CONFIG, CONFIGS
+from tests.huggingface.conftest import CONFIG, SOURCE, TOKENS, assert_rows_match, export_model, load_model, make_model
 
 VARIANTS = {
-    **CONFIGS,
-    "burst-blocks": BLOCK_CONFIG,
-    "classic-blocks": CONFIGS["classic"].replace(block_sparse=True),
-    "burst-bare": CONFIGS["burst"].replace(
-        conv_size=1, ngram_order=1, word_embedding=False, copy_length=0, leaky_readout=False, num_axon_delays=1
+    "full": CONFIG,
+    "dense": CONFIG.replace(density=1.0),
+    "pure-lif": CONFIG.replace(
+        bursts=False, ngram_order=1, word_embedding=False, column_embedding=False, fast_weight_heads=0, copy_length=0
     ),
+    "bare": CONFIG.replace(conv_size=1, ngram_order=1, word_embedding=False, copy_length=0, leaky_readout=False),
 }
 PROMPTS = [row[: 3 + 2 * index] for index, row in enumerate(TOKENS)]
 
 
 @pytest.fixture(scope="module")
 def ours() -> SpikingLM:
-    return make_model(CONFIGS["burst"])
+    return make_model(CONFIG)
 
 
 @pytest.fixture(scope="module")
@@ -56,10 +55,6 @@ def pad(tokenizer: Any, side: str = "left") -> Any:
     return tokenizer.pad({"input_ids": [row.tolist() for row in PROMPTS]}, padding_side=side, return_tensors="pt")
 
 
-def test_every_family_is_covered() -> None:
-    assert {config.family for config in VARIANTS.values()} == set(FAMILIES)
-
-
 @pytest.mark.parametrize("name", ["COPY_WINDOW", "COPY_GAIN_SCALE", "MAX_MATCH_LOGIT", "MIN_LOG_PRIOR"])
 def test_copied_constants(name: str) -> None:
     assert getattr(modeling_spikemesh, name) == getattr(connectivity, name)
@@ -72,10 +67,10 @@ def test_logits_match(name: str, tmp_path: Path) -> None:
     assert_rows_match(load_model(export_model(ours, tmp_path))(tokens).logits, ours(tokens)[0])
 
 
-def test_quantized_and_unstructured_models(ours: SpikingLM, tmp_path: Path) -> None:
-    dense = {name: array + 0.01 for name, array in to_dense_tensors(ours).items()}
-    unstructured = SpikingLM.from_weights(ModelWeights.from_dense(ours.config, dense))
-    for file in (ours.save_pretrained(tmp_path / "a", quantize="int4"), unstructured.save_pretrained(tmp_path / "b")):
+def test_quantized_model_and_weights_outside_the_blocks(ours: SpikingLM, tmp_path: Path) -> None:
+    dense = {name: array + 0.01 for name, array in ours.to_weights().to_dense().items()}
+    merged = SpikingLM.from_weights(ModelWeights.from_dense(ours.config, dense))
+    for file in (ours.save_pretrained(tmp_path / "a", quantize="int4"), merged.save_pretrained(tmp_path / "b")):
         spikemesh.export_hf(file, file.parent / "hf")
         expected = SpikingLM.from_pretrained(file).requires_grad_(False)(TOKENS)[0]
         assert_rows_match(load_model(file.parent / "hf")(TOKENS).logits, expected)
@@ -83,7 +78,7 @@ def test_quantized_and_unstructured_models(ours: SpikingLM, tmp_path: Path) -> N
 
 @pytest.mark.long
 def test_copy_window_slides_in_a_state_of_fixed_size(tmp_path: Path) -> None:
-    ours = make_model(CONFIGS["burst"].replace(num_layers=1, fast_weight_heads=0, word_embedding=False))
+    ours = make_model(CONFIG.replace(num_layers=1, fast_weight_heads=0, word_embedding=False))
     ours.recall.decay_logit.fill_(12)
     ours.get_parameter(next(reversed(ours.graph.projections))).zero_()  # Spikes no longer affect the logits.
     window = connectivity.COPY_WINDOW
@@ -181,7 +176,7 @@ def test_start_token_is_a_newline(model: Any, tokenizer: Any) -> None:
 
 
 def test_save_pretrained_round_trip(tokenizer: Any, tmp_path: Path) -> None:
-    model = load_model(export_model(make_model(BLOCK_CONFIG), tmp_path))
+    model = load_model(export_model(make_model(CONFIG), tmp_path))
     model.save_pretrained(saved := tmp_path / "saved")
     tokenizer.save_pretrained(saved)
     assert {"modeling_spikemesh.py", "ngrams.py"} <= {path.name for path in saved.iterdir()}

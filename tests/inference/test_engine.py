@@ -19,61 +19,47 @@ from hypothesis import strategies as st
 
 from spikemesh.errors import InvalidData
 from spikemesh.inference import EventEngine, generate, score_documents
-from spikemesh.inference.engine import Tensors, WeightFormat
 from spikemesh.inference.sampling import sample_token
-from spikemesh.models import FAMILIES, ClassicConfig, SpikingLM, initialize, measure_spike_rates, to_dense_tensors
-from spikemesh.models.burst import BurstConfig
-from spikemesh.models.config import ModelConfig
-from spikemesh.models.quantization import QuantizedTensor, dequantize_tensor, quantize_tensor
-from spikemesh.models.weights import compact_tensor, expand_tensor
-from spikemesh.snn import MaskedLinear
+from spikemesh.models import ModelConfig, ModelWeights, SpikingLM, initialize, measure_spike_rates
+from spikemesh.models.quantization import QuantizedTensor, WeightFormat
 from spikemesh.train import AdamW, TrainConfig, evaluate_loss, train_step
 from tests.hang import HANG_S
+from tests.support.torch_session import generate_in_torch
 
 TEXT = np.frombuffer(Path(argparse.__file__).read_bytes(), np.uint8)
 
 FORMATS: tuple[WeightFormat, ...] = ("float", "int8", "int4")
 
-classic_configs = st.builds(
-    ClassicConfig,
-    d_model=st.integers(1, 24),
-    d_ff=st.integers(1, 40),
-    num_layers=st.integers(1, 3),
-    conv_size=st.integers(1, 5),
-    num_axon_delays=st.integers(1, 5),
-    density=st.sampled_from([0.1, 0.5, 1.0]),
-    mask_seed=st.integers(0, 1000),
-)
-burst_configs = st.builds(
-    BurstConfig,
-    d_model=st.integers(17, 24),
-    d_ff=st.integers(1, 40),
-    num_layers=st.integers(1, 3),
-    conv_size=st.integers(3, 5),
-    num_axon_delays=st.integers(1, 5),
-    density=st.sampled_from([0.1, 0.5, 1.0]),
-    ngram_order=st.integers(1, 3),
-    ngram_rows=st.integers(1, 100),
-    word_embedding=st.booleans(),
-    ngram_dim=st.integers(1, 9),
-    column_embedding=st.booleans(),
-    copy_length=st.just(0),
-    leaky_readout=st.booleans(),
-    fast_weight_heads=st.sampled_from([0, 1, 3]),
-    mask_seed=st.integers(0, 1000),
-)
-block_configs = st.builds(
-    lambda config, groups: config.replace(
-        block_sparse=True, density=1 / groups, d_model=config.d_model * groups, d_ff=config.d_ff * groups
-    ),
-    st.one_of(classic_configs, burst_configs),
-    st.sampled_from([1, 2, 8]),
-)
+PURE_LIF = {"bursts": False, "ngram_order": 1, "word_embedding": False, "copy_length": 0}
+
+
+@st.composite
+def configs(draw: st.DrawFn) -> ModelConfig:
+    """Draw a model without a copy head, whose exponentials would make the logits inexact."""
+    groups = draw(st.sampled_from([1, 2, 8]))
+    conv_size = draw(st.integers(1, 5))
+    return ModelConfig(
+        d_model=groups * draw(st.integers(17, 24)),
+        d_ff=groups * draw(st.integers(1, 40)),
+        num_layers=draw(st.integers(1, 3)),
+        conv_size=conv_size,
+        density=1 / groups,
+        bursts=draw(st.booleans()),
+        ngram_order=draw(st.integers(1, conv_size)),
+        ngram_rows=draw(st.integers(1, 100)),
+        word_embedding=draw(st.booleans()),
+        ngram_dim=draw(st.integers(1, 9)),
+        column_embedding=draw(st.booleans()),
+        copy_length=0,
+        leaky_readout=draw(st.booleans()),
+        fast_weight_heads=draw(st.sampled_from([0, 1, 2, 3])),
+        shuffle_seed=draw(st.integers(0, 1000)),
+    )
 
 
 def make_exact_model(config: ModelConfig) -> SpikingLM:
     """Build a model whose sums are exact in float32 in any order: weights are multiples of 1/8 and beta is 1/2."""
-    rng = np.random.default_rng(config.graph.mask_seed)
+    rng = np.random.default_rng(config.shuffle_seed)
     model = SpikingLM(config)
     with torch.no_grad():
         for name, values in model.named_parameters():
@@ -85,56 +71,54 @@ def make_exact_model(config: ModelConfig) -> SpikingLM:
                 continue
             low, high, unit = (-2, 12, 4) if "threshold" in name else (-8, 9, 8)
             values.copy_(torch.from_numpy(rng.integers(low, high, tuple(values.shape)) / unit))
-        for module in model.modules():
-            if isinstance(module, MaskedLinear):
-                module.weight.mul_(module.mask)
     return model
 
 
-def run_engine(engine: EventEngine, tokens: npt.NDArray[np.int64]) -> tuple[npt.NDArray[np.float32], dict[str, float]]:
-    """Return the engine's logits [B, L, 256] and spike rates."""
-    session = engine.new_session(len(tokens))
-    return np.stack([session.step(token).copy() for token in tokens.T], axis=1), session.rates()
+def run_engine(engine: EventEngine, tokens: npt.NDArray[np.int64]) -> npt.NDArray[np.float32]:
+    """Return the engine's logits [B, L, 256] for the texts `tokens` [B, L]."""
+    logits = []
+    for text in tokens.tolist():
+        session = engine.new_session()
+        logits.append([session.step(token).copy() for token in text])
+    return np.array(logits)
 
 
 @settings(max_examples=35, deadline=None)
-@given(st.one_of(classic_configs, burst_configs, block_configs), st.sampled_from([1, 2, 9, 33]))
-def test_spikes_and_logits_match_torch_exactly(config: ModelConfig, num_texts: int) -> None:
+@given(configs())
+def test_spikes_and_logits_match_torch_exactly(config: ModelConfig) -> None:
     model = make_exact_model(config)
-    tokens = np.random.default_rng(1).integers(0, 256, (num_texts, 7))
+    tokens = np.random.default_rng(1).integers(0, 256, (4, 7))
     with torch.no_grad():
         expected, _ = model(torch.from_numpy(tokens))
-    logits, rates = run_engine(EventEngine(config, to_dense_tensors(model)), tokens)
-    assert np.array_equal(logits, expected.numpy())
-    assert rates == pytest.approx(measure_spike_rates(model, torch.from_numpy(tokens)), rel=1e-5)
+    engine = EventEngine(*model.to_weights())
+    assert np.array_equal(run_engine(engine, tokens), expected.numpy())
+    session = engine.new_session()
+    session.feed(bytes(tokens[0].tolist()))
+    assert session.rates() == pytest.approx(measure_spike_rates(model, torch.from_numpy(tokens[:1])), rel=1e-5)
 
 
-@pytest.mark.parametrize("num_texts", [2, 9])
-def test_copy_head_matches_torch(num_texts: int) -> None:
+def test_copy_head_matches_torch() -> None:
     """The text spans several chunks of the torch copy head and several calls of the model."""
-    config = BurstConfig(d_model=24, d_ff=40, density=0.3, ngram_rows=50, ngram_dim=12, column_embedding=True)
+    config = ModelConfig(d_model=24, d_ff=40, density=0.25, ngram_rows=50, ngram_dim=12, column_embedding=True)
     model = make_exact_model(config)
-    tokens = TEXT[: num_texts * 600].reshape(num_texts, 600).astype(np.int64)
+    tokens = TEXT[:1200].reshape(2, 600).astype(np.int64)
     parts, state = [], None
     with torch.no_grad():
         for part in torch.from_numpy(tokens).split([1, 299, 300], dim=1):
             logits, state = model(part, state)
             parts.append(logits.numpy())
-        without_copy_head = EventEngine(config, to_dense_tensors(model) | {"recall.gain": np.zeros(1, np.float32)})
-    logits, _ = run_engine(EventEngine(config, to_dense_tensors(model)), tokens)
+    tensors = model.to_weights().tensors
+    without_copy_head = EventEngine(config, {**tensors, "recall.gain": np.zeros(1, np.float32)})
+    logits = run_engine(EventEngine(config, tensors), tokens)
     np.testing.assert_allclose(logits, np.concatenate(parts, 1), rtol=1e-5, atol=1e-4)
-    assert np.abs(logits - run_engine(without_copy_head, tokens)[0]).max() > 1
+    assert np.abs(logits - run_engine(without_copy_head, tokens)).max() > 1
 
 
-@pytest.fixture(scope="module", params=[*FAMILIES, "memory", "blocks"])
+@pytest.fixture(scope="module", params=[PURE_LIF, {"fast_weight_heads": 1}], ids=["pure-lif", "full"])
 def trained(request: pytest.FixtureRequest) -> SpikingLM:
     """Train a tiny model briefly, so that its weights, betas and thresholds are arbitrary floats."""
     torch.set_num_threads(1)
-    shape = {"d_model": 48, "d_ff": 64, "num_layers": 2, "density": 0.25}
-    config = (
-        FAMILIES[request.param](**shape) if request.param in FAMILIES else BurstConfig(**shape, fast_weight_heads=1)
-    )
-    config = config.replace(block_sparse=request.param == "blocks")
+    config = ModelConfig(d_model=48, d_ff=64, num_layers=2, density=0.25, **request.param)
     model = initialize(config, TEXT[: 16 * 65].reshape(16, 65)[:, :-1].astype(np.int64), seed=0)
     train_config = TrainConfig(num_rounds=40, inner_steps=1, batch_size=8, seq_len=48)
     optimizer, rng = AdamW(model, train_config), np.random.default_rng(0)
@@ -152,24 +136,24 @@ def trained(request: pytest.FixtureRequest) -> SpikingLM:
 
 
 def test_greedy_text_matches_torch(trained: SpikingLM) -> None:
-    engine = EventEngine(trained.config, to_dense_tensors(trained))
+    engine = EventEngine(*trained.to_weights())
     sequences = TEXT[20_000 : 20_000 + 40 * 100].reshape(40, 100).astype(np.int64)
     with torch.no_grad():
         expected = trained(torch.from_numpy(sequences))[0].numpy()
-    logits, _ = run_engine(engine, sequences)
+    logits = run_engine(engine, sequences)
     assert np.array_equal(logits.argmax(2), expected.argmax(2))
     assert len(set(logits.argmax(2).flat)) > 5
     assert np.median(np.abs(logits - expected)) < 1e-5
     for sequence, num_bytes in zip(sequences, (1000, *[30] * 9), strict=False):
         prompt = bytes(sequence.tolist())
         text = generate(engine, prompt, num_bytes=num_bytes, temperature=0.0)
-        assert text == generate(trained, prompt, num_bytes=num_bytes, temperature=0.0)
+        assert text == generate_in_torch(trained, prompt, num_bytes=num_bytes, temperature=0.0)
 
 
 def test_sampled_text_matches_torch_for_same_seed(trained: SpikingLM) -> None:
-    engine = EventEngine(trained.config, to_dense_tensors(trained))
+    engine = EventEngine(*trained.to_weights())
     text = generate(engine, b"", num_bytes=200, temperature=0.8, seed=4)
-    assert text == generate(trained, b"", num_bytes=200, temperature=0.8, seed=4)
+    assert text == generate_in_torch(trained, b"", num_bytes=200, temperature=0.8, seed=4)
     assert text != generate(engine, b"", num_bytes=200, temperature=0.8, seed=5)
 
 
@@ -180,7 +164,7 @@ def test_loss_matches_torch_and_quantization_costs_little(trained: SpikingLM) ->
     expected = evaluate_loss(trained, sequences)
     losses = []
     for weight_format in FORMATS:
-        engine = EventEngine(trained.config, to_dense_tensors(trained), weight_format=weight_format)
+        engine = EventEngine(*trained.to_weights(), weight_format=weight_format)
         score = score_documents(engine, documents)
         losses.append(score.total_nats / score.num_bytes)
     assert expected < 3.2, "the model must be trained"
@@ -189,12 +173,11 @@ def test_loss_matches_torch_and_quantization_costs_little(trained: SpikingLM) ->
     assert len(set(losses)) == 3
 
 
-def quantize_tensors(config: ModelConfig, dense: Tensors, weight_format: WeightFormat) -> Tensors:
-    """Return the read-only tensors that a compact model file would hold."""
-    graph = config.graph
-    compact = {name: compact_tensor(graph, name, tensor.copy()) for name, tensor in dense.items()}
-    stored = {name: quantize_tensor(graph, name, tensor, weight_format) for name, tensor in compact.items()}
-    for tensor in stored.values():
+def quantize_read_only(weights: ModelWeights, weight_format: WeightFormat) -> ModelWeights:
+    """Return the read-only tensors that a model file would hold."""
+    copied = ModelWeights(weights.config, {name: weights.get_floats(name).copy() for name in weights.tensors})
+    stored = copied.quantize(weight_format)
+    for tensor in stored.tensors.values():
         for array in (tensor.values, tensor.scale) if isinstance(tensor, QuantizedTensor) else (tensor,):
             array.flags.writeable = False
     return stored
@@ -202,14 +185,13 @@ def quantize_tensors(config: ModelConfig, dense: Tensors, weight_format: WeightF
 
 @pytest.mark.parametrize("weight_format", FORMATS)
 def test_all_forms_of_the_tensors_give_identical_logits(trained: SpikingLM, weight_format: WeightFormat) -> None:
-    config, dense, text = trained.config, to_dense_tensors(trained), TEXT[:20].tobytes()
-    engine = EventEngine(config, dense, weight_format=weight_format)
-    stored = quantize_tensors(config, dense, weight_format)
+    text = TEXT[:20].tobytes()
+    engine = EventEngine(*trained.to_weights(), weight_format=weight_format)
+    stored = quantize_read_only(trained.to_weights(), weight_format)
     sessions = [
         engine.new_tracing_session(),
-        EventEngine(config, quantize_tensors(config, dense, "float"), weight_format=weight_format).new_session(),
-        EventEngine(config, stored).new_session(),
-        EventEngine(config, stored, weight_format="float" if weight_format == "float" else "int4").new_session(),
+        EventEngine(*stored).new_session(),
+        EventEngine(*stored, weight_format="float" if weight_format == "float" else "int4").new_session(),
     ]
     expected = engine.new_session().feed(text)
     for session in sessions:
@@ -218,51 +200,40 @@ def test_all_forms_of_the_tensors_give_identical_logits(trained: SpikingLM, weig
 
 @pytest.mark.parametrize("weight_format", FORMATS)
 def test_blocks_and_tables_are_not_copied(weight_format: WeightFormat) -> None:
-    config = BurstConfig(d_model=512, d_ff=8192, density=0.5, block_sparse=True, ngram_rows=8192, ngram_dim=256)
-    graph = config.graph
-    tensors = {
-        n: quantize_tensor(graph, n, np.ones(s, np.float32), weight_format) for n, s in graph.compact_shapes.items()
-    }
+    """In every format, the blocks of one projection or the rows of one table would take at least 1 MB."""
+    config = ModelConfig(d_model=512, d_ff=8192, density=0.5, ngram_rows=8192, ngram_dim=256)
+    weights = ModelWeights.from_flat(config, np.ones(config.graph.num_parameters, np.float32)).quantize(weight_format)
     tracemalloc.start()
-    engine = EventEngine(config, tensors)
+    engine = EventEngine(*weights)
     used = tracemalloc.get_traced_memory()[0]
     tracemalloc.stop()
-    assert used < 1e6 < engine.num_bytes / 2
+    assert used < 1e6
+    assert np.isfinite(engine.new_session().feed(b"a")).all()
 
 
-@pytest.mark.parametrize("weight_format", ["float", "int8"])
-def test_weights_outside_the_blocks_run_as_lists_of_synapses(weight_format: WeightFormat) -> None:
-    config = BurstConfig(d_model=24, d_ff=40, density=0.25, block_sparse=True, ngram_rows=50, ngram_dim=12)
-    tensors = to_dense_tensors(make_exact_model(config))
-    tensors["head.weight"] = tensors["head.weight"] + np.float32(0.125)
-    engines = [
-        EventEngine(c, tensors, weight_format=weight_format) for c in (config, config.replace(block_sparse=False))
-    ]
-    assert np.array_equal(*(engine.new_session().feed(b"def f(") for engine in engines))
+def test_weights_outside_the_blocks_are_used() -> None:
+    config = ModelConfig(d_model=24, d_ff=40, density=0.25, ngram_rows=50, ngram_dim=12, copy_length=0)
+    weights = make_exact_model(config).to_weights()
+    dense = weights.to_dense()
+    dense["head.weight"] = dense["head.weight"] + np.float32(0.125)
+    merged = ModelWeights.from_dense(config, dense)
+    tokens = TEXT[None, :7].astype(np.int64)
+    with torch.no_grad():
+        expected, _ = SpikingLM.from_weights(merged)(torch.from_numpy(tokens))
+    assert np.array_equal(run_engine(EventEngine(*merged), tokens), expected.numpy())
+    assert not np.array_equal(run_engine(EventEngine(*weights), tokens), expected.numpy())
 
 
-def test_quantized_engine_matches_quantized_weights_and_is_smaller(trained: SpikingLM) -> None:
-    tensors = to_dense_tensors(trained)
-    full = EventEngine(trained.config, tensors)
-    full.new_session(32)
-    sizes = [full.num_bytes]
-    for weight_format, largest in zip(FORMATS[1:], (127, 7), strict=True):
-        stored = quantize_tensors(trained.config, tensors, weight_format)
-        quantized = {name: dequantize_tensor(trained.graph, name, tensor) for name, tensor in stored.items()}
-        for name in trained.graph.projections.keys() & trained.graph.fan_ins.keys():  # masks use absmax scaling
-            scale = np.abs(tensors[name]).max(axis=1, keepdims=True) / largest
-            expected = np.rint(tensors[name] / scale) * scale
-            assert np.array_equal(expand_tensor(trained.graph, name, quantized[name]), expected)
-        engine = EventEngine(trained.config, tensors, weight_format=weight_format)
-        text = generate(EventEngine(trained.config, quantized), b"def ", num_bytes=50, temperature=0.0)
-        assert generate(engine, b"def ", num_bytes=50, temperature=0.0) == text
-        engine.new_session(32)
-        sizes.append(engine.num_bytes)
-    assert sizes == sorted(sizes, reverse=True)
+@pytest.mark.parametrize("weight_format", FORMATS[1:])
+def test_quantized_engine_matches_dequantized_weights(trained: SpikingLM, weight_format: WeightFormat) -> None:
+    dequantized = trained.to_weights().quantize(weight_format).quantize("float")
+    engine = EventEngine(*trained.to_weights(), weight_format=weight_format)
+    text = generate(EventEngine(*dequantized), b"def ", num_bytes=50, temperature=0.0)
+    assert generate(engine, b"def ", num_bytes=50, temperature=0.0) == text
 
 
 def test_sessions_in_threads_are_independent(trained: SpikingLM) -> None:
-    engine = EventEngine(trained.config, to_dense_tensors(trained))
+    engine = EventEngine(*trained.to_weights())
     seeds = range(8)
 
     def write(seed: int) -> bytes:
@@ -273,36 +244,25 @@ def test_sessions_in_threads_are_independent(trained: SpikingLM) -> None:
         assert list(pool.map(write, seeds)) == expected
 
 
-def test_synapse_count_and_fan_outs(trained: SpikingLM) -> None:
-    tensors = to_dense_tensors(trained)
-    engine = EventEngine(trained.config, tensors)
-    assert engine.num_synapses == sum(np.count_nonzero(tensors[name]) for name in trained.graph.projections)
-    fan_outs = engine.fan_outs()
-    sizes = {"stream": 48, "hidden": 64, "memory": 32, "output": 48}
-    total = sum(fan_outs[name] * sizes[name.rpartition(".")[2]] for name in fan_outs)
-    assert total == pytest.approx(engine.num_synapses)
-    with pytest.raises(ValueError):
-        EventEngine(trained.config, to_dense_tensors(trained)).new_session(0)
-
-
 @settings(max_examples=20, deadline=None)
-@given(st.one_of(classic_configs, burst_configs))
+@given(configs())
 def test_graph_tensor_shapes_match_model(config: ModelConfig) -> None:
-    tensors = to_dense_tensors(SpikingLM(config))
-    assert config.graph.tensor_shapes == {name: array.shape for name, array in tensors.items()}
-    config.graph.validate_tensors(tensors)
+    shapes = {name: tuple(parameter.shape) for name, parameter in SpikingLM(config).named_parameters()}
+    assert config.graph.compact_shapes == shapes
 
 
 def test_invalid_tensors_are_rejected(trained: SpikingLM) -> None:
-    tensors = to_dense_tensors(trained)
+    weights = trained.to_weights()
+    tensors = dict(weights.tensors)
     bad = tensors["output.threshold"].copy()
     bad[3] = np.nan
-    head = quantize_tensors(trained.config, tensors, "int4")["head.weight"]
+    head = weights.quantize("int4").tensors["head.weight"]
     broken = [
-        {name: array for name, array in tensors.items() if name != trained.graph.embedding_name},
+        {name: array for name, array in tensors.items() if name != "embedding"},
         tensors | {"extra": bad},
         tensors | {"output.threshold": bad},
         tensors | {"output.threshold": bad[:-1]},
+        tensors | {"head.weight": weights.to_dense()["head.weight"]},
         tensors | {"head.weight": tensors["head.weight"].astype(np.float64)},
         tensors | {"head.weight": replace(head, values=head.values[..., :-1])},
         tensors | {"head.weight": replace(head, scale=head.scale[:-1])},
@@ -315,10 +275,12 @@ def test_invalid_tensors_are_rejected(trained: SpikingLM) -> None:
 
 
 def test_invalid_tokens_are_rejected(trained: SpikingLM) -> None:
-    engine = EventEngine(trained.config, to_dense_tensors(trained))
-    for bad in ([256], [-1], [1, 2], 3, []):
+    engine = EventEngine(*trained.to_weights())
+    for bad in (256, -1):
         with pytest.raises(ValueError):
             engine.new_session().step(bad)
+        with pytest.raises(ValueError):
+            engine.new_tracing_session().step(bad)
     with pytest.raises(ValueError):
         engine.new_session().feed(b"")
 
@@ -344,10 +306,10 @@ def test_engine_runs_without_torch() -> None:
         "sys.modules['torch'] = None\n"
         "import numpy as np\n"
         "from spikemesh.inference import EventEngine, generate\n"
-        "from spikemesh.models import ClassicConfig\n"
-        "config = ClassicConfig(d_model=4, d_ff=4)\n"
-        "tensors = {name: np.ones(shape, np.float32) for name, shape in config.graph.tensor_shapes.items()}\n"
-        "assert len(generate(EventEngine(config, tensors), b'a', num_bytes=3)) == 3\n"
+        "from spikemesh.models import ModelConfig\n"
+        "config = ModelConfig(d_model=32, d_ff=4)\n"
+        "tensors = {name: np.ones(shape, np.float32) for name, shape in config.graph.compact_shapes.items()}\n"
+        "assert len(generate(EventEngine(config, tensors), b'a', num_bytes=3, temperature=0)) == 3\n"
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S, check=False)
     assert result.returncode == 0, result.stderr

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -11,20 +12,25 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.inference import EventEngine, generate, sample, sampling
+from spikemesh.inference import EventEngine, generate, sample
 from spikemesh.inference.sampling import _truncate_at_stop, sample_token
-from spikemesh.models import SpikingLM, initialize, to_dense_tensors
-from spikemesh.models.burst import BurstConfig
+from spikemesh.models import ModelConfig, SpikingLM, initialize
+from tests.support.torch_session import generate_in_torch
 
 STOPS = [b"\0", b"\0\1", b"\0\1\0\2", b"\1\1\2", b"\2\0\0"]
 
 
-def test_same_seed_gives_same_text(model: SpikingLM) -> None:
-    first = generate(model, b"def ", num_bytes=40, temperature=1.0, seed=1)
+@pytest.fixture
+def engine(model: SpikingLM) -> EventEngine:
+    return EventEngine(*model.to_weights())
+
+
+def test_same_seed_gives_same_text(engine: EventEngine) -> None:
+    first = generate(engine, b"def ", num_bytes=40, temperature=1.0, seed=1)
     assert 37 <= len(first) <= 40
-    assert first == generate(model, b"def ", num_bytes=40, temperature=1.0, seed=1)
-    assert first != generate(model, b"def ", num_bytes=40, temperature=1.0, seed=2)
-    assert 3 <= len(generate(model, b"", num_bytes=6)) <= 6
+    assert first == generate(engine, b"def ", num_bytes=40, temperature=1.0, seed=1)
+    assert first != generate(engine, b"def ", num_bytes=40, temperature=1.0, seed=2)
+    assert 3 <= len(generate(engine, b"", num_bytes=6)) <= 6
 
 
 def test_greedy_text_matches_argmax_of_full_pass(model: SpikingLM) -> None:
@@ -32,7 +38,7 @@ def test_greedy_text_matches_argmax_of_full_pass(model: SpikingLM) -> None:
     model.double()
     if model.graph.copy_head is not None:
         model.recall.gain.data.zero_()
-    text = generate(model, b"x = ", num_bytes=20, temperature=0.0)
+    text = generate_in_torch(model, b"x = ", num_bytes=20, temperature=0.0)
     with torch.no_grad():
         logits, _ = model(torch.tensor([list(b"x = " + text)]))
     for index, row in enumerate(logits[0, 3:-1]):
@@ -47,16 +53,16 @@ def can_be_completed(text: bytes) -> bool:
 
 
 @pytest.mark.parametrize("prompt", [b"", "春眠".encode(), "春眠".encode()[:-1], b"\xed", b"\xf4"])
-def test_output_is_valid_utf8(prompt: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_output_is_valid_utf8(prompt: bytes) -> None:
     """The model prefers non-ASCII bytes, in any order. A prompt's unfinished character is completed."""
     logits = np.where(np.arange(256) < 128, -9.0, 0.0)
-    monkeypatch.setattr(sampling, "_make_logits_fn", lambda _: lambda *_: logits)
-    texts = [bytes(sample(None, prompt, num_bytes=50, seed=seed)) for seed in range(50)]  # type: ignore[arg-type]
+    session: Any = SimpleNamespace(feed=lambda *_, **__: logits)
+    texts = [bytes(sample(session, prompt, num_bytes=50, seed=seed)) for seed in range(50)]
     assert {len(text) for text in texts} == {47, 48, 49, 50}
     assert {len(character.encode()) for text in texts for character in (prompt + text).decode()} >= {2, 3, 4}
 
 
-def test_invalid_options_are_rejected(model: SpikingLM) -> None:
+def test_invalid_options_are_rejected(engine: EventEngine) -> None:
     for invalid in (
         {"temperature": -1.0},
         {"temperature": float("nan")},
@@ -65,17 +71,12 @@ def test_invalid_options_are_rejected(model: SpikingLM) -> None:
         {"stop": [b""]},
     ):
         with pytest.raises(ValueError):
-            sample(model, b"a", num_bytes=1, **invalid)  # type: ignore[arg-type]
+            sample(engine, b"a", num_bytes=1, **invalid)  # type: ignore[arg-type]
 
 
-@pytest.fixture(params=["torch", "events"])
-def runner(request: pytest.FixtureRequest, model: SpikingLM) -> SpikingLM | EventEngine:
-    return model if request.param == "torch" else EventEngine(model.config, to_dense_tensors(model))
-
-
-def test_top_k_top_p_and_stop_options(runner: SpikingLM | EventEngine) -> None:
+def test_top_k_top_p_and_stop_options(engine: EventEngine) -> None:
     def text(**options: Any) -> bytes:
-        return bytes(sample(runner, b"def ", num_bytes=60, **{"temperature": 1.0, "seed": 4, **options}))
+        return bytes(sample(engine, b"def ", num_bytes=60, **{"temperature": 1.0, "seed": 4, **options}))
 
     assert text() == text(top_k=0, top_p=1.0) == text(top_k=256) == text(stop=[b"that never comes"])
     assert text(top_k=1) == text(top_p=1e-9) == text(temperature=0.0) != text()
@@ -117,25 +118,25 @@ def test_bytes_are_emitted_once_they_cannot_start_a_stop_string(text: bytes, sto
 
 
 def test_copy_head_copies_prompt_once_and_ignores_own_output() -> None:
-    config = BurstConfig(d_model=24, d_ff=40, density=0.3, ngram_rows=50, ngram_dim=12)
+    config = ModelConfig(d_model=24, d_ff=40, density=0.25, ngram_rows=50, ngram_dim=12)
     prompt, tokens = b"one two three four one two ", np.frombuffer(b"abcdefgh" * 8, np.uint8).reshape(4, 16)
     model = initialize(config, tokens.astype(np.int64), seed=1)
     with torch.no_grad():
         for values in model.recall.parameters():
             values.copy_(torch.linspace(4, 30, len(values)))  # makes the copy head dominate the logits
-    engine = EventEngine(config, to_dense_tensors(model))
+    engine = EventEngine(*model.to_weights())
     generated = generate(engine, prompt, num_bytes=60, temperature=0)
     assert generated.startswith(b"three four") and generated.count(b"three four") == 1
-    assert generated == generate(model, prompt, num_bytes=60, temperature=0)
+    assert generated == generate_in_torch(model, prompt, num_bytes=60, temperature=0)
     unprompted = generate(engine, b"x", num_bytes=200, temperature=1, seed=3)
     assert len({unprompted[i : i + 8] for i in range(192)}) > 100
 
 
 def test_copy_head_stays_finite_with_huge_parameters() -> None:
-    config = BurstConfig(d_model=24, d_ff=40, density=0.3, ngram_rows=50, ngram_dim=12)
+    config = ModelConfig(d_model=24, d_ff=40, density=0.25, ngram_rows=50, ngram_dim=12)
     text = b"one two three four " * 4
     model = initialize(config, np.frombuffer(text, np.uint8)[None].astype(np.int64), seed=1)
     model.recall.agreement.data.fill_(1000.0)
     logits, _ = model(torch.tensor([list(text)]))
     assert bool(logits.isfinite().all())
-    assert np.isfinite(EventEngine(config, to_dense_tensors(model)).new_session().feed(text)).all()
+    assert np.isfinite(EventEngine(*model.to_weights()).new_session().feed(text)).all()

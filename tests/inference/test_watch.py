@@ -11,50 +11,46 @@ import torch
 
 from spikemesh.inference import EventEngine, generate
 from spikemesh.inference.watch import MAX_BYTES, SpikeTrace, watch
-from spikemesh.models import ClassicConfig, ModelConfig, initialize, to_dense_tensors
-from spikemesh.models.burst import BurstConfig
-from spikemesh.run.model_file import Tensors
+from spikemesh.models import ModelConfig, ModelWeights, initialize
 from spikemesh.snn.copy_head import CopyHead
 
-CONFIGS = [
-    ClassicConfig(d_model=32, d_ff=48, density=0.25),
-    BurstConfig(d_model=32, d_ff=48, density=0.25, ngram_rows=64, ngram_dim=16, fast_weight_heads=1),
-]
+CONFIGS = {
+    "pure-lif": ModelConfig(d_model=32, d_ff=48, bursts=False, ngram_order=1, word_embedding=False, copy_length=0),
+    "full": ModelConfig(d_model=32, d_ff=48, ngram_rows=64, ngram_dim=16, fast_weight_heads=1),
+}
 PROMPT = b"def name(self, name):\n    self."
 
 
-@pytest.fixture(scope="module", params=CONFIGS, ids=lambda config: config.family)
-def model(request: pytest.FixtureRequest) -> tuple[ModelConfig, Tensors]:
+@pytest.fixture(scope="module", params=CONFIGS)
+def model(request: pytest.FixtureRequest) -> ModelWeights:
     torch.set_num_threads(1)
     text = np.frombuffer(Path(argparse.__file__).read_bytes()[: 8 * 64], np.uint8)
-    tensors = to_dense_tensors(initialize(request.param, text.reshape(8, 64).astype(np.int64), seed=1))
-    if request.param.graph.copy_head is not None:
-        tensors["recall.gain"] = np.array([0.9], np.float32)
-    return request.param, tensors
+    model = initialize(CONFIGS[request.param], text.reshape(8, 64).astype(np.int64), seed=1)
+    if model.graph.copy_head is not None:
+        model.recall.gain.data.fill_(0.9)
+    return model.to_weights()
 
 
 @pytest.fixture(scope="module")
-def trace(model: tuple[ModelConfig, Tensors]) -> SpikeTrace:
+def trace(model: ModelWeights) -> SpikeTrace:
     return watch(*model, PROMPT, num_bytes=20, temperature=0)
 
 
 @pytest.mark.parametrize(("temperature", "prompt"), [(0, PROMPT), (1.0, PROMPT), (1.0, b"")])
-def test_watch_generates_same_text_as_generate(
-    model: tuple[ModelConfig, Tensors], temperature: float, prompt: bytes
-) -> None:
+def test_watch_generates_same_text_as_generate(model: ModelWeights, temperature: float, prompt: bytes) -> None:
     result = watch(*model, prompt, num_bytes=30, temperature=temperature, seed=5)
     generated = generate(EventEngine(*model), prompt, num_bytes=30, temperature=temperature, seed=5)
     assert result.text[result.prompt_length :] == generated
     assert result.text[: result.prompt_length] == (prompt or b"\n")
 
 
-def test_trace_ends_with_the_last_whole_character(model: tuple[ModelConfig, Tensors]) -> None:
+def test_trace_ends_with_the_last_whole_character(model: ModelWeights) -> None:
     traces = (watch(*model, b"a", num_bytes=1, temperature=99, seed=seed) for seed in range(50))
     trace = next(trace for trace in traces if trace.text == b"a")
     assert {len(spikes) for spikes in trace.spikes.values()} == {1}
 
 
-def test_trace_has_every_spike(model: tuple[ModelConfig, Tensors], trace: SpikeTrace) -> None:
+def test_trace_has_every_spike(model: ModelWeights, trace: SpikeTrace) -> None:
     session = EventEngine(*model).new_session()
     session.feed(trace.text)
     assert trace.rates == pytest.approx(session.rates())
@@ -74,7 +70,7 @@ def test_binning_preserves_spike_counts(trace: SpikeTrace, num_bins: int) -> Non
         np.testing.assert_allclose(bins @ sizes, spikes.sum(axis=1))
 
 
-def test_copy_logits_match_torch_copy_head(model: tuple[ModelConfig, Tensors], trace: SpikeTrace) -> None:
+def test_copy_logits_match_torch_copy_head(model: ModelWeights, trace: SpikeTrace) -> None:
     """Summing the contributions of all positions with the same byte gives that byte's copy logit."""
     config, tensors = model
     if config.graph.copy_head is None:
@@ -101,10 +97,10 @@ def test_top_copy_sources_are_earlier_sorted_and_normalized(trace: SpikeTrace) -
         assert not sources or sum(source.fraction for source in sources) == pytest.approx(1, abs=1e-5)
 
 
-def test_watch_without_generating(model: tuple[ModelConfig, Tensors]) -> None:
+def test_watch_without_generating(model: ModelWeights) -> None:
     assert watch(*model, b"a", num_bytes=0).text == b"a"
 
 
-def test_watch_rejects_long_text(model: tuple[ModelConfig, Tensors]) -> None:
+def test_watch_rejects_long_text(model: ModelWeights) -> None:
     with pytest.raises(ValueError, match="at most 1,000 bytes"):
         watch(*model, b"a", num_bytes=MAX_BYTES)

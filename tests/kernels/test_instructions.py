@@ -34,17 +34,9 @@ MEASURED: dict[str, tuple[float, float]] = {
     "lif_backward_time_major": (3.597, 9.313),
     "lif_forward_feature_major": (4.369, 6.494),
     "lif_forward_time_major": (1.847, 4.476),
-    "pull_bursts": (52341, 109475),
-    "pull_float": (26792, 63751),
-    "pull_int4": (29021, 67008),
-    "pull_int8": (25922, 63234),
-    "push_blocks_float": (28249, 53659),
-    "push_blocks_int4": (22336, 47043),
-    "push_blocks_int8": (41166, 72479),
-    "push_bursts": (26443, 50431),
-    "push_float": (14105, 29586),
-    "push_int4": (12952, 29655),
-    "push_int8": (29340, 46052),
+    "events_float": (28249, 53659),
+    "events_int4": (22336, 47043),
+    "events_int8": (41166, 72479),
     "quantize": (39.907, 116),
     "scan": (8.503, 32.000),
     "select_largest": (9.843, 16.744),
@@ -53,8 +45,7 @@ MEASURED: dict[str, tuple[float, float]] = {
 
 - lif, currents: one neuron (or channel) and token
 - fast_weights: one head and token
-- push, pull: one token of one sequence, with 128 channels, 512 hidden neurons and 7% density; the `bursts` cases also
-  include n-grams and the copy head, and so do the `blocks` cases, which have 8 groups
+- events: one token, with 128 channels, 512 hidden neurons, 8 groups, n-grams and the copy head
 - select_largest: one value
 - quantize, encode_positions, decode_sections, accumulate: one sent value
 - combine, scan: one coordinate of one input

@@ -12,7 +12,7 @@ from spikemesh.demo.state import DemoState
 from spikemesh.demo.swarm import FOUNDER, KILLED, LATE, NAMES
 from spikemesh.display.formatting import format_bpb, format_count, format_percent
 from spikemesh.errors import SpikemeshError
-from spikemesh.inference import generate
+from spikemesh.inference import EventEngine, generate
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
@@ -78,7 +78,8 @@ def evaluate_demo(folder: Path, state: DemoState, corpus: Corpus, progress: Prog
     download_bytes = sum(n.received_bytes for n in nodes.values()) / sum(n.num_deltas_fetched for n in nodes.values())
     model, num_parameters = load_model_file(folder / FOUNDER), nodes[FOUNDER].num_parameters
     progress.begin("generating a sample", 0)
-    sample = generate(model, SAMPLE_PROMPT, num_bytes=SAMPLE_BYTES, temperature=SAMPLE_TEMPERATURE, seed=state.seed)
+    engine = EventEngine(*model.to_weights())
+    sample = generate(engine, SAMPLE_PROMPT, num_bytes=SAMPLE_BYTES, temperature=SAMPLE_TEMPERATURE, seed=state.seed)
     return Results(
         seed=state.seed,
         num_rounds=state.num_rounds,

@@ -115,120 +115,76 @@ Case currents_backward(const Kernels& kernels) {
 
 // ---- event-driven step ----------------------------------------------------------------------------------------------
 
-// Random synapse lists for events.hpp, each padded to an even length.
-struct Lists {
-    Array<uint32_t> starts{0};
-    Array<uint16_t> indices;
-    Array<float> floats;
-    Array<uint8_t> bytes;
-    Array<float> scale;
-
-    Lists(Random& random, int pre, int post, bool pull) : scale(static_cast<size_t>(post), 0.02f) {
-        for (int list = 0; list < (pull ? post : pre); ++list) {
-            for (int other = 0; other < (pull ? pre : post); ++other)
-                if (random.chance(0.07f)) indices.push_back(static_cast<uint16_t>(other));
-            if (indices.size() % 2) indices.push_back(0);
-            starts.push_back(static_cast<uint32_t>(indices.size()));
-        }
-        floats = random.normals(static_cast<int64_t>(indices.size()), 0.25f);
-        for (size_t i = 0; i < indices.size(); ++i) bytes.push_back(static_cast<uint8_t>(random.next_below(256)));
-    }
-    SynapseLists view(WeightDType dtype) const {
-        const void* weights = dtype == WeightDType::Float ? static_cast<const void*>(floats.data()) : bytes.data();
-        return {static_cast<int>(starts.size()) - 1, starts.data(), indices.data(), weights};
-    }
-};
-
+// One block of neurons and the output layer, with n-gram, word and line tables and the copy head.
 struct Network {
-    static constexpr int kWidth = 128, kHidden = 512, kDelays = 4, kAxons = 2, kEventTokens = 8;
-    Array<float> leak, threshold, embedding, delay_mix, bias;
-    Lists in, out, head;
-    const int to_hidden[1] = {0}, to_both[2] = {1, 2}, to_readout[1] = {2};
-    EventPopulation populations[3]{};
-    EventProjection projections[3]{};
+    static constexpr int kWidth = 128, kHidden = 512, kDelays = 4, kGroups = 8, kEventTokens = 8;
     static constexpr int kNgramRows = 64, kMaxMatch = 3, kSpan = 5;
-    const Array<float> rows = Random(16).normals(kNgramRows * kWidth / 2, 0.5f), weight = Array<float>(kMaxMatch + 1, 0.7f);
+    const Array<float> leak = Array<float>(kHidden, 0.9f);
+    const Array<float> scale = Array<float>(kHidden, 0.02f);
+    const Array<float> bias = Array<float>(kVocab);
+    const Array<float> rows = Random(16).normals(kNgramRows * kWidth / 2, 0.5f);
+    const Array<float> weight = Array<float>(kMaxMatch + 1, 0.7f);
     const Array<float> decay = Array<float>(kSpan, 0.9f);
     const EventNgrams ngrams[3] = {{3, kNgramRows, 0, kWidth / 2, rows.data()},
                                    {kByWord, kNgramRows, kWidth / 2, kWidth / 2, rows.data()},
                                    {kByLine, kMaxWord, 0, 8, rows.data()}};
     const CopyHead copy_head{kMaxMatch, kSpan, weight.data(), decay.data(), 1.0f, 1.0f};
-    EventNetwork network{};
-    Array<uint8_t> context, match_lengths;
-    Array<int32_t> token, tokens;
-    Array<float> potentials, logits;
-    Array<uint32_t> delay_buffer;
-    Array<int64_t> spikes = Array<int64_t>(3);
-    Array<uint8_t> scratch;
-    Array<float> weights[3];
+    const int to_hidden[1] = {0}, to_both[2] = {1, 2}, to_readout[1] = {2};
+    Array<float> threshold, embedding, delay_mix, weights[3];
     Array<uint16_t> slots[3];
     BlockRows blocks[4]{};
+    EventPopulation populations[3]{};
+    EventProjection projections[3]{};
+    EventNetwork network{};
 
-    // `bursts` also enables the n-gram, word and line tables and the copy head.
-    Network(WeightDType dtype, bool pull, bool bursts, float rate, Random random = Random(15))
-        : leak(kHidden, 0.9f), threshold(kHidden, rate < 0.1f ? 1.6f : 0.8f), embedding(random.normals(kVocab * kWidth, 0.5f)),
-          delay_mix(random.normals(kDelays * kWidth, 0.7f)), bias(kVocab), in(random, kWidth, kHidden, pull),
-          out(random, kHidden, kWidth + kVocab, pull), head(random, kWidth, kVocab, pull) {
-        const float* scale = dtype == WeightDType::Float ? nullptr : in.scale.data();  // the longest of the three; all have the same values
-        projections[0] = {kHidden, 1, scale, 0, 0, 0};
-        projections[1] = {kWidth, kToStream, scale, 1, 1, 0};
-        projections[2] = {kVocab, kToReadout, scale, 1, 2, 0};
-        const float *leaks = leak.data(), *thresholds = threshold.data();
-        populations[0] = {kWidth, leaks, thresholds, true, bursts, false, kAxons, in.view(dtype), 1, to_hidden, 0, 0, 0, 0};
-        populations[1] = {kHidden, leaks, thresholds, false, bursts, false, 1, out.view(dtype), 2, to_both, kWidth, 0, 0, 0};
-        populations[2] = {kWidth, leaks, thresholds, true, false, false, 1, head.view(dtype), 1, to_readout, kWidth + kHidden, 0, 0, 0};
-        network = {dtype, pull, kWidth, kDelays, kMaxWord, embedding.data(), delay_mix.data(), 3, populations, projections,
-                   leak.data(), bias.data(), 2 * kWidth + kHidden, kHidden, 0, 0, kHidden, kVocab, 0, nullptr, nullptr};
-        if (bursts) {
-            network.num_ngrams = 3;
-            network.ngrams = ngrams;
-            network.copy_head = &copy_head;
-        }
-        populations[1].sum_offset = compute_sum_offset(network, kWidth + kVocab, projections[2]);
-        populations[2].sum_offset = compute_sum_offset(network, kVocab, projections[2]);
-        const size_t lanes = pull ? kLanes : 1;
-        for (size_t i = 0; i < lanes * kEventTokens; ++i) token.push_back(static_cast<int32_t>(random.next_below(kVocab)));
-        tokens = Array<int32_t>(lanes * kMaxWord, -1);
-        potentials.resize(lanes * (2 * kWidth + kHidden + kVocab));
-        logits.resize(lanes * kVocab);
-        delay_buffer.resize(2 * kAxons * kWidth);
-        context.resize(lanes * 2 * kSpan), match_lengths.resize(lanes * (kSpan + 8));
-        scratch.resize(event_scratch_size(network));
-    }
-    // Replaces the lists with blocks of 8 groups.
-    void use_blocks(Random random = Random(17)) {
-        constexpr int kGroups = 8, inputs[3] = {kWidth, kHidden, kHidden + kWidth};
-        const WeightDType dtype = network.weights;
+    Array<int32_t> text;
+    Array<int32_t> tokens = Array<int32_t>(kMaxWord, -1);
+    Array<float> potentials = Array<float>(2 * kWidth + kHidden + kVocab);
+    Array<float> logits = Array<float>(kVocab);
+    Array<int64_t> spikes = Array<int64_t>(3);
+    Array<uint8_t> context = Array<uint8_t>(2 * kSpan);
+    Array<uint8_t> match_lengths = Array<uint8_t>(kSpan + 8);
+    Array<uint8_t> scratch;
+
+    Network(WeightDType dtype, float rate, Random random = Random(15))
+        : threshold(kHidden, rate < 0.1f ? 1.6f : 0.8f), embedding(random.normals(kVocab * kWidth, 0.5f)),
+          delay_mix(random.normals(kDelays * kWidth, 0.7f)) {
+        const bool quantized = dtype != WeightDType::Float;
+        const float* scales = quantized ? scale.data() : nullptr;
+        projections[0] = {kHidden, 1, scales, 0, 0, 0, kGroups};
+        projections[1] = {kWidth, kToStream, scales, 1, 1, 0, kGroups};
+        projections[2] = {kVocab, kToReadout, scales, 1, 2, 0, kGroups};
+        constexpr int inputs[3] = {kWidth, kHidden, kHidden + kWidth};
+        constexpr int sizes[3] = {kWidth, kHidden, kWidth};
         for (int i = 0; i < 3; ++i) {
             const int length = projections[i].size / kGroups;
             const int row_bytes = dtype == WeightDType::Float ? 4 * length : dtype == WeightDType::Int8 ? length : length / 2;
             weights[i] = random.normals(inputs[i] * row_bytes / 4, 0.25f);  // integer weights reuse the bytes
             blocks[i] = {dtype, kGroups, length, row_bytes, inputs[i] / kGroups * row_bytes, reinterpret_cast<uint8_t*>(weights[i].data())};
-            projections[i].num_groups = kGroups;
-            for (int n = 0; n < populations[i].size; ++n) slots[i].push_back(static_cast<uint16_t>(n * 37 % populations[i].size));
-            populations[i].slots = slots[i].data();
-            populations[i].blocks = blocks + (i == 2 ? 3 : i);
+            for (int n = 0; n < sizes[i]; ++n) slots[i].push_back(static_cast<uint16_t>(n * 37 % sizes[i]));
         }
         blocks[3] = blocks[2];  // the head's second source
         blocks[3].weights += kHidden / kGroups * blocks[3].row_bytes;
+        populations[0] = {kWidth, leak.data(), threshold.data(), true, true, false, slots[0].data(), 1, to_hidden, blocks, 0, 0};
+        populations[1] = {kHidden, leak.data(), threshold.data(), false, true, false, slots[1].data(), 2, to_both, blocks + 1, kWidth, 0};
+        populations[2] = {kWidth, leak.data(), threshold.data(), true, false, false, slots[2].data(), 1, to_readout, blocks + 3, kWidth + kHidden, 0};
+        network = {quantized, kWidth, kDelays, kMaxWord, embedding.data(), delay_mix.data(), 3, populations, projections,
+                   leak.data(), bias.data(), 2 * kWidth + kHidden, kHidden, 0, 0, kHidden, kVocab, 3, ngrams, &copy_head};
+        for (int i = 0; i < kEventTokens; ++i) text.push_back(static_cast<int32_t>(random.next_below(kVocab)));
+        scratch.resize(event_scratch_size(network));
     }
-    int lanes() const { return network.pull ? kLanes : 1; }
     void step(const Kernels& kernels, int position) {
-        kernels.step_events(network, {lanes(), position, token.data() + position * lanes(), ~0u, 0, tokens.data(), potentials.data(),
-                                      delay_buffer.data(), spikes.data(), context.data(), match_lengths.data(), nullptr, logits.data(),
-                                      scratch.data()});
+        kernels.step_events(network, {position, text[position], 0, tokens.data(), potentials.data(), spikes.data(), context.data(),
+                                      match_lengths.data(), nullptr, logits.data(), scratch.data()});
     }
 };
 
-Case events(const Kernels& kernels, WeightDType dtype, bool pull, bool bursts, float rate, bool blocks = false) {
-    auto n = std::make_shared<Network>(dtype, pull, bursts, rate);
-    if (blocks) n->use_blocks();
+Case events(const Kernels& kernels, WeightDType dtype, float rate) {
+    auto n = std::make_shared<Network>(dtype, rate);
     return {[=] {
                 for (int position = 0; position < Network::kEventTokens; ++position) n->step(kernels, position);
             },
-            n->lanes() * Network::kEventTokens, [=] {
-                print("logits", n->logits), print("potentials", n->potentials), print("spikes", n->spikes);
-            }};
+            Network::kEventTokens, [=] { print("logits", n->logits), print("potentials", n->potentials), print("spikes", n->spikes); }};
 }
 
 }  // namespace
@@ -242,14 +198,9 @@ void add_spiking(Cases& cases, float rate) {
     cases["fast_weights_backward"] = fast_weights_backward;
     cases["currents_forward"] = currents_forward;
     cases["currents_backward"] = currents_backward;
-    const std::map<std::string, WeightDType> kinds = {{"float", WeightDType::Float}, {"int8", WeightDType::Int8}, {"int4", WeightDType::Int4}};
-    for (const auto& [name, dtype] : kinds) {
-        cases["push_" + name] = [=, dtype = dtype](const Kernels& kernels) { return events(kernels, dtype, false, false, rate); };
-        cases["pull_" + name] = [=, dtype = dtype](const Kernels& kernels) { return events(kernels, dtype, true, false, rate); };
-        cases["push_blocks_" + name] = [=, dtype = dtype](const Kernels& kernels) { return events(kernels, dtype, false, true, rate, true); };
-    }
-    cases["push_bursts"] = [=](const Kernels& kernels) { return events(kernels, WeightDType::Float, false, true, rate); };
-    cases["pull_bursts"] = [=](const Kernels& kernels) { return events(kernels, WeightDType::Float, true, true, rate); };
+    cases["events_float"] = [=](const Kernels& kernels) { return events(kernels, WeightDType::Float, rate); };
+    cases["events_int8"] = [=](const Kernels& kernels) { return events(kernels, WeightDType::Int8, rate); };
+    cases["events_int4"] = [=](const Kernels& kernels) { return events(kernels, WeightDType::Int4, rate); };
 }
 
 }  // namespace driver
