@@ -45,17 +45,10 @@ def test_1b_fits_the_promised_file_sizes(weight_format: WeightFormat, limit: flo
     assert sum(dtype.itemsize * np.prod(shape) for dtype, shape in stored.values()) < limit
 
 
-@given(
-    st.lists(hnp.arrays(np.float32, st.integers(0, 9), elements=st.floats(-4, 4, width=32)), min_size=1, max_size=6),
-    st.sampled_from([WeightDType.INT8, WeightDType.INT4]),
-)
-def test_rows_round_to_nearest_and_keep_their_largest_weight(
-    rows: list[npt.NDArray[np.float32]], dtype: WeightDType
-) -> None:
-    counts = np.array([len(row) for row in rows])
-    tensor = quantize_rows(np.concatenate(rows), counts, dtype)
-    integers = np.split(tensor.unpack(counts.sum()), np.cumsum(counts)[:-1])
-    for row, row_integers, scale in zip(rows, integers, tensor.scale.astype(np.float64), strict=True):
+@given(hnp.arrays(np.float32, hnp.array_shapes(min_dims=2, max_dims=2), elements=st.floats(-4, 4, width=32)))
+def test_rows_round_to_nearest_and_keep_their_largest_weight(table: npt.NDArray[np.float32]) -> None:
+    tensor = quantize_rows(table)
+    for row, row_integers, scale in zip(table, tensor.values, tensor.scale.astype(np.float64), strict=True):
         assert np.all(np.abs(row_integers * scale - row) <= scale * 0.50001 + 1e-37)
         largest = np.abs(row_integers * scale).max(initial=0)
         assert largest == pytest.approx(np.abs(row).max(initial=0), rel=1e-6, abs=1e-37)

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from spikemesh.display.formatting import format_count
-from spikemesh.inference import EventEngine
 from spikemesh.models import ModelWeights
 from spikemesh.models.file_format import save_weights
 from spikemesh.run.capacity import Footprint
@@ -37,8 +36,7 @@ def test_estimate_matches_the_built_model(name: str, overrides: dict[str, int], 
         header_bytes = save_weights(tmp_path / "m.safetensors", weights, kind).stat().st_size - num_bytes
         assert 0 < header_bytes < 4096 * size.num_layers
 
-    fan_outs = EventEngine(*weights).fan_outs()
-    events = sum(p.target_rate * p.size * fan_outs[name] for name, p in graph.populations.items())
+    events = preset.model.target_rate * sum(np.count_nonzero(dense[name]) for name in graph.projections)
     assert size.synaptic_events == pytest.approx(events, abs=1)
 
 

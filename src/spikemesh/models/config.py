@@ -27,7 +27,7 @@ from msgspec import Meta
 
 from spikemesh.config import BaseConfig
 from spikemesh.errors import UnsupportedFormat
-from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS
+from spikemesh.kernels.spiking.fast_weights import HEAD_DIM
 from spikemesh.kernels.spiking.ngrams import LINE, WORD
 from spikemesh.models.graph import (
     MAX_COPY_LENGTH,
@@ -50,8 +50,6 @@ MAX_COLUMN = 127
 """Each position in a line up to this one has its own embedding. Later positions share the last one."""
 COLUMN_DIM = 8
 """The width of the embedding of a position in a line."""
-MAX_BLOCK_CHANNELS = 1 << 16
-"""The upper limit on `d_ff + fast_weight_heads * HEAD_INPUTS`. `HEAD_INPUTS` is the input width of one head."""
 
 
 class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
@@ -118,9 +116,6 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
             raise ValueError(
                 f"d_model must be at least {min_d_model} to hold the embeddings; raise it or reduce ngram_dim"
             )
-        max_d_ff = MAX_BLOCK_CHANNELS - self.fast_weight_heads * HEAD_INPUTS
-        if self.d_ff > max_d_ff:
-            raise ValueError(f"d_ff must be at most {max_d_ff} with this many fast_weight_heads, got {self.d_ff}")
 
     @property
     def num_groups(self) -> int:

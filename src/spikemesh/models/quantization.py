@@ -62,8 +62,7 @@ def quantize_tensor(graph: Graph, name: str, values: Floats, weight_format: Weig
         return values
     if name in graph.projections:
         return quantize_blocks(values, dtype)
-    table = quantize_rows(values.reshape(-1), np.full(len(values), values.shape[1]), dtype)
-    return QuantizedTensor(table.values.reshape(values.shape), table.scale)
+    return quantize_rows(values)
 
 
 def dequantize_tensor(graph: Graph, name: str, tensor: Floats | QuantizedTensor) -> Floats:

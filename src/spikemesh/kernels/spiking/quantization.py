@@ -75,23 +75,15 @@ def unpack_int4(packed: npt.NDArray[np.uint8], length: int) -> Integers:
     return integers
 
 
-def quantize_rows(weights: Floats, counts: npt.NDArray[np.int64], dtype: WeightDType) -> QuantizedTensor:
-    """Quantize consecutive rows of `counts` [N] weights each, given as one vector [S].
+def quantize_rows(table: Floats) -> QuantizedTensor:
+    """Quantize a table [N, width] to 8 bits, rounding to nearest.
 
-    Each row's scale keeps its largest absolute weight exact (absmax scaling). Weights are rounded to nearest.
+    Each row's scale keeps its largest absolute weight exact (absmax scaling).
     """
-    bounds = np.concatenate([[0], np.cumsum(counts)])
-    integers, largest = np.empty(len(weights), np.int8), np.zeros(len(counts), np.float32)
-    if len(weights):
-        starts = bounds[:-1][counts > 0]
-        largest[counts > 0] = np.maximum(np.maximum.reduceat(weights, starts), -np.minimum.reduceat(weights, starts))
-    scale = _compute_scale(largest, dtype)
-    step = max(1, _CHUNK_SIZE // int(counts.max(initial=1)))
-    for first in range(0, len(counts), step):
-        rows = slice(first, min(first + step, len(counts)))
-        part = slice(bounds[rows.start], bounds[rows.stop])
-        integers[part] = _round(weights[part], np.repeat(scale[rows], counts[rows]), dtype)
-    return QuantizedTensor(_pack(integers, dtype), scale)
+    largest = np.maximum(table.max(axis=1), -table.min(axis=1))
+    scale = _compute_scale(largest, WeightDType.INT8)
+    integers = _round(table, scale[:, None], WeightDType.INT8).astype(np.int8)
+    return QuantizedTensor(integers, scale)
 
 
 def quantize_blocks(blocks: Floats, dtype: WeightDType) -> QuantizedTensor:
