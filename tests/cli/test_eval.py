@@ -15,12 +15,12 @@ from types import SimpleNamespace
 import numpy as np
 import pyarrow as pa
 import pytest
+import torch
 from pyarrow import parquet
 
 import spikemesh
 from spikemesh.inference import EventEngine, score_documents
 from spikemesh.models import ModelConfig, initialize
-from spikemesh.outer import Layout
 from spikemesh.run.model_file import load_model_file, read_model
 from spikemesh.train import DocumentStream, evaluate_loss
 from spikemesh.train.data import documents, extraction
@@ -35,9 +35,9 @@ TEXT = Path(argparse.__file__).read_bytes()[:20_000]
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     config = ModelConfig(d_model=32, d_ff=32, ngram_rows=64, ngram_dim=8)
     module = initialize(config, np.frombuffer(TEXT[:1024], np.uint8).reshape(16, 64).astype(np.int64), seed=1)
-    layout = Layout.from_model(module)
-    theta = layout.flatten(module)
-    layout.unflatten_(module, theta + np.random.default_rng(0).standard_normal(len(theta), np.float32) / 10)
+    generator = torch.Generator().manual_seed(0)
+    for parameter in module.parameters():
+        parameter.data += 0.1 * torch.randn(parameter.shape, generator=generator)
     return module.save_pretrained(tmp_path_factory.mktemp("model"))
 
 
