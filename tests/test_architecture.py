@@ -47,9 +47,9 @@ LAYERS: Mapping[str, Layer] = {
     "codec": _layer(
         "encoding needs neither a disk nor a network",
         "coordinates crdt kernels files",
-        "numpy msgspec blake3 cryptography safetensors",
+        "numpy msgspec blake3 cryptography",
     ),
-    "files": _layer("file utilities are below everything that uses files"),
+    "files": _layer("file utilities are below everything that uses files", "", "msgspec"),
     "store": _layer("the store does not interpret what it stores", "coordinates files", "blake3"),
     "transport": _layer("the transport does not interpret what it carries", "", "iroh fsspec"),
     "snn": _layer("neurons and layers do not depend on any model", "kernels", "numpy torch triton"),
@@ -73,7 +73,7 @@ LAYERS: Mapping[str, Layer] = {
     "checkpoint": _layer(
         "merging needs torch only to read a .pt file",
         "kernels files",
-        "numpy safetensors blake3 xxhash msgspec tomli_w",
+        "numpy blake3 xxhash msgspec tomli_w",
         "torch",
     ),
     "node": _layer(

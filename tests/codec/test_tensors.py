@@ -65,6 +65,7 @@ def test_metadata_is_read_from_any_writer() -> None:
     metadata = {"model": '{"é": 1}', "": ""}
     assert read_metadata(safetensors_numpy.save(array, metadata=metadata)) == metadata
     assert read_metadata(write_tensors(array)) == read_metadata(safetensors_numpy.save(array)) == {}
+    assert read_metadata(make_file({"__metadata__": None})) == {}  # as MLX writes it
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import os
 import tempfile
 import zlib
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -19,6 +19,7 @@ from random import Random
 from typing import IO, Any, TypeVar
 
 import numpy as np
+import safetensors
 
 from spikemesh import codec, crdt
 from spikemesh.checkpoint.io.safetensors_file import open_safetensors
@@ -144,7 +145,7 @@ def check_genesis(data: bytes) -> bool:
 
 
 def check_safetensors(data: bytes) -> bool:
-    """Check that the three readers agree. Two of them use the safetensors library, and `view_weights` does not."""
+    """Check that all users of the header parser get the same tensors, and that the safetensors library does too."""
     copies, views = try_decode(codec.read_tensor_file, data), try_decode(codec.view_weights, data)
     is_valid = copies is not None or views is not None
     stored = try_decode(_read_checkpoint, data) if is_valid or is_sampled(data) else None
@@ -155,6 +156,9 @@ def check_safetensors(data: bytes) -> bool:
     if copies is not None and views is not None:
         assert copies.keys() == views.keys()
         assert all(views[name].tobytes() == stored[name] for name in copies if copies[name].dtype != np.float16)
+    if stored is not None:
+        with suppress(safetensors.SafetensorError):  # It is stricter about a JSON key that occurs twice.
+            assert stored == {name: bytes(view["data"]) for name, view in safetensors.deserialize(data)}
     return is_valid
 
 

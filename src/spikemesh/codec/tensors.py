@@ -7,28 +7,21 @@ give files with equal hashes.
 from __future__ import annotations
 
 import math
-import struct
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Annotated, Any
+from typing import Any
 
-import msgspec
 import numpy as np
 import numpy.typing as npt
-from safetensors import SafetensorError, deserialize
 
 from spikemesh.coordinates import Vector
 from spikemesh.errors import InvalidData
-from spikemesh.files.safetensors_header import HEADER_LENGTH, pack_header
+from spikemesh.files.safetensors_header import Header, ReadRange, StoredTensor, pack_header, read_header
 from spikemesh.kernels import ALL_DTYPES
 
 Array = npt.NDArray[Any]
-ReadRange = Callable[[int, int], bytes]
-"""Reads a file: `read(offset, length)` returns the bytes in that range."""
 
-MAX_HEADER_BYTES = 100_000_000
-"""The limit of the safetensors library."""
 DTYPES = {name: dtype.numpy for name, dtype in ALL_DTYPES.items() if dtype.numpy}
 _DTYPE_NAMES = {np.dtype(code): name for name, code in DTYPES.items()}
 
@@ -111,72 +104,69 @@ def are_finite(tensors: Tensors) -> bool:
 
 
 def read_tensor_file(data: bytes) -> dict[str, Array]:
-    """Deserialize an untrusted safetensors file into writable arrays.
-
-    The safetensors library checks the header against the data, so memory use is linear in `len(data)`.
+    """Copy the tensors of an untrusted safetensors file into writable arrays.
 
     Raises:
         InvalidData: If the file is malformed or has an unsupported dtype.
     """
-    try:
-        views = deserialize(data)  # type: ignore[no-untyped-call]
-    except SafetensorError as error:
-        raise InvalidData(f"not a safetensors file: {error!s:.200}") from error
-    return {name: _to_array(name, view["dtype"], view["shape"], view["data"], DTYPES) for name, view in views}
+    tensors = _parse_header(data, DTYPES).tensors
+    return {name: _view_tensor(data, name, tensor, DTYPES[tensor.dtype]).copy() for name, tensor in tensors.items()}
 
 
-def _to_array(name: str, dtype: str, shape: Sequence[int], data: memoryview, dtypes: Mapping[str, str]) -> Array:
-    """View `data` as an array, accepting only the safetensors dtypes in `dtypes`."""
-    if dtype not in dtypes:
-        raise InvalidData(f"tensor {name:.64} has dtype {dtype:.64}, expected one of {', '.join(dtypes)}")
-    try:
-        array = np.frombuffer(data, dtypes[dtype]).reshape(shape)
-    except ValueError as error:  # NumPy limits the number of dimensions and, even for empty arrays, their size.
-        raise InvalidData(f"tensor {name:.64} has an unsupported shape: {shape!s:.100}") from error
-    if array.dtype == np.bool_ and (array.view(np.uint8) > 1).any():
-        raise InvalidData(f"boolean tensor {name:.64} must hold only 0 and 1, got {array.view(np.uint8).max()}")
-    return array
 
 
-class _Entry(msgspec.Struct):
-    """The description of one tensor in a safetensors header."""
-
-    dtype: str
-    shape: list[Annotated[int, msgspec.Meta(ge=0)]]
-    data_offsets: tuple[int, int]
 
 
 def view_weights(data: bytes | memoryview) -> dict[str, Array]:
     """Return the tensors of an untrusted safetensors file as views of `data`, which may be a memory map.
 
-    The safetensors library would copy every tensor. This function copies only float16 and bfloat16 tensors, which it
-    converts to float32, and tensors that are not aligned to their element size.
+    Only tensors that are not aligned to their element size are copied, and float16 and bfloat16 tensors, which are
+    converted to float32.
 
     Raises:
         InvalidData: If the file is malformed or has an unsupported dtype.
     """
-    header, body = _split_file(data)
-    entries = _parse_entries(header, len(body))
-    dtypes, tensors = {**DTYPES, "F16": "<f2", "BF16": "<u2"}, {}
-    for name, entry in entries.items():
-        array = _to_array(name, entry.dtype, entry.shape, body[slice(*entry.data_offsets)], dtypes)
+    dtypes = {**DTYPES, "BF16": "<u2"}
+    arrays = {}
+    for name, tensor in _parse_header(data, dtypes).tensors.items():
+        array = _view_tensor(data, name, tensor, dtypes[tensor.dtype])
         try:
-            tensors[name] = _upcast_half(np.require(array, requirements="A"), entry.dtype)
+            arrays[name] = _upcast_half(np.require(array, requirements="A"), tensor.dtype)
         except ValueError as error:  # An empty array's shape can be within NumPy's limit only until it is upcast.
-            raise InvalidData(f"tensor {name:.64} has an unsupported shape: {entry.shape!s:.100}") from error
-    return tensors
+            raise InvalidData(f"tensor {name:.64} has an unsupported shape: {tensor.shape!s:.100}") from error
+    return arrays
 
 
-def _parse_entries(header: dict[str, Any], body_bytes: int) -> dict[str, _Entry]:
-    header.pop("__metadata__", None)
+def read_metadata(data: bytes | memoryview) -> dict[str, str]:
+    """Return the string metadata of an untrusted safetensors file. Raise `InvalidData` if the file is malformed."""
+    return _parse_header(data, ALL_DTYPES).metadata
+
+
+def _parse_header(data: bytes | memoryview, dtypes: Iterable[str]) -> Header:
+    view = memoryview(data)
+    return _read_header(lambda offset, length: view[offset : offset + length], len(view), dtypes)
+
+
+def _read_header(read: ReadRange, num_bytes: int, dtypes: Iterable[str]) -> Header:
+    return read_header(read, num_bytes, {name: ALL_DTYPES[name].size_bytes for name in dtypes})
+
+
+def _view_tensor(data: bytes | memoryview, name: str, tensor: StoredTensor, dtype: str) -> Array:
     try:
-        entries = msgspec.convert(header, dict[str, _Entry])
-    except msgspec.ValidationError as error:
-        raise InvalidData(f"the safetensors header is damaged: {error!s:.200}") from error
-    bounds = [0, *(offset for pair in sorted(e.data_offsets for e in entries.values()) for offset in pair), body_bytes]
-    if bounds[::2] != bounds[1::2] or bounds != sorted(bounds):
-        raise InvalidData("the tensors overlap or do not fill the file, which may be truncated")
-    return entries
+        array = np.frombuffer(memoryview(data)[tensor.start : tensor.stop], dtype).reshape(tensor.shape)
+    except ValueError as error:  # NumPy 1 allows only 32 dimensions.
+        raise InvalidData(f"tensor {name:.64} has an unsupported shape: {tensor.shape!s:.100}") from error
+    if array.dtype == np.bool_ and (array.view(np.uint8) > 1).any():
+        raise InvalidData(f"boolean tensor {name:.64} must hold only 0 and 1, got {array.view(np.uint8).max()}")
+    return array
+
+
+def _upcast_half(array: Array, dtype_name: str) -> Array:
+    if dtype_name == "BF16":
+        return (array.astype(np.uint32) << 16).view(np.float32)
+    return array.astype(np.float32) if dtype_name == "F16" else array
+
+
 
 
 @dataclass(frozen=True)
@@ -200,51 +190,18 @@ def open_vectors(read: ReadRange, num_bytes: int) -> dict[str, StoredVector]:
     Raises:
         InvalidData: If the file is malformed, or a tensor has an unsupported dtype or shape.
     """
-    body_offset = HEADER_LENGTH.size + int.from_bytes(read(0, HEADER_LENGTH.size), "little")
-    header, _ = _split_file(read(0, min(body_offset, num_bytes, MAX_HEADER_BYTES)))
     vectors = {}
-    for name, entry in _parse_entries(header, num_bytes - body_offset).items():
-        start, stop = entry.data_offsets
-        dtype = np.dtype(DTYPES[entry.dtype]) if entry.dtype in DTYPES else None
-        if dtype is None or len(entry.shape) != 1 or entry.shape[0] * dtype.itemsize != stop - start:
-            raise InvalidData(f"tensor {name:.64} is not a vector of {stop - start} bytes: {entry!s:.100}")
-        vectors[name] = StoredVector(read, body_offset + start, dtype, (entry.shape[0],))
+    for name, tensor in _read_header(read, num_bytes, DTYPES).tensors.items():
+        if len(tensor.shape) != 1:
+            raise InvalidData(f"tensor {name:.64} is not a vector: its shape is {tensor.shape!s:.100}")
+        vectors[name] = StoredVector(read, tensor.start, np.dtype(DTYPES[tensor.dtype]), (tensor.shape[0],))
     return vectors
 
 
-def _upcast_half(array: Array, dtype_name: str) -> Array:
-    if dtype_name == "BF16":
-        return (array.astype(np.uint32) << 16).view(np.float32)
-    return array.astype(np.float32) if dtype_name == "F16" else array
 
 
-def _split_file(data: bytes | memoryview) -> tuple[dict[str, Any], memoryview]:
-    """Return the parsed header of a safetensors file, and the bytes that follow it."""
-    try:
-        (length,) = HEADER_LENGTH.unpack_from(data)
-        if length > len(data) - HEADER_LENGTH.size:
-            raise ValueError(f"the header length is {length} bytes, but the file has only {len(data)} bytes")
-        if length > MAX_HEADER_BYTES:
-            raise ValueError(f"the header length is {length} bytes, more than {MAX_HEADER_BYTES}")
-        # Unlike `json.loads`, this rejects lone surrogates, which cannot be printed or written to another file.
-        header = msgspec.json.decode(data[HEADER_LENGTH.size : HEADER_LENGTH.size + length])
-    except (struct.error, msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise InvalidData(f"not a safetensors file: {error!s:.200}") from error
-    if not isinstance(header, dict):
-        raise InvalidData("the safetensors header is damaged: it must be a JSON object")
-    return header, memoryview(data)[HEADER_LENGTH.size + length :]
 
 
-def read_metadata(data: bytes | memoryview) -> dict[str, str]:
-    """Return the string metadata in the header of a safetensors file.
-
-    Raises:
-        InvalidData: If the header is malformed.
-    """
-    metadata = _split_file(data)[0].get("__metadata__", {})
-    if not isinstance(metadata, dict) or not all(isinstance(text, str) for text in metadata.values()):
-        raise InvalidData("the safetensors header is damaged: __metadata__ must be a JSON object of strings")
-    return metadata
 
 
 def check_tensors(tensors: Mapping[str, Vector], expected: Mapping[str, tuple[npt.DTypeLike, tuple[int, ...]]]) -> None:

@@ -1,7 +1,4 @@
-"""Open a safetensors file as a `Checkpoint`.
-
-The safetensors library validates the header. Tensor data is then read directly from the file, on demand.
-"""
+"""Open a safetensors file as a `Checkpoint`, whose tensor data is read directly from the file on demand."""
 
 from __future__ import annotations
 
@@ -10,15 +7,13 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from safetensors import SafetensorError, safe_open
-
 from spikemesh.checkpoint.io.source import Checkpoint, FileStamp, Tensor
 from spikemesh.errors import InvalidData
 from spikemesh.files.os_errors import os_errors
+from spikemesh.files.safetensors_header import Header, read_header
 from spikemesh.kernels import ALL_DTYPES
 
-LENGTH_BYTES = 8
-"""A safetensors file starts with an integer of this many bytes, which is the length of the JSON header."""
+ELEMENT_BYTES = {name: dtype.size_bytes for name, dtype in ALL_DTYPES.items()}
 
 
 def open_safetensors(path: Path) -> Checkpoint:
@@ -28,33 +23,21 @@ def open_safetensors(path: Path) -> Checkpoint:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     with ExitStack() as stack:
         stack.callback(os.close, fd)
-        tensors, metadata = _read_header(path, fd)
-        return Checkpoint(path=path, tensors=tensors, metadata=metadata, files=(stamp,), resources=stack.pop_all())
+        header = _read_header(path, fd, stamp.size)
+        tensors = {}
+        for name, stored in sorted(header.tensors.items()):
+            read = partial(read_exactly, path, fd, stored.start)
+            tensors[name] = Tensor(name=name, dtype=ALL_DTYPES[stored.dtype], shape=stored.shape, read=read)
+        resources = stack.pop_all()
+    return Checkpoint(path=path, tensors=tensors, metadata=header.metadata, files=(stamp,), resources=resources)
 
 
-def _read_header(path: Path, fd: int) -> tuple[dict[str, Tensor], dict[str, str]]:
+def _read_header(path: Path, fd: int, file_bytes: int) -> Header:
     try:
-        with safe_open(path, framework="np") as file:
-            metadata = dict(file.metadata() or {})
-            slices = [(name, file.get_slice(name)) for name in file.offset_keys()]
-            entries = [(name, view.get_dtype(), tuple(view.get_shape())) for name, view in slices]
-    except (SafetensorError, OSError) as error:
-        raise InvalidData(
-            f"{path} is not a valid safetensors file ({error!s:.200}). Download or copy it again."
-        ) from error
-    # The library has verified that the tensors follow the header without gaps, so the sizes give the offsets.
-    offset = LENGTH_BYTES + int.from_bytes(os.pread(fd, LENGTH_BYTES, 0), "little")
-    tensors = {}
-    for name, dtype, shape in entries:
-        if dtype not in ALL_DTYPES:
-            raise InvalidData(
-                f"{path}: tensor {name[:200]!r} has the unsupported dtype {dtype}. Supported: {', '.join(ALL_DTYPES)}."
-            )
-        tensors[name] = Tensor(
-            name=name, dtype=ALL_DTYPES[dtype], shape=shape, read=partial(read_exactly, path, fd, offset)
-        )
-        offset += tensors[name].size_bytes
-    return dict(sorted(tensors.items())), metadata
+        with os_errors("reading", path):
+            return read_header(lambda offset, length: os.pread(fd, length, offset), file_bytes, ELEMENT_BYTES)
+    except InvalidData as error:
+        raise InvalidData(f"{path} is not a valid safetensors file ({error}). Download or copy it again.") from error
 
 
 def read_exactly(path: Path, fd: int, offset: int, start: int, out: memoryview) -> None:
