@@ -14,7 +14,7 @@ find_package(nanobind CONFIG REQUIRED)
 set(CPP src/spikemesh/kernels/cpp)
 # The Python bindings: checkpoint merging, deltas and spiking networks.
 nanobind_add_module(_native NB_STATIC STABLE_ABI ${CPP}/module.cpp
-  ${CPP}/merge/bind_combine.cpp ${CPP}/merge/bind_products.cpp
+  ${CPP}/merge/bind_combine.cpp
   ${CPP}/delta/bind_delta.cpp
   ${CPP}/spiking/bind_calibration.cpp ${CPP}/spiking/bind_copy_head.cpp ${CPP}/spiking/bind_currents.cpp
   ${CPP}/spiking/bind_events.cpp ${CPP}/spiking/bind_fast_weights.cpp ${CPP}/spiking/bind_lif.cpp

@@ -4,7 +4,7 @@
 - Train your own PyTorch model with others: `attach`, and `SwarmCallback` for the Hugging Face `Trainer`.
 - Run a model: `generate` and `evaluate`. See its spikes: `watch` and `SpikeFigure`.
 - Load a model in PyTorch: `SpikingLM`. For Hugging Face transformers: `export_hf`.
-- Merge checkpoints of any model: `merge`, `unmerge`, `verify` and `inspect`.
+- Merge checkpoints of any model: `merge`, `verify` and `inspect`.
 
 All expected errors derive from `spikemesh.errors.SpikemeshError`. Names are imported lazily, on first use.
 """

@@ -1,5 +1,5 @@
 from . import errors
-from .checkpoint import inspect, unmerge
+from .checkpoint import inspect
 from .display.spike_figure import SpikeFigure
 from .huggingface.export import export_hf
 from .integrations.swarm import Swarm, attach
@@ -29,7 +29,6 @@ __all__ = [
     "join",
     "merge",
     "open",
-    "unmerge",
     "verify",
     "watch",
 ]

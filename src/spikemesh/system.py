@@ -127,16 +127,6 @@ def keep_freed_memory(max_block_bytes: int = 1 << 30) -> bool:
     return bool(avoids_mmap and mallopt(_M_TRIM_THRESHOLD, -1) and mallopt(_M_ARENA_MAX, 1))
 
 
-def return_freed_memory() -> bool:
-    """Make the allocator return freed blocks above 128 KiB to the OS. Return False if the C library is not glibc.
-
-    This lowers peak memory use. By default, glibc's threshold also starts at 128 KiB, but rises whenever a larger block
-    is freed. Once the threshold has risen, each thread holds on to the large blocks that it has freed.
-    """
-    mallopt = _libc_function("mallopt")
-    return mallopt is not None and bool(mallopt(_M_MMAP_THRESHOLD, 1 << 17))
-
-
 def request_huge_pages(address: int, num_bytes: int) -> None:
     """Ask Linux to use huge (2 MiB) pages for a buffer. Only pages that lie entirely within the buffer are affected.
 

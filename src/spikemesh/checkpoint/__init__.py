@@ -2,21 +2,23 @@
 
 Tensors are streamed from disk, so memory use does not depend on the size of the model. Safetensors files can be merged
 without PyTorch installed.
+
+- `io` reads and writes the files, and `hf` knows the conventions of Hugging Face and PyTorch.
+- `plan` finds the sources of a merge, decides how to produce each output tensor, and refuses meaningless merges.
+- `engine` streams the tensor data through the merge kernel into a sink, and `job` runs it for one plan.
+- `recipe` is the description of a merge that its output stores.
+- `merge`, `replay`, `verify` and `inspect` are the entry points.
 """
 
-from spikemesh.checkpoint.dry_run import preview
-from spikemesh.checkpoint.full.merge import merge
-from spikemesh.checkpoint.full.options import MergeKwargs
-from spikemesh.checkpoint.full.report import MergeReport
 from spikemesh.checkpoint.inspect import InspectReport, TensorReport, inspect
 from spikemesh.checkpoint.io.destination import check_destination
 from spikemesh.checkpoint.io.loader import open_checkpoint
 from spikemesh.checkpoint.io.source import Checkpoint
-from spikemesh.checkpoint.job import PlannedTensor, Preview
-from spikemesh.checkpoint.lora.unmerge import unmerge
+from spikemesh.checkpoint.merge import merge, preview
+from spikemesh.checkpoint.plan.options import MergeKwargs
 from spikemesh.checkpoint.recipe import MergeRecipe
-from spikemesh.checkpoint.recipe_file import read_recipe_file, to_toml
-from spikemesh.checkpoint.replay import find_source_names, load_recipe, replay
+from spikemesh.checkpoint.replay import load_recipe, replay
+from spikemesh.checkpoint.report import MergeReport, PlannedTensor, Preview
 from spikemesh.checkpoint.verify import Difference, VerifyReport, verify
 
 __all__ = [
@@ -31,15 +33,11 @@ __all__ = [
     "TensorReport",
     "VerifyReport",
     "check_destination",
-    "find_source_names",
     "inspect",
     "load_recipe",
     "merge",
     "open_checkpoint",
     "preview",
-    "read_recipe_file",
     "replay",
-    "to_toml",
-    "unmerge",
     "verify",
 ]

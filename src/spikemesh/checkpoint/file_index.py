@@ -15,7 +15,7 @@ import contextlib
 import json
 import os
 import sqlite3
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -34,12 +34,6 @@ SCHEMA = (
 )
 MAX_LISTED = 3
 CHECKPOINT_SUFFIXES = frozenset((".safetensors", ".pt", ".pth", ".bin", ".ckpt"))
-
-FileKey = tuple[str, ...]
-"""The hashes by which a recipe identifies a file.
-
-A checkpoint has the key `(content hash,)`. A LoRA adapter has the key `(content hash, hash of its config)`.
-"""
 
 
 def get_cache_folder() -> Path | None:
@@ -114,62 +108,43 @@ def _are_unchanged(text: str) -> bool:
 def locate_files(
     inputs: Sequence[Path],
     search_dirs: Sequence[Path],
-    keys: Collection[FileKey],
-    compute_key: Callable[[Path], FileKey],
+    content_hashes: Collection[str],
+    compute_hash: Callable[[Path], str],
     file_index: FileIndex,
-) -> dict[FileKey, Path]:
+) -> dict[str, Path]:
     """Find the files that a recipe needs, first among `inputs` and then in `search_dirs` and their subfolders.
 
-    Args:
-        keys: The key of each file that the recipe needs.
-        compute_key: Computes the key of the file at a path.
-
     Returns:
-        The path for each key that was found among `inputs` or in `search_dirs`. A key that was found only in the file
-        index is omitted. The caller can get its path from `file_index.find`.
+        The path for each content hash that was found among `inputs` or in `search_dirs`. A hash that was found only in
+        the file index is omitted. The caller can get its path from `file_index.find`.
 
     Raises:
         CheckpointError: If a needed file is not among `inputs`, in `search_dirs` or in the file index. Also raised if
             `inputs` includes a file that the recipe does not need.
     """
-    paths: dict[FileKey, Path] = {}
+    paths: dict[str, Path] = {}
     for path in inputs:
-        key = compute_key(path)
-        _require_in_recipe(path, key, keys)
-        paths.setdefault(key, path)
+        content_hash = compute_hash(path)
+        if content_hash not in content_hashes:
+            raise CheckpointError(f"{path} is not part of the recipe. Remove it from the inputs.")
+        paths.setdefault(content_hash, path)
     for path in (path for folder in search_dirs for path in _iter_checkpoints(folder)):
-        if len(paths) == len(keys):
+        if len(paths) == len(content_hashes):
             break
         try:
-            key = compute_key(path)
+            content_hash = compute_hash(path)
         except (InvalidData, CheckpointError, MissingPackage):  # the folder may contain unrelated files
             continue
-        if key in keys:
-            paths.setdefault(key, path)
-    _require_found(keys, paths, file_index)
-    return paths
-
-
-def _require_in_recipe(path: Path, key: FileKey, keys: Collection[FileKey]) -> None:
-    """Reject an input that the recipe does not use, instead of silently ignoring it."""
-    if key in keys:
-        return
-    if key[0] in {other[0] for other in keys}:
-        raise CheckpointError(
-            f"{path} has the tensors of an adapter in the recipe, but a different adapter_config.json. Restore the "
-            "original config."
-        )
-    raise CheckpointError(f"{path} is not part of the recipe. Remove it from the inputs.")
-
-
-def _require_found(keys: Collection[FileKey], paths: Mapping[FileKey, Path], file_index: FileIndex) -> None:
-    missing = [key[0] for key in sorted(keys) if key not in paths and file_index.find(key[0]) is None]
+        if content_hash in content_hashes:
+            paths.setdefault(content_hash, path)
+    missing = [digest for digest in sorted(content_hashes) if digest not in paths and file_index.find(digest) is None]
     if missing:
         raise CheckpointError(
-            f"cannot find {len(missing)} of the {len(keys)} files in the recipe (missing content hash "
+            f"cannot find {len(missing)} of the {len(content_hashes)} files in the recipe (missing content hash "
             f"{', '.join(missing[:MAX_LISTED])}). They are neither among the inputs nor at their last known paths. "
             "Pass their paths, or use --search-dir with a folder that contains them."
         )
+    return paths
 
 
 def _iter_checkpoints(folder: Path) -> Iterator[Path]:

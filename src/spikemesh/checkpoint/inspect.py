@@ -6,21 +6,20 @@ Tensors are read in *tiles*, which are contiguous ranges of bytes.
 from __future__ import annotations
 
 import threading
+from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 
+from spikemesh.checkpoint.elements import count_infinite
 from spikemesh.checkpoint.file_index import FileIndex
-from spikemesh.checkpoint.full.elements import count_infinite
 from spikemesh.checkpoint.io.hashing import CHECKSUM, CHUNK_BYTES, TreeHash
 from spikemesh.checkpoint.io.loader import open_checkpoint
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
 from spikemesh.checkpoint.io.tiles import Buffers, Tile, iter_tiles, parallel_for_each
-from spikemesh.checkpoint.lora.recipe import AdapterSource
-from spikemesh.checkpoint.recipe import CHECKSUM_KEY, Source
-from spikemesh.checkpoint.recipe_file import AnyRecipe, read_any_recipe
+from spikemesh.checkpoint.recipe import CHECKSUM_KEY, MergeRecipe, Source, read_recipe
 from spikemesh.kernels import scan
 from spikemesh.progress import SILENT, Progress
 
@@ -59,9 +58,9 @@ class InspectReport:
     """A faster, non-cryptographic hash of the tensors. A merged checkpoint also stores its checksum in its metadata."""
     size_bytes: int
     tensors: tuple[TensorReport, ...]
-    ignored: tuple[str, ...]
-    """Names of the entries in the file that were skipped, such as values that are not tensors."""
-    recipe: AnyRecipe | None
+    ignored: Mapping[str, str]
+    """The entries of the file that were skipped, such as values that are not tensors, each with the reason."""
+    recipe: MergeRecipe | None
     """The stored description of the merge that produced this checkpoint, or None if there is none."""
     unchanged: bool
     """Whether this is a merged checkpoint whose tensors still match the checksum in its metadata."""
@@ -69,10 +68,9 @@ class InspectReport:
     """For each entry of `sources`, by content hash: its last known path on this machine, or None if unknown."""
 
     @property
-    def sources(self) -> list[Source | AdapterSource]:
-        """The checkpoints or LoRA adapters that this checkpoint was merged from, sorted by content hash."""
-        sources: list[Source | AdapterSource] = [] if self.recipe is None else [*self.recipe.sources]
-        return sorted(sources, key=lambda source: (source.content_hash, source.weight))
+    def sources(self) -> list[Source]:
+        """The checkpoints that this checkpoint was merged from, sorted by content hash."""
+        return [] if self.recipe is None else sorted(self.recipe.sources)
 
     @property
     def num_elements(self) -> int:
@@ -157,7 +155,7 @@ def _scan_tile(tensor: Tensor, data: np.ndarray) -> tuple[int, int, int, tuple[f
 def _build_report(
     checkpoint: Checkpoint, stats: dict[str, _TensorStats], content_hash: str, checksum: str, file_index: FileIndex
 ) -> InspectReport:
-    recipe = read_any_recipe(checkpoint.metadata, path=checkpoint.path)
+    recipe = read_recipe(checkpoint.metadata, path=checkpoint.path)
     file_index.record(checkpoint, content_hash)
     reports = []
     for name, tensor in checkpoint.tensors.items():

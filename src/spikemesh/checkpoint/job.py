@@ -1,136 +1,32 @@
-"""The interface that the three kinds of merge have in common.
-
-A *job* is a merge whose inputs have been opened and checked:
-
-- `FullMergeJob` merges full checkpoints.
-- `AdapterMergeJob` adds LoRA adapters to a base model.
-- `StackJob` *stacks* LoRA adapters, which means that it combines them into one adapter.
-
-The code that previews, repeats or verifies a merge uses only the `Job` protocol, so it works for all three kinds.
-"""
+"""Run a planned merge into a file, into memory, or into a sink that compares it with an earlier output."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, closing
-from dataclasses import dataclass, field
-from fractions import Fraction
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Literal, Protocol, TypeVar
 
-from spikemesh.checkpoint.file_index import FileIndex
-from spikemesh.checkpoint.full.conversion import Converter, refuse_compact_files
+from spikemesh.checkpoint.context import JobContext, PathLike
+from spikemesh.checkpoint.engine import Engine, Sink
+from spikemesh.checkpoint.hf import model_config
 from spikemesh.checkpoint.hf.auxiliary_files import AuxSelection
-from spikemesh.checkpoint.hf.tensor_names import Renaming
-from spikemesh.checkpoint.hf.vocab_alignment import AlignmentReport
-from spikemesh.checkpoint.hf.vocabulary import TokenConflicts
-from spikemesh.checkpoint.io.hashing import CHECKSUM, CONTENT, HashKind, hash_checkpoint, hash_sample
-from spikemesh.checkpoint.io.loader import open_checkpoint
+from spikemesh.checkpoint.io.destination import require_inputs_kept
+from spikemesh.checkpoint.io.filenames import choose_output_stem
+from spikemesh.checkpoint.io.hashing import PLACEHOLDER_HASH
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
-from spikemesh.checkpoint.io.tiles import Bytes
+from spikemesh.checkpoint.io.state_dict import (
+    MemorySink,
+    require_numpy_dtypes,
+)
+from spikemesh.checkpoint.io.writer import CheckpointWriter
+from spikemesh.checkpoint.plan.auxiliary import choose_aux_files
+from spikemesh.checkpoint.plan.sources import PreparedMerge
+from spikemesh.checkpoint.plan.tensors import BASE_INDEX, MergedTensor, Plan
+from spikemesh.checkpoint.recipe import CHECKSUM_KEY, METADATA_KEY, MergeRecipe
+from spikemesh.checkpoint.report import MergeReport, PlannedTensor, Preview
 from spikemesh.errors import InvalidData
-from spikemesh.progress import SILENT, Progress
-
-PathLike = str | Path
-Report_co = TypeVar("Report_co", covariant=True)
-
-
-class Job(Protocol[Report_co]):
-    """A merge that is ready to be previewed, written or recomputed."""
-
-    @property
-    def outputs(self) -> Sequence[TensorInfo]:
-        """The name, dtype and shape of every tensor that the merge produces."""
-
-    def preview(self, spec: OutputSpec) -> Preview:
-        """Describe what `write` would do, without computing or writing the output."""
-
-    def write(self, spec: OutputSpec) -> Report_co:
-        """Run the merge and write the output atomically."""
-
-    def recompute(self, sink: Sink) -> Mapping[str, str]:
-        """Run the merge without writing a file, and send the output tensors to `sink`.
-
-        Return the metadata that `write` would store in the file.
-        """
-
-
-class Sink(Protocol):
-    """A receiver of output bytes. Worker threads call it concurrently and in any order."""
-
-    def get_page_offset(self, name: str, start: int) -> int:
-        """Return the memory alignment that the sink prefers for the `data` of `write(name, start, data)`.
-
-        The result is the preferred number of bytes between a memory page boundary and the start of `data`. A sink that
-        writes to a file can use direct I/O for data with this alignment, which avoids a copy. Other sinks return 0.
-        """
-
-    def write(self, name: str, start: int, data: Bytes) -> None:
-        """Receive the bytes of tensor `name` from byte offset `start`. `data` is valid only during the call."""
-
-
-class JobContext(ExitStack):
-    """The open files and run-time settings of one job. Leaving the `with` block closes the files.
-
-    The context also holds the *file index*, a local cache of the paths and hashes of checkpoints.
-
-    Args:
-        num_threads: Number of worker threads. None chooses a number based on the available cores.
-        dry_run: If true, `compute_hash` hashes only a small sample of a checkpoint instead of reading all of it.
-        converter: Converts the sources of a full merge before it is planned.
-    """
-
-    def __init__(
-        self,
-        progress: Progress = SILENT,
-        num_threads: int | None = None,
-        *,
-        dry_run: bool = False,
-        converter: Converter = refuse_compact_files,
-    ) -> None:
-        super().__init__()
-        self.converter = converter
-        self.progress = progress
-        self.num_threads = num_threads
-        self.dry_run = dry_run
-        self.file_index = FileIndex()
-        self.start_time = time.monotonic()
-
-    def open(self, path: Path) -> Checkpoint:
-        """Open a checkpoint and keep it open until the context exits."""
-        return self.enter_context(closing(open_checkpoint(path)))
-
-    def compute_hash(self, checkpoint: Checkpoint, kind: HashKind = CONTENT) -> str:
-        """Return the hash of a checkpoint, from the file index if its files are unchanged, or else by reading it."""
-        digest = self.file_index.get_hash(checkpoint, kind)
-        if digest is None and self.dry_run:
-            return hash_sample(checkpoint).hex()
-        if digest is None:
-            digest = hash_checkpoint(checkpoint, kind, self.progress)
-            self.file_index.record(checkpoint, digest, kind)
-        return digest
-
-    def require_hash(self, checkpoint: Checkpoint, expected: str | None, actual: str) -> None:
-        """Raise `InvalidData` if `actual`, the hash of the tensors that were just read, differs from `expected`.
-
-        If `expected` is None, any hash is accepted. A mismatch means that the hash in the file index was out of date,
-        so this method also stores `actual` in the file index before raising.
-        """
-        if expected not in (None, actual):
-            self.file_index.record(checkpoint, actual)
-            raise InvalidData(
-                f"{checkpoint.path} has changed: expected content hash {expected}, but read {actual}. Try again."
-            )
-
-    def record_output(self, out: Path, checksum: str) -> None:
-        """Store the checksum of a finished output in the file index.
-
-        A later merge that takes this output as an input must check that the output has not been modified. With the
-        stored checksum, the later merge does not have to read the whole file for that check.
-        """
-        with closing(open_checkpoint(out)) as merged:
-            self.file_index.record(merged, checksum, CHECKSUM)
+from spikemesh.files.capacity import check_space, require_memory
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -146,48 +42,194 @@ class OutputSpec:
     """Whether to overwrite an existing output."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class PlannedTensor:
-    """One output tensor in a dry run."""
+@dataclass(frozen=True)
+class MergeJob:
+    """A merge whose inputs are open and checked."""
 
-    name: str
-    dtype: str
-    """The safetensors name of its dtype."""
-    shape: tuple[int, ...]
-    action: str
-    """How the tensor is produced, such as "merged", "copied" or "kept from the base"."""
-    sources: tuple[str, ...]
-    """Paths of the files that contribute to it."""
+    context: JobContext
+    prepared: PreparedMerge
+    recorded: MergeRecipe | None = None
+    """The recipe that is being replayed or verified. None for a new merge."""
+
+    @property
+    def outputs(self) -> list[TensorInfo]:
+        """The output tensors, widest dtype first, so that each file offset is a multiple of the element size."""
+        return sorted((t.result for t in self.prepared.plan.tensors), key=lambda t: (-t.dtype.size_bytes, t.name))
+
+    def preview(self, spec: OutputSpec) -> Preview:
+        """Describe what `write` would do, without computing or writing the output."""
+        prepared = self.prepared
+        plan = prepared.plan
+        return Preview(
+            method=prepared.options.method,
+            dtype=prepared.options.dtype,
+            base=None if plan.base is None else plan.base.checkpoint.path,
+            weights={str(source.checkpoint.path): source.weight for source in prepared.sources},
+            copies=prepared.copies,
+            aux_files=choose_aux_files(prepared, spec.out, spec.aux_from),
+            tensors=tuple(_preview_tensor(tensor, plan) for tensor in plan.tensors),
+            result_bytes=sum(result.size_bytes for result in self.outputs),
+            renamed=plan.renamed,
+            warnings=prepared.warnings,
+            excluded=plan.excluded,
+            ignored=prepared.ignored,
+        )
+
+    def recompute(self, sink: Sink) -> Mapping[str, str]:
+        """Send the output tensors to `sink`, and return the metadata that `write` would store."""
+        engine, recipe = self._run(sink, "verifying")
+        common = _find_common_metadata(self.prepared)
+        return _build_metadata(common, self.recorded or recipe, engine.checksum.hexdigest())
+
+    def write_to_memory(self, *, as_torch: bool) -> MergeReport:
+        """Run the merge and return the output tensors in the report."""
+        if not as_torch:
+            require_numpy_dtypes(self.outputs)
+        require_memory(sum(result.size_bytes for result in self.outputs), "the merged state dict")
+        sink = MemorySink(self.outputs)
+        engine, recipe = self._run(sink, "merging")
+        return replace(self._build_report(engine, recipe, None), tensors=sink.state_dict(as_torch=as_torch))
+
+    def write(self, spec: OutputSpec) -> MergeReport:
+        """Run the merge and write the output atomically."""
+        prepared = self.prepared
+        outputs = self.outputs
+        require_inputs_kept(spec.out, [*prepared.engine_inputs.inputs, *prepared.engine_inputs.extras])
+        aux_files = choose_aux_files(prepared, spec.out, spec.aux_from)
+        common = _find_common_metadata(prepared)
+        check_space(spec.out.parent, sum(result.size_bytes for result in outputs) + aux_files.size_bytes)
+        inputs = prepared.engine_inputs.inputs
+        stem = choose_output_stem((c.files[0].path.name, c.path.is_dir()) for c in inputs if c.files)
+        writer = CheckpointWriter(
+            spec.out,
+            outputs,
+            _build_metadata(common, _make_placeholder_recipe(prepared), "0" * 32),
+            shard_bytes=spec.shard_bytes,
+            stem=stem,
+            aux_files=aux_files.files,
+            force=spec.force,
+        )
+        try:
+            engine, recipe = self._run(writer, "merging")
+            config, config_changes = _update_config(aux_files, outputs, engine, prepared.plan)
+            writer.finish(_build_metadata(common, recipe, engine.checksum.hexdigest()), config)
+        finally:
+            writer.discard()
+        # Remember the path of each input by hash, so that `verify` or a later merge of the output can find it.
+        for checkpoint, hasher in engine.iter_hashes():
+            self.context.file_index.record(checkpoint, hasher.hexdigest())
+        report = self._build_report(engine, recipe, spec.out)
+        self.context.record_output(spec.out, report.checksum)
+        return replace(report, aux_files=aux_files, config_changes=config_changes)
+
+    def _run(self, sink: Sink, label: str) -> tuple[Engine, MergeRecipe]:
+        """Run the engine, check that the files it read have the expected hashes, and build the recipe."""
+        context = self.context
+        inputs = self.prepared.engine_inputs
+        engine = Engine(inputs, sink, context.progress)
+        context.progress.begin(label, inputs.progress_bytes)
+        engine.run(context.num_threads)
+        content_hashes = [hasher.hexdigest() for hasher in engine.input_hashes]
+        for source, actual in zip(self.prepared.sources, content_hashes, strict=True):
+            context.require_hash(source.checkpoint, source.content_hash, actual)
+        if len(set(content_hashes)) < len(content_hashes):
+            raise InvalidData("two inputs changed and became identical while they were being read. Try again.")
+        base, mask = (None if hasher is None else hasher.hexdigest() for hasher in (engine.base_hash, engine.mask_hash))
+        if self.recorded and inputs.base and base:
+            context.require_hash(inputs.base, self.recorded.base, base)
+        if self.recorded and inputs.mask and mask:
+            context.require_hash(inputs.mask, self.recorded.mask, mask)
+        return engine, self.prepared.build_recipe(content_hashes, base, mask)
+
+    def _build_report(self, engine: Engine, recipe: MergeRecipe, out: Path | None) -> MergeReport:
+        prepared = self.prepared
+        stats = engine.stats
+        inputs = prepared.engine_inputs.inputs
+        content_hashes = [hasher.hexdigest() for hasher in engine.input_hashes]
+        return MergeReport(
+            out=out,
+            recipe=recipe,
+            checksum=engine.checksum.hexdigest(),
+            sources=dict(zip(content_hashes, (checkpoint.path for checkpoint in inputs), strict=True)),
+            num_tensors=len(prepared.plan.tensors),
+            num_floats=stats.num_floats,
+            num_nonzero=stats.nonzero,
+            copies=prepared.copies,
+            renamed=prepared.plan.renamed,
+            partial_tensors=prepared.plan.partial_tensors,
+            from_base=prepared.plan.from_base,
+            missing_from_base=prepared.plan.missing_from_base,
+            pruned=prepared.plan.pruned,
+            statistics=prepared.plan.statistics,
+            warnings=prepared.warnings,
+            excluded=prepared.plan.excluded,
+            ignored=prepared.ignored,
+            underflows=dict(sorted(stats.underflows.items())),
+            non_finite=dict(sorted(stats.non_finite.items())),
+            integer_conflicts=dict(sorted(stats.integer_conflicts.items())),
+            weights_rounded=prepared.weights_rounded,
+            bytes_read=prepared.engine_inputs.input_bytes,
+            bytes_written=sum(result.size_bytes for result in self.outputs),
+            seconds=time.monotonic() - self.context.start_time,
+        )
 
 
-@dataclass(frozen=True, kw_only=True)
-class Preview:
-    """The result of a dry run. Fields that are not described here have the same meaning as in `MergeReport`."""
+def _preview_tensor(tensor: MergedTensor, plan: Plan) -> PlannedTensor:
+    is_base = tensor.sources[0][0] == BASE_INDEX
+    tables = [plan.base if index == BASE_INDEX else plan.inputs[index] for index, _ in tensor.sources]
+    action = "averaged as running statistics" if tensor.is_statistic else "merged"
+    return PlannedTensor(
+        name=tensor.name,
+        dtype=tensor.result.dtype.name,
+        shape=tensor.result.shape,
+        action="kept from the base" if is_base else "copied" if tensor.copied else action,
+        sources=tuple(str(table.checkpoint.path) for table in tables if table is not None),
+    )
 
-    kind: Literal["full", "lora", "stack"]
-    """Whether the job merges full checkpoints, adds adapters to a base, or stacks adapters into one."""
-    method: str
-    dtype: str = "keep"
-    base: Path | None = None
-    weights: Mapping[str, Fraction]
-    """The merge coefficient of each checkpoint or adapter, by path."""
-    copies: Mapping[str, str]
-    """Maps the path of each input that looks like a duplicate to the path of the input that it duplicates.
 
-    A dry run compares only a sample of their bytes, so the real merge may find that the two inputs differ.
+def _make_placeholder_recipe(prepared: PreparedMerge) -> MergeRecipe:
+    """Build a recipe with dummy hashes, to reserve header space before the real hashes are known."""
+    inputs = prepared.engine_inputs
+    extras = [None if extra is None else PLACEHOLDER_HASH for extra in (inputs.base, inputs.mask)]
+    return prepared.build_recipe([f"{number:064x}" for number in range(len(prepared.sources))], *extras)
+
+
+def _build_metadata(common: Mapping[str, str], recipe: MergeRecipe, checksum: str) -> dict[str, str]:
+    """Add the recipe and the checksum to the metadata that the sources have in common."""
+    return {**common, METADATA_KEY: recipe.to_metadata(), CHECKSUM_KEY: checksum}
+
+
+def _find_common_metadata(prepared: PreparedMerge) -> dict[str, str]:
+    """Return the metadata on which all sources agree, plus the `format` entry that model loaders require."""
+    per_source = [_combine_metadata([source.checkpoint, *source.aliases]) for source in prepared.sources]
+    common = {key: text for key, text in per_source[0].items() if all(other.get(key) == text for other in per_source)}
+    changes = prepared.conversion.metadata
+    return {key: text for key, text in {"format": "pt", **common, **changes}.items() if text is not None}
+
+
+def _combine_metadata(copies: Sequence[Checkpoint]) -> dict[str, str]:
+    """Combine the metadata of several inputs that duplicate or include the same source.
+
+    A key is dropped if the inputs have different values for it, or if it describes an earlier merge.
     """
-    aux_files: AuxSelection
-    tensors: Sequence[PlannedTensor] = ()
-    """The output tensors. Empty when stacking."""
-    result_bytes: int = 0
-    """Total size of the output tensors. Not computed (0) when stacking."""
-    renamed: Mapping[str, Renaming] = field(default_factory=dict)
-    warnings: tuple[str, ...] = ()
-    excluded: tuple[str, ...] = ()
-    ignored: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    alignment: AlignmentReport | None = None
-    token_conflicts: TokenConflicts | None = None
-    rank: int = 0
-    """Stacking only: the largest rank of any module in the new adapter."""
-    num_modules: int = 0
-    """Stacking only: the number of modules that the new adapter changes."""
+    texts: dict[str, set[str]] = {}
+    for key, text in (item for copy in copies for item in copy.metadata.items()):
+        if key not in (METADATA_KEY, CHECKSUM_KEY):
+            texts.setdefault(key, set()).add(text)
+    return {key: text for key, (text, *more) in texts.items() if not more}
+
+
+def _update_config(
+    aux_files: AuxSelection, outputs: Sequence[TensorInfo], engine: Engine, plan: Plan
+) -> tuple[dict[str, bytes], tuple[model_config.ConfigChange, ...]]:
+    """Update config.json to match the output tensors.
+
+    Returns:
+        The new contents by file name (empty if nothing changed), and the list of changes.
+    """
+    text = model_config.read_config(aux_files.files)
+    if text is None:
+        return {}, ()
+    others = [model_config.read_config(folder.files) for folder in aux_files.inputs]
+    text, changes = model_config.update_config(text, outputs, engine.checksum.is_same, others, plan.excluded)
+    return ({model_config.NAME: text} if changes else {}), changes

@@ -23,23 +23,16 @@ from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.kernels import MAX_WEIGHT, Method
 
 METADATA_KEY = "spikemesh.merge"
-"""The metadata key that holds the recipe of a merge of full checkpoints."""
+"""The metadata key that holds the recipe."""
 CHECKSUM_KEY = "spikemesh.checksum"
 """The metadata key that holds the checksum of the merged tensors, which reveals later changes to them."""
-ADAPTERS_KEY = "spikemesh.adapters"
-"""The metadata key that holds the recipe of a model that LoRA adapters were merged into."""
-STACK_KEY = "spikemesh.stack"
-"""The metadata key that holds the recipe of a LoRA adapter that was made by combining several adapters."""
 FORMAT = 1
 """The version of the recipe format. Recipes with any other version are rejected."""
 DTYPES: Mapping[str, str] = {"bf16": "BF16", "f16": "F16", "f32": "F32"}
 """Maps each output dtype option, other than "keep", to its safetensors name."""
 
 METHODS: Mapping[str, Method] = {method.name.lower().replace("_", "-"): method for method in Method}
-"""The merge methods whose result does not depend on the order, repetition or grouping of the inputs."""
-SLERP, PASSTHROUGH = "slerp", "passthrough"
-"""Two further methods: spherical interpolation, and copying each tensor from the only input that has it."""
-METHOD_NAMES = (*METHODS, SLERP, PASSTHROUGH)
+"""The merge methods by name."""
 TASK_ARITHMETIC = "task-arithmetic"
 """An alias for the method "sum" with a base. Recipes record it as "sum"."""
 
@@ -57,13 +50,6 @@ INTEGER_POLICIES = ("counters", "max", "first", "refuse")
 - first: take the tensor from the source with the smallest content hash.
 - refuse: raise an error.
 """
-VOCAB_MODES = ("base", "union")
-"""The ways to choose the output's vocabulary when the inputs have different tokenizers (see `hf.vocab_alignment`).
-
-- base: use the tokens of the base. If there is no base, use the input vocabulary that has the smallest hash. That
-  choice is arbitrary, but it does not depend on the order of the inputs.
-- union: like "base", but also keep the tokens that only the other inputs have.
-"""
 BASE = "base"
 """The placeholder for the base model in a recipe field that otherwise holds a source's content hash."""
 
@@ -75,11 +61,6 @@ class Source:
     content_hash: str
     weight: Fraction = Fraction(1)
 
-    @property
-    def key(self) -> tuple[str]:
-        """The key by which `file_index.locate_files` finds this source."""
-        return (self.content_hash,)
-
 
 @dataclass(frozen=True)
 class Take:
@@ -90,29 +71,6 @@ class Take:
 
     pattern: str
     content_hashes: tuple[str, ...]
-
-
-@dataclass(frozen=True)
-class TensorWeight:
-    """A rule that overrides one source's weight in the tensors whose names match `pattern`.
-
-    A weight of 0 leaves the source out of those tensors.
-    """
-
-    pattern: str
-    content_hash: str
-    weight: Fraction
-
-
-@dataclass(frozen=True, order=True)
-class VocabHash:
-    """Records which tokenizer a source had, so that a repeated merge can detect a different one.
-
-    `content_hash` identifies the source, or is `BASE`. `digest` is the hash of the tokenizer's token strings and ids.
-    """
-
-    content_hash: str
-    digest: str
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -133,13 +91,9 @@ class MergeRecipe:
     exclude: tuple[str, ...] = ()
     take: tuple[Take, ...] = ()
     """If several rules match a tensor name, the last one applies."""
-    tensor_weights: tuple[TensorWeight, ...] = ()
     integers: str = "counters"
     allow_non_finite: bool = False
     disjoint: bool = False
-    vocab: str | None = None
-    vocab_hashes: tuple[VocabHash, ...] = ()
-    """One entry for each source and for the base. Empty unless `vocab` is set."""
 
     def join(self, other: MergeRecipe) -> MergeRecipe:
         """Return the union of two recipes. Raise `CheckpointError` if they differ in any of `MATCHING_FIELDS`."""
@@ -156,7 +110,6 @@ class MergeRecipe:
             sources=self.sources | other.sources,
             allow_non_finite=self.allow_non_finite or other.allow_non_finite,
             disjoint=self.disjoint or other.disjoint,
-            vocab_hashes=tuple(sorted({*self.vocab_hashes, *other.vocab_hashes})),
         )
 
     def normalize(self) -> MergeRecipe:
@@ -176,10 +129,9 @@ class MergeRecipe:
         return self.scale(weight / total)
 
     def scale(self, factor: Fraction) -> MergeRecipe:
-        """Multiply every weight, including per-tensor weights, by `factor`."""
+        """Multiply every weight by `factor`."""
         sources = frozenset(Source(source.content_hash, source.weight * factor) for source in self.sources)
-        overrides = tuple(replace(override, weight=override.weight * factor) for override in self.tensor_weights)
-        return replace(self, sources=sources, tensor_weights=overrides)
+        return replace(self, sources=sources)
 
     def to_metadata(self) -> str:
         """Serialize to canonical JSON.
@@ -197,18 +149,9 @@ class MergeRecipe:
         return {name: getattr(self, name) for name in OPTION_FIELDS}
 
 
-OPTION_FIELDS = (
-    "exclude",
-    "take",
-    "tensor_weights",
-    "integers",
-    "allow_non_finite",
-    "disjoint",
-    "vocab",
-    "vocab_hashes",
-)
+OPTION_FIELDS = ("exclude", "take", "integers", "allow_non_finite", "disjoint")
 """The fields that are serialized only if they differ from their default."""
-MATCHING_FIELDS = ("method", "base", "mask", "dtype", "exclude", "take", "tensor_weights", "integers", "vocab")
+MATCHING_FIELDS = ("method", "base", "mask", "dtype", "exclude", "take", "integers")
 """The fields that must be equal for two recipes to be joined."""
 DEFAULT_RECIPE = MergeRecipe(method="active-mean", sources=frozenset())
 
@@ -222,13 +165,9 @@ class _RawSource(msgspec.Struct):
     weight: str
 
 
-class _RawTensorWeight(msgspec.Struct):
-    pattern: str
-    content_hash: str
-    weight: str
+class _RawRecipe(msgspec.Struct, forbid_unknown_fields=True):
+    """A recipe as it is stored. An unknown option is an error, because ignoring it could change the output."""
 
-
-class _RawRecipe(msgspec.Struct):
     format: int
     method: str
     sources: list[_RawSource]
@@ -237,12 +176,9 @@ class _RawRecipe(msgspec.Struct):
     dtype: str = "keep"
     exclude: list[str] = []
     take: list[Take] = []
-    tensor_weights: list[_RawTensorWeight] = []
     integers: str = "counters"
     allow_non_finite: bool = False
     disjoint: bool = False
-    vocab: str | None = None
-    vocab_hashes: list[VocabHash] = []
 
 
 def read_recipe(metadata: Mapping[str, str], *, path: Path | str = "this file") -> MergeRecipe | None:
@@ -262,8 +198,7 @@ def read_recipe(metadata: Mapping[str, str], *, path: Path | str = "this file") 
         recipe = _parse_recipe(raw)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise InvalidData(f"the merge recipe in {path} is corrupt: {error!s:.200}") from error
-    is_known = raw.method in METHOD_NAMES and raw.dtype in ("keep", *DTYPES) and raw.integers in INTEGER_POLICIES
-    is_known = is_known and raw.vocab in (None, *VOCAB_MODES)
+    is_known = raw.method in METHODS and raw.dtype in ("keep", *DTYPES) and raw.integers in INTEGER_POLICIES
     if raw.format != FORMAT or not is_known or not raw.sources:
         raise InvalidData(f"the merge recipe in {path} is not supported by this version of spikemesh: {text:.200}")
     return recipe
@@ -285,17 +220,9 @@ def _parse_recipe(raw: _RawRecipe) -> MergeRecipe:
         dtype=raw.dtype,
         exclude=tuple(raw.exclude),
         take=tuple(Take(t.pattern, tuple(map(_parse_hash_or_base, t.content_hashes))) for t in raw.take),
-        tensor_weights=tuple(
-            TensorWeight(w.pattern, parse_hash(w.content_hash), parse_weight(w.weight, signed=signed, allow_zero=True))
-            for w in raw.tensor_weights
-        ),
         integers=raw.integers,
         allow_non_finite=raw.allow_non_finite,
         disjoint=raw.disjoint,
-        vocab=raw.vocab,
-        vocab_hashes=tuple(
-            sorted(VocabHash(_parse_hash_or_base(t.content_hash), parse_hash(t.digest)) for t in raw.vocab_hashes)
-        ),
     )
 
 
@@ -310,12 +237,11 @@ def parse_hash(text: str) -> str:
     return text
 
 
-def parse_weight(text: str | float | Fraction, *, signed: bool = False, allow_zero: bool = False) -> Fraction:
+def parse_weight(text: str | float | Fraction, *, signed: bool = False) -> Fraction:
     """Parse a weight exactly as written, so that "0.7" becomes 7/10.
 
     Args:
         signed: Accept negative weights.
-        allow_zero: Accept a weight of 0.
 
     Raises:
         ValueError: If the weight is malformed, has too many digits, or is out of range.
@@ -328,7 +254,7 @@ def parse_weight(text: str | float | Fraction, *, signed: bool = False, allow_ze
         raise ValueError(f"expected a weight such as 1, 0.7 or 2/3, got {str(text)[:50]!r}") from error
     if not (abs(weight) < MAX_WEIGHT and weight.denominator <= MAX_WEIGHT):
         raise ValueError(f"expected a weight with fewer digits, got {str(text)[:50]!r}")
-    if (weight == 0 and not allow_zero) or (weight < 0 and not signed):
+    if weight == 0 or (weight < 0 and not signed):
         raise ValueError(
             f"expected a weight above 0, got {str(text)[:50]!r}. To give a checkpoint no weight, remove it from the "
             "inputs. Negative weights require --method sum."

@@ -13,18 +13,15 @@ from pathlib import Path
 
 import numpy as np
 
-from spikemesh.checkpoint.full.conversion import Converter, refuse_compact_files
+from spikemesh.checkpoint.context import JobContext, PathLike
+from spikemesh.checkpoint.conversion import Converter, refuse_compact_files
 from spikemesh.checkpoint.io.filenames import is_index
 from spikemesh.checkpoint.io.safetensors_file import open_safetensors
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
 from spikemesh.checkpoint.io.tiles import Bytes
-from spikemesh.checkpoint.job import JobContext, PathLike
-from spikemesh.checkpoint.lora.adapter import Adapter, is_adapter, open_adapter
-from spikemesh.checkpoint.lora.config import CONFIG_NAME
-from spikemesh.checkpoint.lora.recipe import StackRecipe
-from spikemesh.checkpoint.lora.stack import StackJob
-from spikemesh.checkpoint.recipe_file import AnyRecipe, read_any_recipe
-from spikemesh.checkpoint.replay import open_recorded_job
+from spikemesh.checkpoint.job import MergeJob
+from spikemesh.checkpoint.plan.inputs import InputResolver
+from spikemesh.checkpoint.recipe import MergeRecipe, read_recipe
 from spikemesh.errors import CheckpointError, check_is_list
 from spikemesh.progress import SILENT, Progress
 
@@ -53,7 +50,7 @@ class Difference:
 class VerifyReport:
     """The result of `verify`."""
 
-    recipe: AnyRecipe
+    recipe: MergeRecipe
     num_tensors: int
     num_bytes: int
     differences: tuple[Difference, ...]
@@ -76,8 +73,8 @@ def verify(
     spikemesh last saw it on this machine.
 
     Args:
-        merged: A merged checkpoint, or a LoRA adapter that `stack_adapters` combined from several adapters.
-        inputs: The checkpoints or adapters that `merged` was made from, in any order. May be empty.
+        merged: A merged checkpoint.
+        inputs: The checkpoints that `merged` was made from, in any order. May be empty.
         base: The base model of the original merge, if it had one.
         mask_from: The mask file of the original merge, if it had one.
 
@@ -91,22 +88,22 @@ def verify(
     """
     check_is_list(inputs, "inputs")
     with JobContext(progress, num_threads, converter=converter) as context:
-        adapter = open_adapter(Path(merged), context) if is_adapter(Path(merged)) else None
-        if adapter is not None and (base is not None or mask_from is not None):
-            raise CheckpointError(f"{merged} is an adapter, so it has no base or mask. Omit --base and --mask-from.")
-        checkpoint = context.open(Path(merged)) if adapter is None else adapter.checkpoint
-        recipe = read_any_recipe(checkpoint.metadata, path=checkpoint.path)
-        if recipe is None or isinstance(recipe, StackRecipe) != (adapter is not None):
+        checkpoint = context.open(Path(merged))
+        recipe = read_recipe(checkpoint.metadata, path=checkpoint.path)
+        if recipe is None:
             raise CheckpointError(f"{merged} has no merge recipe in its metadata, so it cannot be verified.")
-        base_path, mask_path = (None if path is None else Path(path) for path in (base, mask_from))
-        job = open_recorded_job(context, recipe, [*map(Path, inputs)], base_path, mask_path)
+        prepared = InputResolver(context).resolve_recorded(
+            recipe,
+            [Path(path) for path in inputs],
+            base=None if base is None else Path(base),
+            mask=None if mask_from is None else Path(mask_from),
+        )
+        job = MergeJob(context, prepared, recipe)
         differences = _compare_headers(checkpoint, job.outputs)
         if not differences:
             sink = _ComparingSink(checkpoint)
             metadata = job.recompute(sink)
             differences = [*sink.differences.values(), *_compare_metadata(checkpoint, metadata)]
-            if adapter is not None and isinstance(job, StackJob):
-                differences += _compare_scales(adapter, job)
         return VerifyReport(
             recipe=recipe,
             num_tensors=len(checkpoint.tensors),
@@ -165,11 +162,3 @@ def _compare_metadata(merged: Checkpoint, expected: Mapping[str, str]) -> Iterat
                 if actual != text and key not in reported:
                     reported.add(key)
                     yield Difference(METADATA_PREFIX + key, 0, text, actual)
-
-
-def _compare_scales(adapter: Adapter, job: StackJob) -> Iterator[Difference]:
-    """Yield a difference for each module whose LoRA scale (alpha / rank) in the adapter's config is wrong."""
-    for target, module in job.modules.items():
-        actual = adapter.pairs[target].scale
-        if actual != module.scale:
-            yield Difference(f"{CONFIG_NAME}: scale of {target}", 0, str(module.scale), str(actual))

@@ -30,7 +30,7 @@ SECTIONS = {
     "Watch a run": ("status", "dashboard", "report"),
     "Manage a node": ("pause", "resume", "config", "identity", "service"),
     "Use a model": ("generate", "eval", "watch", "export"),
-    "Merge checkpoints": ("merge", "unmerge", "verify", "inspect"),
+    "Merge checkpoints": ("merge", "verify", "inspect"),
     "Diagnose": ("doctor", "bench"),
 }
 """The subcommands under each heading of `--help`. For example, `join` is the function `join` in `commands/join.py`."""

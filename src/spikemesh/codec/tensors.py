@@ -113,10 +113,6 @@ def read_tensor_file(data: bytes) -> dict[str, Array]:
     return {name: _view_tensor(data, name, tensor, DTYPES[tensor.dtype]).copy() for name, tensor in tensors.items()}
 
 
-
-
-
-
 def view_weights(data: bytes | memoryview) -> dict[str, Array]:
     """Return the tensors of an untrusted safetensors file as views of `data`, which may be a memory map.
 
@@ -167,8 +163,6 @@ def _upcast_half(array: Array, dtype_name: str) -> Array:
     return array.astype(np.float32) if dtype_name == "F16" else array
 
 
-
-
 @dataclass(frozen=True)
 class StoredVector:
     """A 1-D tensor at `offset` in a file, as a `Vector`. Unlike a memory map, it adds nothing to resident memory."""
@@ -196,12 +190,6 @@ def open_vectors(read: ReadRange, num_bytes: int) -> dict[str, StoredVector]:
             raise InvalidData(f"tensor {name:.64} is not a vector: its shape is {tensor.shape!s:.100}")
         vectors[name] = StoredVector(read, tensor.start, np.dtype(DTYPES[tensor.dtype]), (tensor.shape[0],))
     return vectors
-
-
-
-
-
-
 
 
 def check_tensors(tensors: Mapping[str, Vector], expected: Mapping[str, tuple[npt.DTypeLike, tuple[int, ...]]]) -> None:

@@ -1,6 +1,6 @@
 """Performance-critical loops over NumPy arrays, written in C++ and bound with nanobind.
 
-- `merge` merges checkpoint tensors and LoRA adapters with exact arithmetic, rounding each result only once.
+- `merge` merges checkpoint tensors with exact arithmetic, rounding each result only once.
 - `delta` selects, quantizes, encodes and sums the sparse weight updates that training nodes exchange.
 - `spiking` initializes, trains and runs spiking networks.
 
@@ -11,8 +11,6 @@ for other devices. The tests compare each kernel with an independent implementat
 from spikemesh.kernels.dispatch import instruction_set, native
 from spikemesh.kernels.merge.combine import MAX_WEIGHT, Method, combine, scan
 from spikemesh.kernels.merge.dtypes import ALL_DTYPES, DType
-from spikemesh.kernels.merge.products import LowRankFactors, add_products
-from spikemesh.kernels.merge.upcast import FloatArray, upcast
 from spikemesh.kernels.spiking.calibration import MAX_BURST
 from spikemesh.kernels.spiking.currents import currents_backward, currents_forward
 from spikemesh.kernels.spiking.lif import lif_backward, lif_forward
@@ -22,10 +20,7 @@ __all__ = [
     "MAX_BURST",
     "MAX_WEIGHT",
     "DType",
-    "FloatArray",
-    "LowRankFactors",
     "Method",
-    "add_products",
     "combine",
     "currents_backward",
     "currents_forward",
@@ -34,5 +29,4 @@ __all__ = [
     "lif_forward",
     "native",
     "scan",
-    "upcast",
 ]

@@ -19,7 +19,7 @@ from typing import Any, TypeVar, cast
 import numpy as np
 
 from spikemesh import checkpoint
-from spikemesh.checkpoint.full.conversion import Conversion
+from spikemesh.checkpoint.conversion import Conversion
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorView
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.files.safetensors_header import SHUFFLE_SEED_NAME, WEIGHT_FORMAT_KEY

@@ -1,4 +1,4 @@
-"""Local training: datasets, the inner training loop, evaluation and threshold calibration.
+"""Local training: datasets, the inner training loop and evaluation.
 
 Nothing here uses the network. Exports load lazily, so a dataset can be inspected before PyTorch is imported.
 """

@@ -1,5 +1,4 @@
 from .adamw import AdamW
-from .calibration import CalibrationReport, average_rates, calibrate, take_calibration_tokens
 from .config import TrainConfig
 from .data.corpus import Corpus, sample_batch, take_eval_sequences, take_spaced_sequences
 from .data.discovery import DocumentStream
@@ -15,7 +14,6 @@ __all__ = [
     "EVAL_BYTES",
     "EVAL_SEQ_LEN",
     "AdamW",
-    "CalibrationReport",
     "Corpus",
     "DevicePlan",
     "DocumentStream",
@@ -23,14 +21,11 @@ __all__ = [
     "Text",
     "TrainConfig",
     "Trainer",
-    "average_rates",
     "bigram_loss",
-    "calibrate",
     "evaluate_loss",
     "held_out_loss",
     "plan_training",
     "sample_batch",
-    "take_calibration_tokens",
     "take_eval_sequences",
     "take_spaced_sequences",
     "train_step",

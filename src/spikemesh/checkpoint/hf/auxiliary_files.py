@@ -23,7 +23,7 @@ import os
 import re
 import stat
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from fractions import Fraction
 from functools import cached_property
 from itertools import islice
@@ -79,7 +79,6 @@ OVER_TOTAL_LIMIT = f"over the limit of {MAX_FILES} files or {MAX_BYTES >> 20} Mi
 TOO_DEEP = f"nested more than {MAX_DEPTH} folders deep"
 UNREADABLE = "cannot be read"
 TOO_MANY_ENTRIES = f"not scanned: more than {MAX_ENTRIES} entries"
-NO_SOURCE = "the base model has no config file, so nothing is copied"
 SINGLE_FILE_OUTPUT = "the output is a single file"
 
 
@@ -145,10 +144,6 @@ class AuxFolder:
     def size_bytes(self) -> int:
         return sum(file.size_bytes for file in self.files.values())
 
-    def without(self, name: str) -> AuxFolder:
-        """Return a copy that omits the file `name`."""
-        return replace(self, files={other: file for other, file in self.files.items() if other != name})
-
 
 @dataclass(frozen=True, kw_only=True)
 class AuxSelection:
@@ -196,27 +191,21 @@ def select_aux_files(
         source = preferred if preferred is not None and preferred.files else best
     extra = {aux.folder: aux for aux in (preferred, base) if aux is not None}
     inputs = tuple(aux for _, aux in candidates)
-    return replace(build_selection(source, [*extra.values(), *inputs], single_file=single_file), inputs=inputs)
-
-
-def build_selection(source: AuxFolder | None, folders: Sequence[AuxFolder], *, single_file: bool) -> AuxSelection:
-    """Build a selection that copies the files of `source`.
-
-    The selection also lists each file in `folders` that is missing from `source` or has different contents there.
-    """
+    folders = [*extra.values(), *inputs]
     files = {} if source is None else source.files
     differing = {name for other in folders for name, file in other.files.items() if files.get(name, file) != file}
-    skipped = {other.folder: _list_skipped(other, source, single_file) for other in folders}
+    skipped = {other.folder: _list_skipped(other, source) for other in folders}
     return AuxSelection(
         source=source,
+        inputs=inputs,
         differing=tuple(sorted(differing)),
         skipped={folder: names for folder, names in skipped.items() if names},
     )
 
 
-def _list_skipped(other: AuxFolder, source: AuxFolder | None, single_file: bool) -> dict[str, str]:
+def _list_skipped(other: AuxFolder, source: AuxFolder | None) -> dict[str, str]:
     files = {} if source is None else source.files
-    reason = SINGLE_FILE_OUTPUT if single_file else NO_SOURCE if source is None else f"not in {source.folder}"
+    reason = SINGLE_FILE_OUTPUT if source is None else f"not in {source.folder}"
     return dict(sorted({**other.skipped, **{name: reason for name in other.files if name not in files}}.items()))
 
 

@@ -24,7 +24,6 @@ DTYPES = {"F64": b"float64", "F32": b"float32", "F16": b"float16", "BF16": b"bfl
 DTYPE = re.compile(rb'("(?:torch_)?dtype"\s*:\s*"(?:torch\.)?)(float64|float32|float16|bfloat16)(")')
 TIED = re.compile(rb'("tie_word_embeddings"\s*:\s*)(true|false)\b')
 OBJECT_START = re.compile(rb'\A(\s*\{\s*)(?=")')
-VOCAB_SIZE = re.compile(rb'("vocab_size"\s*:\s*)([0-9]+)\b')
 HEAD = re.compile(r"(.*\.)?lm_head\.weight", re.DOTALL)
 CLASSIFIER = re.compile(r"(classifier(\.out_proj)?|score)\.weight")
 NUM_LABELS = re.compile(rb'("num_labels"\s*:\s*)[0-9]+\b')
@@ -79,21 +78,19 @@ def update_config(
     tensors: Sequence[TensorInfo],
     are_same: Callable[[str, str], bool],
     input_configs: Iterable[bytes | None] = (),
-    num_rows: int | None = None,
-    added_or_removed: Collection[str] = (),
+    excluded: Collection[str] = (),
 ) -> tuple[bytes, tuple[ConfigChange, ...]]:
-    """Correct `dtype`, `tie_word_embeddings`, `vocab_size` and `num_labels` in a config.
+    """Correct `dtype`, `tie_word_embeddings` and `num_labels` in a config.
 
     If the config names a dtype that no tensor has, that name is replaced by the dtype that takes up the most bytes in
-    `tensors`. `num_labels` is updated only if the merge added or removed a classifier head.
+    `tensors`. `num_labels` is updated only if the merge excluded a classifier head.
 
     Args:
         text: The contents of `config.json`.
         tensors: The tensors of the merged model.
         are_same: Returns whether the two merged tensors with these names are bit-identical.
         input_configs: The configs of the inputs, with None for an input that has none.
-        num_rows: The new `vocab_size`, or None to leave it unchanged.
-        added_or_removed: Names of the tensors that the merge added or removed.
+        excluded: Names of the tensors that the merge left out.
 
     Returns:
         The corrected config, and the changes that were made.
@@ -112,18 +109,16 @@ def update_config(
     if sizes:
         dominant = min(sizes, key=lambda name: (-sizes[name], name))
         text = DTYPE.sub(lambda m: change("dtype", m, m[2] if m[2] in sizes else dominant), text)
-    tied = _infer_tied([tensor.name for tensor in tensors], are_same, input_configs, added_or_removed)
+    tied = _infer_tied([tensor.name for tensor in tensors], are_same, input_configs, excluded)
     if tied is not None:
         # The default of `tie_word_embeddings` varies by architecture, so the config must state the value if the merge
-        # added or removed the LM head. If the key is missing, insert it with the wrong value. `TIED.sub` below then
+        # excluded the LM head. If the key is missing, insert it with the wrong value. `TIED.sub` below then
         # corrects the value and records the change.
-        if any(map(HEAD.fullmatch, added_or_removed)) and TIED.search(text) is None:
+        if any(map(HEAD.fullmatch, excluded)) and TIED.search(text) is None:
             opposite = b"false" if tied == b"true" else b"true"
             text = OBJECT_START.sub(rb'\1"tie_word_embeddings": ' + opposite + b", ", text)
         text = TIED.sub(lambda m: change("tie_word_embeddings", m, tied), text)
-    if num_rows is not None and len({match[2] for match in VOCAB_SIZE.finditer(text)}) == 1:
-        text = VOCAB_SIZE.sub(lambda m: change("vocab_size", m, str(num_rows).encode()), text)
-    if any(map(CLASSIFIER.fullmatch, added_or_removed)):
+    if any(map(CLASSIFIER.fullmatch, excluded)):
         before, text = _read_num_labels(text), _set_num_labels(text, tensors)
         if _read_num_labels(text) != before:
             changes[ConfigChange("num_labels", before, _read_num_labels(text))] = None
@@ -154,7 +149,7 @@ def _infer_tied(
     names: Sequence[str],
     are_same: Callable[[str, str], bool],
     input_configs: Iterable[bytes | None],
-    added_or_removed: Iterable[str],
+    excluded: Iterable[str],
 ) -> bytes | None:
     """Return the correct JSON value of `tie_word_embeddings`, or None if it cannot be determined.
 
@@ -166,7 +161,7 @@ def _infer_tied(
     embeddings = [name for name in names if EMBEDDING.fullmatch(name)]
     if heads and embeddings and not any(are_same(head, other) for head in heads for other in embeddings):
         return b"false"
-    if embeddings and not heads and any(map(HEAD.fullmatch, added_or_removed)):
+    if embeddings and not heads and any(map(HEAD.fullmatch, excluded)):
         return b"true"
     values = {match[2] for text in input_configs if text is not None for match in TIED.finditer(text)}
     return values.pop() if len(values) == 1 else None

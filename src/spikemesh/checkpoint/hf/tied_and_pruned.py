@@ -16,12 +16,12 @@ from functools import partial
 
 import numpy as np
 
-from spikemesh.checkpoint.full.elements import to_byte_mask
+from spikemesh.checkpoint.elements import to_byte_mask, upcast
 from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS, TensorTable, bias_to_weight_name
 from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
 from spikemesh.checkpoint.io.source import Tensor, TensorView
 from spikemesh.checkpoint.io.tiles import Bytes, iter_tiles
-from spikemesh.kernels import upcast
+from spikemesh.kernels import ALL_DTYPES
 
 VALUES_SUFFIX, MASK_SUFFIX = "_orig", "_mask"
 """The suffixes that `torch.nn.utils.prune` appends to a weight's name. The weight is the product of the two tensors."""
@@ -79,7 +79,8 @@ def _is_binary(mask: Tensor) -> bool:
     A mask with other values is a learned parameter rather than a pruning mask, and is merged like any other tensor.
     """
     first = _read_bytes(mask, 0, min(mask.size_bytes, CHUNK_BYTES))
-    return bool(np.isin(upcast(first, mask.dtype) if mask.dtype.kind == "float" else first, (0, 1)).all())
+    values = upcast(first, mask.dtype, ALL_DTYPES["F64"]).view("<f8") if mask.dtype.kind == "float" else first
+    return bool(np.isin(values, (0, 1)).all())
 
 
 def apply_pruning_masks(tables: Sequence[TensorTable]) -> list[TensorTable]:

@@ -2,7 +2,7 @@
 
 `--force` is the command-line option that allows a merge to replace an existing output. The *stem* of a weight file is
 its name without the suffix and the shard number, such as `model`. An *index* is the JSON file that lists the shards of
-a checkpoint. An *adapter* is a LoRA adapter.
+a checkpoint.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from pathlib import Path
 
+from spikemesh.checkpoint.hf import adapters
 from spikemesh.checkpoint.hf.auxiliary_files import LICENSES, MAX_ENTRIES, TRAINING_STATE, is_aux_file
 from spikemesh.checkpoint.io.filenames import (
     SHARD,
@@ -78,7 +79,7 @@ def check_destination(out: Path, *, force: bool, shard_bytes: int | None = None)
     check_replaceable(out, None)
 
 
-def would_replace(out: Path, checkpoint: Checkpoint) -> bool:
+def _would_replace(out: Path, checkpoint: Checkpoint) -> bool:
     """Return whether writing `out` would delete a file of `checkpoint`, or a symlink through which it was opened."""
     paths = [file.path for file in checkpoint.files]
     locations = [*(path.resolve() for path in paths), *(path.parent.resolve() / path.name for path in paths)]
@@ -88,7 +89,7 @@ def would_replace(out: Path, checkpoint: Checkpoint) -> bool:
 def require_inputs_kept(out: Path, inputs: Iterable[Checkpoint]) -> None:
     """Refuse to overwrite an original, even with `--force`. It is needed to verify, repeat or extend the merge."""
     for checkpoint in inputs:
-        if would_replace(out, checkpoint):
+        if _would_replace(out, checkpoint):
             raise CheckpointError(
                 f"writing {out} would destroy the input {checkpoint.path}, which cannot be recovered from the merge. "
                 "Choose another output name."
@@ -124,17 +125,8 @@ def check_replaceable(out: Path, new_names: Collection[str] | None) -> None:
             f"{out} contains files that are not part of a checkpoint, such as {(protected or names)[0]}, and "
             "--force would delete them. Choose another name, or delete the folder yourself."
         )
-    if new_names is not None:
-        _require_same_kind(out, names, new_names)
-
-
-def _require_same_kind(out: Path, names: Collection[str], new_names: Collection[str]) -> None:
-    """Refuse to replace a full model with an adapter, or an adapter with a full model."""
-    is_adapter = any(map(_is_adapter_file, new_names))
-    for name in names:
-        if _has_weight_suffix(name) and _is_adapter_file(name) != is_adapter:
-            kind = "an adapter (without --base, the output is an adapter)" if is_adapter else "a full model"
-            raise CheckpointError(f"--force would replace {out / name} with {kind}. Choose another name.")
+    if adapter := next(filter(_is_adapter_file, names), None):
+        raise CheckpointError(f"--force would replace the adapter {out / adapter} with a model. Choose another name.")
 
 
 def _walk_names(folder: Path, prefix: str = "") -> Iterator[str]:
@@ -180,7 +172,7 @@ def _has_weight_suffix(name: str) -> bool:
 
 
 def _is_adapter_file(name: str) -> bool:
-    return parse_stem(name) == "adapter_model"
+    return _has_weight_suffix(name) and parse_stem(name) == adapters.WEIGHTS_STEM
 
 
 def _is_checkpoint_file(name: str) -> bool:
@@ -194,7 +186,7 @@ def _is_checkpoint_file(name: str) -> bool:
 def _require_no_conflicts(out: Path) -> None:
     """Refuse to write `out` next to an adapter config, index or shard that loaders would combine with `out`."""
     stem = parse_stem(out.name)
-    if _is_adapter_file(out.name) and path_exists(out.with_name("adapter_config.json")):
+    if _is_adapter_file(out.name) and path_exists(out.with_name(adapters.CONFIG_NAME)):
         raise CheckpointError(f"{out} is reserved for an adapter's weights. Choose another name, or write to a folder.")
     index = out.with_name(make_index_name(stem))
     conflicts = [index.name] if path_exists(index) else []

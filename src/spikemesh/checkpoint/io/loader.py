@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -187,17 +187,41 @@ def _open_shards(index_path: Path) -> Checkpoint:
         for name in sorted(set(weight_map.values())):
             shards[name] = _open_shard(index_path, index_path.parent, name)
             stack.callback(shards[name].close)
-        tensors = {name: _get_tensor(index_path, shards[file], name) for name, file in sorted(weight_map.items())}
+        tensors, ignored = _collect_tensors(index_path, weight_map, shards)
         resources = stack.pop_all()
-    unlisted = [f"{file}: {name}" for file in shards for name in shards[file].tensors if weight_map.get(name) != file]
     return Checkpoint(
         path=index_path,
         tensors=tensors,
         metadata=next((shard.metadata for shard in shards.values()), {}),
-        ignored=tuple(sorted(unlisted)),
+        ignored=ignored,
         files=(stamp, *(file for shard in shards.values() for file in shard.files)),
         resources=resources,
     )
+
+
+def _collect_tensors(
+    index_path: Path, weight_map: Mapping[str, str], shards: Mapping[str, Checkpoint]
+) -> tuple[dict[str, Tensor], dict[str, str]]:
+    """Return the tensors of all shards, and the reason why each other entry is skipped.
+
+    A tensor counts even if the index does not list it, because transformers loads it too. The index decides only
+    between tensors of the same name.
+    """
+    tensors = {name: _get_tensor(index_path, shards[file], name) for name, file in weight_map.items()}
+    ignored: dict[str, str] = {}
+    for file, shard in shards.items():
+        ignored |= {f"{file}: {name}": reason for name, reason in shard.ignored.items()}
+        for name, tensor in shard.tensors.items():
+            if name not in tensors:
+                tensors[name] = tensor
+            elif name not in weight_map:
+                raise InvalidData(
+                    f"several shards contain tensor {name[:200]!r}, but {index_path} does not say which one to use. "
+                    "Add the tensor to its weight_map."
+                )
+            elif weight_map[name] != file:
+                ignored[f"{file}: {name}"] = "the index takes this tensor from another shard"
+    return dict(sorted(tensors.items())), ignored
 
 
 def _open_shard(index_path: Path, folder: Path, name: str) -> Checkpoint:

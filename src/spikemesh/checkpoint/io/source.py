@@ -50,7 +50,7 @@ class Tensor(TensorInfo):
 
 @dataclass(frozen=True, kw_only=True)
 class TensorView(Tensor):
-    """A tensor that is transformed as it is read, for example by applying a pruning mask or reordering its rows.
+    """A tensor that is transformed as it is read, for example by applying a pruning mask or dequantizing it.
 
     The hash that identifies a checkpoint is always computed from the stored tensor, not from the transformed one.
     """
@@ -90,8 +90,8 @@ class Checkpoint:
     tensors: Mapping[str, Tensor]
     """The tensors, sorted by name."""
     metadata: Mapping[str, str] = field(default_factory=dict)
-    ignored: tuple[str, ...] = ()
-    """Names of skipped entries: values that are not tensors, and tensors that the shard index does not list."""
+    ignored: Mapping[str, str] = field(default_factory=dict)
+    """The reason why each entry of the files that is not in `tensors` was skipped, by name."""
     containers: tuple[str, ...] = ()
     """Name prefixes, such as `model.`, that come from nested dictionaries in a PyTorch file."""
     files: tuple[FileStamp, ...]

@@ -40,6 +40,7 @@ DTYPE_NAMES = {
     "torch.uint8": "U8",
     "torch.bool": "BOOL",
 }
+NOT_A_TENSOR = "not a tensor"
 MAX_DEPTH = 32
 MAX_VALUES = 1 << 20
 RESERVED_NAME = "__metadata__"
@@ -114,7 +115,7 @@ def _build_checkpoint(path: Path, stamp: FileStamp, loaded: Any, entry_sizes: fr
     return Checkpoint(
         path=path,
         tensors=dict(sorted(tensors.items())),
-        ignored=tuple(sorted(ignored)),
+        ignored=dict.fromkeys(sorted(ignored), NOT_A_TENSOR),
         containers=_find_containers(loaded),
         files=(stamp,),
     )

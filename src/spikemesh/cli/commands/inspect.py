@@ -10,7 +10,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import typer
 
-from spikemesh.cli.render.text import encode_json_value, escape_name, format_count, format_model_size, select_fields
+from spikemesh.cli.render.text import (
+    describe_ignored,
+    encode_json_value,
+    escape_name,
+    format_count,
+    format_model_size,
+    select_fields,
+)
 from spikemesh.display.formatting import format_percent
 from spikemesh.display.progress import show_progress
 from spikemesh.errors import InvalidData
@@ -32,13 +39,6 @@ def inspect(
             metavar="PATH", help="A checkpoint: a .safetensors, .pt or .bin file, an .index.json file or a folder."
         ),
     ] = None,
-    recipe: Annotated[
-        bool,
-        typer.Option(
-            "--recipe",
-            help="For a merged checkpoint, print the merge's inputs and options as TOML that `merge --recipe` accepts.",
-        ),
-    ] = False,
     preset: Annotated[
         str | None,
         typer.Option(
@@ -54,16 +54,13 @@ def inspect(
     This lists each tensor's dtype, shape, fraction of nonzero values, range, and number of NaN and infinite values. For
     the output of `spikemesh merge`, it also lists the checkpoints that were merged.
     """
-    if (path is None) == (preset is None) or (recipe and path is None):
-        raise typer.BadParameter("expected either a checkpoint or --preset. --recipe requires a checkpoint.")
+    if (path is None) == (preset is None):
+        raise typer.BadParameter("expected either a checkpoint or --preset.")
     if path is None:
         _inspect_preset(str(preset), as_json=as_json)
         return
     from spikemesh.checkpoint import inspect as run
 
-    if recipe:
-        _print_recipe(path)
-        return
     with show_progress(hidden=as_json) as progress:
         report = run(path, progress=progress)
     model = _describe_model(report.path)
@@ -127,16 +124,7 @@ def _iter_size_rows(size: SizeEstimate) -> Iterator[tuple[str, str]]:
     yield "update size", f"{format_bytes(size.contribution_bytes)} per round"
 
 
-def _print_recipe(path: Path) -> None:
-    from spikemesh.checkpoint import find_source_names, load_recipe, to_toml
-
-    recipe = load_recipe(path)
-    print(to_toml(recipe, find_source_names(recipe)), end="")
-
-
 def _build_json(report: InspectReport) -> dict[str, object]:
-    from spikemesh.checkpoint import MergeRecipe
-
     recipe = report.recipe
     return {
         **select_fields(report, "path", "content_hash", "checksum", "size_bytes", "num_elements", "density"),
@@ -157,7 +145,7 @@ def _build_json(report: InspectReport) -> dict[str, object]:
         if recipe is None
         else {
             **select_fields(recipe, "method", "dtype", "base", "mask"),
-            **(recipe.get_options() if isinstance(recipe, MergeRecipe) else {}),
+            **recipe.get_options(),
             "unchanged": report.unchanged,
             "sources": [
                 {"content_hash": s.content_hash, "weight": s.weight, "path": report.source_paths[s.content_hash]}
@@ -191,8 +179,6 @@ def _format_row(tensor: TensorReport) -> tuple[str, ...]:
 
 
 def _print_report(report: InspectReport) -> None:
-    from spikemesh.checkpoint import MergeRecipe
-
     for line in _format_table(report):
         print(line)
     print(
@@ -200,15 +186,14 @@ def _print_report(report: InspectReport) -> None:
         f"{format_count(report.num_elements, 'element')}, {format_bytes(report.size_bytes)}, "
         f"{report.density:.2%} nonzero, {report.num_non_finite} non-finite; content hash {report.content_hash}."
     )
-    if report.ignored:
-        print(f"Ignored {format_count(len(report.ignored), 'value')} other than model tensors.")
+    for line in describe_ignored(str(report.path), report.ignored):
+        print(line)
     recipe = report.recipe
     if recipe is None:
         return
     print(
         f"Merged by {recipe.method} from {format_count(len(recipe.sources), 'checkpoint')}"
         + (f" against the base {recipe.base[:16]}" if recipe.base else "")
-        + (", with rows aligned by token" if isinstance(recipe, MergeRecipe) and recipe.vocab else "")
         + (":" if report.unchanged else ", and modified since:")
     )
     for source in report.sources:

@@ -35,23 +35,17 @@ def verify(
     result with MERGED, bit for bit. If the two differ, the exit code is 9. No checkpoint is written.
     """
     from spikemesh.run.merging import verify as run
-    from spikemesh.run.model_file import read_calibrated_names
 
     with show_progress(hidden=as_json) as progress:
         report = run(out, inputs or [], base=base, mask_from=mask_from, progress=progress)
-    # `merge --calibrate` changes the neuron thresholds after merging. That step is not repeated here, so those
-    # tensors are expected to differ.
-    calibrated = read_calibrated_names(out)
-    differences = [d for d in report.differences if d.tensor not in calibrated]
+    differences = report.differences
     if as_json:
-        result = {"equal": not differences, "differences": differences, "calibrated": sorted(calibrated)}
-        print(msgspec.json.encode(result).decode())
+        print(msgspec.json.encode({"equal": not differences, "differences": differences}).decode())
     elif not differences:
-        exception = f", except for {format_count(len(calibrated), 'calibrated threshold tensor')}" if calibrated else ""
         print(
             f"{escape_name(out)} matches its {format_count(len(report.recipe.sources), 'input')} bit for bit "
             f"({report.recipe.method}; {format_count(report.num_tensors, 'tensor')}, "
-            f"{format_bytes(report.num_bytes)}){exception}."
+            f"{format_bytes(report.num_bytes)})."
         )
     if differences:
         details = "; ".join(

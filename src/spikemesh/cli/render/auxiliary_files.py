@@ -27,13 +27,10 @@ def build_aux_json(selection: AuxSelection | None, changes: Sequence[ConfigChang
     }
 
 
-def print_aux_files(
-    selection: AuxSelection | None, changes: Sequence[ConfigChange] = (), *, for_adapters: bool = False
-) -> None:
+def print_aux_files(selection: AuxSelection | None, changes: Sequence[ConfigChange] = ()) -> None:
     """Print where the auxiliary files come from, what was updated in the config, and what was skipped.
 
-    `selection` says which files were copied from which folder. `changes` lists the edits to `config.json`. Set
-    `for_adapters` if the inputs are LoRA adapters, for which `--aux-from` is not available.
+    `selection` says which files were copied from which folder. `changes` lists the edits to `config.json`.
     """
     assert selection is not None, "only in-memory merges have no auxiliary files"
     if selection.source is not None and selection.files:
@@ -42,12 +39,8 @@ def print_aux_files(
     for change in changes:
         print(f"Changed {change.key} in config.json from {change.before} to {change.after} to match the tensors.")
     if selection.differing:
-        advice = (
-            "If an adapter was trained with its own versions of these files, copy them into the output by hand"
-            if for_adapters
-            else "Choose which versions to copy with --aux-from"
-        )
-        print(f"Another input has different versions of: {format_names(selection.differing)}. {advice}.")
+        differing = format_names(selection.differing)
+        print(f"Another input has different versions of: {differing}. Choose which versions to copy with --aux-from.")
     for (reason, names), folders in _group_skipped(selection.skipped).items():
         print(f"Not copied from {format_names(folders)}: {format_names(names)} ({escape_name(reason)}).")
 

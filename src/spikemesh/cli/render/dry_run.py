@@ -1,8 +1,4 @@
-"""Print the plan of a merge for `spikemesh merge --dry-run`.
-
-`plan.kind` is "full" for a merge of whole checkpoints, and "stack" for combining LoRA adapters into one adapter. With
-any other kind, adapters are merged into a base model. A *weight* here is an input's merge coefficient.
-"""
+"""Print the plan of a merge for `spikemesh merge --dry-run`. A *weight* here is an input's merge coefficient."""
 
 from __future__ import annotations
 
@@ -15,7 +11,6 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from spikemesh.cli.render.auxiliary_files import build_aux_json, print_aux_files
-from spikemesh.cli.render.lora import print_stack_aux_files
 from spikemesh.cli.render.text import (
     describe_ignored,
     describe_renaming,
@@ -25,7 +20,6 @@ from spikemesh.cli.render.text import (
     format_names,
     print_warnings,
 )
-from spikemesh.cli.render.vocabulary import describe_alignment, describe_conflicts
 from spikemesh.units import format_bytes
 
 if TYPE_CHECKING:
@@ -37,29 +31,8 @@ def print_dry_run(plan: Preview, *, as_json: bool) -> None:
     if as_json:
         result = {field.name: getattr(plan, field.name) for field in fields(plan)} | build_aux_json(plan.aux_files)
         print(msgspec.json.encode(result, enc_hook=encode_json_value).decode())
-    elif plan.kind == "full":
-        _print_plan(plan)
     else:
-        _print_adapter_plan(plan)
-
-
-def _print_adapter_plan(plan: Preview) -> None:
-    if plan.kind == "stack":
-        print(
-            f"Would sum {format_count(len(plan.weights), 'adapter')} into one adapter of rank {plan.rank} for "
-            f"{format_count(plan.num_modules, 'module')}, if the sum can be stored exactly. Nothing was written."
-        )
-        _print_inputs(plan.weights, plan.copies)
-        print_stack_aux_files(plan.aux_files)
-        return
-    print(
-        f"Would write {format_count(len(plan.tensors), 'tensor')}, {format_bytes(plan.result_bytes)}; "
-        f"merge of {escape_name(str(plan.base))} and {format_count(len(plan.weights), 'adapter')}. Nothing was written."
-    )
-    _print_inputs(plan.weights, plan.copies)
-    _print_tensors(plan.tensors)
-    print_aux_files(plan.aux_files, for_adapters=True)
-    print_warnings(plan.warnings)
+        _print_plan(plan)
 
 
 def _print_inputs(weights: Mapping[str, Fraction], copies: Mapping[str, str]) -> None:
@@ -87,11 +60,8 @@ def _print_plan(plan: Preview) -> None:
     _print_tensors(plan.tensors)
     if plan.excluded:
         print(f"Would exclude {format_count(len(plan.excluded), 'tensor')}: {format_names(plan.excluded)}.")
-    for path, names in plan.ignored.items():
-        print(describe_ignored(path, names))
-    if plan.alignment is not None:
-        print(*describe_alignment(plan.alignment), sep="\n")
-    if plan.token_conflicts is not None:
-        print(describe_conflicts(plan.token_conflicts))
+    for path, reasons in plan.ignored.items():
+        for line in describe_ignored(path, reasons):
+            print(line)
     print_aux_files(plan.aux_files)
     print_warnings(plan.warnings)

@@ -1,14 +1,12 @@
-"""Print the report of a merge of whole checkpoints, as opposed to LoRA adapters.
+"""Print the report of a merge.
 
 The report's *recipe* lists the merged checkpoints (its *sources*) and the merge options. A source's *weight* is its
-merge coefficient. The *base* is the model passed as `--base`. *Calibration* adjusts the neuron thresholds of a merged
-spiking model until its firing rates match the mean rates of the inputs.
+merge coefficient. The *base* is the model passed as `--base`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -25,23 +23,21 @@ from spikemesh.cli.render.text import (
     print_warnings,
     select_fields,
 )
-from spikemesh.cli.render.vocabulary import describe_alignment, describe_conflicts
 from spikemesh.units import format_bytes
 
 if TYPE_CHECKING:
     from spikemesh.checkpoint import MergeReport
-    from spikemesh.train import CalibrationReport
 
 
-def print_merge_report(report: MergeReport, calibration: CalibrationReport | None = None, *, as_json: bool) -> None:
-    """Print a merge report, and the result of `--calibrate` if any, as text or JSON."""
+def print_merge_report(report: MergeReport, *, as_json: bool) -> None:
+    """Print a merge report as text or JSON."""
     if as_json:
-        print(msgspec.json.encode(_build_json(report, calibration), enc_hook=encode_json_value).decode())
+        print(msgspec.json.encode(_build_json(report), enc_hook=encode_json_value).decode())
     else:
-        _print_summary(report, calibration)
+        _print_summary(report)
 
 
-def _build_json(report: MergeReport, calibration: CalibrationReport | None) -> dict[str, object]:
+def _build_json(report: MergeReport) -> dict[str, object]:
     return {
         **select_fields(report, "out", "checksum"),
         **select_fields(report.recipe, "method", "base", "mask", "dtype"),
@@ -50,17 +46,16 @@ def _build_json(report: MergeReport, calibration: CalibrationReport | None) -> d
             for source in sorted(report.recipe.sources)
         ],
         **report.recipe.get_options(),
-        **select_fields(report, "alignment", "token_conflicts", "weights_rounded", "copies", "renamed"),
+        **select_fields(report, "weights_rounded", "copies", "renamed"),
         **select_fields(report, "num_tensors", "density", "partial_tensors", "from_base", "missing_from_base"),
         **select_fields(report, "pruned", "excluded", "integer_conflicts", "non_finite", "ignored", "underflows"),
         **select_fields(report, "statistics", "warnings"),
         **build_aux_json(report.aux_files, report.config_changes),
         **select_fields(report, "bytes_read", "bytes_written", "seconds"),
-        "calibration": None if calibration is None else [asdict(refit) for refit in calibration.populations],
     }
 
 
-def _print_summary(report: MergeReport, calibration: CalibrationReport | None) -> None:
+def _print_summary(report: MergeReport) -> None:
     rate = (report.bytes_read + report.bytes_written) / max(report.seconds, 1e-9)
     print(
         f"{escape_name(str(report.out))}: {format_count(report.num_tensors, 'tensor')}, "
@@ -74,13 +69,6 @@ def _print_summary(report: MergeReport, calibration: CalibrationReport | None) -
         print(line)
     print_aux_files(report.aux_files, report.config_changes)
     print_warnings(report.warnings)
-    if calibration is not None:
-        print(
-            "Calibrated the thresholds: the largest deviation from the inputs' mean firing rate went from "
-            f"{calibration.max_error_before:.1%} to {calibration.max_error_after:.1%}."
-        )
-        if calibration.unconverged:
-            print(f"The target firing rate could not be reached in {format_names(calibration.unconverged)}.")
 
 
 def _iter_notes(report: MergeReport) -> Iterator[str]:
@@ -94,10 +82,6 @@ def _iter_notes(report: MergeReport) -> Iterator[str]:
         yield f"{escape_name(report.sources[recipe.base])} is identical to the base, so it contributes no change."
     for path, renaming in report.renamed.items():
         yield f"Renamed tensors of {escape_name(path)}: {describe_renaming(renaming)}."
-    if report.alignment is not None:
-        yield from describe_alignment(report.alignment)
-    if report.token_conflicts is not None:
-        yield describe_conflicts(report.token_conflicts)
     if report.weights_rounded:
         yield "The merge weights had too many digits for exact arithmetic and were rounded to the values above."
     if partial := report.partial_tensors:
@@ -115,20 +99,15 @@ def _iter_notes(report: MergeReport) -> Iterator[str]:
     for take in recipe.take:
         origins = format_names([paths[content_hash] for content_hash in take.content_hashes])
         yield f"Taken unchanged from {origins}: {escape_name(take.pattern)}."
-    for override in recipe.tensor_weights:
-        path = escape_name(paths[override.content_hash])
-        yield f"{path} has weight {override.weight} in tensors matching {escape_name(override.pattern)}."
     if report.excluded:
         yield f"Excluded {format_count(len(report.excluded), 'tensor')}: {format_names(report.excluded)}."
     if report.integer_conflicts:
         choice = "the input with the smallest content hash" if recipe.integers == "first" else "the maximum"
         yield f"Used {choice} for integer tensors that differ: {format_names(report.integer_conflicts)}."
-    for path, names in report.ignored.items():
-        yield describe_ignored(path, names)
+    for path, reasons in report.ignored.items():
+        yield from describe_ignored(path, reasons)
     if report.non_finite:
         yield f"{sum(report.non_finite.values())} values are NaN or infinite, in {format_names(report.non_finite)}."
     if report.underflows:
         count = sum(report.underflows.values())
         yield f"{count} values were too small for {recipe.dtype} and became zero, in {format_names(report.underflows)}."
-    if recipe.method == "slerp":
-        yield "slerp takes exactly two inputs, so further inputs cannot be added to this merge later."

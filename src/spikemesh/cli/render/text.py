@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Mapping
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -39,9 +39,11 @@ def describe_copy(path: str, original: str) -> str:
     return f"{escape_name(path)} is a copy of {escape_name(original)} and counts once (any --weight values add up)."
 
 
-def describe_ignored(path: str, names: Collection[str]) -> str:
-    """Return the notice that lists an input's non-tensor entries, such as `epoch`, which are not merged."""
-    return f"Ignored entries of {escape_name(path)} that are not model tensors: {format_names(names)}."
+def describe_ignored(path: str, reasons: Mapping[str, str]) -> Iterator[str]:
+    """Yield one line for each reason why entries of a checkpoint, such as `epoch`, were skipped."""
+    for reason in dict.fromkeys(reasons.values()):
+        names = [name for name in reasons if reasons[name] == reason]
+        yield f"Ignored in {escape_name(path)}: {format_names(names)} ({reason})."
 
 
 def format_count(number: int, noun: str) -> str:

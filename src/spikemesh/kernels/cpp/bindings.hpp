@@ -5,7 +5,6 @@
 namespace spikemesh {
 
 void bind_combine(nanobind::module_& m);
-void bind_products(nanobind::module_& m);
 void bind_currents(nanobind::module_& m);
 void bind_rng(nanobind::module_& m);
 void bind_fast_weights(nanobind::module_& m);

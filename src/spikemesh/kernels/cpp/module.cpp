@@ -27,7 +27,6 @@ NB_MODULE(_native, m) {
     m.attr("instruction_sets") = spikemesh::list_supported_sets();
     m.def("use_instruction_set", &spikemesh::use_instruction_set, spikemesh::nb::arg("name"));
     spikemesh::bind_combine(m);
-    spikemesh::bind_products(m);
     spikemesh::bind_currents(m);
     spikemesh::bind_rng(m);
     spikemesh::bind_fast_weights(m);

@@ -30,7 +30,7 @@ class WideSum {
         for (int i = 0; i < size_; ++i) limbs_[i] = 0;
     }
 
-    // Adds the integer in the first `count` (at most 4) `limbs`, times 2^exponent. Subtracts it instead if `negative`.
+    // Adds the integer in the first `count` `limbs`, times 2^exponent. Subtracts it instead if `negative`.
     void add(const uint64_t* limbs, int count, int exponent, bool negative) {
         const int limb = (exponent - scale_) / 64, bit = (exponent - scale_) % 64;
         uint64_t carry = negative, previous_word = 0;
@@ -70,8 +70,8 @@ class WideSum {
     }
 
   private:
-    // Enough for 2^31 products of a 62-bit integer and three doubles of any magnitude.
-    static constexpr int kLimbs = 106;
+    // Enough for 2^31 products of a 31-bit integer and a double of any magnitude.
+    static constexpr int kLimbs = 38;
     uint64_t limbs_[kLimbs];
     int size_;
     int scale_;

@@ -1,0 +1,28 @@
+"""Recognize PEFT adapters, such as LoRA, which cannot be merged element by element."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from spikemesh.errors import CheckpointError
+from spikemesh.files.hub import resolve_model_path
+from spikemesh.files.os_errors import os_errors
+
+CONFIG_NAME = "adapter_config.json"
+WEIGHTS_STEM = "adapter_model"
+LORA_FACTOR = re.compile(r"(?P<module>.+)\.lora[_.](embedding_)?(?P<side>A|B|down|up)(\..*)?", re.S)
+"""Matches the name of a LoRA factor as PEFT, diffusers or kohya save it."""
+ADAPTER_ADVICE = (
+    "Use PEFT: merge_and_unload adds an adapter to its base model, and add_weighted_adapter combines adapters."
+)
+
+
+def reject_adapter(path: Path) -> None:
+    """Raise `CheckpointError` if `path` is an adapter's folder, or the weight file in one."""
+    location = resolve_model_path(path)
+    folder = location.parent if location.stem == WEIGHTS_STEM and location.suffix else location
+    with os_errors("opening", location):
+        is_adapter = (folder / CONFIG_NAME).is_file()
+    if is_adapter:
+        raise CheckpointError(f"{path} is an adapter, and spikemesh merges only whole models. {ADAPTER_ADVICE}")

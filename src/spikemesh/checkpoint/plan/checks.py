@@ -1,0 +1,252 @@
+"""Reject merges that would run without error but produce a meaningless model.
+
+The *base* is the model that the inputs were fine-tuned from. An output head is *tied* if it shares its weight matrix
+with the input embedding.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence, Set
+
+from spikemesh.checkpoint.hf.adapters import ADAPTER_ADVICE, LORA_FACTOR
+from spikemesh.checkpoint.hf.model_config import load_config
+from spikemesh.checkpoint.hf.quantization import find_scales
+from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS, TensorTable, guess_prefix
+from spikemesh.checkpoint.io.source import Checkpoint, Tensor
+from spikemesh.checkpoint.plan.config_checks import check_labels, check_vocabularies
+from spikemesh.checkpoint.plan.tensors import MASK_SUFFIXES, MAX_LISTED, MergedTensor, Plan
+from spikemesh.errors import CheckpointError
+from spikemesh.files.safetensors_header import SHUFFLE_SEED_NAME
+
+MAX_SCALE_BYTES = 64 << 20
+OTHER_FORMS = re.compile(
+    r"(?P<module>(.*\.)?)(weight_(v|orig|packed)|qweight|base_layer\.weight|parametrizations\.weight\.original1?)", re.S
+)
+"""Matches the tensors that replace a module's `weight` under weight norm, spectral norm, quantization or PEFT."""
+LM_HEAD_ARCHITECTURES = ("ForCausalLM", "LMHeadModel", "ForMaskedLM", "ForConditionalGeneration")
+"""Suffixes of the transformers architectures that have a language modeling head."""
+
+
+def check_plan(plan: Plan, *, disjoint: bool, recorded: bool = False) -> None:
+    """Check that a planned merge is meaningful.
+
+    Args:
+        disjoint: Whether the user has allowed files that share no tensor names with the other inputs.
+        recorded: Whether this merge repeats an earlier one. If so, labels, vocabularies and the tying of the base are
+            not checked, because the config and tokenizer files may have changed since the earlier merge.
+
+    Raises:
+        CheckpointError: If a file shares no tensor names with the other inputs, or if the inputs' tensors differ in
+            meaning: in their FP8 scales, masks, parametrization, tied heads, class labels or vocabularies. Also raised
+            if LoRA factors would be averaged.
+    """
+    if not disjoint:
+        _require_shared_names(plan)
+    _reject_lora_factors(plan)
+    _require_equal_scales(plan)
+    _require_equal_shuffle_seeds(plan)
+    _require_consistent_tying(plan, None if recorded else plan.base)
+    _require_same_form(plan)
+    if not recorded:
+        check_labels(plan)
+        check_vocabularies(plan)
+
+
+def _require_shared_names(plan: Plan) -> None:
+    for table in plan.inputs:
+        if not table.tensors:
+            raise CheckpointError(f"{table.checkpoint.path} contains no tensors. Remove it from the inputs.")
+    isolated = _find_isolated_input(plan.inputs, frozenset(plan.excluded))
+    if isolated is not None:
+        others = {name for table in plan.inputs if table is not isolated for name in table.tensors}
+        raise CheckpointError(
+            _describe_disjoint(isolated, others, "the other inputs", "use --disjoint to keep the tensors of all inputs")
+        )
+    input_names = {name for table in plan.inputs for name in table.tensors}
+    for extra, option, suffixes in ((plan.base, "--base", ("",)), (plan.mask, "--mask-from", ("", *MASK_SUFFIXES))):
+        if extra is not None and not any(name + suffix in extra.tensors for name in input_names for suffix in suffixes):
+            raise CheckpointError(_describe_disjoint(extra, input_names, "the inputs", f"omit {option}"))
+
+
+def _find_isolated_input(tables: Sequence[TensorTable], excluded: Set[str]) -> TensorTable | None:
+    """Return an input that shares no tensor names with any other input, not counting excluded tensors."""
+    candidates = [(table, names) for table in tables if (names := _get_mergeable_names(table) - excluded)]
+    if len(candidates) < 2:
+        return None
+    name_counts = Counter(name for _, names in candidates for name in names)
+    return next((table for table, names in candidates if all(name_counts[name] < 2 for name in names)), None)
+
+
+def _get_mergeable_names(table: TensorTable) -> Set[str]:
+    """Return the names of the float tensors, or all names if there are no float tensors.
+
+    Integer tensors are left out because unrelated models can share the name of a counter, such as `step`.
+    """
+    floats = {name for name, tensor in table.tensors.items() if tensor.dtype.kind == "float"}
+    return floats or table.tensors.keys()
+
+
+def _describe_disjoint(table: TensorTable, others: Collection[str], others_label: str, advice: str) -> str:
+    prefix = guess_prefix(table.tensors, others)
+    guess = f" One set of names seems to have the extra prefix {prefix[:100]!r}." if prefix else ""
+    if any(map(LORA_FACTOR.fullmatch, [*table.tensors, *others])):
+        guess = f" Some of these are the factors of a LoRA adapter. {ADAPTER_ADVICE}"
+    return (
+        f"{table.checkpoint.path} shares no tensor names with {others_label}: it has "
+        f"{_format_first_names(table.tensors)}; they have {_format_first_names(others)}.{guess} Pass checkpoints of "
+        f"the same model, or {advice}."
+    )
+
+
+def _format_first_names(names: Collection[str]) -> str:
+    return ", ".join(name[:200] for name in sorted(names)[:3]) + (", …" if len(names) > 3 else "")
+
+
+def _require_equal_shuffle_seeds(plan: Plan) -> None:
+    """Reject state dicts of spikemesh models in which equal indices stand for different synapses."""
+    tables = plan.inputs if plan.base is None else [*plan.inputs, plan.base]
+    for name in (tensor.name for tensor in plan.tensors if tensor.name.rpartition(".")[2] == SHUFFLE_SEED_NAME):
+        paths = {_read_scale(table.tensors[name]): table.checkpoint.path for table in tables if name in table.tensors}
+        if len(paths) > 1:
+            first, second, *_ = paths.values()
+            raise CheckpointError(
+                f"{first} and {second} have different values of {name[:200]!r}, so their weights belong to different "
+                "synapses. Save the models with `save_pretrained`, and merge those files."
+            )
+
+
+def _require_same_form(plan: Plan) -> None:
+    """Reject a weight that is plain in one model and reparametrized in another. The output would hold both forms."""
+    tables = plan.inputs if plan.base is None else [*plan.inputs, plan.base]
+    names = {tensor.name for tensor in plan.tensors}
+    for match in filter(None, map(OTHER_FORMS.fullmatch, sorted(names))):
+        plain, other = match["module"] + "weight", match[0]
+        if plain in names and not any(plain in table.tensors and other in table.tensors for table in tables):
+            paths = [next(t.checkpoint.path for t in tables if name in t.tensors) for name in (plain, other)]
+            raise CheckpointError(
+                f"{paths[0]} stores {plain[:200]!r} as a plain weight, but {paths[1]} stores it as {other[:200]!r}. "
+                "Save all models in the same form: dequantize them, remove the weight norm or spectral norm, or call "
+                "PEFT's merge_and_unload."
+            )
+
+
+def describe_spectral_norm(plan: Plan) -> tuple[str, ...]:
+    """Return a warning if the singular vectors of spectral norm are merged. They can cancel each other out."""
+    names = [t.name for t in plan.tensors if len(t.sources) > 1 and t.name.endswith(("weight_u", "weight.0._u"))]
+    return tuple(
+        f"the singular vectors of spectral norm, such as {name[:200]}, no longer fit the merged weights. Run a few "
+        "forward passes in training mode to update them before you evaluate the model."
+        for name in names[:1]
+    )
+
+
+# ---- LoRA factors ----------------------------------------------------------------------------------------------------
+
+
+def _reject_lora_factors(plan: Plan) -> None:
+    """Reject averaging both factors of a LoRA, because mean(B) @ mean(A) is not mean(B @ A)."""
+    sides: dict[str, tuple[str, str]] = {}
+    for tensor in plan.tensors:
+        match = LORA_FACTOR.fullmatch(tensor.name)
+        if match is None or tensor.copied or len(tensor.sources) < 2:
+            continue
+        side, first = sides.setdefault(match["module"], (match["side"], tensor.name))
+        if side != match["side"]:
+            raise CheckpointError(
+                f"{first[:200]!r} and {tensor.name[:200]!r} are LoRA factors, and averaging LoRA factors does not "
+                f"average the adapters. {ADAPTER_ADVICE} Or take these tensors from one input (--take "
+                "PATTERN=INPUT), or exclude them (--exclude)."
+            )
+
+
+# ---- scaled 8-bit floats ---------------------------------------------------------------------------------------------
+
+
+def _require_equal_scales(plan: Plan) -> None:
+    """Reject FP8 tensors whose scales differ between the inputs, because their raw values are not comparable."""
+    differing = [
+        f"{tensor.name[:200]!r} (scaled by {name[:200]!r})"
+        for tensor in plan.tensors
+        for name in _find_differing_scales(tensor, plan)
+    ]
+    if differing:
+        more = f" and {len(differing) - MAX_LISTED} more" if len(differing) > MAX_LISTED else ""
+        raise CheckpointError(
+            "these FP8 tensors have different scales in different inputs, so they cannot be averaged: "
+            f"{', '.join(differing[:MAX_LISTED])}{more}. Merge the unquantized models, take these tensors from one "
+            "input (--take PATTERN=INPUT), or exclude them (--exclude)."
+        )
+
+
+def _find_differing_scales(tensor: MergedTensor, plan: Plan) -> Iterator[str]:
+    if tensor.copied:
+        return
+    tables = [plan.inputs[index] for index, _ in tensor.sources]
+    if tensor.base is not None and plan.base is not None:
+        tables.append(plan.base)
+    for name in sorted({name for table in tables for name in find_scales(tensor.name, table.tensors)}):
+        if len({_read_scale(table.tensors.get(name)) for table in tables}) > 1:
+            yield name
+
+
+def _read_scale(tensor: Tensor | None) -> bytes | None:
+    """Return a value by which scale tensors can be compared: their dtype, shape and bytes. None if there is no tensor.
+
+    A tensor larger than `MAX_SCALE_BYTES` is not read. Its result is unique, so it compares unequal to every other.
+    """
+    if tensor is None or tensor.size_bytes > MAX_SCALE_BYTES:
+        return None if tensor is None else str(id(tensor)).encode()
+    data = bytearray(tensor.size_bytes)
+    tensor.read(0, memoryview(data))
+    return tensor.describe().encode() + data
+
+
+# ---- tied output heads -----------------------------------------------------------------------------------------------
+
+
+def _require_consistent_tying(plan: Plan, base: TensorTable | None) -> None:
+    """Reject a merge in which some models have a tied output head and others have a separate one.
+
+    A checkpoint does not store a tied head as a separate tensor. The merged head would therefore come from only the
+    untied models, while the merged embedding would come from all models.
+    """
+    tables = [*plan.inputs, *([] if base is None else [base])]
+    for tensor in plan.tensors:
+        in_inputs = any(tensor.name in table.tensors for table in plan.inputs)
+        if not in_inputs and base is None:
+            continue
+        if not HEADS.fullmatch(tensor.name) or tensor.name in plan.taken or (tensor.copied and in_inputs):
+            continue
+        for table in tables:
+            embedding = None if tensor.name in table.tensors else _find_matching_embedding(tensor, table)
+            # This model may lack the head because the head is tied, or because the model has no head at all. If this
+            # model is an input and another input has the head, assume tying unless this model's config rules it out.
+            # In all other cases, the head counts as tied only if the config implies that (`is_tied`).
+            may_be_tied = in_inputs and table is not base and not _is_declared_untied(table.checkpoint)
+            if embedding is not None and (may_be_tied or is_tied(table.checkpoint)):
+                raise CheckpointError(
+                    f"{tensor.name[:200]!r} is missing from {table.checkpoint.path}, whose head seems to be tied to "
+                    f"{embedding[:200]!r} (tie_word_embeddings), but other models have a separate head. Exclude the "
+                    f"head to get a tied model (--exclude '{tensor.name[:200]}'), take it from one model "
+                    f"(--take '{tensor.name[:200]}={'INPUT' if in_inputs else 'base'}'), or untie the tied model."
+                )
+
+
+def _find_matching_embedding(head: MergedTensor, table: TensorTable) -> str | None:
+    embeddings = (name for name in table.tensors if EMBEDDINGS.fullmatch(name))
+    return next((name for name in embeddings if table.tensors[name].shape == head.result.shape), None)
+
+
+def _is_declared_untied(checkpoint: Checkpoint) -> bool:
+    return load_config(checkpoint).get("tie_word_embeddings") is False
+
+
+def is_tied(checkpoint: Checkpoint) -> bool:
+    """Return whether config.json describes a model with an output head that is tied, explicitly or by default."""
+    config = load_config(checkpoint)
+    architectures, tied = config.get("architectures"), config.get("tie_word_embeddings")
+    if not isinstance(architectures, list) or not architectures:
+        return tied is True
+    return tied is not False and any(str(name).endswith(LM_HEAD_ARCHITECTURES) for name in architectures)

@@ -1,0 +1,141 @@
+"""Reject models whose tensors have matching names and shapes, but differ in meaning by their config or tokenizer."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import combinations, zip_longest
+from pathlib import Path
+
+from spikemesh.checkpoint.hf.model_config import load_config
+from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS
+from spikemesh.checkpoint.hf.vocabulary import Vocabulary, read_differing_vocabularies
+from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
+from spikemesh.checkpoint.plan.tensors import BASE_INDEX, MergedTensor, Plan
+from spikemesh.errors import CheckpointError
+
+NOT_A_CLASSIFIER = "token_type_embeddings.weight"
+"""The end of the name of a tensor that has two rows in most BERT models, whatever their labels are."""
+DEFAULT_LABEL = re.compile(r"LABEL_[0-9]+")
+"""The label that transformers gives to a class that has no name."""
+SETTINGS = (
+    *("hidden_act", "hidden_activation", "activation", "activation_function", "feed_forward_proj"),
+    *("num_attention_heads", "num_heads", "n_head", "n_heads", "position_embedding_type"),
+    *("rope_theta", "rope_type", "rotary_emb_base", "rotary_pct", "partial_rotary_factor"),
+)
+"""Config keys that change what a model computes without changing the shape of any tensor."""
+ACTIVATION_ALIASES = {"gelu_new": "gelu", "gelu_fast": "gelu", "gelu_pytorch_tanh": "gelu", "swish": "silu"}
+
+
+def read_labels(checkpoint: Checkpoint) -> tuple[str, ...]:
+    """Return the label of each classifier row. The result is empty if the config does not name the classes."""
+    return parse_labels(load_config(checkpoint))
+
+
+def parse_labels(config: Mapping[str, object]) -> tuple[str, ...]:
+    by_id = config.get("id2label")
+    if not isinstance(by_id, dict):
+        return ()
+    labels = tuple(str(by_id.get(str(row))) for row in range(len(by_id)))
+    return () if all(map(DEFAULT_LABEL.fullmatch, labels)) else labels
+
+
+def has_class_rows(tensor: TensorInfo, labels: Sequence[str]) -> bool:
+    """Return whether the tensor may have one row per label. A classifier can have any name, so the shape decides.
+
+    Object detectors have another row for "no object", and a transposed matrix has one column per label.
+    """
+    if not labels or not tensor.shape or tensor.name.endswith(NOT_A_CLASSIFIER):
+        return False
+    return tensor.shape[0] - len(labels) in (0, 1) or tensor.shape[1:] == (len(labels),)
+
+
+def require_same_labels(tensor: TensorInfo, models: Iterable[tuple[Path, Sequence[str]]], advice: str) -> None:
+    """Raise `CheckpointError` if a row of `tensor` stands for different classes in the (path, labels) pairs."""
+    labeled = [(path, labels) for path, labels in models if has_class_rows(tensor, labels)]
+    for (path, labels), (other_path, other_labels) in combinations(labeled, 2):
+        for row, (label, other) in enumerate(zip_longest(labels, other_labels, fillvalue="")):
+            if label.casefold() != other.casefold():
+                raise CheckpointError(
+                    f"row {row} of {tensor.name[:200]!r} is the class {label[:50]!r} in {path}, but {other[:50]!r} in "
+                    f"{other_path} (id2label in config.json). {advice} If the classes differ only in name, edit "
+                    "id2label to match."
+                )
+
+
+def check_labels(plan: Plan) -> None:
+    """Reject a merge that combines the classifier rows of different classes."""
+    models = {index: (model.path, read_labels(model)) for index, model in _list_models(plan).items()}
+    by_layer: dict[str, list[tuple[Path, tuple[str, ...]]]] = {}  # A weight and its bias must agree too.
+    for tensor in plan.tensors:
+        pattern = re.sub(r"(weight|bias)$", "*", tensor.name[:200])
+        operands = by_layer.setdefault(pattern, [])
+        operands += (models[index] for index, _ in tensor.sources)
+        # Fine-tuning often reuses the base's classifier for new classes, so only a reordering counts for the base.
+        if tensor.base is not None and any(sorted(labels) == sorted(models[BASE_INDEX][1]) for _, labels in operands):
+            operands.append(models[BASE_INDEX])
+        require_same_labels(tensor.result, operands, f"Take the classifier from one input (--take '{pattern}=INPUT').")
+
+
+def check_vocabularies(plan: Plan) -> None:
+    """Reject a merge whose embeddings and output heads come from models with different vocabularies."""
+    vocabularies = read_differing_vocabularies(_list_models(plan))
+    first: Vocabulary | None = None
+    for tensor in plan.tensors:
+        for index in _list_operands(tensor):
+            vocabulary = vocabularies.get(index)
+            if vocabulary is None or not _has_token_rows(tensor.result, vocabulary):
+                continue
+            first = first or vocabulary
+            if vocabulary.digest != first.digest:
+                raise CheckpointError(
+                    f"the models have different vocabularies, so the rows of {tensor.name[:200]!r} stand for different "
+                    f"tokens: {first.describe_difference(vocabulary)}. Use mergekit, which matches rows by token. Or "
+                    "take the embedding and the output head from one input (--take PATTERN=INPUT), along with its "
+                    "tokenizer (--aux-from FOLDER)."
+                )
+
+
+def _has_token_rows(tensor: TensorInfo, vocabulary: Vocabulary) -> bool:
+    """Return whether the tensor is large enough to have one row per token, or is named like such a tensor."""
+    is_large = max(tensor.shape, default=0) >= len(vocabulary.tokens)
+    return is_large or bool(EMBEDDINGS.fullmatch(tensor.name) or HEADS.fullmatch(tensor.name))
+
+
+def check_settings(plan: Plan) -> None:
+    """Reject a merge of models whose configs disagree on one of the `SETTINGS`."""
+    merged = {index for tensor in plan.tensors if not tensor.copied for index in _list_operands(tensor)}
+    models = [model for index, model in _list_models(plan).items() if index in merged]
+    seen: dict[str, tuple[Checkpoint, object]] = {}
+    for model in models:
+        for key, value in _iter_settings(load_config(model)):
+            first, expected = seen.setdefault(key, (model, value))
+            if value != expected:
+                raise CheckpointError(
+                    f"{key[:200]} is {expected!r:.50} in the config of {first.path}, but {value!r:.50} in that of "
+                    f"{model.path}, so the same weights compute different things. Merge models with the same "
+                    "settings. To merge these anyway, choose the config of the result with --aux-from FOLDER."
+                )
+
+
+def _list_models(plan: Plan) -> dict[int, Checkpoint]:
+    tables = {**dict(enumerate(plan.inputs)), BASE_INDEX: plan.base}
+    return {index: table.checkpoint for index, table in tables.items() if table is not None}
+
+
+def _list_operands(tensor: MergedTensor) -> list[int]:
+    return [*(index for index, _ in tensor.sources), *([] if tensor.base is None else [BASE_INDEX])]
+
+
+def _iter_settings(config: Mapping[str, object], prefix: str = "") -> Iterator[tuple[str, object]]:
+    """Yield the `SETTINGS` of a config and of its submodels' configs, such as `text_config`."""
+    # transformers 5 moved `rope_theta` and the contents of `rope_scaling` into `rope_parameters`.
+    sections = [config, config.get("rope_scaling"), config.get("rope_parameters")]
+    values = {key: value for section in sections if isinstance(section, dict) for key, value in section.items()}
+    if "rope_theta" in values:
+        values.setdefault("rope_type", values.get("type", "default"))
+    for key, value in values.items():
+        if key in SETTINGS and value is not None:
+            yield prefix + key, ACTIVATION_ALIASES.get(str(value), value)
+        elif key.endswith("_config") and isinstance(value, dict) and not prefix:
+            yield from _iter_settings(value, f"{key}.")

@@ -1,0 +1,358 @@
+"""Plan a merge: decide how to produce each output tensor from the names, dtypes and shapes of the inputs.
+
+In this module, the *inputs* are the distinct original checkpoints. Duplicates have already been removed, and outputs of
+earlier merges have been replaced by the checkpoints that they were merged from. The *base* is the model that the inputs
+were fine-tuned from. The default merge method skips some values, such as zeros. The *mask* file marks the elements at
+which no value is skipped.
+
+A *table* holds one checkpoint's tensors, renamed so that corresponding tensors have the same name in all tables. A
+*take rule* (`--take`) says that the tensors whose names match a pattern come only from certain inputs. A *weight* is
+always a merge coefficient here, never a model parameter.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from spikemesh.checkpoint.hf.quantization import find_integer_scale
+from spikemesh.checkpoint.hf.tensor_names import (
+    Renaming,
+    TensorTable,
+    align_prefixes,
+    compile_patterns,
+    rename_to_match,
+    strip_nested_wrappers,
+    unify_names,
+)
+from spikemesh.checkpoint.hf.tied_and_pruned import MASK_SUFFIX, add_tied_aliases, apply_pruning_masks, find_pruned
+from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorInfo
+from spikemesh.checkpoint.plan.options import ResolvedOptions
+from spikemesh.checkpoint.recipe import DTYPES, METHODS
+from spikemesh.errors import CheckpointError
+from spikemesh.kernels import ALL_DTYPES, DType, Method
+
+MASK_NAMES = ("{}", "{}_mask", "{}.mask")
+"""The names that a tensor's mask may have in a mask file. `torch.nn.utils.prune` writes `weight_mask`."""
+MASK_SUFFIXES = tuple(template.removeprefix("{}") for template in MASK_NAMES[1:])
+MAX_LISTED = 5
+BASE_INDEX = -1
+"""The value that stands for the base wherever an index into the list of inputs is expected."""
+ONLY_BASE = frozenset({BASE_INDEX})
+STATISTICS = re.compile(r"(.*[._])?((running|moving)_(mean|var|variance|std)|exp_avg_sq|square_avg)", re.DOTALL)
+"""Names of running statistics: those of normalization layers, and the second moments of Adam and RMSprop."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class MergedTensor:
+    """The plan for one output tensor."""
+
+    result: TensorInfo
+    """The name, dtype and shape of the output tensor."""
+    dtype: DType
+    """The dtype to merge in. If the inputs have different dtypes, this one represents all their values exactly."""
+    sources: tuple[tuple[int, Tensor], ...]
+    """(input index, tensor) for each input that contributes. A copied tensor has exactly one entry."""
+    weights: Sequence[int] = ()
+    """The weight of each entry of `sources`, multiplied by `divisor` to make it an integer."""
+    divisor: int = 1
+    method: Method = Method.ACTIVE_MEAN
+    base: Tensor | None = None
+    mask: Tensor | None = None
+    copied: bool = False
+    """Whether the tensor is copied from one input or from the base, instead of being merged."""
+    integers: str | int = "refuse"
+    """How to resolve differing integers or booleans: "max", "refuse", or the index of the input to use.
+
+    "quantized" refuses too, but the user cannot override it.
+    """
+    is_statistic: bool = False
+    """Whether the tensor is a running statistic, which is averaged regardless of the merge method."""
+
+    @property
+    def name(self) -> str:
+        return self.result.name
+
+    @property
+    def operands(self) -> list[Tensor]:
+        """All tensors that are read to produce this one: those of the inputs, the base and the mask."""
+        extras = [tensor for tensor in (self.base, self.mask) if tensor is not None]
+        return [tensor for _, tensor in self.sources] + extras
+
+    @property
+    def smallest_element_bytes(self) -> int:
+        """The smallest element size among everything that is read or written for this tensor.
+
+        The engine uses this size to decide how many elements to process at a time. Everything that the engine reads or
+        writes is hashed, and hashing needs whole chunks of a fixed number of bytes. If n elements of the smallest dtype
+        fill one chunk, then n elements of any wider dtype fill whole chunks too.
+        """
+        dtypes = (self.dtype, self.result.dtype, *(tensor.dtype for tensor in self.operands))
+        return min(int(dtype.size_bytes) for dtype in dtypes)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """The plans for all output tensors, sorted by name. Fields that `MergeReport` also has are described there."""
+
+    tensors: Sequence[MergedTensor]
+    inputs: Sequence[TensorTable]
+    base: TensorTable | None = None
+    mask: TensorTable | None = None
+    excluded: tuple[str, ...] = ()
+    from_base: tuple[str, ...] = ()
+    taken: frozenset[str] = frozenset()
+    """Names of the tensors that a take rule matches."""
+    renamed: Mapping[str, Renaming] = field(default_factory=dict)
+    pruned: tuple[str, ...] = ()
+
+    @property
+    def missing_from_base(self) -> tuple[str, ...]:
+        """The merged tensors that the base lacks. Empty if there is no base."""
+        merged = (t for t in self.tensors if t.dtype.kind == "float" and not t.copied)
+        return () if self.base is None else tuple(t.name for t in merged if t.name not in self.base.tensors)
+
+    @property
+    def statistics(self) -> tuple[str, ...]:
+        """The running statistics that are averaged."""
+        return tuple(tensor.name for tensor in self.tensors if tensor.is_statistic)
+
+    @property
+    def partial_tensors(self) -> Mapping[str, tuple[str, ...]]:
+        """Maps each tensor that only some inputs have to the paths of those inputs."""
+        result = {}
+        for tensor in self.tensors:
+            owners = [table for table in self.inputs if tensor.name in table.tensors]
+            if 0 < len(owners) < len(self.inputs):
+                result[tensor.name] = tuple(str(table.checkpoint.path) for table in owners)
+        return result
+
+
+def plan_merge(
+    inputs: Sequence[Checkpoint],
+    options: ResolvedOptions,
+    *,
+    base: Checkpoint | None = None,
+    mask: Checkpoint | None = None,
+) -> Plan:
+    """Match tensor names across the inputs, the base and the mask, and plan every output tensor.
+
+    Raises:
+        CheckpointError: If tensors are incompatible, or if a pattern matches no tensor.
+    """
+    all_tables = _build_tables(inputs, base, options)
+    pruned = {name for table in all_tables for name in find_pruned(table)}
+    all_tables = add_tied_aliases(apply_pruning_masks(all_tables))
+    tables = all_tables[: len(inputs)]
+    base_table = None if base is None else all_tables[-1]
+    input_names = {name for table in tables for name in table.tensors}
+    mask_table = None if mask is None else rename_to_match(mask, input_names, MASK_SUFFIXES)
+    planner = _Planner(tables, base_table, mask_table, options)
+    masks = {name + MASK_SUFFIX for name in pruned}
+    planned = [_make_mask_union(tensor) if tensor.name in masks else tensor for tensor in planner.plan_tensors()]
+    used_tables = [table for table in (*tables, base_table, mask_table) if table is not None]
+    return Plan(
+        tensors=planned,
+        inputs=tables,
+        base=base_table,
+        mask=mask_table,
+        excluded=tuple(planner.excluded),
+        from_base=tuple(t.name for t in planned if t.sources[0][0] == BASE_INDEX),
+        taken=frozenset(t.name for t in planned if options.get_allowed_sources(t.name) is not None),
+        renamed={str(table.checkpoint.path): table.renaming for table in used_tables if table.renaming},
+        pruned=tuple(sorted(pruned)),
+    )
+
+
+def _build_tables(inputs: Sequence[Checkpoint], base: Checkpoint | None, options: ResolvedOptions) -> list[TensorTable]:
+    """Return a table for each input and then for the base, with tensors renamed so that equivalent names match."""
+    all_tables = align_prefixes(inputs if base is None else [*inputs, base])
+    if not options.disjoint:
+        all_tables = strip_nested_wrappers(all_tables, references=all_tables[: len(inputs)])
+    return unify_names(all_tables, disjoint=options.disjoint)
+
+
+def _make_mask_union(mask: MergedTensor) -> MergedTensor:
+    """Plan a pruning mask (such as `weight_mask`) as the union of the inputs' masks, regardless of the merge method.
+
+    A pruning mask is a tensor of the model itself, and is unrelated to the mask file. A pruning mask holds only 0 and
+    1, so the union is the elementwise maximum.
+    """
+    ones = [1] * len(mask.sources)
+    return replace(mask, method=Method.MAX_MAGNITUDE, weights=ones, divisor=1, base=None, integers="max")
+
+
+def _make_average(tensor: MergedTensor) -> MergedTensor:
+    """Plan a running statistic as a weighted average, because extrapolation can make a variance negative.
+
+    Inputs with negative weights are left out. A sum that only interpolates between the base and the inputs is already
+    such an average. As in "active-mean", an input that has not changed the base's statistics does not dilute the rest.
+    """
+    terms = [(source, weight) for source, weight in zip(tensor.sources, tensor.weights, strict=True) if weight > 0]
+    if not terms and tensor.base is not None:
+        terms, tensor = [((BASE_INDEX, tensor.base), 1)], replace(tensor, base=None)
+    sources, weights = zip(*(terms or [(source, 1) for source in tensor.sources]), strict=True)
+    method = Method.MEAN if tensor.base is None or tensor.method == Method.MEAN else Method.ACTIVE_MEAN
+    if tensor.method == Method.SUM and tensor.base is not None and sum(weights) <= tensor.divisor:
+        method = Method.SUM
+    return replace(tensor, sources=sources, weights=weights, method=method, is_statistic=True)
+
+
+class _Planner:
+    """Plans one tensor at a time and collects all conflicts, so that a single error can report them."""
+
+    def __init__(
+        self,
+        inputs: Sequence[TensorTable],
+        base: TensorTable | None,
+        mask: TensorTable | None,
+        options: ResolvedOptions,
+    ) -> None:
+        self._inputs = inputs
+        self._base = base
+        self._mask = mask
+        self._options = options
+        self._conflicts: list[str] = []
+        self._needs_dtype = False
+        self._has_shape_conflict = False
+        self.excluded: list[str] = []
+
+    def plan_tensors(self) -> list[MergedTensor]:
+        names = {name for table in self._inputs for name in table.tensors}
+        if self._base is not None:
+            names |= self._base.tensors.keys()
+        _require_patterns_match(self._options, names)
+        planned = [tensor for name in sorted(names) for tensor in self._plan_tensor(name)]
+        self._raise_conflicts()
+        if not planned:
+            raise CheckpointError(
+                "there are no tensors to merge. The inputs are empty, or --exclude matches everything."
+            )
+        return planned
+
+    def _plan_tensor(self, name: str) -> Iterator[MergedTensor]:
+        """Yield the plan for one tensor, or nothing if it is excluded or has a conflict."""
+        options = self._options
+        if options.is_excluded(name):
+            self.excluded.append(name)
+            return
+        sources = [(i, table.tensors[name]) for i, table in enumerate(self._inputs) if name in table.tensors]
+        base_tensor = self._base.tensors.get(name) if self._base is not None else None
+        allowed = options.get_allowed_sources(name)
+        if allowed is not None:
+            sources = [(index, tensor) for index, tensor in sources if index in allowed]
+        if base_tensor is not None and (allowed == ONLY_BASE or (not sources and allowed is None)):
+            yield self._plan_copy(name, BASE_INDEX, base_tensor)
+        elif not sources:
+            self._conflicts.append(f"{name[:200]!r} is missing from the input that was selected for it")
+        elif len(sources) == 1 and allowed is not None:
+            yield self._plan_copy(name, *sources[0])
+        elif self._check_compatible(name, sources, base_tensor):
+            planned = self._plan_combination(name, sources, base_tensor)
+            yield _make_average(planned) if planned.dtype.kind == "float" and STATISTICS.fullmatch(name) else planned
+
+    def _plan_copy(self, name: str, index: int, tensor: Tensor) -> MergedTensor:
+        result = TensorInfo(name=name, dtype=self._get_output_dtype(tensor.dtype), shape=tensor.shape)
+        return MergedTensor(result=result, dtype=tensor.dtype, sources=((index, tensor),), copied=True)
+
+    def _plan_combination(
+        self, name: str, sources: Sequence[tuple[int, Tensor]], base_tensor: Tensor | None
+    ) -> MergedTensor:
+        weights, divisor = self._options.integer_weights
+        first = sources[0][1]
+        is_float = first.dtype.kind == "float"
+        bases = (base_tensor,) if base_tensor is not None and is_float else ()
+        promoted_dtype = _promote_dtypes(
+            [*(tensor.dtype for _, tensor in sources), *(tensor.dtype for tensor in bases)]
+        )
+        merge_dtype = promoted_dtype if is_float else first.dtype
+        return MergedTensor(
+            result=TensorInfo(name=name, dtype=self._get_output_dtype(merge_dtype), shape=first.shape),
+            dtype=merge_dtype,
+            sources=tuple(sources),
+            weights=[weights[index] for index, _ in sources],
+            divisor=divisor,
+            method=METHODS[self._options.method],
+            base=base_tensor if is_float else None,
+            mask=self._find_mask(name, first) if is_float and self._mask is not None else None,
+            integers=self._choose_integer_policy(name, sources),
+        )
+
+    def _get_output_dtype(self, input_dtype: DType) -> DType:
+        option = self._options.dtype
+        return ALL_DTYPES[DTYPES[option]] if input_dtype.kind == "float" and option != "keep" else input_dtype
+
+    def _choose_integer_policy(self, name: str, sources: Sequence[tuple[int, Tensor]]) -> str | int:
+        """Return the value of `MergedTensor.integers` for one tensor.
+
+        With `integers="counters"`, a tensor with a single element is assumed to be a counter, so the policy is "max".
+        For a larger tensor, the policy is "refuse".
+        """
+        options = self._options
+        if any(find_integer_scale(name, self._inputs[index].tensors) for index, _ in sources):
+            return "quantized"
+        if options.integers == "counters":  # snnTorch stores a neuron's reset rule as a scalar, which is no counter.
+            return "max" if sources[0][1].num_elements == 1 and not name.endswith("reset_mechanism_val") else "refuse"
+        if options.integers == "first":
+            return min((index for index, _ in sources), key=options.ranks.__getitem__)
+        return options.integers
+
+    def _check_compatible(self, name: str, sources: Sequence[tuple[int, Tensor]], base_tensor: Tensor | None) -> bool:
+        """Return whether the tensors' shapes and dtypes can be merged, and record a conflict if they cannot."""
+        operands = [(self._inputs[i].checkpoint, tensor) for i, tensor in sources]
+        if self._base is not None and base_tensor is not None:
+            operands.append((self._base.checkpoint, base_tensor))
+        if len({tensor.describe() for _, tensor in operands}) == 1:
+            return True
+        same_shape = len({tensor.shape for _, tensor in operands}) == 1
+        dtypes = {tensor.dtype for _, tensor in operands}
+        if len(dtypes) > 1 and all(dtype.kind == "float" for dtype in dtypes):
+            if same_shape and self._options.dtype != "keep":
+                return True
+            self._needs_dtype |= self._options.dtype == "keep"
+        self._has_shape_conflict |= not same_shape
+        self._conflicts.append(f"{name[:200]!r} is " + ", ".join(f"{t.describe()} in {c.path}" for c, t in operands))
+        return False
+
+    def _find_mask(self, name: str, tensor: Tensor) -> Tensor | None:
+        assert self._mask is not None
+        masks = self._mask.tensors
+        result = next((masks[n] for template in MASK_NAMES if (n := template.format(name)) in masks), None)
+        if result is not None and result.shape != tensor.shape:
+            raise CheckpointError(
+                f"the mask for {name[:200]!r} in {self._mask.checkpoint.path} is {result.describe()}, but the tensor "
+                f"is {tensor.describe()}. Their shapes must match."
+            )
+        return result
+
+    def _raise_conflicts(self) -> None:
+        if not self._conflicts:
+            return
+        more = f" And {len(self._conflicts) - MAX_LISTED} more." if len(self._conflicts) > MAX_LISTED else ""
+        advice = "Merge checkpoints of the same model"
+        if self._has_shape_conflict:
+            advice += " (for models with different vocabularies, use mergekit)"
+        elif self._needs_dtype:
+            advice = "Set the output dtype (--dtype f32)"
+        raise CheckpointError(
+            f"incompatible tensors: {'; '.join(self._conflicts[:MAX_LISTED])}.{more} {advice}, exclude these tensors "
+            "(--exclude PATTERN), or take them from one input (--take PATTERN=INPUT)."
+        )
+
+
+def _promote_dtypes(dtypes: Sequence[DType]) -> DType:
+    """Return a floating-point dtype that represents every value of the given dtypes exactly."""
+    if len(set(dtypes)) == 1:
+        return dtypes[0]
+    return ALL_DTYPES["F64" if any(dtype.name == "F64" for dtype in dtypes) else "F32"]
+
+
+def _require_patterns_match(options: ResolvedOptions, names: set[str]) -> None:
+    """Reject a pattern that matches no tensor name, because it is probably a typo."""
+    patterns = [*options.exclude, *(rule[0] for rule in options.take)]
+    for pattern in dict.fromkeys(patterns):
+        match = compile_patterns([pattern]).match
+        if not any(map(match, names)):
+            first = ", ".join(sorted(names)[:MAX_LISTED])
+            raise CheckpointError(f"no tensor name matches {pattern[:200]!r}. The first names are {first}.")
