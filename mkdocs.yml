@@ -79,7 +79,6 @@ nav:
       - how-to/bucket.md
       - how-to/volunteer.md
       - how-to/merge-checkpoints.md
-      - how-to/merge-lora.md
       - how-to/run-a-model.md
       - how-to/hugging-face.md
       - how-to/python.md

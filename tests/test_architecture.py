@@ -73,7 +73,7 @@ LAYERS: Mapping[str, Layer] = {
     "checkpoint": _layer(
         "merging needs torch only to read a .pt file",
         "kernels files",
-        "numpy blake3 xxhash msgspec tomli_w",
+        "numpy blake3 xxhash msgspec",
         "torch",
     ),
     "node": _layer(

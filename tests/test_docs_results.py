@@ -271,7 +271,3 @@ def test_merge_invariance_claims_match_the_results() -> None:
         assert any(LINES[name]["value"] != 0 for name in names if name in LINES), tool
     ours, theirs = select(f"{prefix}.{{spikemesh,mergekit_linear}}.dilution")
     assert ours["value"] == 0 and round(theirs["value"], 1) == 0.5
-
-
-def test_hub_models_were_compared_in_full() -> None:
-    assert all(line["value"] > 1e7 for line in select("hub_models:{bert,search,gpt2}.compared"))

@@ -21,7 +21,6 @@ from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from spikemesh.cli import SUBCOMMANDS
 from spikemesh.kernels import native
 from spikemesh.models import ModelConfig, SpikingLM
-from tests.checkpoint.adapter_folders import write_adapter, write_base
 from tests.checkpoint.files import f32, write_safetensors
 from tests.hang import HANG_S
 from tests.test_architecture import LAYERS
@@ -134,18 +133,13 @@ for sys.argv[1:] in commands:
 
 
 def test_merging_inference_and_help_need_no_other_packages(inputs: list[Path], tmp_path: Path) -> None:
-    write_base(tmp_path / "base.safetensors")
-    for number in range(2):
-        write_adapter(tmp_path / f"lora{number}", seed=number)
-    out, adapted, loras = tmp_path / "out.safetensors", tmp_path / "adapted.safetensors", sorted(tmp_path.glob("lora?"))
+    out = tmp_path / "out.safetensors"
     model = SpikingLM(ModelConfig(d_model=32, d_ff=8)).save_pretrained(tmp_path / "model")
     commands = [
         *([name, "--help"] for name in SUBCOMMANDS),
         ["merge", *inputs, "-o", out],
         ["verify", out, *inputs],
         ["inspect", out],
-        ["merge", *loras, "--base", tmp_path / "base.safetensors", "-o", adapted, "--keep-residual"],
-        ["unmerge", adapted, loras[0], "-o", tmp_path / "back.safetensors"],
         ["init", "--show", "nano"],
         ["inspect", "--preset", "nano"],
         ["generate", model, "--length", "2", "--quantize", "int8"],

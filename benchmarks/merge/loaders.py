@@ -1,10 +1,9 @@
-"""Check that transformers, diffusers and PEFT load the folders that `spikemesh merge` writes.
+"""Check that transformers and diffusers load the folders that `spikemesh merge` writes.
 
 The libraries are installed under build/loaders on first use. `scripts/check_loaders.py` creates pairs of tiny models
 offline, the command line merges them, and the script compares every loaded element with the expected value.
 
-The cases cover single files, shards, dtype conversion, tied weights, remote code, variants, different vocabularies, a
-single adapter, and two stacked adapters.
+The cases cover single files, shards, dtype conversion, tied weights, remote code and variants.
 """
 
 from __future__ import annotations
@@ -16,10 +15,12 @@ import sys
 import tempfile
 from pathlib import Path
 
+from benchmarks import ROOT
 from benchmarks.common.environments import ensure_environment
 from benchmarks.common.report import Report
-from benchmarks.merge.support.hf_environment import ENVIRONMENT_FOLDER, PACKAGES
 
+ENVIRONMENT_FOLDER = ROOT / "build" / "loaders"
+PACKAGES = ("transformers==5.24.0", "diffusers==0.42.1", "accelerate==1.15.0")
 SCRIPT = Path(__file__).parent / "scripts" / "check_loaders.py"
 OFFLINE = {"HF_HUB_OFFLINE": "1", "TRANSFORMERS_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "PYTHONPATH": ""}
 SHARDED = ("--shard-size", "2KB")
@@ -30,20 +31,11 @@ MERGES: dict[str, dict[str, tuple[str, ...]]] = {
     "remote": {"ab": (), "ab-bf16": ("--dtype", "bf16")},
     "unet": {"ab": (), "ab-shards": SHARDED},
     "variant": {"ab": (), "ab-shards": SHARDED},
-    "words": {"ab-base": ("--base", "base", "--vocab", "base")},
-    "added": {
-        "ab-base": ("--base", "base", "--vocab", "base"),
-        "ab-union": ("--base", "base", "--vocab", "union"),
-        "ab-union-f32": ("--base", "base", "--vocab", "union", "--dtype", "f32"),
-    },
-    "adapter": {"a": (), "ab": ()},
 }
 """The merge options for each case and output name. The letters before the first dash of a name select the inputs.
 
-In `bin`, the file contains both the tied head and the embedding. The tokenizers in `words` have different words in a
-different order, and those in `added` have different added tokens.
+In `bin`, the file contains both the tied head and the embedding.
 """
-FLOAT32_ROUNDING = 1e-6
 NOTES = {
     "wrong_elements": "elements that are not the active mean",
     "missing_tensors": "tensors that the loaded model lacks",
@@ -79,7 +71,7 @@ def main() -> int:
         run_script(python, "make", folder)
         merge_all(folder)
         checks = [json.loads(line) for line in run_script(python, "check", folder).splitlines()]
-    report.record("loaders", ", ".join(PACKAGES[:3]), "versions", note="torch 2.13.0")
+    report.record("loaders", ", ".join(PACKAGES[:2]), "versions", note="torch 2.13.0")
     report.at_least(
         "folders", len(checks), "folders loaded", target=sum(map(len, MERGES.values())), note="all merged folders"
     )
@@ -87,13 +79,4 @@ def main() -> int:
         for key, note in NOTES.items():
             if key in line:
                 report.at_most(f"{line['case']}.{line['out']}.{key}", line[key], "wrong", target=0, note=note)
-        if "logits" in line:
-            name, note = f"{line['case']}.{line['out']}.logits", "compared with both adapters active in PEFT"
-            report.at_most(
-                name,
-                line["logits"],
-                "largest difference, relative to the largest logit",
-                target=FLOAT32_ROUNDING,
-                note=note,
-            )
     return report.finish()

@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks import ROOT
 from benchmarks.common.environments import ensure_environment
-from benchmarks.merge.support.hf_environment import ENVIRONMENT_FOLDER, PACKAGES
+from benchmarks.merge.loaders import ENVIRONMENT_FOLDER, PACKAGES
 from tests.machine import skip_unsupported
 
 COMMAND = [sys.executable, "-m", "benchmarks", "loaders"]

@@ -88,7 +88,7 @@ def test_totals_over_tiles_and_threads(folder: Path) -> None:
 
 def test_non_tensor_entries_are_reported(folder: Path) -> None:
     report = inspect(write_torch(folder / "a.pt", {"epoch": 3, **to_torch_tensors({"w": f32(1)})}))
-    assert report.ignored == ("epoch",)
+    assert report.ignored == {"epoch": "not a tensor"}
     assert report.path == folder / "a.pt"
 
 

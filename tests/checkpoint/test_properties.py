@@ -23,8 +23,8 @@ from spikemesh.kernels import ALL_DTYPES, DType, Method, combine
 from tests.checkpoint import reference
 from tests.checkpoint.conftest import temp_folder
 from tests.checkpoint.files import to_torch_tensors, write_shards, write_torch
-from tests.checkpoint.plan.test_values import check_values
 from tests.checkpoint.strategies import Case, Workspace, cases, compute_source_weights, trees
+from tests.checkpoint.test_values import check_values
 
 ALLOWED_ERRORS = ("the result overflows",)
 """The errors that a generated case may raise. It must then raise the same one in every order."""

@@ -79,7 +79,7 @@ def test_state_dict_nested_in_training_checkpoint_is_matched(folder: Path) -> No
     report, result = merge_and_verify(folder, [plain, nested])
     assert values(result["fc.weight"]) == [2, 2]
     assert set(report.partial_tensors) == {"optimizer.m", "optimizer.v"}
-    assert report.ignored == {str(nested): ("epoch",)}
+    assert report.ignored == {str(nested): {"epoch": "not a tensor"}}
 
 
 def test_compiled_submodule_is_matched(folder: Path) -> None:
@@ -245,7 +245,7 @@ def test_integer_conflicts_are_detected_before_floats_are_read(folder: Path) -> 
         merge([a, b], out=folder / "out.safetensors", num_threads=1)
 
 
-# ---- --exclude, --take and --tensor-weight ---------------------------------------------------------------------------
+# ---- --exclude and --take --------------------------------------------------------------------------------------------
 
 
 def test_exclude_drops_mismatched_neuron_state(folder: Path) -> None:
@@ -293,19 +293,7 @@ def test_take_from_merged_input_copies_its_merged_values(folder: Path) -> None:
     assert verify(report.out, [a, b, c]).differences == ()
 
 
-def test_tensor_weight_overrides_input_weight(folder: Path) -> None:
-    a, b = write(folder, a={"x": f32(0.5), "y": f32(0.5)}, b={"x": f32(4.5), "y": f32(4.5)})
-    report = merge([a, b], out=folder / "1.safetensors", weights=[0.5, 0.5], tensor_weights=["a.safetensors:x=1.5"])
-    result = read_safetensors(report.out)
-    assert values(result["x"]) == [1.5] and values(result["y"]) == [2.5]
-    assert verify(report.out, [b, a]).differences == ()
-    report = merge([a, b], out=folder / "2.safetensors", tensor_weights=["b:y=0"])
-    assert values(read_safetensors(report.out)["y"]) == [0.5]
-
-
-@pytest.mark.parametrize(
-    "options", [{"exclude": ["w"]}, {"take": ["w=a"]}, {"take": ["w=base"]}, {"tensor_weights": ["b:*=0"]}], ids=str
-)
+@pytest.mark.parametrize("options", [{"exclude": ["w"]}, {"take": ["w=a"]}, {"take": ["w=base"]}], ids=str)
 def test_input_that_would_contribute_nothing_is_rejected(folder: Path, options: dict[str, list[str]]) -> None:
     a, b, base = write(folder, a={"w": f32(1), "v": f32(1)}, b={"w": f32(3)}, base={"w": f32(0), "v": f32(0)})
     with pytest.raises(CheckpointError, match=r"b\.safetensors would not contribute to the output"):
@@ -323,14 +311,6 @@ def test_exclude_is_inherited_by_later_merges(folder: Path) -> None:
     with pytest.raises(CheckpointError, match="one uses exclude"):
         merge([ab, other], out=folder / "out.safetensors")
     merge([ab, other], out=folder / "out.safetensors", exclude=["s"])
-
-
-def test_passthrough_takes_each_tensor_from_one_input(folder: Path) -> None:
-    a, b = write(folder, a={"w": f32(1), "v": f32(NAN)}, b={"w": f32(2), "u": f32(3)})
-    with pytest.raises(CheckpointError, match="'w' is in 2 inputs"):
-        merge([a, b], out=folder / "out.safetensors", method="passthrough")
-    _, result = merge_and_verify(folder, [a, b], method="passthrough", take=["w=b"])
-    assert (values(result["w"]), values(result["u"])) == ([2], [3]) and result["v"] == f32(NAN)
 
 
 def test_dare_is_rejected_with_a_reason() -> None:
@@ -453,26 +433,6 @@ def test_verify_and_replay_do_not_depend_on_the_tying_of_the_base(folder: Path) 
     assert replay(report.recipe, out=folder / "replayed.safetensors").checksum == report.checksum
 
 
-# ---- slerp -----------------------------------------------------------------------------------------------------------
-
-
-def test_slerp(folder: Path) -> None:
-    rng = np.random.default_rng(3)
-    x, y = (rng.normal(size=1000).astype("<f4") for _ in range(2))
-    a, b = write(folder, **{n: {"w": Raw("F32", (1000,), v.tobytes())} for n, v in (("a", x), ("b", y))})
-    report = merge([a, b], out=folder / "1.safetensors", method="slerp", weights=[0.7, 0.3])
-    p, q = x.astype(float), y.astype(float)
-    angle = np.arccos(p @ q / np.linalg.norm(p) / np.linalg.norm(q))
-    expected = (np.sin(0.7 * angle) * p + np.sin(0.3 * angle) * q) / np.sin(angle)
-    assert np.allclose(np.frombuffer(read_safetensors(report.out)["w"].data, "<f4"), expected, atol=1e-6)
-    swapped = merge([b, a], out=folder / "2.safetensors", method="slerp", weights=[0.3, 0.7], num_threads=1)
-    assert swapped.out.read_bytes() == report.out.read_bytes()
-    assert verify(report.out, [a, b]).differences == ()
-    (c,) = write(folder, c={"w": Raw("F32", (1000,), bytes(4000))})
-    with pytest.raises(ValueError, match="slerp interpolates between two checkpoints"):
-        merge([a, b, c], out=folder / "3.safetensors", method="slerp")
-
-
 # ---- in memory -------------------------------------------------------------------------------------------------------
 
 
@@ -551,7 +511,7 @@ def test_single_value_instead_of_list_is_rejected() -> None:
     for one in ("a.safetensors", state):
         with pytest.raises(ValueError, match="expected a list of inputs, got one"):
             merge(one, out=None)  # type: ignore[arg-type]
-    for name in ("exclude", "take", "tensor_weights"):
+    for name in ("exclude", "take"):
         with pytest.raises(ValueError, match=f"expected a list of strings for {name}"):
             merge([state], out=None, **{name: "*.mem"})  # type: ignore[arg-type]
 
@@ -574,7 +534,7 @@ def test_meta_tensor_is_rejected() -> None:
 )
 def test_lora_factors_without_config_are_not_averaged(folder: Path, a: str, b: str) -> None:
     paths = write(folder, one={a: f32(1, 2), b: f32(3), "w": f32(1)}, two={a: f32(4, 4), b: f32(1), "w": f32(3)})
-    with pytest.raises(CheckpointError, match=r"are LoRA factors.*--take.*--exclude"):
+    with pytest.raises(CheckpointError, match=r"are LoRA factors.*PEFT.*--take.*--exclude"):
         merge(paths, out=folder / "out.safetensors")
     assert not (folder / "out.safetensors").exists()
     _, result = merge_and_verify(folder, paths, take=[f"{a}=1"])  # With one factor fixed, averaging the other is exact.

@@ -113,6 +113,7 @@ CORRUPT = {
     "empty base hash": make_variant(base=""),
     "invalid mask hash": make_variant(mask=A[:-1] + "g"),
     "unknown method": make_variant(method="median"),
+    "unknown option": make_variant(smoothing=1),
     "unknown dtype": make_variant(dtype="f8"),
     **{
         f"weight {weight}": make_variant(sources=[{"content_hash": A, "weight": weight}])

@@ -1,8 +1,7 @@
-"""Tests for how weights and per-tensor rules are resolved, especially when merged files are merged again."""
+"""Tests for how weights and take rules are resolved, especially when merged files are merged again."""
 
 from __future__ import annotations
 
-from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
@@ -16,12 +15,8 @@ from tests.checkpoint.conftest import temp_folder
 from tests.checkpoint.files import Raw, f32, read_safetensors, values, write_safetensors
 
 NAMES = ("q.weight", "q.bias", "k[0].weight", "k[0].bias")
-PATTERNS = ("q.*", "*.bias", "q.bias", "k*", "*")
 WEIGHTS = st.sampled_from([1, 3, 0.7, 0.25, 0.703923594419])
-OVERRIDES = st.lists(st.tuples(st.integers(0, 1), st.sampled_from(PATTERNS), WEIGHTS), max_size=3)
-STEP = st.tuples(
-    st.lists(st.integers(0, 9), min_size=2, max_size=2), st.lists(WEIGHTS, min_size=2, max_size=2), OVERRIDES
-)
+STEP = st.tuples(st.lists(st.integers(0, 9), min_size=2, max_size=2), st.lists(WEIGHTS, min_size=2, max_size=2))
 
 
 def write_three_inputs(folder: Path) -> list[Path]:
@@ -44,34 +39,18 @@ def read_values(path: Path) -> dict[str, float]:
 def test_weighting_a_merged_input_equals_weighting_its_values(method: str, steps: list[Any]) -> None:
     with temp_folder() as folder:
         files = write_three_inputs(folder)
-        for chosen, weights, overrides in steps:
+        for chosen, weights in steps:
             inputs = [files[-1 - chosen[0] % 2], files[chosen[1] % len(files)]]
-            tensor_weights = [f"{i + 1}:{pattern}={weight}" for i, pattern, weight in overrides]
-            files.append(merge_and_verify(*inputs, method=method, weights=weights, tensor_weights=tensor_weights))
+            files.append(merge_and_verify(*inputs, method=method, weights=weights))
             for name, actual in read_values(files[-1]).items():
-                effective = dict(enumerate(weights)) | {
-                    i: w for i, pattern, w in overrides if fnmatchcase(name, pattern)
-                }
-                total = sum(weight * read_values(inputs[i])[name] for i, weight in effective.items())
-                assert actual == pytest.approx(total / (1 if method == "sum" else sum(effective.values())), rel=1e-4)
+                total = sum(weight * read_values(path)[name] for path, weight in zip(inputs, weights, strict=True))
+                assert actual == pytest.approx(total / (1 if method == "sum" else sum(weights)), rel=1e-4)
 
 
-def test_tensor_weights_are_independent_of_order_and_grouping(folder: Path) -> None:
-    a, b, c = write_three_inputs(folder)
-    first, second = "a:q.*=3", "c:*.bias=0.5"
-    ab, flat = merge_and_verify(a, b, tensor_weights=[first]), merge_and_verify(a, b, c, tensor_weights=[first, second])
-    for inputs in ((ab, c), (c, ab), (c, b, ab), (flat, c)):
-        assert merge_and_verify(*inputs, tensor_weights=[second]).read_bytes() == flat.read_bytes()
-    with pytest.raises(CheckpointError, match="weights 3 and 2"):
-        merge_and_verify(ab, merge_and_verify(a, c, tensor_weights=["a:q.*=2"]))
-
-
-def test_tensor_weight_preserves_signs_within_a_sum(folder: Path) -> None:
+def test_weight_preserves_signs_within_a_sum(folder: Path) -> None:
     a, b, c = write_three_inputs(folder)
     inner = merge_and_verify(a, b, method="sum", weights=[2, -1])
-    assert read_values(merge_and_verify(inner, c, tensor_weights=["1:q.bias=2"])) == dict.fromkeys(NAMES, 7) | {
-        "q.bias": 6
-    }
+    assert read_values(merge_and_verify(inner, c, weights=[2, 1])) == dict.fromkeys(NAMES, 6)
 
 
 def test_task_arithmetic_is_sum_with_a_base(folder: Path) -> None:
@@ -93,27 +72,20 @@ def test_negative_weight_removes_source_from_sum(folder: Path) -> None:
     with pytest.raises(CheckpointError, match="add up to 0"):
         merge_and_verify(both, both, weights=[1, -1])
     with pytest.raises(CheckpointError, match="add up to 0"):
-        merge_and_verify(both, a, weights=[1, -1], tensor_weights=["a:q.*=1"])
+        merge_and_verify(both, a, weights=[1, -1], take=["q.*=a"])
 
 
 def test_recorded_rules_combine_with_new_ones(folder: Path) -> None:
     a, b, c = write_three_inputs(folder)
     ab = merge_and_verify(a, b, exclude=["q.bias"], take=["q.weight=a"])
-    assert read_values(merge_and_verify(ab, c, exclude=["k*.bias"], tensor_weights=["c:k*=2"])) == {
-        "q.weight": 1,
-        "k[0].weight": 5,
-    }
+    assert read_values(merge_and_verify(ab, c, exclude=["k*.bias"])) == {"q.weight": 1, "k[0].weight": 4}
     assert read_values(merge_and_verify(ab, c, take=["k*=c"])) == {"q.weight": 1, "k[0].weight": 8, "k[0].bias": 8}
 
 
 def test_new_rules_override_recorded_ones(folder: Path) -> None:
     a, b, c = write_three_inputs(folder)
-    assert (
-        read_values(merge_and_verify(merge_and_verify(a, b, take=["q.*=a"]), c, tensor_weights=["c:q.*=2"]))["q.bias"]
-        == 5
-    )
-    differing = [merge_and_verify(a, b, tensor_weights=[f"a:q.*={weight}"]) for weight in (2, 5)]
-    assert read_values(merge_and_verify(*differing, a, tensor_weights=["a:q.*=3"]))["q.bias"] == 1.5
+    taking = merge_and_verify(a, b, take=["q.*=a"])
+    assert read_values(merge_and_verify(taking, c, take=["q.*=c"]))["q.bias"] == 8
     excluding = merge_and_verify(a, b, exclude=NAMES[:2]), merge_and_verify(b, c, exclude=NAMES[1::-1])
     assert read_values(merge_and_verify(*excluding, exclude=["k*.bias"])) == {"k[0].weight": 4}
 
@@ -125,11 +97,6 @@ def test_take_from_merged_input_is_exact_or_rejected(folder: Path) -> None:
     for other, pattern in ((c, "q.*"), (a, "q.weight")):
         with pytest.raises(CheckpointError, match="--no-expand"):
             merge_and_verify(ab, other, weights=[1, 1], take=[f"{pattern}=1"])
-
-
-def test_weights_in_different_tensors_are_not_rounded_together(folder: Path) -> None:
-    report = merge(write_three_inputs(folder), out=None, tensor_weights=["a:q.*=0.00001", "a:k*=10000"])
-    assert not report.weights_rounded
 
 
 def test_take_accepts_relative_path(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -118,12 +118,8 @@ def test_column_is_recommended_only_where_it_works(run: Run, tmp_path: Path) -> 
     table.write_text("".join(f'{{"body": "row {number} of the table"}}\n' for number in range(99)))
     evaluate = ("eval", model, "--data", table)
     assert "--column" in run(*evaluate)[2] and run(*evaluate, "--column", "body")[0] == 0
-    for command in (
-        ("merge", model, model, "-o", tmp_path / "out.safetensors", "--calibrate", table),
-        ("demo", "--folder", tmp_path / "demo", "--data", table),
-    ):
-        code, _, err = run(*command)
-        assert code == 8 and "'body'" in err and "only the column 'text'" in err and "--column" not in err
+    code, _, err = run("demo", "--folder", tmp_path / "demo", "--data", table)
+    assert code == 8 and "'body'" in err and "only the column 'text'" in err and "--column" not in err
 
 
 def test_python_accepts_a_data_shard_as_the_messages_write_it(node: RunFolder) -> None:

@@ -37,7 +37,6 @@ from spikemesh.run.merged_weights import read_records
 from spikemesh.train import Corpus
 from spikemesh.train.data.discovery import Document
 from spikemesh.transport import PeerAddress
-from tests.checkpoint.adapter_folders import write_adapter, write_base
 from tests.checkpoint.files import f32, write_safetensors
 from tests.run.moderated import add_update
 from tests.support.sim.fixtures import make_delta, peer_id
@@ -60,8 +59,8 @@ TEXTS = [
     0GB a::b s3://k@b x://y file:///nowhere ftp://127.0.0.1:9/x spikemesh3abc [/red] %s {0} ü ~ $HOME""".split(),  # noqa: SIM905
 ]
 
-PATHS = """nowhere nowhere/deeper a.safetensors b.safetensors model.safetensors base.safetensors lora0 lora1 run
-text.txt text.txt/x empty.txt noise.txt noise.safetensors noise.pt recipe.toml loop folder .
+PATHS = """nowhere nowhere/deeper a.safetensors b.safetensors model.safetensors base.safetensors run
+text.txt text.txt/x empty.txt noise.txt noise.safetensors noise.pt noise.toml loop folder .
 new.safetensors new""".split()  # noqa: SIM905
 
 UPDATE_PLACEHOLDER = "UPDATE"
@@ -83,7 +82,7 @@ VALID_VALUES = {
     "updates": UPDATE_PLACEHOLDER,
     "preset": "tiny demo",
     "relay": "http://relay:1",
-    "method": "mean sum task-arithmetic slerp passthrough trimmed-mean sign-elect",
+    "method": "mean sum task-arithmetic trimmed-mean sign-elect",
     "run": "run nowhere",
     "scenario": "chaos only-peer-leaves",
     "data_shard": "0/4 3/4",
@@ -92,9 +91,7 @@ VALID_VALUES = {
     "exclude": "w *",
     "duration": "2h 90m",
     "take": "w=a.safetensors *=base",
-    "vocab": "base union",
     "weight": "1 0.7 2/3 -1",
-    "tensor_weight": "a.safetensors:w=0.5",
 }
 """Valid values by parameter name, which let a command get past one option and reach the others."""
 
@@ -184,15 +181,13 @@ def fixture_files(tmp_path_factory: pytest.TempPathFactory) -> Path:
     config = ClassicConfig(d_model=32, d_ff=64, num_layers=1, density=0.25)
     model = initialize(config, np.zeros((2, 16), np.int64), seed=0)
     (folder / "model.safetensors").write_bytes(write_tensors(to_dense_tensors(model), build_model_metadata(config)))
-    write_base(folder / "base.safetensors")
-    for number in range(2):
-        write_adapter(folder / f"lora{number}", seed=number)
+    write_safetensors(folder / "base.safetensors", {"w": f32(0, 2, 1)})
     run = create_fake_run(folder / "run")
     run.write_config(NodeConfig(bind="127.0.0.1:0"))
     add_update(run, 1, make_delta(1))
     (folder / "text.txt").write_text("some words to train on\n" * 500)
     (folder / "empty.txt").touch()
-    for name in ("noise.txt", "noise.safetensors", "noise.pt", "recipe.toml", "x\udcff.txt"):
+    for name in ("noise.txt", "noise.safetensors", "noise.pt", "noise.toml", "x\udcff.txt"):
         (folder / name).write_bytes(np.random.default_rng(0).bytes(3000))
     (folder / "folder").mkdir()
     return folder

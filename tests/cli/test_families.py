@@ -52,13 +52,6 @@ def test_all_subcommands_support_family(
     run_ok("merge", exported, models[1], "-o", merged)
     run_ok("verify", merged)
     assert str(exported) in run_ok("inspect", merged)
-    calibrated = tmp_path / "calibrated.safetensors"
-    run_ok("merge", exported, models[1], "-o", calibrated, "--calibrate", text)
-    never = tmp_path / "never.safetensors"
-    for options in ("--dtype bf16", "--method sum --weight 2 --weight -1"):
-        assert run("merge", exported, models[1], "-o", never, "--calibrate", text, *options.split())[0] == 2
-    assert "was calibrated" in run("merge", "--replay", calibrated, "-o", never)[2] and not [*tmp_path.glob("never*")]
-    texts = {run_ok("generate", model, "--length", "40", "--temperature", "0") for model in (merged, calibrated)}
-    assert all(len(written) > 20 for written in texts)
+    assert len(run_ok("generate", merged, "--length", "40", "--temperature", "0")) > 20
 
     run_ok("init", tmp_path / "next", "--from", folders[0])

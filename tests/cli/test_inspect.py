@@ -104,8 +104,8 @@ def test_shows_the_sources_of_a_merge(run: Run, files: Path) -> None:
 
 def test_non_tensor_values_are_counted(run: Run, files: Path) -> None:
     write_torch(files / "a.pt", {**to_torch_tensors({"w": f32(1)}), "epoch": 1, "lr": 0.1})
-    assert "Ignored 2 values other than model tensors." in run("inspect", "a.pt")[1]
-    assert json.loads(run("inspect", "a.pt", "--json")[1])["ignored"] == ["epoch", "lr"]
+    assert "Ignored in a.pt: epoch, lr (not a tensor)." in run("inspect", "a.pt")[1]
+    assert json.loads(run("inspect", "a.pt", "--json")[1])["ignored"] == dict.fromkeys(["epoch", "lr"], "not a tensor")
 
 
 def test_errors_and_exit_codes(run: Run, files: Path) -> None:

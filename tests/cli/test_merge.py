@@ -16,10 +16,8 @@ import typer
 
 import spikemesh
 from spikemesh.checkpoint import merge as merge_files
-from spikemesh.checkpoint import unmerge
 from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from spikemesh.cli.commands.merge import parse_size
-from tests.checkpoint.adapter_folders import write_adapter
 from tests.checkpoint.files import (
     Raw,
     f32,
@@ -74,7 +72,7 @@ def test_json_output(run: Run, files: Path) -> None:
     assert result["partial_tensors"] == {"ids": ["a.safetensors"], "v": ["b.safetensors"]}
     assert result["underflows"] == {"v": 1}
     assert (result["num_tensors"], result["bytes_read"], result["bytes_written"]) == (3, 36, 16)
-    assert result["density"] == 0.75 and result["base"] is None and result["calibration"] is None
+    assert result["density"] == 0.75 and result["base"] is None
     assert len(list((files / "out").glob("*.safetensors"))) == 3
 
 
@@ -84,13 +82,13 @@ def test_reports_ignored_values_underflow_and_differing_files(run: Run, files: P
         write_torch(files / name / "pytorch_model.bin", {**to_torch_tensors({name: f32(1e-9)}), "epoch": 1, "lr": 0.1})
         (files / name / "config.json").write_text(text)
     _, stdout, _ = run("merge", "x", "y", "-o", "out", "--dtype", "f16", "--disjoint")
-    assert "Ignored entries of x that are not model tensors: epoch, lr." in stdout
+    assert "Ignored in x: epoch, lr (not a tensor)." in stdout
     assert "2 values were too small for f16 and became zero, in x, y." in stdout
     assert "Another input has different versions of: config.json." in stdout
 
 
 def test_scaling_a_single_input_requires_sum(run: Run, files: Path) -> None:
-    """With an adapter the same command scales the delta, so silently ignoring the weight would mislead."""
+    """The user expects the weight to scale the difference from the base, so ignoring it would mislead."""
     write_safetensors(files / "base.safetensors", {"w": f32(1, 1)})
     write_safetensors(files / "tuned.safetensors", {"w": f32(3, 1)})
     inputs = ("tuned.safetensors", "--base", "base.safetensors")
@@ -135,46 +133,28 @@ def test_reports_auxiliary_files(run: Run, files: Path) -> None:
     assert json.loads(stdout)["aux_files"]["files"] == ["config.json"]
 
 
-def test_warns_about_token_conflicts(run: Run, files: Path) -> None:
+def test_different_vocabularies_are_refused(run: Run, files: Path) -> None:
     for name, tokens in (("p", "ab"), ("q", "ba")):
         (files / name).mkdir()
         rows = f32(*map(ord, tokens), shape=(2, 1))
         write_safetensors(files / name / "model.safetensors", {"embed_tokens.weight": rows})
         (files / name / "config.json").write_text("{}")
         (files / name / "vocab.txt").write_text("\n".join(tokens))
-    expected = "The tokenizers disagree on 2 rows, so different tokens get merged: row 0 is 'a' in p and 'b' in q."
     for options in (("--dry-run", "-o", "out"), ("-o", "out"), ("-o", "out.safetensors")):
-        assert expected in run("merge", "p", "q", *options)[1]
-    _, stdout, _ = run("merge", "p", "q", "-o", "out.safetensors", "--force", "--json")
-    assert json.loads(stdout)["token_conflicts"] == {"num_rows": 2, "first_row": 0, "tokens": {"p": "a", "q": "b"}}
-    assert "different tokens" not in run("merge", "p", "q", "--vocab", "base", "-o", "out", "--force")[1]
+        code, stdout, stderr = run("merge", "p", "q", *options)
+        assert (code, stdout) == (11, "")
+        assert "id 0 is 'a' in p/vocab.txt, but 'b' in q/vocab.txt. Use mergekit" in stderr
+    assert not list(files.glob("out*"))
 
 
-def test_reports_vocabulary_alignment(run: Run, files: Path) -> None:
-    for name, tokens in (("base", ["p", "q"]), ("x", ["q", "new", "p"])):
-        (files / name).mkdir()
-        rows = f32(*range(len(tokens) + 1), shape=(len(tokens) + 1, 1))
-        write_safetensors(files / name / "model.safetensors", {"embed_tokens.weight": rows})
-        (files / name / "config.json").write_text("{}")
-        vocabulary = {token: number for number, token in enumerate(tokens)}
-        (files / name / "tokenizer.json").write_text(json.dumps({"model": {"vocab": vocabulary}}))
-    arguments = ("merge", "x", "--base", "base", "--vocab", "base", "-o", "out")
-    expected = [
-        "Aligned embed_tokens.weight by token to base/tokenizer.json: 3 rows, including 1 of padding.",
-        "Dropped 1 token of x that the output vocabulary lacks: new.",
-        "Config and tokenizer files come from base: config.json, tokenizer.json.",
-        "Another input has different versions of: tokenizer.json. Choose which versions to copy with --aux-from.",
-    ]
-    code, stdout, _ = run(*arguments, "--dry-run")
-    assert code == 0 and stdout.splitlines()[-4:] == expected
-    code, stdout, _ = run(*arguments)
-    assert code == 0 and stdout.splitlines()[-4:] == expected
-    assert "rows aligned by token" in run("inspect", "out")[1]
-    _, stdout, _ = run(*arguments, "--force", "--json")
-    assert json.loads(stdout)["vocab"] == "base" and json.loads(stdout)["alignment"]["dropped"] == {"x": ["new"]}
-    assert run("verify", "out", "x", "--base", "base")[0] == 0
-    code, _, stderr = run("merge", "x", "base", "--vocab", "all", "-o", "no")
-    assert code == 2 and "expected vocab to be one of base, union" in " ".join(stderr.split())
+def test_adapter_is_refused(run: Run, files: Path) -> None:
+    (files / "adapter").mkdir()
+    (files / "adapter" / "adapter_config.json").write_text("{}")
+    shutil.copy("b.safetensors", "adapter/adapter_model.safetensors")
+    code, stdout, stderr = run("merge", "adapter", "--base", "a.safetensors", "-o", "out")
+    assert (code, stdout) == (11, "")
+    assert "adapter is an adapter" in stderr and "Use PEFT" in stderr
+    assert not list(files.glob("out*"))
 
 
 def test_small_output_fits_on_a_small_disk(run: Run, files: Path) -> None:
@@ -385,26 +365,20 @@ def test_python_api_exports_the_same_functions(files: Path) -> None:
     assert spikemesh.verify("out.safetensors", ["a.safetensors", "b.safetensors"]).differences == ()
     assert spikemesh.inspect("out.safetensors").checksum == report.checksum
     assert spikemesh.merge.__wrapped__ is merge_files
-    assert spikemesh.unmerge is unmerge and "bit-identical" in (unmerge.__doc__ or "")
 
 
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["a.safetensors", "--search-dir", "."], "--search-dir requires --recipe or --replay"),
-        (["--recipe", "r.toml", "--replay", "m.safetensors"], "cannot be used together"),
-        (["--replay", "m.safetensors", "--keep-residual"], "--keep-residual: cannot be combined with a recipe"),
+        (["a.safetensors", "--search-dir", "."], "--search-dir requires --replay"),
         (
             ["--replay", "m.safetensors", "--exclude", "v", "--dry-run"],
-            "--exclude, --dry-run: cannot be combined with a recipe",
+            "--exclude, --dry-run: cannot be combined with --replay",
         ),
-        (["adapter", "--aux-from", ".", "--exclude", "v"], "--exclude, --aux-from: not supported for adapters"),
-        (["adapter", "--tensor-weight", "1:w=2"], "--tensor-weight: not supported for adapters"),
     ],
 )
 def test_inapplicable_options_are_rejected(run: Run, files: Path, arguments: list[str], message: str) -> None:
     merge_files(["a.safetensors", "b.safetensors"], out="m.safetensors")
-    write_adapter(files / "adapter", seed=1)
     code, stdout, stderr = run("merge", *arguments, "-o", "out.safetensors")
     assert (code, stdout) == (2, "") and message in " ".join(stderr.replace("│", " ").split())
     assert not (files / "out.safetensors").exists()
@@ -420,11 +394,10 @@ def test_version(run: Run) -> None:
     assert run("--version") == (0, f"spikemesh {spikemesh.__version__}\n", "")
 
 
-def test_reports_take_and_tensor_weight(run: Run, files: Path) -> None:
-    options = ["--take", "w=b.safetensors", "--tensor-weight", "a.safetensors:ids=0.5"]
+def test_reports_take(run: Run, files: Path) -> None:
+    options = ["--take", "w=b.safetensors"]
     code, stdout, _ = run("merge", "a.safetensors", "b.safetensors", "-o", "out.safetensors", *options)
     assert code == 0 and "\nTaken unchanged from b.safetensors: w.\n" in stdout
-    assert "\na.safetensors has weight 1/2 in tensors matching ids.\n" in stdout
     from_base = ["--take", "v=base"]
     code, stdout, _ = run("merge", "a.safetensors", "b.safetensors", "-o", "o", "--base", "b.safetensors", *from_base)
     assert code == 0 and "\nTaken unchanged from the base: v.\n" in stdout

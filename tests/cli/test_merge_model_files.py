@@ -15,9 +15,7 @@ from spikemesh.errors import CheckpointError
 from spikemesh.files.safetensors_header import WEIGHT_FORMAT_KEY
 from spikemesh.models import ModelConfig, SpikingLM, read_model_file, write_model_file
 from spikemesh.run.model_file import read_model
-from tests.checkpoint.adapter_folders import write_adapter
 from tests.cli.conftest import Run
-from tests.cli.test_model_files import TEXT
 from tests.models.conftest import BLOCK_CONFIG
 from tests.models.test_file_format import make_weights
 
@@ -84,11 +82,11 @@ def test_tiles_need_not_end_at_rows() -> None:
     assert read_bits(merge("merged", *inputs)) == read_bits(merge("expected", *map(expand, inputs)))
 
 
-def test_merge_of_different_masks_is_calibrated_but_not_made_compact(run: Run) -> None:
+def test_merge_of_different_masks_is_not_made_compact(run: Run) -> None:
     inputs = save(0), save(1, CONFIG.replace(mask_seed=1))
-    assert run("merge", *inputs, "-o", "merged.safetensors", "--calibrate", TEXT)[0] == 0
+    assert run("merge", *inputs, "-o", "merged.safetensors")[0] == 0
     assert run("verify", "merged.safetensors")[0] == 0
-    assert "would destroy the input" in run("merge", *inputs, "-o", inputs[0], "--force", "--calibrate", TEXT)[2]
+    assert "would destroy the input" in run("merge", *inputs, "-o", inputs[0], "--force")[2]
     code, _, err = run("init", "run", "--from", "merged.safetensors")
     assert code == 10 and "different masks" in err and not Path("run").exists()
     code, _, err = run("export", "merged.safetensors", "-o", "out.safetensors")
@@ -106,19 +104,6 @@ def test_different_masks_are_reported() -> None:
     for other in (c, expand(c)):
         (warning,) = spikemesh.merge([a, other], out=None).warnings
         assert warning.startswith(f"{a} and {other} have different masks")
-
-
-def test_advice_for_adapters_and_a_compact_base_works(run: Run) -> None:
-    base = save(0)
-    write_adapter(
-        Path("adapter"), seed=0, shapes={"head.weight": read_model_file(base).to_dense()["head.weight"].shape}
-    )
-    code, _, err = run("merge", "adapter", "--base", base, "-o", "out.safetensors")
-    assert code == 11 and run(*err.split("`")[1].split()[1:])[0] == 0
-    with pytest.raises(CheckpointError, match=r"`spikemesh\.checkpoint\.lora\.merge_adapters\(adapters, base=model"):
-        spikemesh.merge(["adapter"], base="dense.safetensors", out="out.safetensors")
-    checkpoint.lora.merge_adapters(["adapter"], base="dense.safetensors", out="out.safetensors")
-    assert run("generate", "out.safetensors", "--length", "3")[0] == 0
 
 
 def test_no_entry_point_averages_the_values_of_different_synapses() -> None:

@@ -1,4 +1,4 @@
-"""Tests of generating from, merging and calibrating standalone model files."""
+"""Tests of generating from and merging standalone model files."""
 
 from __future__ import annotations
 
@@ -15,12 +15,11 @@ import pytest
 import torch
 
 from spikemesh import merge
-from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
-from spikemesh.errors import InvalidData
-from spikemesh.models import ClassicConfig, initialize, measure_spike_rates
+from spikemesh.codec import read_tensor_file, write_tensors
+from spikemesh.models import ClassicConfig, initialize
 from spikemesh.outer import Layout
-from spikemesh.run.model_file import calibrate_model_file, load_model_file
-from spikemesh.train import take_calibration_tokens
+from spikemesh.run.model_file import load_model_file
+from spikemesh.train import take_eval_sequences
 from tests.cli.conftest import Run
 from tests.hang import HANG_S
 from tests.support.torch_session import generate_in_torch
@@ -34,8 +33,8 @@ def parents(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     """Write two models that share their initial weights and differ by random noise."""
     torch.set_num_threads(1)
     folder = tmp_path_factory.mktemp("parents")
-    sample = take_calibration_tokens(np.frombuffer(TEXT.read_bytes(), np.uint8), num_sequences=16, seq_len=64)
-    model = initialize(CONFIG, sample.numpy(), seed=1)
+    sample = take_eval_sequences(np.frombuffer(TEXT.read_bytes(), np.uint8), num_bytes=16 * 64, seq_len=64)
+    model = initialize(CONFIG, sample[:, :-1], seed=1)
     layout, paths = Layout.from_model(model), []
     start = layout.flatten(model)
     for number in range(2):
@@ -111,24 +110,6 @@ def test_a_model_merged_in_half_precision_still_generates(
     assert all(np.allclose(read[name], whole[name], rtol=1e-2, atol=1e-3) for name in read)
 
 
-def test_calibration_rewrites_thresholds_and_nothing_else(parents: list[Path], merged: Path) -> None:
-    before = merged.read_bytes()
-    report = calibrate_model_file(merged, {parents[0]: 3.0, parents[1]: 1.0}, TEXT)
-    old, new = read_tensor_file(before), read_tensor_file(merged.read_bytes())
-    changed = {name for name in old if old[name].tobytes() != new[name].tobytes()}
-    assert changed and changed <= {name for name in old if name.endswith(".threshold")} and old.keys() == new.keys()
-    metadata = read_metadata(merged.read_bytes())
-    factors = json.loads(metadata.pop("spikemesh.calibrated"))
-    assert metadata == read_metadata(before)
-    assert factors == {refit.name: refit.factor for refit in report.populations}
-    text = np.frombuffer(TEXT.read_bytes(), np.uint8)
-    tokens = take_calibration_tokens(text[: len(text) * 95 // 100])
-    first, second, now = (measure_spike_rates(load_model_file(path), tokens) for path in (*parents, merged))
-    for refit in report.populations:
-        assert refit.target_rate == pytest.approx((3 * first[refit.name] + second[refit.name]) / 4)
-        assert refit.rate_after == pytest.approx(now[refit.name], rel=1e-5)
-
-
 def test_non_model_files_are_rejected(run: Run, parents: list[Path], tmp_path: Path) -> None:
     data = parents[0].read_bytes()
     foreign = write_tensors({"a": np.zeros(3, np.float32)})
@@ -142,15 +123,6 @@ def test_non_model_files_are_rejected(run: Run, parents: list[Path], tmp_path: P
         )
     code, _, err = run("generate", tmp_path / "nowhere.safetensors")
     assert code == 3 and "nowhere" in err
-
-
-def test_calibration_with_foreign_parent_leaves_file_unchanged(parents: list[Path], merged: Path) -> None:
-    foreign = merged.parent / "stranger.safetensors"
-    foreign.write_bytes(write_tensors({"a": np.zeros(3, np.float32)}))
-    before = merged.read_bytes()
-    with pytest.raises(InvalidData, match=r"stranger\.safetensors"):
-        calibrate_model_file(merged, {parents[0]: 1.0, foreign: 1.0}, TEXT)
-    assert merged.read_bytes() == before
 
 
 def test_generate_quantizes(run: Run, parents: list[Path]) -> None:

@@ -31,7 +31,7 @@ def test_intact_file_passes(run: Run, files: Path) -> None:
     assert run("verify", "out.safetensors", "a.safetensors", "b.safetensors", *EXTRAS) == (0, expected, "")
     assert run("verify", "out.safetensors") == (0, expected, "")
     code, stdout, _ = run("verify", "out.safetensors", "--json")
-    assert code == 0 and json.loads(stdout) == {"equal": True, "differences": [], "calibrated": []}
+    assert code == 0 and json.loads(stdout) == {"equal": True, "differences": []}
 
 
 def test_modified_file_fails_and_lists_differences(run: Run, files: Path) -> None:

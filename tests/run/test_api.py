@@ -120,8 +120,6 @@ def test_single_value_is_rejected_where_a_list_is_expected(tmp_path: Path) -> No
         spikemesh.create(tmp_path / "run", preset="tiny", buckets=str(tmp_path / "bucket"))
     with pytest.raises(ValueError, match="list of inputs"):
         spikemesh.verify("merged.safetensors", "ours.safetensors")
-    with pytest.raises(ValueError, match="list of adapters"):
-        spikemesh.unmerge("merged", Path("adapter"), out="left")  # type: ignore[arg-type]
     assert not any(tmp_path.iterdir())
 
 

@@ -64,6 +64,6 @@ def test_inspect_preset_prints_text_and_json(run: Run) -> None:  # noqa: F811
     assert code == 0 and out.startswith("tiny: 1 layer, 128 neurons\n")
     assert f"trainable parameters {num_parameters:,}" in " ".join(out.split())
     assert json.loads(run("inspect", "--preset", "tiny", "--json")[1])["num_parameters"] == num_parameters
-    for args in (["inspect"], ["inspect", "x", "--preset", "tiny"], ["inspect", "--recipe", "--preset", "tiny"]):
+    for args in (["inspect"], ["inspect", "x", "--preset", "tiny"]):
         code, _, err = run(*args)
         assert code == 2 and "expected either a checkpoint or --preset" in err

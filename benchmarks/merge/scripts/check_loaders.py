@@ -1,25 +1,23 @@
 """Create tiny Hugging Face models, and check their merges with each library's own loader.
 
-This script runs in an environment with transformers, diffusers and PEFT, but without spikemesh:
+This script runs in an environment with transformers and diffusers, but without spikemesh:
 
-    python check_loaders.py make FOLDER    writes the inputs FOLDER/CASE/a and b, and a base where one is needed
+    python check_loaders.py make FOLDER    writes the inputs FOLDER/CASE/a and b
     python check_loaders.py check FOLDER   loads each FOLDER/CASE/out-* and prints one line of JSON
 
-Every element is compared with the active mean: the float64 mean over the inputs that are nonzero there, or that differ
-from the base, rounded to the output dtype. Rows of embeddings and heads are matched by token. A stack of two adapters
-must give the same logits as PEFT with both adapters active.
+Every element is compared with the active mean: the float64 mean over the inputs that are nonzero there, rounded to the
+output dtype.
 """
 
 from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import diffusers
-import peft
 import torch
 import transformers
 from safetensors.torch import load_file, save_file
@@ -47,12 +45,11 @@ class TinyModel(PreTrainedModel):
 """
 TEMPLATE = "{% for message in messages %}{{ message['content'] }}{% endfor %}"
 WORDS = [f"w{index}" for index in range(1, 32)]
-VOCAB_TENSORS = ("model.embed_tokens.weight", "lm_head.weight")
 
 
-def make_llama(tied: bool, num_tokens: int = 32) -> transformers.PreTrainedModel:
+def make_llama(tied: bool) -> transformers.PreTrainedModel:
     config = transformers.LlamaConfig(
-        vocab_size=num_tokens,
+        vocab_size=1 + len(WORDS),
         hidden_size=16,
         intermediate_size=24,
         num_hidden_layers=2,
@@ -73,19 +70,12 @@ def make_unet() -> diffusers.ModelMixin:
     )
 
 
-def make_adapter(base: Path, rank: int, targets: Sequence[str]) -> peft.PeftModel:
-    model = transformers.AutoModelForCausalLM.from_pretrained(base)
-    config = peft.LoraConfig(r=rank, target_modules=[*targets], init_lora_weights=False, task_type="CAUSAL_LM")
-    return peft.get_peft_model(model, config)
-
-
-def make_tokenizer(words: Sequence[str], added: Sequence[str]) -> transformers.PreTrainedTokenizerFast:
+def make_tokenizer() -> transformers.PreTrainedTokenizerFast:
     from tokenizers import Tokenizer, models, pre_tokenizers
 
-    ids = {word: index for index, word in enumerate(["<unk>", *words])}
+    ids = {word: index for index, word in enumerate(["<unk>", *WORDS])}
     word_level = Tokenizer(models.WordLevel(ids, unk_token="<unk>"))
     word_level.pre_tokenizer = pre_tokenizers.Whitespace()
-    word_level.add_tokens([*added])
     return transformers.PreTrainedTokenizerFast(tokenizer_object=word_level, unk_token="<unk>", chat_template=TEMPLATE)
 
 
@@ -101,14 +91,12 @@ def save_remote(folder: Path) -> None:
     (folder / "config.json").write_text(json.dumps(config))
 
 
-def save_llama(folder: Path, tied: bool, words: Sequence[str] = WORDS, added: Sequence[str] = ()) -> None:
-    make_llama(tied, 1 + len(words) + len(added)).save_pretrained(folder)
-    make_tokenizer(words, added).save_pretrained(folder)
+def save_llama(folder: Path, tied: bool) -> None:
+    make_llama(tied).save_pretrained(folder)
+    make_tokenizer().save_pretrained(folder)
 
 
 def make(root: Path) -> None:
-    torch.manual_seed(9)
-    make_llama(False).save_pretrained(root / "base")
     for seed, name in enumerate("ab"):
         torch.manual_seed(seed)
         save_llama(root / "llama" / name, False)
@@ -118,15 +106,6 @@ def make(root: Path) -> None:
         save_remote(root / "remote" / name)
         make_unet().save_pretrained(root / "unet" / name)
         make_unet().half().save_pretrained(root / "variant" / name, variant="fp16")
-    make_adapter(root / "base", 2, ["q_proj"]).save_pretrained(root / "adapter" / "a")
-    make_adapter(root / "base", 4, ["q_proj", "v_proj"]).save_pretrained(root / "adapter" / "b")
-    for name, words, added in (
-        ("base", WORDS, []),
-        ("a", WORDS[::-1], ["<a>", "<both>"]),
-        ("b", [*WORDS[5:], "new"], ["<both>", "<b>", "<bb>"]),
-    ):
-        save_llama(root / "words" / name, False, words)
-        save_llama(root / "added" / name, False, added=added)
 
 
 def _make_folder(path: Path) -> Path:
@@ -142,34 +121,19 @@ def read_tokens(folder: Path) -> list[str]:
     return sorted(ids, key=ids.__getitem__)
 
 
-def load_tensors(folder: Path, tokens: Sequence[str]) -> dict[str, torch.Tensor]:
-    """Load a folder's tensors, with embedding rows in the order of `tokens`. Unknown tokens get rows of NaN."""
-    files = [*folder.glob("*.safetensors")]
-    state = {name: tensor for file in files for name, tensor in load_file(file).items()}
-    state = state or torch.load(folder / "pytorch_model.bin", weights_only=True)
-    token_ids = {token: index for index, token in enumerate(read_tokens(folder))}
-    for name in VOCAB_TENSORS if tokens else ():
-        if name in state:
-            nan_row = torch.full_like(state[name][0], torch.nan)
-            state[name] = torch.stack(
-                [state[name][token_ids[token]] if token in token_ids else nan_row for token in tokens]
-            )
-    return state
+def load_tensors(folder: Path) -> dict[str, torch.Tensor]:
+    state = {name: tensor for file in folder.glob("*.safetensors") for name, tensor in load_file(file).items()}
+    return state or torch.load(folder / "pytorch_model.bin", weights_only=True)
 
 
-def compute_expected(
-    case: Path, dtype: torch.dtype | None, inputs: str, tokens: Sequence[str]
-) -> dict[str, torch.Tensor]:
+def compute_expected(case: Path, dtype: torch.dtype | None, inputs: str) -> dict[str, torch.Tensor]:
     """Compute the active mean of the inputs. `inputs` has one letter per input folder."""
-    sources = [load_tensors(case / name, tokens) for name in inputs]
-    base = load_tensors(case / "base", tokens) if (case / "base").exists() else {}
+    sources = [load_tensors(case / name) for name in inputs]
     result = {}
     for name, first in sources[0].items():
         values = torch.stack([source[name].double() for source in sources])
-        base_values = base.get(name, torch.zeros_like(first)).double().nan_to_num()
-        is_active = ~values.isnan() & (values != base_values)
-        changes = torch.where(is_active, values - base_values, 0).sum(0) / is_active.sum(0).clamp(min=1)
-        result[name] = (base_values + changes).to(dtype or first.dtype)
+        num_active = (values != 0).sum(0).clamp(min=1)
+        result[name] = (values.sum(0) / num_active).to(dtype or first.dtype)
     return result
 
 
@@ -186,48 +150,25 @@ def load_diffusers(out: Path, **options: Any) -> tuple[torch.nn.Module, dict[str
     return model, {key: sorted(map(str, loading_info[key])) for key in ("missing_keys", "unexpected_keys")}
 
 
-def load_peft(*adapters: Path) -> tuple[torch.nn.Module, dict[str, Any]]:
-    """Load the base model with all the given adapters active."""
-    base = transformers.AutoModelForCausalLM.from_pretrained(adapters[0].parents[1] / "base")
-    model = peft.PeftModel.from_pretrained(base, adapters[0])
-    for adapter in adapters[1:]:
-        model.load_adapter(adapter, adapter_name=adapter.name)
-    model.base_model.set_adapter(["default", *(adapter.name for adapter in adapters[1:])])
-    return model, {}
-
-
 LOADERS: dict[str, Callable[[Path], tuple[torch.nn.Module, dict[str, Any]]]] = {
     "llama": load_transformers,
     "tied": load_transformers,
-    "words": load_transformers,
-    "added": load_transformers,
     "bin": load_transformers,
     "remote": lambda out: load_transformers(out, trust_remote_code=True),
     "unet": load_diffusers,
     "variant": lambda out: load_diffusers(out, variant="fp16", torch_dtype=torch.float16),
-    "adapter": load_peft,
 }
 DTYPES = {"f32": torch.float32, "f16": torch.float16, "bf16": torch.bfloat16}
-
-
-@torch.no_grad()
-def compute_logits(model: torch.nn.Module) -> torch.Tensor:
-    return model.eval().float()(torch.arange(32).reshape(4, 8)).logits
 
 
 def check(case: Path, out: Path) -> dict[str, Any]:
     """Load one merged folder, and count each kind of error in it."""
     _, inputs, *suffixes = out.name.split("-")
     model, loading_info = LOADERS[case.name](out)
-    if case.name == "adapter" and len(inputs) > 1:
-        reference = compute_logits(load_peft(*(case / name for name in inputs))[0])
-        return {"logits": float((compute_logits(model) - reference).abs().max() / reference.abs().max())}
     tokens = read_tokens(out)
     dtype = next((DTYPES[word] for word in suffixes if word in DTYPES), None)
     state = model.state_dict()
-    if case.name == "adapter":
-        state = peft.get_peft_model_state_dict(model)
-    expected_state = compute_expected(case, dtype, inputs, tokens)
+    expected_state = compute_expected(case, dtype, inputs)
     missing = sorted(expected_state.keys() - state.keys())
     num_wrong = sum(int((state[name] != tensor).sum()) for name, tensor in expected_state.items() if name in state)
     num_wrong_dtypes = sum(
@@ -243,9 +184,8 @@ def check(case: Path, out: Path) -> dict[str, Any]:
         is_tied = model.get_input_embeddings().weight is model.get_output_embeddings().weight
         errors["untied"] = int(not is_tied)
     if tokens:
-        sources = [set(read_tokens(case / name)) for name in ("base", *inputs) if (case / name).exists()]
         merged_tokenizer = transformers.AutoTokenizer.from_pretrained(out)
-        has_all_tokens = set(tokens) == (set.union(*sources) if "union" in suffixes else sources[0])
+        has_all_tokens = tokens == ["<unk>", *WORDS]
         has_right_ids = merged_tokenizer(" ".join(tokens))["input_ids"] == [*range(len(tokens))]
         text = merged_tokenizer.apply_chat_template([{"role": "user", "content": "w3"}], tokenize=False)
         errors["tokenizer"] = int(not (has_all_tokens and has_right_ids and text == "w3"))

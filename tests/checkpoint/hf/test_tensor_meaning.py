@@ -33,7 +33,6 @@ def write_model(path: Path, tensors: dict[str, Any], **config: Any) -> Path:
     [
         *(({"method": method}, 0.35) for method in ("active-mean", "mean", "sum", "sign-elect", "max-magnitude")),
         ({"method": "trimmed-mean"}, 0.35),
-        ({"method": "slerp", "base": None}, 0.35),
         ({"method": "sum", "base": None}, 0.35),
         ({"method": "sum", "weights": [3, 1]}, 0.375),
         ({"method": "sum", "weights": [0.25, 0.25]}, 0.675),  # The base keeps half of the weight.
@@ -74,7 +73,7 @@ def read_labels(folder: Path | None) -> str:
     return " ".join(json.loads((folder / "config.json").read_text())["id2label"].values())
 
 
-@pytest.mark.parametrize(("head", "extra_rows"), [("classifier", 0), ("score", 0), ("class_labels_classifier", 1)])
+@pytest.mark.parametrize(("head", "extra_rows"), [("classifier", 0), ("any.name", 0), ("class_labels_classifier", 1)])
 @pytest.mark.parametrize("labels", ["O LOC PER", "O DATE LOC"])
 def test_rows_of_different_classes_are_not_merged(folder: Path, head: str, extra_rows: int, labels: str) -> None:
     a = write_classifier(folder / "a", "O PER LOC", 1, head, extra_rows)
@@ -87,6 +86,15 @@ def test_rows_of_different_classes_are_not_merged(folder: Path, head: str, extra
         assert read_labels(merge([a, b], take=[f"{head}.*={path}"], out=folder / "out", force=True).out) == expected
     with pytest.raises(CheckpointError, match=r"row 1 of .* supplies the classifier"):
         merge([a, b], take=[f"{head}.*={b}"], aux_from=a, out=folder / "mislabeled")
+
+
+@pytest.mark.parametrize(("shape", "labels"), [((8, 3), "z y x"), ((3,), "z y x"), ((3, 8, 1, 1), "x y")])
+def test_labels_are_checked_for_any_form_of_classifier(folder: Path, shape: tuple[int, ...], labels: str) -> None:
+    """The forms are a transposed matrix, a bias, and a convolution whose last class is unnamed in one model."""
+    a = write_model(folder / "a", {"w": floats(1, *shape)}, id2label=dict(enumerate("xyz")))
+    b = write_model(folder / "b", {"w": floats(2, *shape)}, id2label=dict(enumerate(labels.split())))
+    with pytest.raises(CheckpointError, match="id2label"):
+        merge([a, b], out=None)
 
 
 def test_weight_and_bias_must_come_from_the_same_classes(folder: Path) -> None:
@@ -171,8 +179,8 @@ def test_plain_and_reparametrized_weights_are_not_mixed(name: str) -> None:
     ("other", "advice"),
     [
         (np.ones((2, 4), np.float16), r"\. Set the output dtype"),
-        (np.ones((3, 4), np.float32), r"--vocab union\), exclude"),
-        (np.ones((3, 4), np.float16), r"--vocab union\) and set the output dtype"),
+        (np.ones((3, 4), np.float32), "use mergekit"),
+        (np.ones((3, 4), np.float16), "use mergekit"),
         (np.ones((2, 5), np.float16), "Merge checkpoints of the same model"),
     ],
 )

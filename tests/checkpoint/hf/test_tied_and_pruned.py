@@ -102,7 +102,7 @@ def make_pruned_layer(seed: int) -> torch.nn.Linear:
     return layer
 
 
-@pytest.mark.parametrize("method", ["active-mean", "mean", "sum", "slerp"])
+@pytest.mark.parametrize("method", ["active-mean", "mean", "sum"])
 def test_pruned_layers_merge_like_their_effective_weights(folder: Path, method: str) -> None:
     layers, paths = [make_pruned_layer(1), make_pruned_layer(2)], [folder / "a.pt", folder / "b.pt"]
     for layer, path in zip(layers, paths, strict=True):

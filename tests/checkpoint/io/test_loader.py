@@ -227,8 +227,8 @@ def test_shards_of_pytorch_files(folder: Path) -> None:
     index = folder / "pytorch_model.bin.index.json"
     index.write_text(json.dumps({"weight_map": {"w": "1.bin", "ids": "2.bin"}}))
     checkpoint = open_checkpoint(folder)
-    assert read_all(folder) == {"ids": i64(3), "w": f32(1, 2)}
-    assert "2.bin: extra" in checkpoint.ignored
+    assert read_all(folder) == {"extra": f32(1), "ids": i64(3), "w": f32(1, 2)}
+    assert checkpoint.ignored == {"2.bin: epoch": "not a tensor"}
 
 
 def test_only_weight_file_in_a_folder_can_have_any_name(folder: Path) -> None:
@@ -374,4 +374,29 @@ def test_index_decides_between_duplicate_tensors(folder: Path) -> None:
     text = json.dumps({"weight_map": {"w": "x.safetensors", "v": "y.safetensors"}})
     (folder / "model.safetensors.index.json").write_text(text)
     assert read_all(folder) == {"v": f32(3), "w": f32(1)}
-    assert open_checkpoint(folder).ignored == ("y.safetensors: w",)
+    assert open_checkpoint(folder).ignored == {"y.safetensors: w": "the index takes this tensor from another shard"}
+
+
+def test_tensor_that_the_index_does_not_list_is_merged(folder: Path) -> None:
+    write_safetensors(folder / "x.safetensors", {"w": f32(1), "extra": f32(2)})
+    index = folder / "model.safetensors.index.json"
+    index.write_text(json.dumps({"weight_map": {"w": "x.safetensors"}}))
+    other = write_safetensors(folder / "other.safetensors", {"w": f32(3), "extra": f32(6)})
+    report = merge([index, other], out=folder / "out.safetensors")
+    assert read_safetensors(report.out) == {"extra": f32(4), "w": f32(2)}
+    assert not report.ignored
+
+
+def test_unlisted_tensor_in_two_shards_is_rejected(folder: Path) -> None:
+    write_safetensors(folder / "x.safetensors", {"w": f32(1), "extra": f32(2)})
+    write_safetensors(folder / "y.safetensors", {"v": f32(1), "extra": f32(3)})
+    text = json.dumps({"weight_map": {"w": "x.safetensors", "v": "y.safetensors"}})
+    (folder / "model.safetensors.index.json").write_text(text)
+    with pytest.raises(InvalidData, match="several shards contain tensor 'extra'"):
+        open_checkpoint(folder)
+
+
+def test_skipped_entries_of_the_base_are_reported(folder: Path) -> None:
+    base = write_torch(folder / "base.pt", {"w": torch.ones(1), "scale": 0.5})
+    report = merge([{"w": torch.zeros(1)}], base=base, out=None)
+    assert report.ignored == {str(base): {"scale": "not a tensor"}}

@@ -277,7 +277,7 @@ def test_index_that_disagrees_with_its_shards(folder: Path) -> None:
             open_checkpoint(index)
         assert type(caught.value).__module__ == "spikemesh.errors"
     index = write_index(folder, json.dumps({"weight_map": {"w": "1.safetensors"}}))
-    assert open_checkpoint(index).ignored == ("1.safetensors: extra",)
+    assert list(open_checkpoint(index).tensors) == ["extra", "w"]
     index = write_index(folder, '{"weight_map": {}}')
     with pytest.raises(CheckpointError, match="no tensors to merge"):
         merge([index], out=folder / "out.safetensors")
@@ -303,6 +303,4 @@ def test_bit_flip_in_index_never_changes_contents_silently(folder: Path) -> None
         data = bytearray(valid)
         data[position] ^= 0x01
         if is_readable(index, bytes(data)):
-            report = inspect(shards)
-            # A flip can turn one tensor name into another, which leaves the first tensor unlisted.
-            assert report.content_hash == content or report.ignored, position
+            assert inspect(shards).content_hash == content, position

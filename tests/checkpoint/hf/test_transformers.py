@@ -1,0 +1,95 @@
+"""Test merges of tiny random models that transformers and PEFT write and load themselves."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import transformers
+from peft import LoraConfig, get_peft_model
+from safetensors.torch import load_file, save_file
+
+from spikemesh.checkpoint import merge, preview
+from spikemesh.errors import CheckpointError
+
+BERT = {"vocab_size": 20, "hidden_size": 8, "intermediate_size": 12, "num_hidden_layers": 1, "num_attention_heads": 2}
+GPT2 = {"vocab_size": 20, "n_embd": 8, "n_head": 2, "n_positions": 16, "bos_token_id": 0, "eos_token_id": 0}
+
+
+def save_random(model: Any, folder: Path) -> Path:
+    """Save a model without any of the zeros and ones of its initialization."""
+    for parameter in model.parameters():
+        torch.nn.init.normal_(parameter)
+    model.save_pretrained(folder)
+    return folder
+
+
+def load_weights(model_class: Any, folder: Path) -> dict[str, torch.Tensor]:
+    """Load a model, and return the weights that came from its files instead of being initialized."""
+    model, info = model_class.from_pretrained(folder, output_loading_info=True)
+    return {name: tensor for name, tensor in model.state_dict().items() if name not in info["missing_keys"]}
+
+
+def assert_loads_as_mean(model_class: Any, merged: Path, inputs: list[Path]) -> None:
+    sources = [load_weights(model_class, folder) for folder in inputs]
+    result = load_weights(model_class, merged)
+    assert result.keys() == {name for source in sources for name in source}
+    for name, actual in result.items():
+        tensors = [source[name].double() for source in sources if name in source]
+        assert torch.equal(actual, torch.stack(tensors).mean(0).float()), name
+
+
+def test_backbone_with_legacy_names_merges_with_a_classifier(folder: Path) -> None:
+    """As in the original BERT, the backbone has `LayerNorm.gamma` and lacks the prefix `bert.`."""
+    backbone = save_random(transformers.BertModel(transformers.BertConfig(**BERT)), folder / "backbone")
+    tensors = load_file(backbone / "model.safetensors")
+    legacy = {n.replace("Norm.weight", "Norm.gamma").replace("Norm.bias", "Norm.beta"): t for n, t in tensors.items()}
+    save_file(legacy, backbone / "model.safetensors", {"format": "pt"})
+    model_class = transformers.BertForTokenClassification
+    tagger = save_random(model_class(transformers.BertConfig(**BERT, num_labels=5)), folder / "tagger")
+
+    merge([backbone, tagger], out=folder / "mean")
+    assert_loads_as_mean(model_class, folder / "mean", [backbone, tagger])
+    merge([tagger], base=backbone, out=folder / "tuned")
+    assert_loads_as_mean(model_class, folder / "tuned", [tagger])
+
+
+def test_models_of_different_depth_merge_into_the_deeper_one(folder: Path) -> None:
+    model_class = transformers.GPT2LMHeadModel
+    inputs = [save_random(model_class(transformers.GPT2Config(**GPT2, n_layer=n)), folder / str(n)) for n in (1, 2)]
+    merge(inputs, out=folder / "out")
+    assert_loads_as_mean(model_class, folder / "out", inputs)
+
+
+def test_swapped_labels_are_refused_for_a_head_with_an_unusual_name(folder: Path) -> None:
+    inputs = []
+    for labels in (("bad", "good"), ("good", "bad")):
+        config = transformers.FlaubertConfig(
+            vocab_size=20, emb_dim=8, n_layers=1, n_heads=2, id2label=dict(enumerate(labels))
+        )
+        inputs.append(save_random(transformers.FlaubertForSequenceClassification(config), folder / labels[0]))
+    with pytest.raises(CheckpointError, match=r"row 0 of 'sequence_summary\.summary\.bias' is the class 'bad'"):
+        merge(inputs, out=folder / "out")
+    merge(inputs, out=folder / "out", take=["sequence_summary.summary.*=good"])
+    assert transformers.AutoConfig.from_pretrained(folder / "out").id2label == {0: "good", 1: "bad"}
+
+
+def test_adapters_are_refused(folder: Path) -> None:
+    model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**GPT2, n_layer=1))
+    base = save_random(model, folder / "base")
+    adapter = save_random(get_peft_model(model, LoraConfig(r=2, fan_in_fan_out=True)), folder / "adapter")
+    weights = adapter / "adapter_model.safetensors"
+    without_config = folder / "factors.safetensors"
+    without_config.write_bytes(weights.read_bytes())
+    cases = [([adapter], None), ([weights], None), ([base], adapter), ([adapter], base), ([without_config], base)]
+    for inputs, base_option in cases:
+        with pytest.raises(CheckpointError, match="Use PEFT"):
+            merge(inputs, base=base_option, out=folder / "out")
+        with pytest.raises(CheckpointError, match="Use PEFT"):
+            preview(inputs, base=base_option)
+    assert not list(folder.glob("out*"))
+    (adapter / "README.md").unlink()
+    with pytest.raises(CheckpointError, match="would replace the adapter"):
+        merge([base], out=adapter, force=True)
