@@ -1,4 +1,4 @@
-"""Check that transformers, diffusers and PEFT load every merged folder with the right values."""
+"""Check that transformers and diffusers load every merged folder with the right values."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _installed() -> None:
     try:
         ensure_environment(ENVIRONMENT_FOLDER, packages=PACKAGES)
     except subprocess.CalledProcessError:
-        skip_unsupported("cannot install transformers, diffusers and PEFT")
+        skip_unsupported("cannot install transformers and diffusers")
 
 
 @pytest.mark.usefixtures("_installed")

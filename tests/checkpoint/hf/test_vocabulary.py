@@ -95,9 +95,7 @@ def test_verify_and_replay_do_not_depend_on_tokenizer_files(folder: Path) -> Non
     [
         {"tokenizer.json": make_tokenizer_json("a", added="bc")},
         {"tokenizer.json": '{"model": {"vocab": [["a", -1.0], ["b", -2], ["c", -3.0]]}, "added_tokens": null}'},
-        {
-            "tokenizer.json": '{"model": {"vocab": {"a": 0, "x": 1, "c": 2}}, "added_tokens": [{"id": 1, "content": "b"}]}'
-        },
+        {"tokenizer.json": '{"model": {"vocab": {"a":0,"x":1,"c":2}}, "added_tokens": [{"id": 1, "content": "b"}]}'},
         {"vocab.json": '{"b": 1, "a": 0}', "added_tokens.json": '{"c": 2}'},
         {"vocab.txt": "a\nb", "added_tokens.json": '{"c": 2}'},
         {"vocab.txt": "a\r\nb\r\nc\r\n"},
