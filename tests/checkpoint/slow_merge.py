@@ -10,7 +10,7 @@ import time
 from typing import Any
 
 from spikemesh import cli
-from spikemesh.checkpoint.full import engine
+from spikemesh.checkpoint import engine
 
 TILE_MESSAGE = "next tile\n"
 
