@@ -35,17 +35,10 @@ def train_step(
 ) -> StepResult:
     """Take one optimizer step on the next-byte loss of `sequences` [B, L + 1]."""
     loss = next_byte_loss(model, sequences)
-    return backward_and_step(model, optimizer, loss, lr, train_config, sequences[:, 1:].numel())
-
-
-def backward_and_step(
-    model: SpikingLM, optimizer: AdamW, loss: Tensor, lr: float, train_config: TrainConfig, num_tokens: int
-) -> StepResult:
-    """Backpropagate `loss`, clip the gradients and step the optimizer. `loss` is a mean over `num_tokens` tokens."""
     loss.backward()  # type: ignore[no-untyped-call]
     grad_norm = nn.utils.get_total_norm([values.grad for values in model.parameters() if values.grad is not None])
     clip_and_step(model, optimizer, grad_norm, lr, train_config)
-    return StepResult(loss.item(), float(grad_norm), num_tokens)
+    return StepResult(loss.item(), float(grad_norm), sequences[:, 1:].numel())
 
 
 def clip_and_step(model: SpikingLM, optimizer: AdamW, grad_norm: Tensor, lr: float, train_config: TrainConfig) -> None:

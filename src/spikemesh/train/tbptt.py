@@ -56,12 +56,6 @@ class TBPTTRunner:
         self._carry(step, state)
         return loss, grad_norm
 
-    def compute_loss(self, model: SpikingLM, step: int) -> Tensor:
-        """Return the next-byte loss on the whole batch for `step`, for a caller that takes the optimizer step."""
-        loss, state = self._sample(step).compute_loss(model)
-        self._carry(step, state)
-        return loss
-
     def _sample(self, step: int) -> Batch:
         config = self._config
         options = {"seed": self._seed, "step": step, "batch_size": config.batch_size, "seq_len": config.seq_len}
