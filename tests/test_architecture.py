@@ -361,7 +361,7 @@ VIOLATIONS = [
     ("crdt/x.py", "from .. import store", "may import coordinates"),
     ("crdt/x.py", "import torch", "may import blake3, msgspec, numpy"),
     ("codec/x.py", "from spikemesh import node", "may import coordinates, crdt, files, kernels"),
-    ("codec/x.py", "import spikemesh.transport.meter as m", "may import coordinates, crdt, files, kernels"),
+    ("codec/x.py", "import spikemesh.transport.base as m", "may import coordinates, crdt, files, kernels"),
     ("codec/x.py", "import asyncio", "only node, transport and their callers are async"),
     ("store/x.py", "from spikemesh.crdt import Record", "may import coordinates, files"),
     ("store/x.py", "if True:\n    import torch.nn", "may import blake3"),

@@ -29,7 +29,7 @@ import numpy as np
 from benchmarks import ROOT
 from benchmarks.common.environments import ensure_environment
 from benchmarks.common.report import Report
-from benchmarks.swarm.support.peer_process import SPIKEMESH_PEER, Peer, create_vector_run
+from benchmarks.swarm.support.peer_process import Peer, create_vector_run
 
 PACKAGES = ("hivemind==1.1.12",)
 NUM_PEERS = 8
@@ -92,7 +92,8 @@ class SpikemeshSwarm(Swarm):
             create_vector_run(folder, self.num_values)
         return (
             sys.executable,
-            SPIKEMESH_PEER,
+            "-m",
+            "benchmarks.swarm.support.spikemesh_peer",
             folder,
             str(index),
             *(p.hello["ticket"] for p in self.peers[:1]),
@@ -124,7 +125,7 @@ class HivemindSwarm(Swarm):
         others = [address for peer in self.peers for address in peer.hello["addresses"]]
         return (
             python,
-            SPIKEMESH_PEER.with_name("hivemind_peer.py"),
+            Path(__file__).parent / "support" / "hivemind_peer.py",
             str(self.num_values),
             str(index),
             str(NUM_PEERS),

@@ -17,16 +17,8 @@ import numpy as np
 import numpy.typing as npt
 
 from benchmarks.common.report import Report
-from spikemesh.codec import (
-    DENSE,
-    TOP_K,
-    Codebook,
-    QuantizedDelta,
-    decode_delta,
-    encode_delta,
-    quantize,
-    select_top_k,
-)
+from spikemesh.codec import DENSE, TOP_K, Codebook, QuantizedDelta, encode_delta, quantize
+from tests.support.deltas import decode_delta, select_top_k, to_fixed_point
 from tests.support.sim.fixtures import make_contribution
 
 NUM_COORDINATES = 1 << 20
@@ -102,7 +94,7 @@ def _measure_time(report: Report, values: Floats) -> None:
         ("quantize", lambda: quantize(values[delta.indices], delta.num_sent, TOP_K, FIXED_POINT_EXPONENT)),
         ("encode", lambda: encode_delta(delta)),
         ("decode", lambda: decode_delta(data, num_coordinates=NUM_COORDINATES)),
-        ("to_delta", delta.to_delta),
+        ("to_delta", lambda: to_fixed_point(delta)),
     ):
         duration_s = time_call(function)
         note = f"copying the float32 values: {copy_s * 1e3:.2g} ms"

@@ -1,4 +1,4 @@
-"""Fit the levels of the two codebooks. Run `python tests/codec/fit_codebooks.py` to print them.
+"""Fit the levels of the two codebooks. Run `python -m tests.codec.fit_codebooks` to print them.
 
 The samples are three parts Gaussian and one part Laplace, which lies between the AdamW deltas of a small language model
 and heavier-tailed data. `DENSE` is fitted to all samples, and `TOP_K` to the largest 25%, both in blocks of 64.
@@ -14,9 +14,9 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.codec import select_top_k
 from spikemesh.kernels.delta.codes import GROUP_VALUES, SCALE_UNITS
 from spikemesh.kernels.delta.delta_reference import SCALE_CANDIDATES
+from tests.support.deltas import select_top_k
 
 Floats = npt.NDArray[np.float64]
 

@@ -16,7 +16,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from spikemesh.codec import (
-    decode_delta,
     decode_genesis,
     decode_manifest,
     decode_message,
@@ -50,6 +49,7 @@ from tests.codec.examples import (
     random_delta,
 )
 from tests.kernels.implementations import ALL, using
+from tests.support.deltas import decode_delta
 
 
 def reencode_delta(data: bytes) -> bytes:

@@ -13,22 +13,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors import numpy as safetensors_numpy
 
-from spikemesh.codec import (
-    DENSE,
-    TOP_K,
-    Codebook,
-    QuantizedDelta,
-    decode_delta,
-    encode_delta,
-    max_delta_bytes,
-    read_delta,
-)
+from spikemesh.codec import DENSE, TOP_K, Codebook, QuantizedDelta, encode_delta, max_delta_bytes, read_delta
 from spikemesh.codec.quantizer import CODEBOOKS
 from spikemesh.coordinates import find_chunk_bounds
 from spikemesh.crdt import Accumulator
 from spikemesh.kernels.delta import positions_reference
 from spikemesh.kernels.delta.codes import num_groups
 from tests.codec.examples import CHUNK, DELTA, GOLDEN, random_delta, random_delta_at
+from tests.support.deltas import decode_delta, to_fixed_point
 
 SPEC = Path(__file__).parents[2] / "docs" / "design" / "wire-format.md"
 
@@ -149,14 +141,14 @@ def test_bytes_per_coordinate(density: float, target: float) -> None:
     assert len(encode_delta(delta)) / (1 << 20) < target
 
 
-def test_to_delta_and_dequantize_agree() -> None:
+def test_fixed_point_values_and_dequantize_agree() -> None:
     for codebook in (DENSE, TOP_K):
         delta = random_delta(np.random.default_rng(4), 5000, 0.3, codebook)
-        fixed_point = delta.to_delta()
+        fixed_point = to_fixed_point(delta)
         assert fixed_point.values.dtype == np.int32 and np.array_equal(fixed_point.indices, delta.indices)
         assert np.array_equal(fixed_point.values * 2.0**-26, delta.dequantize(-26).astype(np.float64))
     level, unit = TOP_K.levels[15], 13 << 3
-    assert DELTA.to_delta().values[1] == level * unit
+    assert to_fixed_point(DELTA).values[1] == level * unit
 
 
 @pytest.mark.parametrize(
@@ -196,9 +188,9 @@ def test_packed_and_unpacked_deltas_accumulate_equally(
     delta = random_delta(np.random.default_rng(seed), num_coordinates, density, DENSE)
     packed = read_delta(encode_delta(delta), num_coordinates=num_coordinates)
     assert has_same_fields(packed.unpack(), delta)
-    before = Accumulator.zero(num_coordinates).accumulate([(delta.to_delta(), 7)])
+    before = Accumulator.zero(num_coordinates).accumulate([(to_fixed_point(delta), 7)])
     digest = [blake3(chunk.values.tobytes()).digest() for chunk in before.chunks]
-    expected = before.accumulate([(delta.to_delta(), weight), (delta.to_delta(), 3)])
+    expected = before.accumulate([(to_fixed_point(delta), weight), (to_fixed_point(delta), 3)])
     assert before.accumulate([(packed, weight), (packed, 3)]) == expected
     assert before.accumulate([(packed, weight), (packed, 3), (packed, -3), (packed, -weight)]) == before
     assert [blake3(chunk.values.tobytes()).digest() for chunk in before.chunks] == digest
@@ -208,7 +200,7 @@ def test_accumulate_shares_untouched_chunks() -> None:
     delta = random_delta_at(np.random.default_rng(0), 3 * CHUNK, np.array([5, 2 * CHUNK]))
     packed = read_delta(encode_delta(delta), num_coordinates=3 * CHUNK)
     before = Accumulator.zero(3 * CHUNK)
-    for addend in (packed, delta.to_delta()):
+    for addend in (packed, to_fixed_point(delta)):
         assert addend.touched_chunks() == [0, 2]
         after = before.accumulate([(addend, 1)])
         assert [new is old for new, old in zip(after.chunks, before.chunks, strict=True)] == [False, True, False]

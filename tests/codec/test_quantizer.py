@@ -12,11 +12,12 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
 from spikemesh import codec
-from spikemesh.codec import DENSE, TOP_K, Codebook, select_top_k
+from spikemesh.codec import DENSE, TOP_K, Codebook, TiledTopK
 from spikemesh.codec.quantizer import CODEBOOKS
 from spikemesh.crdt import FIXED_POINT_BITS
 from spikemesh.kernels.delta.codes import GROUP_VALUES, MAX_SCALE, SCALE_UNITS, decode_fixed_point
 from tests.codec import fit_codebooks
+from tests.support.deltas import select_top_k
 
 EXPONENT = -26
 
@@ -49,15 +50,19 @@ def test_top_k_is_a_stable_sort_by_magnitude(values: Floats, density: float) -> 
     indices = select_top_k(values, density)
     assert indices.dtype == np.int64
     assert indices.tolist() == expected
+    if len(values):
+        top_k = TiledTopK(density)
+        top_k.count(values)
+        assert top_k.select(values).tolist() == expected
 
 
-def test_top_k_rejects_invalid_input() -> None:
-    for bad in (np.nan, np.inf, -np.inf):
-        with pytest.raises(ValueError, match="finite"):
-            select_top_k(np.array([1, bad], np.float32), 0.5)
-    for density in (0.0, -1.0, 1.1, math.nan):
-        with pytest.raises(ValueError, match="density"):
-            select_top_k(np.ones(4, np.float32), density)
+@pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
+def test_top_k_rejects_values_that_are_not_finite(bad: float) -> None:
+    values = np.array([1, bad], np.float32)
+    top_k = TiledTopK(0.5)
+    top_k.count(values)
+    with pytest.raises(ValueError, match="finite"):
+        top_k.select(values)
 
 
 @pytest.mark.parametrize("codebook", CODEBOOKS.values(), ids=lambda t: t.name)

@@ -9,18 +9,9 @@ import numpy as np
 from blake3 import blake3
 
 from spikemesh.codec.canonical import encode
-from spikemesh.crdt import (
-    FIXED_POINT_BITS,
-    Contribution,
-    Delta,
-    Head,
-    Manifest,
-    Proof,
-    Record,
-    RecordSet,
-    SignedManifest,
-)
+from spikemesh.crdt import FIXED_POINT_BITS, Contribution, Head, Manifest, Proof, Record, RecordSet, SignedManifest
 from spikemesh.crdt.moderation import Decision, decide
+from tests.support.deltas import Delta
 from tests.support.sim.fixtures import GENESIS, RUN_ID
 
 MAX_VALUE = (1 << FIXED_POINT_BITS) - 1

@@ -9,10 +9,11 @@ from hypothesis import strategies as st
 
 from spikemesh.codec import encode_delta, read_delta
 from spikemesh.coordinates import CHUNK_COORDINATES
-from spikemesh.crdt import WEIGHT_ONE, Accumulator, ArrayChunk, Delta
+from spikemesh.crdt import WEIGHT_ONE, Accumulator, ArrayChunk
 from tests.codec.examples import random_delta
 from tests.crdt.builders import MAX_VALUE, make_delta
 from tests.kernels.implementations import ALL, using
+from tests.support.deltas import Delta
 
 SIZE = CHUNK_COORDINATES + 64
 INT64_MAX, INT64_MIN = (1 << 63) - 1, -(1 << 63)

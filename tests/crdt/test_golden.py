@@ -8,8 +8,9 @@ from msgspec.structs import replace
 
 from spikemesh.codec import sign_record
 from spikemesh.coordinates import CHUNK_COORDINATES
-from spikemesh.crdt import WEIGHT_ONE, Accumulator, BlobRef, Delta, Head, RecordSet, Replica, start_comparison
+from spikemesh.crdt import WEIGHT_ONE, Accumulator, BlobRef, Head, RecordSet, Replica, start_comparison
 from tests.codec.examples import BODY, GENESIS, KEY, RUN_ID
+from tests.support.deltas import Delta
 
 NUM_COORDINATES = CHUNK_COORDINATES + 1000
 

@@ -10,11 +10,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.crdt import Accumulator, Contribution, Delta, Guest, Head, Record, RecordSet, Replica, find_terms
+from spikemesh.crdt import Accumulator, Contribution, Guest, Head, Record, RecordSet, Replica, find_terms
 from spikemesh.crdt.moderation import AddInvite, BanInvite, BanKey, Decision, Retract, Rollback, Seal, TakeOver
 from spikemesh.crdt.records import MAX_COUNTER
 from spikemesh.errors import ModerationError
 from tests.crdt.builders import ADA, BO, CY, DEFAULT, FOUNDER, LAB, START, apply, make_delta, make_record
+from tests.support.deltas import Delta
 
 KEYS = st.sampled_from([FOUNDER, ADA, BO])
 ZERO = Accumulator.zero(4)

@@ -30,6 +30,7 @@ from spikemesh.crdt.manifest import pack_records
 from spikemesh.errors import InvalidData, TicketError
 from tests.fuzz import seeds
 from tests.fuzz.mutators import mutate_delta, mutate_header, mutate_msgpack
+from tests.support.deltas import to_fixed_point
 from tests.support.sim.fixtures import GENESIS, RUN_ID
 
 T = TypeVar("T")
@@ -77,7 +78,7 @@ def check_delta(data: bytes) -> bool:
     unpacked = packed.unpack()
     assert codec.encode_delta(unpacked) == wire
     zero = _make_zero(size)
-    sums = [zero.accumulate([(delta, crdt.WEIGHT_ONE)]).chunks for delta in (packed, unpacked.to_delta())]
+    sums = [zero.accumulate([(delta, crdt.WEIGHT_ONE)]).chunks for delta in (packed, to_fixed_point(unpacked))]
     assert all(np.array_equal(ours.values, reference.values) for ours, reference in zip(*sums, strict=True))
     return True
 

@@ -22,7 +22,6 @@ from spikemesh.codec import (
     Submission,
     Verdict,
     Welcome,
-    decode_delta,
     decode_message,
     encode_delta,
     encode_message,
@@ -35,6 +34,7 @@ from spikemesh.node.backends.bucket_guests import DELTAS, UPDATES
 from spikemesh.node.clock import run_inline
 from tests.hostile.attacks import agree_with
 from tests.node.cluster import Cluster, run_in_cluster
+from tests.support.deltas import decode_delta, to_fixed_point
 from tests.support.sim.disk import MemoryBucket
 from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, THETA0, make_contribution, make_proof, peer_id
 from tests.transport.memory import MemoryTransport
@@ -133,7 +133,7 @@ class Run:
         """Assert that the node's accumulator is the sum of its visible updates, as computed with plain NumPy."""
         total = np.zeros(NUM_COORDINATES, np.int64)
         for body in node.ledger.records.visible.values():
-            delta = decode_delta(self.deltas[body.delta_hash], num_coordinates=NUM_COORDINATES).to_delta()
+            delta = to_fixed_point(decode_delta(self.deltas[body.delta_hash], num_coordinates=NUM_COORDINATES))
             total[delta.indices] += delta.values.astype(np.int64) * body.weight
         assert np.array_equal(total, np.concatenate([chunk.values for chunk in node.ledger.replica.accumulator.chunks]))
 

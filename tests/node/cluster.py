@@ -13,13 +13,14 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, select_top_k
+from spikemesh.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta
 from spikemesh.coordinates import Vector
 from spikemesh.crdt import Genesis
 from spikemesh.node import BUDGET_BYTES, Identity, Ledger, Node
 from spikemesh.node.clock import Offload, run_inline
 from spikemesh.node.storage import NodeStorage
 from spikemesh.store import Store
+from tests.support.deltas import select_top_k
 from tests.support.sim import VirtualClock, run_in_virtual_time
 from tests.support.sim.disk import MemoryStore
 from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, THETA0, make_identity

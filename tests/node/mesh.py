@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import numpy as np
 import pytest
 
-from spikemesh.codec import GetBlob, Refusal, decode_delta, decode_message, encode_message
+from spikemesh.codec import GetBlob, Refusal, decode_message, encode_message
 from spikemesh.crdt import Genesis, Record
 from spikemesh.crdt.moderation import Decision
 from spikemesh.errors import InvalidData
@@ -21,6 +21,7 @@ from spikemesh.node.backends.bucket_client import ObjectStore
 from spikemesh.node.clock import run_inline
 from spikemesh.node.rounds import never_pause
 from tests.node.cluster import Cluster, NumpyTrainer, get_digests
+from tests.support.deltas import decode_delta, to_fixed_point
 from tests.support.sim import run_in_virtual_time
 from tests.support.sim.fixtures import GENESIS, make_contribution
 
@@ -181,7 +182,7 @@ class Mesh(Cluster):
         for (digest, weight), count in Counter(
             (b.delta_hash, b.weight) for b in replica.records.visible.values()
         ).items():
-            delta = decode_delta(self._deltas[digest], num_coordinates=size).to_delta()
+            delta = to_fixed_point(decode_delta(self._deltas[digest], num_coordinates=size))
             expected[delta.indices] += delta.values.astype(np.int64) * weight * count
         np.testing.assert_array_equal(np.concatenate([c.values for c in replica.accumulator.chunks]), expected)
 

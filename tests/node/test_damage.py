@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from spikemesh.crdt import Delta, Record, Replica
+from spikemesh.crdt import Record, Replica
 from spikemesh.crdt.manifest import PAGE_RECORDS
 from spikemesh.crdt.moderation import Retract, Seal
 from spikemesh.errors import ModerationError, StoreCorrupt
@@ -17,6 +17,7 @@ from spikemesh.store import Store
 from spikemesh.store.blobs import get_blob_path
 from tests.node.cluster import get_digests
 from tests.node.mesh import Mesh, each_backend, run_in_mesh
+from tests.support.deltas import Delta
 from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, make_contribution
 
 

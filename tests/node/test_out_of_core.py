@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from spikemesh.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta
 from spikemesh.coordinates import CHUNK_COORDINATES, TensorSpec, iter_tiles, vector
-from spikemesh.crdt import WEIGHT_ONE, Accumulator, Delta, Genesis
+from spikemesh.crdt import WEIGHT_ONE, Accumulator, Genesis
 from spikemesh.crdt.accumulator import TERMS_PER_PASS
 from spikemesh.crdt.moderation import Retract, Seal
 from spikemesh.errors import StoreCorrupt
@@ -22,6 +22,7 @@ from spikemesh.node.backends import bucket_client
 from spikemesh.node.chunks import SLOT_BYTES, ChunkPool, WeightsView
 from spikemesh.store import Store, blobs
 from tests.node.mesh import Mesh, each_backend, run_in_mesh
+from tests.support.deltas import Delta
 from tests.support.sim.fixtures import GENESIS, make_contribution
 
 SIZE = 4 * CHUNK_COORDINATES + 5

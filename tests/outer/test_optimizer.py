@@ -15,13 +15,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from spikemesh.codec import WEIGHT_ONE, decode_delta, iter_tensor_file_parts, read_tensor_file, write_tensors
+from spikemesh.codec import WEIGHT_ONE, iter_tensor_file_parts, read_tensor_file, write_tensors
 from spikemesh.coordinates import CHUNK_COORDINATES, vector
 from spikemesh.errors import UpdateWithheld
 from spikemesh.files import scratch, write_file_atomic
 from spikemesh.node.saved_state import open_state
 from spikemesh.outer import OuterConfig, OuterOptimizer, ParameterVector, Update
 from spikemesh.outer.step import UNSENT_DECAY, compute_momentum
+from tests.support.deltas import decode_delta
 
 SIZE = 512
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from spikemesh.codec import WEIGHT_ONE, decode_delta
+from spikemesh.codec import WEIGHT_ONE
 from spikemesh.errors import UpdateWithheld
 from spikemesh.models import initialize
 from spikemesh.outer import ParameterVector
@@ -18,6 +18,7 @@ from spikemesh.run.config.presets import load_preset
 from spikemesh.train import TrainConfig, Trainer, sample_batch
 from spikemesh.train.adamw import AdamW
 from spikemesh.train.data.documents import Bytes
+from tests.support.deltas import decode_delta
 from tests.train.test_trainer import get_live_weights, make_remote_update, round_trip_state
 
 MakeTrainer = Callable[..., Trainer]

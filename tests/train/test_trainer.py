@@ -7,13 +7,14 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from spikemesh.codec import decode_delta, read_tensor_file, write_tensors
+from spikemesh.codec import read_tensor_file, write_tensors
 from spikemesh.errors import InvalidData
 from spikemesh.outer import ParameterVector
 from spikemesh.outer.step import compute_contribution_weight
 from spikemesh.train import TrainConfig, Trainer, evaluate_loss, take_eval_sequences
 from spikemesh.train.data.documents import Bytes
 from spikemesh.train.trainer import StepStatistics
+from tests.support.deltas import decode_delta
 
 MakeTrainer = Callable[..., Trainer]
 

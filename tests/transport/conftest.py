@@ -15,7 +15,6 @@ import pytest
 from spikemesh.transport import (
     Handler,
     Limits,
-    MeteredTransport,
     PeerAddress,
     Transport,
 )
@@ -64,7 +63,6 @@ class World:
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
-        self.base, _, self.wrapping = kind.partition("+")
         self.network = MemoryNetwork()
         self.rng = random.Random(7)
         self._made: list[Transport] = []
@@ -75,25 +73,22 @@ class World:
 
     def make_transport(self, key: bytes | None = None, limits: Limits | None = None, **options: Any) -> Transport:
         key = key or self.make_key()
-        if self.base == "memory":
+        if self.kind == "memory":
             return MemoryTransport(self.network, id=hashlib.sha256(key).digest(), limits=limits)
         options = {"bind": "127.0.0.1:0", "dial_timeout_s": HANG_S} | options
         return P2PTransport(secret_key=key, limits=limits, **options)
 
-    def wrap(self, inner: Transport) -> Transport:
-        return MeteredTransport(inner) if self.wrapping == "meter" else inner
-
     async def start_node(
         self, handler: Handler = echo, key: bytes | None = None, limits: Limits | None = None, **options: Any
     ) -> Transport:
-        transport = self.wrap(self.make_transport(key, limits, **options))
+        transport = self.make_transport(key, limits, **options)
         await transport.start(handler)
         self._made.append(transport)
         return transport
 
     async def start_killable_peer(self, key: bytes, port: int = 0) -> tuple[PeerAddress, Callable[[], Awaitable[None]]]:
         """Start an echo peer that never replies to `hang`, and return its address and a function that kills it."""
-        if self.base == "p2p":
+        if self.kind == "p2p":
             process = await PeerProcess.spawn(key, port)
             self._processes.append(process)
             return process.address, process.kill
@@ -133,13 +128,13 @@ def run_in(world: World, scenario: Callable[[World], Awaitable[None]]) -> None:
             await asyncio.wait_for(world.close(), HANG_S)
         await wait_until(lambda: len(asyncio.all_tasks()) == 1)
 
-    if world.base == "memory":
+    if world.kind == "memory":
         run_in_virtual_time(run_and_close())
     else:
         asyncio.run(run_and_close())
 
 
-KINDS = ["memory", "p2p", "memory+meter", "p2p+meter"]
+KINDS = ["memory", "p2p"]
 
 
 @pytest.fixture(params=KINDS)

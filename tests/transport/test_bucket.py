@@ -124,8 +124,9 @@ def test_s3_errors_become_transport_errors(monkeypatch: pytest.MonkeyPatch, endp
         Bucket("s3://no-such-bucket/x").put("a", b"b")
     assert Bucket("s3://no-such-bucket/x").list_page("a") == []
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
     with pytest.raises(TransportError, match="could not read a from"):
-        Bucket("s3://name/x", {"config_kwargs": {"retries": {"max_attempts": 0}}}).get("a", max_bytes=3)
+        Bucket("s3://name/x").get("a", max_bytes=3)
 
 
 def test_temporary_files_are_not_listed(tmp_path: Path) -> None:

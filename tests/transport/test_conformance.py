@@ -1,4 +1,4 @@
-"""Tests of the `Transport` contract, run against every implementation with and without `MeteredTransport`."""
+"""Tests of the `Transport` contract, run against every implementation."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ def test_request_to_silent_peer_times_out_on_time(world, run, eventually):
             if "stopped responding" not in str(raised.value):
                 break
         raised.match(r"within 0\.3 s")
-        assert now_s() - start_s == pytest.approx(0.3) or world.base == "p2p"
+        assert now_s() - start_s == pytest.approx(0.3) or world.kind == "p2p"
         await eventually(lambda: b.statistics().num_requests_open == 0)
 
     run(world, scenario)
@@ -168,7 +168,7 @@ def test_unknown_peer(world, run):
             start_s = now_s()
             with pytest.raises(PeerUnreachable):
                 await a.request(peer, b"hello", timeout_s=0.5, max_reply_bytes=9)
-            assert now_s() - start_s <= 0.5 or world.base == "p2p"
+            assert now_s() - start_s <= 0.5 or world.kind == "p2p"
 
     run(world, scenario)
 
@@ -332,8 +332,7 @@ def test_counters_are_monotonic(world, run):
                     await a.request(b.address, bytes(9), timeout_s=HANG_S, max_reply_bytes=1)
             after = [x.statistics() for x in (a, b)]
             for old, new in zip(before, after, strict=True):
-                for part in (lambda s: s, lambda s: s.total):
-                    assert all(numbers(part(new))[k] >= v for k, v in numbers(part(old)).items())
+                assert all(numbers(new)[k] >= v for k, v in numbers(old).items())
             before = after
         assert before[0].wire_sent_bytes > 10_000 < before[1].wire_received_bytes
         await a.close()

@@ -7,11 +7,12 @@ from collections.abc import Sequence
 import numpy as np
 from blake3 import blake3
 
-from spikemesh.codec import compute_run_id, decode_delta
-from spikemesh.crdt import Accumulator, Contribution, Delta, Replica
+from spikemesh.codec import compute_run_id
+from spikemesh.crdt import Accumulator, Contribution, Replica
 from spikemesh.node import Identity, Ledger
 from spikemesh.run.folder import RunFolder
 from spikemesh.store import Store
+from tests.support.deltas import Delta, decode_delta, to_fixed_point
 from tests.volunteers.processes import ControlledVolunteer
 
 
@@ -44,7 +45,7 @@ def audit(members: Sequence[ControlledVolunteer]) -> Replica:
     def load_delta(contribution: Contribution) -> Delta:
         blob = blobs[contribution.delta_hash]
         assert blake3(blob).digest() == contribution.delta_hash
-        return decode_delta(blob, num_coordinates=first.accumulator.num_coordinates).to_delta()
+        return to_fixed_point(decode_delta(blob, num_coordinates=first.accumulator.num_coordinates))
 
     terms = ((load_delta(body), body.weight) for body in first.records.visible.values())
     assert Accumulator.zero(first.accumulator.num_coordinates).accumulate(terms).digest == first.accumulator.digest

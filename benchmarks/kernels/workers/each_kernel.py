@@ -13,9 +13,10 @@ from collections.abc import Callable
 import numpy as np
 
 from benchmarks.kernels.workers.protocol import serve_steps
-from spikemesh.codec import TOP_K, QuantizedDelta, encode_delta, quantize, read_delta, select_top_k
+from spikemesh.codec import TOP_K, QuantizedDelta, encode_delta, quantize, read_delta
 from spikemesh.crdt import Accumulator
 from spikemesh.kernels import ALL_DTYPES, Method, combine, lif_backward, lif_forward
+from tests.support.deltas import select_top_k
 
 LENGTH, BATCH, NEURONS = 128, 8, 1024
 DENSITY = 0.07

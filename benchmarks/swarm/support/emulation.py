@@ -21,7 +21,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from benchmarks.model.support.baselines import Shape, Transformer
-from spikemesh.codec import WEIGHT_ONE, decode_delta, encode_delta, select_top_k
+from spikemesh.codec import WEIGHT_ONE, encode_delta
 from spikemesh.models import SpikingLM
 from spikemesh.node.participation import Activity, estimate_participation
 from spikemesh.outer import OuterConfig, OuterOptimizer, ParameterVector, Update
@@ -29,6 +29,7 @@ from spikemesh.outer.step import compress
 from spikemesh.train import Corpus, Text, TrainConfig, Trainer, held_out_loss, sample_batch, take_eval_sequences
 from spikemesh.train.device import DevicePlan
 from spikemesh.train.evaluation import EVAL_BYTES
+from tests.support.deltas import decode_delta, select_top_k
 
 Floats = npt.NDArray[np.float32]
 

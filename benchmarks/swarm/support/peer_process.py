@@ -22,8 +22,6 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import save_admin_key
 from spikemesh.store import Store
 
-SPIKEMESH_PEER = Path(__file__).parent / "spikemesh_peer.py"
-
 
 class Peer:
     """A process that answers each JSON line with one JSON line. Its methods raise `EOFError` if it has died.

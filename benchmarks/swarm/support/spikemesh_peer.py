@@ -1,6 +1,6 @@
 """Run one spikemesh node without a trainer, controlled by JSON requests on stdin.
 
-    python spikemesh_peer.py FOLDER SEED [TICKET]
+    python -m benchmarks.swarm.support.spikemesh_peer FOLDER SEED [TICKET]
 
 The action `publish` publishes a random delta, `status` prints the node's state, and `materialize` computes the merged
 weights.
@@ -16,13 +16,14 @@ from pathlib import Path
 import numpy as np
 from blake3 import blake3
 
-from spikemesh.codec import TOP_K, QuantizedDelta, decode_ticket, encode_delta, select_top_k, sign_record
+from spikemesh.codec import TOP_K, QuantizedDelta, decode_ticket, encode_delta, sign_record
 from spikemesh.crdt import Contribution
 from spikemesh.node import Identity, to_peer_address
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import NodeSession, connect_to_run, open_node
+from tests.support.deltas import select_top_k
 
 TOPK_FRACTION = 0.25
 WEIGHT = 512

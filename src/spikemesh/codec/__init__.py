@@ -10,7 +10,6 @@ specified in docs/design/wire-format.md.
 from spikemesh.codec.delta import (
     PackedDelta,
     QuantizedDelta,
-    decode_delta,
     encode_delta,
     encode_tiles,
     max_delta_bytes,
@@ -37,7 +36,7 @@ from spikemesh.codec.messages import (
     decode_message,
     encode_message,
 )
-from spikemesh.codec.quantizer import DENSE, TOP_K, Codebook, TiledTopK, dequantize, quantize, select_top_k
+from spikemesh.codec.quantizer import DENSE, TOP_K, Codebook, TiledTopK, dequantize, quantize
 from spikemesh.codec.records import (
     MAX_RECORD_BYTES,
     compute_run_id,
@@ -96,7 +95,6 @@ __all__ = [
     "Welcome",
     "check_tensors",
     "compute_run_id",
-    "decode_delta",
     "decode_genesis",
     "decode_manifest",
     "decode_message",
@@ -121,7 +119,6 @@ __all__ = [
     "read_delta",
     "read_metadata",
     "read_tensor_file",
-    "select_top_k",
     "sign_manifest",
     "sign_proof",
     "sign_record",

@@ -26,14 +26,12 @@ import numpy.typing as npt
 
 from spikemesh.codec.quantizer import CODEBOOKS, NUM_CODES, Codebook, dequantize, quantize
 from spikemesh.coordinates import CHUNK_COORDINATES, compute_chunk_sizes, count_chunks, find_chunk_bounds, iter_tiles
-from spikemesh.crdt import Delta
 from spikemesh.errors import InvalidData
 from spikemesh.files.safetensors_header import HEADER_LENGTH, pack_header
 from spikemesh.files.scratch import Blob, Scratch
 from spikemesh.kernels.delta.codes import (
     GROUP_VALUES,
     MAX_SCALE,
-    decode_fixed_point,
     num_groups,
     pack_codes,
     unpack_codes,
@@ -118,11 +116,6 @@ class QuantizedDelta:
     def num_sent(self) -> Integers:
         """The number of sent values in each chunk [C]."""
         return np.diff(find_chunk_bounds(self.indices, self.num_coordinates))
-
-    def to_delta(self) -> Delta:
-        """Convert the codes and scales to integer (fixed-point) values, which nodes can sum exactly."""
-        values = decode_fixed_point(self.codes, self.scales, self.codebook.level_array, self.num_sent)
-        return Delta(self.num_coordinates, self.indices, values)
 
     def dequantize(self, fixed_point_exponent: int) -> npt.NDArray[np.float32]:
         """Return the sent values as float32 parameter changes [K], in the order of `indices`."""
@@ -254,11 +247,6 @@ def _encode_body(delta: QuantizedDelta) -> tuple[bytes, bytes]:
         position_offset += num_bytes
         scale_offset += num_scales
     return chunks.tobytes(), np.concatenate(sections).tobytes()
-
-
-def decode_delta(data: Blob, *, num_coordinates: int) -> QuantizedDelta:
-    """Validate an encoded delta with `read_delta`, and unpack it."""
-    return read_delta(data, num_coordinates=num_coordinates).unpack()
 
 
 def read_delta(data: Blob, *, num_coordinates: int) -> PackedDelta:

@@ -80,33 +80,13 @@ CODEBOOKS = {codebook.name: codebook for codebook in (DENSE, TOP_K)}
 NOT_FINITE = "the update must be finite, but contains infinity or NaN. Training has diverged. Discard this update."
 
 
-def select_top_k(values: npt.NDArray[np.float32], density: float) -> npt.NDArray[np.int64]:
-    """Select the values with the largest magnitudes. Ties go to the lower index.
-
-    Args:
-        values: The dense update [A].
-        density: The fraction to select, in (0, 1].
-
-    Returns:
-        The ascending indices [K] of the selected values, where `K = ceil(density * A)`.
-
-    Raises:
-        ValueError: If a value is not finite or `density` is out of range.
-    """
-    if values.ndim != 1 or not 0 < density <= 1:
-        raise ValueError(f"expected values [A] and a density in (0, 1], got shape {values.shape} and {density}")
-    indices = kernels.select_largest(values, min(math.ceil(density * len(values)), len(values)))
-    if indices is None:
-        raise ValueError(NOT_FINITE)
-    return indices
-
-
 class TiledTopK:
     """Selects the largest magnitudes of a vector that is read one tile at a time, in two passes.
 
     Call `count` on each tile, and then `select` on each tile in the same order. In all, `ceil(density * A)` values are
     selected. The first pass builds a histogram of the magnitudes, whose bins are less than 1 % wide. The tiles share
-    the bin at the threshold in proportion, so a vector of one tile gets exactly the result of `select_top_k`.
+    the bin at the threshold in proportion, so a vector of one tile gets exactly its largest values.
+    Ties go to the lower index.
     """
 
     def __init__(self, density: float) -> None:

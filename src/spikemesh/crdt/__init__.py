@@ -11,7 +11,7 @@ the other lacks.
 This package is pure: it uses no files, sockets, clocks or randomness.
 """
 
-from spikemesh.crdt.accumulator import FIXED_POINT_BITS, Accumulator, Addend, ArrayChunk, Chunk, Delta
+from spikemesh.crdt.accumulator import FIXED_POINT_BITS, Accumulator, Addend, ArrayChunk, Chunk
 from spikemesh.crdt.manifest import DEFAULT_INVITE, BlobRef, Head, Invite, Manifest, Rank, Removal, SignedManifest
 from spikemesh.crdt.record_set import RecordSet
 from spikemesh.crdt.records import WEIGHT_ONE, Contribution, Genesis, Guest, LocalTensor, Proof, Record
@@ -28,7 +28,6 @@ __all__ = [
     "BlobRef",
     "Chunk",
     "Contribution",
-    "Delta",
     "Genesis",
     "Guest",
     "Head",

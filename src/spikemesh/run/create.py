@@ -269,7 +269,6 @@ def store_initial_weights(
     *,
     seed: int,
     progress: Progress = SILENT,
-    num_threads: int | None = None,
 ) -> bytes:
     """Initialize a model and stream its weights into a blob of the store.
 
@@ -281,13 +280,11 @@ def store_initial_weights(
         sample: Calibration tokens of shape [batch, length].
         seed: The random seed of the weights.
         progress: Receives progress updates.
-        num_threads: The number of threads. None uses all cores.
 
     Returns:
         The hash of the blob.
     """
-    num_threads = num_threads or usable_cores()
-    write = partial(write_initial_weights, config, sample, seed=seed, num_threads=num_threads, progress=progress)
+    write = partial(write_initial_weights, config, sample, seed=seed, num_threads=usable_cores(), progress=progress)
     return _write_weights_blob(store, config, write)
 
 

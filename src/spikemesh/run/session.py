@@ -71,7 +71,7 @@ from spikemesh.run.monitor.relay import RelayMonitor
 from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics
 from spikemesh.store import Store
 from spikemesh.store.database import FILE_NAME as DATABASE_NAME
-from spikemesh.transport import MeteredTransport, RateLimiter
+from spikemesh.transport import RateLimiter
 
 STATUS_PERIOD_S = 0.5
 
@@ -195,7 +195,7 @@ async def open_node(
         # The transport needs the node's request handler, but the node cannot be built until the transport has
         # downloaded the genesis. `deferred_handler` stands in until `deferred_handler.bind` is called below.
         deferred_handler, rate_limiter = DeferredHandler(), RateLimiter.from_mbit(config.max_mbit)
-        network = P2PTransport(
+        transport = P2PTransport(
             secret_key=identity.secret,
             bind=config.bind,
             last_port=folder.read_port(),
@@ -203,7 +203,6 @@ async def open_node(
             is_contributor=lambda peer: deferred_handler.is_contributor(peer),
             limiter=rate_limiter,
         )
-        transport = MeteredTransport(network)
         await transport.start(deferred_handler)
 
         def accept(genesis: Genesis) -> None:
@@ -248,7 +247,7 @@ async def open_node(
                 node=node,
                 initial_weights=initial_weights,
                 totals=LifetimeTotals.from_statistics(last_stats),
-                relay=RelayMonitor(relay, network.is_relayed, clock, events),
+                relay=RelayMonitor(relay, transport.is_relayed, clock, events),
                 deadline_s=deadline_s,
             )
             ticket = make_ticket(folder, [transport.address], get_shared_invite(folder))

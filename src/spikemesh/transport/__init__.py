@@ -1,7 +1,7 @@
 """Network transports, which carry opaque bytes between nodes.
 
 `base` defines the `Transport` protocol and `p2p` implements it over QUIC. `bucket` gives access to a shared folder or
-object store. `MeteredTransport` adds traffic counters to any transport, and `RateLimiter` caps the upload rate.
+object store. `RateLimiter` caps the upload rate.
 """
 
 from spikemesh.transport.base import (
@@ -13,7 +13,6 @@ from spikemesh.transport.base import (
     TransportStatistics,
     no_contributors,
 )
-from spikemesh.transport.meter import MeteredTransport
 from spikemesh.transport.rate_limit import RateLimiter
 from spikemesh.transport.slots import FairSlots
 
@@ -22,7 +21,6 @@ __all__ = [
     "FairSlots",
     "Handler",
     "Limits",
-    "MeteredTransport",
     "PeerAddress",
     "RateLimiter",
     "Transport",

@@ -12,10 +12,9 @@ that handles requests must therefore be idempotent, as CRDT operations are.
 from __future__ import annotations
 
 import struct
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from enum import IntEnum
-from types import MappingProxyType
 from typing import Protocol
 
 from spikemesh.errors import PeerUnreachable
@@ -96,33 +95,18 @@ class Limits:
 
 
 @dataclass(frozen=True, kw_only=True)
-class PeerStatistics:
-    """Traffic with one peer, as counted by `MeteredTransport`. Byte counts include the frame headers."""
-
-    num_requests_sent: int = 0
-    num_requests_failed: int = 0
-    num_requests_received: int = 0
-    sent_bytes: int = 0
-    received_bytes: int = 0
-
-
-@dataclass(frozen=True, kw_only=True)
 class TransportStatistics:
     """Counters of a transport. All are cumulative except `num_connections` and `num_requests_open`.
 
     The `wire_*_bytes` fields include protocol overhead. For `P2PTransport` they count the UDP payload of all
-    connections, including handshakes, acknowledgments and retransmissions. The fields `total` and `peers` stay empty
-    unless the transport is wrapped in a `MeteredTransport`.
+    connections, including handshakes, acknowledgments and retransmissions.
     """
 
     num_connections: int = 0
     num_connections_opened: int = 0
-    num_connections_refused: int = 0
     num_requests_open: int = 0
     wire_sent_bytes: int = 0
     wire_received_bytes: int = 0
-    total: PeerStatistics = PeerStatistics()
-    peers: Mapping[bytes, PeerStatistics] = field(default_factory=lambda: MappingProxyType({}))
 
 
 class Transport(Protocol):

@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import heapq
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -38,13 +38,12 @@ class Bucket:
     Args:
         url: A local path or an fsspec URL. It must not contain credentials, which are instead read from the storage
             service's usual environment variables and configuration files.
-        options: Extra keyword arguments for the fsspec file system.
 
     Raises:
         ValueError: If the URL has `@` or `?` (possible credentials) or `::` (chained file systems), or is too long.
     """
 
-    def __init__(self, url: str, options: Mapping[str, Any] | None = None) -> None:
+    def __init__(self, url: str) -> None:
         self.url = url
         if "::" in url or "@" in url or "?" in url or len(url) > MAX_URL_CHARS:
             raise ValueError(
@@ -52,9 +51,7 @@ class Bucket:
                 "credentials in the URL. Set them in the store's usual environment variables or configuration files."
             )
         with self._translate_errors("open"):
-            file_system, root = fsspec.core.url_to_fs(
-                url, **{"skip_instance_cache": True, "use_listings_cache": False, **(options or {})}
-            )
+            file_system, root = fsspec.core.url_to_fs(url, skip_instance_cache=True, use_listings_cache=False)
         is_local = isinstance(file_system, LocalFileSystem) and IS_SUPPORTED
         self._store = FolderStore(root) if is_local else _FsspecStore(file_system, root.rstrip("/"))
 

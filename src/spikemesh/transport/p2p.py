@@ -87,7 +87,6 @@ class P2PTransport:
         self._requests = InFlightRequests()
         self._tasks: set[asyncio.Task[None]] = set()
         self._num_handshakes = 0
-        self._num_refused = 0
         self._wire_bytes = (0, 0)
         self._endpoint: Any = None
         self._final_address: PeerAddress | None = None
@@ -218,7 +217,6 @@ class P2PTransport:
         """Accept incoming connections, and refuse them while too many handshakes are in progress."""
         while (incoming := await self._endpoint.accept_next()) is not None:
             if self._num_handshakes >= self._limits.max_connections:
-                self._num_refused += 1
                 with suppress(*IROH_ERRORS):
                     await incoming.refuse()
             else:
@@ -227,9 +225,8 @@ class P2PTransport:
 
     async def _finish_handshake(self, incoming: Any) -> None:
         try:
-            self._register(await accept_connection(incoming, self._limits, self._limiter, self._dial_timeout_s))
-        except (TimeoutError, *IROH_ERRORS):
-            self._num_refused += 1
+            with suppress(TimeoutError, *IROH_ERRORS):
+                self._register(await accept_connection(incoming, self._limits, self._limiter, self._dial_timeout_s))
         finally:
             self._num_handshakes -= 1
 
@@ -260,7 +257,6 @@ class P2PTransport:
         return TransportStatistics(
             num_connections=len(self._pool),
             num_connections_opened=self._pool.num_opened,
-            num_connections_refused=self._num_refused,
             num_requests_open=self._dispatcher.handler_slots.num_taken if self._dispatcher else 0,
             wire_sent_bytes=sent,
             wire_received_bytes=received,

@@ -11,10 +11,11 @@ from typing import Any
 import numpy as np
 from blake3 import blake3
 
-from spikemesh.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, select_top_k, sign_proof, sign_record
+from spikemesh.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, sign_proof, sign_record
 from spikemesh.coordinates import TensorSpec
 from spikemesh.crdt import DEFAULT_INVITE, Contribution, Genesis, Proof, Record
 from spikemesh.node import Identity
+from tests.support.deltas import select_top_k
 
 NUM_COORDINATES = 300
 """Number of trainable parameters."""

@@ -16,8 +16,8 @@ from collections.abc import Iterable, Mapping
 import numpy as np
 from blake3 import blake3
 
-from spikemesh.codec import decode_delta
 from spikemesh.crdt import Record, Replica
+from tests.support.deltas import decode_delta, to_fixed_point
 from tests.support.sim.fixtures import NUM_COORDINATES
 
 
@@ -88,6 +88,6 @@ class History:
         """Sum the visible deltas with plain NumPy, independently of the accumulator code."""
         total = np.zeros(NUM_COORDINATES, np.int64)
         for body in replica.records.visible.values():
-            delta = decode_delta(self.deltas[body.delta_hash], num_coordinates=NUM_COORDINATES).to_delta()
+            delta = to_fixed_point(decode_delta(self.deltas[body.delta_hash], num_coordinates=NUM_COORDINATES))
             total[delta.indices] += delta.values.astype(np.int64) * body.weight
         return total
