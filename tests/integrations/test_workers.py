@@ -6,19 +6,27 @@ import doctest
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
+import safetensors.torch
 import torch
 from safetensors.torch import load_file
 from torch import nn
 from torch.nn.utils import prune
 
 import spikemesh
+from spikemesh.codec import BlobPart, decode_message
 from spikemesh.errors import ModelMismatch, SpikemeshError, StoreBusy, TicketError
 from spikemesh.integrations import swarm as swarm_module
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import read_records
+from spikemesh.transport import PeerAddress
+from spikemesh.transport.p2p import P2PTransport
 from tests import hang
 from tests.cli.conftest import Run, run  # noqa: F401 - a fixture
 from tests.integrations.support import LOOPBACK, Loop, get_relative_error, make_model
+from tests.support.deltas import decode_delta
 from tests.volunteers.join import create_fake_run
 
 
@@ -65,7 +73,51 @@ def test_half_precision_keeps_updates_below_its_resolution(tmp_path: Path, dtype
     assert (receiver.weights - 1).min() >= torch.finfo(dtype).eps
 
 
-def test_pruned_weights_are_not_sent_and_stay_zero(tmp_path: Path, run: Run) -> None:  # noqa: F811
+def record_downloads(monkeypatch: pytest.MonkeyPatch) -> dict[bytes, bytes]:
+    """Return a dict that collects, by hash, the small blobs that any node receives over QUIC."""
+    blobs = {}
+    request = P2PTransport.request
+
+    async def request_and_record(self: P2PTransport, peer: PeerAddress, message: bytes, **options: Any) -> bytes:
+        data = await request(self, peer, message, **options)
+        if isinstance(reply := decode_message(data), BlobPart):
+            blobs[decode_message(message).hash] = reply.data
+        return data
+
+    monkeypatch.setattr(P2PTransport, "request", request_and_record)
+    return blobs
+
+
+def test_only_unpruned_weights_are_on_the_wire(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The sender changes its pruned weights too, and without top-k selection nothing else could hold them back."""
+    blobs = record_downloads(monkeypatch)
+    torch.manual_seed(0)
+    layers = (nn.Linear(64, 32, bias=False) for _ in range(2))
+    sender, receiver = (Loop(prune.random_unstructured(layer, "weight", 0.75)) for layer in layers)
+    weights = sender.model.weight_orig.data
+    is_kept = sender.model.weight_mask == 1
+    initial = weights[is_kept]
+    change = 0.01 * torch.randn_like(weights).sign()
+    with (
+        sender.attach(tmp_path / "sender", topk_fraction=1.0) as swarm,
+        receiver.attach(swarm.invite(), folder=tmp_path / "receiver"),
+    ):
+        weights += change
+        sender.idle(3)
+        receiver.idle_until(lambda: not torch.equal(receiver.model.weight_orig[is_kept], initial))
+
+    folder = RunFolder(tmp_path / "receiver")
+    genesis = folder.read_genesis()
+    tensors = safetensors.torch.load(blobs[genesis.init_hash])
+    assert tensors.keys() == {"theta0", "mask.weight_orig"}
+    assert torch.equal(tensors["theta0"], initial)
+    update = next(iter(read_records(folder.path)))
+    delta = decode_delta(blobs[update.body.delta_hash], num_coordinates=64 * 32 // 4)
+    sent = torch.from_numpy(delta.dequantize(genesis.fixed_point_exponent))
+    torch.testing.assert_close(sent, change[is_kept], rtol=0.2, atol=0)
+
+
+def test_joining_adopts_the_masks_and_pruned_weights_stay_zero(tmp_path: Path, run: Run) -> None:  # noqa: F811
     first, second, exported = (Loop(make_model(seed)) for seed in range(3))
     for loop in (first, second, exported):
         prune.random_unstructured(loop.model[0], "weight", 0.75)
