@@ -38,15 +38,18 @@ EXPENSIVE_CALLS = {
 
 
 @pytest.mark.parametrize(("target", "message"), EXPENSIVE_CALLS.values(), ids=EXPENSIVE_CALLS)
-def test_expensive_work_is_offloaded(target: str, message: Message) -> None:
+def test_expensive_work_is_offloaded(monkeypatch: pytest.MonkeyPatch, target: str, message: Message) -> None:
+    function = pkgutil.resolve_name(target)
+    spy = mock.create_autospec(function, side_effect=function)
+    monkeypatch.setattr(target, spy)
     offloaded_calls = []
 
     async def offload(work: Callable[..., Any], /, *args: Any) -> Any:
-        with mock.patch(target, autospec=True, side_effect=pkgutil.resolve_name(target)) as spy:
-            try:
-                return work(*args)
-            finally:
-                offloaded_calls.extend(spy.call_args_list)
+        spy.reset_mock()
+        try:
+            return work(*args)
+        finally:
+            offloaded_calls.extend(spy.call_args_list)
 
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1, offload=offload)
