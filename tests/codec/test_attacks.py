@@ -304,6 +304,23 @@ def test_sizes_are_checked_before_contents() -> None:
             reencode(attacks[name])
 
 
+@pytest.mark.parametrize(
+    ("attack", "reason"),
+    [
+        ("unused half of the last code", "the unused half of the last code byte must be 0, got 1"),
+        ("scale 136", "a scale byte must be at most 135, got 136"),
+        ("full with too few", "expected 5 positions in 3 bytes, got 40"),
+        ("all ones", "expected 5 Golomb-Rice gaps in 3 bytes, got 24"),
+        ("a gap past the chunk", "expected positions below 40, got 32767"),
+        ("k = 3 of equal size", "the positions do not use their canonical (shortest) encoding"),
+    ],
+)
+def test_malformed_section_is_described(attack: str, reason: str) -> None:
+    with pytest.raises(InvalidData) as caught:
+        reencode_delta(dict(deltas.attacks())[attack])
+    assert str(caught.value) == f"chunk 0 of the delta is malformed: {reason}"
+
+
 def test_small_delta_in_large_run_is_rejected_before_allocating() -> None:
     tracemalloc.start()
     with pytest.raises(InvalidData, match="chunks"):

@@ -17,10 +17,10 @@ from spikemesh.codec import DENSE, TOP_K, Codebook, QuantizedDelta, encode_delta
 from spikemesh.codec.quantizer import CODEBOOKS
 from spikemesh.coordinates import find_chunk_bounds
 from spikemesh.crdt import Accumulator
-from spikemesh.kernels.delta import positions_reference
 from spikemesh.kernels.delta.codes import num_groups
 from tests.codec.examples import CHUNK, DELTA, GOLDEN, random_delta, random_delta_at
 from tests.support.deltas import decode_delta, to_fixed_point
+from tests.support.reference_kernels import positions as positions_reference
 
 SPEC = Path(__file__).parents[2] / "docs" / "design" / "wire-format.md"
 

@@ -31,6 +31,7 @@ from spikemesh.errors import InvalidData, TicketError
 from tests.fuzz import seeds
 from tests.fuzz.mutators import mutate_delta, mutate_header, mutate_msgpack
 from tests.support.deltas import to_fixed_point
+from tests.support.reference_kernels import use_reference_kernels
 from tests.support.sim.fixtures import GENESIS, RUN_ID
 
 T = TypeVar("T")
@@ -74,6 +75,8 @@ def is_sampled(data: bytes) -> bool:
 def check_delta(data: bytes) -> bool:
     size, wire = seeds.split_delta_input(data)
     if (packed := try_decode(codec.read_delta, wire, num_coordinates=size)) is None:
+        with use_reference_kernels():  # Unlike the compiled decoder, the reference shows its branches to the fuzzer.
+            assert try_decode(codec.read_delta, wire, num_coordinates=size) is None
         return False
     unpacked = packed.unpack()
     assert codec.encode_delta(unpacked) == wire

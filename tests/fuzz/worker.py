@@ -17,8 +17,8 @@ import atheris
 if TYPE_CHECKING:
     from tests.fuzz.targets import Target
 
-INSTRUMENTED = ("codec", "checkpoint.io.safetensors_file", "kernels.delta.delta_reference")
-"""The fuzzer measures coverage in these modules of spikemesh, and in those that they import."""
+INSTRUMENTED = ("spikemesh.codec", "spikemesh.checkpoint.io.safetensors_file", "tests.support.reference_kernels")
+"""The fuzzer measures coverage in these modules, and in those that they import."""
 
 MEMORY_MB = 256
 """The memory that 10,000 consecutive inputs may allocate.
@@ -28,9 +28,9 @@ The limit is renewed because atheris leaks the result of every comparison of Num
 
 
 def load_targets() -> dict[str, Target]:
-    with atheris.instrument_imports(include=["spikemesh"]):
+    with atheris.instrument_imports(include=["spikemesh", "tests.support.reference_kernels"]):
         for name in INSTRUMENTED:
-            importlib.import_module(f"spikemesh.{name}")
+            importlib.import_module(name)
     targets: dict[str, Target] = importlib.import_module("tests.fuzz.targets").TARGETS
     return targets
 

@@ -36,8 +36,7 @@ from spikemesh.kernels.delta.codes import (
     pack_codes,
     unpack_codes,
 )
-from spikemesh.kernels.delta.delta import accumulate, decode_sections, encode_positions
-from spikemesh.kernels.delta.positions_reference import NUM_FORMS
+from spikemesh.kernels.delta.delta import NUM_FORMS, accumulate, decode_sections, encode_positions
 
 FORMAT = "spikemesh.delta.3"
 

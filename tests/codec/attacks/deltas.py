@@ -168,6 +168,7 @@ def _position_attacks() -> Iterator[tuple[str, bytes]]:
     yield "padding bits set", build_delta(positions=bytes.fromhex("b22c64"))
     yield "a unary run without end", build_delta(chunks=((2, 5, 5),), positions=bytes(5))
     yield "a unary run past the chunk", build_delta(chunks=((2, 1, 6),), codes=b"\x08", positions=b"\0\0\0\0\0\x80")
+    yield "a gap past the chunk", build_delta(chunks=((17, 1, 2),), codes=b"\x08", positions=b"\xff\xff")
     yield "largest gap", build_delta(chunks=((17, 1, 3),), codes=b"\x08", positions=b"\xff\xff\x80")
     yield "long unary run", build_delta(chunks=((2, 1, 0xFFFF),), codes=b"\x08", positions=bytes(0xFFFE) + b"\x80")
     yield "all ones", build_delta(chunks=((2, 5, 3),), positions=b"\xff\xff\xff")

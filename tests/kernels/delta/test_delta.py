@@ -16,11 +16,11 @@ from hypothesis.extra import numpy as hnp
 
 from spikemesh.codec import DENSE, TOP_K, Codebook
 from spikemesh.coordinates import CHUNK_COORDINATES, compute_chunk_sizes
-from spikemesh.errors import InvalidData
 from spikemesh.kernels import native
-from spikemesh.kernels.delta import delta, delta_reference, positions_reference
+from spikemesh.kernels.delta import delta
 from spikemesh.kernels.delta.codes import GROUP_VALUES, MAX_SCALE, decode_fixed_point, num_groups
 from tests.kernels.implementations import COMPILED, using
+from tests.support.reference_kernels import delta as delta_reference
 
 CHUNK = CHUNK_COORDINATES
 GUARD = 67
@@ -195,21 +195,21 @@ class Chunks:
         return sections
 
 
-def decode(name: str, chunks: Chunks) -> list[int] | None:
+def decode(name: str, chunks: Chunks) -> list[int] | str:
+    """Return the decoded positions, or the reason why they were rejected."""
     arguments = chunks.arrays()
     num_sent = arguments[1]
     size = int(num_sent[num_sent != compute_chunk_sizes(chunks.num_coordinates)].sum())
     positions, memory = allocate_guarded(size, np.uint16)
+    kernels = delta_reference if name == "numpy" else native
     try:
-        if name == "numpy":
-            is_valid = delta_reference.decode_sections(*arguments, positions)
-        else:
-            with using(name):
-                is_valid = native.decode_sections(*arguments, positions)
-    except InvalidData:
-        is_valid = False
-    assert guards_intact(memory)
-    return positions.tolist() if is_valid else None
+        with using(name):
+            kernels.decode_sections(*arguments, positions)
+    except kernels.MalformedSection as error:
+        return str(error)
+    finally:
+        assert guards_intact(memory)
+    return positions.tolist()
 
 
 def encode(name: str, indices: Array, num_coordinates: int) -> Chunks:
@@ -259,9 +259,7 @@ def test_position_coding_matches_reference(name: str, num_coordinates: int, kind
 
 @compiled
 @settings(max_examples=300)
-@given(
-    st.integers(1, 300), st.integers(0, positions_reference.NUM_FORMS - 1), st.integers(0, 40), st.binary(max_size=40)
-)
+@given(st.integers(1, 300), st.integers(0, delta.NUM_FORMS - 1), st.integers(0, 40), st.binary(max_size=40))
 @example(8, 2, 8, b"\xff")
 @example(8, 1, 8, b"\xff")
 @example(1, 17, 1, b"\xff\xff\xff")
@@ -278,7 +276,7 @@ def _mutate(rng: np.random.Generator, chunks: Chunks) -> Chunks:
     bits = np.unpackbits(np.frombuffer(bytes(data), np.uint8), bitorder="little")
     match rng.integers(6):
         case 0:
-            forms[0] = int(rng.integers(positions_reference.NUM_FORMS))
+            forms[0] = int(rng.integers(delta.NUM_FORMS))
         case 1:
             counts[0] = int(np.clip(counts[0] + rng.integers(-2, 3), 0, chunks.num_coordinates))
         case 2 if len(bits):
@@ -307,8 +305,20 @@ def test_decoding_mutated_bytes_matches_reference(name: str, kind: str) -> None:
                 mutated = _mutate(rng, chunks)
                 expected = decode("numpy", mutated)
                 assert decode(name, mutated) == expected
-                accepted += expected is not None
+                accepted += isinstance(expected, list)
     assert accepted  # swapping bits often gives a valid encoding of other positions
+
+
+def test_number_of_forms_matches_the_compiled_decoder() -> None:
+    assert "malformed" in decode(COMPILED[0], Chunks(40, [delta.NUM_FORMS - 1], [1], [0], b""))
+    with pytest.raises(ValueError, match="unknown position encoding"):
+        decode(COMPILED[0], Chunks(40, [delta.NUM_FORMS], [1], [0], b""))
+
+
+@compiled
+def test_error_names_the_malformed_chunk(name: str) -> None:
+    chunks = Chunks(CHUNK + 40, forms=[0, 1], num_sent=[CHUNK, 3], num_bytes=[0, 5], data=bytes([1, 0, 0, 0, 1]))
+    assert decode(name, chunks) == "chunk 1 of the delta is malformed: expected 3 positions in 5 bytes, got 2"
 
 
 @compiled
@@ -463,7 +473,8 @@ def test_bindings_reject_mismatched_arrays() -> None:
     count, form = np.array([5]), np.array([4], np.uint8)
     changes = [(0, np.array([18], np.uint8)), (1, np.array([41])), (1, np.array([-1])), (1, np.array([4]))]
     changes += [(2, np.array([-1])), (2, np.array([4])), (3, u8(6)), (4, 4), (4, CHUNK + 1), (5, u16(4)), (5, u16(6))]
-    _assert_rejected(native.decode_sections, [form, count, np.array([3]), u8(7), 40, u16(5)], changes)
+    section = np.frombuffer(bytes.fromhex("f0870a b22c24 1d"), np.uint8)
+    _assert_rejected(native.decode_sections, [form, count, np.array([3]), section, 40, u16(5)], changes)
     levels = TOP_K.level_array
     arguments = [count, np.array([3]), 40, np.arange(5, dtype=np.uint16), u8(7), levels, 1, [i64(40)], [i64(40)]]
     changes = [(0, np.array([7])), (0, np.array([41])), (0, np.array([0])), (1, np.array([2])), (1, np.array([-1]))]

@@ -9,11 +9,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from unittest import mock
 
-from spikemesh.kernels.delta import delta_reference
-from tests.support.reference_kernels import calibration, rng
+from tests.support.reference_kernels import calibration, delta, rng
 
 REFERENCES = {
-    "spikemesh.kernels.delta.delta": delta_reference,
+    "spikemesh.kernels.delta.delta": delta,
     "spikemesh.kernels.spiking.calibration": calibration,
     "spikemesh.kernels.spiking.rng": rng,
 }

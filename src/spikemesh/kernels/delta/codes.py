@@ -18,7 +18,8 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.coordinates.chunks import Integers
-from spikemesh.kernels.delta.positions_reference import Bytes
+
+Bytes = npt.NDArray[np.uint8]
 
 GROUP_VALUES = 64
 """Number of sent values that share a scale byte. The last group of a chunk may be smaller."""

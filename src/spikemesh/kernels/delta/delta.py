@@ -9,8 +9,8 @@ values of a chunk are split into *groups* of up to 64, and each group has one *s
 `codes`).
 
 An encoded delta has one *section* per chunk, which holds that chunk's codes, positions and scale bytes. There are
-several ways to encode the positions (see `positions_reference`). Only the shortest encoding is valid, and it is called
-*canonical*.
+several ways to encode the positions (see `cpp/delta/positions.cpp`). Only the shortest encoding is valid, and it is
+called *canonical*.
 
 An *accumulator* is an int64 array that holds the exact sum of many deltas for one chunk.
 
@@ -26,12 +26,15 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.coordinates.chunks import Integers, compute_chunk_sizes, count_chunks
-from spikemesh.kernels.delta import delta_reference
-from spikemesh.kernels.delta.codes import Levels, num_groups
-from spikemesh.kernels.delta.positions_reference import Bytes, Positions
+from spikemesh.errors import InvalidData
+from spikemesh.kernels.delta.codes import Bytes, Levels, num_groups
 from spikemesh.kernels.dispatch import native
 
 Floats = npt.NDArray[np.float32]
+Positions = npt.NDArray[np.uint16]
+
+NUM_FORMS = 18
+"""Number of position encodings: none, a bitmap, and 16 Golomb-Rice codes. It must match `kNumForms` in `delta.hpp`."""
 
 MAX_SHIFT = 400
 """`quantize` clamps `shift` to plus or minus this value.
@@ -127,12 +130,13 @@ def decode_sections(
         The position of each sent value within its chunk. Chunks that send every value are omitted.
 
     Raises:
-        InvalidData: If a section is malformed or not canonical.
+        InvalidData: If a section is malformed or not canonical. The message names the chunk and its defect.
     """
     positions = np.empty(int(num_sent[num_sent != compute_chunk_sizes(num_coordinates)].sum()), np.uint16)
-    arguments = forms, num_sent, num_bytes, sections, num_coordinates, positions
-    if not native.decode_sections(*arguments):
-        delta_reference.decode_sections(*arguments)  # unlike the compiled kernel, this raises a descriptive error
+    try:
+        native.decode_sections(forms, num_sent, num_bytes, sections, num_coordinates, positions)
+    except native.MalformedSection as error:
+        raise InvalidData(str(error)) from None
     return positions
 
 

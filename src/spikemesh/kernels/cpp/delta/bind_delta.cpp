@@ -8,6 +8,8 @@
 
 #include <cmath>
 #include <memory>
+#include <stdexcept>
+#include <string>
 #include <vector>
 
 #include "../arrays.hpp"
@@ -99,16 +101,38 @@ void check_sections(const ChunkTable& chunks, const In<uint8_t>& sections) {
     require(num_bytes == to_signed(sections.size()), "the size of `sections` does not match the chunk table");
 }
 
-bool decode_sections(In<uint8_t> forms, In<int64_t> num_sent, In<int64_t> num_bytes, In<uint8_t> sections,
+// Raised in Python as _native.MalformedSection.
+struct MalformedSection : std::runtime_error {
+    using std::runtime_error::runtime_error;
+};
+
+std::string describe_defect(const Defect& defect, const ChunkTable& chunks) {
+    using std::to_string;
+    const int64_t chunk = defect.chunk;
+    const std::string got = ", got " + to_string(defect.found);
+    switch (defect.kind) {
+        case Defect::kCodePadding: return "the unused half of the last code byte must be 0" + got;
+        case Defect::kScale: return "a scale byte must be at most " + to_string(kNumScales - 1) + got;
+        case Defect::kPositionCount: {
+            const char* const items = chunks.forms[chunk] >= kRice ? " Golomb-Rice gaps in " : " positions in ";
+            return "expected " + to_string(chunks.num_sent[chunk]) + items + to_string(chunks.num_bytes[chunk]) + " bytes" + got;
+        }
+        case Defect::kPositionRange: return "expected positions below " + to_string(chunks.size(chunk)) + got;
+        default: return "the positions do not use their canonical (shortest) encoding";
+    }
+}
+
+void decode_sections(In<uint8_t> forms, In<int64_t> num_sent, In<int64_t> num_bytes, In<uint8_t> sections,
                      int64_t num_coordinates, Out<uint16_t> positions) {
     require(forms.size() == num_sent.size() && forms.size() == num_bytes.size(), "expected one entry per chunk");
     const ChunkTable chunks = make_chunk_table(num_coordinates, forms.data(), num_sent.data(), num_bytes.data(), forms.size());
     require(to_signed(positions.size()) == num_positions(chunks), "the size of `positions` does not match the chunk table");
     for (int64_t i = 0; i < chunks.num_chunks(); ++i) require(chunks.forms[i] < kNumForms, "unknown position encoding");
     check_sections(chunks, sections);
-    bool canonical = false;
-    run_without_gil([&] { canonical = DISPATCH(decode_sections)(chunks, sections.data(), positions.data()); });
-    return canonical;
+    Defect defect{};
+    run_without_gil([&] { defect = DISPATCH(decode_sections)(chunks, sections.data(), positions.data()); });
+    if (defect.kind != Defect::kNone)
+        throw MalformedSection("chunk " + std::to_string(defect.chunk) + " of the delta is malformed: " + describe_defect(defect, chunks));
 }
 
 // Adds weight * delta to running sums. before[i] and after[i] are the old and new sums of the i-th chunk that has sent
@@ -150,6 +174,7 @@ auto strict_arg(const char* name) { return nb::arg(name).noconvert(); }
 }  // namespace
 
 void bind_delta(nb::module_& m) {
+    nb::exception<MalformedSection>(m, "MalformedSection");
     m.def("select_largest", &select_largest, strict_arg("values"), strict_arg("indices"));
     m.def("quantize", &quantize, strict_arg("values"), strict_arg("levels"), strict_arg("nearest"), strict_arg("shift"),
           strict_arg("codes"), strict_arg("scales"));

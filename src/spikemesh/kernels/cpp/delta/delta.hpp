@@ -24,7 +24,7 @@ constexpr int kGroupSize = 64;         // sent values of one chunk that share a 
 constexpr int kNumCodes = 16;
 constexpr int kNumScales = 136;
 
-// Encoding of a chunk's positions. kRice + k is Golomb-Rice with parameter k. Must match positions_reference.py.
+// Encoding of a chunk's positions. kRice + k is Golomb-Rice with parameter k.
 enum Form : int { kFull = 0, kBitmap = 1, kRice = 2 };
 constexpr int kMaxK = 15;
 constexpr int kNumForms = kRice + kMaxK + 1;
@@ -52,6 +52,21 @@ struct ChunkTable {
         const int64_t left = num_coordinates - chunk * kChunkSize;
         return left < kChunkSize ? left : kChunkSize;
     }
+};
+
+// The first defect that decode_sections found in a delta.
+struct Defect {
+    enum Kind : int {
+        kNone,
+        kCodePadding,    // the unused half of the last code byte is `found` instead of zero
+        kScale,          // the scale byte `found` is too large
+        kPositionCount,  // the section encodes `found` positions, which is not the number of sent values
+        kPositionRange,  // the last position, `found`, is outside the chunk
+        kNotCanonical,   // the positions do not use their shortest encoding
+    };
+    Kind kind;
+    int64_t found;
+    int64_t chunk;
 };
 
 // Output buffers of encode_positions.
@@ -90,8 +105,8 @@ INLINE int64_t select_scratch_size(int64_t size) { return size + 16; }  // vecto
 // encode_positions: Encodes the coordinates `indices`. Returns the number of bytes written, or -1 if the indices are
 // out of range, are not strictly ascending or do not fit the buffer. `scratch` must hold kChunkSize elements.
 //
-// decode_sections: Decodes the positions of the sent values, skipping the chunks that send every value. Returns false
-// if a section is not a canonical encoding.
+// decode_sections: Decodes the positions of the sent values, skipping the chunks that send every value. Returns the
+// first defect, whose kind is kNone if all sections are valid and canonical.
 //
 // accumulate: Adds a delta to running int64 sums: after = before + weight * level * unit at each sent value. `before`
 // and `after` hold one array per chunk that has sent values, and may be the same arrays. Returns false if a position or
@@ -102,7 +117,7 @@ INLINE int64_t select_scratch_size(int64_t size) { return size + 16; }  // vecto
     bool quantize(const float* values, int64_t size, const Codebook& levels, int shift, uint8_t* codes, uint8_t* scales);                    \
     int64_t encode_positions(const int64_t* indices, int64_t size, int64_t num_coordinates, const EncodedChunks& encoded,                    \
                              uint16_t* scratch);                                                                                             \
-    bool decode_sections(const ChunkTable& chunks, const uint8_t* sections, uint16_t* positions);                                            \
+    Defect decode_sections(const ChunkTable& chunks, const uint8_t* sections, uint16_t* positions);                                          \
     bool accumulate(const ChunkTable& chunks, const PackedDelta& sent, int64_t weight, const int64_t* const* before, int64_t* const* after); \
     }
 FOR_EACH_ISA(SPIKEMESH_DECLARE)

@@ -3,7 +3,7 @@
 // Parameters are split into *chunks* of up to 65,536. Each chunk stores its positions in one of three *forms*: nothing
 // if all values are sent, a bitmap, or Golomb-Rice coded gaps. A *gap* is the number of parameters skipped before a
 // sent value. Rice coding with parameter k first stores the low k bits of every gap (the *low parts*). It then stores
-// each gap >> k in unary, as that many zeros and a one (the *high* or *unary parts*). See also positions_reference.py.
+// each gap >> k in unary, as that many zeros and a one (the *high* or *unary parts*).
 //
 // Positions within a chunk fit in 16 bits. Bit offsets in an encoding also fit, since no valid encoding is longer than
 // the bitmap. The code therefore works with 16-bit integers, which keeps the data compact.
@@ -262,12 +262,11 @@ INLINE void convert_to_positions(uint16_t* ends, Word indices, int k, Word low) 
     std::memcpy(ends, &x, sizeof x);
 }
 
-// Converts the end offsets of the unary parts in `out` to positions. Returns false if the last position is outside the
-// chunk. In that case earlier positions may have overflowed 16 bits, so `out` is undefined.
-static bool add_low_parts(const BitReader& reader, int k, int64_t count, int64_t size, uint16_t* out) {
+// Converts the end offsets of the unary parts in `out` to positions. Returns the last position. If that is outside the
+// chunk, positions may have overflowed 16 bits, so `out` is undefined.
+static int64_t add_low_parts(const BitReader& reader, int k, int64_t count, uint16_t* out) {
     constexpr uint64_t kFieldIndices = 0x0003000200010000;
     const int64_t high = (int64_t{out[count - 1]} - (count - 1)) << k;
-    if (high >= size) return false;
     int64_t i = 0;
     uint64_t low = 0;  // running total of the low parts
 #if defined(__AVX2__)
@@ -299,37 +298,43 @@ static bool add_low_parts(const BitReader& reader, int k, int64_t count, int64_t
         low += reader.word_at(i * k / 8) >> (i * k % 8) & ((uint64_t{1} << k) - 1);
         out[i] = static_cast<uint16_t>(((out[i] - i) << k) + i + static_cast<int64_t>(low));
     }
-    return high + static_cast<int64_t>(low) + count - 1 < size;
+    return high + static_cast<int64_t>(low) + count - 1;
 }
 
-static bool decode_chunk(int form, const BitReader& reader, int64_t count, int64_t size, uint16_t* out) {
-    if (form == kFull || count == size) return form == kFull && count == size && !reader.num_bytes;
-    if (reader.num_bytes > bits_to_bytes(size)) return false;
+static Defect decode_chunk(int form, const BitReader& reader, int64_t count, int64_t size, uint16_t* out) {
+    if (form == kFull && count != size) return {Defect::kPositionCount, size};
+    if (count == size) return {form == kFull && !reader.num_bytes ? Defect::kNone : Defect::kNotCanonical};
+    if (reader.num_bytes > bits_to_bytes(size)) return {Defect::kNotCanonical};
     const int k = form == kBitmap ? 0 : form - kRice;
     const int64_t from = count * k;
-    if (from > 8 * reader.num_bytes || count_ones(reader, from) != count) return false;
+    const int64_t num_found = count_ones(reader, from);  // 0 if the low parts alone are longer than the bytes
+    if (num_found != count) return {Defect::kPositionCount, num_found};
     find_ones(reader, from, count, out);
     const int64_t num_bits = form == kBitmap ? size : count ? from + out[count - 1] + 1 : 0;
-    if (count && !add_low_parts(reader, k, count, size, out)) return false;
+    const int64_t last = count ? add_low_parts(reader, k, count, out) : -1;
+    if (last >= size) return {Defect::kPositionRange, last};
     const Encoding best = choose_encoding(out, count, size);
-    return best.form == form && best.num_bits == num_bits && bits_to_bytes(num_bits) == reader.num_bytes;
+    const bool canonical = best.form == form && best.num_bits == num_bits && bits_to_bytes(num_bits) == reader.num_bytes;
+    return {canonical ? Defect::kNone : Defect::kNotCanonical};
 }
 
 }  // namespace
 
-bool decode_sections(const ChunkTable& chunks, const uint8_t* sections, uint16_t* positions) {
+Defect decode_sections(const ChunkTable& chunks, const uint8_t* sections, uint16_t* positions) {
     for (int64_t chunk = 0; chunk < chunks.num_chunks(); ++chunk) {
         const Section section = chunks.section(chunk);
         const uint8_t* const scales = sections + section.code_bytes() + section.position_bytes;
-        if (section.num_sent % 2 && sections[section.num_sent / 2] >> 4) return false;  // the padding nibble must be zero
+        const int padding = section.num_sent % 2 ? sections[section.num_sent / 2] >> 4 : 0;
+        if (padding) return {Defect::kCodePadding, padding, chunk};
         for (int64_t group = 0; group < section.num_groups(); ++group)
-            if (scales[group] >= kNumScales) return false;
+            if (scales[group] >= kNumScales) return {Defect::kScale, scales[group], chunk};
         const BitReader reader{sections + section.code_bytes(), section.position_bytes};
-        if (!decode_chunk(chunks.forms[chunk], reader, section.num_sent, chunks.size(chunk), positions)) return false;
+        const Defect defect = decode_chunk(chunks.forms[chunk], reader, section.num_sent, chunks.size(chunk), positions);
+        if (defect.kind != Defect::kNone) return {defect.kind, defect.found, chunk};
         if (section.num_sent != chunks.size(chunk)) positions += section.num_sent;
         sections += section.num_bytes();
     }
-    return true;
+    return {Defect::kNone};
 }
 
 }  // namespace spikemesh::ISA

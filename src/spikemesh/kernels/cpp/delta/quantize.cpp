@@ -5,7 +5,7 @@
 // per group and keeps the one with the lowest squared error. To find a value's nearest level, it compares the value's
 // *cell*, 256 + 2 * value / unit, with the codebook's thresholds.
 //
-// The code works in float32 and follows delta_reference.py operation by operation, so the results are identical.
+// The code works in float32 and follows the tests' NumPy reference operation by operation, with identical results.
 #include "delta.hpp"
 
 #include <cmath>
@@ -23,7 +23,7 @@ typedef uint8_t Bytes __attribute__((vector_size(kVecSize)));
 typedef float Floats4 __attribute__((vector_size(16)));
 
 constexpr int kNumVectors = kGroupSize / kVecSize;
-constexpr int kCandidates[] = {0, -1, 1, -2, -3};  // must match SCALE_CANDIDATES in delta_reference.py
+constexpr int kCandidates[] = {0, -1, 1, -2, -3};  // must match SCALE_CANDIDATES in the tests' reference
 
 // Returns the smallest scale whose unit is at least x, or a value >= kNumScales if there is none. A scale consists of
 // an exponent and three mantissa bits, so the function rounds x up to three mantissa bits and reads the scale from the

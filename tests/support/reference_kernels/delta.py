@@ -1,7 +1,7 @@
-"""NumPy reference implementation of the kernels in `delta`, which process deltas (sparse 4-bit weight updates).
+"""NumPy reference implementation of the kernels that process deltas (sparse 4-bit weight updates).
 
-Each function has the same arguments and results as its compiled counterpart. The wrappers in `delta` document the
-arguments.
+Each function has the same arguments and results as its compiled counterpart. `spikemesh.kernels.delta.delta` documents
+the arguments.
 
 A *coordinate* is an index into the flat parameter vector, and a *chunk* is a block of consecutive coordinates. A delta
 has values for only some coordinates. These are its *sent* values, and a *position* is the index of a sent value within
@@ -23,7 +23,6 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.coordinates.chunks import Integers, compute_chunk_sizes
-from spikemesh.errors import InvalidData
 from spikemesh.kernels.delta.codes import (
     GROUP_VALUES,
     MAX_SCALE,
@@ -33,17 +32,18 @@ from spikemesh.kernels.delta.codes import (
     num_groups,
     unpack_codes,
 )
-from spikemesh.kernels.delta.positions_reference import (
+from tests.support.reference_kernels.positions import (
     FULL,
     NOT_CANONICAL,
     Bytes,
+    MalformedSection,
     Positions,
     decode_chunk,
     encode_chunk,
     encode_positions,
 )
 
-__all__ = ["accumulate", "decode_sections", "encode_positions", "quantize", "select_largest"]
+__all__ = ["MalformedSection", "accumulate", "decode_sections", "encode_positions", "quantize", "select_largest"]
 
 SCALE_CANDIDATES = (0, -1, 1, -2, -3)
 """Scale bytes to try, as offsets from the smallest scale that does not clip a group's largest value.
@@ -162,33 +162,47 @@ def _split_sections(sections: Bytes, num_sent: Integers, num_bytes: Integers) ->
 
 def decode_sections(
     forms: Bytes, num_sent: Integers, num_bytes: Integers, sections: Bytes, num_coordinates: int, positions: Positions
-) -> bool:
+) -> None:
     """Validate `sections` and write the decoded `positions`.
 
     For each chunk, `forms` identifies the position encoding, `num_sent` counts the sent values, and `num_bytes` is the
     size of the encoded positions. Chunks that send every value add nothing to `positions`.
 
     Raises:
-        InvalidData: If a section is malformed or does not use the shortest encoding.
+        MalformedSection: If a section is malformed or does not use the shortest encoding.
     """
     offset = 0
-    for form, count, size, (codes, data, scales) in zip(
-        forms.tolist(),
-        num_sent.tolist(),
-        compute_chunk_sizes(num_coordinates).tolist(),
-        _split_sections(sections, num_sent, num_bytes),
-        strict=True,
-    ):
-        if len(scales) and int(scales.max()) > MAX_SCALE:
-            raise InvalidData(f"a scale byte must be at most {MAX_SCALE}, got {scales.max()}")
-        local = decode_chunk(form, data, count, size)
-        canonical_form, encoded = encode_chunk(local, size)
-        if canonical_form != form or encoded.tobytes() != data.tobytes() or (count % 2 and codes[-1] >> 4):
-            raise InvalidData(NOT_CANONICAL)
+    sizes = compute_chunk_sizes(num_coordinates)
+    for chunk, (codes, data, scales) in enumerate(_split_sections(sections, num_sent, num_bytes)):
+        form = int(forms[chunk])
+        count = int(num_sent[chunk])
+        try:
+            _check_values(codes, scales, count)
+            local = _decode_canonical_positions(form, data, count, int(sizes[chunk]))
+        except MalformedSection as error:
+            raise MalformedSection(f"chunk {chunk} of the delta is malformed: {error}") from None
         if form != FULL:
             positions[offset : offset + count] = local
             offset += count
-    return True
+
+
+def _check_values(codes: Bytes, scales: Bytes, count: int) -> None:
+    if count % 2 and codes[-1] >> 4:
+        raise MalformedSection(f"the unused half of the last code byte must be 0, got {codes[-1] >> 4}")
+    too_large = scales[scales > MAX_SCALE]
+    if len(too_large):
+        raise MalformedSection(f"a scale byte must be at most {MAX_SCALE}, got {too_large[0]}")
+
+
+def _decode_canonical_positions(form: int, data: Bytes, count: int, size: int) -> Integers:
+    is_longer_than_bitmap = len(data) > -(-size // 8)
+    if form != FULL and (count == size or is_longer_than_bitmap):
+        raise MalformedSection(NOT_CANONICAL)
+    positions = decode_chunk(form, data, count, size)
+    canonical_form, encoded = encode_chunk(positions, size)
+    if canonical_form != form or encoded.tobytes() != data.tobytes():
+        raise MalformedSection(NOT_CANONICAL)
+    return positions
 
 
 def accumulate(

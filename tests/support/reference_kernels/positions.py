@@ -21,7 +21,6 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.coordinates.chunks import CHUNK_COORDINATES, Integers, compute_chunk_sizes, find_chunk_bounds
-from spikemesh.errors import InvalidData
 
 FULL, BITMAP, RICE = 0, 1, 2
 """Form numbers. `RICE + k` is Golomb-Rice coding with parameter k."""
@@ -29,12 +28,14 @@ FULL, BITMAP, RICE = 0, 1, 2
 MAX_K = 15
 """The largest Rice parameter. Gaps are below 2**16, so a larger k never gives a shorter encoding."""
 
-NUM_FORMS = RICE + MAX_K + 1
-
-NOT_CANONICAL = "the delta does not use its canonical (shortest) encoding"
+NOT_CANONICAL = "the positions do not use their canonical (shortest) encoding"
 
 Bytes = npt.NDArray[np.uint8]
 Positions = npt.NDArray[np.uint16]
+
+
+class MalformedSection(Exception):
+    """The bytes of a chunk are invalid. The message equals that of the compiled decoder."""
 
 
 # ---- all chunks ------------------------------------------------------------------------------------------------------
@@ -100,7 +101,7 @@ def decode_chunk(form: int, data: Bytes, count: int, size: int) -> Integers:
     does not check that the form is the shortest one or that the unused bits of the last byte are zero.
 
     Raises:
-        InvalidData: If `data` does not encode `count` positions in range.
+        MalformedSection: If `data` does not encode `count` positions in range.
     """
     if form == FULL:
         positions = np.arange(size)
@@ -108,11 +109,10 @@ def decode_chunk(form: int, data: Bytes, count: int, size: int) -> Integers:
         positions = np.flatnonzero(np.unpackbits(data, bitorder="little"))
     else:
         positions = _decode_rice(data, count, form - RICE)
-    if len(positions) != count or (count and int(positions[-1]) >= size):
-        raise InvalidData(
-            f"expected {count} positions below {size} in a chunk, got {len(positions)} positions, last position: "
-            f"{positions[-1] if len(positions) else 'none'}"
-        )
+    if len(positions) != count:
+        raise MalformedSection(f"expected {count} positions in {len(data)} bytes, got {len(positions)}")
+    if count and positions[-1] >= size:
+        raise MalformedSection(f"expected positions below {size}, got {positions[-1]}")
     return positions.astype(np.int64, copy=False)
 
 
@@ -120,7 +120,7 @@ def _decode_rice(data: Bytes, count: int, k: int) -> Integers:
     bits = np.unpackbits(data, bitorder="little")
     ends = np.flatnonzero(bits[count * k :])
     if len(ends) != count:
-        raise InvalidData(f"expected {count} Golomb-Rice gaps in {len(data)} bytes, got {len(ends)} gaps")
+        raise MalformedSection(f"expected {count} Golomb-Rice gaps in {len(data)} bytes, got {len(ends)}")
     high = np.diff(ends, prepend=-1) - 1
     low = bits[: count * k].reshape(count, k) @ (1 << np.arange(k))
     return np.cumsum((high << k) + low + 1) - 1
