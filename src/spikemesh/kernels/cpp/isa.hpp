@@ -31,5 +31,32 @@ INLINE T min(T a, T b) { return b < a ? b : a; }
 template <class T>
 INLINE T max(T a, T b) { return a < b ? b : a; }
 
+// Returns the elements of `table` at `indices`, which must be in range. Clang lacks GCC's __builtin_shuffle, so it gets
+// a loop that its optimizer turns into shuffles.
+template <class Vector, class Indices>
+INLINE Vector shuffle(Vector table, Indices indices) {
+#if defined(__clang__)
+    constexpr int kSize = sizeof table / sizeof table[0];
+    Vector result{};
+#pragma unroll
+    for (int i = 0; i < kSize; ++i) result[i] = table[indices[i]];
+    return result;
+#else
+    return __builtin_shuffle(table, indices);
+#endif
+}
+
+// The same for a table that consists of two vectors.
+template <class Vector, class Indices>
+INLINE Vector shuffle(Vector first, Vector second, Indices indices) {
+#if defined(__clang__)
+    constexpr int kSize = sizeof first / sizeof first[0];
+    const Indices within = indices & (kSize - 1);
+    return indices < kSize ? shuffle(first, within) : shuffle(second, within);
+#else
+    return __builtin_shuffle(first, second, indices);
+#endif
+}
+
 }  // namespace
 }  // namespace spikemesh::ISA

@@ -45,9 +45,9 @@ static void decode_levels(const int8_t* codebook, const uint8_t* codes, int64_t 
         Bytes pairs;
         std::memcpy(&pairs, codes, sizeof pairs);
         const Bytes first = pairs & 15, second = pairs >> 4;
-        const Bytes low = __builtin_shuffle(first, second, Bytes{0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7, 23});
-        const Bytes high = __builtin_shuffle(first, second, Bytes{8, 24, 9, 25, 10, 26, 11, 27, 12, 28, 13, 29, 14, 30, 15, 31});
-        const Signed both[] = {__builtin_shuffle(table, (Signed)low), __builtin_shuffle(table, (Signed)high)};
+        const Bytes low = shuffle(first, second, Bytes{0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7, 23});
+        const Bytes high = shuffle(first, second, Bytes{8, 24, 9, 25, 10, 26, 11, 27, 12, 28, 13, 29, 14, 30, 15, 31});
+        const Signed both[] = {shuffle(table, (Signed)low), shuffle(table, (Signed)high)};
         std::memcpy(levels, both, sizeof both);
     }
     for (int64_t i = 0; start + i < end; ++i) levels[i] = codebook[codes[i / 2] >> (i % 2 * 4) & 15];

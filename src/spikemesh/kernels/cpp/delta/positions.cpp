@@ -278,10 +278,10 @@ static int64_t add_low_parts(const BitReader& reader, int k, int64_t count, uint
         const Words pairs{words[0], words[0], words[1], words[1], words[2], words[2], words[3], words[3]};
         const Words parts = prefix_sums(spread_fields(pairs >> (lane & 1) * static_cast<uint64_t>(4 * k), k));
         Words running_total = parts >> 48;  // the total of each lane, then a prefix sum over the lanes
-        running_total += __builtin_shuffle(zero, running_total, one_lane_up);
-        running_total += __builtin_shuffle(zero, running_total, Words{0, 0, 8, 9, 10, 11, 12, 13});
-        running_total += __builtin_shuffle(zero, running_total, Words{0, 0, 0, 0, 8, 9, 10, 11});
-        Words before = __builtin_shuffle(zero, running_total, one_lane_up) + low;
+        running_total += shuffle(zero, running_total, one_lane_up);
+        running_total += shuffle(zero, running_total, Words{0, 0, 8, 9, 10, 11, 12, 13});
+        running_total += shuffle(zero, running_total, Words{0, 0, 0, 0, 8, 9, 10, 11});
+        Words before = shuffle(zero, running_total, one_lane_up) + low;
         before += before << 16;
         before += before << 32;
         const Words indices = (lane * 4 + static_cast<uint64_t>(i)) * kFieldOnes + kFieldIndices;

@@ -54,9 +54,9 @@ struct LevelSearch {
 };
 
 #if defined(__AVX512F__)
-INLINE Floats look_up(const Floats* table, Ints code) { return __builtin_shuffle(table[0], code); }
+INLINE Floats look_up(const Floats* table, Ints code) { return shuffle(table[0], code); }
 #elif defined(__AVX2__)
-INLINE Floats look_up(const Floats* table, Ints code) { return __builtin_shuffle(table[0], table[1], code); }
+INLINE Floats look_up(const Floats* table, Ints code) { return shuffle(table[0], table[1], code); }
 #endif
 
 INLINE Ints nearest_code(const LevelSearch& search, Floats cell) {

@@ -60,10 +60,10 @@ INLINE void transpose(const float (*from)[kChannels], float (*to)[kChannels]) {
             typedef int32_t Indices __attribute__((vector_size(16)));
             Floats4 rows[4];
             for (int r = 0; r < 4; ++r) std::memcpy(&rows[r], &from[i + r][j], sizeof rows[r]);
-            const Floats4 a = __builtin_shuffle(rows[0], rows[1], Indices{0, 4, 1, 5}), b = __builtin_shuffle(rows[2], rows[3], Indices{0, 4, 1, 5});
-            const Floats4 c = __builtin_shuffle(rows[0], rows[1], Indices{2, 6, 3, 7}), d = __builtin_shuffle(rows[2], rows[3], Indices{2, 6, 3, 7});
-            const Floats4 columns[] = {__builtin_shuffle(a, b, Indices{0, 1, 4, 5}), __builtin_shuffle(a, b, Indices{2, 3, 6, 7}),
-                                       __builtin_shuffle(c, d, Indices{0, 1, 4, 5}), __builtin_shuffle(c, d, Indices{2, 3, 6, 7})};
+            const Floats4 a = shuffle(rows[0], rows[1], Indices{0, 4, 1, 5}), b = shuffle(rows[2], rows[3], Indices{0, 4, 1, 5});
+            const Floats4 c = shuffle(rows[0], rows[1], Indices{2, 6, 3, 7}), d = shuffle(rows[2], rows[3], Indices{2, 6, 3, 7});
+            const Floats4 columns[] = {shuffle(a, b, Indices{0, 1, 4, 5}), shuffle(a, b, Indices{2, 3, 6, 7}),
+                                       shuffle(c, d, Indices{0, 1, 4, 5}), shuffle(c, d, Indices{2, 3, 6, 7})};
             for (int r = 0; r < 4; ++r) std::memcpy(&to[j + r][i], &columns[r], sizeof columns[r]);
         }
 }
