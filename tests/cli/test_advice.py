@@ -12,7 +12,7 @@ import pytest
 
 import spikemesh
 from spikemesh.cli import SUBCOMMANDS
-from spikemesh.models import ClassicConfig, SpikingLM
+from spikemesh.models import ModelConfig, SpikingLM
 from spikemesh.run.folder import RunFolder
 from tests.checkpoint.files import f32, write_safetensors
 from tests.cli.conftest import Run
@@ -114,7 +114,7 @@ def test_hugging_face_model_leads_to_transformers(run: Run, tmp_path: Path, weig
 
 
 def test_column_is_recommended_only_where_it_works(run: Run, tmp_path: Path) -> None:
-    model, table = SpikingLM(ClassicConfig(d_model=8, d_ff=8)).save_pretrained(tmp_path), tmp_path / "rows.jsonl"
+    model, table = SpikingLM(ModelConfig(d_model=32, d_ff=8)).save_pretrained(tmp_path), tmp_path / "rows.jsonl"
     table.write_text("".join(f'{{"body": "row {number} of the table"}}\n' for number in range(99)))
     evaluate = ("eval", model, "--data", table)
     assert "--column" in run(*evaluate)[2] and run(*evaluate, "--column", "body")[0] == 0

@@ -28,11 +28,12 @@ import spikemesh.run.create
 from spikemesh.cli import build_app, main
 from spikemesh.cli.arguments import PATH_TYPES
 from spikemesh.cli.exit_codes import EXIT_CODES
-from spikemesh.codec import encode_ticket, write_tensors
+from spikemesh.codec import encode_ticket
 from spikemesh.errors import InsufficientMemory
 from spikemesh.inference import sample
-from spikemesh.models import ClassicConfig, build_model_metadata, initialize, to_dense_tensors
+from spikemesh.models import initialize
 from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.config.presets import load_preset
 from spikemesh.run.merged_weights import read_records
 from spikemesh.train import Corpus
 from spikemesh.train.data.discovery import Document
@@ -55,7 +56,7 @@ TEXTS = [
     "\x1b[2J\u202e",
     "x" * 5000,
     *"""9/9999999999999 0/0 127.0.0.1:99999 localhost:1 http://u:p@relay --help -- -x = model.d_model=-1
-    model.d_model=[] model.family=none train.num_rounds=1e999 model.d_ff=99999999999999999999 a.safetensors:*=nan 1/0
+    model.d_model=[] model.density=none train.num_rounds=1e999 model.d_ff=99999999999999999999 a.safetensors:*=nan 1/0
     0GB a::b s3://k@b x://y file:///nowhere ftp://127.0.0.1:9/x spikemesh3abc [/red] %s {0} ü ~ $HOME""".split(),  # noqa: SIM905
 ]
 
@@ -178,9 +179,8 @@ def fixture_files(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("fixture_files")
     for name in ("a", "b"):
         write_safetensors(folder / f"{name}.safetensors", {"w": f32(1, 2, 3)})
-    config = ClassicConfig(d_model=32, d_ff=64, num_layers=1, density=0.25)
-    model = initialize(config, np.zeros((2, 16), np.int64), seed=0)
-    (folder / "model.safetensors").write_bytes(write_tensors(to_dense_tensors(model), build_model_metadata(config)))
+    model = initialize(load_preset("tiny").model, np.zeros((2, 16), np.int64), seed=0)
+    model.save_pretrained(folder / "model.safetensors")
     write_safetensors(folder / "base.safetensors", {"w": f32(0, 2, 1)})
     run = create_fake_run(folder / "run")
     run.write_config(NodeConfig(bind="127.0.0.1:0"))

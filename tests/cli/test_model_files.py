@@ -16,8 +16,8 @@ import torch
 
 from spikemesh import merge
 from spikemesh.codec import read_tensor_file, write_tensors
-from spikemesh.models import ClassicConfig, initialize
-from spikemesh.outer import Layout
+from spikemesh.models import ModelConfig, initialize
+from spikemesh.outer import ParameterVector
 from spikemesh.run.model_file import load_model_file
 from spikemesh.train import take_eval_sequences
 from tests.cli.conftest import Run
@@ -25,7 +25,7 @@ from tests.hang import HANG_S
 from tests.support.torch_session import generate_in_torch
 
 TEXT = Path(argparse.__file__)
-CONFIG = ClassicConfig(d_model=32, d_ff=64, num_layers=1, density=0.25)
+CONFIG = ModelConfig(d_model=32, d_ff=64, ngram_rows=64, ngram_dim=8)
 
 
 @pytest.fixture(scope="module")
@@ -35,11 +35,11 @@ def parents(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     folder = tmp_path_factory.mktemp("parents")
     sample = take_eval_sequences(np.frombuffer(TEXT.read_bytes(), np.uint8), num_bytes=16 * 64, seq_len=64)
     model = initialize(CONFIG, sample[:, :-1], seed=1)
-    layout, paths = Layout.from_model(model), []
-    start = layout.flatten(model)
+    paths = []
+    start = ParameterVector(model)[:]
     for number in range(2):
         noise = np.random.default_rng(number).standard_normal(len(start)).astype(np.float32)
-        layout.unflatten_(model, start + np.float32(0.2) * noise)
+        ParameterVector(model).copy_(start + np.float32(0.2) * noise)
         paths.append(folder / f"parent-{number}.safetensors")
         model.save_pretrained(paths[-1])
     return paths

@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from spikemesh.errors import InvalidData
-from spikemesh.inference import generate
-from spikemesh.models import ModelConfig, SpikingLM, initialize
+from spikemesh.inference import EventEngine, generate
+from spikemesh.models import ModelConfig, SpikingLM, initialize, read_model_file
 from spikemesh.models.graph import READOUT
 from spikemesh.run.config.presets import load_preset
 from spikemesh.train import AdamW, TrainConfig, train_step
@@ -55,7 +55,7 @@ def test_pure_lif_network(d_model: int, tokens: npt.NDArray[np.int64], tmp_path:
     assert loaded.config == config
     np.testing.assert_equal(loaded.to_weights().tensors, model.to_weights().tensors)
 
-    text = b"def " + generate(loaded, b"def ", num_bytes=20, temperature=0)
+    text = b"def " + generate(EventEngine(*read_model_file(path)), b"def ", num_bytes=20, temperature=0)
     logits, _ = model(torch.tensor([[*text[:-1]]]))
     assert bytes(logits[0, 3:].argmax(1).tolist()) == text[4:]
 

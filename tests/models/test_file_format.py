@@ -173,7 +173,7 @@ def test_small_file_with_huge_matrices_is_mapped_but_not_expanded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "model.safetensors"
-    write_model_file(path, make_weights(ModelConfig(d_model=1 << 11, d_ff=1 << 13, density=1 / 32)))
+    write_model_file(path, make_weights(ModelConfig(d_model=1 << 12, d_ff=1 << 14, density=1 / 32)))
     tracemalloc.start()
     weights = read_model_file(path)
     peak_bytes = tracemalloc.get_traced_memory()[1]

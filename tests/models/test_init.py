@@ -78,7 +78,7 @@ def test_weight_offset_reduces_stdp_drift(
     unbalanced = relative_drifts(initialize(config, tokens, seed=3), tokens)
     balanced = relative_drifts(model, tokens)
     # Initialization counts a burst as one spike, so it removes less of the drift of bursting neurons.
-    max_ratio = 0.5 if config.bursts else 0.2
+    max_ratio = 0.6 if config.bursts else 0.1
     for layer, before in unbalanced.items():
         assert float(before.mean()) > 0.03, "the test needs a drift to remove"
         assert float(balanced[layer].mean()) < max_ratio * float(before.mean()), layer
@@ -105,11 +105,11 @@ def test_first_predictions_are_close_to_uniform(model: SpikingLM, tokens: npt.ND
 GOLDEN_DIGESTS = [
     (
         LIF_CONFIG.replace(d_model=24, d_ff=40, shuffle_seed=5),
-        "f2d9bc63a0370daad8ce73aa6f7cba25d6a9e2056f83bb7f4fa7f505a41c60b2",
+        "df7ae3b52474241e9113ecfc3d471f5c76f9378d6d3c73328cb328c6462abff5",
     ),
     (
         ModelConfig(d_model=24, d_ff=40, ngram_rows=9, ngram_dim=9, fast_weight_heads=2),
-        "2ba0a457b36582be7312731722b7ec7382c8f7eeccf099b1768aa15be4b42d6d",
+        "195a318b69b72dd1325c8360f3b6fb6041e792f773a6b3d14cec74605a9e325d",
     ),
 ]
 

@@ -1,4 +1,4 @@
-"""Tests that every model-related subcommand works for every model family, from `init` to merging and generating.
+"""Tests that every model-related subcommand works with and without the optional components.
 
 `demo` is covered in test_swarm.py.
 """
@@ -11,15 +11,16 @@ from pathlib import Path
 import pytest
 
 from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converged
-from spikemesh.models import FAMILIES
 from spikemesh.run.folder import RunFolder
 from tests.cli.conftest import Run
 from tests.volunteers.processes import wait_for
 
+PURE_LIF = ["model.bursts=false", "model.ngram_order=1", "model.word_embedding=false", "model.copy_length=0"]
 
-@pytest.mark.parametrize("family", FAMILIES)
-def test_all_subcommands_support_family(
-    run: Run, text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str
+
+@pytest.mark.parametrize("overrides", [[], PURE_LIF], ids=["default", "lif"])
+def test_from_init_to_merging_and_generating(
+    run: Run, text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overrides: list[str]
 ) -> None:
     monkeypatch.setenv("SPIKEMESH_CACHE", str(tmp_path / "cache"))
 
@@ -30,7 +31,7 @@ def test_all_subcommands_support_family(
 
     folders, models = [tmp_path / name for name in ("one", "two")], []
     for seed, folder in enumerate(folders):
-        settings = ("--set", f"model.family={family}", "--rounds", "2", "--seed", str(seed))
+        settings = (*(f"--set={override}" for override in overrides), "--rounds", "2", "--seed", str(seed))
         run_ok("init", folder, "--preset", "tiny", "--data", text, *settings)
         with LocalSwarm([VolunteerProcess(RunFolder(folder), ["--data", str(text), "--bind", "127.0.0.1:0"])]) as alone:
             (volunteer,) = alone
@@ -42,7 +43,7 @@ def test_all_subcommands_support_family(
         assert json.loads(run_ok("status", folder, "--json"))["volunteer"]["state"] == "done"
         assert run_ok("generate", folder, "--prompt", "def ", "--length", "9").startswith("def ")
 
-    image = tmp_path / f"{family}.svg"
+    image = tmp_path / "spikes.svg"
     assert "generated text starts here" in run_ok("watch", folders[0], "--length", "3")
     assert str(image) in run_ok("watch", models[1], "--length", "3", "-o", image)
     assert run("watch", models[1], "-o", image)[0] == 11 and image.read_text().endswith("</svg>\n")
