@@ -73,8 +73,8 @@ def test_init_from_file_uses_the_closest_preset(trained: Any, tmp_path: Path, ru
 
 
 def test_init_from_run_keeps_the_dataset_and_options(tmp_path: Path, run: Run) -> None:  # noqa: F811
-    rows, prose, old = tmp_path / "rows.csv", tmp_path / "prose.txt", RunFolder(tmp_path / "old")
-    rows.write_text("body\n" + "".join(f"row {number} of some prose\n" for number in range(200)))
+    rows, prose, old = tmp_path / "rows.jsonl", tmp_path / "prose.txt", RunFolder(tmp_path / "old")
+    rows.write_text("".join(f'{{"body": "row {number} of some prose"}}\n' for number in range(200)))
     prose.write_text("other prose " * 200)
     spikemesh.create(old.path, preset="tiny", data=rows, column="body")
     old.write_config(old.read_config().with_options({"data-shard": "1/2", "hours": "22-7", "bucket": ["/old"]}))
@@ -86,7 +86,7 @@ def test_init_from_run_keeps_the_dataset_and_options(tmp_path: Path, run: Run) -
     assert RunFolder(tmp_path / "same").read_config() == RunFolder(tmp_path / "library").read_config() == expected
 
     rows.unlink()
-    with pytest.raises(DataError, match=r"(?s)rows.csv does not exist.*pass another with --data"):
+    with pytest.raises(DataError, match=r"(?s)rows.jsonl does not exist.*pass another with --data"):
         spikemesh.create(tmp_path / "other", init_from=old.path)
     assert not (tmp_path / "other").exists()
     assert run("init", tmp_path / "other", "--from", old.path, "--data", prose)[0] == 0

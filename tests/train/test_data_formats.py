@@ -11,7 +11,7 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
-from pyarrow import feather, parquet
+from pyarrow import ipc, parquet
 
 from spikemesh.errors import DataError, MissingPackage
 from spikemesh.run.config.node_config import NodeConfig, decode_path, make_dataset_options
@@ -59,8 +59,7 @@ def test_cut_characters_and_a_stray_byte_are_tolerated(tmp_path: Path) -> None:
         ("a.jsonl", '{"id": "7", "messages": [{"role": "user", "content": "Hi"}]}', "--column, such as 'messages'"),
         ("a.json", '[{"input_ids": [1, 2]}]', "tokenized"),
         ("a.json", '[{"text": "cut', "not JSON"),
-        ("a.csv", "text\nan unquoted, comma\n", "more fields than the header"),
-        ("a.csv", 'text\n"never closed\nnext row\n', "Correct the quoting"),
+        ("a.csv.gz", "text\none row\n", "must be converted"),
         ("a.parquet", "version https://git-lfs.github.com/spec/v1\noid sha256:0\n", "git lfs pull"),
         ("a.arrow", b"\xff\xff\xff\xff\x10\0\0\0cut", "damaged"),
     ],
@@ -85,24 +84,44 @@ TABLES = {
     "strings.json": json.dumps([row["text"] for row in ROWS]),
     "lines.json.gz": LINES,
     "bom.jsonl": "\ufeff" + LINES,
-    "excel.CSV": '\ufefftext;id\r\n"a, ""b""\nc";1\r\n;2\r\né;3\r\n',
-    "commas.csv": 'id,text\n1,"a, ""b""\nc"\n2,\n3,é',
-    "quoted.tsv": 'id\ttext\n1\t"a, ""b""\nc"\n2\t\n3\té\n',
 }
 
 
 def test_all_tables_give_the_same_rows(tmp_path: Path) -> None:
     write_files(tmp_path, TABLES)
     table = pa.Table.from_pylist(ROWS)
-    feather.write_feather(table, tmp_path / "file.arrow")
+    with ipc.new_stream(str(tmp_path / "a.arrow"), table.schema) as stream:
+        stream.write_table(table)
     parquet.write_table(table.set_column(1, "text", table["text"].dictionary_encode()), tmp_path / "a.parquet")
     for path in tmp_path.iterdir():
         assert read(path) == ['a, "b"\nc', "é"], path.name
 
 
-def test_unquoted_tsv_and_long_fields(tmp_path: Path) -> None:
-    write_files(tmp_path, {"a.tsv": f'text\tid\n"No," he said\t1\n{"x" * 200_000}\t2\n'})
-    assert read(tmp_path) == ['"No," he said', "x" * 200_000]
+@pytest.mark.parametrize("name", ["a.CSV", "a.tsv", "a.feather", "a.arrow"])
+def test_other_tables_are_refused_with_a_conversion_that_works(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    pandas = pytest.importorskip("pandas")
+    monkeypatch.chdir(tmp_path)
+    frame = pandas.DataFrame(ROWS)
+    if name in ("a.CSV", "a.tsv"):
+        frame.to_csv(name, sep="," if name == "a.CSV" else "\t")
+    else:
+        frame.to_feather(name)
+    with pytest.raises(DataError, match="must be converted") as refusal:
+        read(name)
+    command = str(refusal.value).split("`")[1]
+    exec(command, {"pandas": pandas, "OLD": name})
+    assert read("NEW.jsonl") == ['a, "b"\nc', "é"]
+
+
+def test_only_parquet_and_arrow_need_an_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_files(tmp_path, {"a.txt": "plain", "b.jsonl.gz": '{"text": "row"}'})
+    parquet.write_table(pa.Table.from_pylist(ROWS), tmp_path / "c.parquet")
+    monkeypatch.setitem(sys.modules, "pyarrow", None)
+    assert read(tmp_path / "a.txt") + read(tmp_path / "b.jsonl.gz") == ["plain", "row"]
+    with pytest.raises(MissingPackage, match=r"\[text\]"):
+        read(tmp_path / "c.parquet")
 
 
 PARTS = [{"type": "image_url", "image_url": {"url": "x"}}, {"type": "text", "text": "Hi"}]

@@ -40,7 +40,7 @@ def check_threads(num_threads: int | None) -> int | None:
 
 DATA_FORMATS_HELP = (
     "Give a file or a folder of files. Supported files are UTF-8 text (plain, .gz or .zst), such as source code, and "
-    "tables (.jsonl, .json, .csv, .tsv, .parquet or .arrow). hf:OWNER/NAME streams a Hugging Face dataset."
+    "tables (.jsonl, .json, .parquet or .arrow). hf:OWNER/NAME streams a Hugging Face dataset."
 )
 DATA_HELP = f"{DATA_FORMATS_HELP} Default: the source code of Python's standard library."
 

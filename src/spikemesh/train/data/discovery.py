@@ -25,7 +25,7 @@ from spikemesh.train.data import hub, layout
 from spikemesh.train.data.documents import FileSlice, Source
 from spikemesh.train.data.encoding import SAMPLE_BYTES, NotText, check_text, find_bom_encoding, iter_utf8_blocks
 from spikemesh.train.data.extraction import ScratchFile, iter_blocks, open_compressed
-from spikemesh.train.data.tables import COLUMNAR_MAGICS, ROW_PARSERS, iter_columnar_rows, read_column
+from spikemesh.train.data.tables import COLUMNAR_MAGICS, JSON_PARSERS, check_table_format, iter_columnar_rows, read_column
 
 T = TypeVar("T")
 
@@ -246,6 +246,8 @@ def _iter_documents(path: Path, name: str, column: str, scratch: ScratchFile) ->
         with path.open("rb") as file:
             head = file.read(SAMPLE_BYTES)
             middle = os.pread(file.fileno(), SAMPLE_BYTES, info.st_size // 2) if info.st_size > SAMPLE_BYTES else b""
+        suffix = layout.get_suffix(name)
+        check_table_format(suffix, head)
         if head.startswith(COLUMNAR_MAGICS):
             yield from _iter_rows(name, read_column(iter_columnar_rows(path, head, column), column), scratch)
             return
@@ -256,7 +258,7 @@ def _iter_documents(path: Path, name: str, column: str, scratch: ScratchFile) ->
             text = FileSlice(path, 0, info.st_size)
             check_text(head)
             check_text(middle)
-        if parse := ROW_PARSERS.get(layout.get_suffix(name)):
+        if parse := JSON_PARSERS.get(suffix):
             yield from _iter_rows(name, read_column(parse(text), column), scratch)
         else:
             yield Document(name, text)

@@ -1,4 +1,4 @@
-"""Read the text in one column of a table: JSON Lines, JSON, CSV, Parquet or Arrow.
+"""Read the text in one column of a table: JSON Lines or JSON, or, through pyarrow, Parquet or Arrow.
 
 Each reader yields one text per row, which is empty for a null value. A reader raises `DataError` with only the reason,
 and the caller adds the file name.
@@ -6,18 +6,19 @@ and the caller adds the file name.
 
 from __future__ import annotations
 
-import csv
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from spikemesh.errors import DataError
-from spikemesh.train.data.documents import MAX_IN_MEMORY_BYTES, FileSlice
+from spikemesh.train.data.documents import FileSlice
 from spikemesh.train.data.extraction import import_pyarrow
 
-PARQUET_MAGIC, ARROW_FILE_MAGIC, ARROW_STREAM_MAGIC = b"PAR1", b"ARROW1\0\0", b"\xff\xff\xff\xff"
-COLUMNAR_MAGICS = (PARQUET_MAGIC, ARROW_FILE_MAGIC, ARROW_STREAM_MAGIC)
+PARQUET_MAGIC = b"PAR1"
+ARROW_STREAM_MAGIC = b"\xff\xff\xff\xff"
+FEATHER_MAGIC = b"ARROW1\0\0"
+COLUMNAR_MAGICS = (PARQUET_MAGIC, ARROW_STREAM_MAGIC)
 
 MAX_LISTED_COLUMNS = 8
 
@@ -84,79 +85,50 @@ def _iter_json(text: FileSlice) -> Iterator[object]:
     yield from value if isinstance(value, list) else [value]
 
 
-def _iter_csv(text: FileSlice) -> Iterator[object]:
-    """Yield the rows below the header. The delimiter is the header's most frequent comma, tab or semicolon."""
-    yield from _parse_csv(text, delimiter=max(",\t;", key=next(text.iter_lines()).decode(errors="replace").count))
+JSON_PARSERS = {".jsonl": _iter_json_lines, ".ndjson": _iter_json_lines, ".json": _iter_json}
+
+PANDAS_READERS = {".csv": "read_csv", ".tsv": "read_table", ".feather": "read_feather"}
+"""The tables that spikemesh does not read, each with the pandas function that does."""
+
+TABLE_SUFFIXES = frozenset({*JSON_PARSERS, *PANDAS_READERS, ".parquet", ".arrow"})
 
 
-def _iter_tsv(text: FileSlice) -> Iterator[object]:
-    """Yield the rows below the header. Some tools quote fields as in CSV, and others treat quotes as text."""
-    try:
-        sum(1 for _ in _parse_csv(text, delimiter="\t"))
-    except DataError:
-        return _parse_csv(text, delimiter="\t", quoting=csv.QUOTE_NONE)
-    return _parse_csv(text, delimiter="\t")
-
-
-def _parse_csv(text: FileSlice, **dialect: Any) -> Iterator[object]:
-    csv.field_size_limit(max(csv.field_size_limit(), MAX_IN_MEMORY_BYTES))
-    reader = csv.DictReader((line.decode(errors="replace") for line in text.iter_lines()), strict=True, **dialect)
-    try:
-        for row in reader:
-            if None in row:
-                raise csv.Error("more fields than the header has")
-            yield row
-    except csv.Error as error:
+def check_table_format(suffix: str, head: bytes) -> None:
+    """Refuse a table that must be converted first, so that it is not taken for plain text."""
+    reader = "read_feather" if head.startswith(FEATHER_MAGIC) else PANDAS_READERS.get(suffix)
+    if reader is not None:
         raise DataError(
-            f"invalid table near line {reader.line_num} ({error}). Correct the quoting, or rename the file to .txt to "
-            "use it as plain text."
-        ) from error
-
-
-ROW_PARSERS = {
-    ".jsonl": _iter_json_lines,
-    ".ndjson": _iter_json_lines,
-    ".json": _iter_json,
-    ".csv": _iter_csv,
-    ".tsv": _iter_tsv,
-}
-"""The parser for each extension of a table that is stored as text."""
-
-TABLE_SUFFIXES = frozenset({*ROW_PARSERS, ".parquet", ".arrow", ".feather"})
+            "CSV, TSV and Feather tables must be converted first. In Python, run "
+            f"`pandas.{reader}(OLD).to_json('NEW.jsonl', orient='records', lines=True)`"
+        )
 
 
 def iter_columnar_rows(path: Path, head: bytes, column: str) -> Iterator[object]:
-    """Yield the rows of a Parquet or Arrow file that starts with `head`.
+    """Yield the rows of a Parquet file or an Arrow stream that starts with `head`.
 
     The other columns are read only if `column` is missing, so that the error can suggest one of them.
     """
     pyarrow = import_pyarrow("a Parquet or Arrow file")
+    from pyarrow import ipc, parquet
+
     try:
         with path.open("rb") as file:
-            names, batches = _open_batches(file, head, column)
+            if head.startswith(PARQUET_MAGIC):
+                table = parquet.ParquetFile(file)
+                names = table.schema_arrow.names
+                batches = table.iter_batches(columns=[column] if column in names else None, batch_size=1024)
+            else:
+                batches = ipc.open_stream(file)
+                names = batches.schema.names
             for batch in batches:
                 if column not in names:
                     yield from batch[:1].to_pylist()
                     continue
-                values, row = batch.column(column), dict.fromkeys(names)
-                yield from (row | {column: _decode_json(value, values.type)} for value in values.to_pylist())
+                values = batch.column(column)
+                for value in values.to_pylist():
+                    yield dict.fromkeys(names) | {column: _decode_json(value, values.type)}
     except (pyarrow.ArrowException, OSError, ValueError) as error:
         raise DataError(f"damaged ({error}); download or copy it again") from error
-
-
-def _open_batches(file: object, head: bytes, column: str) -> tuple[list[str], Iterable[Any]]:
-    """Return a file's column names and its record batches."""
-    from pyarrow import ipc, parquet
-
-    if head.startswith(PARQUET_MAGIC):
-        table = parquet.ParquetFile(file)
-        names = table.schema_arrow.names
-        return names, table.iter_batches(columns=[column] if column in names else None, batch_size=1024)
-    if head.startswith(ARROW_FILE_MAGIC):
-        reader = ipc.open_file(file)
-        return reader.schema.names, map(reader.get_batch, range(reader.num_record_batches))
-    stream = ipc.open_stream(file)
-    return stream.schema.names, stream
 
 
 def _decode_json(value: Any, data_type: Any) -> object:
