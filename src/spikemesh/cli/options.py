@@ -12,7 +12,9 @@ import typer
 
 from spikemesh.cli.arguments import usage_errors
 from spikemesh.errors import CheckpointError, require_extras
+from spikemesh.files.os_errors import check_writable
 from spikemesh.run.config import parsing
+from spikemesh.run.config.parsing import MAX_SEED
 from spikemesh.run.config.presets import PRESET_NAMES
 
 Value = TypeVar("Value")
@@ -23,9 +25,6 @@ def parse_option(parse: Callable[[Value], Result], value: Value, option: str | N
     """Return `parse(value)`, and report a `ValueError` as a usage error for `option`."""
     with usage_errors(option):
         return parse(value)
-
-
-MAX_SEED = (1 << 64) - 1
 
 
 def check_threads(num_threads: int | None) -> int | None:
@@ -83,9 +82,10 @@ FORCE_OPTION = typer.Option("--force", help="Overwrite the output file if it exi
 
 
 def require_new_file(out: Path, *, force: bool) -> None:
-    """Raise `CheckpointError` if `out` exists. With `force`, an existing file is allowed, but a folder is not."""
+    """Refuse an `out` that exists or cannot be written. With `force`, an existing file is allowed."""
     if out.is_dir() or (out.exists() and not force):
         raise CheckpointError(f"{out} already exists. Choose another name, or use --force to overwrite a file.")
+    check_writable(out)
 
 
 DASHBOARD_BIND_HELP = (
@@ -94,16 +94,23 @@ DASHBOARD_BIND_HELP = (
 )
 
 
-def start_dashboard(context: typer.Context, folder: Path, bind: str | None) -> str:
-    """Serve the dashboard of the node in `folder` until the subcommand ends, and return its URL without the token."""
+def check_dashboard_options(bind: str | None) -> str | None:
+    """Check the dashboard's extra, address and token without listening. Return the token."""
     require_extras("dashboard", what="the dashboard")
-    from spikemesh.dashboard import serve_dashboard
+    from spikemesh.dashboard.server import check_access
 
     token = os.environ.get("SPIKEMESH_DASHBOARD_TOKEN") or None
-    try:
-        url = context.with_resource(serve_dashboard(folder, bind, token))
-    except ValueError as error:
-        raise typer.BadParameter(str(error)) from error
+    with usage_errors():
+        check_access(bind, token)
+    return token
+
+
+def start_dashboard(context: typer.Context, folder: Path, bind: str | None) -> str:
+    """Serve the dashboard of the node in `folder` until the subcommand ends, and return its URL without the token."""
+    token = check_dashboard_options(bind)
+    from spikemesh.dashboard import serve_dashboard
+
+    url = context.with_resource(serve_dashboard(folder, bind, token))
     return url if token is None else f"{url.partition('?')[0]}?token=$SPIKEMESH_DASHBOARD_TOKEN"
 
 

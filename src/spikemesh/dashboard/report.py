@@ -11,6 +11,7 @@ import msgspec
 from spikemesh.dashboard.page import render_page
 from spikemesh.dashboard.state import StateReader, clean_sample
 from spikemesh.files import write_file_atomic
+from spikemesh.files.os_errors import check_writable
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.monitor.health import Health
@@ -57,6 +58,7 @@ def write_report(
         StoreError: If the folder is damaged, or `out` cannot be written.
     """
     run = RunFolder.open_existing(Path(folder))
+    check_writable(Path(out))
     state = StateReader(run.path).read()
     health = state["node"].health
     state |= {

@@ -70,14 +70,7 @@ def serve_dashboard(folder: str | Path, bind: str | None = None, token: str | No
         ...     url.startswith("http://127.0.0.1:")
         True
     """
-    host, _, port = check_bind("127.0.0.1:0" if bind is None else bind).rpartition(":")
-    if token is None and not _is_loopback(host):
-        raise ValueError(
-            f"other machines could reach a dashboard on {host}, so it needs a token. Set SPIKEMESH_DASHBOARD_TOKEN to "
-            "a secret, such as the output of `openssl rand -hex 16`, or use an SSH tunnel to the default address"
-        )
-    if token is not None and not TOKEN_PATTERN.fullmatch(token):
-        raise ValueError("the dashboard's token must have at least 16 characters, all of them letters, digits, - or _")
+    host, port = check_access(bind, token)
     stopping = threading.Event()
     config = uvicorn.Config(
         _Gate(_build_app(StateReader(Path(folder).absolute()), stopping), token),
@@ -101,6 +94,19 @@ def serve_dashboard(folder: str | Path, bind: str | None = None, token: str | No
             stopping.set()
             server.should_exit = True
             thread.join()
+
+
+def check_access(bind: str | None, token: str | None) -> tuple[str, str]:
+    """Check the arguments of `serve_dashboard`, and return the host and the port."""
+    host, _, port = check_bind("127.0.0.1:0" if bind is None else bind).rpartition(":")
+    if token is None and not _is_loopback(host):
+        raise ValueError(
+            f"other machines could reach a dashboard on {host}, so it needs a token. Set SPIKEMESH_DASHBOARD_TOKEN to "
+            "a secret, such as the output of `openssl rand -hex 16`, or use an SSH tunnel to the default address"
+        )
+    if token is not None and not TOKEN_PATTERN.fullmatch(token):
+        raise ValueError("the dashboard's token must have at least 16 characters, all of them letters, digits, - or _")
+    return host, port
 
 
 def _listen(host: str, ports: tuple[int, ...]) -> socket.socket:

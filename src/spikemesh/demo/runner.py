@@ -27,6 +27,7 @@ from spikemesh.display.formatting import sanitize_text
 from spikemesh.display.progress import show_progress
 from spikemesh.errors import SpikemeshError, StoreCorrupt
 from spikemesh.files import write_file_atomic
+from spikemesh.files.os_errors import check_can_make_folder
 from spikemesh.run.config.node_config import NodeConfig, encode_path
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.config.presets import load_preset
@@ -60,6 +61,7 @@ def run_demo(
         compare: Also train the two baselines.
         dashboard_url: Where the caller serves the founder's dashboard, if it does. It is printed before training.
     """
+    check_can_make_folder(folder)
     if fresh:
         if data is not None:  # Reject an unusable dataset before anything is deleted.
             _load_corpus(encode_path(data))

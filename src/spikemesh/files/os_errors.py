@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import sqlite3
+import stat
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -43,6 +44,22 @@ def sqlite_errors(action: str, path: Path) -> Iterator[None]:
         raise from_sqlite_error(error, action, path) from error
     except UnicodeDecodeError as error:  # SQLite's error message quotes a damaged schema that is not valid UTF-8.
         raise corruption_error(path, "its schema is not text") from error
+
+
+def check_writable(path: Path) -> None:
+    """Raise `StoreError` now if `path` could not be created, because its folder is missing or read-only."""
+    with os_errors("writing", path):
+        if not stat.S_ISDIR(path.parent.stat().st_mode):
+            raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
+        if not os.access(path.parent, os.W_OK):
+            raise OSError(errno.EACCES, os.strerror(errno.EACCES))
+
+
+def check_can_make_folder(folder: Path) -> None:
+    """Raise `StoreError` now if `folder` is missing and could not be created together with its missing parents."""
+    missing = [path for path in (folder, *folder.parents) if not os.path.lexists(path)]
+    if missing:
+        check_writable(missing[-1])
 
 
 def from_os_error(error: OSError, action: str, path: Path) -> StoreError:

@@ -14,7 +14,7 @@ from spikemesh.errors import CheckpointError
 from spikemesh.files.atomic import Data, write_folder_atomic
 from spikemesh.files.capacity import check_space
 from spikemesh.files.hub import is_hub_dataset
-from spikemesh.files.os_errors import os_errors
+from spikemesh.files.os_errors import check_writable, os_errors
 from spikemesh.huggingface.card import Measurement, render_card
 from spikemesh.huggingface.tokenizer import SPECIAL_IDS, build_tokenizer, build_tokenizer_config
 from spikemesh.kernels.spiking import ngrams
@@ -24,7 +24,7 @@ from spikemesh.progress import SILENT, Progress
 from spikemesh.run.evaluation import Evaluation, evaluate_weights
 from spikemesh.run.generation import DEFAULT_TEMPERATURE
 from spikemesh.run.model_file import read_model_and_run
-from spikemesh.train import DocumentStream
+from spikemesh.train import DocumentStream, check_dataset_exists
 
 if TYPE_CHECKING:
     from spikemesh.run.handle import Run
@@ -86,6 +86,8 @@ def export_hf(
     """
     path, out = Path(source) if isinstance(source, str | Path) else source.path, Path(out)
     _check_destination(out, force=force)
+    check_writable(out)
+    check_dataset_exists(data)
     progress.begin(f"reading {path.name}", 0)
     weights, run = read_model_and_run(path)
     weights, measurement = weights.quantize("float"), None

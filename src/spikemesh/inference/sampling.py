@@ -48,14 +48,21 @@ def sample(
     Raises:
         ValueError: An argument is out of range, or a stop string is empty.
     """
+    check_sampling_options(num_bytes=num_bytes, temperature=temperature, top_k=top_k, top_p=top_p, stop=stop)
+    session = model.new_session() if isinstance(model, EventEngine) else model
+    return _truncate_at_stop(stop, _iter_tokens(session, prompt, num_bytes, temperature, seed, top_k, top_p))
+
+
+def check_sampling_options(
+    *, num_bytes: int, temperature: float, top_k: int = 0, top_p: float = 1.0, stop: Sequence[bytes] = ()
+) -> None:
+    """Raise `ValueError` if `sample` would refuse these arguments. This needs no model."""
     if num_bytes < 0 or not temperature >= 0:
         raise ValueError(f"expected num_bytes >= 0 and temperature >= 0, got {num_bytes} and {temperature}")
     if top_k < 0 or not 0 < top_p <= 1:
         raise ValueError(f"expected top_k >= 0 and 0 < top_p <= 1, got {top_k} and {top_p}")
     if b"" in stop:
         raise ValueError("stop strings must not be empty")
-    session = model.new_session() if isinstance(model, EventEngine) else model
-    return _truncate_at_stop(stop, _iter_tokens(session, prompt, num_bytes, temperature, seed, top_k, top_p))
 
 
 def _iter_tokens(

@@ -72,6 +72,16 @@ class SpikeTrace:
         return np.asarray(sums / np.diff(np.append(starts, size)))
 
 
+def check_length(prompt: bytes, num_bytes: int) -> None:
+    """Raise `ValueError` if the prompt and the output together exceed `MAX_BYTES`. This needs no model."""
+    prompt_bytes = prompt or b"\n"
+    if len(prompt_bytes) + num_bytes > MAX_BYTES:
+        raise ValueError(
+            f"can watch at most {MAX_BYTES:,} bytes, but the prompt has {len(prompt_bytes):,} bytes and "
+            f"{num_bytes:,} more would be generated. Shorten the prompt or generate fewer bytes"
+        )
+
+
 def watch(
     config: ModelConfig,
     tensors: ModelTensors,
@@ -99,11 +109,7 @@ def watch(
     from spikemesh.inference import EventEngine, sample
 
     prompt_bytes = prompt or b"\n"
-    if len(prompt_bytes) + num_bytes > MAX_BYTES:
-        raise ValueError(
-            f"can watch at most {MAX_BYTES:,} bytes, but the prompt has {len(prompt_bytes):,} bytes and "
-            f"{num_bytes:,} more would be generated. Shorten the prompt or generate fewer bytes"
-        )
+    check_length(prompt_bytes, num_bytes)
     session = EventEngine(config, tensors, weight_format=weight_format).new_tracing_session()
     progress.begin("watching", len(prompt_bytes) + num_bytes, "bytes of text")
     text = bytearray(prompt_bytes)

@@ -97,6 +97,8 @@ def attach(
         raise ValueError(f"expected a folder or a ticket, got {run!r}. `spikemesh ticket` needs a running worker")
     if is_attached(model):
         raise ValueError("this model is attached already. Call close() on its Swarm first")
+    if evaluate is not None and not callable(evaluate):
+        raise ValueError(f"expected `evaluate` to be a function that returns the held-out loss, got {evaluate!r:.80}")
     if public and evaluate is None:
         raise ValueError("a public run needs `evaluate`, with which this worker judges the updates of guests")
     settings = Settings(

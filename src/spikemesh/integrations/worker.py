@@ -28,6 +28,7 @@ from spikemesh.node import events as node_events
 from spikemesh.outer import OuterConfig
 from spikemesh.outer.optimizer import Floats
 from spikemesh.run.attached_model import AttachConfig
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import find_folder, quote_path, suggest_run_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare_join
@@ -77,11 +78,15 @@ class Worker:
     trainer: AttachedTrainer
 
     def __init__(self, model: AttachedModel, run: str | Path, folder: Path | None, settings: Settings) -> None:
-        self._model, self._settings, self._description = model, settings, describe_model(model)
+        with _translate_advice():
+            _check_arguments(run, folder, settings)
+        self._model = model
+        self._settings = settings
+        self._description = describe_model(model)
         self._loop, self._is_ready, self._has_reported_failure = LoopThread(), Future[None](), False
         with _translate_advice(), contextlib.ExitStack() as undo:
             undo.callback(self._loop.close)
-            self._node = self._join(run, folder) if _is_ticket(run) else self._create_or_resume(Path(run), folder)
+            self._node = self._join(run, folder) if _is_ticket(run) else self._create_or_resume(Path(run))
             undo.callback(self.abort)
             self._serve(lambda: not (self._is_ready.done() or self._node.done.done()))
             if not self._is_ready.done():
@@ -96,14 +101,10 @@ class Worker:
         seed = blake3(self._session.node.id + self.trainer.step.to_bytes(8)).digest(4)
         self.data_seed = int.from_bytes(seed) >> 2  # 30 bits, so that adding an epoch or a rank cannot overflow int32.
 
-    def _create_or_resume(self, path: Path, unused_folder: Path | None) -> NodeThread:
-        if unused_folder is not None and unused_folder != path:
-            raise ValueError(f"`folder` applies only to a ticket, but `run` is the folder {path}")
+    def _create_or_resume(self, path: Path) -> NodeThread:
         settings, self.folder = self._settings, RunFolder(path)
-        if is_new := not self.folder.has_genesis:
-            self.folder.require_new()
+        is_new = not self.folder.has_genesis
         self._summary = f"created a new run in {path}{suggest_run_folder(path)}" if is_new else f"resumed {path}"
-        self.folder.read_config().with_options(settings.node_options)  # Reject bad options before writing anything.
         try:
             if is_new:
                 create_attached_run(
@@ -254,6 +255,19 @@ class Worker:
     def _load(self) -> None:
         self.trainer.load(self._session.node.ledger.genesis)
         self._is_ready.set_result(None)
+
+
+def _check_arguments(run: str | Path, folder: Path | None, settings: Settings) -> None:
+    """Refuse unusable arguments before the model is described, which hashes all of its frozen weights."""
+    NodeConfig().with_options(settings.node_options)
+    if _is_ticket(run):
+        decode_ticket(str(run))
+        return
+    if folder is not None and folder != Path(run):
+        raise ValueError(f"`folder` applies only to a ticket, but `run` is the folder {run}")
+    run_folder = RunFolder(Path(run))
+    if not run_folder.has_genesis:
+        run_folder.require_new()
 
 
 def _is_ticket(run: str | Path) -> bool:

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING
 
 from spikemesh.errors import require_extras
 from spikemesh.run.config.node_config import encode_path, make_dataset_options, make_eval_options
-from spikemesh.run.config.parsing import check_run_name, normalize_bucket_urls
-from spikemesh.run.config.presets import DEFAULT_PRESET, with_rounds
+from spikemesh.run.config.parsing import check_run_name, check_seed, normalize_bucket_urls
+from spikemesh.run.config.presets import DEFAULT_PRESET, load_preset, with_rounds
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
 from spikemesh.run.node_thread import NodeThread
@@ -81,7 +81,7 @@ def create(
         TicketError: If `folder` already contains a run or other files.
         TransportError: If a bucket cannot be written. No run is created.
         DataError: If `data` cannot be read as text.
-        ValueError: If the preset or an override is invalid.
+        ValueError: If the preset, an override or the seed is invalid.
 
     Example:
         >>> import spikemesh
@@ -90,12 +90,16 @@ def create(
         'mine'
     """
     require_extras("node", "train")
+    from spikemesh.run.capacity import check_initial_weights_fit
     from spikemesh.run.create import PretrainedModel, create_run, create_run_from_model, inherit_options
-    from spikemesh.train import Corpus
+    from spikemesh.train import Corpus, check_dataset_exists
 
     run_folder, urls, name = RunFolder(Path(folder)), normalize_bucket_urls(buckets), check_run_name(name)
     run_folder.require_new()
     overrides = with_rounds(overrides, rounds)
+    check_seed(seed)
+    check_dataset_exists(data)
+    check_dataset_exists(eval_data)
     if init_from is not None:
         source = init_from.path if isinstance(init_from, Run) else Path(init_from)
         model = PretrainedModel.read(source, preset, overrides)
@@ -103,7 +107,9 @@ def create(
         create_run_from_model(run_folder, model, name=name, node_options={**options, "bucket": urls}, public=public)
     else:
         column = column or "text"
-        corpus, preset = Corpus.load(data, column=column), preset or DEFAULT_PRESET
+        preset = preset or DEFAULT_PRESET
+        check_initial_weights_fit(run_folder.path, load_preset(preset, overrides))
+        corpus = Corpus.load(data, column=column)
         options = {**make_eval_options(_to_path(eval_data), column), **make_dataset_options(_to_path(data), column)}
         create_run(
             run_folder,

@@ -114,15 +114,22 @@ def estimate_state_bytes(graph: Graph, config: TrainConfig) -> int:
     return WEIGHT_BYTES * graph.num_parameters + estimate_moment_bytes(graph, config.moment_bits)
 
 
+def check_initial_weights_fit(folder: Path, preset: Preset) -> None:
+    """Raise `StoreFull` if the initial weights do not fit on the disk of `folder`."""
+    needed_bytes = Footprint.from_preset(preset).initial_bytes
+    usable_bytes = _get_usable_bytes(folder)
+    if needed_bytes > usable_bytes:
+        raise StoreFull(_describe_shortage("the initial weights need", needed_bytes, folder, usable_bytes))
+
+
 def check_new_run(folder: Path, preset: Preset, *, keep_gb: float) -> None:
     """Check that `folder` can hold the initial weights. Log a warning if this machine could not also train them.
 
     Raises:
         StoreFull: The initial weights do not fit on the disk.
     """
+    check_initial_weights_fit(folder, preset)
     footprint = Footprint.from_preset(preset)
-    if footprint.initial_bytes > (usable_bytes := _get_usable_bytes(folder)):
-        raise StoreFull(_describe_shortage("the initial weights need", footprint.initial_bytes, folder, usable_bytes))
     try:
         _check_disk(folder, footprint, num_rounds=preset.train.num_rounds, keep_gb=keep_gb)
     except StoreFull as error:

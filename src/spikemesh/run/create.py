@@ -41,7 +41,7 @@ from spikemesh.run.config.node_config import (
 from spikemesh.run.config.presets import Preset, build_preset, find_closest_preset, flatten_sections, load_preset
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import save_admin_key
-from spikemesh.run.model_file import is_run_folder, read_model
+from spikemesh.run.model_file import is_run_folder, read_model, read_model_config
 from spikemesh.run.session import open_bucket
 from spikemesh.store import Store
 from spikemesh.system import usable_cores
@@ -129,7 +129,9 @@ class PretrainedModel:
             TicketError: If `source` has no model.
             InvalidData: If the file does not contain a spikemesh model.
         """
-        config, tensors = read_model(source)
+        # Merging a run's weights is slow, so that waits until the preset and the overrides have been checked.
+        file_weights = None if RunFolder(source).has_genesis else read_model(source)
+        config = read_model_config(RunFolder(source).read_genesis()) if file_weights is None else file_weights.config
         source_values = flatten_sections({"model": config.to_dict()})
         if preset is None and is_run_folder(source):
             genesis = RunFolder(source).read_genesis()
@@ -145,7 +147,8 @@ class PretrainedModel:
             raise ValueError(
                 f"the weights of {source} are for {_format_values(old)} and do not fit {_format_values(new)}"
             )
-        return cls(ModelWeights(new_config, tensors), train_config, outer_config, preset)
+        weights = file_weights or read_model(source)
+        return cls(ModelWeights(new_config, weights.tensors), train_config, outer_config, preset)
 
 
 def inherit_options(

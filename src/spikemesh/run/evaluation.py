@@ -13,7 +13,7 @@ import msgspec
 from spikemesh.inference import EventEngine, score_documents
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.model_file import read_model
-from spikemesh.train import DocumentStream
+from spikemesh.train import DocumentStream, check_dataset_exists
 from spikemesh.units import nats_to_bits
 
 if TYPE_CHECKING:
@@ -81,10 +81,12 @@ def evaluate(
     """
     if quantize not in ("int8", "int4", None):
         raise ValueError(f"quantize must be 'int8', 'int4' or None, got {quantize!r}")
-    documents = DocumentStream.scan(data, column, progress)
+    check_dataset_exists(data)
     path = Path(source) if isinstance(source, str | Path) else source.path
     progress.begin(f"reading {path.name}", 0)
-    return evaluate_weights(read_model(path, quantize or "float"), documents, quantize or "float", progress)
+    weights = read_model(path, quantize or "float")
+    documents = DocumentStream.scan(data, column, progress)
+    return evaluate_weights(weights, documents, quantize or "float", progress)
 
 
 def evaluate_weights(

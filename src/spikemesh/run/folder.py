@@ -40,7 +40,7 @@ from spikemesh.crdt import Genesis
 from spikemesh.errors import InvalidData, StoreBusy, StoreCorrupt, TicketError, UnsupportedFormat
 from spikemesh.files import write_file_atomic
 from spikemesh.files.lock import is_locked
-from spikemesh.files.os_errors import os_errors
+from spikemesh.files.os_errors import check_can_make_folder, os_errors
 from spikemesh.node import NodeStatistics
 from spikemesh.run.config.node_config import NodeConfig, read_node_config, write_node_config
 from spikemesh.run.config.parsing import quote_path, suggest_run_folder
@@ -89,6 +89,7 @@ class RunFolder:
             )
         self._refuse_foreign_files()
         self._refuse_lost_genesis()
+        check_can_make_folder(self.path)
 
     def require_joinable(self, run_id: bytes) -> None:
         """Raise `TicketError` unless the folder is new or empty, or belongs to the run `run_id`."""

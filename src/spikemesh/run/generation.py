@@ -55,10 +55,13 @@ def generate(
         True
     """
     from spikemesh.inference import EventEngine, sample
+    from spikemesh.inference.sampling import check_sampling_options
     from spikemesh.run.model_file import read_model
 
     if quantize not in ("int8", "int4", None):
         raise ValueError(f"quantize must be 'int8', 'int4' or None, got {quantize!r}")
+    stops = [text.encode() for text in ((stop,) if isinstance(stop, str) else stop)]
+    check_sampling_options(num_bytes=num_bytes, temperature=temperature, top_k=top_k, top_p=top_p, stop=stops)
     weight_format: WeightFormat = quantize or "float"
     config, tensors = read_model(_get_path(source), weight_format)
     engine = EventEngine(config, tensors, weight_format=weight_format)
@@ -71,7 +74,7 @@ def generate(
         seed=seed,
         top_k=top_k,
         top_p=top_p,
-        stop=[text.encode() for text in ((stop,) if isinstance(stop, str) else stop)],
+        stop=stops,
     )
     return bytes(output).decode(errors="replace")
 
@@ -107,10 +110,14 @@ def watch(
         >>> {len(spikes) for spikes in trace.spikes.values()}
         {24}
     """
+    from spikemesh.inference.sampling import check_sampling_options
+    from spikemesh.inference.watch import check_length
     from spikemesh.inference.watch import watch as record
     from spikemesh.run.model_file import read_model
 
     prompt_bytes = prompt.encode() if isinstance(prompt, str) else prompt
+    check_sampling_options(num_bytes=num_bytes, temperature=temperature)
+    check_length(prompt_bytes, num_bytes)
     return record(*read_model(_get_path(source)), prompt_bytes, num_bytes=num_bytes, temperature=temperature, seed=seed)
 
 

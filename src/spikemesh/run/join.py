@@ -16,6 +16,7 @@ from spikemesh.codec import decode_ticket
 from spikemesh.crdt import Genesis
 from spikemesh.crdt.moderation import TakeOver
 from spikemesh.errors import DuplicateKey, TicketError, missing_packages, require_extras
+from spikemesh.files.os_errors import check_can_make_folder
 from spikemesh.node import Identity, Listener, Node, Volunteer, to_peer_address
 from spikemesh.node.events import ImportantFailure
 from spikemesh.progress import SILENT, Progress
@@ -39,6 +40,7 @@ from spikemesh.run.monitor.events import (
 from spikemesh.run.monitor.recorder import Recorder
 from spikemesh.run.session import NodeSession, connect_to_run, open_node
 from spikemesh.run.volunteer import TrainingSetup, load_dataset
+from spikemesh.train import check_dataset_exists
 
 if TYPE_CHECKING:
     from spikemesh.train.ranks import Ranks
@@ -124,15 +126,17 @@ def prepare_join(
         config = run_folder.read_config().with_options(ticket_options)
         cleanup = FolderCleanup(run_folder)
     config = config.with_options(options)
-    if config.eval_data and "eval-data" in options:
-        make_eval_options(decode_path(config.eval_data), config.column)
+    check_can_make_folder(run_folder.path)
     if config.tensorboard:
         require_extras("tensorboard", what="logging to TensorBoard")
+        check_can_make_folder(decode_path(config.tensorboard))
     if contact is not None and not (contact.dialable_peers or config.relay or config.bucket):
         raise TicketError(
             "this ticket contains no address: its run is in a bucket whose path differs between machines, such as a "
             "folder on a shared disk. Ask where the bucket is, and pass its path or URL with --bucket."
         )
+    eval_data = decode_path(config.eval_data) if config.eval_data and "eval-data" in options else None
+    check_dataset_exists(eval_data)
     if config.train and training is None:
         require_extras("train")
         if config.data:
@@ -140,6 +144,7 @@ def prepare_join(
         fingerprint = run_folder.read_fingerprint()
         setup = TrainingSetup(config=config, ranks=ranks, fingerprint=fingerprint, is_data_explicit="data" in options)
         training = load_dataset(setup, progress)
+    make_eval_options(eval_data, config.column)
     return JoinPlan(
         folder=run_folder,
         config=config,

@@ -99,11 +99,11 @@ def load_dataset(training: TrainingSetup, progress: Progress = SILENT) -> Traini
         if training.is_data_explicit or training.data is None:
             raise
         raise DataError(f"{error}. {RESTORE_DATASET_HINT}") from error
-    num_bytes = len(corpus.get_shard(*parse_data_shard(config.data_shard)))
+    index, num_shards = parse_data_shard(config.data_shard)
+    num_bytes = len(corpus.get_shard(index, num_shards))
     if num_bytes < MIN_SHARD_BYTES:
-        raise DataError(
-            f"expected at least {MIN_SHARD_BYTES} bytes of text to train on, got {num_bytes}; pass more with --data"
-        )
+        advice = "pass more with --data" if num_shards == 1 else "pass more with --data, or use fewer data shards"
+        raise DataError(f"expected at least {MIN_SHARD_BYTES} bytes of text to train on, got {num_bytes}; {advice}")
     if fingerprint is None or training.data is None or fingerprint.data != config.data:
         return replace(training, corpus=corpus, fingerprint=None)
     if fingerprint.matches(corpus):

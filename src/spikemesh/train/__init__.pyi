@@ -1,7 +1,7 @@
 from .adamw import AdamW
 from .config import TrainConfig
 from .data.corpus import Corpus, sample_batch, take_eval_sequences, take_spaced_sequences
-from .data.discovery import DocumentStream
+from .data.discovery import DocumentStream, check_dataset_exists
 from .data.documents import Text
 from .device import DevicePlan, plan_training
 from .evaluation import EVAL_BYTES, EVAL_SEQ_LEN, evaluate_loss, held_out_loss
@@ -22,6 +22,7 @@ __all__ = [
     "TrainConfig",
     "Trainer",
     "bigram_loss",
+    "check_dataset_exists",
     "evaluate_loss",
     "held_out_loss",
     "plan_training",

@@ -11,13 +11,13 @@ from spikemesh.cli.arguments import without_column_option
 from spikemesh.cli.options import (
     DASHBOARD_BIND_HELP,
     DATA_HELP,
-    MAX_SEED,
     PRESET_HELP,
     complete_preset,
     parse_option,
     start_dashboard,
 )
 from spikemesh.errors import require_extras
+from spikemesh.run.config.parsing import MAX_SEED
 from spikemesh.run.config.presets import DEFAULT_PRESET, load_preset
 
 

@@ -12,6 +12,7 @@ from spikemesh.cli.options import COLUMN_HELP, FORCE_OPTION, MODEL_ARGUMENT, Qua
 from spikemesh.cli.render.text import format_count, format_model_size
 from spikemesh.display.progress import show_progress
 from spikemesh.files.lock import is_locked
+from spikemesh.files.os_errors import check_can_make_folder
 from spikemesh.run.model_file import read_model_and_run
 from spikemesh.units import format_bytes
 
@@ -133,7 +134,9 @@ def _export_attached(folder: RunFolder, out: Path, *, force: bool) -> None:
     if folder.read_genesis().model:
         if out.is_file() or out.suffix[1:].isalpha():
             raise typer.BadParameter("a LoRA adapter is a folder. Pass a name such as adapter/", param_hint="--out")
-        require_new_file(out / ADAPTER_WEIGHTS, force=force)
+        if out.exists():
+            require_new_file(out / ADAPTER_WEIGHTS, force=force)
+        check_can_make_folder(out)
         export_adapter(folder, merged := read_merged_weights(folder.path), out)
         print(f"{out}: a LoRA adapter for PeftModel.from_pretrained.")
     else:

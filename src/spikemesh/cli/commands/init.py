@@ -14,7 +14,6 @@ from spikemesh.cli.options import (
     COLUMN_HELP,
     DATA_HELP,
     EVAL_DATA_HELP,
-    MAX_SEED,
     PRESET_HELP,
     SET_OPTION,
     complete_preset,
@@ -26,7 +25,7 @@ from spikemesh.cli.render.text import escape_name, format_model_size
 from spikemesh.display.progress import show_progress
 from spikemesh.errors import require_extras
 from spikemesh.run.config.node_config import make_dataset_options, make_eval_options
-from spikemesh.run.config.parsing import check_run_name, quote_path
+from spikemesh.run.config.parsing import MAX_SEED, check_run_name, quote_path
 from spikemesh.run.config.presets import DEFAULT_PRESET, format_preset, load_preset, parse_overrides, with_rounds
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.model_file import read_model_config
@@ -124,6 +123,11 @@ def init(
     require_extras("node", "train")
     run, buckets = RunFolder(folder), parse_bucket_urls(bucket)
     run.require_new()
+    from spikemesh.run.capacity import check_initial_weights_fit
+    from spikemesh.train import check_dataset_exists
+
+    check_dataset_exists(data)
+    check_dataset_exists(eval_data)
     if model is not None:
         _create_from_model(
             run,
@@ -139,6 +143,7 @@ def init(
         )
     else:
         preset, column = preset or DEFAULT_PRESET, column or "text"
+        check_initial_weights_fit(folder, parse_option(partial(load_preset, overrides=overrides), preset))
         _create_from_scratch(
             run,
             data,
@@ -219,8 +224,7 @@ def _create_from_scratch(
         corpus = Corpus.load(data, column=column, progress=progress)
     if data is not None:
         _print_dataset(DatasetLoaded.from_corpus(corpus))
-    parse_option(partial(load_preset, overrides=overrides), preset)
-    from spikemesh.run.create import create_run  # Importing torch is slow, so invalid options are rejected first.
+    from spikemesh.run.create import create_run
 
     with show_progress() as progress:
         create_run(

@@ -18,11 +18,11 @@ from spikemesh.cli.options import (
     DATA_HELP,
     DEVICE_HELP,
     EVAL_DATA_HELP,
-    MAX_SEED,
     MICRO_BATCH_HELP,
     PRECISION_HELP,
     Device,
     Precision,
+    check_dashboard_options,
     check_threads,
     parse_bucket_urls,
     parse_option,
@@ -33,6 +33,7 @@ from spikemesh.cli.shutdown import STOP_SIGNALS, graceful_shutdown
 from spikemesh.display.progress import show_progress
 from spikemesh.run.config.node_config import MAX_KEEP_GB, MAX_NICENESS, encode_path
 from spikemesh.run.config.parsing import (
+    MAX_SEED,
     check_bind,
     check_name,
     check_relay,
@@ -229,6 +230,8 @@ def join(
         "tensorboard": tensorboard and encode_path(tensorboard),
     }
     options = {name: value for name, value in options.items() if value is not None}
+    if dashboard or dashboard_bind:
+        check_dashboard_options(dashboard_bind)
     ranks = _connect_ranks()
     if ranks is not None and ranks.rank:
         return _follow_rank_0(ranks)

@@ -25,6 +25,7 @@ from spikemesh.display.progress import show_progress
 from spikemesh.display.raster import BLOCKS, format_legend, render_raster
 from spikemesh.errors import require_extras
 from spikemesh.files import write_file_atomic
+from spikemesh.inference.watch import check_length
 from spikemesh.inference.watch import watch as run
 from spikemesh.run.generation import DEFAULT_TEMPERATURE
 from spikemesh.run.model_file import read_model
@@ -64,6 +65,8 @@ def watch(
       spikemesh watch my-run --prompt "import "
       spikemesh watch my-run -o spikes.svg
     """
+    with usage_errors():
+        check_length(prompt.encode(), length)
     if out is not None:
         require_new_file(out, force=force)
         require_extras("plot", what="saving an image")

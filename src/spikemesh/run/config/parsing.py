@@ -17,6 +17,7 @@ import re
 import shlex
 import time
 from collections.abc import Sequence
+from numbers import Integral
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -27,6 +28,11 @@ MAX_QUOTED_CHARS = 200
 
 MAX_RELAY_CHARS = 200
 """A ticket has room for a relay URL of 256 characters, but the networking library (iroh) may lengthen the URL."""
+
+MAX_DATA_SHARDS = 1_000_000
+"""A sanity limit, far above the size of any swarm."""
+
+MAX_SEED = (1 << 64) - 1
 
 SECONDS_PER_UNIT = {"d": 86_400, "h": 3600, "m": 60}
 MAX_DURATION_S = 366 * 86_400
@@ -170,9 +176,18 @@ def normalize_bucket_url(location: str | Path) -> str:
 def parse_data_shard(text: str) -> tuple[int, int]:
     """Parse `I/N` into (shard index, number of shards). The index counts from 0, like a torch rank."""
     index, _, count = text.partition("/")
-    if index.isdecimal() and count.isdecimal() and int(index) < int(count):
-        return int(index), int(count)
-    raise ValueError(f"expected a data shard I/N with 0 <= I < N, such as 0/4 for the first quarter, got {text!r}")
+    if not (index.isdecimal() and count.isdecimal() and int(index) < int(count)):
+        raise ValueError(f"expected a data shard I/N with 0 <= I < N, such as 0/4 for the first quarter, got {text!r}")
+    if int(count) > MAX_DATA_SHARDS:
+        raise ValueError(f"expected at most {MAX_DATA_SHARDS:,} data shards, one for each volunteer, got {text!r:.80}")
+    return int(index), int(count)
+
+
+def check_seed(seed: int) -> int:
+    """Check that `seed` is an unsigned 64-bit integer."""
+    if not isinstance(seed, Integral) or not 0 <= seed <= MAX_SEED:
+        raise ValueError(f"expected a seed from 0 to {MAX_SEED}, got {seed!r:.80}")
+    return seed
 
 
 def parse_duration(text: str) -> float:

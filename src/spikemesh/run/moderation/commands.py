@@ -24,7 +24,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import make_ticket, require_admin_key
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.run.moderation.execution import Command, Outcome, Reply, execute, send_command
-from spikemesh.run.moderation.history import find_key, find_update, measure_removal
+from spikemesh.run.moderation.history import check_update_prefix, find_key, find_update, measure_removal
 from spikemesh.run.session import connect_to_run, open_node
 from spikemesh.store import get_blob_path
 
@@ -54,12 +54,15 @@ def retract(folder: RunFolder, updates: Sequence[str], confirm: Confirm) -> Outc
     _check_ids(updates)
     if not updates:
         raise ValueError("expected at least one update id")
+    for update in updates:
+        check_update_prefix(update)
     return _moderate(folder, lambda records: Retract(tuple(find_update(records, text) for text in updates)), confirm)
 
 
 def rollback(folder: RunFolder, update: str, confirm: Confirm) -> Outcome:
     """Return to the state before the update whose id starts with these hex digits."""
     _check_ids([update])
+    check_update_prefix(update)
     return _moderate(folder, lambda records: Rollback(find_update(records, update)), confirm)
 
 

@@ -226,6 +226,15 @@ def _to_finite(loss: float) -> float:
     return loss if math.isfinite(loss) else float(np.finfo(np.float32).max)
 
 
+def check_update_prefix(prefix: str) -> None:
+    """Raise `ModerationError` if `prefix` cannot be the start of any update's id."""
+    if len(prefix) < MIN_PREFIX_DIGITS or prefix.lower().strip("0123456789abcdef"):
+        raise ModerationError(
+            f"expected at least the first {MIN_PREFIX_DIGITS} hex digits of the update, got {prefix!r:.80}. "
+            "`spikemesh log` lists the updates."
+        )
+
+
 def find_update(records: RecordSet, prefix: str) -> bytes:
     """Return the id of the only update whose id starts with the hex digits `prefix`."""
     return _find_by_prefix([record.id for record in records], prefix, "update", "log")

@@ -126,8 +126,9 @@ class Corpus:
             if min(sizes) * num_shards * MAX_SHARD_IMBALANCE >= sum(sizes):
                 return _concatenate(shards[index])
         text = self.train_text
-        bounds = np.linspace(0, len(text), num_shards + 1).astype(np.int64)
-        return text[int(bounds[index]) : int(bounds[index + 1])]
+        start = len(text) * index // num_shards
+        stop = len(text) * (index + 1) // num_shards
+        return text[start:stop]
 
     @property
     def train_text(self) -> Text:

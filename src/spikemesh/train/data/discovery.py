@@ -59,6 +59,18 @@ class ScanResult:
     skipped: dict[str, str]
 
 
+def check_dataset_exists(location: str | os.PathLike[str] | None) -> None:
+    """Raise `DataError` if a local dataset is missing, without reading it. None stands for the default dataset."""
+    if location is None:
+        return
+    if location == "":
+        raise DataError("the dataset path is empty. Specify a text file or a folder.")
+    path = Path(location)
+    if not is_hub_dataset(path) and not path.exists():
+        hint = f" For a dataset on the Hugging Face Hub, use {DATASET_PREFIX}{path}." if is_repo_id(path) else ""
+        raise DataError(f"the dataset {path} does not exist. Specify a text file or a folder.{hint}")
+
+
 def find_documents(path: str | os.PathLike[str], column: str, progress: Progress = SILENT) -> ScanResult:
     """Collect the documents to train on. Unusable files within a folder are skipped, and so is a test split.
 
@@ -137,8 +149,7 @@ def _scan(
     Returns:
         The result of `read` and the split, each by file name.
     """
-    if location == "":
-        raise DataError("the dataset path is empty. Specify a text file or a folder.")
+    check_dataset_exists(location)
     path = Path(location)
     readers, sizes = _list_readers(path, column, skipped)
     splits = layout.find_splits(sizes)
@@ -181,9 +192,6 @@ def _list_readers(path: Path, column: str, skipped: dict[str, str]) -> tuple[dic
         splits = hub.open_splits(path)
         readers = {name: partial(_iter_split, name, rows, column, skipped) for name, rows in splits.items()}
         return readers, dict.fromkeys(splits, 1)
-    if not path.exists():
-        hint = f" For a dataset on the Hugging Face Hub, use {DATASET_PREFIX}{path}." if is_repo_id(path) else ""
-        raise DataError(f"the dataset {path} does not exist. Specify a text file or a folder.{hint}")
     files = dict(_iter_files(path, skipped)) if path.is_dir() else {path.name: path}
     readers = {name: partial(_iter_documents, file, name, column) for name, file in files.items()}
     return readers, {name: file.stat().st_size for name, file in files.items()}
