@@ -57,6 +57,13 @@ def test_shards_partition_the_training_text(num_documents: int) -> None:
         corpus.get_shard(4, 4)
 
 
+def test_memory_does_not_grow_with_the_number_of_shards() -> None:
+    corpus = Corpus.from_documents(make_documents(3))
+    num_shards = 10**18  # No machine could allocate a byte for each.
+    assert len(corpus.get_shard(0, num_shards)) == 0
+    assert bytes(corpus.get_shard(num_shards - 1, num_shards)) == bytes(corpus.train_text)[-1:]
+
+
 def test_uneven_documents_give_equal_shards() -> None:
     """Assigning whole documents would leave three of the four shards almost empty."""
     corpus = Corpus.from_documents(

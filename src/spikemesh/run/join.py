@@ -7,6 +7,7 @@ from a *bucket* (a shared folder or object store). A node that has joined before
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Protocol
 from spikemesh.codec import decode_ticket
 from spikemesh.crdt import Genesis
 from spikemesh.crdt.moderation import TakeOver
-from spikemesh.errors import DuplicateKey, TicketError, missing_packages, require_extras
+from spikemesh.errors import DuplicateKey, TicketError, TransportError, missing_packages, require_extras
 from spikemesh.files.os_errors import check_can_make_folder
 from spikemesh.node import Identity, Listener, Node, Volunteer, to_peer_address
 from spikemesh.node.events import ImportantFailure
@@ -127,6 +128,7 @@ def prepare_join(
         cleanup = FolderCleanup(run_folder)
     config = config.with_options(options)
     check_can_make_folder(run_folder.path)
+    _check_own_address(config.bind)
     if config.tensorboard:
         require_extras("tensorboard", what="logging to TensorBoard")
         check_can_make_folder(decode_path(config.tensorboard))
@@ -152,6 +154,17 @@ def prepare_join(
         training=training,
         cleanup=cleanup,
     )
+
+
+def _check_own_address(bind: str) -> None:
+    """Raise `TransportError` if the IP address in `bind` is not this machine's. The transport checks the port later."""
+    host = bind.rpartition(":")[0].strip("[]")
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind((host, 0))
+    except OSError as error:
+        raise TransportError(f"cannot open a socket on {bind}. Use an address of this machine.") from error
 
 
 async def run_node(

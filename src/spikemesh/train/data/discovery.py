@@ -25,7 +25,13 @@ from spikemesh.train.data import hub, layout
 from spikemesh.train.data.documents import FileSlice, Source
 from spikemesh.train.data.encoding import SAMPLE_BYTES, NotText, check_text, find_bom_encoding, iter_utf8_blocks
 from spikemesh.train.data.extraction import ScratchFile, iter_blocks, open_compressed
-from spikemesh.train.data.tables import COLUMNAR_MAGICS, JSON_PARSERS, check_table_format, iter_columnar_rows, read_column
+from spikemesh.train.data.tables import (
+    COLUMNAR_MAGICS,
+    JSON_PARSERS,
+    check_table_format,
+    iter_columnar_rows,
+    read_column,
+)
 
 T = TypeVar("T")
 
