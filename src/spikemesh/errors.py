@@ -2,10 +2,6 @@
 
 An error has its own class only if some caller handles it separately. Misuse of the Python API raises `ValueError`.
 
-A *run* is a shared training job, and a *ticket* is the string with which a node joins a run. A *contribution* is a
-weight update that a node has published. A *blob* is a file identified by its hash, such as an encoded update. An
-*extra* is a group of optional dependencies, as in `pip install ".[train]"`.
-
     SpikemeshError
     ├── InvalidData            untrusted bytes failed validation
     │   └── UnsupportedFormat  the data was written by another version of spikemesh

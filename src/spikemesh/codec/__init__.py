@@ -1,7 +1,7 @@
 """Binary encodings of the data that nodes exchange and store, and the 4-bit quantizer.
 
-The package encodes weight updates (deltas), the signed records that publish those updates, the admin's manifests,
-network messages, tensor files, and tickets (the strings that invite a node to a run).
+The package encodes deltas, the signed records that publish them, the admin's manifests, network messages,
+tensor files, and tickets.
 
 Input is untrusted. Each format has one decoder, which validates everything before it returns a value. The formats are
 specified in docs/design/wire-format.md.

@@ -1,4 +1,4 @@
-"""Compress one chunk of an accumulator (a block of int64 sums) without loss, for snapshots and temporary files.
+"""Compress one chunk of an accumulator without loss, for snapshots and temporary files.
 
     encoded chunk = width (1 byte), a bitmap of the nonzero values, and each nonzero value in `width` bytes
 

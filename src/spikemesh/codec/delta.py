@@ -1,11 +1,8 @@
 """Encode and decode deltas, the sparse 4-bit weight updates that nodes exchange.
 
-A delta updates the flat vector of all trainable parameters. A *coordinate* is an index into that vector, and a *chunk*
-is a block of `CHUNK_COORDINATES` consecutive coordinates. A delta contains values for only some coordinates (the *sent*
-values).
+A delta contains values for only some coordinates (the *sent* values).
 
-The values are block-quantized: value = codebook[code] * scale. The *code* has 4 bits, and the *codebook* is a constant
-table of 16 integers, called *levels*. Up to 64 values share one *scale*, which is encoded in one byte. See `quantizer`.
+The values are block-quantized: value = codebook[code] * scale. `quantizer` describes the three parts.
 
 An encoded delta is a safetensors file with two byte arrays. "chunks" is a table with one entry per chunk. "sections"
 holds one *section* per chunk. A section has three parts, in this order: the codes of the chunk's sent values, the

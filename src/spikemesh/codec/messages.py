@@ -2,14 +2,12 @@
 
     Request          Reply           Purpose
     Hello            Welcome         introduce a node and discover peers
-    GetGenesis       GenesisReply    fetch the run's immutable description (its genesis)
+    GetGenesis       GenesisReply    fetch the run's genesis
     SyncMessage      SyncMessage     exchange manifests and records (see `crdt.sync`)
-    GetBlob          BlobPart        fetch a byte range of a blob (data identified by its BLAKE3 hash)
+    GetBlob          BlobPart        fetch a byte range of a blob
     GetPartHashes    PartHashes      fetch hashes for verifying each part of a large blob on arrival
     Submission       Verdict         ask the admin's node to validate a guest's update
     any request      Refusal         decline the request
-
-A *record* is a signed message that adds a weight update to the model.
 
 The type annotations limit the size or range of most fields, and `decode_message` checks the rest. Code that handles a
 decoded message therefore never sees a value out of range. Unknown fields are ignored, so that later versions can add

@@ -1,7 +1,6 @@
 """Top-k sparsification and 4-bit block quantization of weight updates.
 
-An update is a vector with one element (*coordinate*) per trainable parameter. It is divided into fixed-size *chunks*.
-Within each chunk, the values that are selected to be sent are split into groups of up to 64.
+Within each chunk of an update, the values that are selected to be sent are split into groups of up to 64.
 
 Each value is approximated by the integer `level * scale`, called a *fixed-point value*. That integer counts multiples
 of the *fixed-point step*, which is `2**fixed_point_exponent`.

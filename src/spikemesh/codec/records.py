@@ -1,7 +1,7 @@
-"""Encode, sign and validate records and the genesis (a run's immutable description).
+"""Encode, sign and validate records and the genesis.
 
-A *record* has a body and a signature. The body is a contribution, which publishes a weight update, and the *author* is
-the key that signed it. The body may include a *proof*, which shows that the author holds an invite.
+A record consists of a body, which is a contribution, and a signature. The body may include a *proof*, which shows that
+the author holds an invite.
 
 The encoding is canonical MessagePack, in which each value has exactly one encoding:
 

@@ -6,9 +6,8 @@ A ticket can be pasted, emailed or read aloud. It has this structure:
     payload = MessagePack [run id, peers, bucket URLs, private key of an invite or nil]
     peer    = [peer id, addresses, relay URL]
 
-Each peer is a node of the run that a newcomer can contact. A *relay* is a server that forwards traffic when a direct
-connection fails. A *bucket* is shared cloud storage through which nodes can also exchange updates. A ticket with an
-invite is a secret, because it makes its holder a member.
+Each peer is a node of the run that a newcomer can contact. A ticket with an invite is a secret, because it makes its
+holder a member.
 
 The checksum is the first 4 bytes of a BLAKE3 hash. Later versions may append elements to the payload. This version
 ignores such extra elements.
@@ -38,7 +37,7 @@ MAX_BUCKETS = 4
 MAX_BUCKET_CHARS = 256
 
 BUCKET_SCHEMES = ("s3", "gs", "gcs", "az", "abfs", "hf", "gdrive")
-"""The URL schemes allowed for buckets (shared storage) in a ticket.
+"""The URL schemes allowed for buckets in a ticket.
 
 Local paths are excluded because they differ between machines. Schemes such as ssh and http are excluded because a
 malicious ticket could use them to make this node connect to any host. Chained fsspec URLs (`zip::http://...`) would

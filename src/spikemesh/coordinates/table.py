@@ -1,7 +1,6 @@
 """The tensor table, a list of `TensorSpec`s that lays out a model's trainable parameters in one flat vector.
 
-A *coordinate* is an index into that vector. Tensors are ordered by name, and the elements of each tensor are in
-row-major order.
+Tensors are ordered by name, and the elements of each tensor are in row-major order.
 
 A sparse weight matrix has a fixed binary *connectivity mask*. Only the elements where the mask is 1 (the synapses) are
 trainable and appear in the vector. A tensor without a mask appears in full.

@@ -1,7 +1,7 @@
 """The conflict-free replicated data type (CRDT) that merges the updates of all nodes.
 
-A member publishes each weight update (a *delta*) through a small signed *record*. The run's admin signs *manifests*,
-which state who is a member and which updates were removed. docs/design/membership.md specifies the rules.
+Members publish deltas through records, and the admin's manifests decide which of them count. docs/design/membership.md
+specifies the rules.
 
 A `Replica` is one node's copy of the shared state. It consists of a `RecordSet`, which holds the records and the newest
 manifest, and an `Accumulator`, which is the exact integer sum of the deltas. Nodes with equal record sets have

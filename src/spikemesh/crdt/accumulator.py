@@ -1,9 +1,7 @@
 """The accumulator: the exact int64 sum of all weight updates, bit-identical in any order and on any hardware.
 
-All trainable parameters of a model form one flat vector. A *coordinate* is an index into that vector, and a *chunk* is
-a block of `CHUNK_COORDINATES` consecutive coordinates. A *delta* is a sparse update of the vector. Its values are
-fixed-point numbers, which are integers that count multiples of a small step. A *contribution* is a published delta plus
-an integer multiplier called `weight`. At each coordinate of the delta, `weight * value` is added to the accumulator.
+A delta's values are fixed-point numbers, which are integers that count multiples of a small step. At each coordinate of
+the delta, `weight * value` is added to the accumulator, where `weight` is the contribution's integer multiplier.
 
 Integer addition is associative and commutative even if it wraps around, so the order of the additions never matters. It
 does not wrap in practice: the multiplier is at most 2**12 (which stands for 1.0), and a value's magnitude is below

@@ -1,7 +1,5 @@
 """The manifest: the admin's signed statement of who may contribute and which updates count.
 
-The *history* lists the updates that the admin's node has received. An update in the history is *sealed*
-unless the manifest marks it as removed. A node's *head* is the highest-ranking manifest that it has accepted.
 Manifests are never merged, because each one states the complete result of all decisions so far.
 
 See docs/design/membership.md.

@@ -3,9 +3,7 @@
 Members only add updates, and the admin removes only updates that its node has observed. The set is thus an
 observed-remove set (OR-Set; Shapiro et al. 2011) with a single remover, whose manifests form a max-register.
 
-The *head* is the highest-ranking manifest. The *tail* consists of the updates that count under the head but are not in
-its history yet. An update is *visible* if it counts toward the model, which means that it is sealed or in the tail.
-Visibility depends only on the head and the record, and not on the order of arrival.
+Whether an update is visible depends only on the head and the record, and not on the order of arrival.
 """
 
 from __future__ import annotations

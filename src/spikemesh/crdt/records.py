@@ -1,7 +1,4 @@
-"""The immutable data of a training run: its description (the *genesis*) and the signed records that nodes publish.
-
-A *record* is a signed *contribution*, which adds a weight update (a *delta*) to the model. Its *author* is the Ed25519
-public key that signed it. The exact integer sum of the deltas is the *accumulator*.
+"""The immutable data of a training run: its genesis and the signed records that nodes publish.
 
 This module defines only the types. `spikemesh.codec` encodes, signs and validates them.
 """

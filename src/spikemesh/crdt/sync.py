@@ -3,8 +3,8 @@
 The protocol is stateless: `respond` computes each message from the previous one. An exchange is over when the response
 is empty. This module does no I/O, so the caller transports the messages and inserts the records that they carry.
 
-Every message holds the rank of the sender's head (its newest manifest). A node that receives a lower rank responds with
-its manifest. Nodes with equal heads reconcile their tails, which are the updates that the head has not sealed yet.
+Every message holds the rank of the sender's head. A node that receives a lower rank responds with its manifest. Nodes
+with equal heads reconcile their tails.
 
 There are two kinds of exchange (Demers et al. 1987). A *push* (rumor spreading) just sends new records. A *comparison*
 (anti-entropy) finds all differences by range-based set reconciliation (Meyer 2023). A *range* consists of the record
@@ -54,7 +54,7 @@ class SyncMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     Attributes:
         rank: The rank of the sender's head.
         set_digest: Digest of the sender's head and tail.
-        accumulator_digest: Digest of the sender's accumulator (its sum of all weight updates).
+        accumulator_digest: Digest of the sender's accumulator.
         is_full: Whether the sender's disk budget is used up, so that it cannot accept records.
         manifest: The sender's encoded head, if the receiver's head has a lower rank.
         fingerprints: The fingerprints of some ranges, by prefix.

@@ -1,7 +1,6 @@
-"""Train the demo's model with local volunteer processes (the *swarm*), of which one is killed and one joins late.
+"""Train the demo's model with local volunteer processes, of which one is killed and one joins late.
 
-The first volunteer is the *founder*, whose folder holds the new run. The others join with its *ticket*, an invitation
-string. A *digest* is a hash of a volunteer's merged weights, so equal digests mean that the volunteers agree.
+The first volunteer's folder holds the new run, and the others join with its ticket.
 """
 
 from __future__ import annotations

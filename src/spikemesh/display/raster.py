@@ -1,8 +1,7 @@
 """Draw a spike raster in the terminal for `spikemesh watch`.
 
-Each line of the raster shows one byte of text, and the spikes that each population (layer of neurons) fired for that
-byte. Some models have a copy head, which predicts the next byte by attending to earlier bytes and copying them. For
-these models, the line also shows the *copy source*, which is the earlier byte that got the most attention.
+Each line of the raster shows one byte of text, and the spikes that each population fired for that byte. If the model
+has a copy head, the line also shows the *copy source*, which is the earlier byte that got the most attention.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Draw the figure of `spikemesh watch` as SVG or PNG.
 
 The figure shows a language model's spikes on a piece of text, which runs from left to right. Below the text is a spike
-raster for each population (layer of neurons). Some models have a copy head, which predicts the next byte by attending
-to earlier bytes and copying them. For these models, an arc above the text links each byte to its *source*, which is the
-earlier byte that got the most attention.
+raster for each population. If the model has a copy head, an arc above the text links each byte to its *source*, which
+is the earlier byte that got the most attention.
 
 All lengths are in points, measured from the top left corner.
 """

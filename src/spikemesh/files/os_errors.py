@@ -23,7 +23,7 @@ REBUILD_ADVICE = (
     "If another node or a bucket has this run, move the file elsewhere and restart this node, which will discard its "
     "model and download it again. Otherwise restore the folder from a backup."
 )
-"""Advice for a damaged node database. Other nodes have copies of the *records* (signed weight updates) in it."""
+"""Advice for a damaged node database. Other nodes have copies of the records in it."""
 
 
 @contextlib.contextmanager

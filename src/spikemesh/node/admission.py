@@ -1,15 +1,13 @@
-"""Validate incoming records and add them to the ledger, which is this node's stored copy of the run.
+"""Validate incoming records and add them to the ledger.
 
-A *record* is a signed contribution, which adds a weight update to the model. Its *author* is the key that signed it. A
-record contains only the hash of its encoded update (its *delta*). The delta is downloaded separately as a *blob*, which
-means data that is identified by its hash.
+A record contains only the hash of its delta, which is downloaded separately as a blob.
 
-Records come from peers or from *buckets* (shared storage). Each record is *admitted* in these steps:
+Records come from peers or from buckets. Each record is *admitted* in these steps:
 
 1. Decode the record, check that it counts under this node's manifest, and verify its signatures.
 2. Download and validate its delta, if the disk budget has room for it.
 3. Write the delta and the record to disk.
-4. Add the record to the node's in-memory state (its *replica*). Only now can it be forwarded to other peers.
+4. Add the record to the node's in-memory replica. Only now can it be forwarded to other peers.
 
 A *wire* is the signed, encoded form of a record, and its BLAKE3 hash is the record's id. The *announcer* of a record is
 the peer or bucket that sent the record to this node. The *sender* of a delta is the source that this node expects to

@@ -1,11 +1,11 @@
 """Adopt the admin's newer manifests, whether this node is one manifest behind or has just joined.
 
-To adopt a manifest, a node needs the *pages* of its history and the *chunks* of its sealed accumulator. The manifest
+To adopt a manifest, a node needs the *pages* of its history and the chunks of its sealed accumulator. The manifest
 holds the hashes of both, so no source has to be trusted. The node gets the chunks in one of two ways, and prefers the
 one that downloads less:
 
 - It adds the newly sealed deltas to the chunks of an older manifest, and subtracts the removed ones.
-- It downloads the chunks, which is called loading a *snapshot*.
+- It downloads the chunks, which is called loading a snapshot.
 
 The older manifest may itself be only partly downloaded. A download therefore survives both a restart and a newer
 manifest. See docs/design/membership.md.

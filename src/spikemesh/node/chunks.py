@@ -1,6 +1,6 @@
 """Keep accumulators on disk, so that a node's memory does not grow with the model.
 
-An `Accumulator` is a tuple of immutable chunks, each of which produces its values on demand. The chunks of a *sealed*
+An `Accumulator` is a tuple of immutable chunks, each of which produces its values on demand. The chunks of a sealed
 accumulator are durable blobs. All other sums can be recomputed, so their chunks live in a `ChunkPool`, which is fast
 but does not survive the process. See docs/design/store.md.
 """

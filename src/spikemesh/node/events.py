@@ -3,10 +3,6 @@
 The bus is rate limited, so that peers cannot flood the log. Per minute, it delivers at most one event of each type
 about each peer, and at most `MAX_EVENTS_PER_TYPE` of each type overall. Events beyond these limits are dropped, but are
 counted in the `count` field of the next delivered event with the same type and peer.
-
-The events use these terms. A *record* is a signed contribution of a weight update (a *delta*). The *accumulator* is the
-exact sum of the deltas, and determines the merged weights. A *manifest* is the admin's signed statement of who may
-contribute and which updates count. A *snapshot* is the accumulator that a manifest describes.
 """
 
 from __future__ import annotations

@@ -1,12 +1,9 @@
 """The `Node` class, which keeps one machine's copy of a run in sync with other nodes.
 
-Nodes exchange *records*, which are signed messages that add a weight update (a *delta*), and the admin's *manifests*,
-which state who may publish records. Each node stores both in its *ledger*, together with the exact sum of the deltas.
-
 A node does not train. `Volunteer` adds training on top of it. The ledger, transport, clock and random generator are
 passed in, so the same code runs in the simulator. A node consists of these parts:
 
-- Sync backends exchange data with *buckets* (shared storage) and with random peers (*gossip*).
+- Sync backends exchange data with buckets and, by gossip, with random peers.
 - `Admission` validates incoming records and writes them to the ledger.
 - `CatchUp` adopts newer manifests.
 - `Service` answers requests from peers.

@@ -1,8 +1,7 @@
 """The peer table: addresses, reachability and retry times of the peers that a node knows.
 
-A peer is *confirmed* once it has responded to this node or has sent this node a `Hello` message (a *greeting*). A peer
-is *lost* if it is confirmed but currently unreachable. A *member* is a peer that the admin has admitted to the run.
-*Records* are the signed messages with which members publish their updates.
+A peer is *confirmed* once it has responded to this node or has sent this node a greeting. A peer is *lost* if it is
+confirmed but currently unreachable.
 """
 
 from __future__ import annotations
@@ -56,7 +55,7 @@ class Peer:
     digest: bytes = b""
     """The digest of the peer's accumulator at that time."""
     rank: Rank | None = None
-    """The rank that the peer last reported for its head (its newest manifest)."""
+    """The rank that the peer last reported for its head."""
     proof: Proof | None = None
     """The verified proof of the peer's invite."""
     is_training: bool = False

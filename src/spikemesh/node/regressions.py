@@ -1,8 +1,4 @@
-"""Detect when the merged model's held-out loss rises, and note which contributions preceded the rise.
-
-A *contribution* is a weight update that a node has published. A `RecordSet` holds the contributions that a node has
-received, and its `visible` mapping lists those that are merged into the model.
-"""
+"""Detect when the merged model's held-out loss rises, and note which contributions preceded the rise."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Manage a node's training rounds: count them, give the optimizer the latest merged weights, and publish its updates.
 
-A *round* is a number of local training steps. After a round, a member publishes a *contribution*, which is a signed
-*record* that refers to the encoded weight update (the *delta*). A guest instead submits the record to the admin's node,
-and waits for the verdict. The *merged weights* are the initial weights plus the deltas of all contributions that count.
+After a round, a member publishes a record that refers to its delta. A guest instead submits the record to the admin's
+node, and waits for the verdict.
 
 Training runs in a worker thread, and picks up new merged weights between steps. `theta` is the flat float32 vector of
 trainable parameters.
@@ -10,8 +9,8 @@ trainable parameters.
 The optimizer state is saved before each contribution is published. After a crash, training therefore resumes from the
 last published round. A clean shutdown also saves the state, so training then resumes in the middle of the round.
 
-A rollback starts a new *epoch*. The unfinished round and the optimizer state of an older epoch were computed from
-weights that the admin has rejected, so both are discarded.
+A rollback starts a new epoch. The unfinished round and the optimizer state of an older epoch were computed from weights
+that the admin has rejected, so both are discarded.
 """
 
 from __future__ import annotations

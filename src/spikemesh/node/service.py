@@ -1,7 +1,6 @@
 """The server side of a node. It answers each request from a peer with one reply, even if the request is invalid.
 
-`codec.messages` describes the requests. A *blob* is data that is identified by its hash, such as a weight update. A
-large blob is served in *parts*, and a *part list* holds the hash of each part.
+`codec.messages` describes the requests. `transfer` describes how a large blob is served in parts.
 """
 
 from __future__ import annotations

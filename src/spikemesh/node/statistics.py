@@ -1,9 +1,4 @@
-"""The statistics that a node reports. `spikemesh status`, the progress display and the dashboard read them.
-
-A *record* is a signed contribution of a weight update (a *delta*). Its *author* is the node that signed it. The
-*accumulator* is the exact sum of the deltas, and determines the merged model. A *bucket* is shared storage through
-which nodes sync. docs/design/membership.md defines the roles, manifests and sealing.
-"""
+"""The statistics that a node reports. `spikemesh status`, the progress display and the dashboard read them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Download blobs from peers. A blob is data that is identified by its BLAKE3 hash, such as a weight update.
+"""Download blobs from peers.
 
 A small blob is downloaded in one request. A blob larger than `PART_BYTES` is downloaded in parts from several peers
 (its *sources*) at once, and each part is verified on arrival:

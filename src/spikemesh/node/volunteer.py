@@ -1,8 +1,5 @@
 """The training loop of a node: train for a round, publish the update, and repeat until the run is complete.
 
-As in DiLoCo, a *round* consists of many local (*inner*) optimizer steps, and the *outer optimizer* turns the result of
-these steps into one update. The *merged* weights include the updates of all nodes.
-
 The same loop drives the built-in trainer (`spikemesh.train.Trainer`) and the user's own training loop
 (`spikemesh.attach`).
 """

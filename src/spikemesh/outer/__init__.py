@@ -1,7 +1,6 @@
 """The outer optimizer, which turns the weight changes from a worker's local training into compressed updates.
 
-As in DiLoCo, the *inner* optimizer takes the local steps. Any inner optimizer and any `torch.nn.Module` can be used.
-Start with `OuterOptimizer`.
+Any inner optimizer and any `torch.nn.Module` can be used. Start with `OuterOptimizer`.
 """
 
 import lazy_loader

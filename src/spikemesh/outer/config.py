@@ -1,4 +1,4 @@
-"""The `[outer]` section of a preset (a TOML file of hyperparameters).
+"""The `[outer]` section of a preset.
 
 This config is part of the run's immutable description, so all workers use the same values.
 """

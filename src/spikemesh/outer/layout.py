@@ -1,7 +1,7 @@
 """Convert between a model's parameter tensors and the flat parameter vector.
 
-Workers exchange weights and weight updates as one flat vector, and an index into it is called a *coordinate*. In the
-vector, tensors are ordered by name, and the elements of each tensor are in row-major order.
+Workers exchange weights and weight updates as one flat vector. In the vector, tensors are ordered by name, and the
+elements of each tensor are in row-major order.
 
 Shape letters: A is the number of trainable parameters.
 """

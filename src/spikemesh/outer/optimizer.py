@@ -1,11 +1,10 @@
 """The outer optimizer: asynchronous DiLoCo (Douillard et al. 2023) with top-k sparsification.
 
-A worker trains locally for one *round* and then publishes the largest changes in its weights. Unlike in DiLoCo, there
-is no synchronous all-reduce. Every node keeps the *merged weights*: the initial weights plus all updates that it has
-received. `spikemesh.outer.step` has the equations.
+A worker trains locally for one round and then publishes the largest changes in its weights. Unlike in DiLoCo, there is
+no synchronous all-reduce. `spikemesh.outer.step` has the equations.
 
-The *base* weights are the latest merged weights. The *live* weights are those in the model, and equal the base plus the
-unpublished *local update*. Updates from other workers are added to both, so they never overwrite local progress.
+The *base* weights are the latest merged weights. The live weights equal the base plus the local update. Updates from
+other workers are added to both, so they never overwrite local progress.
 
 The base can be a view of a node's accumulator on disk, and every operation works on one tile of the parameters at a
 time. The optimizer's own memory then does not grow with the model.

@@ -1,8 +1,6 @@
 """The outer step, which splits one round of a worker's training into a part to publish and a part to keep.
 
-The *merged weights* are the initial weights plus the published updates of all workers. The *local update* is one
-worker's weights minus the merged weights (the negative of DiLoCo's pseudo-gradient, Douillard et al. 2023). At the end
-of a round, the worker computes:
+At the end of a round, the worker computes:
 
     sent         = quantize(the top k values of local_update)
     local_update = UNSENT_DECAY * (local_update - sent) + momentum * sent
@@ -19,8 +17,7 @@ The step needs no buffers, because the new local update stays in the worker's mo
 
 `weight` and `momentum` follow from the top-k fraction and the number of workers. Decision 041 has the experiments.
 
-Shape letters: A is the number of trainable parameters, and K the number of sent values. An *author* is a worker that
-publishes updates.
+Shape letters: A is the number of trainable parameters, and K the number of sent values.
 """
 
 from __future__ import annotations

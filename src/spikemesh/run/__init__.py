@@ -1,13 +1,12 @@
 """Assembles storage, networking and training into a working node. `api` is the public interface.
 
-A *run* is one model that several people train together. Each person starts a *node*, a process that trains locally
-and exchanges weight updates with other nodes. The *merged model* combines the updates of all nodes.
+docs/reference/glossary.md defines the terms.
 
 Creating and joining a run:
     api: `spikemesh.create`, `spikemesh.open` and `spikemesh.join`.
     handle: The `Run` that they return.
-    create: Writes a new run's initial weights and its *genesis* (the run's immutable description).
-    join: Runs a node, given its existing folder or a *ticket* (a string that says how to reach a run).
+    create: Writes a new run's initial weights and its genesis.
+    join: Runs a node, given its existing folder or a ticket.
     session: Opens and closes the components of one running node.
     node_thread: Runs a node in the background.
     bootstrap: Downloads the genesis and the initial weights for a joining node.

@@ -1,12 +1,5 @@
 """The Python API for collaborative training, available as `import spikemesh`.
 
-A *run* is one model that several volunteers train together. Each volunteer runs a *node*, which trains locally and
-publishes its weight update (a *contribution*) after every *round* of steps. The *merged model* combines the updates of
-all nodes. A node keeps all its state in one folder.
-
-Others join with a *ticket*, a string that identifies the run and says how to reach it. Nodes exchange updates directly
-or through a *bucket*, which is a shared folder or an object store such as S3. The *founder* is whoever created the run.
-
 - `create` starts a new run in a folder.
 - `join` starts a node, from a ticket or from a node's existing folder.
 - `open` inspects or moderates a run without starting a node.

@@ -1,11 +1,9 @@
 """Load or download the two things that a node needs before it can start: the genesis and the initial weights.
 
-The *genesis* is the run's immutable description. The run's ID is the hash of the genesis, and the genesis contains the
-hash of the initial weights. Both downloads can therefore be verified, whoever supplies them.
+The run's ID is the hash of the genesis, and the genesis contains the hash of the initial weights. Both downloads can
+therefore be verified, whoever supplies them.
 
-Both are downloaded from a peer or from a *bucket* (a shared folder or object store). The first peers to ask are named
-in the *ticket*, the string with which a user joins a run. The node keeps the weights in its *store* (its storage on
-disk) as a *blob*, a file that is identified by its hash.
+Both are downloaded from a peer or a bucket. The ticket names the first peers to ask. The weights are stored as a blob.
 """
 
 from __future__ import annotations

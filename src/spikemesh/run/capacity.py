@@ -1,8 +1,8 @@
 """Estimate the disk space of a node, and refuse a run that this machine cannot hold.
 
-A node's folder holds the initial weights, the *accumulator* (the sum of all updates), recent updates, and a volunteer's
-saved training state. A *snapshot* is one encoded copy of the accumulator. See docs/design/store.md. The coefficients
-are compared with real processes by `python -m benchmarks ten_billion`. This module does not need torch.
+A node's folder holds the initial weights, the accumulator, recent updates, and a volunteer's saved training state. See
+docs/design/store.md. The coefficients are compared with real processes by `python -m benchmarks ten_billion`. This
+module does not need torch.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Footprint:
     Attributes:
         num_parameters: The model's trainable parameters.
         topk_fraction: The fraction of them that one update changes.
-        state_bytes: The size of one saved training state, or None for a *follower*, which does not train.
+        state_bytes: The size of one saved training state, or None for a node that does not train.
     """
 
     num_parameters: int

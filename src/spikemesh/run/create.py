@@ -1,9 +1,5 @@
 """Create a new training run: build its initial weights and write the folder of its first node.
 
-The *founder* is whoever creates the run. The *genesis* is the run's immutable description: the model config, the
-training config, the public keys of the admin and the founder, and the hash of the initial weights. The node keeps the
-weights in its *store* (its storage on disk) as a *blob*, a file that is named by its hash.
-
 New weights are *calibrated*: each neuron's firing threshold is set so that, on a sample of the dataset, the neuron
 fires at the spike rate that the model config asks for.
 """

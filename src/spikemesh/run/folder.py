@@ -1,8 +1,8 @@
 """Read and write the files in a node's folder.
 
-A *node* is one participant in a shared training run. Its folder contains:
+The folder contains:
 
-genesis.msgpack     The run's immutable description (its *genesis*). The hash of this file is the run's ID.
+genesis.msgpack     The run's genesis. The hash of this file is the run's ID.
 config.toml         The node's saved options, which users may edit.
 identity.key        The node's secret signing key.
 identity-*.key      Keys that have been replaced.

@@ -1,7 +1,6 @@
 """Join a run in two steps: `prepare_join` validates the inputs, then `run_node` runs the node until it stops.
 
-A new node joins with a *ticket*, a string that holds the run's ID and says where to download the run: from a peer or
-from a *bucket* (a shared folder or object store). A node that has joined before needs only its folder.
+A new node joins with a ticket. A node that has joined before needs only its folder.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Find and store a run's secret keys, and build the tickets with which others join.
 
-The *admin key* signs all decisions about membership. It is kept outside the node's folder, so that copying or sharing
-the folder does not give it away. An *invite* is a key that makes its holder a member. A node keeps its own invite in
-its folder, and a *ticket* can carry one.
+The admin key is kept outside the node's folder, so that copying or sharing the folder does not give it away. A node
+keeps its own invite in its folder, and a ticket can carry one.
 """
 
 from __future__ import annotations

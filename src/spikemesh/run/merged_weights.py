@@ -1,8 +1,6 @@
 """Compute a run's current merged weights from a node's folder, whether or not the node is running.
 
-The *merged weights* are the initial weights plus the *accumulator*, the exact sum of all weight updates (*deltas*). A
-node stores the sum of the updates that the admin has sealed. The deltas of the newer updates (the *tail*) are added
-here.
+A node stores the sum of the updates that the admin has sealed. The deltas of the tail are added here.
 
 Reading never changes the folder. It needs neither torch nor the packages of the `node` extra.
 """

@@ -1,8 +1,6 @@
 """Load a model from a file or a run's folder.
 
 `models.file_format` reads and writes the files themselves.
-
-The *genesis* is the run's immutable description, which includes the model config and the list of tensors.
 """
 
 from __future__ import annotations

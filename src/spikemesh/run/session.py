@@ -1,11 +1,6 @@
 """Open a node from its folder: set up its storage, signing key and network connections, and close them on exit.
 
-A *node* is one participant in a shared training run. It exchanges signed *records*, which add weight updates,
-and keeps them in its *ledger*. Records travel directly between peers or through a *bucket* (a shared folder or object
-store).
-
-A new node joins with a *ticket*, a string that holds the run's ID, a peer's address and any bucket URLs. The node first
-downloads the run's immutable description (the *genesis*) and the initial weights.
+A node that joins with a ticket first downloads the genesis and the initial weights.
 """
 
 from __future__ import annotations

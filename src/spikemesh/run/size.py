@@ -1,14 +1,7 @@
 """Estimate a model's parameter count, memory use, compute and network traffic without building it.
 
-Everything is derived from the training config and the model's *graph*. The graph lists the layers of neurons
-(*populations*) and the weight matrices between them (*projections*). No weights are allocated, so the estimate is fast
+Everything is derived from the training config and the model's graph. No weights are allocated, so the estimate is fast
 for any model size.
-
-A token is one byte. A *volunteer* is a machine that takes part in training.
-
-Some models have two more components. *Fast weights* are small key-value memories that are updated at every token. Each
-memory, called a *head*, is a matrix from which a key selects a few rows. The second component, the *copy head*, is
-unrelated to these heads. It finds earlier occurrences of the latest bytes and predicts what followed them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Set up the training side of a node: load the dataset and build the trainer.
 
-A *volunteer* is a node that trains. A dataset's *fingerprint* is a set of hashes by which a restarted node recognizes
-the dataset. Importing this module does not import torch.
+Importing this module does not import torch.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ if TYPE_CHECKING:
     from spikemesh.train.ranks import Ranks
 
 MIN_SHARD_BYTES = 1000
-"""The size of the smallest usable data shard (a node's part of the dataset), enough for a few training sequences."""
+"""The size of the smallest usable data shard, enough for a few training sequences."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,7 +1,6 @@
 """A node's durable storage for weight updates.
 
-It holds *blobs* (large files named by their hash, such as the updates), *records* (signed statements that add an update
-to the model) and a few key-value pairs.
+It holds blobs, records and a few key-value pairs.
 
 The store treats all of these as opaque bytes. `docs/design/store.md` lists the store's invariants, and explains how the
 order of writes preserves those invariants in a crash.

@@ -1,8 +1,6 @@
 """The store: one folder with everything that a node must keep across restarts. One process at a time can open it.
 
-- *Blobs* are large immutable byte strings named by their hash, such as weight updates.
-- *Records* are small signed statements, kept in order of arrival.
-- *Values* are small byte strings stored under a key.
+It holds blobs, records in their order of arrival, and small byte strings (*values*) under a key.
 """
 
 from __future__ import annotations

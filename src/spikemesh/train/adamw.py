@@ -155,8 +155,7 @@ class _ParamGroup(NamedTuple):
 def _get_param_group(name: str, graph: Graph, train_config: TrainConfig) -> _ParamGroup:
     """Return the learning-rate multiplier and the weight decay of the parameter `name`.
 
-    Only projections (the weight matrices between layers) have weight decay. The projection that targets `READOUT` is
-    the output head.
+    Only projections have weight decay. The projection that targets `READOUT` is the output head.
     """
     if name == EMBEDDING or name in {table.name for table in graph.ngrams}:
         return _ParamGroup(train_config.embedding_lr_mult, 0.0)

@@ -1,4 +1,4 @@
-"""Hyperparameters of the inner training loop: the `[train]` section of a preset (a TOML file of hyperparameters).
+"""Hyperparameters of the inner training loop: the `[train]` section of a preset.
 
 A worker trains in rounds. Each round is `inner_steps` AdamW steps, after which the worker publishes one weight update
 (see `spikemesh.outer`). This config is part of the run's immutable description, so all workers use the same values.

@@ -1,7 +1,7 @@
 """Measure a model's next-byte loss on held-out text, in nats per byte.
 
-The model is recurrent, and its *neuron state* is what it remembers of earlier bytes. Here, each sequence starts from
-the initial state. `spikemesh.inference.score_documents` instead carries the state through whole documents.
+Each sequence starts from the initial neuron state. `spikemesh.inference.score_documents` instead carries the state
+through whole documents.
 
 Shape letters: B is the number of sequences and L is the sequence length.
 """

@@ -1,8 +1,8 @@
 """The built-in trainer, which trains one worker's copy of the model as in DiLoCo.
 
-Training proceeds in rounds. `train` takes *inner steps* with AdamW on this worker's part of the dataset.
-`compute_update` ends the round and returns the weight update to publish to the other workers. The *merged weights* are
-the initial weights plus all published updates. The caller passes them to `rebase` whenever they change.
+Training proceeds in rounds. `train` takes inner steps with AdamW on this worker's part of the dataset. `compute_update`
+ends the round and returns the weight update to publish to the other workers. The caller passes the merged weights to
+`rebase` whenever they change.
 
 Shape letters: A is the number of trainable parameters.
 """

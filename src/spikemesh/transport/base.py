@@ -33,7 +33,7 @@ Handler = Callable[[bytes, bytes], Awaitable[bytes]]
 
 
 ContributorCheck = Callable[[bytes], bool]
-"""Return whether a peer ID belongs to a *contributor*, a peer that has published an update that is part of the model.
+"""Return whether a peer ID belongs to a contributor.
 
 A share of a node's connections and request capacity is reserved for contributors.
 """

@@ -1,8 +1,8 @@
 """One QUIC connection to a peer, made with the iroh library. It carries requests in both directions.
 
-Each request uses its own bidirectional stream, with one request frame and one reply frame. A *frame* is a header (kind
-and length) followed by the message. A side that gives up on a request must abort (*reset*) the stream. If that side
-merely discarded the stream object, the other side would think that the stream had ended normally.
+Each request uses its own bidirectional stream, with one request frame and one reply frame. A side that gives up on a
+request must abort (*reset*) the stream. If that side merely discarded the stream object, the other side would think
+that the stream had ended normally.
 
 The number of concurrent requests is limited. A request waits until one of a fixed number of *slots* is free.
 """
@@ -263,8 +263,8 @@ async def accept_connection(incoming: Any, limits: Limits, limiter: RateLimiter,
 def to_iroh_address(peer: PeerAddress, relay_url: str | None) -> Any:
     """Convert `peer` to an iroh address. This raises one of `IROH_ERRORS` if the ID is not a valid public key.
 
-    A relay is a server that forwards traffic between nodes. `relay_url` is this node's own relay. The peer's relay is
-    included only if it has the same URL. Without this check, a peer could make this node connect to an arbitrary URL.
+    `relay_url` is this node's own relay. The peer's relay is included only if it has the same URL. Without this check,
+    a peer could make this node connect to an arbitrary URL.
     """
     addresses = list(peer.addresses[:MAX_DIALED_ADDRESSES])
     shared_relay = relay_url if peer.relay_url == relay_url else None

@@ -1,7 +1,7 @@
 """The peer-to-peer transport: QUIC connections made with the iroh library and addressed by public key.
 
 A transport has one iroh *endpoint*, the object that owns the UDP sockets. Normally, one connection per peer carries the
-requests in both directions. A *relay* is a server that forwards traffic between peers that cannot connect directly.
+requests in both directions.
 
 When a peer's process is killed, iroh takes 30 s to report the connection as closed. The transport notices sooner. If
 nothing arrives for a while during a request, not even a QUIC acknowledgment, the connection counts as *stale* and the

@@ -1,7 +1,6 @@
 """The pool of a node's open connections and of its connection attempts (dials) in progress.
 
-Connections use QUIC through the iroh library. A peer's ID is its public key. A *contributor* is a peer that has
-published a weight update that is part of the model.
+Connections use QUIC through the iroh library. A peer's ID is its public key.
 """
 
 from __future__ import annotations

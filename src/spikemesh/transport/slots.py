@@ -1,7 +1,4 @@
-"""A semaphore that shares its capacity fairly between contributors and all other peers.
-
-A *contributor* is a peer that has published a weight update that is part of the shared model.
-"""
+"""A semaphore that shares its capacity fairly between contributors and all other peers."""
 
 from __future__ import annotations
 

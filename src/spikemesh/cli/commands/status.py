@@ -1,14 +1,4 @@
-"""`spikemesh status`: show whether a node is running and the statistics that it last saved.
-
-The output uses these terms:
-
-- A *record* is a signed message that nodes exchange. Its *author* is the node that signed it.
-- A *contribution* is a record that publishes the weight update from one round of training.
-- An update is *sealed* once the admin's node has confirmed it. Until then, no node may delete it.
-- The *digest* is a hash of the sum of all updates, so nodes with equal digests have identical weights.
-- A peer has *diverged* if it has the same records as this node but a different sum of updates.
-- A *bucket* is shared storage through which nodes exchange updates.
-"""
+"""`spikemesh status`: show whether a node is running and the statistics that it last saved."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """The interface between a node and its sync backends.
 
-A backend exchanges *records* and *manifests* with other nodes. A record is a signed message that adds a weight update
-to the model. A manifest is the admin's signed statement of which records count. Large data, such as the update itself,
-is transferred separately, as a *blob* that is identified by its hash.
+A backend exchanges records and manifests with other nodes. Large data, such as a delta, is transferred separately as a
+blob.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ class NodeContext:
     Attributes:
         identity: The node's key pair.
         proof: Shows that the node holds an invite, if it does.
-        ledger: The node's records, and its accumulator (the exact sum of all updates).
+        ledger: The node's records and its accumulator.
         admission: Validates received records and adds them to the ledger.
         catch_up: Adopts received manifests.
         offload: Runs blocking work outside the event loop.

@@ -1,7 +1,6 @@
-"""Sync through a bucket (a shared folder or object store), for nodes that cannot reach any peer directly.
+"""Sync through a bucket, for nodes that cannot reach any peer directly.
 
-docs/design/membership.md defines the terms, and docs/design/bucket.md is the specification. The run's folder in the
-bucket has this layout:
+docs/design/bucket.md is the specification. The run's folder in the bucket has this layout:
 
     genesis               the run's description; its hash is the name of the run's folder
     blobs/<hash>          deltas, the initial weights, pages of the history and chunks of sealed accumulators

@@ -1,6 +1,5 @@
-"""An async client for a bucket, the shared folder or object store through which a run's nodes can sync.
+"""An async client for a run's bucket.
 
-A *blob* is an object that is named by its BLAKE3 hash, and the *genesis* is the run's immutable description.
 `backends.bucket` describes the layout of the objects.
 """
 

@@ -1,17 +1,14 @@
 """The peer-to-peer sync backend, which spreads records by gossip.
 
-A *record* is a signed message that adds a weight update (a *delta*). Received records go through *admission*, which
-validates and stores them, and downloads their deltas. A node's *head* is the newest of the admin's manifests that it
-has.
+Received records go to `Admission`, which validates and stores them, and downloads their deltas.
 
 New records and heads are *pushed* to a few peers immediately. In addition, once per period the node *reconciles* with a
 random peer: the two compare all of their records and exchange what is missing (anti-entropy). Both a push and a
 reconciliation are an *exchange* of messages with one peer, as defined in `crdt.sync`. See Demers et al., "Epidemic
 algorithms for replicated database maintenance" (1987).
 
-A *greeting* is a `Hello` message and its reply, in which nodes exchange addresses. A *contributor* is a member that has
-published an update that is part of the merged model. Contributors get priority over other peers, because an attacker
-can create any number of identities that contribute nothing.
+Contributors get priority over other peers, because an attacker can create any number of identities that contribute
+nothing.
 """
 
 from __future__ import annotations
@@ -309,7 +306,7 @@ class GossipBackend:
                 raise
 
     def _compare_digests(self, peer: Peer, message: SyncMessage) -> None:
-        """Check whether the peer has the same records as this node but a different accumulator (sum of all deltas).
+        """Check whether the peer has the same records as this node but a different accumulator.
 
         Such a mismatch indicates a bug, faulty RAM or a malicious node, so it makes this node recompute its own sum.
         """

@@ -2,8 +2,6 @@
 
 Each field of `NodeConfig` corresponds to the `spikemesh join` flag of the same name. A value stays in effect until it
 is changed or reset. Options that have their default value appear in the file as comments.
-
-A *bucket* is a shared folder or object store through which nodes exchange weight updates.
 """
 
 from __future__ import annotations

@@ -1,8 +1,5 @@
 """Parse and validate the values that users type: folders, tickets, addresses, names, data shards and times.
 
-A *ticket* is the string with which a user joins a training run. A *bucket* is a shared folder or object store through
-which nodes exchange updates. A *relay* is a server that forwards traffic between peers that cannot connect directly.
-
 The `check_*` functions for option values return their argument unchanged. For invalid input, the `check_*` and
 `parse_*` functions raise a `ValueError` that shows the expected format, unless their docstring names another error.
 """

@@ -1,7 +1,6 @@
 """Turn changes in a node's statistics into events: warnings, pauses and a periodic progress line.
 
-A *contribution* is a weight update that a node has signed and published. `str(event)` is the log line, and events with
-`is_important` are shown to the user by default.
+`str(event)` is the log line, and events with `is_important` are shown to the user by default.
 """
 
 from __future__ import annotations

@@ -2,9 +2,6 @@
 
 These events go to the same listeners as the network events of `spikemesh.node.events`. `str(event)` is the log line,
 and events with `is_important` are shown to the user by default.
-
-A *ticket* is the string with which a node joins a run. A *contribution* is the weight update that a node signs and
-publishes after each *round* of training steps.
 """
 
 from __future__ import annotations

@@ -1,8 +1,5 @@
 """Split a dataset into training and held-out text, assign data shards, and sample batches.
 
-One byte is one token. A *document* is one file, or one row of a table. A *data shard* is the part of
-the training text that one worker trains on.
-
 A dataset's own validation split is held out if it has one. Otherwise the split depends only on document names and
 sizes, so all workers hold out the same text without communicating. A batch depends only on `(seed, step)`, so a resumed
 run sees the same batches as an uninterrupted one.

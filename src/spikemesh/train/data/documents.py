@@ -3,7 +3,7 @@
 Bytes are read only when a batch needs them. Files are not memory-mapped, because a user may shorten a file during
 training. Reading past the new end of a mapped file would kill the process with SIGBUS.
 
-A *document* is one file, or one row of a table. In shapes, B is the number of sequences in a batch.
+Shape letters: B is the number of sequences in a batch.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The `doctor` subcommand, which runs all checks and prints their findings.
-
-A ticket is an invitation string that holds a run's ID, a peer's address and any buckets (shared storage for weight
-updates). The genesis is the run's immutable description, which a node stores in its folder once it has joined.
-"""
+"""The `doctor` subcommand, which runs all checks and prints their findings."""
 
 from __future__ import annotations
 

@@ -1,8 +1,5 @@
 """Network checks of `spikemesh doctor`: the UDP socket, NAT, the relay, and the run's peers and buckets.
 
-A relay is a server that forwards traffic between peers that cannot connect directly. A bucket is shared storage through
-which nodes exchange weight updates. A ticket is an invitation string that holds a node's address.
-
 The checks connect with a throwaway key, so they do not disturb a node that is running in the same folder. They also
 skip the `Hello` message with which a node introduces itself, so peers do not add the throwaway key to their peer lists.
 """
