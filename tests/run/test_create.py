@@ -72,6 +72,23 @@ def test_init_from_file_uses_the_closest_preset(trained: Any, tmp_path: Path, ru
     assert find_closest_preset(load_preset("base", {"model.d_model": 512}).model) == "base"
 
 
+@pytest.mark.parametrize(("seq_len", "num_sequences"), [(256, 16), (65_536, 1)])
+def test_long_sequences_do_not_multiply_the_calibration_sample(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seq_len: int, num_sequences: int
+) -> None:
+    shapes = []
+
+    def store_weights(store: Store, *, sample: np.ndarray, **_: object) -> bytes:
+        shapes.append(sample.shape)
+        return store.blobs.put(b"weights")
+
+    monkeypatch.setattr("spikemesh.run.create.store_initial_weights", store_weights)
+    (tmp_path / "text.txt").write_text("some prose " * 10_000)
+    overrides = {"train.seq_len": seq_len}
+    spikemesh.create(tmp_path / "run", preset="tiny", data=tmp_path / "text.txt", overrides=overrides)
+    assert shapes == [(num_sequences, seq_len)]
+
+
 def test_init_from_run_keeps_the_dataset_and_options(tmp_path: Path, run: Run) -> None:  # noqa: F811
     rows, prose, old = tmp_path / "rows.jsonl", tmp_path / "prose.txt", RunFolder(tmp_path / "old")
     rows.write_text("".join(f'{{"body": "row {number} of some prose"}}\n' for number in range(200)))

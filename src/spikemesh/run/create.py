@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -52,6 +53,8 @@ ADMIN_KEEP_GB = 16.0
 
 CALIBRATION_SEQUENCES = 16
 """The number of training sequences on which the initial weights are calibrated."""
+CALIBRATION_TOKENS = 1 << 14
+"""Fewer sequences are used if they would exceed this many tokens, because calibration needs memory for each token."""
 HUGE_MODEL_PARAMETERS, HUGE_MODEL_SEQ_LEN = 1 << 28, 64
 """A larger model is calibrated on shorter sequences, because calibration takes time per parameter and token."""
 
@@ -92,7 +95,8 @@ def create_run(
     corpus = data if isinstance(data, Corpus) else Corpus.load(data)
     is_huge = config.graph.num_parameters > HUGE_MODEL_PARAMETERS
     seq_len = min(train_config.seq_len, HUGE_MODEL_SEQ_LEN) if is_huge else train_config.seq_len
-    sample = take_spaced_sequences(corpus.train_text, num_sequences=CALIBRATION_SEQUENCES, seq_len=seq_len)
+    num_sequences = min(CALIBRATION_SEQUENCES, math.ceil(CALIBRATION_TOKENS / seq_len))
+    sample = take_spaced_sequences(corpus.train_text, num_sequences=num_sequences, seq_len=seq_len)
     store_weights = partial(store_initial_weights, config=config, sample=sample, seed=seed, progress=progress)
     description = _describe_model(config, train_config, outer_config)
     write_run_folder(folder, name, description, store_weights, node_options, public=public)
