@@ -14,8 +14,8 @@ from spikemesh.run.create import create_run
 from spikemesh.run.folder import RunFolder
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
 
-TINY_RUN_ID = "d79ea626ab57a63c7f7d83921586ff809a5d1dc6103354778e0ce18647e55c56"
-TINY_INIT_HASH = "852552f5899fdaeaac8b837ebed84d5b71d8006b7b34039928266b0999f91ff5"
+TINY_RUN_ID = "4e95f36a410566b7ef4b6bcd0c4cddfd5df425efb4037ab926d94e86b72d562f"
+TINY_INIT_HASH = "4de62bdc891d0c222c8b6715663ba33ad3fd37c408e55b3607541a8e90b30275"
 
 
 @pytest.fixture

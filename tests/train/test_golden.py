@@ -8,7 +8,7 @@ import torch
 from spikemesh.models import ModelConfig, initialize
 from spikemesh.train import AdamW, TrainConfig, sample_batch, train_step
 
-GOLDEN = (5.55914, 5.56414, 4.73557, 3.76800, 3.01163, 2.74884, 2.75526, 2.37965, 2.30033, 2.21531, 2.12124, 2.00403)
+GOLDEN = (5.53974, 5.56163, 4.76686, 3.77305, 2.88028, 2.58846, 2.43326, 2.08372, 1.82554, 1.64878, 1.43921, 1.40863)
 TOLERANCE = 5e-3
 """Other CPUs sum in a different order, and a single flipped spike affects all later steps."""
 

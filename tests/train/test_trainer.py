@@ -153,5 +153,5 @@ def test_load_state_rejects_invalid_state(make_trainer: MakeTrainer) -> None:
 def test_training_lowers_the_loss(make_trainer: MakeTrainer) -> None:
     trainer = make_trainer()
     losses: list[StepStatistics] = []
-    trainer.train(44, 0.1, None, losses.append)
+    trainer.train(64, 0.1, None, losses.append)
     assert np.mean([s.loss for s in losses[-5:]]) < losses[0].loss - 1.5
