@@ -21,7 +21,7 @@ from tests.kernels.spiking.networks import NetworkSpec, make_network, run, specs
 
 NUM_TOKENS = 16
 EXAMPLE = NetworkSpec(
-    seed=6,
+    seed=0,
     width=12,
     sizes=(None, 30, None, 32, None),
     num_input_delays=3,
