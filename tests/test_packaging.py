@@ -24,6 +24,7 @@ from spikemesh.models import ModelConfig, SpikingLM
 from tests.checkpoint.files import f32, write_safetensors
 from tests.hang import HANG_S
 from tests.test_architecture import LAYERS
+from tests.volunteers.join import create_fake_run
 
 ROOT = Path(__file__).parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -179,7 +180,8 @@ def test_missing_extra_is_reported_with_the_install_command(bare: Path, tmp_path
     assert result.returncode == 1 and result.stderr.endswith(f"\nspikemesh: {both}")
     result = run(bare / "python", "-c", "import spikemesh; spikemesh.join('TICKET')")
     assert result.returncode and result.stderr.endswith(f"spikemesh.errors.MissingPackage: {both}")
-    result = run(bare / "spikemesh", "sync", tmp_path)  # Fails on an import, without checking first.
+    folder = create_fake_run(tmp_path / "run")
+    result = run(bare / "spikemesh", "ticket", folder.path)  # Fails on an import, without checking first.
     expected = f'this needs cryptography, which is not installed. {advice} ".[node]"\n'
     assert result.returncode == 1 and result.stderr.endswith(f"spikemesh: {expected}")
     with zipfile.ZipFile(tmp_path / "old.pt", "w") as file:
