@@ -91,15 +91,9 @@ ROWS = {
     "LIF neurons, against SpikingJelly 2.0": (f"neuron_kernels.{SETS}:neurons.over_spikingjelly", ".1f"),
     "LIF neurons, against snnTorch 1.0": (f"neuron_kernels.{SETS}:neurons.over_snntorch", ".1f"),
     "LIF neurons, against norse 1.1": (f"neuron_kernels.{SETS}:neurons.over_norse", ".1f"),
-    "Generation, against the same model in dense PyTorch": (f"generation.{SETS}:batch1.float.over_dense", ".1f"),
-    "Generation, against a dense model with as many parameters": (
-        f"generation.{SETS}:batch1.float.over_equal_size",
-        ".2f",
-    ),
-    "Generation in batches of 32, against that dense model": (
-        f"generation.{SETS}:batch32.float.over_equal_size",
-        ".2f",
-    ),
+    "Speed of the engine (bytes/s)": ("generation:{float,int8,int4}.speed", ",.0f"),
+    "Speedup over the same model in PyTorch": ("generation:{float,int8,int4}.over_torch", ".0f"),
+    "Speedup over a dense matrix-vector product": ("generation:{float,int8,int4}.over_dense", ".1f"),
     "Accumulating a top-1/4 update, against a memory copy": (f"accumulate.{SETS}:accumulate.top25", ".2f"),
     "Accumulating a top-1/64 update, against a memory copy": (f"accumulate.{SETS}:accumulate.top1_64", ".2f"),
     "One projection, forward and backward, for 4 x 256 bytes (ms)": ("billion.speed:projection.{fp32,bf16}", ",.0f"),
@@ -172,6 +166,7 @@ PHRASES = {
     "end {} bpb behind one layer": ("depth:gap.depth", "bpb"),
     "needs {} % of the operations": ("wikitext:ratio.1M.operations", "%"),
     "its loss is {} times as high, which": ("wikitext:ratio.1M.loss", ".3f"),
+    "neurons emit {} spikes per byte": ("generation:rate", ".2f"),
     "with aids runs at {} bytes/s": ("wikitext:aided.1M.generation_bound", ",.0f"),
     "Its {} MB file shrinks to {} MB with int8": ("wikitext:best.{float,int8}.file", "MB"),
     "to {} MB with int4": ("wikitext:best.int4.file", "MB"),
@@ -259,7 +254,7 @@ def test_results_name_their_command_date_and_hardware(stem: str) -> None:
     document, benchmark = DOCUMENTS[stem], stem.partition(".")[0]
     assert document["command"].startswith(f"python -m benchmarks {benchmark} ")
     assert document["date"] and document["hardware"]["cpu"]
-    if benchmark in ("neuron_kernels", "generation", "accumulate"):
+    if benchmark in ("neuron_kernels", "accumulate"):
         assert stem == f"{benchmark}.{document['set']}"
 
 

@@ -69,7 +69,7 @@ def _validate_tensors(graph: Graph, tensors: ModelTensors) -> None:
         else:
             floats = tensor
             found = (tensor.dtype, tensor.shape)
-            is_valid = found == (np.float32, graph.compact_shapes[name])
+            is_valid = tensor.dtype == np.float32 and tensor.shape == graph.compact_shapes[name]
         if not is_valid:
             raise InvalidData(f"expected {name} to have {graph.compact_shapes[name]} parameters, got {found!s:.200}")
         if not np.isfinite([floats.min(), floats.max()]).all():
