@@ -85,7 +85,6 @@ VALID_VALUES = {
     "relay": "http://relay:1",
     "method": "mean sum task-arithmetic trimmed-mean sign-elect",
     "run": "run nowhere",
-    "scenario": "chaos only-peer-leaves",
     "data_shard": "0/4 3/4",
     "shard_size": "5GB 1B",
     "show": "tiny",

@@ -1,7 +1,6 @@
 """`spikemesh merge`: merge checkpoints into one.
 
-In this module, a *weight* is an input's merge coefficient, not a model parameter. A *recipe* lists a merge's inputs and
-options, and is stored in the output so that the merge can be repeated.
+In this module, a *weight* is an input's merge coefficient, not a model parameter.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Print the report of a merge.
-
-The report's *recipe* lists the merged checkpoints (its *sources*) and the merge options. A source's *weight* is its
-merge coefficient. The *base* is the model passed as `--base`.
-"""
+"""Print the report of a merge. A *weight* here is a source's merge coefficient."""
 
 from __future__ import annotations
 
