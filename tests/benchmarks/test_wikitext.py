@@ -12,10 +12,11 @@ import pytest
 import torch
 import torch.nn.functional as F
 
+from benchmarks.common.cache import load_cached
 from benchmarks.model.support.baselines import KVCache
 from benchmarks.model.wikitext import SIZES
-from benchmarks.model.wikitext_parts.measurement import STRIDE, compute_window_losses, read_split
-from benchmarks.model.wikitext_parts.recipes import SEQ_LEN, Kind
+from benchmarks.model.wikitext_parts.measurement import STRIDE, Experiment, compute_window_losses, read_split
+from benchmarks.model.wikitext_parts.recipes import SEQ_LEN, Kind, Recipe
 from benchmarks.model.wikitext_parts.training import Training
 from benchmarks.model.wikitext_parts.transformer import AidedTransformer
 from benchmarks.model.wikitext_parts.tuning import STARTS, find_best, tune
@@ -40,6 +41,21 @@ def test_searches_are_equally_long_and_keep_only_improvements() -> None:
     ours, theirs = (tune(kind, lambda recipe: recipe.learning_rate + recipe.num_layers) for kind in KINDS[:2])
     assert len({trial.recipe for trial in ours}) == len({trial.recipe for trial in theirs}) == len(ours)
     assert find_best(ours).recipe == replace(STARTS["spiking"], learning_rate=0.0111)
+
+
+@pytest.mark.parametrize("kind", KINDS[1:])
+def test_every_transformer_run_is_in_the_committed_cache(kind: Kind) -> None:
+    """These runs take hours, so a change to the spiking model must not change their keys."""
+
+    def load_loss(recipe: Recipe, split: str = "valid") -> float:
+        experiment = Experiment(recipe, Path(), Path())
+        cached = load_cached("wikitext", f"{experiment.name}.{split}", experiment.inputs)
+        assert cached is not None, recipe
+        return cached["bits_per_byte"]
+
+    best = find_best(tune(kind, load_loss)).recipe
+    for size in SIZES[kind]:
+        load_loss(replace(best, size=size), "test")
 
 
 @pytest.mark.parametrize("kind", KINDS[1:])
