@@ -54,7 +54,8 @@ struct LevelSearch {
 };
 
 #if defined(__AVX512F__)
-INLINE Floats look_up(const Floats* table, Ints code) { return shuffle(table[0], code); }
+// With `shuffle`, clang would look up one element at a time.
+INLINE Floats look_up(const Floats* table, Ints code) { return (Floats)_mm512_permutexvar_ps((__m512i)code, (__m512)table[0]); }
 #elif defined(__AVX2__)
 INLINE Floats look_up(const Floats* table, Ints code) { return shuffle(table[0], table[1], code); }
 #endif
