@@ -18,10 +18,11 @@ from spikemesh.kernels.spiking.event_network import (
     EventProjection,
 )
 from spikemesh.kernels.spiking.quantization import QuantizedTensor
-from spikemesh.models.graph import READOUT, STREAM, VOCAB_SIZE, Graph, sigmoid
+from spikemesh.models.graph import EMBEDDING, READOUT, STREAM, VOCAB_SIZE, Graph, sigmoid
 from spikemesh.models.quantization import (
     SCALE_SUFFIX,
     WeightFormat,
+    dequantize_tensor,
     get_stored_shapes,
     quantize_tensor,
 )
@@ -40,11 +41,11 @@ Floats = npt.NDArray[np.float32]
 def build_network(graph: Graph, tensors: ModelTensors, weight_format: WeightFormat) -> EventNetwork:
     """Build the network, quantizing float tensors to `weight_format`. `EventEngine` describes the arguments."""
     _validate_tensors(graph, tensors)
-    large_names = {*graph.projections, *(table.name for table in graph.ngrams)}
+    large_names = {*graph.projections, *graph.table_names}
     large = {name: _prepare(graph, name, tensors[name], weight_format) for name in large_names}
     small = {name: np.array(tensor, order="C") for name, tensor in tensors.items() if name not in large_names}
     return EventNetwork(
-        embedding=small["embedding"],
+        embedding=dequantize_tensor(graph, EMBEDDING, large[EMBEDDING]),
         delay_mix=small["delay_mix"],
         populations=tuple(_build_population(graph, name, small) for name in graph.populations),
         projections=tuple(_build_projection(graph, name, large[name]) for name in graph.projections),

@@ -271,6 +271,11 @@ class Graph:
         """The projections by the name of their weight tensor, in execution order."""
         return {part.weight_name: part for part in self.parts if isinstance(part, Projection)}
 
+    @cached_property
+    def table_names(self) -> frozenset[str]:
+        """The names of the lookup tables: the byte embedding and the n-gram tables."""
+        return frozenset({EMBEDDING, *(table.name for table in self.ngrams)})
+
     def num_channels(self, current: str) -> int:
         """Return the width of the named current. With fast weights, the current is wider than its population."""
         if current in (STREAM, READOUT):

@@ -4,7 +4,7 @@
 |------------------------------------------------|--------|--------|---------------|
 | projection [G, I / G, O / G]                   | 8 bits | 4 bits | output neuron |
 | blocks of the output head and of fast weights  | 8 bits | 8 bits | output neuron |
-| n-gram table [rows, width]                     | 8 bits | 8 bits | row           |
+| embedding or n-gram table [rows, width]        | 8 bits | 8 bits | row           |
 
 All other tensors are small and stay float32. The functions take tensors in their compact form (see `weights`), and do
 not need torch.
@@ -46,8 +46,11 @@ def get_weight_dtype(graph: Graph, name: str, weight_format: WeightFormat) -> We
     if weight_format not in get_args(WeightFormat):
         raise ValueError(f"the weight format must be one of {', '.join(get_args(WeightFormat))}, got {weight_format!r}")
     dtype = WeightDType[weight_format.upper()]
-    if (projection := graph.projections.get(name)) is None:
-        return min(dtype, WeightDType.INT8) if any(table.name == name for table in graph.ngrams) else WeightDType.FLOAT
+    if name in graph.table_names:
+        return min(dtype, WeightDType.INT8)
+    projection = graph.projections.get(name)
+    if projection is None:
+        return WeightDType.FLOAT
     target = graph.populations.get(projection.target)
     # These blocks are a small part of a large model, and their rounding errors do not pass through a spike threshold
     # before they reach the logits or the memory.

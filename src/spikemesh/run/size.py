@@ -92,7 +92,7 @@ def estimate_size(preset: Preset) -> SizeEstimate:
         num_other_parameters=num_parameters - num_synapses,
         num_parameters=num_parameters,
         file_bytes={kind: _count_file_bytes(graph, kind) for kind in formats},
-        inference_bytes={kind: INFERENCE_PROCESS_BYTES + _count_file_bytes(graph, kind) for kind in formats},
+        inference_bytes={kind: _estimate_inference_bytes(graph, kind) for kind in formats},
         train_bytes=estimate_cpu_volunteer_bytes(graph, config),
         gpu_bytes=estimate_device_bytes(graph, config, on_cpu=False, half=True),
         gpu_host_bytes=PROCESS_BYTES + estimate_host_bytes(num_parameters, has_gpu=True),
@@ -147,3 +147,9 @@ def _count_synapses(graph: Graph, projection: Projection) -> int:
 def _count_file_bytes(graph: Graph, weight_format: WeightFormat) -> int:
     """Return the size of a model file's tensors. The header adds a few kilobytes."""
     return sum(dtype.itemsize * math.prod(shape) for dtype, shape in get_stored_shapes(graph, weight_format).values())
+
+
+def _estimate_inference_bytes(graph: Graph, weight_format: WeightFormat) -> int:
+    """Add up the process, the mapped file, and the engine's float32 copy of a quantized embedding."""
+    embedding_bytes = 0 if weight_format == "float" else 4 * VOCAB_SIZE * graph.d_model
+    return INFERENCE_PROCESS_BYTES + _count_file_bytes(graph, weight_format) + embedding_bytes

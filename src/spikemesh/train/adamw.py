@@ -15,7 +15,7 @@ from torch.optim.adamw import adamw
 from spikemesh.codec import LazyTensor
 from spikemesh.errors import InvalidData
 from spikemesh.models import Graph, SpikingLM
-from spikemesh.models.graph import EMBEDDING, READOUT, STREAM
+from spikemesh.models.graph import READOUT, STREAM
 from spikemesh.outer.optimizer import State
 from spikemesh.train.config import TrainConfig
 from spikemesh.train.memory import select_quantized
@@ -157,7 +157,7 @@ def _get_param_group(name: str, graph: Graph, train_config: TrainConfig) -> _Par
 
     Only projections have weight decay. The projection that targets `READOUT` is the output head.
     """
-    if name == EMBEDDING or name in {table.name for table in graph.ngrams}:
+    if name in graph.table_names:
         return _ParamGroup(train_config.embedding_lr_mult, 0.0)
     if name not in graph.projections:
         return _ParamGroup(1.0, 0.0)
