@@ -54,7 +54,8 @@ def _build_fp8_table(dtype: DType) -> npt.NDArray[np.float32]:
     """Return the float32 value of each of the 256 bit patterns of an FP8 dtype."""
     from spikemesh.kernels import ALL_DTYPES
 
-    codes, values = np.arange(256, dtype=np.uint8), np.empty(1024, np.uint8)
+    codes = np.arange(256, dtype=np.uint8)
+    values = np.empty(1024, np.uint8)
     combine(Method.MEAN, [codes], dtype=dtype, out=values, out_dtype=ALL_DTYPES["F32"], weights=[1])
     floats = values.view("<f4").copy()
     magnitudes = codes & 0x7F
@@ -110,7 +111,9 @@ def merge_non_finite(values: Sequence[Bytes], dtype: DType, out: Bytes, out_dtyp
     for value, flag in zip(bits, flags, strict=True):
         is_plus = flag & (value == infinity) if infinity is not None else np.zeros_like(flag)
         is_minus = flag & (value == infinity + sign) if infinity is not None else np.zeros_like(flag)
-        plus, minus, nans = plus | is_plus, minus | is_minus, nans | (flag & ~is_plus & ~is_minus)
+        plus = plus | is_plus
+        minus = minus | is_minus
+        nans = nans | (flag & ~is_plus & ~is_minus)
     result = np.full(conflicts.shape, _get_nan_bits(dtype), bits[0].dtype)
     if infinity is not None:
         result[plus & ~minus & ~nans] = infinity
@@ -131,7 +134,8 @@ def _cast_non_finite(bits: Bits, dtype: DType, out_dtype: DType) -> Bits:
     """Cast non-finite values to another dtype. Infinities are kept if possible, and NaN becomes the canonical NaN."""
     if dtype == out_dtype:
         return bits
-    sign, out_sign = 1 << (8 * dtype.size_bytes - 1), 1 << (8 * out_dtype.size_bytes - 1)
+    sign = 1 << (8 * dtype.size_bytes - 1)
+    out_sign = 1 << (8 * out_dtype.size_bytes - 1)
     bits_dtype = f"<u{out_dtype.size_bytes}"
     result = np.full(bits.shape, _get_nan_bits(out_dtype), bits_dtype)
     if dtype.name in DTYPES_WITH_INFINITY and out_dtype.name in DTYPES_WITH_INFINITY:

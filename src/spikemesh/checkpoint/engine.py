@@ -156,7 +156,8 @@ class Engine:
 
     def _copy(self, tensor: MergedTensor, tile: Tile, data: Bytes, out: Bytes) -> None:
         """Copy a tile, including NaN and infinity, and cast it to the output dtype if necessary."""
-        dtype, out_dtype = tensor.dtype, tensor.result.dtype
+        dtype = tensor.dtype
+        out_dtype = tensor.result.dtype
         if dtype == out_dtype:
             out[:] = data
         else:
@@ -214,7 +215,8 @@ class Engine:
         If all inputs have the same value at such an element, that value is kept. If the inputs differ, this method
         raises `InvalidData` or, with `allow_non_finite`, writes NaN or infinity.
         """
-        out_dtype, allowed = tensor.result.dtype, self._inputs.allow_non_finite
+        out_dtype = tensor.result.dtype
+        allowed = self._inputs.allow_non_finite
         overflowed = is_not_finite(out, out_dtype)
         if overflowed.any():
             self._raise_overflow(tensor, tile.start + int(overflowed.argmax()))
@@ -262,7 +264,8 @@ class Engine:
 
     def _merge_integers(self, tensor: MergedTensor, tile: Tile, values: Sequence[Bytes]) -> Bytes:
         """Merge integer or boolean tiles. If the inputs differ, `tensor.integers` decides what happens."""
-        inputs, indices = self._inputs.inputs, [index for index, _ in tensor.sources]
+        inputs = self._inputs.inputs
+        indices = [index for index, _ in tensor.sources]
         if tensor.dtype.kind == "bool":
             for index, data in zip(indices, values, strict=True):
                 if (data > 1).any():
@@ -277,7 +280,8 @@ class Engine:
         return values[indices.index(tensor.integers)] if isinstance(tensor.integers, int) else maximum
 
     def _raise_integer_conflict(self, tensor: MergedTensor, tile: Tile, values: Sequence[Bytes]) -> None:
-        inputs, indices = self._inputs.inputs, [index for index, _ in tensor.sources]
+        inputs = self._inputs.inputs
+        indices = [index for index, _ in tensor.sources]
         position = next(i for i, other in enumerate(values) if not np.array_equal(values[0], other))
         offset = int(np.flatnonzero(values[0] != values[position])[0]) // tensor.dtype.size_bytes
         advice = (

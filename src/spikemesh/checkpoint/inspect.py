@@ -122,7 +122,8 @@ def inspect(path: str | Path, *, progress: Progress = SILENT, num_threads: int |
     file_index = FileIndex()
     with closing(open_checkpoint(Path(path))) as checkpoint:
         stats = {name: _TensorStats() for name in checkpoint.tensors}
-        content_hash, checksum = TreeHash(checkpoint.tensors), TreeHash(checkpoint.tensors, CHECKSUM)
+        content_hash = TreeHash(checkpoint.tensors)
+        checksum = TreeHash(checkpoint.tensors, CHECKSUM)
 
         def process_tile(item: tuple[Tensor, Tile], buffers: Buffers) -> None:
             tensor, tile = item

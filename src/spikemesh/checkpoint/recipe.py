@@ -98,7 +98,8 @@ class MergeRecipe:
     def join(self, other: MergeRecipe) -> MergeRecipe:
         """Return the union of two recipes. Raise `CheckpointError` if they differ in any of `MATCHING_FIELDS`."""
         for name in MATCHING_FIELDS:
-            value_a, value_b = getattr(self, name), getattr(other, name)
+            value_a = getattr(self, name)
+            value_b = getattr(other, name)
             if value_a != value_b:
                 raise CheckpointError(
                     f"cannot combine these merges: one uses {name} {_format_value(value_a)} and the other uses "

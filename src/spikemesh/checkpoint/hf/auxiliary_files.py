@@ -249,7 +249,8 @@ def scan_folder(folder: Path, weight_names: Collection[str] = ()) -> AuxFolder:
     """Scan `folder` for auxiliary files, ignoring `weight_names` (the weight files and index being merged)."""
     scanner = _Scanner(folder)
     scan = scanner.scan(scanner.root, "", frozenset(weight_names))
-    files, skipped = scan.files, scan.skipped
+    files = scan.files
+    skipped = scan.skipped
     if not any(MODEL_CONFIG.fullmatch(name) for name in files):
         files, skipped = {}, {**skipped, **dict.fromkeys(files, NO_CONFIG)}
     accepted: dict[str, AuxFile] = {}
@@ -334,7 +335,8 @@ class _Scanner:
             try:
                 inner = self.scan(Path(entry.path), name + "/")
             except PermissionError:
-                inner, reason = _ScanResult(), UNREADABLE
+                inner = _ScanResult()
+                reason = UNREADABLE
             scan.has_weights |= inner.has_weights
             reason = reason or (NESTED_CHECKPOINT if inner.has_weights else None if inner.files else NO_USABLE_FILES)
             if reason is None:

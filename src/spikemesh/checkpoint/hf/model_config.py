@@ -119,7 +119,8 @@ def update_config(
             text = OBJECT_START.sub(rb'\1"tie_word_embeddings": ' + opposite + b", ", text)
         text = TIED.sub(lambda m: change("tie_word_embeddings", m, tied), text)
     if any(map(CLASSIFIER.fullmatch, excluded)):
-        before, text = _read_num_labels(text), _set_num_labels(text, tensors)
+        before = _read_num_labels(text)
+        text = _set_num_labels(text, tensors)
         if _read_num_labels(text) != before:
             changes[ConfigChange("num_labels", before, _read_num_labels(text))] = None
     return text, tuple(changes)

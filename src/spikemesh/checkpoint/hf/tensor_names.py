@@ -186,7 +186,8 @@ def _strip_all_wrappers(name: str) -> str:
 
 def _strip_common_suffix(one: str, other: str) -> tuple[str, str]:
     """Drop the trailing components that two names share: `a.x.w` and `b.x.w` give `a.` and `b.`."""
-    left, right = one.split("."), other.split(".")
+    left = one.split(".")
+    right = other.split(".")
     while left and right and left[-1] == right[-1]:
         del left[-1], right[-1]
     return ".".join([*left, ""]), ".".join([*right, ""])
@@ -261,7 +262,8 @@ def _update_legacy_suffixes(table: TensorTable, known: Collection[str]) -> Tenso
 
 def guess_prefix(one: Iterable[str], other: Iterable[str]) -> str | None:
     """Return a prefix that one set of names has and the other lacks, or None. This is a hint for error messages."""
-    left, right = sorted(one), sorted(other)
+    left = sorted(one)
+    right = sorted(other)
     for longer, shorter in ((left, right), (right, left)):
         by_last_component = {name.rpartition(".")[2]: name for name in shorter}
         for name in longer:
@@ -306,7 +308,8 @@ def _replace_prefix(name: str, old: str, new: str, known: Collection[str]) -> st
     if not name.startswith(old) or (not old and name in known):
         return name
     rest = name[len(old) :]
-    whole, plain = new + rest, new + rest.replace(COMPILE_MARKER, "")
+    whole = new + rest
+    plain = new + rest.replace(COMPILE_MARKER, "")
     return whole if whole in known else plain
 
 

@@ -94,7 +94,8 @@ def apply_pruning_masks(tables: Sequence[TensorTable]) -> list[TensorTable]:
     def apply_masks(table: TensorTable) -> TensorTable:
         tensors = dict(table.tensors)
         for name in find_pruned(table):
-            values, mask = tensors.pop(name + VALUES_SUFFIX), tensors.pop(name + MASK_SUFFIX)
+            values = tensors.pop(name + VALUES_SUFFIX)
+            mask = tensors.pop(name + MASK_SUFFIX)
             read = partial(_read_masked, values, mask)
             weight = TensorView(name=values.name, dtype=values.dtype, shape=values.shape, read=read)
             tensors |= {name: weight} if name in names else {name + VALUES_SUFFIX: weight, name + MASK_SUFFIX: mask}
@@ -105,7 +106,8 @@ def apply_pruning_masks(tables: Sequence[TensorTable]) -> list[TensorTable]:
 
 def _read_masked(values: Tensor, mask: Tensor, start: int, out: memoryview) -> None:
     values.read(start, out)
-    value_bytes, mask_bytes = values.dtype.size_bytes, mask.dtype.size_bytes
+    value_bytes = values.dtype.size_bytes
+    mask_bytes = mask.dtype.size_bytes
     keep = to_byte_mask(
         _read_bytes(mask, start // value_bytes * mask_bytes, len(out) // value_bytes * mask_bytes), mask.dtype
     )

@@ -75,7 +75,8 @@ class TreeHash:
 
     def is_same(self, one: str, other: str) -> bool:
         """Return whether two tensors are bit-identical. Call this only after all chunks have been added."""
-        first, second = self._tensors[one], self._tensors[other]
+        first = self._tensors[one]
+        second = self._tensors[other]
         return first.describe() == second.describe() and self._chunk_hashes[one] == self._chunk_hashes[other]
 
     def _hash_tensor(self, name: str) -> bytes:

@@ -75,7 +75,8 @@ def open_checkpoint(path: Path) -> Checkpoint:
     """
     path = resolve_model_path(path)
     with os_errors("opening", path):
-        is_folder, exists = path.is_dir(), path.exists()
+        is_folder = path.is_dir()
+        exists = path.exists()
     if is_folder:
         return _open_folder(path)
     if not exists:

@@ -77,7 +77,8 @@ def parallel_for_each(
     returns or raises.
     """
     pending = iter(items)
-    lock, stop = threading.Lock(), threading.Event()
+    lock = threading.Lock()
+    stop = threading.Event()
 
     def loop() -> None:
         buffers = Buffers()

@@ -230,7 +230,8 @@ def _iter_flat_slices(tensor: TorchTensor, start: int, count: int) -> Iterator[T
         yield tensor.reshape(-1)[start : start + count]
         return
     row_size = tensor[0].numel()
-    first, last = -(-start // row_size), (start + count) // row_size
+    first = -(-start // row_size)
+    last = (start + count) // row_size
     if first > last:  # The range lies within one row.
         yield from _iter_flat_slices(tensor[last], start - last * row_size, count)
         return

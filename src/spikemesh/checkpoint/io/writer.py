@@ -99,7 +99,8 @@ def _write_all(fd: int, offset: int, data: Bytes) -> None:
     rest = data.data
     while len(rest):
         count = os.pwrite(fd, rest, offset)
-        rest, offset = rest[count:], offset + count
+        rest = rest[count:]
+        offset = offset + count
 
 
 @dataclass(frozen=True)

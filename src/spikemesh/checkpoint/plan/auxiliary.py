@@ -72,7 +72,8 @@ def _list_candidates(sources: Iterable[SourceCheckpoint]) -> list[tuple[Fraction
 
 def _find_label_sources(prepared: PreparedMerge) -> list[SourceCheckpoint]:
     """Return the sources whose config names the classes of the output, unless all configs have the same labels."""
-    labels, base = [read_labels(source.checkpoint) for source in prepared.sources], prepared.engine_inputs.base
+    labels = [read_labels(source.checkpoint) for source in prepared.sources]
+    base = prepared.engine_inputs.base
     if len({*labels, *([] if base is None else [read_labels(base)])}) == 1:
         return []
     indices = {
@@ -99,7 +100,8 @@ def _find_config_sources(prepared: PreparedMerge) -> list[SourceCheckpoint]:
     common_names = (
         set.intersection(*(set(table.tensors) for table in prepared.plan.inputs)) if base is None else base.tensors
     )
-    tensor_counts, with_new_tensors = Counter[int](), set[int]()
+    tensor_counts = Counter[int]()
+    with_new_tensors = set[int]()
     for tensor in prepared.plan.tensors:
         indices = [index for index, _ in tensor.sources if tensor.dtype.kind == "float" and index != BASE_INDEX]
         tensor_counts.update(indices)

@@ -122,7 +122,8 @@ def _require_same_form(plan: Plan) -> None:
     tables = plan.inputs if plan.base is None else [*plan.inputs, plan.base]
     names = {tensor.name for tensor in plan.tensors}
     for match in filter(None, map(OTHER_FORMS.fullmatch, sorted(names))):
-        plain, other = match["module"] + "weight", match[0]
+        plain = match["module"] + "weight"
+        other = match[0]
         if plain in names and not any(plain in table.tensors and other in table.tensors for table in tables):
             paths = [next(t.checkpoint.path for t in tables if name in t.tensors) for name in (plain, other)]
             raise CheckpointError(
@@ -246,7 +247,8 @@ def _is_declared_untied(checkpoint: Checkpoint) -> bool:
 def is_tied(checkpoint: Checkpoint) -> bool:
     """Return whether config.json describes a model with an output head that is tied, explicitly or by default."""
     config = load_config(checkpoint)
-    architectures, tied = config.get("architectures"), config.get("tie_word_embeddings")
+    architectures = config.get("architectures")
+    tied = config.get("tie_word_embeddings")
     if not isinstance(architectures, list) or not architectures:
         return tied is True
     return tied is not False and any(str(name).endswith(LM_HEAD_ARCHITECTURES) for name in architectures)

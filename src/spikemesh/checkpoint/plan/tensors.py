@@ -191,7 +191,8 @@ def _make_average(tensor: MergedTensor) -> MergedTensor:
     """
     terms = [(source, weight) for source, weight in zip(tensor.sources, tensor.weights, strict=True) if weight > 0]
     if not terms and tensor.base is not None:
-        terms, tensor = [((BASE_INDEX, tensor.base), 1)], replace(tensor, base=None)
+        terms = [((BASE_INDEX, tensor.base), 1)]
+        tensor = replace(tensor, base=None)
     sources, weights = zip(*(terms or [(source, 1) for source in tensor.sources]), strict=True)
     method = Method.MEAN if tensor.base is None or tensor.method == Method.MEAN else Method.ACTIVE_MEAN
     if tensor.method == Method.SUM and tensor.base is not None and sum(weights) <= tensor.divisor:
