@@ -177,7 +177,7 @@ def test_missing_extra_is_reported_with_the_install_command(bare: Path, tmp_path
     advice = "In the spikemesh source folder, run: pip install"
     both = f'this needs iroh, fsspec, cryptography and torch, which are not installed. {advice} ".[node,train]"\n'
     result = run(bare / "spikemesh", "join", "TICKET")
-    assert result.returncode == 1 and result.stderr.endswith(f"\nspikemesh: {both}")
+    assert result.returncode == 1 and result.stderr == f"spikemesh: {both}"
     result = run(bare / "python", "-c", "import spikemesh; spikemesh.join('TICKET')")
     assert result.returncode and result.stderr.endswith(f"spikemesh.errors.MissingPackage: {both}")
     folder = create_fake_run(tmp_path / "run")
