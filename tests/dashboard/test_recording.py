@@ -51,11 +51,15 @@ def test_history_stays_bounded_and_recovers_from_half_a_line(finished_run: Path,
     assert len(samples) <= history.MAX_SAMPLES and samples[-1].index == 2 * history.MAX_SAMPLES - 1
 
 
-def test_node_keeps_running_if_it_cannot_record(finished_run: Path, tmp_path: Path) -> None:
+def test_node_keeps_running_if_it_cannot_record(
+    finished_run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     folder = Path(shutil.copytree(finished_run, tmp_path / "run"))
     (folder / history.FILE_NAME).unlink()
     (folder / history.FILE_NAME).mkdir()
     (tmp_path / "file").touch()
+    # The path stands for one that has become unusable since `join` checked it.
+    monkeypatch.setattr("spikemesh.run.join.check_can_make_folder", lambda _: None)
     events: list[Event] = []
     options = {"tensorboard": str(tmp_path / "file" / "logs")}
     with spikemesh.join(folder, options=options, on_event=events.append) as run:

@@ -8,7 +8,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from spikemesh.display.formatting import format_count
 from spikemesh.models import ModelWeights
 from spikemesh.models.file_format import save_weights
 from spikemesh.run.capacity import Footprint
@@ -51,10 +50,16 @@ def test_documented_table_matches_the_estimates() -> None:
     text = (ROOT / "docs" / "concepts" / "models.md").read_text()
     for name in PRESET_NAMES:
         size = estimate_size(load_preset(name))
-        amounts = size.num_parameters, size.num_weights
-        memory = size.train_bytes, size.inference_bytes["int8"]
-        cells = [f"`{name}`", *map(format_count, amounts), *map(format_bytes, memory)]
-        row = " | ".join([*cells, format_count(size.operations), format_bytes(size.contribution_bytes)])
+        cells = [
+            f"`{name}`",
+            f"{size.num_parameters:,}",
+            f"{size.num_weights:,}",
+            format_bytes(size.train_bytes),
+            format_bytes(size.inference_bytes["int8"]),
+            f"{size.operations:,}",
+            format_bytes(size.contribution_bytes),
+        ]
+        row = " | ".join(cells)
         assert f"| {row} |" in text, row
 
 
