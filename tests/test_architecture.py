@@ -461,7 +461,7 @@ def test_importing_the_package_loads_no_heavy_dependency() -> None:
 
 def test_crdt_loads_no_network_or_event_loop() -> None:
     code = (
-        "import sys, logging, numpy, msgspec, blake3\n"  # The kernels log a warning if they are not compiled.
+        "import sys, numpy, msgspec, blake3\n"
         "before = set(sys.modules)\n"
         "import spikemesh.crdt\n"
         "new = {name.partition('.')[0] for name in set(sys.modules) - before}\n"
