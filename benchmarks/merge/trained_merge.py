@@ -3,7 +3,7 @@
 A `nano` checkpoint is trained on a third of the files in Python's standard library. Two copies, the parents,
 then train on the other two thirds. The `late` scenario forks from the finished checkpoint at a lower learning rate. The
 `early` scenario forks after a tenth of the training, so the parents end far apart. Losses are measured on held-out
-files. The benchmark takes four minutes on one core.
+files. The benchmark takes two minutes on one core.
 
     merged      the active mean of the parents
     with_base   the active mean of their differences from the checkpoint

@@ -3,7 +3,7 @@
 Two volunteers start from the same `nano` model and train for 16 rounds without communicating, each on half of Python's
 standard library. The schemes are in `support/init_schemes.py` and the metrics in `support/divergence.py`.
 
-One scheme and seed take about three minutes on one core. Each finished run is cached in benchmarks/results/init_study.
+One scheme and seed take about a minute on one core. Each finished run is cached in benchmarks/results/init_study.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from benchmarks.model.support.init_schemes import SCHEMES, initialize_with_schem
 from spikemesh.run.config.presets import Preset, load_preset
 from spikemesh.train import Corpus, sample_batch
 
-SEEDS = (0, 1)
+SEEDS = (0,)
 UNITS = {
     "loss": "nats per byte, mean of both parents",
     "merged_loss": "nats per byte of the averaged model",
