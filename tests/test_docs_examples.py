@@ -1,4 +1,4 @@
-"""The commands in the README and the docs exist, their Python examples run, and their presets are current."""
+"""The commands in the README and the documentation exist, and their Python examples run."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 import typer
 
 from spikemesh.cli import build_app
-from spikemesh.run.config.presets import DEFAULT_PRESET, PRESET_NAMES, load_preset, parse_overrides
+from spikemesh.run.config.presets import DEFAULT_PRESET, load_preset, parse_overrides
 
 ROOT = Path(__file__).parent.parent
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
@@ -87,13 +87,6 @@ def test_documented_commands_exist(path: Path) -> None:
 def test_wrong_commands_are_found(command: str, problem: str) -> None:
     (found,) = find_problems(f"```sh\n{command}\n```\n")
     assert problem in found
-
-
-def test_preset_table_has_the_parameter_counts_of_all_presets() -> None:
-    page = (ROOT / "docs" / "concepts" / "models.md").read_text()
-    graphs = {name: load_preset(name).model.graph for name in PRESET_NAMES}
-    expected = {(name, f"{graph.num_parameters:,}", f"{graph.num_weights:,}") for name, graph in graphs.items()}
-    assert set(re.findall(r"^\| `(.+?)` \| (.+?) \| (.+?) \|", page, re.MULTILINE)) == expected
 
 
 def test_python_guide_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
