@@ -83,6 +83,12 @@ def test_lm_eval_matches_our_loss(text: Path, tmp_path: Path) -> None:
     assert expected < 6 and actual == pytest.approx(expected, abs=0.005)
 
 
+def test_exports_with_different_shuffles_are_not_merged(tmp_path: Path) -> None:
+    exports = [export_model(make_model(CONFIG.replace(shuffle_seed=seed)), tmp_path / str(seed)) for seed in (0, 1)]
+    with pytest.raises(CheckpointError, match="shuffle_seed is 0"):
+        spikemesh.merge(exports, out=tmp_path / "merged", integers="max")
+
+
 def test_card_of_a_run(run: Run, text: Path, tmp_path: Path) -> None:
     handle = create_tiny_run(tmp_path / "run", text, name='x": <b>`')
     folder, out, data = RunFolder(handle.path), tmp_path / "out", tmp_path / "held-out.txt"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from pathlib import Path
 
@@ -157,3 +158,10 @@ def test_unknown_preset_does_not_delete_existing_demo(tmp_path: Path, run: Run) 
     (tmp_path / "demo.json").write_text("{}")
     assert run("demo", "--fresh", "--preset", "large", "--folder", tmp_path)[0] == 2
     assert (tmp_path / "demo.json").exists()
+
+
+def test_examples_name_only_existing_presets() -> None:
+    root = Path(__file__).parents[2]
+    for path in (root / "README.md", *root.glob("docs/**/*.md"), *root.glob("src/**/*.py")):
+        names = re.findall(r"spikemesh .*--preset ([a-z0-9-]+)(?![\w.-])", path.read_text())
+        assert set(names) <= set(PRESET_NAMES), path

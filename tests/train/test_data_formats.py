@@ -111,7 +111,7 @@ def test_other_tables_are_refused_with_a_conversion_that_works(
     with pytest.raises(DataError, match="must be converted") as refusal:
         read(name)
     command = str(refusal.value).split("`")[1]
-    exec(command, {"pandas": pandas, "OLD": name})
+    exec(command.replace("OLD", name), {})
     assert read("NEW.jsonl") == ['a, "b"\nc', "é"]
 
 

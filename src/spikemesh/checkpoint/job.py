@@ -66,7 +66,7 @@ class MergeJob:
             base=None if plan.base is None else plan.base.checkpoint.path,
             weights={str(source.checkpoint.path): source.weight for source in prepared.sources},
             copies=prepared.copies,
-            aux_files=choose_aux_files(prepared, spec.out, spec.aux_from),
+            aux_files=choose_aux_files(prepared, spec.out, spec.aux_from, is_replay=self.recorded is not None),
             tensors=tuple(_preview_tensor(tensor, plan) for tensor in plan.tensors),
             result_bytes=sum(result.size_bytes for result in self.outputs),
             renamed=plan.renamed,
@@ -95,7 +95,7 @@ class MergeJob:
         prepared = self.prepared
         outputs = self.outputs
         require_inputs_kept(spec.out, [*prepared.engine_inputs.inputs, *prepared.engine_inputs.extras])
-        aux_files = choose_aux_files(prepared, spec.out, spec.aux_from)
+        aux_files = choose_aux_files(prepared, spec.out, spec.aux_from, is_replay=self.recorded is not None)
         common = _find_common_metadata(prepared)
         check_space(spec.out.parent, sum(result.size_bytes for result in outputs) + aux_files.size_bytes)
         inputs = prepared.engine_inputs.inputs

@@ -153,6 +153,7 @@ def _build_config(graph: Graph, parameters: Arrays, indices: Arrays) -> dict[str
         "dtype": "float32",
         "vocab_size": VOCAB_SIZE,
         **TOKEN_IDS,
+        "shuffle_seed": graph.shuffle_seed,  # Only `spikemesh merge` reads it, to refuse different connections.
         "history_length": graph.history_length,
         "ngrams": [{"name": t.name, "order": t.order, "first_channel": t.first_channel} for t in graph.ngrams],
         "parts": [_describe_part(part) for part in graph.parts],

@@ -128,7 +128,8 @@ def sample_token(
     """Sample one token from softmax(logits / temperature). The options are those of `sample`."""
     if temperature == 0:
         return int(logits.argmax())
-    unnormalized_probs = np.exp((logits.astype(np.float64) - logits.max()) / temperature)
+    with np.errstate(over="ignore"):  # A tiny temperature gives -inf, which is a probability of 0.
+        unnormalized_probs = np.exp((logits.astype(np.float64) - logits.max()) / temperature)
     if top_k or top_p < 1:
         unnormalized_probs[_find_filtered(unnormalized_probs, top_k or len(unnormalized_probs), top_p)] = 0
     cumulative = np.cumsum(unnormalized_probs)

@@ -25,8 +25,9 @@ def parse_model_metadata(metadata: Mapping[str, str]) -> ModelConfig:
     text = metadata.get(MODEL_KEY)
     if text is None:
         raise InvalidData(
-            f"its metadata has no config under {MODEL_KEY!r}, so it is not one of spikemesh's own spiking models, or "
-            "it is a merge of different architectures. Load other models with their own library, such as transformers"
+            f"its metadata has no config under {MODEL_KEY!r}, so it is not a model file of one of spikemesh's own "
+            "spiking models. Load other models, and exports in the Hugging Face format, with a library such as "
+            "transformers"
         )
     try:
         if len(text) > MAX_CONFIG_BYTES:

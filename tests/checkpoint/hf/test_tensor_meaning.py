@@ -97,6 +97,29 @@ def test_labels_are_checked_for_any_form_of_classifier(folder: Path, shape: tupl
         merge([a, b], out=None)
 
 
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        ({"label_names": ["cat", "dog"]}, {"label_names": ["dog", "cat"]}),
+        ({"id2label": {0: "a", 1: "A"}}, {"id2label": {0: "A", 1: "a"}}),
+    ],
+)
+def test_swapped_labels_of_timm_and_of_letters_are_found(
+    folder: Path, one: dict[str, Any], other: dict[str, Any]
+) -> None:
+    a = write_model(folder / "a", {"fc.weight": floats(1, 2, 4)}, **one)
+    b = write_model(folder / "b", {"fc.weight": floats(2, 2, 4)}, **other)
+    with pytest.raises(CheckpointError, match="row 0 of 'fc"):
+        merge([a, b], out=None)
+
+
+@pytest.mark.parametrize("factors", [("hada_w1_a", "hada_w1_b"), ("lokr_w1", "lokr_w2")])
+def test_factors_of_lora_variants_are_not_averaged(factors: tuple[str, str]) -> None:
+    inputs = [{f"layer.{name}": floats(value, 2, 2) for name in factors} for value in (1, 2)]
+    with pytest.raises(CheckpointError, match="PEFT"):
+        merge(inputs, out=None)
+
+
 def test_weight_and_bias_must_come_from_the_same_classes(folder: Path) -> None:
     tensors = {"classifier.weight": floats(1, 2, 4), "classifier.bias": floats(1, 2)}
     a = write_model(folder / "a", tensors, id2label={0: "no", 1: "yes"})

@@ -82,6 +82,37 @@ def test_all_rows_may_be_taken_from_one_input(folder: Path) -> None:
     assert (folder / "out" / "tokenizer.json").read_text() == make_tokenizer_json("cba")
 
 
+def test_output_never_gets_the_tokenizer_of_other_rows(folder: Path) -> None:
+    inputs = [write_model(folder / "one", "abc", 1), write_model(folder / "other", "cba", 3)]
+    take = ["model.*=other"]
+    with pytest.raises(CheckpointError, match=r"does not fit the rows.*--aux-from .*other"):
+        merge(inputs, out=folder / "out", take=take, aux_from=inputs[0])
+    assert not list(folder.glob("out*"))
+    merge(inputs, out=folder / "out", take=take, weights=[3, 1])
+    assert (folder / "out" / "tokenizer.json").read_text() == make_tokenizer_json("cba")
+
+
+def test_model_may_be_wider_than_its_vocabulary(folder: Path) -> None:
+    inputs = [write_model(folder / "one", "abc", 1), write_model(folder / "other", "cba", 3)]
+    for value, path in enumerate(inputs):
+        tensors = {EMBEDDING: f32(*[value] * 4, shape=(4, 1)), "norm.weight": f32(*[value + 1] * 8)}
+        write_safetensors(path / "model.safetensors", tensors)
+    assert merge(inputs, out=None, take=["model.*=one"]).tensors["norm.weight"].tolist() == [1.5] * 8
+
+
+def test_sentencepiece_models_are_compared(folder: Path) -> None:
+    inputs = [write_model(folder / "one", "abc", 1), write_model(folder / "other", "abc", 3)]
+    for path in inputs:
+        (path / "tokenizer.model").write_text(path.name)
+    merge(inputs, out=None)  # tokenizer.json takes precedence.
+    for path in inputs:
+        (path / "tokenizer.json").unlink()
+    with pytest.raises(CheckpointError, match=r"different SentencePiece models.*mergekit"):
+        merge(inputs, out=None)
+    (inputs[1] / "tokenizer.model").write_text("one")
+    merge(inputs, out=None)
+
+
 def test_verify_and_replay_do_not_depend_on_tokenizer_files(folder: Path) -> None:
     inputs = [write_model(folder / "one", "abc", 1), write_model(folder / "other", "abc", 3)]
     report = merge(inputs, out=folder / "out")

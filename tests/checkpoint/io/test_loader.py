@@ -387,6 +387,17 @@ def test_tensor_that_the_index_does_not_list_is_merged(folder: Path) -> None:
     assert not report.ignored
 
 
+def test_shard_that_the_index_omits_is_not_dropped(folder: Path) -> None:
+    write_safetensors(folder / "model-00001-of-00002.safetensors", {"w": f32(1)})
+    write_safetensors(folder / "model-00001-of-00003.safetensors", {"stale": f32(1)})
+    text = json.dumps({"weight_map": {"w": "model-00001-of-00002.safetensors"}})
+    (folder / "model.safetensors.index.json").write_text(text)
+    assert read_all(folder) == {"w": f32(1)}
+    write_safetensors(folder / "model-00002-of-00002.safetensors", {"v": f32(2)})
+    with pytest.raises(InvalidData, match="does not list the shard model-00002-of-00002"):
+        open_checkpoint(folder)
+
+
 def test_unlisted_tensor_in_two_shards_is_rejected(folder: Path) -> None:
     write_safetensors(folder / "x.safetensors", {"w": f32(1), "extra": f32(2)})
     write_safetensors(folder / "y.safetensors", {"v": f32(1), "extra": f32(3)})

@@ -11,8 +11,10 @@ from spikemesh.files.os_errors import os_errors
 
 CONFIG_NAME = "adapter_config.json"
 WEIGHTS_STEM = "adapter_model"
-LORA_FACTOR = re.compile(r"(?P<module>.+)\.lora[_.](embedding_)?(?P<side>A|B|down|up)(\..*)?", re.S)
-"""Matches the name of a LoRA factor as PEFT, diffusers or kohya save it."""
+LORA_FACTOR = re.compile(
+    r"(?P<module>.+)\.(lora[_.](embedding_)?|hada_|lokr_)(?P<side>A|B|down|up|w[12](_[ab])?)(\..*)?", re.S
+)
+"""Matches the name of a factor of LoRA, or of its variants LoHa and LoKr, as PEFT, diffusers or kohya save it."""
 ADAPTER_ADVICE = (
     "Use PEFT: merge_and_unload adds an adapter to its base model, and add_weighted_adapter combines adapters."
 )

@@ -18,6 +18,7 @@ VOCAB_JSON = "vocab.json"
 VOCAB_TXT = "vocab.txt"
 """The BERT format: one token per line, starting at id 0."""
 ADDED_TOKENS_JSON = "added_tokens.json"
+SENTENCEPIECE_MODELS = ("tokenizer.model", "spiece.model", "sentencepiece.bpe.model", "spm.model")
 MAX_BYTES = 128 << 20
 
 
@@ -82,6 +83,17 @@ def read_vocabulary(folder: Path) -> Vocabulary | None:
             lines = [line.decode() for line in data.splitlines()]
             return Vocabulary(folder / VOCAB_TXT, dict(enumerate(lines)) | added)
     return None
+
+
+def hash_sentencepiece_model(model: Checkpoint) -> bytes | None:
+    """Hash the SentencePiece model next to a checkpoint. Return None if it has none, or also has a `tokenizer.json`."""
+    if not model.files:
+        return None
+    folder = model.files[0].path.parent
+    if (folder / TOKENIZER_JSON).is_file():
+        return None
+    data = b"".join(_read_file(folder / name) for name in SENTENCEPIECE_MODELS)
+    return blake3(data).digest() if data else None
 
 
 def _parse_tokenizer(data: bytes) -> dict[int, str]:

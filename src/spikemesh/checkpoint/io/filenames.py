@@ -24,6 +24,8 @@ STEMS = ("model", "pytorch_model", "diffusion_pytorch_model", "adapter_model", "
 STANDARD_STEM = re.compile(rf"({'|'.join(STEMS)})(\.[A-Za-z0-9_]+)?")
 VARIANT = re.compile(rf"(?P<stem>{'|'.join(STEMS)})\.(?P<variant>[A-Za-z_][A-Za-z0-9_]*)")
 SHARD = re.compile(r"(?P<stem>.+)-(\d{5})-of-(\d{5})\.(safetensors|bin|pth?)", re.S)
+SHARD_NUMBER = re.compile(r"-\d{5}(?=-of-\d{5}\.)")
+"""The part of a shard's name that differs between the shards of one checkpoint."""
 
 
 def is_index(name: str) -> bool:

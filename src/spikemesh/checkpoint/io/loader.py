@@ -12,6 +12,7 @@ import msgspec
 
 from spikemesh.checkpoint.io.filenames import (
     SHARD,
+    SHARD_NUMBER,
     STEMS,
     is_index,
     list_single_file_names,
@@ -183,6 +184,7 @@ def _open_shards(index_path: Path) -> Checkpoint:
         weight_map = msgspec.json.decode(text, type=ShardIndex).weight_map
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise InvalidData(f"{index_path} is not a valid shard index ({error!s:.200}).") from error
+    _require_all_shards_listed(index_path, set(weight_map.values()))
     shards: dict[str, Checkpoint] = {}
     with ExitStack() as stack:
         for name in sorted(set(weight_map.values())):
@@ -198,6 +200,19 @@ def _open_shards(index_path: Path) -> Checkpoint:
         files=(stamp, *(file for shard in shards.values() for file in shard.files)),
         resources=resources,
     )
+
+
+def _require_all_shards_listed(index_path: Path, listed: set[str]) -> None:
+    """Refuse an index that omits a file of its own numbered series, because that file's tensors would be lost."""
+    series = {SHARD_NUMBER.sub("", name) for name in listed if SHARD.fullmatch(name)}
+    with os_errors("listing", index_path.parent):
+        unlisted = sorted({path.name for path in index_path.parent.iterdir()} - listed)
+    for name in filter(SHARD.fullmatch, unlisted):
+        if SHARD_NUMBER.sub("", name) in series:
+            raise InvalidData(
+                f"{index_path} does not list the shard {name[:200]}. Add its tensors to the weight_map, or move the "
+                "file away if it is not part of the model."
+            )
 
 
 def _collect_tensors(

@@ -20,16 +20,28 @@ from spikemesh.checkpoint.hf.auxiliary_files import (
     select_aux_files,
 )
 from spikemesh.checkpoint.hf.model_config import has_labels, read_config
+from spikemesh.checkpoint.hf.vocabulary import read_vocabulary
 from spikemesh.checkpoint.io.destination import is_single_file
-from spikemesh.checkpoint.plan.config_checks import has_class_rows, parse_labels, read_labels, require_same_labels
+from spikemesh.checkpoint.plan.config_checks import (
+    has_class_rows,
+    iter_token_tensors,
+    parse_labels,
+    read_labels,
+    require_same_labels,
+)
 from spikemesh.checkpoint.plan.sources import PreparedMerge, SourceCheckpoint
 from spikemesh.checkpoint.plan.tensors import BASE_INDEX
 from spikemesh.errors import CheckpointError
 from spikemesh.files.hub import resolve_model_path
 
 
-def choose_aux_files(prepared: PreparedMerge, out: Path, aux_from: str | Path | None) -> AuxSelection:
-    """Select the auxiliary files to copy to `out`, and list those that are skipped."""
+def choose_aux_files(
+    prepared: PreparedMerge, out: Path, aux_from: str | Path | None, *, is_replay: bool
+) -> AuxSelection:
+    """Select the auxiliary files to copy to `out`, and list those that are skipped.
+
+    A replay repeats a merge that was accepted before, so its tokenizer is not checked again.
+    """
     base = prepared.engine_inputs.base
     base_files = None if base is None else find_aux_files(base)
     if aux_from is None:
@@ -39,7 +51,10 @@ def choose_aux_files(prepared: PreparedMerge, out: Path, aux_from: str | Path | 
         preferred = _scan_chosen_folder(resolve_model_path(Path(aux_from)))
         _require_matching_labels(prepared, preferred)
     candidates = _list_candidates(prepared.sources)
-    return select_aux_files(candidates, preferred=preferred, base=base_files, single_file=is_single_file(out))
+    selection = select_aux_files(candidates, preferred=preferred, base=base_files, single_file=is_single_file(out))
+    if selection.source is not None and not is_single_file(out) and not is_replay:
+        _require_matching_tokenizer(prepared, selection.source)
+    return selection
 
 
 def _scan_chosen_folder(folder: Path) -> AuxFolder:
@@ -59,6 +74,20 @@ def _require_matching_labels(prepared: PreparedMerge, chosen: AuxFolder) -> None
         operands = [inputs[index] for index, _ in tensor.sources if index != BASE_INDEX]
         advice = "Copy the config from the model that supplies the classifier (--aux-from FOLDER)."
         require_same_labels(tensor.result, [*operands, (chosen.folder, labels)], advice)
+
+
+def _require_matching_tokenizer(prepared: PreparedMerge, chosen: AuxFolder) -> None:
+    """Reject a tokenizer that numbers the tokens differently from the rows of the output's embedding."""
+    first = next(iter_token_tensors(prepared.plan), None)  # The plan's checks ensure that all have one vocabulary.
+    if first is None:
+        return
+    tensor, expected = first
+    actual = read_vocabulary(chosen.folder)
+    if actual is not None and actual.digest != expected.digest:
+        raise CheckpointError(
+            f"the tokenizer of {chosen.folder} does not fit the rows of {tensor.name[:200]!r}: "
+            f"{expected.describe_difference(actual)}. Pass --aux-from {expected.path.parent}."
+        )
 
 
 def _list_candidates(sources: Iterable[SourceCheckpoint]) -> list[tuple[Fraction, AuxFolder]]:

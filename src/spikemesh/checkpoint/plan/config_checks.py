@@ -9,7 +9,7 @@ from pathlib import Path
 
 from spikemesh.checkpoint.hf.model_config import load_config
 from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS
-from spikemesh.checkpoint.hf.vocabulary import Vocabulary, read_differing_vocabularies
+from spikemesh.checkpoint.hf.vocabulary import Vocabulary, hash_sentencepiece_model, read_differing_vocabularies
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
 from spikemesh.checkpoint.plan.tensors import BASE_INDEX, MergedTensor, Plan
 from spikemesh.errors import CheckpointError
@@ -22,6 +22,7 @@ SETTINGS = (
     *("hidden_act", "hidden_activation", "activation", "activation_function", "feed_forward_proj"),
     *("num_attention_heads", "num_heads", "n_head", "n_heads", "position_embedding_type"),
     *("rope_theta", "rope_type", "rotary_emb_base", "rotary_pct", "partial_rotary_factor"),
+    "shuffle_seed",  # in the exports of spikemesh's own model
 )
 """Config keys that change what a model computes without changing the shape of any tensor."""
 ACTIVATION_ALIASES = {"gelu_new": "gelu", "gelu_fast": "gelu", "gelu_pytorch_tanh": "gelu", "swish": "silu"}
@@ -33,6 +34,9 @@ def read_labels(checkpoint: Checkpoint) -> tuple[str, ...]:
 
 
 def parse_labels(config: Mapping[str, object]) -> tuple[str, ...]:
+    """Return the labels in a config of transformers or timm."""
+    if isinstance(names := config.get("label_names"), list) and "id2label" not in config:
+        return tuple(map(str, names))
     by_id = config.get("id2label")
     if not isinstance(by_id, dict):
         return ()
@@ -55,11 +59,12 @@ def require_same_labels(tensor: TensorInfo, models: Iterable[tuple[Path, Sequenc
     labeled = [(path, labels) for path, labels in models if has_class_rows(tensor, labels)]
     for (path, labels), (other_path, other_labels) in combinations(labeled, 2):
         for row, (label, other) in enumerate(zip_longest(labels, other_labels, fillvalue="")):
-            if label.casefold() != other.casefold():
+            # A label may change its case, unless that makes it another of the model's labels.
+            if label.casefold() != other.casefold() or (label != other and other in labels):
                 raise CheckpointError(
                     f"row {row} of {tensor.name[:200]!r} is the class {label[:50]!r} in {path}, but {other[:50]!r} in "
-                    f"{other_path} (id2label in config.json). {advice} If the classes differ only in name, edit "
-                    "id2label to match."
+                    f"{other_path} (id2label in config.json). {advice} If the classes differ only in name, or if this "
+                    "tensor is not a classifier but has the size of one, edit id2label to match."
                 )
 
 
@@ -79,27 +84,64 @@ def check_labels(plan: Plan) -> None:
 
 def check_vocabularies(plan: Plan) -> None:
     """Reject a merge whose embeddings and output heads come from models with different vocabularies."""
-    vocabularies = read_differing_vocabularies(_list_models(plan))
     first: Vocabulary | None = None
+    for tensor, vocabulary in iter_token_tensors(plan):
+        first = first or vocabulary
+        if vocabulary.digest != first.digest:
+            raise _make_vocabulary_error(tensor, first.describe_difference(vocabulary))
+    _check_sentencepiece_models(plan)
+
+
+def iter_token_tensors(plan: Plan) -> Iterator[tuple[TensorInfo, Vocabulary]]:
+    """Yield each output tensor that has a row per token, once with the vocabulary of each model that it comes from.
+
+    Yield nothing if all models have the same tokenizer files.
+    """
+    vocabularies = read_differing_vocabularies(_list_models(plan))
+    embeddings = [tensor.result for tensor in plan.tensors if EMBEDDINGS.fullmatch(tensor.name)]
+    embedding_rows = {embedding.shape[0] for embedding in embeddings if embedding.shape}
     for tensor in plan.tensors:
         for index in _list_operands(tensor):
             vocabulary = vocabularies.get(index)
-            if vocabulary is None or not _has_token_rows(tensor.result, vocabulary):
-                continue
-            first = first or vocabulary
-            if vocabulary.digest != first.digest:
-                raise CheckpointError(
-                    f"the models have different vocabularies, so the rows of {tensor.name[:200]!r} stand for different "
-                    f"tokens: {first.describe_difference(vocabulary)}. Use mergekit, which matches rows by token. Or "
-                    "take the embedding and the output head from one input (--take PATTERN=INPUT), along with its "
-                    "tokenizer (--aux-from FOLDER)."
-                )
+            if vocabulary is not None and _has_token_rows(tensor.result, len(vocabulary.tokens), embedding_rows):
+                yield tensor.result, vocabulary
 
 
-def _has_token_rows(tensor: TensorInfo, vocabulary: Vocabulary) -> bool:
-    """Return whether the tensor is large enough to have one row per token, or is named like such a tensor."""
-    is_large = max(tensor.shape, default=0) >= len(vocabulary.tokens)
-    return is_large or bool(EMBEDDINGS.fullmatch(tensor.name) or HEADS.fullmatch(tensor.name))
+def _has_token_rows(tensor: TensorInfo, num_tokens: int, embedding_rows: set[int]) -> bool:
+    """Return whether the tensor is named or sized like one that has a row per token."""
+    if _is_named_for_tokens(tensor.name) or num_tokens in tensor.shape:
+        return True
+    if embedding_rows:  # Embeddings are often padded, and other tensors then have the padded size too.
+        return not embedding_rows.isdisjoint(tensor.shape)
+    return max(tensor.shape, default=0) > num_tokens
+
+
+def _is_named_for_tokens(name: str) -> bool:
+    return bool(EMBEDDINGS.fullmatch(name) or HEADS.fullmatch(name))
+
+
+def _check_sentencepiece_models(plan: Plan) -> None:
+    """Compare the tokenizers that exist only in SentencePiece's binary format, byte for byte."""
+    models = _list_models(plan)
+    digests = {index: hash_sentencepiece_model(model) for index, model in models.items()}
+    seen: dict[bytes, Path] = {}
+    for tensor in plan.tensors:
+        if not _is_named_for_tokens(tensor.name):
+            continue
+        for index in _list_operands(tensor):
+            if digest := digests[index]:
+                seen.setdefault(digest, models[index].path)
+        if len(seen) > 1:
+            paths = " and ".join(map(str, seen.values()))
+            raise _make_vocabulary_error(tensor.result, f"{paths} have different SentencePiece models")
+
+
+def _make_vocabulary_error(tensor: TensorInfo, difference: str) -> CheckpointError:
+    return CheckpointError(
+        f"the models have different vocabularies, so the rows of {tensor.name[:200]!r} stand for different tokens: "
+        f"{difference}. Use mergekit, which matches rows by token. Or take the embedding and the output head from one "
+        "input (--take PATTERN=INPUT), along with its tokenizer (--aux-from FOLDER)."
+    )
 
 
 def check_settings(plan: Plan) -> None:

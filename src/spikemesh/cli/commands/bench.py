@@ -45,7 +45,7 @@ def bench(
     \b
     Examples:
       spikemesh bench --preset 1b --device cuda
-      spikemesh bench --preset small --json
+      spikemesh bench --preset base --json
     """
     require_extras("train")
     config, train_config, _ = parse_option(load_preset, preset, "--preset")

@@ -109,7 +109,7 @@ def init(
     \b
     Examples:
       spikemesh init my-run --data ./books
-      spikemesh init my-run --preset small --set model.d_model=256
+      spikemesh init my-run --preset nano --set model.d_model=256
       spikemesh init --show nano > my-preset.toml
     """
     set_values = parse_option(parse_overrides, assignments or (), "--set")

@@ -98,8 +98,8 @@ def check_table_format(suffix: str, head: bytes) -> None:
     reader = "read_feather" if head.startswith(FEATHER_MAGIC) else PANDAS_READERS.get(suffix)
     if reader is not None:
         raise DataError(
-            "CSV, TSV and Feather tables must be converted first. In Python, run "
-            f"`pandas.{reader}(OLD).to_json('NEW.jsonl', orient='records', lines=True)`"
+            "CSV, TSV and Feather tables must be converted first. Replace OLD with the file's name, and run "
+            f"`import pandas; pandas.{reader}('OLD').to_json('NEW.jsonl', orient='records', lines=True)`"
         )
 
 
