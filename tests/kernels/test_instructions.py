@@ -35,7 +35,7 @@ MEASURED: dict[str, tuple[float, float]] = {
     "accumulate": (38.808, 46.111),
     "lif_backward_feature_major": (3.411, 8.351),
     "lif_backward_time_major": (3.597, 9.313),
-    "lif_forward_feature_major": (4.369, 6.494),
+    "lif_forward_feature_major": (1.241, 3.333),
     "lif_forward_time_major": (1.847, 4.476),
     "quantize": (39.907, 116),
     "scan": (8.503, 32.000),
