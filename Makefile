@@ -64,7 +64,7 @@ test-avx512: develop
 		$(BIN)/pip wheel --quiet --no-deps --wheel-dir build/avx512 -C build-dir=build/avx512/objects \
 		-C 'cmake.define.AVX512=-march=x86-64-v3;-DAS_AVX512' .
 	PYTHONPATH=$(CURDIR)/tests/kernels/avx512 SPIKEMESH_KERNELS=avx512 $(BIN)/pytest -m 'not long' -n $(WORKERS) --dist worksteal \
-		tests/kernels tests/codec tests/snn tests/models tests/inference $(ARGS)
+		tests/kernels tests/swarm/codec tests/lm/layers tests/lm/model tests/lm/inference $(ARGS)
 
 check: develop
 	$(BIN)/ruff check .

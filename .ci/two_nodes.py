@@ -18,13 +18,13 @@ from pathlib import Path
 import numpy as np
 from blake3 import blake3
 
-from spikemesh.codec import DENSE, QuantizedDelta, encode_delta, sign_proof, sign_record
-from spikemesh.crdt import WEIGHT_ONE, Contribution
-from spikemesh.node import Identity, Ledger
 from spikemesh.run.create import create_run
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
-from spikemesh.store import Store
+from spikemesh.swarm.codec import DENSE, QuantizedDelta, encode_delta, sign_proof, sign_record
+from spikemesh.swarm.crdt import WEIGHT_ONE, Contribution
+from spikemesh.swarm.node import Identity, Ledger
+from spikemesh.swarm.store import Store
 
 HANG_S = 120
 

@@ -7,9 +7,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from spikemesh.lm.planner import RunPlan, Scenario, plan_run
+from spikemesh.lm.presets import load_preset
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.config.presets import load_preset
-from spikemesh.run.planner import RunPlan, Scenario, plan_run
 
 SCENARIO = Scenario(num_volunteers=200, mbit=50, data_gb=100, keep_gb=NodeConfig().keep_gb)
 

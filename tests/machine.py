@@ -14,7 +14,7 @@ from typing import NoReturn
 import pytest
 
 REQUIRE_VARIABLE = "SPIKEMESH_REQUIRE_CHAOS"
-FAULTS_SOURCE = Path(__file__).parent / "store" / "faults.c"
+FAULTS_SOURCE = Path(__file__).parent / "swarm" / "store" / "faults.c"
 
 
 def skip_unsupported(reason: str) -> NoReturn:

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 import typer
 
-from spikemesh.cli import build_app
-from spikemesh.run.config.presets import DEFAULT_PRESET, load_preset, parse_overrides
+from spikemesh.lm.presets import DEFAULT_PRESET, load_preset, parse_overrides
+from spikemesh.ui.cli import build_app
 
 ROOT = Path(__file__).parent.parent
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])

@@ -18,13 +18,13 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from spikemesh.crdt.moderation import Retract
 from spikemesh.kernels import native
-from spikemesh.node import Node
+from spikemesh.swarm.crdt.moderation import Retract
+from spikemesh.swarm.node import Node
 from tests.checkpoint.files import f32, write_safetensors
 from tests.hang import HANG_S
-from tests.node.cluster import Cluster, run_in_cluster
 from tests.support.sim.fixtures import make_contribution
+from tests.swarm.node.cluster import Cluster, run_in_cluster
 
 ROOT = Path(__file__).parent.parent
 GUIDE = ROOT / "docs" / "how-to" / "extend.md"
@@ -104,7 +104,7 @@ def test_examples_pass_lint_and_import_rules(project: Project) -> None:
 
 
 def test_nodes_converge_through_the_sync_backend_alone(project: Project, tmp_path: Path) -> None:
-    spec = importlib.util.spec_from_file_location("spool", project.path / "src/spikemesh/node/backends/spool.py")
+    spec = importlib.util.spec_from_file_location("spool", project.path / "src/spikemesh/swarm/node/backends/spool.py")
     assert spec is not None and spec.loader is not None
     spool = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(spool)
@@ -152,7 +152,7 @@ def test_subcommand_prints_the_model_size(project: Project, tmp_path: Path) -> N
 
 
 def test_message_is_answered_and_has_documented_limits(project: Project) -> None:
-    project.run_pytest("tests/node/test_count.py", "tests/hostile/test_messages.py")
+    project.run_pytest("tests/swarm/node/test_count.py", "tests/swarm/hostile/test_messages.py")
 
 
 def test_benchmark_is_listed_and_prints_its_result(project: Project) -> None:

@@ -18,9 +18,9 @@ import pytest
 from packaging.requirements import Requirement
 
 from spikemesh.checkpoint.file_index import CACHE_VARIABLE
-from spikemesh.cli import SUBCOMMANDS
 from spikemesh.kernels import native
-from spikemesh.models import ModelConfig, SpikingLM
+from spikemesh.lm.model import ModelConfig, SpikingLM
+from spikemesh.ui.cli import SUBCOMMANDS
 from tests.checkpoint.files import f32, write_safetensors
 from tests.hang import HANG_S
 from tests.test_architecture import LAYERS
@@ -123,7 +123,7 @@ class Hiding:
         return self.finder.find_spec(name, path, target) if name.partition(".")[0] in shown else None
 
 sys.meta_path[:] = map(Hiding, sys.meta_path)
-from spikemesh.cli import main
+from spikemesh.ui.cli import main
 for sys.argv[1:] in commands:
     try:
         main()

@@ -10,8 +10,8 @@ from statistics import mean
 
 import pytest
 
-from spikemesh.node import GossipConfig
-from spikemesh.units import nats_to_bits
+from spikemesh.swarm.node import GossipConfig
+from spikemesh.utils.units import nats_to_bits
 
 ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text()

@@ -28,7 +28,7 @@ from typing import Any
 from benchmarks.byzantine.support.instrumented_node import ASCENT_SCALES, CLAIMED_LOSS_CHANGE, LR_FACTOR
 from benchmarks.byzantine.support.local_run import NUM_HONEST, LocalRun, Node
 from benchmarks.common.report import Report
-from spikemesh.outer.optimizer import MAX_LOSS_RATIO
+from spikemesh.diloco.outer.optimizer import MAX_LOSS_RATIO
 from tests.support.sim.history import InvariantViolation
 from tests.support.sim.membership import run_random_history
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common.report import RESULTS
-from spikemesh.run.hardware import detect_hardware
+from spikemesh.utils.hardware import detect_hardware
 
 Rerun = Sequence[str] | None
 """Substrings of the names of cached runs to measure again. An empty sequence selects all, and None selects none."""

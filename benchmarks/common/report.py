@@ -28,9 +28,9 @@ from pathlib import Path
 import msgspec
 
 from benchmarks import ROOT
-from spikemesh.display.progress import show_progress_lines
-from spikemesh.progress import SILENT, Progress
-from spikemesh.run.hardware import detect_hardware
+from spikemesh.ui.display.progress import show_progress_lines
+from spikemesh.utils.hardware import detect_hardware
+from spikemesh.utils.progress import SILENT, Progress
 
 RESULTS = ROOT / "benchmarks" / "results"
 

@@ -32,10 +32,10 @@ import numpy.typing as npt
 from benchmarks import ROOT
 from benchmarks.common.instruction_sets import run_per_instruction_set, target_if_simd
 from benchmarks.common.report import Report, Spread
-from spikemesh.codec import DENSE, TOP_K, Codebook, QuantizedDelta, encode_delta, open_delta, quantize, read_delta
-from spikemesh.coordinates import CHUNK_COORDINATES
-from spikemesh.crdt import Accumulator
 from spikemesh.kernels import instruction_set
+from spikemesh.swarm.codec import DENSE, TOP_K, Codebook, QuantizedDelta, encode_delta, open_delta, quantize, read_delta
+from spikemesh.swarm.crdt import Accumulator
+from spikemesh.utils.coordinates import CHUNK_COORDINATES
 from tests.support.deltas import select_top_k
 from tests.support.reference_kernels import use_reference_kernels
 

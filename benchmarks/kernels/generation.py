@@ -20,12 +20,12 @@ import numpy as np
 import torch
 
 from benchmarks.common.report import Report, Spread
-from spikemesh.inference import EventEngine
 from spikemesh.kernels import instruction_set
-from spikemesh.models import Graph, ModelState, SpikingLM, initialize
-from spikemesh.models.quantization import WeightFormat
-from spikemesh.run.config.presets import PRESET_NAMES, load_preset
-from spikemesh.train import Corpus, sample_batch
+from spikemesh.lm.data import Corpus, sample_batch
+from spikemesh.lm.inference import EventEngine
+from spikemesh.lm.model import Graph, ModelState, SpikingLM, initialize
+from spikemesh.lm.model.quantization import WeightFormat
+from spikemesh.lm.presets import PRESET_NAMES, load_preset
 
 FORMATS: tuple[WeightFormat, ...] = ("float", "int8", "int4")
 TARGETS = {"torch": 5.0, "dense": 1.5}

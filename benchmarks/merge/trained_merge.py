@@ -28,10 +28,11 @@ import torch
 
 import spikemesh
 from benchmarks.common.report import Report
-from spikemesh.models import SpikingLM, initialize, measure_spike_rates
-from spikemesh.outer import ParameterVector
-from spikemesh.run.config.presets import load_preset
-from spikemesh.train import Corpus, Trainer, evaluate_loss, sample_batch, take_eval_sequences
+from spikemesh.diloco.outer import ParameterVector
+from spikemesh.lm.data import Corpus, sample_batch, take_eval_sequences
+from spikemesh.lm.model import SpikingLM, initialize, measure_spike_rates
+from spikemesh.lm.presets import load_preset
+from spikemesh.lm.train import Trainer, evaluate_loss
 
 Floats = npt.NDArray[np.float32]
 

@@ -23,9 +23,9 @@ from benchmarks.common.report import Report
 from benchmarks.model.support.billion_speed import measure_speed
 from benchmarks.model.support.billion_swarm import measure_swarm
 from benchmarks.model.support.meta_device import report_device_memory
-from spikemesh.files.capacity import check_space
-from spikemesh.run.config.presets import load_preset
-from spikemesh.run.size import estimate_size
+from spikemesh.lm.presets import load_preset
+from spikemesh.lm.size import estimate_size
+from spikemesh.utils.files.capacity import check_space
 
 PARTS = "speed", "device", "swarm"
 

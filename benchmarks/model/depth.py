@@ -21,11 +21,12 @@ import torch
 from benchmarks.common.cache import add_rerun_option, load_or_measure
 from benchmarks.common.datasets import PROSE
 from benchmarks.common.report import Report
-from spikemesh.models import initialize, measure_spike_rates
-from spikemesh.run.config.presets import Preset, load_preset
-from spikemesh.system import keep_freed_memory
-from spikemesh.train import AdamW, Corpus, TBPTTRunner, evaluate_loss, sample_batch, take_eval_sequences
-from spikemesh.units import nats_to_bits
+from spikemesh.lm.data import Corpus, sample_batch, take_eval_sequences
+from spikemesh.lm.model import initialize, measure_spike_rates
+from spikemesh.lm.presets import Preset, load_preset
+from spikemesh.lm.train import AdamW, TBPTTRunner, evaluate_loss
+from spikemesh.utils.system import keep_freed_memory
+from spikemesh.utils.units import nats_to_bits
 
 LEARNING_RATES = (0.035, 0.07)
 HELD_OUT_BYTES = 400_000

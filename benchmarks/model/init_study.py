@@ -21,8 +21,8 @@ from benchmarks.common.cache import add_rerun_option, load_or_measure
 from benchmarks.common.report import Report
 from benchmarks.model.support.divergence import EVAL_ROUNDS, train_separately
 from benchmarks.model.support.init_schemes import SCHEMES, initialize_with_scheme
-from spikemesh.run.config.presets import Preset, load_preset
-from spikemesh.train import Corpus, sample_batch
+from spikemesh.lm.data import Corpus, sample_batch
+from spikemesh.lm.presets import Preset, load_preset
 
 SEEDS = (0,)
 UNITS = {

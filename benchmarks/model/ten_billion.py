@@ -46,16 +46,17 @@ from benchmarks.model.support.processes import (
     wait_until,
     write_held_out_text,
 )
-from spikemesh.demo.processes import LocalSwarm, VolunteerProcess
-from spikemesh.files.capacity import check_space
-from spikemesh.outer import OuterConfig
+from spikemesh.diloco.outer import OuterConfig
+from spikemesh.lm.data import Corpus
+from spikemesh.lm.loading import read_model_config
+from spikemesh.lm.planner import RunPlan, Scenario, plan_run
+from spikemesh.lm.presets import Preset, load_preset
+from spikemesh.lm.train import TrainConfig
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.config.presets import Preset, load_preset
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
-from spikemesh.run.model_file import read_model_config
-from spikemesh.run.planner import RunPlan, Scenario, plan_run
-from spikemesh.train import Corpus, TrainConfig
+from spikemesh.ui.demo.processes import LocalSwarm, VolunteerProcess
+from spikemesh.utils.files.capacity import check_space
 
 PARTS = "device", "1b", "init", "run", "model", "planner"
 NUM_ROUNDS, INNER_STEPS = 3, 4

@@ -31,7 +31,7 @@ from benchmarks.model.wikitext_parts.plot import plot_results
 from benchmarks.model.wikitext_parts.recipes import Kind, Recipe
 from benchmarks.model.wikitext_parts.tuning import Trial, find_best, tune
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
-from spikemesh.system import usable_cores
+from spikemesh.utils.system import usable_cores
 
 STAGES = ("tune", "sizes", "best")
 SIZES: Mapping[Kind, tuple[int, ...]] = {

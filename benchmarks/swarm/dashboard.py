@@ -24,17 +24,17 @@ import spikemesh
 from benchmarks.common.report import Report, Spread
 from benchmarks.swarm.support.history import seal_tail
 from benchmarks.swarm.support.spikemesh_peer import sample_delta
-from spikemesh.codec import compute_run_id, sign_proof, sign_record, view_weights
-from spikemesh.crdt import Contribution
-from spikemesh.demo.processes import LocalSwarm, VolunteerProcess
-from spikemesh.node import Identity, Ledger
-from spikemesh.node.events import PeerConnected
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import require_admin_key
 from spikemesh.run.monitor.agreement import MAX_TRACKED
 from spikemesh.run.monitor.events import LOG_NAME, MAX_LOG_BYTES, encode_event
 from spikemesh.run.monitor.history import MAX_SAMPLES, HistoryWriter, PeerSample
-from spikemesh.store import Store
+from spikemesh.swarm.codec import compute_run_id, sign_proof, sign_record, view_weights
+from spikemesh.swarm.crdt import Contribution
+from spikemesh.swarm.node import Identity, Ledger
+from spikemesh.swarm.node.events import PeerConnected
+from spikemesh.swarm.store import Store
+from spikemesh.ui.demo.processes import LocalSwarm, VolunteerProcess
 
 NUM_LOADS = 5
 WATCH_S = 60

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common.report import Report
-from spikemesh.run.config.presets import DEFAULT_PRESET
+from spikemesh.lm.presets import DEFAULT_PRESET
 
 
 def run_demo(folder: Path, *options: str) -> tuple[dict[str, Any], float]:

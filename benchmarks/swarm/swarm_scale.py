@@ -25,9 +25,9 @@ from blake3 import blake3
 
 from benchmarks.common.report import RESULTS, Report
 from benchmarks.swarm.support.history import seal_tail
-from spikemesh.crdt import Replica
-from spikemesh.node import Ledger, Node
-from spikemesh.transport import PeerAddress
+from spikemesh.swarm.crdt import Replica
+from spikemesh.swarm.node import Ledger, Node
+from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim import Swarm, run_in_virtual_time
 from tests.support.sim.disk import MemoryStore
 from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, RUN_ID, THETA0, make_contribution, make_delta, peer_id

@@ -17,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from benchmarks.common.report import Report
-from spikemesh.codec import DENSE, TOP_K, Codebook, QuantizedDelta, encode_delta, quantize
+from spikemesh.swarm.codec import DENSE, TOP_K, Codebook, QuantizedDelta, encode_delta, quantize
 from tests.support.deltas import decode_delta, select_top_k, to_fixed_point
 from tests.support.sim.fixtures import make_contribution
 

@@ -1,15 +1,15 @@
 from . import errors
+from .api import create, join, open
 from .checkpoint import inspect
-from .display.spike_figure import SpikeFigure
-from .huggingface.export import export_hf
-from .integrations.swarm import Swarm, attach
-from .integrations.transformers import SwarmCallback
-from .models.module import SpikingLM
-from .run.api import create, join, open
-from .run.evaluation import evaluate
-from .run.generation import generate, watch
+from .diloco.attached.swarm import Swarm, attach
+from .diloco.attached.transformers import SwarmCallback
+from .lm.evaluation import evaluate
+from .lm.export.export import export_hf
+from .lm.generation import generate, watch
+from .lm.merging import merge, verify
+from .lm.model.module import SpikingLM
 from .run.handle import Run
-from .run.merging import merge, verify
+from .ui.display.spike_figure import SpikeFigure
 
 __version__: str
 

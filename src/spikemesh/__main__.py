@@ -8,10 +8,10 @@ from spikemesh.errors import UnsupportedPlatform
 def main() -> None:
     """Run the command line. On an unsupported operating system, exit with a short message instead of a traceback."""
     try:
-        import spikemesh.system  # noqa: F401
+        import spikemesh.utils.system  # noqa: F401
     except UnsupportedPlatform as error:
         sys.exit(f"spikemesh: {error}")
-    from spikemesh import cli
+    from spikemesh.ui import cli
 
     cli.main()
 

@@ -10,8 +10,9 @@ import pytest
 from benchmarks.model.support.baselines import Shape, Transformer
 from benchmarks.swarm.support import emulation
 from benchmarks.swarm.support.emulation import Task
-from spikemesh.outer import OuterConfig, ParameterVector
-from spikemesh.train import Corpus, TrainConfig
+from spikemesh.diloco.outer import OuterConfig, ParameterVector
+from spikemesh.lm.data import Corpus
+from spikemesh.lm.train import TrainConfig
 
 CONFIG = TrainConfig(num_rounds=3, inner_steps=2, batch_size=1, seq_len=16)
 

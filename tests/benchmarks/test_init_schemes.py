@@ -11,9 +11,9 @@ import pytest
 import torch
 
 from benchmarks.model.support.init_schemes import CALIBRATED, STDP, initialize_with_scheme
-from spikemesh.models import measure_spike_rates
-from spikemesh.run.config.presets import load_preset
-from spikemesh.train import sample_batch
+from spikemesh.lm.data import sample_batch
+from spikemesh.lm.model import measure_spike_rates
+from spikemesh.lm.presets import load_preset
 
 TEXT = np.frombuffer(Path(argparse.__file__).read_bytes(), np.uint8)
 

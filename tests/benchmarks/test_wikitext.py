@@ -20,7 +20,7 @@ from benchmarks.model.wikitext_parts.recipes import SEQ_LEN, Kind, Recipe
 from benchmarks.model.wikitext_parts.training import Training
 from benchmarks.model.wikitext_parts.transformer import AidedTransformer
 from benchmarks.model.wikitext_parts.tuning import STARTS, find_best, tune
-from spikemesh.train.data.corpus import INTERLEAVE_STEPS
+from spikemesh.lm.data.corpus import INTERLEAVE_STEPS
 
 TEXT = Path(argparse.__file__).read_bytes()
 KINDS = get_args(Kind)

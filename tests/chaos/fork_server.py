@@ -24,7 +24,7 @@ from pathlib import Path
 import msgspec
 
 import spikemesh.run.session  # noqa: F401  Imported once, before forking.
-from spikemesh.cli import main
+from spikemesh.ui.cli import main
 from tests.volunteers.join import FakeTrainer, instrument, seal_often
 
 STEP_S = 0.01

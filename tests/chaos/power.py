@@ -26,12 +26,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from spikemesh.crdt import Rank, Record, RecordSet
-from spikemesh.node import Identity
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import NodeSession
-from tests.store.trace import Folder, parse_calls
+from spikemesh.swarm.crdt import Rank, Record, RecordSet
+from spikemesh.swarm.node import Identity
+from tests.swarm.store.trace import Folder, parse_calls
 from tests.volunteers.audit import audit, read_replica
 from tests.volunteers.join import create_fake_run, seal_often
 from tests.volunteers.virtual import get_address, in_virtual_time, join

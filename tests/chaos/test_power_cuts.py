@@ -11,7 +11,7 @@ import pytest
 
 from tests.hang import HANG_S
 from tests.machine import faults_library
-from tests.store.conftest import folder  # noqa: F401  A RAM disk is enough, because the trace shows what was synced.
+from tests.swarm.store.conftest import folder  # noqa: F401  A RAM disk is enough, because the trace shows what was synced.
 
 ROOT = Path(__file__).parent.parent.parent
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import numpy as np
 
-from spikemesh.files.safetensors_header import pack_header
 from spikemesh.kernels import ALL_DTYPES
+from spikemesh.utils.files.safetensors_header import pack_header
 
 
 @dataclass(frozen=True)

@@ -9,8 +9,8 @@ import sys
 import time
 from typing import Any
 
-from spikemesh import cli
 from spikemesh.checkpoint import engine
+from spikemesh.ui import cli
 
 TILE_MESSAGE = "next tile\n"
 

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from spikemesh.checkpoint import merge
-from spikemesh.files.lock import mark_in_use
+from spikemesh.utils.files.lock import mark_in_use
 from tests.checkpoint.files import Raw, list_leftovers, write_safetensors
 from tests.checkpoint.slow_merge import TILE_MESSAGE
 from tests.hang import HANG_S, wait_until

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from spikemesh.checkpoint import inspect
-from spikemesh.files.safetensors_header import Entry, pack_header
+from spikemesh.utils.files.safetensors_header import Entry, pack_header
 from tests.checkpoint.files import write_torch
 from tests.hang import HANG_S
 

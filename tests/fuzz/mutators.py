@@ -13,10 +13,10 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from spikemesh.codec import TOP_K, delta
-from spikemesh.coordinates import count_chunks
-from spikemesh.files.safetensors_header import HEADER_LENGTH
 from spikemesh.kernels.delta.codes import num_groups
+from spikemesh.swarm.codec import TOP_K, delta
+from spikemesh.utils.coordinates import count_chunks
+from spikemesh.utils.files.safetensors_header import HEADER_LENGTH
 from tests.fuzz.seeds import split_delta_input
 
 INTEGERS = (

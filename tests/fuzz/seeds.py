@@ -5,13 +5,13 @@ from __future__ import annotations
 import numpy as np
 from msgspec.structs import replace
 
-from spikemesh import codec, crdt
-from spikemesh.codec.canonical import encode
-from spikemesh.codec.signatures import SIGNATURE_BYTES
-from spikemesh.coordinates import CHUNK_COORDINATES, TensorSpec
-from spikemesh.crdt.manifest import Invite, Removal, describe_page, pack_records
-from spikemesh.crdt.records import Guest
-from spikemesh.files.safetensors_header import pack_header
+from spikemesh.swarm import codec, crdt
+from spikemesh.swarm.codec.canonical import encode
+from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
+from spikemesh.swarm.crdt.manifest import Invite, Removal, describe_page, pack_records
+from spikemesh.swarm.crdt.records import Guest
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
+from spikemesh.utils.files.safetensors_header import pack_header
 from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, make_contribution, make_proof, peer_id
 
 MODEL_SIZES = (1, 67, 300, CHUNK_COORDINATES + 9)

@@ -21,13 +21,13 @@ from typing import IO, Any, TypeVar
 import numpy as np
 import safetensors
 
-from spikemesh import codec, crdt
 from spikemesh.checkpoint.io.safetensors_file import open_safetensors
-from spikemesh.codec import manifests, ticket
-from spikemesh.codec.canonical import encode
-from spikemesh.codec.signatures import SIGNATURE_BYTES
-from spikemesh.crdt.manifest import pack_records
 from spikemesh.errors import InvalidData, TicketError
+from spikemesh.swarm import codec, crdt
+from spikemesh.swarm.codec import manifests, ticket
+from spikemesh.swarm.codec.canonical import encode
+from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
+from spikemesh.swarm.crdt.manifest import pack_records
 from tests.fuzz import seeds
 from tests.fuzz.mutators import mutate_delta, mutate_header, mutate_msgpack
 from tests.support.deltas import to_fixed_point

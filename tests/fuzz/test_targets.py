@@ -11,9 +11,9 @@ from typing import Any, NoReturn
 import pytest
 
 from benchmarks.byzantine.fuzz import run_fuzzer
-from spikemesh import codec, crdt
-from spikemesh.codec import canonical, manifests, records
 from spikemesh.errors import InvalidData
+from spikemesh.swarm import codec, crdt
+from spikemesh.swarm.codec import canonical, manifests, records
 from tests.fuzz.mutators import MALFORMED
 from tests.fuzz.targets import CRASHES, TARGETS
 from tests.hang import HANG_S

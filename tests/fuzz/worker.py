@@ -17,7 +17,7 @@ import atheris
 if TYPE_CHECKING:
     from tests.fuzz.targets import Target
 
-INSTRUMENTED = ("spikemesh.codec", "spikemesh.checkpoint.io.safetensors_file", "tests.support.reference_kernels")
+INSTRUMENTED = ("spikemesh.swarm.codec", "spikemesh.checkpoint.io.safetensors_file", "tests.support.reference_kernels")
 """The fuzzer measures coverage in these modules, and in those that they import."""
 
 MEMORY_MB = 256

@@ -8,11 +8,11 @@ from __future__ import annotations
 import asyncio
 import sys
 
-from spikemesh.codec import Hello, PeerInfo, Welcome, decode_ticket, encode_ticket
-from spikemesh.node import to_peer_address
-from spikemesh.node.rpc import call_peer
-from spikemesh.transport import Limits
-from spikemesh.transport.p2p import P2PTransport
+from spikemesh.swarm.codec import Hello, PeerInfo, Welcome, decode_ticket, encode_ticket
+from spikemesh.swarm.node import to_peer_address
+from spikemesh.swarm.node.rpc import call_peer
+from spikemesh.swarm.transport import Limits
+from spikemesh.swarm.transport.p2p import P2PTransport
 
 
 async def never_reply(_peer: bytes, _request: bytes) -> bytes:

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from spikemesh.demo.processes import LocalSwarm
+from spikemesh.ui.demo.processes import LocalSwarm
 from tests.hang import HANG_S
 from tests.network.lab import PUBLIC_PORT, Host, Lab, both_ways, run
 from tests.volunteers.join import create_fake_run

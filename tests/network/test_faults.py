@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.codec import decode_ticket, encode_ticket
-from spikemesh.demo.processes import LocalSwarm
-from spikemesh.node import Identity, to_peer_address
 from spikemesh.run.folder import RunFolder
-from spikemesh.transport import PeerAddress
+from spikemesh.swarm.codec import decode_ticket, encode_ticket
+from spikemesh.swarm.node import Identity, to_peer_address
+from spikemesh.swarm.transport import PeerAddress
+from spikemesh.ui.demo.processes import LocalSwarm
 from tests.hang import HANG_S
 from tests.network.lab import PUBLIC_PORT, Host, Lab
 from tests.volunteers.join import create_fake_run

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.codec import decode_ticket
-from spikemesh.demo.processes import LocalSwarm
+from spikemesh.swarm.codec import decode_ticket
+from spikemesh.ui.demo.processes import LocalSwarm
 from tests.network.lab import Host, Lab
 from tests.network.test_doctor import run_doctor
 from tests.network.test_faults import make_volunteers, start_and_connect, wait_converged

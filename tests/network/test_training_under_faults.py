@@ -21,10 +21,10 @@ import numpy as np
 import pytest
 
 import spikemesh
-from spikemesh.demo.processes import LocalSwarm
-from spikemesh.node.backends.gossip import GossipConfig
 from spikemesh.run.create import create_run
 from spikemesh.run.folder import RunFolder
+from spikemesh.swarm.node.backends.gossip import GossipConfig
+from spikemesh.ui.demo.processes import LocalSwarm
 from tests.network.lab import PUBLIC_PORT, Host, Lab, both_ways
 from tests.network.test_faults import HEAL_PERIODS
 from tests.volunteers.processes import (

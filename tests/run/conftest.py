@@ -1,5 +1,5 @@
 """Reuse the command line's fixtures."""
 
-from tests.cli.conftest import text
+from tests.ui.cli.conftest import text
 
 __all__ = ["text"]

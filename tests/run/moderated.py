@@ -12,13 +12,13 @@ from typing import Any
 import numpy as np
 
 import spikemesh
-from spikemesh.codec import TOP_K, QuantizedDelta, encode_delta
-from spikemesh.crdt import DEFAULT_INVITE, Record
-from spikemesh.node import Identity, Ledger
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import require_admin_key
 from spikemesh.run.merged_weights import read_merged_weights, read_records
-from spikemesh.store import Store
+from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta
+from spikemesh.swarm.crdt import DEFAULT_INVITE, Record
+from spikemesh.swarm.node import Identity, Ledger
+from spikemesh.swarm.store import Store
 from tests.hang import HANG_S
 from tests.support.sim.fixtures import make_contribution
 

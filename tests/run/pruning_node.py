@@ -14,13 +14,13 @@ import msgspec
 import numpy as np
 from blake3 import blake3
 
-from spikemesh.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, sign_manifest, write_tensors
-from spikemesh.coordinates import CHUNK_COORDINATES, TensorSpec
-from spikemesh.crdt import Head, Record
-from spikemesh.crdt.moderation import Decision, Seal, decide
-from spikemesh.node import Ledger
 from spikemesh.run.folder import RunFolder
-from spikemesh.store import Store
+from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, sign_manifest, write_tensors
+from spikemesh.swarm.crdt import Head, Record
+from spikemesh.swarm.crdt.moderation import Decision, Seal, decide
+from spikemesh.swarm.node import Ledger
+from spikemesh.swarm.store import Store
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
 from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, make_contribution
 
 SIZE = 3 * CHUNK_COORDINATES + 100

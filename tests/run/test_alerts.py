@@ -7,8 +7,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from spikemesh.cli.render.node import CLEAR_LINE, StatusLine
-from spikemesh.node import EventBus, VolunteerStatistics
 from spikemesh.run.monitor.alerts import (
     POLLS_PER_PROGRESS_UPDATE,
     AlertMonitor,
@@ -20,6 +18,8 @@ from spikemesh.run.monitor.alerts import (
     UpdatesRemoved,
 )
 from spikemesh.run.monitor.relay import PERIOD_S, RelayMonitor
+from spikemesh.swarm.node import EventBus, VolunteerStatistics
+from spikemesh.ui.cli.render.node import CLEAR_LINE, StatusLine
 from tests.support.sim import VirtualClock, run_in_virtual_time
 
 MISSING_FOLDER = Path("/nonexistent")

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 import spikemesh
-from spikemesh.codec import decode_ticket
-from spikemesh.node import BucketClient
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
+from spikemesh.swarm.codec import decode_ticket
+from spikemesh.swarm.node import BucketClient
 from tests import hang
 
 OPTIONS: dict[str, Any] = {"bind": "127.0.0.1:0", "threads": 1}
@@ -63,7 +63,7 @@ def test_wait_raises_the_error_that_stopped_the_node(tmp_path: Path, monkeypatch
     def fail(*_: object) -> None:
         raise spikemesh.errors.DataError("no more text")
 
-    monkeypatch.setattr("spikemesh.train.Trainer.train", fail)
+    monkeypatch.setattr("spikemesh.lm.train.Trainer.train", fail)
     run = spikemesh.join(tmp_path / "run", **OPTIONS)
     with pytest.raises(spikemesh.errors.DataError, match="no more text"):
         run.wait()

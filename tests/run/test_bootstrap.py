@@ -10,7 +10,11 @@ import numpy as np
 import pytest
 from blake3 import blake3
 
-from spikemesh.codec import (
+from spikemesh.errors import PeerUnreachable
+from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.session import Contact, open_node
+from spikemesh.swarm.codec import (
     PART_BYTES,
     BlobPart,
     GenesisReply,
@@ -26,16 +30,12 @@ from spikemesh.codec import (
     encode_message,
     write_tensors,
 )
-from spikemesh.coordinates import TensorSpec
-from spikemesh.crdt import Genesis
-from spikemesh.errors import PeerUnreachable
-from spikemesh.node import to_peer_info
-from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.folder import RunFolder
-from spikemesh.run.session import Contact, open_node
-from spikemesh.store import Store
-from spikemesh.transport import PeerAddress
-from spikemesh.transport.p2p import P2PTransport
+from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.node import to_peer_info
+from spikemesh.swarm.store import Store
+from spikemesh.swarm.transport import PeerAddress
+from spikemesh.swarm.transport.p2p import P2PTransport
+from spikemesh.utils.coordinates import TensorSpec
 from tests.support.sim.fixtures import ADMIN_KEY, INVITE, make_identity
 
 NUM_COORDINATES = 1_300_000

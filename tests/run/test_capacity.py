@@ -11,11 +11,11 @@ import pytest
 from msgspec.structs import replace
 
 from spikemesh.errors import StoreFull
+from spikemesh.lm.presets import load_preset
 from spikemesh.run.capacity import Footprint, check_join
-from spikemesh.run.config.presets import load_preset
 from spikemesh.run.folder import RunFolder
-from spikemesh.units import format_bytes
-from tests.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and a small dataset
+from spikemesh.utils.units import format_bytes
+from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and a small dataset
 
 TINY = Footprint.from_preset(load_preset("tiny"))
 ROUNDS = load_preset("tiny").train.num_rounds

@@ -10,18 +10,18 @@ import numpy as np
 import pytest
 
 import spikemesh
-from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
 from spikemesh.errors import DataError
-from spikemesh.models import ModelWeights, write_model_file
+from spikemesh.lm.evaluator import make_evaluator
+from spikemesh.lm.loading import read_model, read_model_config
+from spikemesh.lm.model import ModelWeights, write_model_file
+from spikemesh.lm.presets import PRESET_NAMES, find_closest_preset, load_preset
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.config.presets import PRESET_NAMES, find_closest_preset, load_preset
-from spikemesh.run.evaluator import make_evaluator
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
-from spikemesh.run.model_file import read_model, read_model_config
-from spikemesh.store import Store
-from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
+from spikemesh.swarm.codec import read_metadata, read_tensor_file, write_tensors
+from spikemesh.swarm.store import Store
 from tests.run.moderated import add_update, make_noise
+from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
 
 
 def read_initial_weights(folder: RunFolder) -> dict[str, Any]:

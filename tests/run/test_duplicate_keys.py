@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.node import Identity
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records
-from spikemesh.store import Store
-from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
+from spikemesh.swarm.node import Identity
+from spikemesh.swarm.store import Store
+from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
 from tests.volunteers.join import create_fake_run
 from tests.volunteers.virtual import get_address, in_virtual_time, join
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from spikemesh.node.events import PeerDiverged
 from spikemesh.run.monitor.events import EventLog, NoPeersReachable, TrainingFinished
+from spikemesh.swarm.node.events import PeerDiverged
 
 
 def test_event_log_rotates_and_keeps_newest_events(tmp_path: Path) -> None:

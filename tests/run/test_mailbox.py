@@ -12,11 +12,11 @@ import msgspec
 import pytest
 
 import spikemesh
-from spikemesh.crdt.moderation import AddInvite
 from spikemesh.errors import ModerationError
-from spikemesh.files.lock import folder_lock
+from spikemesh.run.admin.execution import STALE_S, Command
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.moderation.execution import STALE_S, Command
+from spikemesh.swarm.crdt.moderation import AddInvite
+from spikemesh.utils.files.lock import folder_lock
 from tests.hang import HANG_S, wait_until
 from tests.run.moderated import LOOPBACK, set_options
 from tests.volunteers.join import create_fake_run

@@ -13,13 +13,13 @@ import numpy as np
 import pytest
 
 import spikemesh
-from spikemesh.crdt.moderation import Retract
 from spikemesh.errors import StoreCorrupt, StoreError
-from spikemesh.node import chunks
 from spikemesh.run import merged_weights
 from spikemesh.run.merged_weights import read_merged_weights
-from spikemesh.store import get_blob_path, view
-from spikemesh.store.database import OPEN_DATABASES
+from spikemesh.swarm.crdt.moderation import Retract
+from spikemesh.swarm.node import chunks
+from spikemesh.swarm.store import get_blob_path, view
+from spikemesh.swarm.store.database import OPEN_DATABASES
 from tests.hang import HANG_S, wait_until
 from tests.run.pruning_node import THETA0, contribute, create_run, describe, describe_ledger, open_ledger, seal, sign
 
@@ -192,7 +192,7 @@ def test_node_that_does_not_train_has_a_model_without_optional_packages(tmp_path
             wait_until(lambda: read_state(relay.path) == read_state(run.path), lambda: "the updates")
             code = (
                 "import sys; sys.modules.update(dict.fromkeys(['torch', 'iroh', 'fsspec', 'cryptography']));"
-                "from spikemesh.cli import main; main()"
+                "from spikemesh.ui.cli import main; main()"
             )
             command = [sys.executable, "-c", code, "export", relay.path, "-o", tmp_path / "model.safetensors"]
             out = subprocess.check_output(command, text=True, timeout=HANG_S)

@@ -25,7 +25,7 @@ from spikemesh.run.config.node_config import (
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare_join
 from spikemesh.run.monitor.events import DuplicateDataShard
-from tests.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
+from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
 from tests.volunteers.join import create_fake_run
 
 BIND = "127.0.0.1:0"

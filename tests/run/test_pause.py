@@ -9,17 +9,17 @@ import msgspec
 import pytest
 
 import spikemesh
-from spikemesh.files.lock import folder_lock
 from spikemesh.run import idle as idle_module
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.idle import QUIET_S, SAMPLE_PERIOD_S, IdleDetector, check_idle_supported, read_other_cpu_s
 from spikemesh.run.monitor.alerts import AlertMonitor, TrainingPaused, TrainingResumed
 from spikemesh.run.pause import Pause, PausePolicy, read_pause, write_pause
+from spikemesh.utils.files.lock import folder_lock
 from tests import hang
-from tests.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
 from tests.run.test_alerts import make_statistics
 from tests.run.test_parsing import HOUR_S, MIDNIGHT_S, utc  # noqa: F401  this machine's time zone
 from tests.support.sim import VirtualClock, run_in_virtual_time
+from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
 from tests.volunteers.join import create_fake_run
 
 pytestmark = pytest.mark.usefixtures("utc")

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 import spikemesh
-from spikemesh.codec import decode_ticket
 from spikemesh.errors import StoreBusy, StoreCorrupt, TicketError
-from spikemesh.files.lock import folder_lock
 from spikemesh.run.folder import RunFolder
-from tests.cli.conftest import Run, run, text  # noqa: F401  fixtures
+from spikemesh.swarm.codec import decode_ticket
+from spikemesh.utils.files.lock import folder_lock
 from tests.run.moderated import create_tiny_run, train
+from tests.ui.cli.conftest import Run, run, text  # noqa: F401  fixtures
 
 
 @pytest.fixture(scope="module")

@@ -7,13 +7,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from spikemesh.crdt.moderation import Retract, Rollback
-from spikemesh.node import DatasetStatistics
-from spikemesh.node.statistics import MAX_LOSSES, LossPoint
+from spikemesh.lm.data import sample_batch
 from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics
-from spikemesh.train import sample_batch
-from tests.node.cluster import Cluster, run_in_cluster
+from spikemesh.swarm.crdt.moderation import Retract, Rollback
+from spikemesh.swarm.node import DatasetStatistics
+from spikemesh.swarm.node.statistics import MAX_LOSSES, LossPoint
 from tests.support.sim.fixtures import make_contribution
+from tests.swarm.node.cluster import Cluster, run_in_cluster
 
 
 def test_only_own_retracted_updates_are_listed(tmp_path: Path) -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from spikemesh.crdt.records import FORMAT
-from tests.cli.conftest import Run, run  # noqa: F401  (pytest fixture)
+from spikemesh.swarm.crdt.records import FORMAT
+from tests.ui.cli.conftest import Run, run  # noqa: F401  (pytest fixture)
 
 
 def read_files(folder: Path) -> dict[str, bytes]:

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.codec import QuantizedDelta, read_delta
-from spikemesh.coordinates import CHUNK_COORDINATES, find_chunk_bounds
-from spikemesh.crdt.accumulator import FIXED_POINT_BITS, ChunkValues
-from spikemesh.files.scratch import Blob
 from spikemesh.kernels.delta.codes import decode_fixed_point
 from spikemesh.kernels.delta.delta import select_largest
+from spikemesh.swarm.codec import QuantizedDelta, read_delta
+from spikemesh.swarm.crdt.accumulator import FIXED_POINT_BITS, ChunkValues
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, find_chunk_bounds
+from spikemesh.utils.files.scratch import Blob
 
 
 @dataclass(frozen=True, eq=False)

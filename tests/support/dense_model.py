@@ -8,8 +8,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from spikemesh.models import ModelConfig, SpikingLM
-from spikemesh.models.weights import Floats
+from spikemesh.lm.model import ModelConfig, SpikingLM
+from spikemesh.lm.model.weights import Floats
 
 
 class _DenseLinear(nn.Module):

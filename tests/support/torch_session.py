@@ -9,8 +9,8 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from spikemesh.inference import generate
-from spikemesh.models import ModelState, SpikingLM
+from spikemesh.lm.inference import generate
+from spikemesh.lm.model import ModelState, SpikingLM
 
 
 class TorchSession:

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 import numpy as np
 from blake3 import blake3
 
-from spikemesh.codec import compute_run_id
-from spikemesh.crdt import Accumulator, Contribution, Replica
-from spikemesh.node import Identity, Ledger
 from spikemesh.run.folder import RunFolder
-from spikemesh.store import Store
+from spikemesh.swarm.codec import compute_run_id
+from spikemesh.swarm.crdt import Accumulator, Contribution, Replica
+from spikemesh.swarm.node import Identity, Ledger
+from spikemesh.swarm.store import Store
 from tests.support.deltas import Delta, decode_delta, to_fixed_point
 from tests.volunteers.processes import ControlledVolunteer
 

@@ -22,19 +22,19 @@ from typing import Any
 
 from blake3 import blake3
 
-from spikemesh.cli import main
-from spikemesh.codec import write_tensors
-from spikemesh.coordinates import TensorSpec
-from spikemesh.crdt import DEFAULT_INVITE, Genesis, Record
-from spikemesh.node import Identity, SystemClock, TrainingPlan, Volunteer, admin
 from spikemesh.run import volunteer as training_side
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import save_admin_key
 from spikemesh.run.session import NodeSession
 from spikemesh.run.volunteer import TrainingSetup
-from spikemesh.store import Store
-from tests.node.cluster import NumpyTrainer
+from spikemesh.swarm.codec import write_tensors
+from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis, Record
+from spikemesh.swarm.node import Identity, SystemClock, TrainingPlan, Volunteer, admin
+from spikemesh.swarm.store import Store
+from spikemesh.ui.cli import main
+from spikemesh.utils.coordinates import TensorSpec
 from tests.support.sim.fixtures import NUM_COORDINATES, THETA0
+from tests.swarm.node.cluster import NumpyTrainer
 
 GATE, WAITING, ACKNOWLEDGED, PERIODS = "gate", "waiting", "acknowledged", "periods"
 POLL_S = 0.02

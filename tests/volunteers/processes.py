@@ -6,9 +6,9 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from spikemesh.demo.processes import VolunteerProcess
-from spikemesh.node import NodeStatistics
 from spikemesh.run.folder import RunFolder
+from spikemesh.swarm.node import NodeStatistics
+from spikemesh.ui.demo.processes import VolunteerProcess
 from tests import hang
 from tests.volunteers.join import ACKNOWLEDGED, GATE, PERIODS, WAITING
 

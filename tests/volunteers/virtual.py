@@ -14,17 +14,17 @@ from unittest import mock
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from spikemesh.node import Identity, TrainingPlan, Volunteer
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import JoinPlan, run_node
 from spikemesh.run.session import NodeSession
 from spikemesh.run.volunteer import TrainingSetup
-from spikemesh.transport import PeerAddress
-from tests.node.cluster import NumpyTrainer
+from spikemesh.swarm.node import Identity, TrainingPlan, Volunteer
+from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim.clock import VirtualClock, VirtualTimeLoop
-from tests.transport.memory import MemoryNetwork, MemoryTransport
+from tests.swarm.node.cluster import NumpyTrainer
+from tests.swarm.transport.memory import MemoryNetwork, MemoryTransport
 
 NUM_ROUNDS = 1 << 20
 MAX_ROUND_S = 1.0
@@ -73,7 +73,7 @@ def in_virtual_time(rng: random.Random, watch: Callable[[NodeSession], None] | N
         )
 
     with (
-        mock.patch("spikemesh.transport.p2p.P2PTransport", transport),
+        mock.patch("spikemesh.swarm.transport.p2p.P2PTransport", transport),
         mock.patch("spikemesh.run.session.SystemClock", VirtualClock),
         mock.patch("spikemesh.run.volunteer.plan_device", lambda training, _: training),
         mock.patch("spikemesh.run.volunteer.make_volunteer", volunteer),

@@ -14,10 +14,10 @@ from collections.abc import Awaitable, Callable, Sequence
 import msgspec
 import numpy as np
 
-from spikemesh.codec import GetBlob, Hello, Message, decode_message, encode_message, sign_record
-from spikemesh.crdt import Accumulator, ArrayChunk, Record, Replica, SyncMessage, make_push
 from spikemesh.errors import InvalidData, PeerUnreachable
-from spikemesh.node import Node, call_peer
+from spikemesh.swarm.codec import GetBlob, Hello, Message, decode_message, encode_message, sign_record
+from spikemesh.swarm.crdt import Accumulator, ArrayChunk, Record, Replica, SyncMessage, make_push
+from spikemesh.swarm.node import Node, call_peer
 from tests.support.sim.fixtures import make_contribution
 
 Attack = Callable[[Node], None]

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from spikemesh import cli
+from spikemesh.ui import cli
 
 Emit = Callable[[str, float], None]
 
@@ -46,15 +46,15 @@ def measure_cpu_time(emit: Emit, owner: object, name: str, key: str) -> None:
 
 
 def measure_validation(emit: Emit) -> None:
-    from spikemesh.node.guests import GuestValidator
+    from spikemesh.swarm.node.guests import GuestValidator
 
     measure_cpu_time(emit, GuestValidator, "_measure", "validation_s")
 
 
 def measure_training(emit: Emit) -> None:
     """Record each round's CPU time, and how close each update comes to the limits of the self-check."""
-    from spikemesh.outer.optimizer import OuterOptimizer
-    from spikemesh.train import Trainer
+    from spikemesh.diloco.outer.optimizer import OuterOptimizer
+    from spikemesh.lm.train import Trainer
 
     def check_scale(original: Callable[..., None], self: OuterOptimizer, change: float) -> None:
         emit("scale_ratio", change / self.max_change)
@@ -77,7 +77,7 @@ def measure_training(emit: Emit) -> None:
 
 def scale_learning_rate(factor: float) -> None:
     """Change the learning rate that the inner optimizer receives, as a bug in a training loop would."""
-    from spikemesh.train.tbptt import TBPTTRunner
+    from spikemesh.lm.train.tbptt import TBPTTRunner
 
     wrap(TBPTTRunner, "train_step", lambda original, *args: original(*args[:-1], factor * args[-1]))
 
@@ -89,7 +89,7 @@ def use_wrong_learning_rate(emit: Emit) -> None:
 
 def attack(emit: Emit, scales: Sequence[float], lr_factor: float = -1) -> None:
     """Train by gradient ascent, skip the self-check, and claim that each update lowers the loss."""
-    from spikemesh.outer.optimizer import OuterOptimizer
+    from spikemesh.diloco.outer.optimizer import OuterOptimizer
 
     scale_cycle = itertools.cycle(scales)
 

@@ -14,12 +14,12 @@ from typing import Any
 
 import numpy as np
 
-from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converged
-from spikemesh.node import VolunteerStatistics
+from spikemesh.lm.data import Corpus
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.pause import Pause, write_pause
-from spikemesh.train import Corpus
+from spikemesh.swarm.node import VolunteerStatistics
+from spikemesh.ui.demo.processes import LocalSwarm, VolunteerProcess, have_converged
 
 NUM_HONEST = 3
 HELD_OUT_BYTES = 256_000

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import ROOT
-from spikemesh.display.progress import format_progress
+from spikemesh.ui.display.progress import format_progress
 
 KEEP_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(1 << 30), "MALLOC_TRIM_THRESHOLD_": str((1 << 31) - 1)}
 """Makes the C library keep freed memory. Otherwise page faults would penalize the worker that allocates more."""

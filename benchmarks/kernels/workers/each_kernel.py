@@ -13,9 +13,9 @@ from collections.abc import Callable
 import numpy as np
 
 from benchmarks.kernels.workers.protocol import serve_steps
-from spikemesh.codec import TOP_K, QuantizedDelta, encode_delta, quantize, read_delta
-from spikemesh.crdt import Accumulator
 from spikemesh.kernels import ALL_DTYPES, Method, combine, lif_backward, lif_forward
+from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta, quantize, read_delta
+from spikemesh.swarm.crdt import Accumulator
 from tests.support.deltas import select_top_k
 
 LENGTH, BATCH, NEURONS = 128, 8, 1024

@@ -24,7 +24,7 @@ Population = Callable[[Tensor], Tensor]
 
 
 def make_spikemesh() -> Population:
-    from spikemesh.snn import LIF
+    from spikemesh.lm.layers import LIF
 
     neurons = LIF(NEURONS, beta=BETA, surrogate_slope=2.0)
     return lambda x: neurons(x)[0]
@@ -32,7 +32,7 @@ def make_spikemesh() -> Population:
 
 def make_spikemesh_torch() -> Population:
     """Return our neurons as a loop in torch, which is how they run on a GPU without Triton."""
-    from spikemesh.snn import compiled
+    from spikemesh.lm.layers import compiled
 
     compiled.KERNEL_DEVICES = ()
     return make_spikemesh()

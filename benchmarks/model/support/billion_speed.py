@@ -12,15 +12,16 @@ import numpy as np
 import torch
 
 from benchmarks.common.report import Report, Spread
-from spikemesh.inference import EventEngine
-from spikemesh.models import ModelConfig, ModelWeights, SpikingLM, initialize
-from spikemesh.run.config.presets import load_preset
-from spikemesh.snn import BlockSparseLinear
-from spikemesh.snn.memory_format import to_feature_major
-from spikemesh.system import keep_freed_memory, usable_cores
-from spikemesh.train import AdamW, Corpus, DevicePlan, TBPTTRunner, Text, TrainConfig, sample_batch
-from spikemesh.train.accumulation import GradientAccumulator
-from spikemesh.train.device import select_precision
+from spikemesh.lm.data import Corpus, Text, sample_batch
+from spikemesh.lm.inference import EventEngine
+from spikemesh.lm.layers import BlockSparseLinear
+from spikemesh.lm.layers.memory_format import to_feature_major
+from spikemesh.lm.model import ModelConfig, ModelWeights, SpikingLM, initialize
+from spikemesh.lm.presets import load_preset
+from spikemesh.lm.train import AdamW, DevicePlan, TBPTTRunner, TrainConfig
+from spikemesh.lm.train.accumulation import GradientAccumulator
+from spikemesh.lm.train.device import select_precision
+from spikemesh.utils.system import keep_freed_memory, usable_cores
 
 BATCH_SIZE = 4
 SEQ_LEN = 256

@@ -19,12 +19,13 @@ from benchmarks.model.support.processes import (
     wait_until,
     write_held_out_text,
 )
-from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converged
-from spikemesh.run.config.presets import load_preset
+from spikemesh.lm.data import Corpus
+from spikemesh.lm.data.corpus import Document
+from spikemesh.lm.presets import load_preset
+from spikemesh.lm.train import bigram_loss
 from spikemesh.run.folder import RunFolder
-from spikemesh.train import Corpus, bigram_loss
-from spikemesh.train.data.corpus import Document
-from spikemesh.units import nats_to_bits
+from spikemesh.ui.demo.processes import LocalSwarm, VolunteerProcess, have_converged
+from spikemesh.utils.units import nats_to_bits
 
 SWARM_TRAIN = {"train.batch_size": 2, "train.inner_steps": 30, "outer.topk_fraction": 0.25}
 """Small batches, because one CPU core reads less than 1 MB in 45 minutes. So short a run also needs denser updates."""

@@ -16,10 +16,11 @@ import torch
 from torch import Tensor
 
 from benchmarks.model.support.init_schemes import record_spikes
-from spikemesh.models import SpikingLM
-from spikemesh.outer import OuterConfig, ParameterVector
-from spikemesh.snn.functional import leaky_integral
-from spikemesh.train import Corpus, TrainConfig, Trainer, evaluate_loss, take_eval_sequences
+from spikemesh.diloco.outer import OuterConfig, ParameterVector
+from spikemesh.lm.data import Corpus, take_eval_sequences
+from spikemesh.lm.layers.functional import leaky_integral
+from spikemesh.lm.model import SpikingLM
+from spikemesh.lm.train import TrainConfig, Trainer, evaluate_loss
 
 EVAL_ROUNDS = (1, 4, 16)
 """The rounds after which the parents are compared."""

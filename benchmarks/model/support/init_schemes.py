@@ -15,8 +15,8 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from spikemesh.models import ModelConfig, Population, Projection, SpikingLM, initialize, measure_spike_rates
-from spikemesh.snn import LIF, StdpWindow
+from spikemesh.lm.layers import LIF, StdpWindow
+from spikemesh.lm.model import ModelConfig, Population, Projection, SpikingLM, initialize, measure_spike_rates
 from tests.support.stdp import stdp_drift
 
 RANDOM = "random"

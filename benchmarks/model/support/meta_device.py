@@ -14,10 +14,10 @@ from torch.utils._pytree import tree_leaves
 
 from benchmarks.common.report import Report
 from benchmarks.model.support.processes import report_estimate
-from spikemesh.models import ModelConfig, SpikeMeter, SpikingLM
-from spikemesh.run.config.presets import load_preset
-from spikemesh.train import AdamW, DevicePlan, TrainConfig
-from spikemesh.train.accumulation import Batch, accumulate_gradients
+from spikemesh.lm.model import ModelConfig, SpikeMeter, SpikingLM
+from spikemesh.lm.presets import load_preset
+from spikemesh.lm.train import AdamW, DevicePlan, TrainConfig
+from spikemesh.lm.train.accumulation import Batch, accumulate_gradients
 
 TRANSFERS = torch.ops.aten._to_copy.default, torch.ops.aten.copy_.default
 

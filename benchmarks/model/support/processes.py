@@ -21,8 +21,8 @@ from typing import Self
 import numpy as np
 
 from benchmarks.common.report import Report
-from spikemesh.demo.processes import VolunteerProcess
-from spikemesh.train import Corpus
+from spikemesh.lm.data import Corpus
+from spikemesh.ui.demo.processes import VolunteerProcess
 
 COMMAND = sys.executable, "-m", "spikemesh"
 LOCAL = "--bind", "127.0.0.1:0", "--threads", "1", "--device", "cpu", "--nice", "0"

@@ -17,11 +17,11 @@ from typing import Any
 from benchmarks.model.support.processes import COMMAND, create_run, export
 from benchmarks.model.wikitext_parts.measurement import measure_generation, measure_operations, read_split
 from benchmarks.model.wikitext_parts.training import PRECISION
-from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converged
-from spikemesh.files import write_file_atomic
-from spikemesh.models import SpikingLM
-from spikemesh.run.config.presets import load_preset
+from spikemesh.lm.model import SpikingLM
+from spikemesh.lm.presets import load_preset
 from spikemesh.run.folder import RunFolder
+from spikemesh.ui.demo.processes import LocalSwarm, VolunteerProcess, have_converged
+from spikemesh.utils.files import write_file_atomic
 
 PRESET = "base"
 OVERRIDES = {"train.num_rounds": 124, "train.weight_decay": 0.2, "outer.topk_fraction": 1.0}

@@ -23,13 +23,13 @@ from benchmarks.model.support.baselines import KVCache
 from benchmarks.model.wikitext_parts.recipes import SEQ_LEN, Recipe
 from benchmarks.model.wikitext_parts.training import PRECISION, Model, Training
 from benchmarks.model.wikitext_parts.transformer import AidedTransformer
-from spikemesh.inference import EventEngine, sample, score_documents
-from spikemesh.inference.sampling import sample_token
-from spikemesh.models import ModelState, SpikingLM, measure_spike_rates
-from spikemesh.run.size import count_operations
-from spikemesh.system import keep_freed_memory
-from spikemesh.train import take_spaced_sequences
-from spikemesh.units import nats_to_bits
+from spikemesh.lm.data import take_spaced_sequences
+from spikemesh.lm.inference import EventEngine, sample, score_documents
+from spikemesh.lm.inference.sampling import sample_token
+from spikemesh.lm.model import ModelState, SpikingLM, measure_spike_rates
+from spikemesh.lm.size import count_operations
+from spikemesh.utils.system import keep_freed_memory
+from spikemesh.utils.units import nats_to_bits
 
 SHA256_PREFIXES = {"train": "9e9fa1ad55b1c2c9", "valid": "f0737ed31fc13290", "test": "d790b833ef8cf03a"}
 

@@ -9,9 +9,9 @@ from functools import cached_property
 from typing import Literal
 
 from benchmarks.model.support.baselines import VOCAB, Shape
-from spikemesh.models import ModelConfig
-from spikemesh.models.config import COLUMN_DIM
-from spikemesh.train import TrainConfig
+from spikemesh.lm.model import ModelConfig
+from spikemesh.lm.model.config import COLUMN_DIM
+from spikemesh.lm.train import TrainConfig
 
 Kind = Literal["spiking", "aided", "plain"]
 """A spiking model, a transformer with its n-gram tables and copy head, or one without."""

@@ -13,11 +13,11 @@ from torch import Tensor, nn
 
 from benchmarks.model.support.baselines import KVCache, Transformer
 from benchmarks.model.wikitext_parts.recipes import SEQ_LEN, Recipe
-from spikemesh.models import ModelState
-from spikemesh.models.init import COPY_DECAY_RATE, MATCH_LOGIT_RANGE, NGRAM_STD
-from spikemesh.run.size import BYTE_MATCH_RATE
-from spikemesh.snn.connectivity import COPY_WINDOW
-from spikemesh.snn.copy_head import CopyHead
+from spikemesh.lm.layers.connectivity import COPY_WINDOW
+from spikemesh.lm.layers.copy_head import CopyHead
+from spikemesh.lm.model import ModelState
+from spikemesh.lm.model.init import COPY_DECAY_RATE, MATCH_LOGIT_RANGE, NGRAM_STD
+from spikemesh.lm.size import BYTE_MATCH_RATE
 
 COPY_HEAD_LR = 0.025
 """The copy head's peak learning rate. It is about that in a spiking model, and far above a transformer's own."""

@@ -22,7 +22,7 @@ from torch.distributed.tensor import DTensor
 
 import spikemesh
 from benchmarks.swarm.support.attached_scripts import ROOT
-from spikemesh.outer import OuterOptimizer, ParameterVector
+from spikemesh.diloco.outer import OuterOptimizer, ParameterVector
 
 Mode = Literal["single", "ddp", "fsdp2"]
 

@@ -121,7 +121,7 @@ def _wait_for(condition: Callable[[], bool], processes: Sequence[subprocess.Pope
 def _run_script(plan: WorkerPlan, argv: list[str]) -> None:
     from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-    from spikemesh.integrations import swarm as module
+    from spikemesh.diloco.attached import swarm as module
 
     folder, attach, close = Path(plan.folder), module.attach, module.Swarm.close
 

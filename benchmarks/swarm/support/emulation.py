@@ -21,14 +21,15 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from benchmarks.model.support.baselines import Shape, Transformer
-from spikemesh.codec import WEIGHT_ONE, encode_delta
-from spikemesh.models import SpikingLM
-from spikemesh.node.participation import Activity, estimate_participation
-from spikemesh.outer import OuterConfig, OuterOptimizer, ParameterVector, Update
-from spikemesh.outer.step import compress
-from spikemesh.train import Corpus, Text, TrainConfig, Trainer, held_out_loss, sample_batch, take_eval_sequences
-from spikemesh.train.device import DevicePlan
-from spikemesh.train.evaluation import EVAL_BYTES
+from spikemesh.diloco.outer import OuterConfig, OuterOptimizer, ParameterVector, Update
+from spikemesh.diloco.outer.step import compress
+from spikemesh.lm.data import Corpus, Text, sample_batch, take_eval_sequences
+from spikemesh.lm.model import SpikingLM
+from spikemesh.lm.train import TrainConfig, Trainer, held_out_loss
+from spikemesh.lm.train.device import DevicePlan
+from spikemesh.lm.train.evaluation import EVAL_BYTES
+from spikemesh.swarm.codec import WEIGHT_ONE, encode_delta
+from spikemesh.swarm.node.participation import Activity, estimate_participation
 from tests.support.deltas import decode_delta, select_top_k
 
 Floats = npt.NDArray[np.float32]

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from spikemesh.codec import sign_manifest
-from spikemesh.crdt import Head
-from spikemesh.crdt.moderation import Seal, decide
-from spikemesh.node import Identity, Ledger
+from spikemesh.swarm.codec import sign_manifest
+from spikemesh.swarm.crdt import Head
+from spikemesh.swarm.crdt.moderation import Seal, decide
+from spikemesh.swarm.node import Identity, Ledger
 
 
 def seal_tail(ledger: Ledger, admin_key: Identity) -> None:

@@ -14,13 +14,13 @@ from typing import Any
 import numpy as np
 from blake3 import blake3
 
-from spikemesh.codec import write_tensors
-from spikemesh.coordinates import TensorSpec
-from spikemesh.crdt import DEFAULT_INVITE, Genesis
-from spikemesh.node import Identity
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import save_admin_key
-from spikemesh.store import Store
+from spikemesh.swarm.codec import write_tensors
+from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis
+from spikemesh.swarm.node import Identity
+from spikemesh.swarm.store import Store
+from spikemesh.utils.coordinates import TensorSpec
 
 
 class Peer:

@@ -10,7 +10,7 @@ from typing import Any
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from spikemesh.units import nats_to_bits
+from spikemesh.utils.units import nats_to_bits
 
 Result = Mapping[str, Any]
 

@@ -22,14 +22,14 @@ from benchmarks.model.support.baselines import Shape, Transformer
 from benchmarks.model.support.processes import LOCAL, create_run, wait_until
 from benchmarks.swarm.support import emulation
 from benchmarks.swarm.support.emulation import Floats, Task
-from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converged
-from spikemesh.models import initialize
-from spikemesh.outer import step
-from spikemesh.run.config.presets import load_preset
+from spikemesh.diloco.outer import step
+from spikemesh.lm.data import Corpus, sample_batch
+from spikemesh.lm.model import initialize
+from spikemesh.lm.presets import load_preset
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.pause import Pause, write_pause
-from spikemesh.train import Corpus, sample_batch
+from spikemesh.ui.demo.processes import LocalSwarm, VolunteerProcess, have_converged
 
 PRESET = "nano"
 LATENCY_STEPS = 2.0

@@ -16,13 +16,13 @@ from pathlib import Path
 import numpy as np
 from blake3 import blake3
 
-from spikemesh.codec import TOP_K, QuantizedDelta, decode_ticket, encode_delta, sign_record
-from spikemesh.crdt import Contribution
-from spikemesh.node import Identity, to_peer_address
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import NodeSession, connect_to_run, open_node
+from spikemesh.swarm.codec import TOP_K, QuantizedDelta, decode_ticket, encode_delta, sign_record
+from spikemesh.swarm.crdt import Contribution
+from spikemesh.swarm.node import Identity, to_peer_address
 from tests.support.deltas import select_top_k
 
 TOPK_FRACTION = 0.25

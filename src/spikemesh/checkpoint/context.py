@@ -12,7 +12,7 @@ from spikemesh.checkpoint.io.hashing import CHECKSUM, CONTENT, HashKind, hash_ch
 from spikemesh.checkpoint.io.loader import open_checkpoint
 from spikemesh.checkpoint.io.source import Checkpoint
 from spikemesh.errors import InvalidData
-from spikemesh.progress import SILENT, Progress
+from spikemesh.utils.progress import SILENT, Progress
 
 PathLike = str | Path
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from spikemesh.checkpoint.io.source import Checkpoint
 from spikemesh.errors import CheckpointError
-from spikemesh.files.safetensors_header import WEIGHT_FORMAT_KEY
+from spikemesh.utils.files.safetensors_header import WEIGHT_FORMAT_KEY
 
 
 @dataclass(frozen=True)

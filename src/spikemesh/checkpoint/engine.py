@@ -40,7 +40,7 @@ from spikemesh.checkpoint.plan.tensors import BASE_INDEX, MergedTensor
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.kernels import Method, combine, scan
 from spikemesh.kernels.merge.combine import CombineStats
-from spikemesh.progress import SILENT, Progress
+from spikemesh.utils.progress import SILENT, Progress
 
 
 @dataclass

@@ -21,7 +21,7 @@ from spikemesh.checkpoint.io.source import Checkpoint, Tensor
 from spikemesh.checkpoint.io.tiles import Buffers, Tile, iter_tiles, parallel_for_each
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY, MergeRecipe, Source, read_recipe
 from spikemesh.kernels import scan
-from spikemesh.progress import SILENT, Progress
+from spikemesh.utils.progress import SILENT, Progress
 
 
 @dataclass(frozen=True, kw_only=True)

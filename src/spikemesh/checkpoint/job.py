@@ -26,7 +26,7 @@ from spikemesh.checkpoint.plan.tensors import BASE_INDEX, MergedTensor, Plan
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY, METADATA_KEY, MergeRecipe
 from spikemesh.checkpoint.report import MergeReport, PlannedTensor, Preview
 from spikemesh.errors import InvalidData
-from spikemesh.files.capacity import check_space, require_memory
+from spikemesh.utils.files.capacity import check_space, require_memory
 
 
 @dataclass(frozen=True, kw_only=True)

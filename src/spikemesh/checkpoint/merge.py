@@ -29,7 +29,7 @@ from spikemesh.checkpoint.plan.weights import Weight, to_fraction
 from spikemesh.checkpoint.recipe import TASK_ARITHMETIC
 from spikemesh.checkpoint.report import MergeReport, Preview
 from spikemesh.errors import check_is_list
-from spikemesh.progress import SILENT, Progress
+from spikemesh.utils.progress import SILENT, Progress
 
 Input = PathLike | StateDict
 

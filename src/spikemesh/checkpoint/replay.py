@@ -22,7 +22,7 @@ from spikemesh.checkpoint.plan.inputs import InputResolver
 from spikemesh.checkpoint.recipe import MergeRecipe, read_recipe
 from spikemesh.checkpoint.report import MergeReport
 from spikemesh.errors import CheckpointError, check_is_list
-from spikemesh.progress import SILENT, Progress
+from spikemesh.utils.progress import SILENT, Progress
 
 
 def replay(

@@ -23,7 +23,7 @@ from spikemesh.checkpoint.job import MergeJob
 from spikemesh.checkpoint.plan.inputs import InputResolver
 from spikemesh.checkpoint.recipe import MergeRecipe, read_recipe
 from spikemesh.errors import CheckpointError, check_is_list
-from spikemesh.progress import SILENT, Progress
+from spikemesh.utils.progress import SILENT, Progress
 
 METADATA_PREFIX = "__metadata__."
 """The prefix of `Difference.tensor` when the mismatch is in the metadata rather than in a tensor."""

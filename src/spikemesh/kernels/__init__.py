@@ -4,8 +4,8 @@
 - `delta` selects, quantizes, encodes and sums the sparse weight updates that training nodes exchange.
 - `spiking` initializes, trains and runs spiking networks.
 
-The kernels do not depend on torch, and run only on a CPU. `spikemesh.snn` has torch versions of the training kernels
-for other devices. The tests compare each kernel with an independent implementation.
+The kernels do not depend on torch, and run only on a CPU. `spikemesh.lm.layers` has torch versions of the training
+kernels for other devices. The tests compare each kernel with an independent implementation.
 """
 
 from spikemesh.kernels.dispatch import instruction_set, native

@@ -15,19 +15,19 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from spikemesh.codec import Hello, TensorFileLayout, check_tensors, open_vectors
-from spikemesh.coordinates import Vector, get_initial_shapes
-from spikemesh.crdt import Genesis
 from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable, StoreCorrupt, TransportError
-from spikemesh.files.scratch import Blob
-from spikemesh.node import BucketClient, EventBus, Identity, to_peer_address, to_peer_info
-from spikemesh.node.clock import run_in_thread
-from spikemesh.node.rpc import fetch_genesis, greet
-from spikemesh.node.transfer import DiskPartCache, fetch_blob
 from spikemesh.run.folder import RunFolder, advise_download
 from spikemesh.run.monitor.events import DownloadingInitialWeights
-from spikemesh.store import Store
-from spikemesh.transport import PeerAddress, Transport
+from spikemesh.swarm.codec import Hello, TensorFileLayout, check_tensors, open_vectors
+from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.node import BucketClient, EventBus, Identity, to_peer_address, to_peer_info
+from spikemesh.swarm.node.clock import run_in_thread
+from spikemesh.swarm.node.rpc import fetch_genesis, greet
+from spikemesh.swarm.node.transfer import DiskPartCache, fetch_blob
+from spikemesh.swarm.store import Store
+from spikemesh.swarm.transport import PeerAddress, Transport
+from spikemesh.utils.coordinates import Vector, get_initial_shapes
+from spikemesh.utils.files.scratch import Blob
 
 Tensors = Mapping[str, Vector]
 

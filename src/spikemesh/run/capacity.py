@@ -16,19 +16,19 @@ from pathlib import Path
 
 import numpy as np
 
-from spikemesh.codec import TOP_K, QuantizedDelta, encode_delta, max_delta_bytes
-from spikemesh.coordinates import CHUNK_COORDINATES
-from spikemesh.crdt import Genesis
+from spikemesh.diloco.outer import OuterConfig
 from spikemesh.errors import InsufficientMemory, StoreFull
-from spikemesh.files.os_errors import os_errors
-from spikemesh.models import Graph
-from spikemesh.node.ledger import MIN_BUDGET_DELTAS
-from spikemesh.outer import OuterConfig
-from spikemesh.run.config.presets import Preset
-from spikemesh.system import available_memory_bytes
-from spikemesh.train import TrainConfig
-from spikemesh.train.memory import estimate_cpu_volunteer_bytes, estimate_host_bytes, estimate_moment_bytes
-from spikemesh.units import format_bytes
+from spikemesh.lm.model import Graph
+from spikemesh.lm.presets import Preset
+from spikemesh.lm.train import TrainConfig
+from spikemesh.lm.train.memory import estimate_cpu_volunteer_bytes, estimate_host_bytes, estimate_moment_bytes
+from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta, max_delta_bytes
+from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.node.ledger import MIN_BUDGET_DELTAS
+from spikemesh.utils.coordinates import CHUNK_COORDINATES
+from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system import available_memory_bytes
+from spikemesh.utils.units import format_bytes
 
 WEIGHT_BYTES = 4
 BITMAP_BYTES, VALUE_BYTES = 1 / 8, 5

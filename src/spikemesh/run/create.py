@@ -19,14 +19,14 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.codec import TensorFileLayout, compute_run_id
-from spikemesh.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes
-from spikemesh.crdt import DEFAULT_INVITE, Genesis
+from spikemesh.diloco.outer import OuterConfig
 from spikemesh.errors import DataError
-from spikemesh.models import ModelConfig, ModelWeights, write_initial_weights, write_pretrained_weights
-from spikemesh.node import Identity
-from spikemesh.outer import OuterConfig
-from spikemesh.progress import SILENT, Progress
+from spikemesh.lm.data import Corpus, take_spaced_sequences
+from spikemesh.lm.data.corpus import DEFAULT_COLUMN
+from spikemesh.lm.loading import is_run_folder, read_model, read_model_config
+from spikemesh.lm.model import ModelConfig, ModelWeights, write_initial_weights, write_pretrained_weights
+from spikemesh.lm.presets import Preset, build_preset, find_closest_preset, flatten_sections, load_preset
+from spikemesh.lm.train import TrainConfig
 from spikemesh.run.capacity import check_new_run
 from spikemesh.run.config.node_config import (
     NodeConfig,
@@ -35,15 +35,16 @@ from spikemesh.run.config.node_config import (
     make_dataset_options,
     make_eval_options,
 )
-from spikemesh.run.config.presets import Preset, build_preset, find_closest_preset, flatten_sections, load_preset
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import save_admin_key
-from spikemesh.run.model_file import is_run_folder, read_model, read_model_config
 from spikemesh.run.session import open_bucket
-from spikemesh.store import Store
-from spikemesh.system import usable_cores
-from spikemesh.train import Corpus, TrainConfig, take_spaced_sequences
-from spikemesh.train.data.corpus import DEFAULT_COLUMN
+from spikemesh.swarm.codec import TensorFileLayout, compute_run_id
+from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis
+from spikemesh.swarm.node import Identity
+from spikemesh.swarm.store import Store
+from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes
+from spikemesh.utils.progress import SILENT, Progress
+from spikemesh.utils.system import usable_cores
 
 GUEST_SLOTS = 4
 """In a public run, all guests together count as at most this many volunteers."""

@@ -15,8 +15,8 @@ import msgspec
 from blake3 import blake3
 
 if TYPE_CHECKING:
-    from spikemesh.train import Corpus
-    from spikemesh.train.data.documents import Source
+    from spikemesh.lm.data import Corpus
+    from spikemesh.lm.data.documents import Source
 
 MAX_SAMPLED_DOCUMENTS = 256
 """The maximum number of documents in a fingerprint. They are sampled evenly across the dataset."""

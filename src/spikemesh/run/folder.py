@@ -7,7 +7,7 @@ config.toml         The node's saved options, which users may edit.
 identity.key        The node's secret signing key.
 identity-*.key      Keys that have been replaced.
 invite.key          The secret invite that makes the node a member.
-node.sqlite blobs/  All nodes' weight updates, and the sum of these updates (see `spikemesh.store`).
+node.sqlite blobs/  All nodes' weight updates, and the sum of these updates (see `spikemesh.swarm.store`).
 optimizer/          The local training state, saved each time the node publishes an update.
 local/              The buffers and frozen parameters of a model that is trained with `spikemesh.attach`.
 dataset.json        Hashes that identify the dataset that the node last trained on (its *fingerprint*).
@@ -35,20 +35,20 @@ from pathlib import Path
 
 import msgspec
 
-from spikemesh.codec import compute_run_id, decode_genesis, encode_genesis
-from spikemesh.crdt import Genesis
 from spikemesh.errors import InvalidData, StoreBusy, StoreCorrupt, TicketError, UnsupportedFormat
-from spikemesh.files import write_file_atomic
-from spikemesh.files.lock import is_locked
-from spikemesh.files.os_errors import check_can_make_folder, os_errors
-from spikemesh.node import NodeStatistics
 from spikemesh.run.config.node_config import NodeConfig, read_node_config, write_node_config
 from spikemesh.run.config.parsing import quote_path, suggest_run_folder
 from spikemesh.run.dataset import DatasetFingerprint
 from spikemesh.run.monitor.status import FILE_NAME as STATUS
 from spikemesh.run.monitor.status import read_statistics, write_statistics
 from spikemesh.run.pause import Pause, read_pause, write_pause
-from spikemesh.transport import PeerAddress
+from spikemesh.swarm.codec import compute_run_id, decode_genesis, encode_genesis
+from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.node import NodeStatistics
+from spikemesh.swarm.transport import PeerAddress
+from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.files.lock import is_locked
+from spikemesh.utils.files.os_errors import check_can_make_folder, os_errors
 
 RESTORE_GENESIS = "To restore it, copy it from any other node of the run, or join with a ticket and this --folder."
 

@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from spikemesh.errors import StoreBusy, require_extras
+from spikemesh.run.admin.api import Moderation
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.moderation.api import Moderation
 from spikemesh.run.node_thread import NodeThread, find_node
 from spikemesh.run.pause import Pause
 
 if TYPE_CHECKING:
-    from spikemesh.models import SpikingLM
-    from spikemesh.node import NodeStatistics
+    from spikemesh.lm.model import SpikingLM
+    from spikemesh.swarm.node import NodeStatistics
 
 
 class Run(Moderation):
@@ -76,7 +76,7 @@ class Run(Moderation):
 
     def load_model(self) -> SpikingLM:
         """Return the run's current merged model as a new torch module. This also works while a node is training."""
-        from spikemesh.run.model_file import load_model_file
+        from spikemesh.lm.loading import load_model_file
 
         require_extras("train", what="load_model")
         return load_model_file(self.path)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from spikemesh.node import Clock
+from spikemesh.swarm.node import Clock
 
 SAMPLE_PERIOD_S = 10.0
 """The interval over which the load is averaged."""

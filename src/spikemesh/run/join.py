@@ -12,22 +12,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
-from spikemesh.codec import decode_ticket
-from spikemesh.crdt import Genesis
-from spikemesh.crdt.moderation import TakeOver
 from spikemesh.errors import DuplicateKey, TicketError, TransportError, missing_packages, require_extras
-from spikemesh.files.os_errors import check_can_make_folder
-from spikemesh.node import Identity, Listener, Node, Volunteer, to_peer_address
-from spikemesh.node.events import ImportantFailure
-from spikemesh.progress import SILENT, Progress
+from spikemesh.lm.data import check_dataset_exists
+from spikemesh.lm.evaluator import Evaluator
+from spikemesh.run.admin.execution import serve_commands
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.capacity import check_join
 from spikemesh.run.config.node_config import NodeConfig, decode_path, make_eval_options
 from spikemesh.run.config.parsing import check_relay, check_separate_folders, check_ticket_prefix, find_folder
-from spikemesh.run.evaluator import Evaluator
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import renew_identity
-from spikemesh.run.moderation.execution import serve_commands
 from spikemesh.run.monitor.events import (
     IdentityRenewed,
     NeedsTrainingScript,
@@ -40,10 +34,16 @@ from spikemesh.run.monitor.events import (
 from spikemesh.run.monitor.recorder import Recorder
 from spikemesh.run.session import NodeSession, connect_to_run, open_node
 from spikemesh.run.volunteer import TrainingSetup, load_dataset
-from spikemesh.train import check_dataset_exists
+from spikemesh.swarm.codec import decode_ticket
+from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.crdt.moderation import TakeOver
+from spikemesh.swarm.node import Identity, Listener, Node, Volunteer, to_peer_address
+from spikemesh.swarm.node.events import ImportantFailure
+from spikemesh.utils.files.os_errors import check_can_make_folder
+from spikemesh.utils.progress import SILENT, Progress
 
 if TYPE_CHECKING:
-    from spikemesh.train.ranks import Ranks
+    from spikemesh.diloco.ranks import Ranks
 
 LAST_UPLOAD_TIMEOUT_S = 10.0
 """How long a stopping node keeps uploading its updates to its buckets."""

@@ -10,17 +10,17 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from spikemesh.codec import decode_ticket, encode_ticket, is_portable_url
-from spikemesh.codec.ticket import MAX_TICKET_PEERS, Contact
-from spikemesh.crdt import DEFAULT_INVITE, Genesis
 from spikemesh.errors import ModerationError, StoreCorrupt, TicketError
-from spikemesh.files.os_errors import os_errors
-from spikemesh.node.identity import KEY_FILE_NAME, NAME_DIGITS, Identity
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
-from spikemesh.store import Store
-from spikemesh.transport import PeerAddress
+from spikemesh.swarm.codec import decode_ticket, encode_ticket, is_portable_url
+from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS, Contact
+from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis
+from spikemesh.swarm.node.identity import KEY_FILE_NAME, NAME_DIGITS, Identity
+from spikemesh.swarm.store import Store
+from spikemesh.swarm.transport import PeerAddress
+from spikemesh.utils.files.os_errors import os_errors
 
 ADMIN_KEYS_VARIABLE = "SPIKEMESH_ADMIN_KEYS"
 """The environment variable that overrides the folder of the admin keys."""

@@ -17,7 +17,9 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.codec import (
+from spikemesh.errors import BlobMissing, InvalidData, StoreBusy, StoreCorrupt
+from spikemesh.run.folder import RunFolder, advise_download, explain_foreign_records
+from spikemesh.swarm.codec import (
     PackedDelta,
     TensorFileLayout,
     compute_run_id,
@@ -25,20 +27,18 @@ from spikemesh.codec import (
     decode_stored_record,
     read_delta,
 )
-from spikemesh.coordinates import (
+from spikemesh.swarm.crdt import Genesis, RecordSet
+from spikemesh.swarm.node.chunks import ChunkPool
+from spikemesh.swarm.node.storage import HEAD_KEY
+from spikemesh.swarm.store import get_blob_path, open_store_view
+from spikemesh.swarm.store.blobs import read_verified
+from spikemesh.utils.coordinates import (
     INITIAL_WEIGHTS_KEY,
     get_initial_shapes,
     iter_tiles,
 )
-from spikemesh.crdt import Genesis, RecordSet
-from spikemesh.errors import BlobMissing, InvalidData, StoreBusy, StoreCorrupt
-from spikemesh.files.os_errors import os_errors
-from spikemesh.files.scratch import Blob
-from spikemesh.node.chunks import ChunkPool
-from spikemesh.node.storage import HEAD_KEY
-from spikemesh.run.folder import RunFolder, advise_download, explain_foreign_records
-from spikemesh.store import get_blob_path, open_store_view
-from spikemesh.store.blobs import read_verified
+from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.files.scratch import Blob
 
 Result = TypeVar("Result")
 

@@ -20,8 +20,8 @@ from spikemesh.run.monitor.alerts import ProgressUpdate
 from spikemesh.run.monitor.events import NeedsTrainingScript, NodeStarted, NotAdmitted, TrainingFinished
 
 if TYPE_CHECKING:
-    from spikemesh.node import Event
     from spikemesh.run.join import JoinPlan
+    from spikemesh.swarm.node import Event
 
 PROGRESS_PERIOD_S = 0.5
 

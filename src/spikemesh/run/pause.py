@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 from msgspec import Meta
 
-from spikemesh.files import write_file_atomic
-from spikemesh.files.os_errors import os_errors
 from spikemesh.run.config.parsing import MAX_DURATION_S, find_next_start, format_timestamp, parse_hours
+from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.files.os_errors import os_errors
 
 if TYPE_CHECKING:
     from spikemesh.run.idle import IdleDetector

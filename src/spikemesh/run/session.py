@@ -18,32 +18,11 @@ from pathlib import Path
 
 import msgspec
 
-from spikemesh.codec import compute_run_id, is_portable_url
-from spikemesh.coordinates import Vector
-from spikemesh.crdt import Genesis
 from spikemesh.errors import DataError, PeerUnreachable, StoreCorrupt
-from spikemesh.files import write_file_atomic
-from spikemesh.files.lock import find_unsafe_filesystem
-from spikemesh.node import (
-    BucketBackend,
-    BucketClient,
-    BucketConfig,
-    EventBus,
-    Identity,
-    Ledger,
-    Listener,
-    Node,
-    NodeStatistics,
-    SystemClock,
-    Validation,
-    Volunteer,
-)
-from spikemesh.node.events import ImportantFailure
-from spikemesh.node.service import DeferredHandler
+from spikemesh.lm.evaluator import Evaluator, make_lazy_evaluator
 from spikemesh.run.bootstrap import Contact, Tensors, load_or_fetch_genesis, load_or_fetch_initial_weights
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_duration
-from spikemesh.run.evaluator import Evaluator, make_lazy_evaluator
 from spikemesh.run.folder import FolderCleanup, RunFolder, advise_download, explain_foreign_records
 from spikemesh.run.keys import (
     describe_lost_identity,
@@ -64,9 +43,30 @@ from spikemesh.run.monitor.events import (
 )
 from spikemesh.run.monitor.relay import RelayMonitor
 from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics
-from spikemesh.store import Store
-from spikemesh.store.database import FILE_NAME as DATABASE_NAME
-from spikemesh.transport import RateLimiter
+from spikemesh.swarm.codec import compute_run_id, is_portable_url
+from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.node import (
+    BucketBackend,
+    BucketClient,
+    BucketConfig,
+    EventBus,
+    Identity,
+    Ledger,
+    Listener,
+    Node,
+    NodeStatistics,
+    SystemClock,
+    Validation,
+    Volunteer,
+)
+from spikemesh.swarm.node.events import ImportantFailure
+from spikemesh.swarm.node.service import DeferredHandler
+from spikemesh.swarm.store import Store
+from spikemesh.swarm.store.database import FILE_NAME as DATABASE_NAME
+from spikemesh.swarm.transport import RateLimiter
+from spikemesh.utils.coordinates import Vector
+from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.files.lock import find_unsafe_filesystem
 
 STATUS_PERIOD_S = 0.5
 
@@ -135,7 +135,7 @@ def open_bucket(
     url: str, run_id: bytes, rate_limiter: RateLimiter | None = None, scratch_folder: Path | None = None
 ) -> BucketClient:
     """Return a client, with its own thread pool, for the run's folder inside the bucket at `url`."""
-    from spikemesh.transport.bucket import Bucket
+    from spikemesh.swarm.transport.bucket import Bucket
 
     threads = ThreadPoolExecutor(BUCKET_THREADS, thread_name_prefix="bucket")
     offload = partial(asyncio.get_running_loop().run_in_executor, threads)
@@ -167,7 +167,7 @@ async def open_node(
         accept_run: Called with the genesis before any weights are downloaded. It can refuse the run by raising.
         evaluator: Judges the updates of guests in a run with an attached model. Without it, they have to wait.
     """
-    from spikemesh.transport.p2p import P2PTransport
+    from spikemesh.swarm.transport.p2p import P2PTransport
 
     last_stats = folder.read_statistics()
     if last_stats is not None and contact is None and not config.bucket:
@@ -289,8 +289,8 @@ def _make_evaluator(genesis: Genesis, config: NodeConfig, theta: Vector, *, chec
 
 
 def _make_validation(genesis: Genesis, evaluate: Evaluator) -> Validation:
-    from spikemesh.outer import OuterConfig
-    from spikemesh.outer.step import compute_contribution_weight
+    from spikemesh.diloco.outer import OuterConfig
+    from spikemesh.diloco.outer.step import compute_contribution_weight
 
     topk_fraction = OuterConfig.from_dict(genesis.outer).topk_fraction
     return Validation(evaluate=evaluate, compute_weight=lambda count: compute_contribution_weight(topk_fraction, count))

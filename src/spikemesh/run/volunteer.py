@@ -11,18 +11,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from spikemesh.coordinates import INITIAL_WEIGHTS_KEY
-from spikemesh.crdt import Genesis
 from spikemesh.errors import DataError
-from spikemesh.node import DatasetStatistics, SystemClock, TrainingPlan, Volunteer, make_low_priority_offload
-from spikemesh.progress import SILENT, Progress
+from spikemesh.lm.loading import read_model_config
 from spikemesh.run.capacity import estimate_state_bytes
 from spikemesh.run.config.node_config import NodeConfig, decode_path
 from spikemesh.run.config.parsing import parse_data_shard
 from spikemesh.run.dataset import RESTORE_DATASET_HINT, DatasetFingerprint
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.idle import IdleDetector
-from spikemesh.run.model_file import read_model_config
 from spikemesh.run.monitor.events import (
     DatasetLoaded,
     DeviceChosen,
@@ -32,10 +28,15 @@ from spikemesh.run.monitor.events import (
 )
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
+from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.node import DatasetStatistics, SystemClock, TrainingPlan, Volunteer, make_low_priority_offload
+from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
+from spikemesh.utils.progress import SILENT, Progress
 
 if TYPE_CHECKING:
-    from spikemesh.train import Corpus, DevicePlan
-    from spikemesh.train.ranks import Ranks
+    from spikemesh.diloco.ranks import Ranks
+    from spikemesh.lm.data import Corpus
+    from spikemesh.lm.train import DevicePlan
 
 MIN_SHARD_BYTES = 1000
 """The size of the smallest usable data shard, enough for a few training sequences."""
@@ -86,10 +87,10 @@ def load_dataset(training: TrainingSetup, progress: Progress = SILENT) -> Traini
         DataError: If the data shard is too small, or if the saved path now holds a different dataset than before.
     """
     if training.config.device not in ("auto", "cpu"):
-        from spikemesh.train.device import select_device
+        from spikemesh.lm.train.device import select_device
 
         select_device(training.config.device)
-    from spikemesh.train import Corpus
+    from spikemesh.lm.data import Corpus
 
     config, fingerprint = training.config, training.fingerprint
     try:
@@ -118,7 +119,7 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     Raises:
         InsufficientMemory: If the model does not fit on this machine.
     """
-    from spikemesh.train import TrainConfig, plan_training
+    from spikemesh.lm.train import TrainConfig, plan_training
 
     config, graph = training.config, read_model_config(genesis).graph
     train_config = TrainConfig.from_dict(genesis.train)
@@ -136,8 +137,8 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
     """Build the model from the run's initial weights, and return the volunteer that trains it."""
     import torch
 
-    from spikemesh.outer import OuterConfig
-    from spikemesh.train import TrainConfig, Trainer
+    from spikemesh.diloco.outer import OuterConfig
+    from spikemesh.lm.train import TrainConfig, Trainer
 
     config = training.config
     if config.threads:

@@ -14,7 +14,7 @@ from spikemesh.checkpoint import merge
 from spikemesh.checkpoint.hf import auxiliary_files
 from spikemesh.checkpoint.hf.auxiliary_files import scan_folder
 from spikemesh.errors import CheckpointError, InvalidData
-from spikemesh.files.hub import shorten_cache_paths
+from spikemesh.utils.files.hub import shorten_cache_paths
 from tests.checkpoint.files import f32, list_leftovers, read_safetensors, values, write_safetensors
 
 FILES = ("config.json", "tokenizer.json", "tokenizer_config.json", "merges.txt", "chat_template.jinja")

@@ -14,11 +14,11 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from spikemesh.codec import DENSE, TOP_K, Codebook
-from spikemesh.coordinates import CHUNK_COORDINATES, compute_chunk_sizes
 from spikemesh.kernels import native
 from spikemesh.kernels.delta import delta
 from spikemesh.kernels.delta.codes import GROUP_VALUES, MAX_SCALE, decode_fixed_point, num_groups
+from spikemesh.swarm.codec import DENSE, TOP_K, Codebook
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, compute_chunk_sizes
 from tests.kernels.implementations import COMPILED, using
 from tests.support.reference_kernels import delta as delta_reference
 

@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from spikemesh.kernels.spiking.copy_head import copy_head_backward, copy_head_forward
-from spikemesh.snn import copy_head
-from spikemesh.snn.copy_head import COPY_GAIN_SCALE, CopyHead
+from spikemesh.lm.layers import copy_head
+from spikemesh.lm.layers.copy_head import COPY_GAIN_SCALE, CopyHead
 from tests.kernels.guards import GuardedArrays
 from tests.kernels.implementations import COMPILED, using
 

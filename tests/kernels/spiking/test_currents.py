@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spikemesh.kernels import currents_backward, currents_forward
-from spikemesh.models import SpikingLM
+from spikemesh.lm.model import SpikingLM
 from tests.kernels.guards import GuardedArrays
 from tests.kernels.implementations import COMPILED, using
-from tests.models.conftest import LIF_CONFIG
+from tests.lm.model.conftest import LIF_CONFIG
 
 
 @pytest.mark.parametrize("name", COMPILED)
@@ -36,7 +36,7 @@ def test_currents_match_the_torch_model(
         model.delay_mix.normal_(generator=random)
     tokens = torch.randint(0, 256, (length, batch), generator=random)
     prefix = torch.randint(-1, 2, (delays - 1, batch), generator=random)
-    with mock.patch("spikemesh.snn.compiled.KERNEL_DEVICES", ()):
+    with mock.patch("spikemesh.lm.layers.compiled.KERNEL_DEVICES", ()):
         expected, _ = model.embed(tokens, prefix)
     grad_u = torch.randn(expected.shape, generator=random)
     expected.backward(grad_u)

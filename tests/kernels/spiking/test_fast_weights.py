@@ -18,7 +18,7 @@ from spikemesh.kernels.spiking.fast_weights import (
     fast_weights_forward,
     step_fast_weights,
 )
-from spikemesh.snn.fast_weights import fast_weights, initial_state
+from spikemesh.lm.layers.fast_weights import fast_weights, initial_state
 from tests.kernels.guards import GuardedArrays
 from tests.kernels.implementations import COMPILED, using
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from spikemesh.kernels import lif_backward, lif_forward, native
-from spikemesh.snn.functional import _LeakyIntegral, _Lif
+from spikemesh.lm.layers.functional import _LeakyIntegral, _Lif
 from tests.kernels.guards import Floats, GuardedArrays
 from tests.kernels.implementations import COMPILED, using
 

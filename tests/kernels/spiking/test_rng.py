@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spikemesh.kernels.spiking.rng import MAX_SEED, sample_normals
-from spikemesh.models import ModelConfig
+from spikemesh.lm.model import ModelConfig
 from tests.kernels.implementations import ALL, using
 from tests.support.reference_kernels.rng import inverse_normal_cdf, philox, portable_log
 

@@ -22,7 +22,6 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.coordinates.chunks import Integers, compute_chunk_sizes
 from spikemesh.kernels.delta.codes import (
     GROUP_VALUES,
     MAX_SCALE,
@@ -32,6 +31,7 @@ from spikemesh.kernels.delta.codes import (
     num_groups,
     unpack_codes,
 )
+from spikemesh.utils.coordinates.chunks import Integers, compute_chunk_sizes
 from tests.support.reference_kernels.positions import (
     FULL,
     NOT_CANONICAL,

@@ -20,7 +20,7 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.coordinates.chunks import CHUNK_COORDINATES, Integers, compute_chunk_sizes, find_chunk_bounds
+from spikemesh.utils.coordinates.chunks import CHUNK_COORDINATES, Integers, compute_chunk_sizes, find_chunk_bounds
 
 FULL, BITMAP, RICE = 0, 1, 2
 """Form numbers. `RICE + k` is Golomb-Rice coding with parameter k."""

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from blake3 import blake3
 
 from spikemesh.errors import BlobMissing, InvalidData
-from spikemesh.files.scratch import Blob
+from spikemesh.utils.files.scratch import Blob
 
 
 class MemoryBlobs:
@@ -47,7 +47,7 @@ class MemoryBlobs:
 
 
 class MemoryStore:
-    """A `NodeStorage` in memory. See `spikemesh.store.Store` for the methods.
+    """A `NodeStorage` in memory. See `spikemesh.swarm.store.Store` for the methods.
 
     It holds a node's signed records (which announce weight updates) and its blobs (such as the updates themselves).
     `pieces` holds the parts of unfinished downloads.
@@ -78,7 +78,7 @@ class MemoryStore:
 
 
 class MemoryBucket:
-    """A bucket in memory. See `spikemesh.transport.bucket.Bucket` for the methods."""
+    """A bucket in memory. See `spikemesh.swarm.transport.bucket.Bucket` for the methods."""
 
     def __init__(self) -> None:
         self.objects: dict[str, bytes] = {}

@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 from blake3 import blake3
 
-from spikemesh.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, sign_proof, sign_record
-from spikemesh.coordinates import TensorSpec
-from spikemesh.crdt import DEFAULT_INVITE, Contribution, Genesis, Proof, Record
-from spikemesh.node import Identity
+from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, sign_proof, sign_record
+from spikemesh.swarm.crdt import DEFAULT_INVITE, Contribution, Genesis, Proof, Record
+from spikemesh.swarm.node import Identity
+from spikemesh.utils.coordinates import TensorSpec
 from tests.support.deltas import select_top_k
 
 NUM_COORDINATES = 300

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 import numpy as np
 from blake3 import blake3
 
-from spikemesh.crdt import Record, Replica
+from spikemesh.swarm.crdt import Record, Replica
 from tests.support.deltas import decode_delta, to_fixed_point
 from tests.support.sim.fixtures import NUM_COORDINATES
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from spikemesh.errors import PeerUnreachable
-from spikemesh.transport import Handler, PeerAddress, TransportStatistics
+from spikemesh.swarm.transport import Handler, PeerAddress, TransportStatistics
 
 log = logging.getLogger(__name__)
 

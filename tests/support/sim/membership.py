@@ -22,12 +22,12 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import count
 
-from spikemesh.crdt import Head, Record, RecordSet
-from spikemesh.crdt.moderation import AddInvite, BanInvite, BanKey, Decision, Retract, Rollback, TakeOver
 from spikemesh.errors import BlobMissing, ModerationError, TransportError
-from spikemesh.node import BucketBackend, BucketClient, BucketConfig, GossipConfig, Identity, Node
-from spikemesh.node.admin import SEAL_DELTAS
-from spikemesh.node.clock import run_inline
+from spikemesh.swarm.crdt import Head, Record, RecordSet
+from spikemesh.swarm.crdt.moderation import AddInvite, BanInvite, BanKey, Decision, Retract, Rollback, TakeOver
+from spikemesh.swarm.node import BucketBackend, BucketClient, BucketConfig, GossipConfig, Identity, Node
+from spikemesh.swarm.node.admin import SEAL_DELTAS
+from spikemesh.swarm.node.clock import run_inline
 from tests.support.sim.clock import run_in_virtual_time
 from tests.support.sim.disk import MemoryBlobs, MemoryBucket
 from tests.support.sim.fixtures import ADMIN_KEY, INVITE, make_contribution, make_delta, peer_id

@@ -16,10 +16,10 @@ from typing import Any
 
 from blake3 import blake3
 
-from spikemesh.codec import decode_message
-from spikemesh.node import BUDGET_BYTES, GossipConfig, Identity, Ledger, Node
-from spikemesh.node.clock import run_inline
-from spikemesh.transport import PeerAddress
+from spikemesh.swarm.codec import decode_message
+from spikemesh.swarm.node import BUDGET_BYTES, GossipConfig, Identity, Ledger, Node
+from spikemesh.swarm.node.clock import run_inline
+from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim.clock import VirtualClock
 from tests.support.sim.disk import MemoryStore
 from tests.support.sim.fixtures import (

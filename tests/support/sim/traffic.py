@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from blake3 import blake3
 
-from spikemesh.codec import BlobPart, Message
-from spikemesh.crdt import SyncMessage
+from spikemesh.swarm.codec import BlobPart, Message
+from spikemesh.swarm.crdt import SyncMessage
 
 
 class TrafficMeter:

@@ -6,8 +6,8 @@ import re
 from pathlib import Path
 
 from spikemesh.errors import CheckpointError
-from spikemesh.files.hub import resolve_model_path
-from spikemesh.files.os_errors import os_errors
+from spikemesh.utils.files.hub import resolve_model_path
+from spikemesh.utils.files.os_errors import os_errors
 
 CONFIG_NAME = "adapter_config.json"
 WEIGHTS_STEM = "adapter_model"

@@ -34,7 +34,7 @@ from blake3 import blake3
 from spikemesh.checkpoint.io.filenames import INDEX, WEIGHT_SUFFIXES
 from spikemesh.checkpoint.io.source import Checkpoint
 from spikemesh.errors import InvalidData
-from spikemesh.files.os_errors import os_errors
+from spikemesh.utils.files.os_errors import os_errors
 
 MAX_FILES = 1000
 MAX_FILE_BYTES = 128 << 20

@@ -26,7 +26,7 @@ from spikemesh.checkpoint.io.filenames import (
 )
 from spikemesh.checkpoint.io.source import Checkpoint
 from spikemesh.errors import CheckpointError
-from spikemesh.files.os_errors import os_errors
+from spikemesh.utils.files.os_errors import os_errors
 
 REPLACEABLE_WEIGHT_SUFFIXES = frozenset((".safetensors", ".bin", ".pt", ".pth"))
 """Suffixes of the weight files that `--force` may delete."""

@@ -24,8 +24,8 @@ from spikemesh.checkpoint.io.safetensors_file import open_safetensors
 from spikemesh.checkpoint.io.source import Checkpoint, FileStamp, Tensor
 from spikemesh.checkpoint.io.torch_file import open_legacy_torch, open_torch
 from spikemesh.errors import CheckpointError, InvalidData
-from spikemesh.files.hub import is_repo_id, resolve_model_path
-from spikemesh.files.os_errors import os_errors
+from spikemesh.utils.files.hub import is_repo_id, resolve_model_path
+from spikemesh.utils.files.os_errors import os_errors
 
 MAX_INDEX_BYTES = 64 << 20
 PREFERRED_NAMES, FALLBACK_NAMES = list_single_file_names(STEMS[:2]), list_single_file_names(STEMS[2:])

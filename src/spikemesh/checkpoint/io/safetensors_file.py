@@ -9,9 +9,9 @@ from pathlib import Path
 
 from spikemesh.checkpoint.io.source import Checkpoint, FileStamp, Tensor
 from spikemesh.errors import InvalidData
-from spikemesh.files.os_errors import os_errors
-from spikemesh.files.safetensors_header import Header, read_header
 from spikemesh.kernels import ALL_DTYPES
+from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.files.safetensors_header import Header, read_header
 
 ELEMENT_BYTES = {name: dtype.size_bytes for name, dtype in ALL_DTYPES.items()}
 

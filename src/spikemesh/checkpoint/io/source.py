@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from spikemesh.errors import StoreError
-from spikemesh.files.os_errors import os_errors
 from spikemesh.kernels import DType
+from spikemesh.utils.files.os_errors import os_errors
 
 Reader = Callable[[int, memoryview], None]
 """`read(start, out)` fills `out` with a tensor's bytes, beginning at byte `start`. It must be thread-safe."""

@@ -31,11 +31,11 @@ from spikemesh.checkpoint.io.safetensors_file import open_safetensors
 from spikemesh.checkpoint.io.source import TensorInfo
 from spikemesh.checkpoint.io.tiles import PAGE_BYTES, Bytes
 from spikemesh.errors import CheckpointError, InvalidData, StoreError
-from spikemesh.files.atomic import TEMP_SUFFIX, fsync_path, remove_abandoned, temp_path
-from spikemesh.files.lock import mark_in_use
-from spikemesh.files.os_errors import os_errors
-from spikemesh.files.safetensors_header import Entry, pack_header
-from spikemesh.system import available_memory_bytes, open_direct, preallocate, swap_paths
+from spikemesh.utils.files.atomic import TEMP_SUFFIX, fsync_path, remove_abandoned, temp_path
+from spikemesh.utils.files.lock import mark_in_use
+from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.files.safetensors_header import Entry, pack_header
+from spikemesh.utils.system import available_memory_bytes, open_direct, preallocate, swap_paths
 
 PAGE_CACHE_FRACTION = 0.25
 """Outputs larger than this fraction of the available memory bypass the page cache."""

@@ -32,7 +32,7 @@ from spikemesh.checkpoint.plan.config_checks import (
 from spikemesh.checkpoint.plan.sources import PreparedMerge, SourceCheckpoint
 from spikemesh.checkpoint.plan.tensors import BASE_INDEX
 from spikemesh.errors import CheckpointError
-from spikemesh.files.hub import resolve_model_path
+from spikemesh.utils.files.hub import resolve_model_path
 
 
 def choose_aux_files(

@@ -18,7 +18,7 @@ from spikemesh.checkpoint.io.source import Checkpoint, Tensor
 from spikemesh.checkpoint.plan.config_checks import check_labels, check_vocabularies
 from spikemesh.checkpoint.plan.tensors import MASK_SUFFIXES, MAX_LISTED, MergedTensor, Plan
 from spikemesh.errors import CheckpointError
-from spikemesh.files.safetensors_header import SHUFFLE_SEED_NAME
+from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME
 
 MAX_SCALE_BYTES = 64 << 20
 OTHER_FORMS = re.compile(

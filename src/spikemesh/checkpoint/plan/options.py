@@ -18,7 +18,7 @@ from spikemesh.checkpoint.hf.tensor_names import compile_patterns
 from spikemesh.checkpoint.plan.weights import to_integer_weights
 from spikemesh.checkpoint.recipe import BASE, DTYPES, INTEGER_POLICIES, METHODS, TASK_ARITHMETIC
 from spikemesh.errors import check_is_list
-from spikemesh.files.hub import resolve_model_path, shorten_cache_paths
+from spikemesh.utils.files.hub import resolve_model_path, shorten_cache_paths
 
 Patterns = Sequence[str]
 """Shell-style patterns for tensor names, such as `*.running_mean` or `model.layers.[0-3].*`."""

@@ -17,7 +17,7 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.coordinates.chunks import Integers
+from spikemesh.utils.coordinates.chunks import Integers
 
 Bytes = npt.NDArray[np.uint8]
 

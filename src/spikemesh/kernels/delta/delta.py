@@ -25,10 +25,10 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.coordinates.chunks import Integers, compute_chunk_sizes, count_chunks
 from spikemesh.errors import InvalidData
 from spikemesh.kernels.delta.codes import Bytes, Levels, num_groups
 from spikemesh.kernels.dispatch import native
+from spikemesh.utils.coordinates.chunks import Integers, compute_chunk_sizes, count_chunks
 
 Floats = npt.NDArray[np.float32]
 Positions = npt.NDArray[np.uint16]

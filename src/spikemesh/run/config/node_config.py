@@ -18,11 +18,6 @@ import tomli_w
 from msgspec import Meta, field
 
 from spikemesh.errors import StoreError
-from spikemesh.files import write_file_atomic
-from spikemesh.files.atomic import make_folder
-from spikemesh.files.hub import is_hub_dataset
-from spikemesh.files.os_errors import os_errors
-from spikemesh.node.clock import NICENESS
 from spikemesh.run.config.parsing import (
     check_bind,
     check_name,
@@ -34,7 +29,12 @@ from spikemesh.run.config.parsing import (
     parse_hours,
 )
 from spikemesh.run.idle import check_idle_supported
-from spikemesh.transport.rate_limit import check_max_mbit
+from spikemesh.swarm.node.clock import NICENESS
+from spikemesh.swarm.transport.rate_limit import check_max_mbit
+from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.files.atomic import make_folder
+from spikemesh.utils.files.hub import is_hub_dataset
+from spikemesh.utils.files.os_errors import os_errors
 
 VERSION = 1
 FILE_NAME = "config.toml"
@@ -194,7 +194,7 @@ def make_eval_options(eval_data: Path | None, column: str) -> Mapping[str, objec
     """Return the options that make a node judge updates on `eval_data`. Raise `DataError` if it has no usable text."""
     if eval_data is None:
         return {}
-    from spikemesh.train import Corpus
+    from spikemesh.lm.data import Corpus
 
     Corpus.load(eval_data, column=column)
     return {"eval-data": encode_path(eval_data), "column": column}

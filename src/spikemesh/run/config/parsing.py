@@ -125,7 +125,7 @@ def check_relay(text: str | None) -> str | None:
 
 def check_name(text: str) -> str:
     """Check that `text` is a valid volunteer name."""
-    from spikemesh.codec.records import MAX_LABEL_CHARS
+    from spikemesh.swarm.codec.records import MAX_LABEL_CHARS
 
     if len(text) > MAX_LABEL_CHARS or not text.isprintable():
         raise ValueError(f"expected a name of at most {MAX_LABEL_CHARS} printable characters, got {text!r:.80}")
@@ -141,7 +141,7 @@ def check_invite_name(text: str) -> str:
 
 def check_run_name(text: str) -> str:
     """Check that `text` is a valid run name."""
-    from spikemesh.codec.records import MAX_NAME_CHARS
+    from spikemesh.swarm.codec.records import MAX_NAME_CHARS
 
     if not text or len(text) > MAX_NAME_CHARS or not text.isprintable():
         raise ValueError(f"expected a name of 1 to {MAX_NAME_CHARS} printable characters, got {text!r:.80}")
@@ -153,7 +153,7 @@ def normalize_bucket_urls(locations: Sequence[str | Path]) -> tuple[str, ...]:
     check_is_list(locations, "buckets")
     if not locations:
         return ()
-    from spikemesh.transport.bucket import Bucket
+    from spikemesh.swarm.transport.bucket import Bucket
 
     urls = tuple(map(normalize_bucket_url, locations))
     for url in urls:

@@ -10,10 +10,10 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
-from spikemesh.node import Event, NodeStatistics
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.pause import read_pause
-from spikemesh.units import format_bytes, format_duration, format_loss
+from spikemesh.swarm.node import Event, NodeStatistics
+from spikemesh.utils.units import format_bytes, format_duration, format_loss
 
 MIN_SPIKE_RATE = 0.01
 """Warn below this many spikes per neuron per token, because silent neurons do not learn. New models start at 0.2."""

@@ -1,7 +1,7 @@
 """Lifecycle events of a node, from startup to shutdown, and the log file that stores all events.
 
-These events go to the same listeners as the network events of `spikemesh.node.events`. `str(event)` is the log line,
-and events with `is_important` are shown to the user by default.
+These events go to the same listeners as the network events of `spikemesh.swarm.node.events`. `str(event)` is the log
+line, and events with `is_important` are shown to the user by default.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, ClassVar
 
 import msgspec
 
-from spikemesh.node import Event
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.dataset import DatasetFingerprint, count_bytes, sanitize_name
-from spikemesh.units import format_bytes, format_duration
+from spikemesh.swarm.node import Event
+from spikemesh.utils.units import format_bytes, format_duration
 
 if TYPE_CHECKING:
-    from spikemesh.train import Corpus
+    from spikemesh.lm.data import Corpus
 
 SMALL_DATASET_BYTES = 100_000
 MAX_LISTED = 5

@@ -7,9 +7,9 @@ from typing import Literal
 
 import msgspec
 
-from spikemesh.node.statistics import NodeStatistics, VolunteerStatistics
 from spikemesh.run.monitor.alerts import MIN_FREE_BYTES, MIN_SPIKE_RATE
-from spikemesh.units import format_bytes, format_duration
+from spikemesh.swarm.node.statistics import NodeStatistics, VolunteerStatistics
+from spikemesh.utils.units import format_bytes, format_duration
 
 STALE_AFTER_S = 15.0
 """A running node saves its statistics twice per second, except while it starts."""

@@ -12,8 +12,8 @@ from typing import TypeVar
 
 import msgspec
 
-from spikemesh.files import write_file_atomic
-from spikemesh.node.statistics import NodeStatistics
+from spikemesh.swarm.node.statistics import NodeStatistics
+from spikemesh.utils.files import write_file_atomic
 
 Line = TypeVar("Line")
 

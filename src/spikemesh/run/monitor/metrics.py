@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from spikemesh.files.os_errors import os_errors
-from spikemesh.node.statistics import NodeStatistics
-from spikemesh.units import nats_to_bits
+from spikemesh.swarm.node.statistics import NodeStatistics
+from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.units import nats_to_bits
 
 
 class Metric(NamedTuple):

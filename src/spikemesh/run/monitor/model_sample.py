@@ -6,8 +6,8 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.crdt import Genesis
-from spikemesh.run.model_file import read_model_config
+from spikemesh.lm.loading import read_model_config
+from spikemesh.swarm.crdt import Genesis
 
 FILE_NAME = "model_sample.json"
 
@@ -55,8 +55,8 @@ def sample_model(
     Raises:
         InvalidData: If the run's model is not one that this version of spikemesh can build.
     """
-    from spikemesh.inference.watch import watch
-    from spikemesh.models import ModelWeights
+    from spikemesh.lm.inference.watch import watch
+    from spikemesh.lm.model import ModelWeights
 
     config, tensors = ModelWeights.from_flat(read_model_config(genesis), theta)
     with np.errstate(all="ignore"):  # A poisoned model can overflow.

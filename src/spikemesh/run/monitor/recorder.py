@@ -14,18 +14,18 @@ from pathlib import Path
 
 import msgspec
 
-from spikemesh.crdt import RecordSet, Replica
 from spikemesh.errors import SpikemeshError
-from spikemesh.files import write_file_atomic
-from spikemesh.node import Node, NodeStatistics
-from spikemesh.node.events import Failure, ImportantFailure
-from spikemesh.node.guests import MAX_REFUSED_GUESTS
-from spikemesh.run.moderation.history import list_members
+from spikemesh.run.admin.history import list_members
 from spikemesh.run.monitor import model_sample, roster
 from spikemesh.run.monitor.agreement import AgreementTracker
 from spikemesh.run.monitor.history import HistoryWriter
 from spikemesh.run.monitor.metrics import TensorBoardWriter
 from spikemesh.run.monitor.roster import Roster, read_json
+from spikemesh.swarm.crdt import RecordSet, Replica
+from spikemesh.swarm.node import Node, NodeStatistics
+from spikemesh.swarm.node.events import Failure, ImportantFailure
+from spikemesh.swarm.node.guests import MAX_REFUSED_GUESTS
+from spikemesh.utils.files import write_file_atomic
 
 HISTORY_PERIOD_S, ROSTER_PERIOD_S, MODEL_PERIOD_S = 1.0, 2.0, 10.0
 

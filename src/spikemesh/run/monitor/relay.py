@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import ClassVar, Protocol
 
-from spikemesh.node import Clock, Event, EventBus
+from spikemesh.swarm.node import Clock, Event, EventBus
 
 PERIOD_S = 30.0
 TIMEOUT_S = 10.0

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 import msgspec
 
-from spikemesh.run.moderation.history import Member
+from spikemesh.run.admin.history import Member
 
 Value = TypeVar("Value")
 

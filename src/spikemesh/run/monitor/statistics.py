@@ -13,11 +13,11 @@ from itertools import chain, islice
 
 import msgspec
 
-from spikemesh.crdt import Head
-from spikemesh.node import DatasetStatistics, Ledger, Node, NodeStatistics, PeerStatistics, Volunteer
-from spikemesh.node.peers import Peer
-from spikemesh.node.statistics import AuthorStatistics
-from spikemesh.system import peak_rss_bytes
+from spikemesh.swarm.crdt import Head
+from spikemesh.swarm.node import DatasetStatistics, Ledger, Node, NodeStatistics, PeerStatistics, Volunteer
+from spikemesh.swarm.node.peers import Peer
+from spikemesh.swarm.node.statistics import AuthorStatistics
+from spikemesh.utils.system import peak_rss_bytes
 
 MAX_LISTED = 16
 """The maximum number of peers, and of authors, that are listed individually."""

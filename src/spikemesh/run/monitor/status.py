@@ -10,9 +10,9 @@ from pathlib import Path
 
 import msgspec
 
-from spikemesh.files import write_file_atomic
-from spikemesh.files.os_errors import os_errors
-from spikemesh.node.statistics import NodeStatistics
+from spikemesh.swarm.node.statistics import NodeStatistics
+from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.files.os_errors import os_errors
 
 FILE_NAME = "status.json"
 

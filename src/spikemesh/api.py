@@ -1,0 +1,244 @@
+"""The Python API for collaborative training, available as `import spikemesh`.
+
+- `create` starts a new run in a folder.
+- `join` starts a node, from a ticket or from a node's existing folder.
+- `open` inspects or moderates a run without starting a node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from spikemesh.errors import require_extras
+from spikemesh.lm.presets import DEFAULT_PRESET, load_preset, with_rounds
+from spikemesh.run.config.node_config import encode_path, make_dataset_options, make_eval_options
+from spikemesh.run.config.parsing import check_run_name, check_seed, normalize_bucket_urls
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.handle import Run
+from spikemesh.run.node_thread import NodeThread
+
+if TYPE_CHECKING:
+    from spikemesh.swarm.node import Event
+
+
+def create(
+    folder: str | Path,
+    *,
+    data: str | Path | None = None,
+    column: str | None = None,
+    name: str = "spikemesh",
+    init_from: str | Path | Run | None = None,
+    preset: str | Path | None = None,
+    overrides: Mapping[str, object] = {},
+    seed: int = 0,
+    rounds: int | None = None,
+    buckets: Sequence[str | Path] = (),
+    public: bool = False,
+    eval_data: str | Path | None = None,
+) -> Run:
+    """Create a new run in `folder`, with you as its admin.
+
+    This builds the initial weights and fixes the model and the training hyperparameters for all volunteers. It does not
+    start training: pass the result to `join` for that.
+
+    The run's admin key is saved outside `folder`, at `Run.admin_key_path`. Back it up, because nobody can moderate the
+    run without it.
+
+    Args:
+        folder: The folder for the founder's node. It must be new or empty.
+        data: A text file or a folder of text. The initial firing thresholds are tuned on this text, so that the neurons
+            start at their intended spike rate. Your node also trains on this text when you `join`. None uses the source
+            code of Python's standard library.
+        column: The column of a table that holds the text or the chat turns. The default is `"text"`.
+        name: A human-readable name for the run.
+        init_from: An earlier run or a model file that supplies the new run's weights and model config. An earlier run
+            also supplies its node's dataset and options, and the training config unless `preset` is given. A model
+            file gets the training config of the built-in preset that is closest to its model.
+        preset: The model and training config, as the name of a built-in preset or the path of a TOML file. The default
+            is `"nano"`.
+        overrides: Config values that replace the preset's, such as `{"model.d_model": 256}`.
+        seed: The random seed of the initial weights.
+        rounds: The number of rounds that each volunteer trains. This is shorthand for the override
+            `"train.num_rounds"`.
+        buckets: Shared folders or object storage URLs to upload the run to. Volunteers can join through a bucket even
+            when no node is running.
+        public: Whether anybody may contribute as a guest. Your node validates each guest's update before it counts.
+        eval_data: Private text on which your node judges updates. The default is the held-out part of its dataset.
+
+    Returns:
+        A handle to the new run, with no node running.
+
+    Raises:
+        TicketError: If `folder` already contains a run or other files.
+        TransportError: If a bucket cannot be written. No run is created.
+        DataError: If `data` cannot be read as text.
+        ValueError: If the preset, an override or the seed is invalid.
+
+    Example:
+        >>> import spikemesh
+        >>> run = spikemesh.create("runs/mine", preset="tiny", name="mine")
+        >>> run.name
+        'mine'
+    """
+    require_extras("node", "train")
+    from spikemesh.lm.data import Corpus, check_dataset_exists
+    from spikemesh.run.capacity import check_initial_weights_fit
+    from spikemesh.run.create import PretrainedModel, create_run, create_run_from_model, inherit_options
+
+    run_folder, urls, name = RunFolder(Path(folder)), normalize_bucket_urls(buckets), check_run_name(name)
+    run_folder.require_new()
+    overrides = with_rounds(overrides, rounds)
+    check_seed(seed)
+    check_dataset_exists(data)
+    check_dataset_exists(eval_data)
+    if init_from is not None:
+        source = init_from.path if isinstance(init_from, Run) else Path(init_from)
+        model = PretrainedModel.read(source, preset, overrides)
+        options, _ = inherit_options(source, _to_path(data), column, _to_path(eval_data))
+        create_run_from_model(run_folder, model, name=name, node_options={**options, "bucket": urls}, public=public)
+    else:
+        column = column or "text"
+        preset = preset or DEFAULT_PRESET
+        check_initial_weights_fit(run_folder.path, load_preset(preset, overrides))
+        corpus = Corpus.load(data, column=column)
+        options = {**make_eval_options(_to_path(eval_data), column), **make_dataset_options(_to_path(data), column)}
+        create_run(
+            run_folder,
+            data=corpus,
+            name=name,
+            preset=preset,
+            seed=seed,
+            overrides=overrides,
+            node_options={**options, "bucket": urls},
+            public=public,
+        )
+    return Run(run_folder)
+
+
+def open(folder: str | Path) -> Run:
+    """Open the run in `folder` for inspection, without starting a node.
+
+    This also works while another process runs the node, so you can read the node's statistics or pause its training.
+
+    Args:
+        folder: A folder that was set up by `create` or `join`.
+
+    Raises:
+        TicketError: If `folder` does not contain a run.
+
+    Example:
+        >>> import spikemesh
+        >>> len(spikemesh.open("runs/mine").id)
+        64
+    """
+    return Run(RunFolder.open_existing(Path(folder)))
+
+
+def join(
+    run: str | Path | Run,
+    folder: str | Path | None = None,
+    *,
+    data: str | Path | None = None,
+    column: str | None = None,
+    data_shard: tuple[int, int] | str | None = None,
+    seed: int | None = None,
+    train: bool | None = None,
+    threads: int | None = None,
+    device: str | None = None,
+    precision: str | None = None,
+    micro_batch: int | None = None,
+    bind: str | None = None,
+    buckets: Sequence[str | Path] = (),
+    relay: str | None = None,
+    name: str | None = None,
+    keep_bytes: int | None = None,
+    options: Mapping[str, object] = {},
+    on_event: Callable[[Event], None] | None = None,
+) -> Run:
+    """Start a node in a background thread and take part in a run.
+
+    The call returns as soon as the node is listening. Use `Run.wait` to wait for training to finish and `Run.leave` to
+    stop the node. Joining the same folder again resumes where the node stopped.
+
+    Options are saved in the folder's `config.toml`. An argument that is None keeps its saved value, or the default
+    given below if none was saved.
+
+    If the node trains, this call speeds up training by making the process's memory allocator reuse freed memory. That
+    setting works best in threads that start later, so call `join` before starting other threads.
+
+    Args:
+        run: A ticket, or a run that you created or joined before (its `Run` or its folder).
+        folder: The folder for the node when `run` is a ticket. The default is `runs/` plus the start of the run's ID.
+        data: A text file or a folder of text to train on. The default is the source code of Python's standard library.
+        column: The column of a table that holds the text or the chat turns. The default is `"text"`.
+        data_shard: A pair `(i, n)` or a string `"i/n"`, to train on shard `i` of `n` equal parts of the dataset. `i`
+            counts from 0, like a torch rank. The default is the whole dataset.
+        seed: The random seed for the order of the training data. The default is 0.
+        train: True (the default) uses the built-in training loop. With False, the node only stores and forwards the
+            updates of others. To use your own model or training loop, see `attach`.
+        threads: The number of CPU threads for training. The default, 0, lets torch decide.
+        device: `"cpu"`, `"cuda"` or `"mps"`. The default, `"auto"`, uses a GPU unless the model is small.
+        precision: The number format of matrix products: `"fp32"`, `"bf16"` or `"fp16"`. The default is `"auto"`.
+        micro_batch: The number of sequences per forward pass. The default, 0, uses as many as fit in memory.
+        bind: The `ip:port` to listen on. Port 0 picks a free port. The default is `"0.0.0.0:0"`.
+        buckets: Shared folders or object storage URLs to exchange updates through, in addition to the saved buckets.
+        relay: The URL of a relay server, for peers that cannot connect directly. The default is the ticket's relay.
+        name: The name that other volunteers see for this node.
+        keep_bytes: The disk budget for updates. The default is 4 GB, and 16 GB for the node that created the run.
+        options: Any other option, under the name that `spikemesh config` shows, such as `{"hours": "22-7"}`.
+        on_event: A function that receives each event as it happens. It is called in the node's threads, so it must be
+            quick and must not raise. `str(event)` is the log line, and the event's class gives its type. The same
+            events are written to `events.jsonl` in the folder.
+
+    Returns:
+        A handle that owns the running node.
+
+    Raises:
+        TicketError: If `run` is neither a valid ticket nor a run's folder.
+        DataError: If the dataset is missing or too small, or if the saved `data` path now holds a different dataset.
+        StoreBusy: If a node is already running in the folder.
+        PeerUnreachable: If the run cannot be downloaded from the ticket's peer or buckets.
+        ValueError: If an option is unknown or invalid.
+
+    Example:
+        >>> import spikemesh
+        >>> with spikemesh.join("runs/mine", bind="127.0.0.1:0") as run:
+        ...     run.ticket[:10]
+        'spikemesh3'
+
+        With that ticket, another volunteer joins and trains on the second half of their own data:
+
+        >>> with spikemesh.join(ticket, "runs/theirs", data="books/", data_shard=(1, 2)) as run:  # doctest: +SKIP
+        ...     run.wait()
+    """
+    from spikemesh.run.join import prepare_join
+    from spikemesh.utils.system import keep_freed_memory
+
+    arguments = {
+        "data": data and encode_path(Path(data)),
+        "column": column,
+        "data-shard": "/".join(map(str, data_shard)) if isinstance(data_shard, tuple | list) else data_shard,
+        "seed": seed,
+        "train": train,
+        "threads": threads,
+        "device": device,
+        "precision": precision,
+        "micro-batch": micro_batch,
+        "bind": bind,
+        "bucket": normalize_bucket_urls(buckets),
+        "relay": relay,
+        "name": name,
+        "keep-gb": keep_bytes and keep_bytes / 1e9,
+    }
+    options = {name: value for name, value in arguments.items() if value is not None} | dict(options)
+    plan = prepare_join(run.path if isinstance(run, Run) else run, _to_path(folder), options)
+    if plan.training is not None:
+        keep_freed_memory()
+    node = NodeThread(plan, on_event)
+    return Run(node.folder, node)
+
+
+def _to_path(path: str | Path | None) -> Path | None:
+    return None if path is None else Path(path)

@@ -1,8 +1,0 @@
-"""`spikemesh doctor`: check whether this machine can take part in a run.
-
-`command` runs the checks in `machine` and `network` and prints their results. Each check returns a `Finding`.
-"""
-
-from spikemesh.cli.commands.doctor.command import doctor
-
-__all__ = ["doctor"]

@@ -1,0 +1,106 @@
+"""A float32 copy of an attached model's trainable parameters, on which the outer optimizer works.
+
+The user's optimizer changes the model while the outer optimizer changes the copy. `Mirror.exchange` adds the changes of
+each to the other. The part of a change that is too small for a bf16 or fp16 parameter remains in the copy, where it
+adds up with later changes.
+
+Shape letters: A is the number of trainable parameters, without pruned weights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from spikemesh.diloco.attached.model import AttachedModel
+from spikemesh.diloco.outer.optimizer import Floats
+from spikemesh.utils.coordinates import Vector, iter_tiles
+
+
+class Mirror:
+    """The copy. Its methods touch the user's model, and so must run in the user's thread.
+
+    Args:
+        masks: For each pruned parameter, a boolean CPU tensor of its shape that is True for the remaining weights.
+        theta: The initial values [A]. They are not loaded into the model.
+
+    Attributes:
+        values: The flat parameter vector [A].
+        module: A module whose parameters are views of `values`, one per trainable parameter and in the same order.
+    """
+
+    def __init__(self, model: AttachedModel, masks: Mapping[str, Tensor], theta: Vector) -> None:
+        self._model, self._masks = model, masks
+        self.values: Floats = np.empty(theta.shape, np.float32)
+        for span in iter_tiles(len(self.values)):
+            self.values[span] = theta[span]
+        self._sizes = count_weights(model, masks)
+        self._parts = dict(
+            zip(self._sizes, torch.split(torch.from_numpy(self.values), [*self._sizes.values()]), strict=True)
+        )
+        self._last_seen = {  # The model's values after the last exchange.
+            name: torch.empty(size, dtype=model.tensors.trainable[name].dtype) for name, size in self._sizes.items()
+        }
+        self.module = nn.ParameterDict(
+            {f"{index:05}": nn.Parameter(part, requires_grad=False) for index, part in enumerate(self._parts.values())}
+        )
+
+    def exchange(self) -> None:
+        """Add the model's changes since the last exchange to the copy, and load the result into the model."""
+        for name, part in self._parts.items():
+            # In this order, a weight that only the user's optimizer has changed keeps its value exactly.
+            part.sub_(self._last_seen[name]).add_(read_flat(self._model, name, self._masks))
+            self._write(name, self._last_seen[name].copy_(part))
+
+    def has_model_changed(self) -> bool:
+        """Return whether the model has changed since the last exchange."""
+        seen = self._last_seen.items()
+        return not all(torch.equal(read_flat(self._model, name, self._masks), values) for name, values in seen)
+
+    def overwrite_model(self) -> None:
+        """Load the copy into the model, and discard the model's changes since the last exchange."""
+        for name, part in self._parts.items():
+            self._write(name, self._last_seen[name].copy_(part))
+
+    @contextmanager
+    def lend(self, theta: Vector) -> Iterator[None]:
+        """Load the weights `theta` [A] into the model for the duration of a `with` block. The copy is not used."""
+        self._model.stash()
+        try:
+            start = 0
+            for name, size in self._sizes.items():
+                self._write(name, torch.tensor(theta[start : (start := start + size)]))
+            yield
+        finally:
+            self._model.unstash()
+
+    def _write(self, name: str, values: Tensor) -> None:
+        shape = self._model.tensors.trainable[name].shape
+        if name in self._masks:
+            values = values.new_zeros(shape).masked_scatter_(self._masks[name], values)
+        self._model.write(name, values.view(shape))
+
+
+def read_flat(model: AttachedModel, name: str, masks: Mapping[str, Tensor]) -> Tensor:
+    """Return the values of a parameter in row-major order, without its pruned weights."""
+    return model.read(name)[masks[name]] if name in masks else model.read(name).flatten()
+
+
+def count_weights(model: AttachedModel, masks: Mapping[str, Tensor]) -> dict[str, int]:
+    """Return the length of `read_flat` for each trainable parameter."""
+    parameters = model.tensors.trainable
+    return {name: int(masks[name].sum()) if name in masks else values.numel() for name, values in parameters.items()}
+
+
+def read_masks(model: AttachedModel) -> dict[str, Tensor]:
+    """Return the model's pruning masks in the form that `Mirror` takes."""
+    return {name: buffer.tensor.cpu() != 0 for name, buffer in model.tensors.masks.items()}
+
+
+def to_numpy(tensor: Tensor) -> np.ndarray:
+    """View a CPU tensor as an array. Low-precision floats, which NumPy may lack, are converted to float32."""
+    return (tensor.float() if tensor.is_floating_point() and tensor.element_size() < 4 else tensor).numpy()

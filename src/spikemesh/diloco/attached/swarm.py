@@ -1,0 +1,271 @@
+"""`attach`, which makes any PyTorch training loop a volunteer of a run."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from spikemesh import errors
+from spikemesh.diloco.attached.hooks import Hooks, is_attached
+from spikemesh.diloco.attached.model import AttachedModel
+from spikemesh.diloco.attached.worker import Settings, Worker
+from spikemesh.run.config.parsing import normalize_bucket_urls
+from spikemesh.run.handle import Run
+
+logger = logging.getLogger("spikemesh")
+
+
+def attach(
+    model: nn.Module,
+    optimizer: Optimizer | Sequence[Optimizer],
+    run: str | Path,
+    *,
+    sync_every: int | None = None,
+    evaluate: Callable[[], float | Tensor] | None = None,
+    workers: int = 1,
+    exit_timeout_s: float = 60.0,
+    folder: str | Path | None = None,
+    buckets: Sequence[str | Path] = (),
+    options: Mapping[str, object] = {},
+    topk_fraction: float = 0.25,
+    max_change: float | None = None,
+    public: bool = False,
+) -> Swarm:
+    """Train `model` together with other workers, in your own training loop.
+
+    This is asynchronous DiLoCo (Douillard et al. 2023) with compressed updates. After every `sync_every` calls of
+    `optimizer.step()`, the largest changes in the weights are published. The updates of other workers are added to the
+    model between steps. A slow or unreachable peer never blocks your loop or raises an exception in it.
+
+    With `torch.distributed`, call this on all ranks. They then count as one worker.
+
+    Args:
+        model: The model, which may be wrapped in DDP, FSDP2 or `torch.compile`. Its parameters are shared if they
+            require gradients and belong to `optimizer`. Buffers and frozen parameters stay local.
+        optimizer: The optimizer, or a list of optimizers in the order in which they step. It is not saved or restored.
+        run: A new folder creates a run from the model's current weights. A ticket joins a run, and the folder of an
+            earlier call resumes it. Both replace the model's weights with the run's.
+        sync_every: The number of steps per round. The default is the run's, or 50 for a new run.
+        evaluate: Returns the model's loss on a small, fixed held-out batch. With it, an update that clearly harms the
+            merged model is withheld, and a rise in the merged model's loss is logged. It is called three times per
+            round, in your thread, in evaluation mode and without gradients.
+        workers: The size of a group that starts and ends together. A run without updates then waits for that many
+            directly connected workers, and each worker waits for the others on exit.
+        exit_timeout_s: The longest time to wait for other nodes on exit.
+        folder: The node's folder when `run` is a ticket. The default is in `runs/`, and is named after the run's ID.
+        buckets: Shared folders or object storage URLs to exchange updates through, in addition to direct connections.
+        options: Options of the node, as in `spikemesh config`, such as `{"bind": "0.0.0.0:4433", "name": "ada"}`.
+        topk_fraction: For a new run, the fraction of the parameters that each update sends.
+        max_change: For a new run, the largest plausible root-mean-square change of the weights in one round. A larger
+            update is withheld. This also sets the numeric range of updates. The default follows from the learning rate.
+        public: For a new run, whether anybody may contribute as a guest. `evaluate` then judges each guest's updates.
+
+    Returns:
+        The connection to the run. Use it in a `with` statement, or call its `close` method.
+
+    Raises:
+        ModelMismatch: If the run trains another architecture or has another base model. The model is not changed.
+        TicketError: If the ticket is invalid or has no invite.
+        PeerUnreachable: If the run cannot be downloaded from the ticket's peers or buckets.
+        StoreBusy: If another process is using the folder.
+        ValueError: If an argument is invalid.
+
+    Example:
+        >>> import spikemesh, torch
+        >>> model = torch.nn.Linear(4, 1)
+        >>> optimizer = torch.optim.AdamW(model.parameters())
+        >>> with spikemesh.attach(model, optimizer, "runs/linear", options={"bind": "127.0.0.1:0"}) as swarm:
+        ...     for batch in torch.randn(60, 8, 4):
+        ...         model(batch).square().mean().backward()
+        ...         optimizer.step()
+        ...         optimizer.zero_grad()
+        >>> swarm.step, len(swarm.run.log())
+        (60, 2)
+    """
+    errors.require_extras("node", what="attach")
+    optimizers = [*map(_unwrap_optimizer, optimizer if isinstance(optimizer, Sequence) else [optimizer])]
+    if not isinstance(model, nn.Module) or not optimizers:
+        raise ValueError(f"expected a torch.nn.Module and an optimizer, got {type(model).__name__} and {optimizer!r}")
+    if not isinstance(run, str | os.PathLike) or not str(run).strip():
+        raise ValueError(f"expected a folder or a ticket, got {run!r}. `spikemesh ticket` needs a running worker")
+    if is_attached(model):
+        raise ValueError("this model is attached already. Call close() on its Swarm first")
+    if evaluate is not None and not callable(evaluate):
+        raise ValueError(f"expected `evaluate` to be a function that returns the held-out loss, got {evaluate!r:.80}")
+    if public and evaluate is None:
+        raise ValueError("a public run needs `evaluate`, with which this worker judges the updates of guests")
+    settings = Settings(
+        sync_every=sync_every,
+        workers=workers,
+        exit_timeout_s=exit_timeout_s,
+        node_options={**options, "bucket": normalize_bucket_urls(buckets), "train": True},
+        topk_fraction=topk_fraction,
+        max_change=max_change,
+        public=public,
+    )
+    attached = AttachedModel(model, optimizers, evaluate)
+    return Swarm(attached, lambda: Worker(attached, run, None if folder is None else Path(folder), settings))
+
+
+def _unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
+    """Return the optimizer inside the wrappers of libraries such as Accelerate and Lightning."""
+    if type(optimizer).__name__ == "LightningOptimizer" or not hasattr(optimizer, "_optimizer_step_post_hooks"):
+        if not isinstance(inner := getattr(optimizer, "optimizer", None), Optimizer):
+            raise ValueError(f"expected a torch.optim.Optimizer, got {type(optimizer).__name__}")
+        return _unwrap_optimizer(inner)
+    return optimizer
+
+
+class _Status(NamedTuple):
+    """The state that rank 0 sends to the other ranks after attaching and after closing."""
+
+    step: int = 0
+    data_seed: int = 0
+    digest: str = ""
+    ticket: str = ""
+    error: str = ""
+
+
+class Swarm:
+    """A model's connection to a run, as returned by `attach`.
+
+    Attributes:
+        step: The number of optimizer steps that this worker has taken. After resuming, it continues from the last round
+            that the worker published.
+        data_seed: A seed for the order of the training data. It differs between workers and changes when a worker
+            resumes, but is the same on all ranks of one worker.
+        digest: The hash of the merged weights that were last loaded into the model, by `attach` or by `close`. Workers
+            with equal digests have identical weights.
+    """
+
+    def __init__(self, model: AttachedModel, start_worker: Callable[[], Worker]) -> None:
+        self._model, self._pid = model, os.getpid()
+        self._worker: Worker | None = None
+
+        def start() -> Worker:
+            self._worker = start_worker()
+            return self._worker
+
+        self._run_on_rank_0(start)
+        self._hooks: Hooks | None = Hooks(model, self._after_step)
+        _OPEN_SWARMS.add(self)
+
+    def _run_on_rank_0(self, work: Callable[[], Worker]) -> None:
+        """Call `work` on rank 0, and share its outcome with the other ranks."""
+        ranks, status = self._model.ranks, _Status()
+        if ranks.rank:
+            self._model.follow()
+            if (status := ranks.receive(_Status)).error:
+                raise errors.SpikemeshError(f"rank 0 failed: {status.error}")
+        else:
+            try:
+                worker = work()
+                status = _Status(worker.trainer.step, worker.data_seed, worker.digest, worker.ticket)
+            except BaseException as error:
+                status = _Status(error=f"{type(error).__name__}: {error}")
+                raise
+            finally:
+                self._model.release()
+                ranks.send(status)
+        self.step, self.data_seed, self.digest, self._ticket, _ = status
+
+    def _after_step(self) -> None:
+        self.step += 1
+        if self._worker is None:
+            self._model.follow()
+        else:
+            self._worker.after_step()
+            self._model.release()
+
+    @property
+    def run(self) -> Run:
+        """A handle to the node's folder, for statistics and moderation. With several ranks, only rank 0 has one."""
+        if self._worker is None:
+            raise ValueError("only rank 0 has a node. Use swarm.run on that rank")
+        return Run(self._worker.folder)
+
+    def log(self, *, loss: float | Tensor | None = None, num_tokens: int = 0) -> None:
+        """Report progress for `spikemesh status`. This does not wait for the GPU.
+
+        Args:
+            loss: The training loss of the latest step, in any unit.
+            num_tokens: The number of tokens or samples since the last call.
+        """
+        if isinstance(loss, Tensor) and loss.numel() != 1:
+            raise ValueError(f"the loss must be one number, got a tensor of shape {[*loss.shape]}")
+        if num_tokens < 0:
+            raise ValueError(f"num_tokens must not be negative, got {num_tokens}")
+        if self._worker is not None:
+            self._worker.trainer.num_tokens += int(num_tokens)
+            if loss is not None:
+                self._worker.trainer.loss = loss.detach() if isinstance(loss, Tensor) else float(loss)
+
+    def invite(self, name: str | None = None) -> str:
+        """Return a ticket that others can pass to `attach`. Keep it secret, because it grants write access.
+
+        Args:
+            name: Create a separate invite with this name, which can later be banned on its own. Only rank 0 of the
+                run's creator can do that. By default, the ticket carries this worker's own invite, or none if the run
+                is public.
+        """
+        if name is not None:
+            return self.run.invite(name)
+        return self._ticket if self._worker is None else self.run.ticket
+
+    def close(self) -> None:
+        """Publish the partial round, wait for its delivery, and load the merged weights into the model.
+
+        If the last update cannot be published, for example because this worker was banned, the model keeps its own
+        weights and a warning is logged. A second call has no effect.
+
+        Raises:
+            SpikemeshError: If the node failed earlier, for example on a full disk. The model keeps its own weights.
+        """
+        if self._detach():
+            self._run_on_rank_0(lambda: self._worker.close())  # type: ignore[union-attr]
+
+    def _detach(self) -> bool:
+        hooks, self._hooks = self._hooks, None
+        _OPEN_SWARMS.discard(self)
+        if hooks is not None:
+            hooks.remove()
+        return hooks is not None
+
+    def _close_after_error(self) -> None:
+        """Save what can be saved, without hiding the error. Other ranks may have failed, so they are not involved."""
+        if self._model.ranks.size == 1:
+            try:
+                self.close()
+            except errors.SpikemeshError as error:
+                logger.warning("spikemesh: the last round was not published: %s", error)
+        elif self._detach() and self._worker is not None:
+            self._worker.abort()
+
+    def __enter__(self) -> Swarm:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is None:
+            self.close()
+        else:
+            self._close_after_error()
+
+
+_OPEN_SWARMS: set[Swarm] = set()
+
+
+def _close_open_swarms() -> None:
+    for swarm in [*_OPEN_SWARMS]:
+        if swarm._pid == os.getpid():  # The processes of a DataLoader inherit this handler.
+            swarm._close_after_error()
+
+
+# A handler of `atexit` would never run, because Python first waits for the node's thread pool.
+threading._register_atexit(_close_open_swarms)  # type: ignore[attr-defined]

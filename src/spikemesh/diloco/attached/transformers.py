@@ -1,0 +1,80 @@
+"""`SwarmCallback`, which attaches the Hugging Face `Trainer` to a run."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+
+from spikemesh.diloco.attached.swarm import Swarm, attach
+
+logger = logging.getLogger("spikemesh")
+
+
+class SwarmCallback(TrainerCallback):
+    """Makes `trainer.train()` train together with other workers. Afterward, the model holds the merged weights.
+
+    The callback reseeds the `Trainer`'s random sampler with `Swarm.data_seed`, so that workers read different batches.
+
+    Args:
+        run: A new folder, a ticket, or the folder of a run to resume.
+        **options: The keyword arguments of `spikemesh.attach`, such as `sync_every`.
+
+    Attributes:
+        swarm: The connection to the run, once training has begun.
+
+    Example:
+        ```python
+        trainer = Trainer(model, args, train_dataset=data, callbacks=[spikemesh.SwarmCallback("runs/mine")])
+        trainer.train()
+        ```
+    """
+
+    def __init__(self, run: str | Path, **options: Any) -> None:
+        self._run, self._options = run, options
+        self.swarm: Swarm | None = None
+
+    def on_train_begin(  # type: ignore[override]
+        self,
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        *,
+        model: nn.Module,
+        optimizer: Optimizer,
+        train_dataloader: Any,
+        **_: Any,
+    ) -> None:
+        if args.load_best_model_at_end:
+            raise ValueError("SwarmCallback ends with the run's merged weights. Set load_best_model_at_end=False")
+        self._close()  # An earlier `train()` may have been interrupted.
+        self.swarm = attach(model, optimizer, self._run, **self._options)
+        if not _reseed(train_dataloader, self.swarm.data_seed):
+            logger.warning(
+                "spikemesh: cannot reseed this Trainer's sampler. Give each worker its own data or its own `seed`"
+            )
+
+    def on_log(self, *_: Any, logs: Mapping[str, Any], **__: Any) -> None:  # type: ignore[override]
+        if self.swarm is not None and "loss" in logs:
+            self.swarm.log(loss=float(logs["loss"]))
+
+    def on_train_end(self, *_: Any, **__: Any) -> None:
+        self._close()
+
+    def _close(self) -> None:
+        if self.swarm is not None:
+            self.swarm.close()
+
+
+def _reseed(source: Any, seed: int) -> bool:
+    """Find the seedable sampler of Accelerate inside a data loader and its wrappers. Return False if there is none."""
+    if hasattr(source, "initial_seed"):
+        source.initial_seed = seed
+        return True
+    parts = (getattr(source, name, None) for name in ("batch_sampler", "sampler"))
+    return any(_reseed(part, seed) for part in parts if part is not None)

@@ -1,0 +1,70 @@
+"""Convert between a model's parameter tensors and the flat parameter vector.
+
+Workers exchange weights and weight updates as one flat vector. In the vector, tensors are ordered by name, and the
+elements of each tensor are in row-major order.
+
+Shape letters: A is the number of trainable parameters.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from itertools import accumulate, pairwise
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor, nn
+
+from spikemesh.utils.coordinates import Vector, iter_tiles
+
+Floats = npt.NDArray[np.float32]
+
+
+class ParameterVector:
+    """A model's parameters as a float32 `Vector` [A] whose slices can also be assigned. Reading a slice copies it.
+
+    The model may be on any device.
+
+    Attributes:
+        spans: The coordinates of each parameter, by name.
+    """
+
+    dtype = np.dtype(np.float32)
+
+    def __init__(self, model: nn.Module) -> None:
+        parameters = dict(sorted(model.named_parameters()))
+        self._tensors = [parameter.detach() for parameter in parameters.values()]
+        self._starts = [*accumulate((tensor.numel() for tensor in self._tensors), initial=0)]
+        self.spans = {name: slice(*bounds) for name, bounds in zip(parameters, pairwise(self._starts), strict=True)}
+        self.shape = (self._starts[-1],)
+
+    def __getitem__(self, span: slice, /) -> Floats:
+        parts = [tensor.flatten()[part].to("cpu", torch.float32) for tensor, part in self._iter_parts(span)]
+        return torch.cat(parts).numpy()
+
+    def __setitem__(self, span: slice, values: Floats, /) -> None:
+        start = 0
+        for tensor, part in self._iter_parts(span):
+            stop = start + part.stop - part.start
+            flat = tensor.flatten()
+            flat[part] = torch.tensor(values[start:stop]).to(flat)
+            if not tensor.is_contiguous():  # `flatten` has made a copy
+                tensor.copy_(flat.view(tensor.shape))
+            start = stop
+
+    def copy_(self, vector: Vector) -> None:
+        """Set all parameters to `vector` [A], which is read one tile at a time."""
+        if vector.shape != self.shape:
+            raise ValueError(f"expected {self.shape[0]} coordinates, got shape {vector.shape}")
+        for span in iter_tiles(self.shape[0]):
+            self[span] = vector[span]
+
+    def _iter_parts(self, span: slice) -> Iterator[tuple[Tensor, slice]]:
+        """Yield each tensor that `span` overlaps, and the overlap as a slice of the flattened tensor."""
+        start, stop, _ = span.indices(self.shape[0])
+        for index in range(bisect_right(self._starts, start) - 1, bisect_left(self._starts, stop)):
+            tensor = self._tensors[index]
+            offset = self._starts[index]
+            yield tensor, slice(max(start - offset, 0), min(stop - offset, tensor.numel()))

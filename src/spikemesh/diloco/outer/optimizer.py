@@ -1,0 +1,324 @@
+"""The outer optimizer: asynchronous DiLoCo (Douillard et al. 2023) with top-k sparsification.
+
+A worker trains locally for one round and then publishes the largest changes in its weights. Unlike in DiLoCo, there is
+no synchronous all-reduce. `spikemesh.diloco.outer.step` has the equations.
+
+The *base* weights are the latest merged weights. The live weights equal the base plus the local update. Updates from
+other workers are added to both, so they never overwrite local progress.
+
+The base can be a view of a node's accumulator on disk, and every operation works on one tile of the parameters at a
+time. The optimizer's own memory then does not grow with the model.
+
+Shape letters: A is the number of trainable parameters.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+from torch import nn
+
+from spikemesh.diloco.outer.config import OuterConfig
+from spikemesh.diloco.outer.layout import ParameterVector
+from spikemesh.diloco.outer.step import (
+    MAX_SENT_VALUE,
+    compress,
+    compute_contribution_weight,
+    compute_momentum,
+    keep_remainder_,
+)
+from spikemesh.errors import InvalidData, UpdateOutOfScale, UpdateWithheld
+from spikemesh.swarm.codec import (
+    WEIGHT_ONE,
+    LazyTensor,
+    PackedDelta,
+    QuantizedDelta,
+    StoredVector,
+    TiledTopK,
+    encode_tiles,
+    open_delta,
+)
+from spikemesh.utils.coordinates import Vector, is_finite, iter_tiles
+from spikemesh.utils.files.scratch import Blob, Scratch
+
+Floats = npt.NDArray[np.float32]
+State = Mapping[str, Vector]
+StateSpec = Mapping[str, tuple[tuple[int, ...], type[np.generic]]]
+"""The required shape and dtype of each array in a saved state."""
+
+MAX_LOSS_RATIO = 3.0
+"""An update that multiplies the held-out loss by more than this factor is withheld.
+
+The limit is loose because an honest update can overshoot early in a run, and because the loss of one batch is noisy.
+"""
+HARMLESS_LOSS_RISE = 0.1
+"""A smaller rise is never withheld. A loss near zero can triple by chance."""
+ROUNDING_TOLERANCE = 1e-6
+"""By how much rounding to float32 can change the weights, even if the learning rate is 0."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Update:
+    """The compressed result of one round, ready to be published."""
+
+    delta: Blob
+    """The sparse, quantized weight change, encoded as bytes (see `spikemesh.swarm.codec.delta`)."""
+    weight: int
+    """The factor by which every machine multiplies `delta` when merging it. The integer `WEIGHT_ONE` means 1.0."""
+    num_tokens: int
+    """The number of tokens trained on in this round."""
+    num_sent: int
+    """The number of parameters that the delta changes."""
+    is_clipped: bool = False
+    """Whether some changes exceeded the range of the fixed-point values, and were sent only in part."""
+    loss_change: float | None = None
+    """The held-out loss with the weighted delta minus the loss without it, or None without an evaluator."""
+
+
+class OuterOptimizer:
+    """Asynchronous DiLoCo (Douillard et al. 2023) with top-k sparsification and error reset, for one worker.
+
+    The caller owns the model and trains it with any inner optimizer. This class is not thread-safe, so call it only
+    from the training thread.
+
+    Args:
+        model: The model being trained. Its parameters must have the names and shapes that the run lists.
+        config: The fraction of the parameters that each update sends.
+        fixed_point_exponent: Every value in an update is an integer multiple of `2 ** fixed_point_exponent`.
+        lr_multipliers: The relative learning rate of each parameter tensor, by name. By default all are equal. Top-k
+            selection ranks each change divided by this multiplier. Without that division, the changes to a tensor with
+            a small learning rate would rarely be sent.
+        max_change: The largest plausible root-mean-square change of the parameters in one round, after dividing each
+            by its learning-rate multiplier. A larger update is withheld.
+        evaluate: Returns the model's current held-out loss. If given, a clearly harmful update is withheld.
+        base: The merged weights [A], as for `rebase`. By default, a copy of the model's current weights.
+        scratch_folder: Where large temporary files go (see `Scratch`).
+
+    Example:
+        outer = OuterOptimizer(model, OuterConfig())
+        train_one_round(model)
+        update = outer.compute_update(num_authors=4)  # Publish this.
+        outer.rebase(merged_weights)  # Repeat whenever new merged weights are available.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        config: OuterConfig,
+        *,
+        fixed_point_exponent: int = -26,
+        lr_multipliers: Mapping[str, float] | None = None,
+        max_change: float = math.inf,
+        evaluate: Callable[[], float] | None = None,
+        base: Vector | None = None,
+        scratch_folder: Path | None = None,
+    ) -> None:
+        self.model = model
+        self.config = config
+        live = ParameterVector(model)
+        self.num_coordinates = live.shape[0]
+        # A multiplier of 0 means a frozen tensor, which has no changes to rescale.
+        self._lr_multipliers = [
+            ((span.start, span.stop), (lr_multipliers or {}).get(name) or 1.0) for name, span in live.spans.items()
+        ]
+        self._exponent, self._evaluate, self._scratch_folder = fixed_point_exponent, evaluate, scratch_folder
+        self.max_change = max_change
+        """The limit of the scale check. Set it before `compute_update` to make it follow a learning-rate schedule."""
+        self._base: Vector = live[:] if base is None else _keep(base)
+        self._num_rounds = 0  # Since the last reset.
+        self._kept_change = 0.0  # The size of the local update at the start of this round, in units of `max_change`.
+        self.num_tokens = 0
+        """Tokens trained on since the last `compute_update`. The training loop increments it."""
+
+    @property
+    def base(self) -> Vector:
+        """The latest merged weights [A]. Treat them as read-only, and use `rebase` to change them."""
+        return self._base
+
+    def rebase(self, theta: Vector) -> None:
+        """Make the merged weights `theta` [A] the new base, preserving the local update `live - base`.
+
+        A NumPy array is copied. Any other `Vector` is read again later, and so must never change.
+        """
+        live = ParameterVector(self.model)
+        for span, local_update in self._iter_local_update():
+            live[span] = theta[span] + local_update
+        self._base = _keep(theta)
+
+    def reset(self, theta: Vector) -> None:
+        """Make `theta` [A] both the base and the live weights, like a worker that has just joined."""
+        ParameterVector(self.model).copy_(theta)
+        self._base, self.num_tokens, self._num_rounds, self._kept_change = _keep(theta), 0, 0, 0.0
+
+    @contextmanager
+    def use_merged_weights(self) -> Iterator[None]:
+        """Load the merged weights into the model for the duration of a `with` block, to evaluate or save them."""
+        live, size = ParameterVector(self.model), self.num_coordinates
+        stash = Scratch(live.dtype.itemsize * size, self._scratch_folder)
+        for span in iter_tiles(size):
+            stash.write(live.dtype.itemsize * span.start, live[span].data)
+        try:
+            live.copy_(self._base)
+            yield
+        finally:
+            live.copy_(StoredVector(stash.read, 0, live.dtype, (size,)))
+
+    def compute_update(self, num_authors: int, staleness: float = 0.0) -> Update:
+        """End the round: move the largest changes out of the model and into an update for publishing.
+
+        Once published, the update becomes part of the merged weights, and the next `rebase` brings it back into the
+        model. The changes that were not sent stay in the model.
+
+        Args:
+            num_authors: The number of active workers, including this one. The more workers there are, the smaller the
+                update's `weight`.
+            staleness: How many rounds this worker fell behind the others during this round. The larger the staleness,
+                the smaller the update's `weight`.
+
+        Raises:
+            UpdateWithheld: If the update is not finite, far out of scale or clearly harmful. Call `reset` afterward.
+        """
+        fraction, size = self.config.topk_fraction, self.num_coordinates
+        weight = compute_contribution_weight(fraction, num_authors, staleness)
+        top_k, sum_of_squares, largest = TiledTopK(fraction), 0.0, 0.0
+        for span, local_update in self._iter_local_update():
+            top_k.count(scores := self._divide_by_lr(local_update, span))
+            sum_of_squares += _sum_squares(scores)
+            largest = max(largest, local_update.max(), -local_update.min())
+        self._check_scale(math.sqrt(sum_of_squares / size) - self._kept_change)
+        self._num_rounds += 1
+        momentum = compute_momentum(fraction, num_authors, self._num_rounds)
+        encoded = encode_tiles(self._extract_tiles(top_k, momentum), size, self._scratch_folder)
+        delta = open_delta(encoded, num_coordinates=size)
+        loss_change = self._check_loss(delta, weight)
+        num_tokens, self.num_tokens = self.num_tokens, 0
+        return Update(
+            delta=encoded,
+            weight=weight,
+            num_tokens=num_tokens,
+            num_sent=int(delta.num_sent.sum()),
+            is_clipped=bool(largest > math.ldexp(MAX_SENT_VALUE, self._exponent)),
+            loss_change=loss_change,
+        )
+
+    def _iter_local_update(self) -> Iterator[tuple[slice, Floats]]:
+        """Yield each tile's slice, and a new array with `live - base` for it."""
+        live = ParameterVector(self.model)
+        return ((span, live[span] - self._base[span]) for span in iter_tiles(self.num_coordinates))
+
+    def _extract_tiles(self, top_k: TiledTopK, momentum: float) -> Iterator[QuantizedDelta]:
+        """Yield what each tile sends, and leave the rest of its local update in the model."""
+        live, sum_of_squares = ParameterVector(self.model), 0.0
+        for span, local_update in self._iter_local_update():
+            indices = top_k.select(self._divide_by_lr(local_update, span))
+            sent = compress(local_update, indices, self.config.topk_fraction, self._exponent)
+            keep_remainder_(local_update, sent.indices, sent.dequantize(self._exponent), momentum)
+            sum_of_squares += _sum_squares(self._divide_by_lr(local_update, span))
+            live[span] = self._base[span] + local_update
+            yield sent
+        self._kept_change = math.sqrt(sum_of_squares / self.num_coordinates)
+
+    def _divide_by_lr(self, changes: Floats, span: slice) -> Floats:
+        """Return a copy of the `changes` at the coordinates `span`, divided by their learning-rate multipliers."""
+        result = changes.copy()
+        for (start, stop), multiplier in self._lr_multipliers:
+            if start < span.stop and span.start < stop:
+                result[max(start - span.start, 0) : stop - span.start] /= np.float32(multiplier)
+        return result
+
+    def _check_scale(self, change: float) -> None:
+        """Check by how much the local update has grown in this round. The weights have moved at least that far."""
+        if not math.isfinite(change):
+            raise UpdateWithheld(
+                "the weights are no longer finite. The likely cause is a learning rate that is too high, an overflow "
+                "in fp16 or faulty hardware"
+            )
+        if change > self.max_change + ROUNDING_TOLERANCE:
+            raise UpdateOutOfScale(
+                f"the weights changed by {change:.2g}, but the run's learning rate explains at most "
+                f"{self.max_change:.2g}. The likely cause is an optimizer with a higher learning rate than the run's"
+            )
+
+    def _check_loss(self, delta: PackedDelta, weight: int) -> float | None:
+        """Return how adding the weighted `delta` changes the merged model's loss."""
+        if self._evaluate is None:
+            return None
+        with self.use_merged_weights():
+            before, live = self._evaluate(), ParameterVector(self.model)
+            for span in iter_tiles(self.num_coordinates):
+                sent, updated = delta.get_tile(span).unpack(), live[span]
+                updated[sent.indices] += sent.dequantize(self._exponent) * np.float32(weight / WEIGHT_ONE)
+                live[span] = updated
+            after = self._evaluate()
+        if not math.isfinite(before):
+            return None  # The merged model is broken already, so there is nothing to compare with.
+        limit = max((MAX_LOSS_RATIO - 1) * abs(before), HARMLESS_LOSS_RISE)
+        if not after - before <= limit:  # This is also true if `after` is NaN.
+            raise UpdateWithheld(
+                f"it would raise the held-out loss from {before:.3g} to {after:.3g}. The likely cause is a "
+                "learning rate that is too high, or training data that differs greatly from the held-out data"
+            )
+        return after - before
+
+    def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
+        """Return the local update and the counters. The base is not included, because the node stores it.
+
+        The arrays are not copies, so the caller must save them before the next training step.
+        """
+        dtype, shape = np.dtype(np.float32), (self.num_coordinates,)
+        return {
+            "local_update": LazyTensor(dtype, shape, lambda: (tile for _, tile in self._iter_local_update())),
+            "counters": np.array([self.num_tokens, self._num_rounds], np.int64),
+            "kept_change": np.array([self._kept_change], np.float64),
+        }
+
+    def load_state(self, state: State) -> None:
+        """Restore `state()` on top of the current base, ignoring unknown keys.
+
+        The live weights become exactly what `rebase` onto this base would have made them in the saved optimizer.
+
+        Raises:
+            InvalidData: If the state is damaged or belongs to a different model.
+        """
+        live = ParameterVector(self.model)
+        spec: StateSpec = {
+            "local_update": (live.shape, np.float32),
+            "counters": ((2,), np.int64),
+            "kept_change": ((1,), np.float64),
+        }
+        check_state(state, spec)
+        for span in iter_tiles(self.num_coordinates):
+            live[span] = self._base[span] + state["local_update"][span]
+        self.num_tokens, self._num_rounds = state["counters"][:].tolist()
+        self._kept_change = state["kept_change"][:].item()
+
+
+def _keep(theta: Vector) -> Vector:
+    """Return a version of `theta` that the caller cannot change."""
+    return theta.copy() if isinstance(theta, np.ndarray) else theta
+
+
+def _sum_squares(values: Floats) -> float:
+    return float(np.einsum("a,a", values, values, dtype=np.float64))
+
+
+def check_state(state: State, spec: StateSpec) -> None:
+    """Raise `InvalidData` unless `state` has every array in `spec`, with the right shape and dtype.
+
+    All values must also be finite, and integer arrays (which are counters) must not be negative.
+    """
+    expected = {name: (shape, np.dtype(dtype)) for name, (shape, dtype) in spec.items()}
+    actual = {name: (values.shape, values.dtype) for name, values in state.items() if name in expected}
+    if actual != expected:
+        raise InvalidData(f"the saved training state may be from another run: expected {expected}, got {actual}")
+    for name in expected:
+        values = state[name]
+        if not is_finite(values) or (values.dtype == np.int64 and values[:].min() < 0):
+            raise InvalidData(f"the saved training state is damaged: {name} has non-finite values or negative counters")

@@ -1,0 +1,107 @@
+"""The outer step, which splits one round of a worker's training into a part to publish and a part to keep.
+
+At the end of a round, the worker computes:
+
+    sent         = quantize(the top k values of local_update)
+    local_update = UNSENT_DECAY * (local_update - sent) + momentum * sent
+
+Every node, including the sender, then adds `weight * sent` to its merged weights.
+
+The step needs no buffers, because the new local update stays in the worker's model:
+
+- **Unsent changes** remain visible to the next round's gradients, so the worker does not learn them a second time. This
+  is error reset (Xie et al. 2020). With error feedback, as in SparseLoCo (Sarfi et al. 2025), they would wait in a
+  separate buffer.
+- **Momentum** is a head start for the next round. The inner optimizer undoes it where it overshoots, and keeps it where
+  the loss is still falling.
+
+`weight` and `momentum` follow from the top-k fraction and the number of workers. Decision 041 has the experiments.
+
+Shape letters: A is the number of trainable parameters, and K the number of sent values.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.swarm.codec import DENSE, TOP_K, WEIGHT_ONE, QuantizedDelta
+
+Floats = npt.NDArray[np.float32]
+
+UNSENT_DECAY = 0.9
+"""The fraction of the unsent changes that a worker keeps. Below 1, it pulls the worker toward the merged weights."""
+
+MOMENTUM_WARMUP_ROUNDS = 10
+MAX_MOMENTUM = 0.75
+"""About the momentum of 64 workers, the largest swarm whose loss has been measured."""
+
+MIN_SENT_VALUE = 124.0
+"""Half the smallest magnitude that `TOP_K` can encode, in units of `2 ** fixed_point_exponent`.
+
+That codebook has no zero, so sending a smaller change would move a parameter that training has left alone.
+"""
+
+MAX_SENT_VALUE = 110.0 * (1 << 20)
+"""The largest magnitude that is sent, in units of `2 ** fixed_point_exponent`.
+
+With the default exponent of -26, this is a weight change of about 1.7. The quantizer rejects slightly larger values, so
+any excess counts as unsent.
+"""
+
+
+def estimate_senders(topk_fraction: float, num_authors: int) -> float:
+    """Estimate how many workers send the same change as this one, including this one.
+
+    With dense updates, all of them do. Sparse updates overlap less, but far more than random selections would, and
+    different parameters can have the same effect. The formula is fitted to the final loss.
+    """
+    return 1 + (num_authors - 1) * min(1.0, 1.26 * math.sqrt(topk_fraction))
+
+
+def compute_contribution_weight(topk_fraction: float, num_authors: int, staleness: float = 0.0) -> int:
+    """Compute the coefficient by which every node multiplies an update when merging it.
+
+    The weight averages each change over its senders. Dividing by `num_authors` instead would dilute sparse updates.
+
+    Args:
+        topk_fraction: The fraction of the parameters that each update changes.
+        num_authors: The number of active workers, including the sender.
+        staleness: How many rounds the sender fell behind the other workers while it trained this update.
+
+    Returns:
+        An integer from 1 to `WEIGHT_ONE`, which means 1.0.
+    """
+    if num_authors < 1 or not staleness >= 0:
+        raise ValueError(f"expected num_authors >= 1 and staleness >= 0, got {num_authors} and {staleness}")
+    return max(1, round(WEIGHT_ONE / estimate_senders(topk_fraction, num_authors) / (1 + staleness)))
+
+
+def compute_momentum(topk_fraction: float, num_authors: int, num_rounds: int) -> float:
+    """Compute the momentum of a worker that has completed `num_rounds` rounds.
+
+    More senders average out more noise, so they can take longer steps. A lone worker has no momentum. Momentum starts
+    low, because the direction of descent changes quickly in the first rounds.
+    """
+    warmup = num_rounds / (num_rounds + MOMENTUM_WARMUP_ROUNDS)
+    return min(1 - 1 / math.cbrt(estimate_senders(topk_fraction, num_authors)), warmup, MAX_MOMENTUM)
+
+
+def compress(
+    values: Floats, indices: npt.NDArray[np.int64], topk_fraction: float, fixed_point_exponent: int
+) -> QuantizedDelta:
+    """Compute `sent`: quantize `values` [A] at the `indices` [K] that top-k selection has chosen."""
+    codebook = DENSE if topk_fraction == 1 else TOP_K
+    floor, limit = np.ldexp([MIN_SENT_VALUE, MAX_SENT_VALUE], fixed_point_exponent).astype(np.float32)
+    selected = np.clip(values[indices], -limit, limit)
+    if codebook is TOP_K and not (is_sent := np.abs(selected) >= floor).all():
+        indices, selected = indices[is_sent], selected[is_sent]
+    return QuantizedDelta.from_values(selected, indices, len(values), codebook, fixed_point_exponent)
+
+
+def keep_remainder_(local_update: Floats, indices: npt.NDArray[np.integer], sent: Floats, momentum: float) -> None:
+    """Overwrite `local_update` [A] with the part that the worker keeps after sending `sent` [K] at `indices` [K]."""
+    local_update *= np.float32(UNSENT_DECAY)
+    local_update[indices] += np.float32(momentum - UNSENT_DECAY) * sent

@@ -1,5 +1,0 @@
-"""File utilities: atomic writes, locks, readable I/O errors, safetensors headers and the Hugging Face cache."""
-
-from spikemesh.files.atomic import write_file_atomic
-
-__all__ = ["write_file_atomic"]

@@ -1,0 +1,1 @@
+"""The spiking language model: its layers, training, datasets, inference and exports."""

@@ -1,0 +1,311 @@
+"""Split a dataset into training and held-out text, assign data shards, and sample batches.
+
+A dataset's own validation split is held out if it has one. Otherwise the split depends only on document names and
+sizes, so all workers hold out the same text without communicating. A batch depends only on `(seed, step)`, so a resumed
+run sees the same batches as an uninterrupted one.
+
+A *span* is a series of consecutive sequences. The model's recurrent neuron state is carried from one sequence of a span
+to the next, for truncated backpropagation through time (TBPTT).
+
+Shape letters: B is the number of sequences and L is the sequence length. Sequences for next-byte prediction have L + 1
+bytes, so that they include the last target.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import heapq
+import math
+import os
+import sysconfig
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.errors import DataError
+from spikemesh.lm.data.discovery import Document, find_documents
+from spikemesh.lm.data.documents import Text, concatenate, find_document_starts, read_sequences
+from spikemesh.utils.progress import SILENT, Progress
+
+HELD_OUT_PERCENT = 5
+MAX_HELD_OUT_PERCENT = 10
+
+MAX_SHARD_IMBALANCE = 4
+"""The largest allowed ratio of the mean shard size to the smallest shard size.
+
+If shards of whole documents would exceed this ratio, the text is cut into equal pieces instead.
+"""
+
+MAX_UNSPLIT_BYTES = 64 << 10
+"""A document up to this size is held out entirely or not at all. A larger document has its last 5% held out."""
+
+DEFAULT_COLUMN = "text"
+"""The default name of the text column in tables."""
+
+_STDLIB_EXCLUDES = frozenset({"test", "tests", "idle_test", "site-packages", "dist-packages", "__pycache__"})
+
+_Split = tuple[tuple[Document, ...], tuple[Document, ...]]
+
+
+@dataclass(frozen=True, eq=False)
+class Corpus:
+    """A dataset, split into `train` and `held_out` documents that are each sorted by name."""
+
+    train: tuple[Document, ...]
+    held_out: tuple[Document, ...]
+    skipped: Mapping[str, str] = field(default_factory=dict)
+    """The files and rows that were not used, with the reason for each."""
+    has_validation_split: bool = False
+    """Whether `held_out` is the dataset's own validation split."""
+
+    @classmethod
+    def standard_library(cls) -> Corpus:
+        """Load the source code of the running Python's standard library, without tests and installed packages.
+
+        Each file is held out entirely or not at all, whereas `from_documents` would hold out the end of a large file.
+        The project's recorded benchmarks held out whole files, and doing so here keeps new losses comparable with them.
+        """
+        documents = sorted(_iter_stdlib_documents(Path(sysconfig.get_path("stdlib"))), key=lambda d: d.name)
+        train = tuple(d for d in documents if not _is_held_out(d.name))
+        return cls(train, tuple(d for d in documents if _is_held_out(d.name)))
+
+    @classmethod
+    def load(
+        cls, path: str | os.PathLike[str] | None = None, *, column: str = DEFAULT_COLUMN, progress: Progress = SILENT
+    ) -> Corpus:
+        """Load and split a dataset.
+
+        Args:
+            path: A file, a folder or `hf:NAME` (see `discovery` for the formats). None loads the standard library.
+            column: The name of the text column in tables.
+            progress: Receives the progress of scanning files.
+
+        Raises:
+            DataError: If there is no usable text at `path`.
+        """
+        if path is None:
+            return cls.standard_library()
+        scan = find_documents(path, column, progress)
+        train, validation = _sort_non_empty(scan.documents), _sort_non_empty(scan.validation)
+        if train and validation:
+            return cls(train, validation, scan.skipped, has_validation_split=True)
+        return cls.from_documents(scan.documents, scan.skipped)
+
+    @classmethod
+    def from_documents(cls, documents: Iterable[Document], skipped: Mapping[str, str] | None = None) -> Corpus:
+        """Split `documents` so that about 5% of the bytes, and at most 10%, are held out.
+
+        Raises:
+            DataError: If the documents are empty or too short to split.
+        """
+        non_empty = _sort_non_empty(documents)
+        skipped = skipped or {}
+        if not non_empty:
+            reasons = "".join(f"; skipped {name}: {reason}" for name, reason in list(skipped.items())[:3])
+            raise DataError(f"the dataset has no non-empty document, so check its path{reasons}")
+        return cls(*_split(non_empty), skipped)
+
+    def get_shard(self, index: int, num_shards: int) -> Text:
+        """Return the training text of data shard `index`, counted from 0.
+
+        Shards consist of whole documents and are balanced by size. If the documents are too few or too uneven in size
+        for that, the concatenated text is cut into equal pieces instead.
+        """
+        if not 0 <= index < num_shards:
+            raise ValueError(f"the data shard index must be in 0..{num_shards - 1}, got {index}")
+        if len(self.train) >= num_shards:
+            shards = _assign_shards(self.train, num_shards)
+            sizes = [sum(len(d.text) for d in shard) for shard in shards]
+            if min(sizes) * num_shards * MAX_SHARD_IMBALANCE >= sum(sizes):
+                return _concatenate(shards[index])
+        text = self.train_text
+        start = len(text) * index // num_shards
+        stop = len(text) * (index + 1) // num_shards
+        return text[start:stop]
+
+    @property
+    def train_text(self) -> Text:
+        """All training documents, concatenated."""
+        return _concatenate(self.train)
+
+    @property
+    def held_out_text(self) -> Text:
+        """All held-out documents, concatenated."""
+        return _concatenate(self.held_out)
+
+
+def sample_batch(text: Text, *, seed: int, step: int, batch_size: int, seq_len: int) -> npt.NDArray[np.int64]:
+    """Sample sequences [B, L + 1] at random offsets that depend only on `seed` and `step`.
+
+    Raises:
+        DataError: If `text` is too short for one sequence.
+    """
+    _check_length(text, seq_len)
+    rng = np.random.default_rng([seed, step])
+    return read_sequences(text, rng.integers(0, len(text) - seq_len, size=batch_size), seq_len + 1)
+
+
+GOLDEN_RATIO = (1 + 5**0.5) / 2
+
+INTERLEAVE_STEPS = 8
+"""The number of training steps from one sequence of a span to the next sequence of that span.
+
+The steps in between train on other spans. With a value of 1, the model would see the same passage for many steps in a
+row and overfit to it (see docs/findings.md).
+"""
+
+
+class TBPTTBatch(NamedTuple):
+    """A batch with one sequence from each of B spans."""
+
+    tokens: npt.NDArray[np.int64]
+    """The sequences [B, L + 1]."""
+    resets: npt.NDArray[np.bool_]
+    """A mask [B, L] that is true where a token starts a document or a span. The neuron state is reset there."""
+
+
+def sample_tbptt_batch(
+    text: Text, *, seed: int, step: int, batch_size: int, seq_len: int, span_sequences: int
+) -> TBPTTBatch:
+    """Sample a batch in which each row continues where it ended `INTERLEAVE_STEPS` steps earlier.
+
+    After `span_sequences` sequences, a row starts a new span. The rows are staggered, so they start new spans at
+    different steps. Spans are shortened if `text` is too short for them. They are drawn without replacement, so each
+    epoch reads nearly all of `text` once.
+    """
+    _check_length(text, seq_len)
+    span_sequences = min(span_sequences, (len(text) - 1) // seq_len)
+    group_step, group = divmod(step, INTERLEAVE_STEPS)
+    row_steps = group_step + np.arange(batch_size) * span_sequences // batch_size
+    span_indices, positions = np.divmod(row_steps, span_sequences)
+    numbers = (span_indices * INTERLEAVE_STEPS + group) * batch_size + np.arange(batch_size)
+    span_starts = [_find_span(len(text) - 1, span_sequences * seq_len, seed, number) for number in numbers.tolist()]
+    starts = np.array(span_starts) + positions * seq_len
+    resets = find_document_starts(text, starts, seq_len)
+    resets[:, 0] |= positions == 0
+    return TBPTTBatch(read_sequences(text, starts, seq_len + 1), resets)
+
+
+def _find_span(num_bytes: int, span_bytes: int, seed: int, number: int) -> int:
+    """Return the offset of the `number`-th span that is drawn from a text.
+
+    Each epoch cuts the text into spans at new boundaries, and visits them with a stride that is coprime to their count.
+    Unlike a shuffled list, this needs no memory for a large text.
+    """
+    num_spans = max(1, num_bytes // span_bytes - 1)  # The bytes that are left over let the boundaries move.
+    epoch, index = divmod(number, num_spans)
+    rng = np.random.default_rng([seed, epoch])
+    shift, first = int(rng.integers(num_bytes - num_spans * span_bytes + 1)), int(rng.integers(num_spans))
+    stride = int(num_spans / GOLDEN_RATIO)  # This spreads any run of consecutive spans evenly over the text.
+    while math.gcd(stride, num_spans) != 1:
+        stride += 1
+    return shift + (first + index * stride) % num_spans * span_bytes
+
+
+def take_spaced_sequences(text: Text, *, num_sequences: int, seq_len: int) -> npt.NDArray[np.int64]:
+    """Take evenly spaced sequences [B, L] from `text`, without randomness."""
+    _check_length(text, seq_len)
+    starts = np.arange(num_sequences) * (len(text) - seq_len) // num_sequences
+    return read_sequences(text, starts, seq_len)
+
+
+def _check_length(text: Text, seq_len: int) -> None:
+    if len(text) <= seq_len + 1:
+        raise DataError(
+            f"each worker needs more than {seq_len + 1} bytes of training text, got {len(text)}. "
+            "Use more text, fewer data shards or a smaller seq_len."
+        )
+
+
+def take_eval_sequences(text: Text, *, num_bytes: int, seq_len: int) -> npt.NDArray[np.int64]:
+    """Take evenly spaced sequences [B, L + 1] with about `num_bytes` in total. A short text reduces B and L."""
+    if len(text) < 2:
+        raise DataError(f"evaluation needs at least 2 bytes of held-out text, got {len(text)}. Use a larger dataset.")
+    length = min(seq_len, len(text) - 1)
+    num_sequences = max(1, min(num_bytes, len(text) - 1) // length)
+    starts = np.linspace(0, len(text) - length - 1, num_sequences).astype(np.int64)
+    return read_sequences(text, starts, length + 1)
+
+
+def _sort_non_empty(documents: Iterable[Document]) -> tuple[Document, ...]:
+    return tuple(sorted((d for d in documents if len(d.text)), key=lambda d: d.name))
+
+
+def _hash_name(name: str) -> int:
+    return int.from_bytes(hashlib.sha256(os.fsencode(name)).digest()[:8], "big")
+
+
+def _is_held_out(name: str) -> bool:
+    return _hash_name(name) % 100 < HELD_OUT_PERCENT
+
+
+def _split(documents: Sequence[Document]) -> _Split:
+    """Return the training documents and the held-out documents.
+
+    The end of each large document is held out. Small documents are held out whole, selected by a hash of their name, as
+    long as the held-out text stays within 10% of all bytes. If there is no large document and no hash is selected, the
+    small document with the lowest hash is chosen. If the 10% limit leaves nothing held out, the end of every document
+    is held out instead.
+
+    Unless the limit or these fallbacks apply, adding a document does not change how the other documents are split.
+    """
+    num_bytes = sum(len(d.text) for d in documents)
+    split_names = {d.name for d in documents if len(d.text) > MAX_UNSPLIT_BYTES}
+    small = sorted((d for d in documents if d.name not in split_names), key=lambda d: _hash_name(d.name))
+    candidates = [d for d in small if _is_held_out(d.name)] or ([] if split_names else small[:1])
+    whole_names, budget = set[str](), num_bytes * MAX_HELD_OUT_PERCENT // 100
+    budget -= sum(len(d.text) - _get_split_offset(d) for d in documents if d.name in split_names)
+    for document in candidates:
+        if len(document.text) <= budget:
+            whole_names.add(document.name)
+            budget -= len(document.text)
+    if not split_names and not whole_names:
+        split_names = {d.name for d in documents}
+    train = [
+        Document(d.name, d.text[: _get_split_offset(d)]) if d.name in split_names else d
+        for d in documents
+        if d.name not in whole_names
+    ]
+    held_out = [
+        Document(d.name, d.text[_get_split_offset(d) :]) if d.name in split_names else d
+        for d in documents
+        if d.name in split_names | whole_names
+    ]
+    if not any(len(d.text) for d in train):
+        raise DataError(f"{documents[0].name} is too short to train on ({num_bytes} bytes). Use a longer text.")
+    return tuple(train), tuple(held_out)
+
+
+def _get_split_offset(document: Document) -> int:
+    """Return the offset at which the held-out end of a large document starts."""
+    return len(document.text) * (100 - HELD_OUT_PERCENT) // 100
+
+
+def _assign_shards(documents: Iterable[Document], num_shards: int) -> list[list[Document]]:
+    """Assign each document, largest first, to the shard that is currently smallest.
+
+    Documents of equal size are taken in name order, so that all workers compute the same shards.
+    """
+    shards: list[list[Document]] = [[] for _ in range(num_shards)]
+    sizes = [(0, index) for index in range(num_shards)]
+    for document in sorted(documents, key=lambda d: (-len(d.text), d.name)):
+        size, smallest = sizes[0]
+        shards[smallest].append(document)
+        heapq.heapreplace(sizes, (size + len(document.text), smallest))
+    return [sorted(shard, key=lambda d: d.name) for shard in shards]
+
+
+def _concatenate(documents: Iterable[Document]) -> Text:
+    return concatenate([d.text for d in documents])
+
+
+def _iter_stdlib_documents(root: Path) -> Iterator[Document]:
+    for folder, folders, files in os.walk(root):
+        folders[:] = sorted(name for name in folders if name not in _STDLIB_EXCLUDES and not name.startswith("."))
+        for path in (Path(folder, file) for file in sorted(files)):
+            if path.suffix.lower() == ".py" and not path.is_symlink() and (text := path.read_bytes()):
+                yield Document(path.relative_to(root).as_posix(), text)

@@ -1,0 +1,73 @@
+"""Recognize a dataset's own structure from its file names: its splits, and the files that only describe it.
+
+The conventions are those of Hugging Face datasets. A file belongs to a split if its name or the name of one of its
+folders contains the split's name as a word, as in `wiki.valid.raw`, `train-00000-of-00002.parquet` or `test/0.txt`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from pathlib import PurePosixPath
+
+from spikemesh.lm.data.tables import TABLE_SUFFIXES
+
+TRAIN, VALIDATION, TEST = "train", "validation", "test"
+SPLITS_BY_WORD = {
+    **dict.fromkeys(("train", "training"), TRAIN),
+    **dict.fromkeys(("validation", "valid", "val", "dev"), VALIDATION),
+    **dict.fromkeys(("test", "testing", "eval", "evaluation"), TEST),
+}
+
+DATA_SUFFIXES = TABLE_SUFFIXES | {"", ".txt", ".text", ".raw", ".tokens", *(f".{word}" for word in SPLITS_BY_WORD)}
+"""Only these files are assigned to a split by their own name, so that `train.py` and `test.py` are not."""
+
+DESCRIPTION = re.compile(r"(readme|licen[cs]e|copying|citation)(\.\w+)?", re.IGNORECASE)
+GENERATED = re.compile(r"(dataset_(dict|infos?)|state)\.json|cache-\w+\.arrow")
+"""The files that the `datasets` library writes beside the data."""
+
+REASON_METADATA = "metadata, not part of the data"
+
+
+def get_suffix(name: str) -> str:
+    """Return the lowercase extension of a file name, ignoring that of its compression."""
+    return PurePosixPath(re.sub(r"\.(gz|zstd?)$", "", name.lower())).suffix
+
+
+def is_description(name: str) -> bool:
+    return DESCRIPTION.fullmatch(PurePosixPath(name).name) is not None
+
+
+def find_split(name: str) -> str | None:
+    """Return the split that a relative path names. The outermost folder that names one decides."""
+    path = PurePosixPath(name.lower())
+    for part in path.parts if get_suffix(name) in DATA_SUFFIXES else path.parent.parts:
+        if splits := [SPLITS_BY_WORD[word] for word in re.findall("[a-z]+", part) if word in SPLITS_BY_WORD]:
+            return splits[-1]
+    return None
+
+
+def find_splits(sizes: Mapping[str, int]) -> dict[str, str]:
+    """Map file names to splits, given each file's size. Return an empty dict if the dataset has no splits.
+
+    A dataset has splits if it has a training split and another one, and if they hold most of its bytes.
+    """
+    splits = {name: split for name in sizes if (split := find_split(name))}
+    has_most_bytes = 2 * sum(sizes[name] for name in splits) > sum(sizes[n] for n in sizes if not is_description(n))
+    return splits if has_most_bytes and {TRAIN} < set(splits.values()) else {}
+
+
+def find_unused(sizes: Mapping[str, int], splits: Mapping[str, str], *, for_scoring: bool) -> dict[str, str]:
+    """Return the readable files that must not be used, with the reason for each.
+
+    Training uses the training and validation splits. Scoring uses the test split, or else the validation split.
+    """
+    others = [name for name in sizes if not is_description(name)]
+    if not splits and not (others and all(get_suffix(name) in TABLE_SUFFIXES for name in others)):
+        return {}
+    unused = {name: REASON_METADATA for name in sizes if is_description(name)}
+    if for_scoring:
+        scored = TEST if TEST in splits.values() else VALIDATION
+        return unused | {name: f"not in the {scored} split" for name in others if splits and splits.get(name) != scored}
+    unused |= {name: "the test split, which is left for `spikemesh eval`" for name in splits if splits[name] == TEST}
+    return unused | {name: "not in any of the dataset's splits" for name in others if splits and name not in splits}

@@ -1,0 +1,107 @@
+"""Score a model on a whole dataset. This is `spikemesh.evaluate` and `spikemesh eval`."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal
+
+import msgspec
+
+from spikemesh.lm.data import DocumentStream, check_dataset_exists
+from spikemesh.lm.inference import EventEngine, score_documents
+from spikemesh.lm.loading import read_model
+from spikemesh.utils.progress import SILENT, Progress
+from spikemesh.utils.units import nats_to_bits
+
+if TYPE_CHECKING:
+    from spikemesh.lm.model import ModelWeights
+    from spikemesh.lm.model.quantization import WeightFormat
+    from spikemesh.run.handle import Run
+
+MAX_NATS_PER_WORD = math.log(sys.float_info.max)
+
+
+class Evaluation(msgspec.Struct, frozen=True, kw_only=True):
+    """A model's loss on a dataset. `spikemesh eval --json` prints the same fields.
+
+    Attributes:
+        bits_per_byte: The mean next-byte cross-entropy.
+        word_perplexity: `2 ** (bits_per_byte * num_bytes / num_words)`. None if there are no words, or if the result
+            is too large for a float, as for a language that is written without spaces.
+        num_bytes: The number of bytes scored.
+        num_words: The number of words, which are separated by ASCII whitespace.
+        num_documents: The number of files or table rows scored.
+        skipped: The files in the dataset's folder that were not scored, with the reason for each.
+    """
+
+    bits_per_byte: float
+    word_perplexity: float | None
+    num_bytes: int
+    num_words: int
+    num_documents: int
+    skipped: Mapping[str, str]
+
+
+def evaluate(
+    source: str | Path | Run,
+    data: str | Path,
+    *,
+    column: str = "text",
+    quantize: Literal["int8", "int4"] | None = None,
+    progress: Progress = SILENT,
+) -> Evaluation:
+    """Measure a model's loss on every byte of a dataset, without importing torch.
+
+    Nothing is held out or deduplicated, so pass text that the model was not trained on. The model's state is carried
+    through each document (a file, or a row of a table) and reset between documents. A document's first byte is
+    predicted from a newline, as `generate` does for an empty prompt. The text need not fit in memory.
+
+    Args:
+        source: A `Run`, a run's folder, or a model file.
+        data: Any dataset that `join` can train on. If it has splits, only the test split is scored, or else the
+            validation split.
+        column: The column of a table that holds the text or the chat turns.
+        quantize: `"int8"` or `"int4"` to round the weights to 8 or 4 bits. None does not round them.
+        progress: Receives progress updates.
+
+    Raises:
+        DataError: If `data` contains no usable text.
+        TicketError: If `source` is neither a file nor a run's folder.
+        InvalidData: If the file does not contain a spikemesh model.
+
+    Example:
+        >>> import pathlib, spikemesh
+        >>> _ = pathlib.Path("test.txt").write_text("to be or not to be")
+        >>> result = spikemesh.evaluate("runs/mine", "test.txt")
+        >>> result.num_bytes, result.num_words
+        (18, 6)
+    """
+    if quantize not in ("int8", "int4", None):
+        raise ValueError(f"quantize must be 'int8', 'int4' or None, got {quantize!r}")
+    check_dataset_exists(data)
+    path = Path(source) if isinstance(source, str | Path) else source.path
+    progress.begin(f"reading {path.name}", 0)
+    weights = read_model(path, quantize or "float")
+    documents = DocumentStream.scan(data, column, progress)
+    return evaluate_weights(weights, documents, quantize or "float", progress)
+
+
+def evaluate_weights(
+    weights: ModelWeights, documents: DocumentStream, weight_format: WeightFormat = "float", progress: Progress = SILENT
+) -> Evaluation:
+    """Measure the loss of a model that is already loaded. See `evaluate`."""
+    engine = EventEngine(*weights, weight_format=weight_format)
+    progress.begin("scoring", documents.num_bytes)
+    score = score_documents(engine, (document.text for document in documents), progress)
+    nats_per_word = score.total_nats / score.num_words if score.num_words else math.inf
+    return Evaluation(
+        bits_per_byte=nats_to_bits(score.total_nats / score.num_bytes),
+        word_perplexity=math.exp(nats_per_word) if nats_per_word < MAX_NATS_PER_WORD else None,
+        num_bytes=score.num_bytes,
+        num_words=score.num_words,
+        num_documents=score.num_documents,
+        skipped=documents.skipped,
+    )

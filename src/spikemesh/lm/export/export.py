@@ -1,0 +1,191 @@
+"""Write a Hugging Face model folder. This is `spikemesh.export_hf` and `spikemesh export --format hf`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy.typing as npt
+
+from spikemesh.errors import CheckpointError
+from spikemesh.kernels.spiking import ngrams
+from spikemesh.lm.data import DocumentStream, check_dataset_exists
+from spikemesh.lm.evaluation import Evaluation, evaluate_weights
+from spikemesh.lm.export.card import Measurement, render_card
+from spikemesh.lm.export.tokenizer import SPECIAL_IDS, build_tokenizer, build_tokenizer_config
+from spikemesh.lm.generation import DEFAULT_TEMPERATURE
+from spikemesh.lm.loading import read_model_and_run
+from spikemesh.lm.model import Graph, ModelWeights, Population, Projection
+from spikemesh.lm.model.graph import VOCAB_SIZE
+from spikemesh.swarm.codec import iter_tensor_file_parts
+from spikemesh.utils.files.atomic import Data, write_folder_atomic
+from spikemesh.utils.files.capacity import check_space
+from spikemesh.utils.files.hub import is_hub_dataset
+from spikemesh.utils.files.os_errors import check_writable, os_errors
+from spikemesh.utils.progress import SILENT, Progress
+
+if TYPE_CHECKING:
+    from spikemesh.run.handle import Run
+
+Arrays = Mapping[str, npt.NDArray[Any]]
+
+MODULE = "modeling_spikemesh"
+FILE_NAMES = frozenset(
+    {
+        "README.md",
+        "config.json",
+        "generation_config.json",
+        "model.safetensors",
+        f"{MODULE}.py",
+        "ngrams.py",
+        "tokenizer.json",
+        "tokenizer_config.json",
+    }
+)
+TOKEN_IDS = {f"{role}_token_id": byte for role, byte in SPECIAL_IDS.items()}
+
+
+def export_hf(
+    source: str | Path | Run,
+    out: str | Path,
+    *,
+    data: str | Path | None = None,
+    column: str = "text",
+    force: bool = False,
+    progress: Progress = SILENT,
+) -> Evaluation | None:
+    """Export a model as a folder that Hugging Face transformers loads with `trust_remote_code=True`.
+
+    The folder holds the config, the float32 weights, the model's code, a byte tokenizer and a model card. Loading it
+    needs only torch and transformers. It appears complete or not at all.
+
+    Args:
+        source: A `Run`, a run's folder, or a model file. For a run, the card lists its ID, digest and contributors.
+        out: The folder to create.
+        data: A dataset on which to measure the loss for the model card, as `evaluate` does.
+        column: The column of a table that holds the text or the chat turns.
+        force: Replace an earlier export at `out`. A folder with any other files is never replaced.
+        progress: Receives progress updates.
+
+    Returns:
+        The loss on `data`, or None without `data`.
+
+    Raises:
+        CheckpointError: If `out` is in the way.
+        DataError: If `data` contains no usable text.
+        InvalidData: If the file does not contain a spikemesh model.
+        ModelMismatch: If the run trains a model through `attach`.
+        StoreError: If the folder cannot be written.
+        TicketError: If `source` is neither a file nor a run's folder.
+
+    Example:
+        >>> import spikemesh
+        >>> spikemesh.export_hf("runs/mine", "my-model")
+    """
+    path, out = Path(source) if isinstance(source, str | Path) else source.path, Path(out)
+    _check_destination(out, force=force)
+    check_writable(out)
+    check_dataset_exists(data)
+    progress.begin(f"reading {path.name}", 0)
+    weights, run = read_model_and_run(path)
+    weights, measurement = weights.quantize("float"), None
+    if data is not None:
+        evaluation = evaluate_weights(weights, DocumentStream.scan(data, column, progress), progress=progress)
+        # The card is for publishing, so it does not show local folders.
+        measurement = Measurement(str(data) if is_hub_dataset(data) else Path(data).resolve().name, evaluation)
+    progress.begin(f"writing {out.name}", 0)
+    parameters, indices = _convert_tensors(weights)
+    files: dict[str, Data] = {
+        "README.md": render_card(weights, run, measurement).encode(),
+        "config.json": _encode_json(_build_config(weights.config.graph, parameters, indices)),
+        "generation_config.json": _encode_json(_build_generation_config()),
+        "model.safetensors": iter_tensor_file_parts({**parameters, **indices}, {"format": "pt"}),
+        f"{MODULE}.py": _read_model_code(),
+        "ngrams.py": Path(ngrams.__file__).read_bytes(),
+        "tokenizer.json": _encode_json(build_tokenizer()),
+        "tokenizer_config.json": _encode_json(build_tokenizer_config()),
+    }
+    _check_destination(out, force=force)  # Again, because scoring can take hours.
+    with os_errors("writing", out):
+        check_space(out.parent, sum(array.nbytes for array in (*parameters.values(), *indices.values())))
+    write_folder_atomic(out.resolve(), files)
+    return None if measurement is None else measurement.evaluation
+
+
+def _check_destination(out: Path, *, force: bool) -> None:
+    if not out.parent.is_dir():
+        raise CheckpointError(f"The folder {out.parent} does not exist. Create it, or choose another output path.")
+    if out.is_file() or out.suffix == ".safetensors":
+        raise CheckpointError(f"a Hugging Face model is a folder, but {out} names a file. Choose another name.")
+    if out.resolve() == Path.cwd():
+        raise CheckpointError("the export cannot replace the current folder. Name a new folder, such as my-model.")
+    with os_errors("reading", out):
+        names = {entry.name for entry in out.iterdir()} if out.exists() else set()
+    if others := names - FILE_NAMES if f"{MODULE}.py" in names else names:
+        raise CheckpointError(f"{out} contains {min(others)}, which is not from an export. Choose another name.")
+    if names and not force:
+        raise CheckpointError(f"{out} already exists. Choose another name, or replace it with --force.")
+
+
+def _convert_tensors(weights: ModelWeights) -> tuple[Arrays, Arrays]:
+    """Return the parameters and the block indices, so that a reader needs no seed to place the blocks."""
+    graph = weights.config.graph
+    parameters = {name: weights.get_floats(name) for name in graph.tensor_shapes}
+    indices = {}
+    for projection in graph.projections.values():
+        rows, columns = graph.get_block_indices(projection)
+        indices[f"{projection.name}.input_indices"] = columns
+        indices[f"{projection.name}.output_indices"] = rows.reshape(-1).argsort()
+    return parameters, indices
+
+
+def _build_config(graph: Graph, parameters: Arrays, indices: Arrays) -> dict[str, Any]:
+    """Return the fields of `SpikemeshConfig`."""
+    return {
+        "model_type": "spikemesh",
+        "architectures": ["SpikemeshForCausalLM"],
+        "auto_map": {
+            "AutoConfig": f"{MODULE}.SpikemeshConfig",
+            "AutoModelForCausalLM": f"{MODULE}.SpikemeshForCausalLM",
+        },
+        "dtype": "float32",
+        "vocab_size": VOCAB_SIZE,
+        **TOKEN_IDS,
+        "shuffle_seed": graph.shuffle_seed,  # Only `spikemesh merge` reads it, to refuse different connections.
+        "history_length": graph.history_length,
+        "ngrams": [{"name": t.name, "order": t.order, "first_channel": t.first_channel} for t in graph.ngrams],
+        "parts": [_describe_part(part) for part in graph.parts],
+        "parameter_shapes": {name: array.shape for name, array in parameters.items()},
+        "index_shapes": {name: array.shape for name, array in indices.items()},
+    }
+
+
+def _describe_part(part: Population | Projection) -> dict[str, Any]:
+    if isinstance(part, Projection):
+        return {"type": "projection", "name": part.name, "sources": part.sources, "target": part.target}
+    return {
+        "type": "population",
+        "name": part.name,
+        "size": part.size,
+        "current": part.current,
+        "bursts": part.bursts,
+        "num_heads": part.num_heads,
+    }
+
+
+def _build_generation_config() -> dict[str, Any]:
+    """Return the sampling defaults of `spikemesh generate`."""
+    sampling = {"do_sample": True, "temperature": DEFAULT_TEMPERATURE, "top_k": 0}
+    return {**TOKEN_IDS, **sampling, "suppress_tokens": [*SPECIAL_IDS.values()]}
+
+
+def _read_model_code() -> bytes:
+    """Return the model's source, changed to import the folder's copy of `ngrams`."""
+    code = Path(__file__).with_name(f"{MODULE}.py").read_bytes()
+    return code.replace(f"from {ngrams.__name__} import".encode(), b"from .ngrams import")
+
+
+def _encode_json(value: object) -> bytes:
+    return json.dumps(value, indent=2).encode() + b"\n"

@@ -1,0 +1,125 @@
+"""Generate text from a run's merged model or from a model file. This is `spikemesh.generate` and `watch`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal
+
+if TYPE_CHECKING:
+    from spikemesh.lm.inference.watch import SpikeTrace
+    from spikemesh.lm.model.quantization import WeightFormat
+    from spikemesh.run.handle import Run
+
+DEFAULT_TEMPERATURE = 0.7
+
+
+def generate(
+    source: str | Path | Run,
+    prompt: str | bytes = "def ",
+    *,
+    num_bytes: int = 200,
+    temperature: float = DEFAULT_TEMPERATURE,
+    top_k: int = 0,
+    top_p: float = 1.0,
+    stop: str | Sequence[str] = (),
+    seed: int = 0,
+    quantize: Literal["int8", "int4"] | None = None,
+) -> str:
+    """Generate a continuation of `prompt` from a run's merged model or from a model file.
+
+    The model predicts one byte at a time. Generation does not import torch.
+
+    Args:
+        source: A `Run`, a run's folder, or a model file in safetensors format.
+        prompt: The text to continue.
+        num_bytes: The maximum number of bytes to generate.
+        temperature: The sampling temperature, where 0 is greedy decoding.
+        top_k: Sample only from the `top_k` most likely bytes. 0 allows all bytes.
+        top_p: Of those bytes, sample only from the smallest set whose total probability reaches `top_p`.
+        stop: One or more strings that end generation. The string that ended it is not included in the output.
+        seed: The random seed. The same seed gives the same text.
+        quantize: `"int8"` or `"int4"` to round the weights to 8 or 4 bits. None keeps them in float32.
+
+    Returns:
+        The generated text, without the prompt. Invalid UTF-8 is replaced with U+FFFD.
+
+    Raises:
+        TicketError: If `source` is neither a file nor a run's folder.
+        InvalidData: If the file does not contain a spikemesh model.
+
+    Example:
+        >>> import spikemesh
+        >>> text = spikemesh.generate("runs/mine", "def ", num_bytes=20)
+        >>> text == spikemesh.generate(spikemesh.open("runs/mine"), "def ", num_bytes=20)
+        True
+    """
+    from spikemesh.lm.inference import EventEngine, sample
+    from spikemesh.lm.inference.sampling import check_sampling_options
+    from spikemesh.lm.loading import read_model
+
+    if quantize not in ("int8", "int4", None):
+        raise ValueError(f"quantize must be 'int8', 'int4' or None, got {quantize!r}")
+    stops = [text.encode() for text in ((stop,) if isinstance(stop, str) else stop)]
+    check_sampling_options(num_bytes=num_bytes, temperature=temperature, top_k=top_k, top_p=top_p, stop=stops)
+    weight_format: WeightFormat = quantize or "float"
+    config, tensors = read_model(_get_path(source), weight_format)
+    engine = EventEngine(config, tensors, weight_format=weight_format)
+    prompt_bytes = prompt.encode() if isinstance(prompt, str) else prompt
+    output = sample(
+        engine,
+        prompt_bytes,
+        num_bytes=num_bytes,
+        temperature=temperature,
+        seed=seed,
+        top_k=top_k,
+        top_p=top_p,
+        stop=stops,
+    )
+    return bytes(output).decode(errors="replace")
+
+
+def watch(
+    source: str | Path | Run,
+    prompt: str | bytes = "def ",
+    *,
+    num_bytes: int = 40,
+    temperature: float = DEFAULT_TEMPERATURE,
+    seed: int = 0,
+) -> SpikeTrace:
+    """Record a model's spikes while it reads `prompt` and continues it. `SpikeFigure` draws the result.
+
+    Args:
+        source: A `Run`, a run's folder, or a model file in safetensors format.
+        prompt: The text to continue.
+        num_bytes: The number of bytes to generate. 0 records only the prompt.
+        temperature: The sampling temperature, where 0 is greedy decoding.
+        seed: The random seed. The text is the same as from `generate` with this seed and temperature.
+
+    Returns:
+        The text of L bytes, and the spike counts [L, N] of each layer of N neurons.
+
+    Raises:
+        ValueError: If the prompt and the generated text together exceed 1,000 bytes.
+        TicketError: If `source` is neither a file nor a run's folder.
+        InvalidData: If the file does not contain a spikemesh model.
+
+    Example:
+        >>> import spikemesh
+        >>> trace = spikemesh.watch("runs/mine", "def ", num_bytes=20)
+        >>> {len(spikes) for spikes in trace.spikes.values()}
+        {24}
+    """
+    from spikemesh.lm.inference.sampling import check_sampling_options
+    from spikemesh.lm.inference.watch import check_length
+    from spikemesh.lm.inference.watch import watch as record
+    from spikemesh.lm.loading import read_model
+
+    prompt_bytes = prompt.encode() if isinstance(prompt, str) else prompt
+    check_sampling_options(num_bytes=num_bytes, temperature=temperature)
+    check_length(prompt_bytes, num_bytes)
+    return record(*read_model(_get_path(source)), prompt_bytes, num_bytes=num_bytes, temperature=temperature, seed=seed)
+
+
+def _get_path(source: str | Path | Run) -> Path:
+    return Path(source) if isinstance(source, str | Path) else source.path

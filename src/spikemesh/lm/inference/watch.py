@@ -1,0 +1,129 @@
+"""Record what happens inside a spiking model while it reads a prompt and continues it.
+
+The recording has the spikes of every population, and the activity of the copy head if the model has one.
+
+Shapes: L bytes of text (time), N neurons in a population.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.utils.progress import SILENT, Progress
+
+if TYPE_CHECKING:
+    from spikemesh.lm.model import ModelConfig
+    from spikemesh.lm.model.quantization import WeightFormat
+    from spikemesh.lm.model.weights import ModelTensors
+
+MAX_BYTES = 1000
+"""The longest text to record. Plots of longer texts are unreadable, and memory grows quadratically with the length."""
+
+
+class CopySource(NamedTuple):
+    """An earlier position in the text that the copy head copied from."""
+
+    position: int
+    fraction: float
+    """The fraction of the copy head's total output, for one predicted byte, that came from `position`."""
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class SpikeTrace:
+    """The activity of a model's neurons at each byte of a text."""
+
+    text: bytes
+    prompt_length: int
+    """The length of the prompt at the start of `text`. The model generated the rest."""
+    spikes: Mapping[str, npt.NDArray[np.uint8]] = field(repr=False)
+    """Spike counts [L, N] by population name, in execution order."""
+    copy_logits: npt.NDArray[np.float32] | None = field(repr=False)
+    """The copy head's contributions [L, L], or None if the model has no copy head.
+
+    Entry [t, s] is how much the copy head favored copying `text[s]` to position t. This amount was added to the logit
+    of the byte value `text[s]`.
+    """
+
+    @cached_property
+    def rates(self) -> Mapping[str, float]:
+        """The mean spikes per neuron and byte, by population name."""
+        return {name: float(spikes.mean()) for name, spikes in self.spikes.items()}
+
+    def top_copy_sources(self, position: int, limit: int) -> list[CopySource]:
+        """Return up to `limit` positions that the copy head used most to predict the byte at `position`."""
+        if self.copy_logits is None or (total := float(self.copy_logits[position].sum())) <= 0:
+            return []
+        row = self.copy_logits[position]
+        order = np.argsort(-row, kind="stable")[:limit]
+        return [CopySource(int(source), float(row[source]) / total) for source in order if row[source] > 0]
+
+    def bin_spikes(self, name: str, num_bins: int) -> npt.NDArray[np.float64]:
+        """Average the spikes of population `name` over bins of adjacent neurons: [L, min(num_bins, N)]."""
+        spikes = self.spikes[name]
+        size = spikes.shape[1]
+        starts = np.arange(min(num_bins, size)) * size // min(num_bins, size)
+        sums = np.add.reduceat(spikes, starts, axis=1, dtype=np.float64)
+        return np.asarray(sums / np.diff(np.append(starts, size)))
+
+
+def check_length(prompt: bytes, num_bytes: int) -> None:
+    """Raise `ValueError` if the prompt and the output together exceed `MAX_BYTES`. This needs no model."""
+    prompt_bytes = prompt or b"\n"
+    if len(prompt_bytes) + num_bytes > MAX_BYTES:
+        raise ValueError(
+            f"can watch at most {MAX_BYTES:,} bytes, but the prompt has {len(prompt_bytes):,} bytes and "
+            f"{num_bytes:,} more would be generated. Shorten the prompt or generate fewer bytes"
+        )
+
+
+def watch(
+    config: ModelConfig,
+    tensors: ModelTensors,
+    prompt: bytes,
+    *,
+    num_bytes: int,
+    temperature: float = 0.7,
+    seed: int = 0,
+    weight_format: WeightFormat = "float",
+    progress: Progress = SILENT,
+) -> SpikeTrace:
+    """Generate up to `num_bytes` bytes after `prompt` and record the model's activity.
+
+    The generated text is the same as `sample` gives with the same seed and temperature. The model runs in NumPy instead
+    of the compiled kernels, so large models are slow.
+
+    Args:
+        tensors: The tensors by name, as in `ModelWeights`.
+        prompt: The start of the text. An empty prompt is treated as a newline.
+        weight_format: `int8` or `int4` quantizes the weights before the model runs. `float` leaves them unchanged.
+
+    Raises:
+        ValueError: The prompt and the output together exceed `MAX_BYTES`.
+    """
+    from spikemesh.lm.inference import EventEngine, sample
+
+    prompt_bytes = prompt or b"\n"
+    check_length(prompt_bytes, num_bytes)
+    session = EventEngine(config, tensors, weight_format=weight_format).new_tracing_session()
+    progress.begin("watching", len(prompt_bytes) + num_bytes, "bytes of text")
+    text = bytearray(prompt_bytes)
+    for byte in prompt_bytes[:-1]:
+        session.step(byte)
+        progress.advance(1)
+    for byte in sample(session, prompt_bytes[-1:], num_bytes=num_bytes, temperature=temperature, seed=seed):
+        text.append(byte)
+        progress.advance(1)
+    if session.num_tokens < len(text):  # `sample` feeds the last byte only if it ends early
+        session.step(text[-1], generated=num_bytes > 0)
+    copy_logits = session.copy_logits()
+    if copy_logits is not None:  # shift down by one row: the session's row t - 1 holds the prediction of byte t
+        copy_logits = np.pad(copy_logits, ((1, 0), (0, 0)))[:-1]
+    return SpikeTrace(
+        text=bytes(text), prompt_length=len(prompt_bytes), spikes=session.spikes(), copy_logits=copy_logits
+    )

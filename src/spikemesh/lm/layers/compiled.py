@@ -1,0 +1,191 @@
+"""Autograd wrappers around the compiled (C++) CPU kernels.
+
+The wrappers take float32 tensors and hand them to the kernels as NumPy views, without copying. Activations have the
+axes [L, B, N] and are stored in one of two orders. A *time-major* tensor is contiguous as [L, B, N], and a
+*feature-major* tensor is contiguous as [N, L, B].
+
+Shapes: L tokens (time), B batch, N neurons, D model width, K convolution size.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+from torch.autograd.function import once_differentiable
+
+from spikemesh.kernels import currents_backward, currents_forward, lif_backward, lif_forward
+from spikemesh.kernels.spiking.copy_head import copy_head_backward, copy_head_forward
+from spikemesh.lm.layers.memory_format import (
+    empty_feature_major,
+    empty_like,
+    is_feature_major,
+    match_format,
+    to_feature_major,
+    use_huge_pages,
+)
+
+FloatArray = npt.NDArray[np.float32]
+
+KERNEL_DEVICES: tuple[str, ...] = ("cpu",)
+"""The device types that the compiled kernels run on. Other devices use torch operations or Triton."""
+
+
+def has_kernels(*tensors: Tensor) -> bool:
+    """Return whether the compiled kernels support all of these tensors, which must be float32 and on the CPU."""
+    return all(x.device.type in KERNEL_DEVICES and x.dtype == torch.float32 for x in tensors)
+
+
+def _as_numpy(x: Tensor) -> FloatArray:
+    """Return a NumPy view that shares the tensor's memory."""
+    array: FloatArray = x.detach().numpy()
+    return array
+
+
+def _maybe_numpy(x: Tensor | None) -> FloatArray | None:
+    return None if x is None else _as_numpy(x)
+
+
+def _match_state_format(v: Tensor | None, x: Tensor) -> Tensor | None:
+    """Convert potentials `v` [B, N] to the memory format of the currents `x` [L, B, N]."""
+    if v is None:
+        return None
+    return v.T.contiguous().T if is_feature_major(x) else v.contiguous()
+
+
+def _empty_state(x: Tensor) -> Tensor:
+    """Allocate uninitialized potentials [B, N] in the memory format of the currents `x` [L, B, N]."""
+    _, batch, neurons = x.shape
+    if is_feature_major(x):
+        return use_huge_pages(x.new_empty(neurons, batch)).T
+    return use_huge_pages(x.new_empty(batch, neurons))
+
+
+class CompiledLif(torch.autograd.Function):
+    """Leaky integrate-and-fire (LIF) neurons over a sequence. `functional.lif` describes the arguments.
+
+    It returns the spikes [L, B, N] and the final potentials [B, N]. If `threshold` is None, the neurons never fire, and
+    the first output holds their potentials instead of spikes, as in `functional.leaky_integral`.
+    """
+
+    @staticmethod
+    def forward(
+        ctx: Any,
+        x: Tensor,
+        v0: Tensor | None,
+        beta: Tensor,
+        threshold: Tensor | None,
+        surrogate_slope: float,
+        bursts: bool,
+    ) -> tuple[Tensor, Tensor]:
+        x = x if is_feature_major(x) else x.contiguous()
+        v0, beta = _match_state_format(v0, x), beta.contiguous()
+        threshold = None if threshold is None else threshold.contiguous()
+        y, v = empty_like(x), _empty_state(x)
+        inputs = _as_numpy(x), _maybe_numpy(v0), _as_numpy(beta), _maybe_numpy(threshold)
+        lif_forward(*inputs, bursts=bursts, y=_as_numpy(y), v=_as_numpy(v), num_threads=torch.get_num_threads())
+        ctx.save_for_backward(x, v0, beta, threshold)
+        ctx.set_materialize_grads(False)
+        ctx.surrogate_slope, ctx.bursts = surrogate_slope, bursts
+        return y, v
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, grad_y: Tensor | None, grad_v: Tensor | None) -> tuple[Tensor | None, ...]:
+        x, v0, beta, threshold = ctx.saved_tensors
+        grad_x, grad_beta = empty_like(x), torch.empty_like(beta)
+        grad_v0 = torch.empty_like(v0) if ctx.needs_input_grad[1] else None
+        grad_threshold = None if threshold is None else torch.empty_like(threshold)
+        lif_backward(
+            _as_numpy(x),
+            _maybe_numpy(v0),
+            _as_numpy(beta),
+            _maybe_numpy(threshold),
+            ctx.surrogate_slope,
+            _as_numpy(torch.zeros_like(x) if grad_y is None else match_format(grad_y, x)),
+            _maybe_numpy(_match_state_format(grad_v, x)),
+            bursts=ctx.bursts,
+            grad_x=_as_numpy(grad_x),
+            grad_v0=_maybe_numpy(grad_v0),
+            grad_leak=_as_numpy(grad_beta),
+            grad_threshold=_maybe_numpy(grad_threshold),
+            num_threads=torch.get_num_threads(),
+        )
+        return grad_x, grad_v0, grad_beta, grad_threshold, None, None
+
+
+class InputCurrents(torch.autograd.Function):
+    """An embedding lookup fused with a depthwise causal convolution over the last K tokens.
+
+        u[t] = sum over k of mix[k] * embedding[token[t - k]]
+
+    `history` [K - 1 + L, B] holds the L input tokens, preceded by the K - 1 tokens that came before them. `embedding`
+    [vocabulary, D] is the embedding table, and `mix` [K, D] is the convolution kernel. The output u [L, B, D] is
+    feature-major. The optional tensor `extra` [L, B, M], with M <= D, is added to the first M channels of u.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, history: Tensor, embedding: Tensor, mix: Tensor, extra: Tensor | None) -> Tensor:
+        history, embedding, mix = history.contiguous(), embedding.contiguous(), mix.contiguous()
+        (conv_size, channels), (length, batch) = mix.shape, history.shape
+        u = empty_feature_major((length - conv_size + 1, batch, channels), embedding)
+        inputs = history.numpy(), _as_numpy(embedding), _as_numpy(mix)
+        currents_forward(*inputs, u=_as_matrix(u), num_threads=torch.get_num_threads())
+        if extra is not None:
+            u[:, :, : extra.shape[2]] += extra
+        ctx.save_for_backward(history, embedding, mix)
+        ctx.extra_width = None if extra is None else extra.shape[2]
+        return u
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, grad_u: Tensor) -> tuple[Tensor | None, ...]:
+        history, embedding, mix = ctx.saved_tensors
+        grad_embedding, grad_mix = torch.empty_like(embedding), torch.empty_like(mix)
+        inputs = history.numpy(), _as_numpy(embedding), _as_numpy(mix), _as_matrix(to_feature_major(grad_u))
+        threads = torch.get_num_threads()
+        currents_backward(
+            *inputs, grad_embedding=_as_numpy(grad_embedding), grad_mix=_as_numpy(grad_mix), num_threads=threads
+        )
+        grad_extra = None if ctx.extra_width is None else grad_u[:, :, : ctx.extra_width].contiguous()
+        return None, grad_embedding, grad_mix, grad_extra
+
+
+class CompiledCopyHead(torch.autograd.Function):
+    """The copy head, which raises the logits of bytes that followed earlier occurrences of the current context.
+
+    A *match* is an earlier position in `tokens` where the text ended in the same bytes as it does at the current
+    position. A match that is n bytes long and lies d tokens back has the score `weight[n] * decay[d - 1]`. The match
+    votes for the byte that followed it. The logit of a byte is
+
+        gain * (total score of the matches that vote for the byte) / (prior + total score of all matches)
+
+    `prior` and `gain` are one-element tensors. The output holds the logits [num_steps, B, 256] at the last `num_steps`
+    positions of `tokens`. `copy_head.CopyHead` computes the arguments from its learned parameters.
+    """
+
+    @staticmethod
+    def forward(
+        ctx: Any, tokens: Tensor, num_steps: int, weight: Tensor, decay: Tensor, prior: Tensor, gain: Tensor
+    ) -> Tensor:
+        logits = weight.new_empty(num_steps, tokens.shape[1], 256)
+        ctx.inputs = tokens.contiguous().numpy(), _as_numpy(weight), _as_numpy(decay), prior.item(), gain.item()
+        copy_head_forward(*ctx.inputs, logits=logits.numpy())
+        return logits
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
+        tokens, weight, decay, prior, gain = ctx.inputs
+        gradients = copy_head_backward(tokens, weight, decay, prior, gain, _as_numpy(grad.contiguous()))
+        grad_weight, grad_decay, grad_scalars = map(torch.from_numpy, gradients)
+        return None, None, grad_weight, grad_decay, grad_scalars[:1], grad_scalars[1:]
+
+
+def _as_matrix(x: Tensor) -> FloatArray:
+    """View a feature-major tensor [L, B, N] as an array [N, L * B]."""
+    length, batch, neurons = x.shape
+    return _as_numpy(x.permute(2, 0, 1)).reshape(neurons, length * batch)

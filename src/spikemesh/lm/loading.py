@@ -1,0 +1,99 @@
+"""Load a model from a file or a run's folder.
+
+`models.file_format` reads and writes the files themselves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy.typing as npt
+
+from spikemesh.errors import InvalidData, ModelMismatch, TicketError
+from spikemesh.run.config.parsing import suggest_run_folder
+from spikemesh.swarm.crdt import Genesis
+
+if TYPE_CHECKING:
+    from spikemesh.lm.model import ModelConfig, ModelWeights, SpikingLM
+    from spikemesh.lm.model.quantization import WeightFormat
+    from spikemesh.run.merged_weights import MergedWeights
+
+Tensors = Mapping[str, npt.NDArray[Any]]
+
+
+def read_model_config(genesis: Genesis) -> ModelConfig:
+    """Return a run's model config.
+
+    Raises:
+        ModelMismatch: If the run trains an attached model, which has no config.
+        InvalidData: If this version of spikemesh cannot build the model.
+    """
+    from spikemesh.lm.model import parse_model_config
+
+    if genesis.is_attached:
+        raise ModelMismatch(
+            "this needs one of spikemesh's own spiking models, but the run trains a PyTorch model through "
+            "`spikemesh.attach`. Save its weights with `spikemesh export`, and load them in your own code."
+        )
+    config = parse_model_config(genesis.model)
+    if config.graph.tensor_specs() != genesis.tensors:
+        raise InvalidData("the run's tensor layout does not match its model config; another version created the run")
+    return config
+
+
+def is_run_folder(source: Path) -> bool:
+    """Return whether `source` is a folder, other than one that only holds a saved model."""
+    from spikemesh.lm.model.file_format import MODEL_FILE_NAME
+
+    # `RunFolder` is slow to import, and not needed for a file.
+    return source.is_dir() and ((source / "genesis.msgpack").exists() or not (source / MODEL_FILE_NAME).exists())
+
+
+def read_model(source: Path, weight_format: WeightFormat = "float") -> ModelWeights:
+    """Read a model's config and tensors without importing torch.
+
+    Args:
+        source: A run's folder, a model file, or a folder that holds `model.safetensors`.
+        weight_format: The format to which the caller will quantize the model. It is only checked here.
+
+    Raises:
+        TicketError: If `source` is none of these.
+        InvalidData: If the file does not contain a spikemesh model.
+        CheckpointError: If the file is already quantized, and `weight_format` is the other quantized format.
+    """
+    weights, _ = read_model_and_run(source)
+    weights.check_quantizable(weight_format)
+    return weights
+
+
+def read_model_and_run(source: Path) -> tuple[ModelWeights, MergedWeights | None]:
+    """Read a model as `read_model` does. For a run's folder, also return the digest and the updates of that model."""
+    from spikemesh.lm.model import read_model_file
+
+    if not source.exists():
+        raise TicketError(f"there is no model file or run folder at {source}{suggest_run_folder(source)}.")
+    if is_run_folder(source) and (source / "config.json").exists() and not (source / "genesis.msgpack").exists():
+        raise ModelMismatch(
+            f"this needs one of spikemesh's own spiking models, but {source} looks like a Hugging Face model. Load it "
+            "with transformers."
+        )
+    return _read_run_model(source) if is_run_folder(source) else (read_model_file(source), None)
+
+
+def _read_run_model(source: Path) -> tuple[ModelWeights, MergedWeights]:
+    from spikemesh.lm.model import ModelWeights
+    from spikemesh.run.folder import RunFolder  # These are slow to import.
+    from spikemesh.run.merged_weights import read_merged_weights
+
+    config = read_model_config(RunFolder.open_existing(source).read_genesis())
+    merged = read_merged_weights(source)
+    return ModelWeights.from_flat(config, merged.theta), merged
+
+
+def load_model_file(path: Path) -> SpikingLM:
+    """Load a model file or a run's folder as a torch module. See `read_model`."""
+    from spikemesh.lm.model import SpikingLM
+
+    return SpikingLM.from_weights(read_model(path))

@@ -1,0 +1,171 @@
+"""The merge functions of `checkpoint`, extended to compact model files.
+
+A compact file holds only the trainable parameters, whose positions in the weight matrices follow from its config (see
+`models.weights`). Files that have the same positions are merged as they are stored, after dequantizing. Otherwise, each
+compact file is expanded to dense matrices while it is read, and the result is a dense file.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import lru_cache, partial, update_wrapper
+from itertools import pairwise, product
+from pathlib import Path
+from typing import Any, TypeVar, cast
+
+import numpy as np
+
+from spikemesh import checkpoint
+from spikemesh.checkpoint.conversion import Conversion
+from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorView
+from spikemesh.errors import CheckpointError, InvalidData
+from spikemesh.kernels import ALL_DTYPES
+from spikemesh.lm.model.config import ModelConfig
+from spikemesh.lm.model.file_format import read_model_file
+from spikemesh.lm.model.metadata import MODEL_KEY, build_model_metadata, parse_model_metadata
+from spikemesh.lm.model.weights import DenseView, Floats, ModelWeights
+from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME, WEIGHT_FORMAT_KEY
+
+Configs = Mapping[Path, ModelConfig]
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+
+def convert_model_files(models: Sequence[Checkpoint], mask: Checkpoint | None) -> Conversion:
+    """Bring spikemesh models into a form in which equal indices are the same synapse. This is a `Converter`."""
+    files = [*models] if mask is None else [*models, mask]
+    configs = {model.path: config for model in models if (config := read_config(model)) is not None}
+    _require_same_architecture(configs)
+    _reject_sparse_state_dicts(models, configs)
+    # Any of the configs would do. Taking the first in sorted order makes the choice independent of input order.
+    config = min(configs.values(), key=_encode_config) if all(model.path in configs for model in models) else None
+    patterns = {_get_pattern(file) for file in files}
+    is_dense = config is None or len(patterns) > 1 or None in patterns
+    metadata: dict[str, str | None] = {} if config is None else {**build_model_metadata(config)}
+    metadata[WEIGHT_FORMAT_KEY] = None if is_dense else "float"
+    return Conversion([_convert(file, dense=is_dense) for file in files], metadata, _describe_blocks(configs))
+
+
+def read_config(file: Checkpoint) -> ModelConfig | None:
+    """Return the config of a spikemesh model, or None if `file` has no usable one."""
+    try:
+        return parse_model_metadata(file.metadata) if MODEL_KEY in file.metadata else None
+    except InvalidData:  # A dense file is still an ordinary checkpoint. `_convert` rejects a compact one.
+        return None
+
+
+def _encode_config(config: ModelConfig) -> str:
+    return build_model_metadata(config)[MODEL_KEY]
+
+
+def _find_differing(configs: Configs, get_key: Callable[[ModelConfig], object]) -> str | None:
+    """Name two files whose configs have different keys, or return None if all keys are equal."""
+    pairs = pairwise((path, get_key(config)) for path, config in configs.items())
+    return next((f"{path} and {other}" for (path, key), (other, other_key) in pairs if key != other_key), None)
+
+
+def _require_same_architecture(configs: Configs) -> None:
+    if files := _find_differing(configs, _get_architecture):
+        raise CheckpointError(
+            f"{files} have different architectures, so no model could load their merge. Merge models that were "
+            "created with the same preset and the same model settings."
+        )
+
+
+def _reject_sparse_state_dicts(models: Sequence[Checkpoint], configs: Configs) -> None:
+    """Reject a `SpikingLM` state dict with sparse layers next to a model file, because it cannot be expanded."""
+    for model, (path, config) in product(models, configs.items()):
+        shapes = config.graph.tensor_shapes
+        is_state_dict = model.path not in configs and SHUFFLE_SEED_NAME in model.tensors
+        if is_state_dict and any(len(t.shape) != len(shapes.get(name, t.shape)) for name, t in model.tensors.items()):
+            raise CheckpointError(
+                f"{model.path} holds sparse layers without a config, so they cannot be matched with those of the model "
+                f"file {path}. Save the model with `save_pretrained`, and merge that file."
+            )
+
+
+def _describe_blocks(configs: Configs) -> tuple[str, ...]:
+    """Return a warning if the models have different blocks."""
+    if (files := _find_differing(configs, _get_blocks)) is None:
+        return ()
+    return (
+        f"{files} connect different neurons, because their shuffle_seed or density differs. Unless they descend from "
+        "the same model, their merge is likely to be worse than either. Check it with `spikemesh eval`. The output is "
+        "a dense file, which loads as a model with density 1.",
+    )
+
+
+def _get_architecture(config: ModelConfig) -> tuple[object, ...]:
+    """Return what determines a model's output besides its dense tensors. Shuffles and initialization do not."""
+    graph = config.graph
+    populations = [(p.name, p.reads, p.bursts, p.fast_weights) for p in graph.populations.values()]
+    projections = [(p.name, p.sources, p.target) for p in graph.projections.values()]
+    return graph.tensor_shapes, graph.ngrams, populations, projections
+
+
+def _get_pattern(file: Checkpoint) -> tuple[object, ...] | None:
+    """Return what determines the positions of a compact file's values, or None for any other file."""
+    if WEIGHT_FORMAT_KEY not in file.metadata or (config := read_config(file)) is None:
+        return None
+    return _get_blocks(config)
+
+
+def _get_blocks(config: ModelConfig) -> tuple[object, ...]:
+    graph = config.graph
+    return graph.shuffle_seed, tuple(graph.compact_shapes.items())
+
+
+def _convert(file: Checkpoint, *, dense: bool) -> Checkpoint:
+    """Dequantize a compact file on the fly, and expand it if `dense` is set. Return other files unchanged."""
+    weight_format = file.metadata.get(WEIGHT_FORMAT_KEY)
+    if weight_format is None or (weight_format == "float" and not dense):
+        return file
+    if len(file.files) != 1:
+        raise CheckpointError(
+            f"{file.path} is a compact model in several shards, which cannot be expanded. Join the shards first: "
+            f"spikemesh merge {file.path} --no-expand -o model.safetensors"
+        )
+    reader = _Reader(read_model_file(file.files[0].path), dense=dense)
+    if not file.files[0].is_unchanged:
+        raise InvalidData(f"{file.path} changed while it was being read. Try again.")
+    tensors: dict[str, Tensor] = {} if dense else {SHUFFLE_SEED_NAME: file.tensors[SHUFFLE_SEED_NAME]}
+    for name, shape in reader.shapes.items():
+        tensors[name] = TensorView(name=name, dtype=ALL_DTYPES["F32"], shape=shape, read=partial(reader.read, name))
+    return replace(file, tensors=dict(sorted(tensors.items())))
+
+
+class _Reader:
+    """Reads a model's tensors as float32 bytes, from any thread. Only the latest tensors are kept dequantized."""
+
+    def __init__(self, weights: ModelWeights, *, dense: bool) -> None:
+        graph = weights.config.graph
+        self.shapes = graph.tensor_shapes if dense else graph.compact_shapes
+        self._weights, self._is_dense = weights, dense
+        self._lock, self._open_cached = threading.Lock(), lru_cache(2)(self._open)
+
+    def _open(self, name: str) -> Callable[[int, int], Floats]:
+        """Return a function that maps (start, stop) to those rows of the tensor."""
+        values = self._weights.get_floats(name)
+        if self._is_dense:
+            return DenseView(self._weights.config.graph, name, values).get_rows
+        return lambda start, stop: values[start:stop]
+
+    def read(self, name: str, start: int, out: memoryview) -> None:
+        with self._lock:
+            get_rows = self._open_cached(name)
+        row_bytes = 4 * math.prod(self.shapes[name][1:])
+        first_row, offset = divmod(start, row_bytes)
+        rows = get_rows(first_row, -(-(start + len(out)) // row_bytes))
+        np.frombuffer(out, np.uint8)[:] = rows.reshape(-1).view(np.uint8)[offset : offset + len(out)]
+
+
+def _with_converter(function: Function) -> Function:
+    return cast("Function", update_wrapper(partial(function, converter=convert_model_files), function))
+
+
+merge = _with_converter(checkpoint.merge)
+preview = _with_converter(checkpoint.preview)
+replay = _with_converter(checkpoint.replay)
+verify = _with_converter(checkpoint.verify)

@@ -1,0 +1,140 @@
+"""Read and write model files without torch. docs/design/model-file.md specifies the format.
+
+A model file is a safetensors file with the config in its metadata. A *compact* file holds only the trainable
+parameters, possibly quantized. A *dense* file holds full matrices. See `weights` for the two forms.
+"""
+
+from __future__ import annotations
+
+import mmap
+from collections.abc import Iterator, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any, cast, get_args
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.errors import CheckpointError, InvalidData, UnsupportedFormat
+from spikemesh.lm.model.config import ModelConfig
+from spikemesh.lm.model.metadata import build_model_metadata, parse_model_metadata
+from spikemesh.lm.model.quantization import SCALE_SUFFIX, QuantizedTensor, WeightFormat, get_stored_shapes
+from spikemesh.lm.model.weights import DenseView, Floats, ModelWeights
+from spikemesh.swarm.codec import LazyTensor, TensorFileLayout, iter_tensor_file_parts, read_metadata, view_weights
+from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.files.atomic import make_folder
+from spikemesh.utils.files.capacity import check_space
+from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME, WEIGHT_FORMAT_KEY
+
+MODEL_FILE_NAME = "model.safetensors"
+"""The name of the model file in a folder."""
+MAX_FLOAT = float(np.finfo(np.float32).max)
+
+
+def read_model_file(path: Path) -> ModelWeights:
+    """Memory-map and validate a model file, or the file `model.safetensors` in a folder.
+
+    A dense file is converted to the compact form. The result stays valid if the file is deleted or replaced by
+    renaming, but not if another program rewrites it in place.
+
+    Raises:
+        CheckpointError: If there is no such file.
+        InvalidData: If the file does not contain a spikemesh model.
+    """
+    file_path = path / MODEL_FILE_NAME if path.is_dir() else path
+    if not file_path.is_file():
+        raise CheckpointError(
+            f"there is no model file at {file_path}. For a run's folder, call spikemesh.open(FOLDER).load_model(), "
+            f"or save its model first: spikemesh export FOLDER -o {MODEL_FILE_NAME}"
+        )
+    with os_errors("reading", file_path), file_path.open("rb") as file:
+        data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if file.peek(1) else b"")
+    try:
+        arrays, metadata = view_weights(data), read_metadata(data)
+        config = parse_model_metadata(metadata)
+        if WEIGHT_FORMAT_KEY not in metadata:
+            return ModelWeights.from_dense(config, arrays)
+        return _parse_compact(config, arrays, metadata[WEIGHT_FORMAT_KEY])
+    except InvalidData as error:
+        raise InvalidData(f"{file_path} does not contain a usable model: {error}") from error
+
+
+def _parse_compact(config: ModelConfig, arrays: Mapping[str, npt.NDArray[Any]], weight_format: str) -> ModelWeights:
+    """Validate the arrays of a compact file."""
+    if weight_format not in get_args(WeightFormat):
+        raise UnsupportedFormat(f"unknown weight format {weight_format[:40]!r}. Upgrade spikemesh")
+    graph = config.graph
+    stored = get_stored_shapes(graph, cast("WeightFormat", weight_format))
+    stored[SHUFFLE_SEED_NAME] = np.dtype(np.int64), ()
+    expected = {name: f"{dtype} {[*shape]}" for name, (dtype, shape) in stored.items()}
+    found = {name: f"{array.dtype} {[*array.shape]}" for name, array in arrays.items()}
+    for name in sorted(expected.keys() | found.keys()):
+        if (wanted := expected.get(name, "no tensor")) != (actual := found.get(name, "no tensor")):
+            raise InvalidData(f"expected {wanted} under {name[:100]!r}, got {actual:.100}")
+    if (seed := int(arrays[SHUFFLE_SEED_NAME])) != graph.shuffle_seed:
+        raise InvalidData(f"the tensors are for shuffle_seed {seed}, but the config has {graph.shuffle_seed}")
+    for name, array in arrays.items():
+        if array.dtype == np.float32:
+            _require_finite(name, array)
+    scales = {name: arrays.get(name + SCALE_SUFFIX) for name in graph.compact_shapes}
+    return ModelWeights(
+        config, {name: arrays[name] if s is None else QuantizedTensor(arrays[name], s) for name, s in scales.items()}
+    )
+
+
+def write_model_file(
+    path: Path, weights: ModelWeights, *, dense: bool = False, metadata: Mapping[str, str] | None = None
+) -> None:
+    """Write a model file piece by piece, and then rename it to `path`. `weights` may be a memory map of `path`.
+
+    Args:
+        dense: Write full float32 matrices instead of a compact file.
+        metadata: Entries to add to the file's metadata, or to replace in it.
+
+    Raises:
+        StoreFull: If the disk has too little space. Nothing is written.
+    """
+    graph = weights.config.graph
+    metadata = {"format": "pt", **build_model_metadata(weights.config), **(metadata or {})}
+    tensors: dict[str, npt.NDArray[Any] | LazyTensor] = {}
+    if dense:
+        for name, shape in graph.tensor_shapes.items():
+            tensors[name] = LazyTensor(np.dtype(np.float32), shape, partial(_iter_dense_tiles, weights, name))
+    else:
+        metadata[WEIGHT_FORMAT_KEY] = weights.weight_format
+        tensors[SHUFFLE_SEED_NAME] = np.array(graph.shuffle_seed, np.int64)
+        for name, tensor in weights.tensors.items():
+            if isinstance(tensor, QuantizedTensor):
+                tensors |= {name: tensor.values, name + SCALE_SUFFIX: tensor.scale}
+            else:
+                tensors[name] = tensor
+    layout = TensorFileLayout.from_shapes({name: (t.dtype, t.shape) for name, t in tensors.items()}, metadata)
+    with os_errors("writing", path):
+        check_space(path.parent, layout.num_bytes)
+    write_file_atomic(path, iter_tensor_file_parts(tensors, metadata))
+
+
+def _iter_dense_tiles(weights: ModelWeights, name: str) -> Iterator[Floats]:
+    return DenseView(weights.config.graph, name, weights.get_floats(name)).iter_tiles()
+
+
+def save_weights(path: Path, weights: ModelWeights, weight_format: WeightFormat) -> Path:
+    """Write to `path` if it ends in .safetensors, and otherwise into the folder `path`. Return the file's path.
+
+    Missing folders are created.
+    """
+    for name in weights.tensors:  # A model that has diverged must not replace a good file with an unreadable one.
+        _require_finite(name, weights.get_floats(name))
+    weights = weights.quantize(weight_format)
+    file_path = path if path.suffix == ".safetensors" else path / MODEL_FILE_NAME
+    with os_errors("creating", file_path.parent):
+        make_folder(file_path.parent)
+    write_model_file(file_path, weights)
+    return file_path
+
+
+def _require_finite(name: str, array: Floats) -> None:
+    limit = MAX_FLOAT / 128 if name.endswith(SCALE_SUFFIX) else MAX_FLOAT  # A scale is multiplied by up to 128.
+    if not (-limit <= array.min() and array.max() <= limit):
+        raise InvalidData(f"expected finite weights in {name}, got an infinity or NaN")

@@ -1,0 +1,64 @@
+"""Measure spike rates. The rate of a population is its mean number of spikes per neuron and token."""
+
+from __future__ import annotations
+
+from types import TracebackType
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from spikemesh.lm.layers import LIF
+from spikemesh.lm.model.module import SpikingLM
+
+
+class SpikeMeter:
+    """A context manager that records the spike rate of each population in the latest forward pass.
+
+    Example:
+        with SpikeMeter(model) as meter:
+            model(tokens)
+        print(meter.rates, meter.mean_rate)
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self._populations = {name: m for name, m in model.named_modules() if isinstance(m, LIF)}
+        self._handles: list[torch.utils.hooks.RemovableHandle] = []
+        self._rates: dict[str, Tensor] = {}  # Tensors, because reading a value makes the CPU wait for a GPU.
+
+    @property
+    def rates(self) -> dict[str, float]:
+        """The spike rate of each population, by name."""
+        return {name: float(rate) for name, rate in self._rates.items()}
+
+    @property
+    def mean_rate(self) -> float:
+        """The spike rate averaged over all neurons, or 0 before the first forward pass."""
+        sizes = {name: population.num_neurons for name, population in self._populations.items()}
+        return sum(rate * sizes[name] for name, rate in self.rates.items()) / sum(sizes.values())
+
+    def __enter__(self) -> SpikeMeter:
+        for name, population in self._populations.items():
+            self._handles.append(population.register_forward_hook(self._make_hook(name)))
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        for handle in self._handles:
+            handle.remove()
+        self._handles.clear()
+
+    def _make_hook(self, name: str) -> Any:
+        def hook(_module: nn.Module, _inputs: tuple[Tensor, ...], outputs: tuple[Tensor, Tensor]) -> None:
+            spikes, _ = outputs
+            self._rates[name] = spikes.detach().mean(dtype=torch.float32)
+
+        return hook
+
+
+def measure_spike_rates(model: SpikingLM, tokens: Tensor) -> dict[str, float]:
+    """Return the spike rate of each population on `tokens` [batch, length]."""
+    with torch.no_grad(), SpikeMeter(model) as meter:
+        model(tokens)
+    return meter.rates

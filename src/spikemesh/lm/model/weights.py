@@ -1,0 +1,154 @@
+"""A model's weights as NumPy arrays, with conversions between their forms. This module does not need torch.
+
+A projection has two forms. The *compact* form holds only its blocks, in the shape that `Graph.compact_shapes` gives.
+Their positions follow from the config's `shuffle_seed`. The *dense* form is the full matrix [outputs, inputs], with
+zeros outside the blocks. All other tensors are the same in both forms.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.errors import CheckpointError
+from spikemesh.lm.model.config import ModelConfig
+from spikemesh.lm.model.graph import Graph
+from spikemesh.lm.model.quantization import QuantizedTensor, WeightFormat, dequantize_tensor, quantize_tensor
+from spikemesh.utils.files.capacity import require_memory
+
+Floats = npt.NDArray[np.float32]
+ModelTensors = Mapping[str, Floats | QuantizedTensor]
+
+TILE_ELEMENTS = 1 << 20
+"""The approximate size of the pieces that `DenseView.iter_tiles` yields."""
+
+
+class ModelWeights(NamedTuple):
+    """A model's config and tensors. The tensors may be read-only views of a memory-mapped file."""
+
+    config: ModelConfig
+    tensors: ModelTensors
+    """All tensors by name, compact and possibly quantized."""
+
+    @classmethod
+    def from_dense(cls, config: ModelConfig, tensors: Mapping[str, npt.NDArray[Any]]) -> ModelWeights:
+        """Convert untrusted dense tensors to the compact form, without losing a weight.
+
+        A merge of models with different shuffles has weights outside the blocks of its config. Such a model gets the
+        density 1, at which each matrix is a single block.
+
+        Raises:
+            InvalidData: If the tensors do not match `config`.
+        """
+        config.graph.validate_tensors(tensors)
+        compact = {}
+        for name, dense in tensors.items():
+            values = compact_tensor(config.graph, name, dense)
+            if values is None:
+                return cls.from_dense(ModelConfig.from_dict({**config.to_dict(), "density": 1.0}), tensors)
+            compact[name] = values
+        return cls(config, compact)
+
+    @classmethod
+    def from_flat(cls, config: ModelConfig, theta: Floats) -> ModelWeights:
+        """Split a flat parameter vector into tensors, without copying it."""
+        tensors = {}
+        start = 0
+        for spec in config.graph.tensor_specs():
+            stop = start + spec.num_coordinates
+            tensors[spec.name] = theta[start:stop].reshape(spec.shape)
+            start = stop
+        return cls(config, tensors)
+
+    @property
+    def weight_format(self) -> WeightFormat:
+        """How the tensors are quantized. In `int4`, some tensors have 8 bits."""
+        dtypes = {t.values.dtype for t in self.tensors.values() if isinstance(t, QuantizedTensor)}
+        return "int4" if np.dtype(np.uint8) in dtypes else "int8" if dtypes else "float"
+
+    def get_floats(self, name: str) -> Floats:
+        """Return one tensor in float32, dequantizing it if necessary."""
+        return dequantize_tensor(self.config.graph, name, self.tensors[name])
+
+    def to_dense(self) -> dict[str, Floats]:
+        """Return all tensors in their dense form. Raise `SpikemeshError` if they would not fit in memory."""
+        graph = self.config.graph
+        require_memory(4 * graph.num_weights, "the dense form of this model")
+        return {name: expand_tensor(graph, name, self.get_floats(name)) for name in self.tensors}
+
+    def check_quantizable(self, weight_format: WeightFormat) -> None:
+        """Raise `CheckpointError` if quantizing to `weight_format` would round the weights a second time."""
+        if len({weight_format, self.weight_format} - {"float"}) > 1:
+            raise CheckpointError(
+                f"the model is already quantized to {self.weight_format}. Use it as it is, or quantize the float32 "
+                f"model to {weight_format}."
+            )
+
+    def quantize(self, weight_format: WeightFormat) -> ModelWeights:
+        """Convert to `weight_format`, where "float" dequantizes.
+
+        Raises:
+            CheckpointError: If the model is already quantized to the other format.
+        """
+        if weight_format == self.weight_format:
+            return self
+        self.check_quantizable(weight_format)
+        graph = self.config.graph
+        tensors = {name: quantize_tensor(graph, name, self.get_floats(name), weight_format) for name in self.tensors}
+        return ModelWeights(self.config, tensors)
+
+
+class DenseView:
+    """Produces any rows of a tensor's dense form on demand, so that the whole matrix is never in memory.
+
+    Args:
+        values: The compact form of the tensor `name`.
+    """
+
+    def __init__(self, graph: Graph, name: str, values: Floats) -> None:
+        self.shape = graph.tensor_shapes[name]
+        self._values = values
+        projection = graph.projections.get(name)
+        self._blocks = None if projection is None else graph.get_block_indices(projection)
+
+    def get_rows(self, start: int, stop: int) -> Floats:
+        """Return `dense[start:stop]`."""
+        if self._blocks is None:
+            return self._values[start:stop]
+        groups, positions = self._blocks.locate_rows(range(start, stop))
+        rows = np.zeros((stop - start, self.shape[1]), np.float32)
+        np.put_along_axis(rows, self._blocks.columns[groups], self._values[groups, :, positions], axis=1)
+        return rows
+
+    def iter_tiles(self) -> Iterator[Floats]:
+        """Yield the dense form in pieces of consecutive rows."""
+        num_rows = self.shape[0]
+        step = max(1, TILE_ELEMENTS // math.prod(self.shape[1:]))
+        for start in range(0, num_rows, step):
+            yield self.get_rows(start, min(start + step, num_rows))
+
+
+def expand_tensor(graph: Graph, name: str, values: Floats) -> Floats:
+    """Convert the tensor `name` from its compact form to its dense form.
+
+    Raises:
+        SpikemeshError: If the result would not fit in memory.
+    """
+    if name not in graph.projections:
+        return values
+    shape = graph.tensor_shapes[name]
+    require_memory(4 * math.prod(shape), f"the dense form of {name}")
+    return DenseView(graph, name, values).get_rows(0, shape[0])
+
+
+def compact_tensor(graph: Graph, name: str, dense: Floats) -> Floats | None:
+    """Invert `expand_tensor`. Return None if `dense` has a nonzero weight outside the blocks."""
+    if name not in graph.projections:
+        return dense
+    rows, columns = graph.get_block_indices(graph.projections[name])
+    values: Floats = np.ascontiguousarray(dense[rows[:, None, :], columns[:, :, None]])
+    return values if np.count_nonzero(values) == np.count_nonzero(dense) else None

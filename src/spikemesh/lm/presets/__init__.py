@@ -1,0 +1,194 @@
+"""Load presets and apply overrides to them.
+
+A preset is a TOML file with the sections `[model]` (architecture), `[train]` (local training) and `[outer]` (the outer
+optimizer, as in DiLoCo). Each section lists the values that differ from the defaults. The built-in presets are the
+files in this folder, and users can pass the path of their own file. An override replaces one value and is addressed by
+a dotted key, such as `model.d_model`.
+"""
+
+from __future__ import annotations
+
+import difflib
+import json
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from importlib.resources import files
+from itertools import takewhile
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+
+from spikemesh.errors import InvalidData
+from spikemesh.utils.files.os_errors import os_errors
+
+if TYPE_CHECKING:
+    from spikemesh.diloco.outer import OuterConfig
+    from spikemesh.lm.model import ModelConfig
+    from spikemesh.lm.train import TrainConfig
+    from spikemesh.utils.config import BaseConfig
+
+_FILES = {Path(file.name).stem: file for file in files(__name__).iterdir() if file.name.endswith(".toml")}
+PRESET_NAMES = tuple(sorted(_FILES))
+
+DEFAULT_PRESET = "nano"
+"""The preset that new runs and the demo use unless another one is given."""
+
+ROUNDS_KEY = "train.num_rounds"
+
+COMMON_NAMES = {
+    "lr": "learning_rate",
+    "epochs": "num_rounds",
+    "hidden_size": "d_model",
+    "n_embd": "d_model",
+    "intermediate_size": "d_ff",
+    "block_size": "seq_len",
+    "context_length": "seq_len",
+    "max_grad_norm": "grad_clip",
+}
+"""The names that other libraries use for our keys. They only improve the error for an unknown key."""
+
+
+class Preset(NamedTuple):
+    """The three configs of a run, one per TOML section."""
+
+    model: ModelConfig
+    train: TrainConfig
+    outer: OuterConfig
+
+
+def load_preset(preset: str | Path, overrides: Mapping[str, object] = {}) -> Preset:
+    """Load a preset and apply overrides to it.
+
+    Args:
+        preset: The name of a built-in preset, or the path of a TOML file.
+        overrides: Values by dotted key, such as `{"model.d_model": 256}`.
+
+    Raises:
+        ValueError: The preset or a key does not exist, or a value has the wrong type or is out of bounds.
+    """
+    text = _read_toml(preset)
+    try:
+        sections = tomllib.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"{str(preset)!r} is not valid TOML: {error}") from error
+    try:
+        return build_preset({**flatten_sections(sections), **overrides})
+    except ValueError as error:
+        if preset in _FILES:
+            raise
+        raise ValueError(f"{preset}{' with the overrides' if overrides else ''}: {error}") from error
+
+
+def find_closest_preset(model: ModelConfig) -> str:
+    """Return the built-in preset that differs in the fewest values. Size breaks a tie."""
+
+    def measure_distance(name: str) -> tuple[int, int]:
+        other = load_preset(name).model
+        values = other.to_dict()
+        num_different = sum(values.get(key) != value for key, value in model.to_dict().items())
+        return num_different, abs(other.graph.num_weights - model.graph.num_weights)
+
+    return min(PRESET_NAMES, key=measure_distance)
+
+
+def format_preset(preset: str | Path, overrides: Mapping[str, object] = {}) -> str:
+    """Return a preset as TOML that lists every key with its description. The file's leading comment is preserved."""
+    lines = [*takewhile(lambda line: line.startswith("#"), _read_toml(preset).splitlines())]
+    model, train, outer = load_preset(preset, overrides)
+    lines += ["", "[model]", *_format_fields(model)]
+    lines += ["", "[train]", *_format_fields(train), "", "[outer]", *_format_fields(outer)]
+    return "\n".join(lines) + "\n"
+
+
+def parse_overrides(assignments: Sequence[str]) -> dict[str, object]:
+    """Parse `["model.d_model=256"]` into `{"model.d_model": 256}`. Values use TOML syntax, but quotes are optional."""
+    overrides: dict[str, object] = {}
+    for text in assignments:
+        key, _, value = (part.strip() for part in text.partition("="))
+        if not key or not value:
+            raise ValueError(f"expected NAME=VALUE such as model.d_model=256, got {text!r}")
+        if key in overrides:
+            raise ValueError(f"{key} is given twice")
+        overrides[key] = _parse_value(value)
+    return overrides
+
+
+def with_rounds(overrides: Mapping[str, object], rounds: int | None) -> Mapping[str, object]:
+    """Add `rounds` to the overrides as `train.num_rounds`. Raise `ValueError` if the overrides already set that key."""
+    if rounds is None:
+        return overrides
+    if ROUNDS_KEY in overrides:
+        raise ValueError(f"rounds and {ROUNDS_KEY} set the same value; pass only one of them")
+    return {**overrides, ROUNDS_KEY: rounds}
+
+
+def flatten_sections(sections: Mapping[str, object]) -> dict[str, object]:
+    """Convert `{"model": {"d_model": 256}}` to `{"model.d_model": 256}`. Keys outside a section stay as they are."""
+    values: dict[str, object] = {}
+    for name, section in sections.items():
+        values |= {f"{name}.{k}": v for k, v in section.items()} if isinstance(section, dict) else {name: section}
+    return values
+
+
+def build_preset(values: Mapping[str, object]) -> Preset:
+    """Build the three configs from values by dotted key. Missing keys take their defaults.
+
+    Raises:
+        ValueError: A key is unknown, or a value has the wrong type or is out of bounds.
+    """
+    # Imported here so that commands which only need the preset names start quickly.
+    from spikemesh.diloco.outer import OuterConfig
+    from spikemesh.lm.model import ModelConfig
+    from spikemesh.lm.train import TrainConfig
+
+    classes: Mapping[str, type[BaseConfig]] = {"model": ModelConfig, "train": TrainConfig, "outer": OuterConfig}
+    valid_keys = [f"{section}.{name}" for section, cls in classes.items() for name in cls.__struct_fields__]
+    sections: dict[str, dict[str, object]] = {section: {} for section in classes}
+    for key, value in values.items():
+        if key not in valid_keys:
+            raise ValueError(f"unknown config key {key!r}; {_suggest_key(key, valid_keys)}")
+        section, _, name = key.partition(".")
+        sections[section][name] = value
+    try:
+        model = ModelConfig.from_dict(sections["model"])
+        return Preset(model, TrainConfig.from_dict(sections["train"]), OuterConfig.from_dict(sections["outer"]))
+    except InvalidData as error:
+        raise ValueError(str(error)) from error
+
+
+def _suggest_key(key: str, valid_keys: Sequence[str]) -> str:
+    """Return advice for an unknown key. Sections are ignored, because they would make unrelated keys look similar."""
+    name = key.rpartition(".")[2]
+    keys_by_name = {valid.partition(".")[2]: valid for valid in valid_keys}
+    matches = difflib.get_close_matches(COMMON_NAMES.get(name, name), keys_by_name, n=1, cutoff=0.7)
+    hint = f"did you mean {keys_by_name[matches[0]]}? " if matches else ""
+    return f"{hint}`spikemesh init --show PRESET` lists all keys"
+
+
+def _read_toml(preset: str | Path) -> str:
+    if preset in _FILES:
+        return _FILES[str(preset)].read_text(encoding="utf-8")
+    with os_errors("reading", Path(preset)):
+        if Path(preset).is_file():
+            return Path(preset).read_text(encoding="utf-8", errors="replace")
+    raise ValueError(
+        f"unknown preset {str(preset)!r}. Choose one of {', '.join(PRESET_NAMES)}, or pass a TOML file like the output "
+        "of `spikemesh init --show nano`"
+    )
+
+
+def _parse_value(text: str) -> object:
+    try:
+        document = tomllib.loads(f"value = {text}")
+    except (ValueError, RecursionError):
+        return text
+    return document["value"] if len(document) == 1 else text
+
+
+def _format_fields(config: BaseConfig) -> Iterator[str]:
+    """Yield one TOML line per field, with its description as a comment."""
+    for field in msgspec.structs.fields(config):
+        line = f"{field.name} = {json.dumps(getattr(config, field.name))}"
+        descriptions = [meta.description for meta in getattr(field.type, "__metadata__", ()) if meta.description]
+        yield f"{line:<28}  # {descriptions[0]}" if descriptions else line

@@ -1,0 +1,181 @@
+"""Compute the gradient of a batch in micro-batches, and recover from running out of memory or overflowing fp16.
+
+Both failures have the same remedy: discard the gradient, adjust one setting, and compute the same batch again. Weights,
+optimizer moments and carried neuron state do not change until a gradient is complete, so no work is lost.
+`torch.amp.GradScaler` is not used, because it skips the batch that overflowed.
+
+Shape letters: B is the batch size and L is the sequence length.
+"""
+
+from __future__ import annotations
+
+import gc
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from spikemesh.errors import InsufficientMemory, SpikemeshError
+from spikemesh.lm.model import ModelState, SpikingLM
+from spikemesh.lm.train.device import DevicePlan
+from spikemesh.lm.train.step import next_byte_loss, tbptt_loss
+
+INITIAL_LOSS_SCALE = 2.0**16
+LOSS_SCALE_GROWTH_STEPS = 2000
+"""The loss scale doubles after this many steps without an overflow. Both values are those of `torch.amp.GradScaler`."""
+MAX_NON_FINITE_STEPS = 20
+"""Training stops after this many consecutive batches whose gradient is not finite at any loss scale."""
+ADVICE = "Close other programs, or choose another --device."
+
+T = TypeVar("T")
+
+
+class Batch(NamedTuple):
+    """The input of one training step.
+
+    Attributes:
+        tokens: The sequences [B, L + 1].
+        resets: Where each row's neuron state is reset [B, L], or None if no state is carried between steps.
+        state: The neuron state to continue from, or None for the initial state.
+    """
+
+    tokens: Tensor
+    resets: Tensor | None = None
+    state: ModelState | None = None
+
+    def select_rows(self, rows: slice) -> Batch:
+        resets = None if self.resets is None else self.resets[rows]
+        return Batch(self.tokens[rows], resets, None if self.state is None else self.state.select_rows(rows))
+
+    def compute_loss(self, model: SpikingLM) -> tuple[Tensor, ModelState | None]:
+        """Return the mean next-byte loss in nats, and the state to carry to a later step, if any."""
+        if self.resets is None:
+            return next_byte_loss(model, self.tokens), None
+        return tbptt_loss(model, self.tokens, self.resets, self.state)
+
+
+def accumulate_gradients(
+    model: SpikingLM, batch: Batch, plan: DevicePlan, loss_scale: float = 1.0
+) -> tuple[Tensor, ModelState | None]:
+    """Add `loss_scale` times the gradient of the batch's loss to the `grad` of each parameter.
+
+    Returns:
+        The detached, unscaled result of `Batch.compute_loss`.
+    """
+    model.activation_checkpointing = plan.checkpointing
+    losses, states = [], []
+    for start in range(0, len(batch.tokens), plan.micro_batch):
+        part = batch.select_rows(slice(start, start + plan.micro_batch))
+        with plan.autocast():
+            loss, state = part.compute_loss(model)
+        loss = loss * (len(part.tokens) / len(batch.tokens))
+        (loss * loss_scale).backward()  # type: ignore[no-untyped-call]
+        losses.append(loss.detach())
+        states += [] if state is None else [state]
+    return torch.stack(losses).sum(), ModelState.concat(states) if states else None
+
+
+class GradientAccumulator:
+    """Calls `accumulate_gradients` until it succeeds, with dynamic loss scaling for fp16 (Micikevicius et al. 2018).
+
+    Args:
+        plan: The plan to start with. The attribute `plan` is the current one.
+        on_shrink: Called with the new plan after the device ran out of memory.
+    """
+
+    def __init__(self, plan: DevicePlan, on_shrink: Callable[[DevicePlan], None] | None = None) -> None:
+        self.plan, self._on_shrink = plan, on_shrink
+        self.loss_scale = INITIAL_LOSS_SCALE if plan.precision == "fp16" else 1.0
+        self._steps_at_scale = self._non_finite_steps = 0
+
+    def backward(self, model: SpikingLM, batch: Batch) -> tuple[Tensor, Tensor, ModelState | None]:
+        """Store the unscaled gradient of the batch's loss in the `grad` of each parameter.
+
+        Returns:
+            The loss, the norm of the gradient, and the state to carry. If the norm is not finite, no loss scale
+            helped. The caller must then skip this step, and there is no state.
+
+        Raises:
+            InsufficientMemory: Even the smallest plan ran out of memory.
+            SpikemeshError: The gradient was not finite for `MAX_NON_FINITE_STEPS` batches in a row.
+        """
+        initial_scale = self.loss_scale
+        while True:
+            loss, state = self.run_within_memory(
+                model, partial(accumulate_gradients, model, batch, loss_scale=self.loss_scale)
+            )
+            gradients = [values.grad for values in model.parameters() if values.grad is not None]
+            if self.loss_scale != 1:
+                torch._foreach_div_(gradients, self.loss_scale)
+            norm = nn.utils.get_total_norm(gradients)
+            if math.isfinite(norm):
+                self._record_success()
+                return loss, norm, state
+            if self.loss_scale == 1 or not math.isfinite(loss):
+                self.loss_scale = initial_scale  # The scale was not the cause.
+                self._record_failure()
+                return loss, norm, None
+            self.loss_scale, self._steps_at_scale = self.loss_scale / 2, 0
+
+    def run_within_memory(self, model: SpikingLM, function: Callable[[DevicePlan], T]) -> T:
+        """Clear the model's gradients and return `function(plan)`, shrinking the plan until the call fits in memory.
+
+        Raises:
+            InsufficientMemory: Even the smallest plan ran out of memory.
+        """
+        while True:
+            model.zero_grad()
+            try:
+                return function(self.plan)
+            except (RuntimeError, MemoryError) as error:
+                if not _is_out_of_memory(error):
+                    raise
+                if (smaller := self.plan.shrink()) is None:
+                    raise InsufficientMemory(
+                        f"out of memory with the smallest settings ({self.plan}). {ADVICE}"
+                    ) from error
+            # Free memory outside the `except` block, because the traceback refers to the activations.
+            model.zero_grad()
+            gc.collect()
+            if self.plan.device in ("cuda", "mps"):  # cuBLAS and Triton cannot allocate from torch's cache.
+                getattr(torch, self.plan.device).empty_cache()
+            self.plan = smaller
+            if self._on_shrink is not None:
+                self._on_shrink(smaller)
+
+    def _record_success(self) -> None:
+        self._non_finite_steps, self._steps_at_scale = 0, self._steps_at_scale + 1
+        if self.plan.precision == "fp16" and self._steps_at_scale == LOSS_SCALE_GROWTH_STEPS:
+            self.loss_scale, self._steps_at_scale = 2 * self.loss_scale, 0
+
+    def _record_failure(self) -> None:
+        self._non_finite_steps += 1
+        if self._non_finite_steps == MAX_NON_FINITE_STEPS:
+            remedy = (
+                "Pass --precision fp32" if self.plan.precision == "fp16" else "Start a run with a lower learning rate"
+            )
+            raise SpikemeshError(
+                f"training has diverged: the gradient was not finite for {MAX_NON_FINITE_STEPS} batches in a row. "
+                f"These batches did not change the weights. {remedy}."
+            )
+
+
+@contextmanager
+def explain_out_of_memory() -> Iterator[None]:
+    """Raise `InsufficientMemory` if an allocation fails. Use this where a smaller micro-batch would not help."""
+    try:
+        yield
+    except (RuntimeError, MemoryError) as error:
+        if not _is_out_of_memory(error):
+            raise
+        raise InsufficientMemory(f"the model's weights and optimizer state do not fit in memory. {ADVICE}") from error
+
+
+def _is_out_of_memory(error: Exception) -> bool:
+    """Recognize a failed allocation. Only CUDA's allocator has its own exception type."""
+    phrases = "out of memory", "can't allocate memory", "CUBLAS_STATUS_ALLOC_FAILED"
+    return isinstance(error, torch.OutOfMemoryError | MemoryError) or any(phrase in str(error) for phrase in phrases)

@@ -1,0 +1,170 @@
+"""The inner optimizer: AdamW with per-tensor learning rates, float32 or 8-bit moments, and a saved state."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+from torch.optim.adamw import adamw
+
+from spikemesh.diloco.outer.optimizer import State
+from spikemesh.errors import InvalidData
+from spikemesh.lm.model import Graph, SpikingLM
+from spikemesh.lm.model.graph import READOUT, STREAM
+from spikemesh.lm.train.config import TrainConfig
+from spikemesh.lm.train.memory import select_quantized
+from spikemesh.lm.train.quantized_moments import QuantizedMoments
+from spikemesh.swarm.codec import LazyTensor
+
+EPSILON = 1e-8
+DTYPES: dict[torch.dtype, np.dtype[Any]] = {torch.float32: np.dtype(np.float32), torch.uint8: np.dtype(np.uint8)}
+
+
+class AdamW:
+    """AdamW (Loshchilov and Hutter 2019) with per-tensor learning rates, using PyTorch's fused kernel.
+
+    This class replaces `torch.optim.AdamW`, whose constructor imports PyTorch's compiler (140 MB and one second). If
+    `train_config.moment_bits` is 8, the large projections use `QuantizedMoments` instead of the fused kernel.
+
+    Raises:
+        SpikemeshError: The config asks for 8-bit moments, but bitsandbytes is missing or does not support the device.
+    """
+
+    def __init__(self, model: SpikingLM, train_config: TrainConfig) -> None:
+        self._train_config, self._parameters = train_config, dict(sorted(model.named_parameters()))
+        self._groups: dict[_ParamGroup, list[str]] = {}
+        self.exp_avg: dict[str, Tensor] = {}
+        self.exp_avg_sq: dict[str, Tensor] = {}
+        """The float32 first and second moments of the gradient, by parameter name."""
+        self._quantized: dict[str, QuantizedMoments] = {}
+        self._vectors: dict[str, list[Tensor]] = {}  # Each saved vector is the concatenation of its buffers.
+        quantized_names = select_quantized(model.graph, train_config.moment_bits)
+        for name, values in self._parameters.items():
+            self._groups.setdefault(_get_param_group(name, model.graph, train_config), []).append(name)
+            if name in quantized_names:
+                self._quantized[name] = QuantizedMoments(values)
+                buffers = self._quantized[name].buffers
+            else:
+                self.exp_avg[name] = torch.zeros_like(values)
+                self.exp_avg_sq[name] = torch.zeros_like(values)
+                buffers = {"exp_avg": self.exp_avg[name], "exp_avg_sq": self.exp_avg_sq[name]}
+            for key, buffer in buffers.items():
+                self._vectors.setdefault(f"adam.{key}", []).append(buffer)
+        self.num_steps = 0
+        self.in_swarm = False
+        """Whether other workers train too. While True, a nonzero `swarm_beta1` in the config replaces `beta1`."""
+
+    @property
+    def lr_multipliers(self) -> dict[str, float]:
+        """The factor by which each parameter's learning rate differs from the `lr` passed to `step`."""
+        return {name: group.lr_multiplier for group, names in self._groups.items() for name in names}
+
+    def reset(self) -> None:
+        """Clear the moments and the step count."""
+        for buffers in self._vectors.values():
+            for buffer in buffers:
+                buffer.zero_()
+        self.num_steps = 0
+
+    def step(self, lr: float) -> None:
+        """Update the parameters from their gradients, and then clear the gradients."""
+        for group, names in self._groups.items():
+            options = {
+                "lr": lr * group.lr_multiplier,
+                "beta1": (self.in_swarm and self._train_config.swarm_beta1) or self._train_config.beta1,
+                "beta2": self._train_config.beta2,
+                "eps": EPSILON,
+                "weight_decay": group.weight_decay,
+            }
+            self._step_fused([name for name in names if name not in self._quantized], **options)
+            for name in names:
+                if name in self._quantized:
+                    self._quantized[name].step(self.num_steps + 1, **options)
+        self.num_steps += 1
+        for values in self._parameters.values():
+            values.grad = None
+
+    def _step_fused(self, names: Sequence[str], **options: Any) -> None:
+        gradients = {name: grad for name in names if (grad := self._parameters[name].grad) is not None}
+        adamw(
+            [self._parameters[name] for name in gradients],
+            [*gradients.values()],
+            [self.exp_avg[name] for name in gradients],
+            [self.exp_avg_sq[name] for name in gradients],
+            [],
+            [torch.tensor(float(self.num_steps), device=grad.device) for grad in gradients.values()],
+            fused=True,
+            amsgrad=False,
+            maximize=False,
+            **options,
+        )
+
+    def state(self) -> dict[str, LazyTensor]:
+        """Return the vectors that `load_state` needs to resume bit for bit.
+
+        The moments are read one tensor at a time while they are written, so save them before the next step.
+        """
+        counters = np.array([self.num_steps, self.in_swarm], np.int64)
+        state = {"adam.counters": LazyTensor(counters.dtype, counters.shape, lambda: [counters])}
+        for key, buffers in self._vectors.items():
+            size = sum(buffer.numel() for buffer in buffers)
+            state[key] = LazyTensor(DTYPES[buffers[0].dtype], (size,), partial(map, _read_buffer, buffers))
+        return state
+
+    def load_state(self, state: State) -> None:
+        """Resume from `state()`, ignoring unknown keys. The vectors are read in slices, so they may be on disk.
+
+        Raises:
+            InvalidData: If the state is damaged or belongs to a different model. Call `reset` afterward.
+        """
+        expected = {key: (vector.shape, vector.dtype) for key, vector in self.state().items()}
+        actual = {key: (state[key].shape, state[key].dtype) for key in expected if key in state}
+        if actual != expected:
+            raise InvalidData(f"the saved training state may be from another run: expected {expected}, got {actual}")
+        num_steps, in_swarm = state["adam.counters"][0:2].tolist()
+        if num_steps < 0:
+            raise InvalidData(f"the saved training state is damaged: AdamW's step count is {num_steps}")
+        self.num_steps, self.in_swarm = num_steps, bool(in_swarm)
+        for key, buffers in self._vectors.items():
+            start = 0
+            for buffer in buffers:
+                stop = start + buffer.numel()
+                values = state[key][start:stop]
+                if not np.isfinite(values).all():
+                    raise InvalidData(f"the saved training state is damaged: {key} has non-finite values")
+                buffer.copy_(torch.tensor(values).view_as(buffer))
+                start = stop
+
+
+def _read_buffer(buffer: Tensor) -> npt.NDArray[Any]:
+    return buffer.flatten().cpu().numpy()
+
+
+class _ParamGroup(NamedTuple):
+    """The optimizer options that a group of parameters shares."""
+
+    lr_multiplier: float
+    weight_decay: float
+
+
+def _get_param_group(name: str, graph: Graph, train_config: TrainConfig) -> _ParamGroup:
+    """Return the learning-rate multiplier and the weight decay of the parameter `name`.
+
+    Only projections have weight decay. The projection that targets `READOUT` is the output head.
+    """
+    if name in graph.table_names:
+        return _ParamGroup(train_config.embedding_lr_mult, 0.0)
+    if name not in graph.projections:
+        return _ParamGroup(1.0, 0.0)
+    projection = graph.projections[name]
+    multiplier = train_config.head_lr_mult if projection.target == READOUT else 1.0
+    if projection.target == STREAM:
+        multiplier /= graph.num_layers**train_config.depth_lr_exponent
+    if train_config.lr_base_fan_in:
+        multiplier *= train_config.lr_base_fan_in / projection.fan_in
+    return _ParamGroup(multiplier, train_config.weight_decay)

@@ -1,0 +1,92 @@
+"""Hyperparameters of the inner training loop: the `[train]` section of a preset.
+
+A worker trains in rounds. Each round is `inner_steps` AdamW steps, after which the worker publishes one weight update
+(see `spikemesh.diloco.outer`). This config is part of the run's immutable description, so all workers use the same
+values.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Annotated, Literal
+
+from msgspec import Meta
+
+from spikemesh.utils.config import BaseConfig
+
+MAX_BATCH_TOKENS = 1 << 22
+
+
+class TrainConfig(BaseConfig, frozen=True, kw_only=True):
+    """Batch shape, AdamW options and learning-rate schedule. docs/findings.md explains the defaults."""
+
+    num_rounds: Annotated[int, Meta(ge=1, le=1 << 20, description="Training rounds. Each ends with one update.")] = 48
+    inner_steps: Annotated[int, Meta(ge=1, le=1 << 20, description="AdamW steps per round.")] = 20
+    """A round should last much longer than an update takes to reach the other workers (docs/findings.md)."""
+    batch_size: Annotated[int, Meta(ge=1, le=1 << 16, description="Sequences per step.")] = 8
+    seq_len: Annotated[int, Meta(ge=2, le=1 << 16, description="Bytes per sequence.")] = 128
+    tbptt_sequences: Annotated[
+        int, Meta(ge=1, le=1 << 16, description="Consecutive sequences to read before the neuron state is reset.")
+    ] = 1
+
+    learning_rate: Annotated[float, Meta(ge=0, le=10, description="Peak learning rate (LR).")] = 0.07
+    lr_base_fan_in: Annotated[
+        float,
+        Meta(ge=0, le=1e9, description="Multiply a matrix's LR by this value / (its inputs per neuron). 0 disables."),
+    ] = 0.0
+    """The fan-in (number of inputs per neuron) at which a weight matrix uses the unscaled learning rate.
+
+    Other matrices use the learning rate times `lr_base_fan_in / fan-in`. A step then changes a neuron's input by about
+    the same amount at any fan-in (muP, Yang et al. 2021).
+    """
+    embedding_lr_mult: Annotated[float, Meta(ge=0, le=100, description="LR multiplier of all embeddings.")] = 2.0
+    head_lr_mult: Annotated[float, Meta(ge=0, le=100, description="LR multiplier of the output head.")] = 1.0
+    depth_lr_exponent: Annotated[
+        float, Meta(ge=0, le=2, description="Divide the LR of each block's output matrix by num_layers ** this value.")
+    ] = 0.0
+    warmup_ratio: Annotated[float, Meta(ge=0, le=1, description="Fraction of the run spent on linear warmup.")] = 0.05
+    min_lr_ratio: Annotated[float, Meta(ge=0, le=1, description="Final LR as a fraction of the peak LR.")] = 0.02
+    beta1: Annotated[float, Meta(ge=0, le=0.9999, description="AdamW first-moment decay.")] = 0.9
+    swarm_beta1: Annotated[
+        float, Meta(ge=0, le=0.9999, description="Used instead of beta1 while other workers train too. 0 disables.")
+    ] = 0.0
+    beta2: Annotated[float, Meta(ge=0, le=0.999999, description="AdamW second-moment decay.")] = 0.99
+    moment_bits: Annotated[
+        Literal[32, 8], Meta(description="Bits per AdamW moment of the weight matrices. 8 needs the adam8 extra.")
+    ] = 32
+    weight_decay: Annotated[float, Meta(ge=0, le=10, description="Weight decay. Embeddings have none.")] = 0.0
+    grad_clip: Annotated[float, Meta(ge=1e-6, le=1e6, description="Maximum gradient norm.")] = 1.0
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.batch_size * self.seq_len > MAX_BATCH_TOKENS:
+            raise ValueError(f"a batch can hold at most {MAX_BATCH_TOKENS} tokens; reduce batch_size or seq_len")
+
+    @property
+    def num_steps(self) -> int:
+        """The number of inner steps that one worker takes in the whole run."""
+        return self.num_rounds * self.inner_steps
+
+    def compute_max_change(self, total_lr: float) -> float:
+        """Return the self-check's limit on the root-mean-square change of the weights in one round.
+
+        On average, Adam moves a weight by at most the learning rate per step. Weight decay adds at most `weight_decay`
+        times as much for weights of size 1. The factor 2 is a safety margin.
+
+        Args:
+            total_lr: The sum of the learning rates of the round's steps.
+        """
+        return 2 * (1 + self.weight_decay) * total_lr
+
+    def lr_at(self, progress: float, own_progress: float = 1.0) -> float:
+        """Return the learning rate of a schedule with linear warmup and cosine decay.
+
+        Args:
+            progress: Fraction of the run that has passed, in [0, 1].
+            own_progress: Steps taken by this worker, as a fraction of `num_steps`. Warmup follows the smaller of the
+                two fractions, so a worker that joins late also warms up. Without warmup, that worker's first Adam steps
+                would move every weight by the full learning rate.
+        """
+        warmup = min(1.0, min(progress, own_progress) / self.warmup_ratio) if self.warmup_ratio > 0 else 1.0
+        cosine = 0.5 * (1 + math.cos(math.pi * min(max(progress, 0.0), 1.0)))
+        return self.learning_rate * warmup * (self.min_lr_ratio + (1 - self.min_lr_ratio) * cosine)

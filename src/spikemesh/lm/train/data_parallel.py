@@ -1,0 +1,129 @@
+"""Data parallelism for the built-in trainer, so that the processes of `torchrun` form one volunteer.
+
+Rank 0 runs the node, and owns the dataset and both optimizers. In each step it broadcasts the weights and the batch,
+every rank computes the gradient of its share of the rows, and rank 0 receives their sum. That is as much traffic as
+DDP's all-reduce. Unlike with the DDP wrapper, each rank can repeat its backward pass after running out of memory or
+overflowing fp16. The other ranks also need no code for merging, resuming or rolling back.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import msgspec
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from spikemesh.diloco.ranks import Ranks
+from spikemesh.errors import SpikemeshError
+from spikemesh.lm.data.documents import Text
+from spikemesh.lm.model import ModelConfig, SpikingLM, parse_model_config
+from spikemesh.lm.train.accumulation import Batch, GradientAccumulator
+from spikemesh.lm.train.config import TrainConfig
+from spikemesh.lm.train.device import DevicePlan, plan_training
+from spikemesh.lm.train.tbptt import TBPTTRunner
+
+
+class _Setup(msgspec.Struct, tag=True):
+    """What another rank needs to build the model."""
+
+    model: dict[str, Any]
+    train: dict[str, Any]
+    plan: DevicePlan
+
+
+class _Step(msgspec.Struct, tag=True):
+    step: int
+
+
+class _Reset(msgspec.Struct, tag=True):
+    pass
+
+
+def init_ranks() -> Ranks:
+    """Connect to the other processes that `torchrun` has started."""
+    if torch.cuda.is_available():
+        torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", "0")))
+    dist.init_process_group("cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo")
+    return Ranks()
+
+
+def send_setup(ranks: Ranks, config: ModelConfig, train_config: TrainConfig, plan: DevicePlan) -> None:
+    """On rank 0, have the other ranks build the model. See `Trainer` for the arguments."""
+    if train_config.batch_size < ranks.size:
+        raise SpikemeshError(
+            f"the run's batches have {train_config.batch_size} sequences, which is too few for {ranks.size} processes. "
+            "Start fewer processes, or start several volunteers."
+        )
+    ranks.send(_Setup(config.to_dict(), train_config.to_dict(), plan))
+
+
+def follow(ranks: Ranks) -> None:
+    """On a rank other than 0, compute gradients until the process of rank 0 ends."""
+    while True:
+        try:
+            message: _Setup | _Step | _Reset = ranks.receive(_Setup | _Step | _Reset)  # type: ignore[arg-type]
+        except RuntimeError:  # gloo has no particular exception for a closed connection.
+            return
+        if isinstance(message, _Setup):
+            model, runner = _build(ranks, message)
+        elif isinstance(message, _Step):
+            runner.backward(model, message.step)
+        else:
+            runner.reset()
+
+
+def _build(ranks: Ranks, setup: _Setup) -> tuple[SpikingLM, DataParallelRunner]:
+    config = parse_model_config(setup.model)
+    train_config = TrainConfig.from_dict(setup.train)
+    plan = plan_training(
+        config.graph, train_config, device=setup.plan.device, precision=setup.plan.precision, is_volunteer=False
+    )
+    model = SpikingLM(config).to(plan.device)
+    no_text = np.empty(0, np.uint8)
+    return model, DataParallelRunner(ranks, no_text, train_config, seed=0, accumulator=GradientAccumulator(plan))
+
+
+class DataParallelRunner(TBPTTRunner):
+    """A `TBPTTRunner` that splits each batch between the ranks. Each rank carries the neuron state of its own rows."""
+
+    def __init__(
+        self, ranks: Ranks, text: Text, config: TrainConfig, *, seed: int, accumulator: GradientAccumulator
+    ) -> None:
+        super().__init__(text, config, seed=seed, accumulator=accumulator)
+        self._ranks = ranks
+        self._rows = slice(*(config.batch_size * (ranks.rank + end) // ranks.size for end in (0, 1)))
+
+    def reset(self) -> None:
+        if self._ranks.rank == 0:
+            self._ranks.send(_Reset())
+        super().reset()
+
+    def backward(self, model: SpikingLM, step: int) -> tuple[Tensor, Tensor]:
+        """Compute the whole batch's gradient. Only the result on rank 0 is meaningful."""
+        if self._ranks.rank == 0:
+            self._ranks.send(_Step(step))
+        for work in [dist.broadcast(weights.detach(), 0, async_op=True) for weights in model.parameters()]:
+            work.wait()
+        loss, _ = super().backward(model, step)
+        for weights in model.parameters():
+            weights.grad = torch.zeros_like(weights) if weights.grad is None else weights.grad.contiguous()
+        gradients = [weights.grad for weights in model.parameters() if weights.grad is not None]
+        share = (self._rows.stop - self._rows.start) / self._config.batch_size
+        for work in [dist.reduce(values.mul_(share), 0, async_op=True) for values in (loss, *gradients)]:
+            work.wait()
+        return loss, nn.utils.get_total_norm(gradients)
+
+    def _sample(self, step: int) -> Batch:
+        config = self._config
+        if self._ranks.rank == 0:
+            tokens, resets, _ = super()._sample(step)
+        else:
+            tokens = torch.empty(config.batch_size, config.seq_len + 1, dtype=torch.int64)
+            resets = None if config.tbptt_sequences == 1 else torch.empty_like(tokens[:, 1:], dtype=torch.bool)
+        tokens = self._ranks.broadcast_(tokens.contiguous())[self._rows]
+        resets = None if resets is None else self._ranks.broadcast_(resets.contiguous())[self._rows]
+        return Batch(tokens, resets, self._states.get(step))

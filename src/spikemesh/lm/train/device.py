@@ -1,0 +1,208 @@
+"""Choose the device, the precision and the micro-batch size for training a model on this machine.
+
+These choices are local. They change a worker's results only through rounding, so the workers of one run may differ.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, replace
+
+import torch
+
+from spikemesh.errors import InsufficientMemory, SpikemeshError
+from spikemesh.lm.layers.functional import find_fused_lif_problem
+from spikemesh.lm.model import Graph
+from spikemesh.lm.train.config import TrainConfig
+from spikemesh.lm.train.memory import estimate_device_bytes, estimate_host_bytes
+from spikemesh.lm.train.quantized_moments import import_kernels
+from spikemesh.utils.system import available_memory_bytes
+from spikemesh.utils.units import format_bytes
+
+DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
+
+USABLE_FRACTION = 0.85
+"""The part of the free memory that a plan may use. The rest is left for fragmentation and library workspaces."""
+SMALL_MODEL_PARAMETERS = 1 << 21
+"""Below this size, matrix products are too small a part of a step for "auto" to choose a GPU or 16 bits on a CPU."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class DevicePlan:
+    """Where and how a worker computes its training steps. `plan_training` chooses a plan that fits the machine.
+
+    Attributes:
+        device: The torch device.
+        precision: The number format of matrix products, a key of `DTYPES`. Everything else is always float32.
+        micro_batch: Sequences per forward and backward pass. A larger batch is split, and its gradients are summed.
+        checkpointing: Whether the backward pass recomputes each block's activations to save memory.
+    """
+
+    device: str = "cpu"
+    precision: str = "fp32"
+    micro_batch: int
+    checkpointing: bool = False
+
+    def autocast(self) -> AbstractContextManager[object]:
+        """Return a context in which matrix products use the plan's precision."""
+        if self.precision == "fp32":
+            return nullcontext()
+        return torch.autocast("cpu" if self.device == "meta" else self.device, DTYPES[self.precision])
+
+    def shrink(self) -> DevicePlan | None:
+        """Halve the micro-batch or, if it is 1, turn on checkpointing. Return None if neither is possible."""
+        if self.micro_batch > 1:
+            return replace(self, micro_batch=self.micro_batch // 2)
+        return None if self.checkpointing else replace(self, checkpointing=True)
+
+    def estimate_bytes(self, graph: Graph, config: TrainConfig) -> int:
+        """Estimate the peak memory on the device during a step."""
+        return estimate_device_bytes(
+            graph,
+            config,
+            on_cpu=self.device == "cpu",
+            micro_batch=self.micro_batch,
+            half=self.precision != "fp32",
+            checkpointing=self.checkpointing,
+        )
+
+    def __str__(self) -> str:
+        checkpointing = ", activation checkpointing" * self.checkpointing
+        return f"{self.device}, {self.precision}, micro-batch {self.micro_batch}{checkpointing}"
+
+
+def plan_training(
+    graph: Graph,
+    config: TrainConfig,
+    *,
+    device: str = "auto",
+    precision: str = "auto",
+    micro_batch: int = 0,
+    is_volunteer: bool = True,
+) -> DevicePlan:
+    """Choose the fastest plan that is expected to fit in the memory that is free now.
+
+    Args:
+        graph: The model's graph.
+        config: Gives the batch size, the sequence length and the size of Adam's moments.
+        device: "cpu", "cuda", "mps" or "auto". See `select_device`.
+        precision: "fp32", "bf16", "fp16" or "auto". See `select_precision`.
+        micro_batch: Sequences per pass. 0 chooses the most that fit. Any other value is used even if it may not fit.
+        is_volunteer: Whether to reserve main memory for exchanging updates with other workers.
+
+    Raises:
+        SpikemeshError: The machine lacks the device, the device lacks the precision, or 8-bit moments are unavailable.
+        InsufficientMemory: Even one sequence at a time does not fit.
+    """
+    device = select_device(device, graph)
+    precision = select_precision(precision, device, graph)
+    if config.moment_bits == 8:
+        import_kernels(device)  # Fail early, and let the import take its memory before the free memory is measured.
+    plan = DevicePlan(
+        device=device, precision=precision, micro_batch=min(micro_batch or config.batch_size, config.batch_size)
+    )
+    host_bytes = estimate_host_bytes(graph.num_parameters, has_gpu=device == "cuda") * is_volunteer
+    available_bytes = available_memory_bytes()
+    free_bytes = _get_free_device_bytes(device, available_bytes - host_bytes)
+    if micro_batch:
+        return replace(plan, checkpointing=plan.estimate_bytes(graph, config) > free_bytes)
+    for candidate in _iter_candidates(plan):
+        needed_bytes = candidate.estimate_bytes(graph, config)
+        # A process that exhausts the main memory is killed and cannot retry, so only the last resort may use it all.
+        margin = (1 - USABLE_FRACTION) * available_bytes if device == "cpu" and candidate.micro_batch > 1 else 0
+        if needed_bytes + margin <= free_bytes and host_bytes <= available_bytes:
+            return candidate
+    if device == "cuda" and needed_bytes > free_bytes:
+        needs = f"{format_bytes(needed_bytes)} of GPU memory, but only {format_bytes(free_bytes)} is usable"
+        advice = "Close other programs that use the GPU, or pass --device cpu."
+    else:
+        total_bytes = host_bytes + (0 if device == "cuda" else needed_bytes)
+        usable_bytes = available_bytes if device == "cuda" else host_bytes + free_bytes
+        needs = f"{format_bytes(total_bytes)} of memory, but only {format_bytes(usable_bytes)} is available"
+        advice = "Close other programs."
+    if is_volunteer:
+        advice += " With --no-train, a node only forwards updates and needs less."
+    raise InsufficientMemory(
+        f"this model has {graph.describe_size()}. Training it on one sequence of {config.seq_len} bytes at a time "
+        f"needs about {needs}. {advice} To try anyway, pass --micro-batch 1."
+    )
+
+
+def _iter_candidates(largest: DevicePlan) -> Iterator[DevicePlan]:
+    """Yield plans from the fastest to the smallest."""
+    # Without a fused kernel, a GPU spends its time on launching a few operations per token, whatever the micro-batch
+    # size. Halving the micro-batch then doubles the time of a step, whereas checkpointing adds only a third.
+    is_launch_bound = largest.device != "cpu" and find_fused_lif_problem(torch.device(largest.device)) is not None
+    plan: DevicePlan | None = largest
+    while plan is not None:
+        yield plan
+        if is_launch_bound:
+            yield replace(plan, checkpointing=True)
+        plan = plan.shrink()
+
+
+def select_device(name: str, graph: Graph | None = None) -> str:
+    """Resolve "auto", or check that the machine has the device `name`.
+
+    "auto" prefers CUDA, then Apple's MPS, then the CPU. A small model such as `nano` stays on the CPU.
+
+    Raises:
+        SpikemeshError: torch does not find the device.
+    """
+    if name == "auto":
+        suits_gpu = graph is None or graph.num_parameters >= SMALL_MODEL_PARAMETERS
+        return next((gpu for gpu in ("cuda", "mps") if suits_gpu and _has_device(gpu)), "cpu")
+    if name != "cpu" and not _has_device(name):
+        kind = "NVIDIA" if name == "cuda" else "Apple"
+        raise SpikemeshError(
+            f"torch {torch.__version__} found no usable {kind} GPU; pass --device cpu to train on the CPU"
+        )
+    return name
+
+
+def select_precision(name: str, device: str, graph: Graph) -> str:
+    """Resolve "auto", or check that `device` supports the precision `name`.
+
+    "auto" is bf16 where the hardware has it natively, fp16 on other GPUs such as the T4, and fp32 on other CPUs. On a
+    CPU, a small model such as `nano` uses fp32.
+
+    Raises:
+        SpikemeshError: The precision is not supported.
+    """
+    if name == "auto" and device == "cpu" and graph.num_parameters < SMALL_MODEL_PARAMETERS:
+        return "fp32"
+    if name == "auto":
+        return "bf16" if _has_native_bf16(device) else "fp32" if device == "cpu" else "fp16"
+    if name == "bf16" and device == "cuda" and not _has_native_bf16(device):
+        raise SpikemeshError(f"the {torch.cuda.get_device_name()} does not support bf16; pass --precision fp16")
+    return name
+
+
+def _has_device(name: str) -> bool:
+    return (torch.cuda.is_available() if name == "cuda" else torch.backends.mps.is_available()) and _can_compute(name)
+
+
+def _can_compute(device: str) -> bool:
+    """Try one operation. A GPU can be available although this build of torch has no kernels for it."""
+    try:
+        return bool(torch.ones(2, device=device).sum() == 2)
+    except RuntimeError as error:
+        logging.getLogger("spikemesh").warning("cannot use the %s device: %s", device, str(error).partition("\n")[0])
+        return False
+
+
+def _has_native_bf16(device: str) -> bool:
+    if device == "cuda":  # `torch.cuda.is_bf16_supported` also counts emulation, which is slow.
+        return torch.cuda.get_device_capability() >= (8, 0)
+    # torch does not report whether an Apple GPU or an ARM CPU emulates bf16.
+    return device == "cpu" and torch.cpu._is_avx512_bf16_supported()
+
+
+def _get_free_device_bytes(device: str, free_host_bytes: int) -> int:
+    if device == "cuda":
+        return int(USABLE_FRACTION * torch.cuda.mem_get_info()[0])
+    if device == "mps":  # Apple GPUs share the main memory.
+        return min(int(USABLE_FRACTION * torch.mps.recommended_max_memory()), free_host_bytes)
+    return free_host_bytes

@@ -1,0 +1,116 @@
+"""Estimate the memory that a node needs, from a model's graph alone. This module does not need torch.
+
+The coefficients are checked against live tensors on the `meta` device (tests/lm/train/test_gpu_path.py), and against
+real processes (`python -m benchmarks ten_billion`). They count private memory, and not the files that a process has
+mapped.
+"""
+
+from __future__ import annotations
+
+import math
+
+from spikemesh.lm.data.corpus import INTERLEAVE_STEPS
+from spikemesh.lm.layers.connectivity import COPY_WINDOW
+from spikemesh.lm.model.graph import VOCAB_SIZE, Graph
+from spikemesh.lm.train.config import TrainConfig
+from spikemesh.utils.system import keep_freed_memory
+
+PROCESS_BYTES = 330_000_000
+"""The memory of a volunteer's process with torch loaded and no model."""
+FOLLOWER_PROCESS_BYTES = 80_000_000
+"""The memory of a node that does not train, with no model."""
+HOST_BYTES_PER_PARAMETER, MAX_HOST_BYTES = 22, 220_000_000
+"""The memory for merging and publishing updates. It stops growing once the accumulator has to be kept on disk."""
+DEVICE_BYTES_PER_PARAMETER = 8
+"""The float32 weight and its gradient."""
+FLOAT_MOMENT_BYTES = 8
+"""Adam's two moments of one weight, in float32."""
+MOMENT_BLOCK_SIZE = 256
+"""The number of 8-bit moments that share one float32 scale. The kernels of bitsandbytes fix this value."""
+MIN_QUANTIZED_SIZE = 4096
+"""A matrix with fewer trainable weights keeps float32 moments."""
+
+
+def tune_allocator(graph: Graph) -> None:
+    """Keep freed memory for the next step, except for the large tensors of a model like `1b` or larger.
+
+    Gradients fit badly into the gaps that activations leave, so keeping everything costs such a model up to gigabytes.
+    """
+    keep_freed_memory(8 << 20 if graph.num_parameters > 1 << 26 else 1 << 30)
+
+
+def estimate_host_bytes(num_parameters: int, *, has_gpu: bool = False) -> int:
+    """Estimate the main memory that a node needs in addition to its process and `estimate_device_bytes`.
+
+    A volunteer with a GPU also builds the float32 model in main memory, before moving it to the GPU.
+    """
+    return min(HOST_BYTES_PER_PARAMETER * num_parameters, MAX_HOST_BYTES) + (4 * num_parameters if has_gpu else 0)
+
+
+def estimate_cpu_volunteer_bytes(graph: Graph, config: TrainConfig) -> int:
+    """Estimate all the memory of a volunteer that trains on a CPU, one sequence at a time."""
+    device_bytes = estimate_device_bytes(graph, config, on_cpu=True)
+    return PROCESS_BYTES + estimate_host_bytes(graph.num_parameters) + device_bytes
+
+
+def select_quantized(graph: Graph, moment_bits: int) -> set[str]:
+    """Return the names of the parameters that have 8-bit Adam moments: the large projections, if `moment_bits` is 8.
+
+    Embedding tables are never quantized. Most of their rows get no gradient in a step, and 8 bits cannot represent the
+    moments of such rows next to those of frequent rows.
+    """
+    names = graph.projections if moment_bits == 8 else ()
+    return {name for name in names if math.prod(graph.compact_shapes[name]) >= MIN_QUANTIZED_SIZE}
+
+
+def estimate_moment_bytes(graph: Graph, moment_bits: int) -> int:
+    """Return the size of Adam's two moments of all trainable parameters, on the device or in a saved state."""
+    sizes = [math.prod(graph.compact_shapes[name]) for name in select_quantized(graph, moment_bits)]
+    num_blocks = sum(math.ceil(size / MOMENT_BLOCK_SIZE) for size in sizes)
+    return 2 * sum(sizes) + FLOAT_MOMENT_BYTES * (num_blocks + graph.num_parameters - sum(sizes))
+
+
+def count_carried_state_bytes(graph: Graph, config: TrainConfig) -> int:
+    """Return the size of the neuron states that truncated backpropagation through time keeps between steps."""
+    if config.tbptt_sequences == 1:
+        return 0
+    num_floats = VOCAB_SIZE + sum(population.state_size for population in graph.populations.values())
+    return INTERLEAVE_STEPS * config.batch_size * (4 * num_floats + 8 * graph.history_length)
+
+
+def estimate_device_bytes(
+    graph: Graph,
+    config: TrainConfig,
+    *,
+    on_cpu: bool,
+    micro_batch: int = 1,
+    half: bool = False,
+    checkpointing: bool = False,
+) -> int:
+    """Estimate the peak memory of weights, gradients, Adam's moments, neuron states and activations during a step.
+
+    Args:
+        graph: The model's graph.
+        config: The training options.
+        on_cpu: True for a CPU, which runs the compiled kernels, and False for a GPU.
+        micro_batch: The sequences in one forward pass.
+        half: Whether matrix products use 16-bit floats.
+        checkpointing: Whether the backward pass recomputes each block's activations.
+    """
+    num_bytes = DEVICE_BYTES_PER_PARAMETER * graph.num_parameters + estimate_moment_bytes(graph, config.moment_bits)
+    num_bytes += count_carried_state_bytes(graph, config)
+    if half and not checkpointing:
+        num_bytes += 2 * graph.num_parameters  # The backward pass keeps a 16-bit copy of each matrix.
+    num_tokens = micro_batch * config.seq_len
+    return num_bytes + num_tokens * _estimate_token_bytes(graph, on_cpu, 2 if half else 4, checkpointing)
+
+
+def _estimate_token_bytes(graph: Graph, on_cpu: bool, spike_bytes: int, checkpointing: bool) -> int:
+    """Estimate the bytes of activations per token."""
+    currents = [graph.num_channels(population.current) for population in graph.populations.values()]
+    # The output head reads the spikes of every block, so these spikes and their gradients are never recomputed.
+    num_bytes = 2 * spike_bytes * sum(currents) + 16 * max(currents)
+    num_bytes += 4 * (sum(currents) // graph.num_layers if checkpointing else sum(currents))
+    if graph.copy_head is not None and not on_cpu:
+        num_bytes += 8 * COPY_WINDOW
+    return num_bytes

@@ -1,0 +1,70 @@
+"""Truncated backpropagation through time (TBPTT; Williams and Peng 1990).
+
+The model's recurrent neuron state is carried from each sequence to the one that follows it in the text, but gradients
+stop at the boundary. `TrainConfig.tbptt_sequences` sets how many sequences are chained in this way. With 1, no state is
+carried and all batches are independent.
+
+If consecutive steps read consecutive sequences of one passage, the model would overfit to that passage. Several
+passages therefore take turns: the text that step `s` reads is continued at step `s + INTERLEAVE_STEPS`.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from spikemesh.lm.data.corpus import INTERLEAVE_STEPS, sample_batch, sample_tbptt_batch
+from spikemesh.lm.data.documents import Text
+from spikemesh.lm.model import ModelState, SpikingLM
+from spikemesh.lm.train.accumulation import Batch, GradientAccumulator
+from spikemesh.lm.train.adamw import AdamW
+from spikemesh.lm.train.config import TrainConfig
+from spikemesh.lm.train.device import DevicePlan
+from spikemesh.lm.train.step import StepResult, clip_and_step
+
+
+class TBPTTRunner:
+    """Samples the batch for each training step and carries neuron state between steps.
+
+    Batches depend only on `(seed, step)`, so a restart does not change which bytes a worker reads. The carried state is
+    not saved to disk, so a restarted worker begins from the initial neuron state.
+
+    `accumulator` computes the gradients. By default, it runs the whole batch at once in float32.
+    """
+
+    def __init__(
+        self, text: Text, config: TrainConfig, *, seed: int, accumulator: GradientAccumulator | None = None
+    ) -> None:
+        self._text, self._config, self._seed = text, config, seed
+        self._accumulator = accumulator or GradientAccumulator(DevicePlan(micro_batch=config.batch_size))
+        self._states: dict[int, ModelState] = {}
+        """The carried neuron states, keyed by the step that will continue from them."""
+
+    def reset(self) -> None:
+        """Forget the carried neuron states."""
+        self._states.clear()
+
+    def train_step(self, model: SpikingLM, optimizer: AdamW, step: int, lr: float) -> StepResult:
+        """Take one optimizer step with learning rate `lr` on the batch for `step`."""
+        loss, grad_norm = self.backward(model, step)
+        clip_and_step(model, optimizer, grad_norm, lr, self._config)
+        return StepResult(loss.item(), float(grad_norm), self._config.batch_size * self._config.seq_len)
+
+    def backward(self, model: SpikingLM, step: int) -> tuple[Tensor, Tensor]:
+        """Store the gradient for the batch of `step` in the model. Return the loss and the gradient's norm."""
+        loss, grad_norm, state = self._accumulator.backward(model, self._sample(step))
+        self._carry(step, state)
+        return loss, grad_norm
+
+    def _sample(self, step: int) -> Batch:
+        config = self._config
+        options = {"seed": self._seed, "step": step, "batch_size": config.batch_size, "seq_len": config.seq_len}
+        if config.tbptt_sequences == 1:
+            return Batch(torch.from_numpy(sample_batch(self._text, **options)))
+        batch = sample_tbptt_batch(self._text, **options, span_sequences=config.tbptt_sequences)
+        return Batch(torch.from_numpy(batch.tokens), torch.from_numpy(batch.resets), self._states.get(step))
+
+    def _carry(self, step: int, state: ModelState | None) -> None:
+        self._states.pop(step, None)
+        if state is not None:
+            self._states[step + INTERLEAVE_STEPS] = state

@@ -1,0 +1,253 @@
+"""The built-in trainer, which trains one worker's copy of the model as in DiLoCo.
+
+Training proceeds in rounds. `train` takes inner steps with AdamW on this worker's part of the dataset. `compute_update`
+ends the round and returns the weight update to publish to the other workers. The caller passes the merged weights to
+`rebase` whenever they change.
+
+Shape letters: A is the number of trainable parameters.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.diloco.outer.config import OuterConfig
+from spikemesh.diloco.outer.optimizer import OuterOptimizer, State, Update, check_state
+from spikemesh.diloco.ranks import Ranks
+from spikemesh.lm.data.corpus import take_eval_sequences
+from spikemesh.lm.data.documents import Text
+from spikemesh.lm.model import ModelConfig, SpikeMeter, SpikingLM
+from spikemesh.lm.train.accumulation import GradientAccumulator, explain_out_of_memory
+from spikemesh.lm.train.adamw import AdamW
+from spikemesh.lm.train.config import TrainConfig
+from spikemesh.lm.train.data_parallel import DataParallelRunner, send_setup
+from spikemesh.lm.train.device import DevicePlan
+from spikemesh.lm.train.evaluation import evaluate_loss
+from spikemesh.lm.train.memory import tune_allocator
+from spikemesh.lm.train.tbptt import TBPTTRunner
+from spikemesh.swarm.codec import LazyTensor
+from spikemesh.utils.coordinates import Vector
+
+Poll = Callable[[], Vector | None]
+"""Returns new merged weights [A], or None if they have not changed."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepStatistics:
+    """The metrics of one inner step.
+
+    Attributes:
+        step: The number of steps that this worker has taken, including this one.
+        loss: The training loss in nats per byte.
+        spike_rate: Mean spikes per neuron and token.
+        learning_rate: The learning rate before per-tensor multipliers.
+        num_tokens: The number of tokens in the batch.
+    """
+
+    step: int
+    loss: float
+    spike_rate: float
+    learning_rate: float
+    num_tokens: int
+
+
+class Trainer:
+    """Trains one worker's copy of a run's model.
+
+    All methods are synchronous and not thread-safe. The worker process calls them from a single background thread.
+
+    Args:
+        config: The model's architecture.
+        train_config: Hyperparameters of the inner loop.
+        outer_config: Hyperparameters of the outer optimizer.
+        initial_weights: The run's initial weights [A].
+        text: The part of the training text that this worker trains on.
+        seed: This worker's seed for sampling batches.
+        held_out: Text for `evaluate`, which no worker trains on.
+        fixed_point_exponent: Every value in an update is an integer multiple of `2 ** fixed_point_exponent`.
+        plan: The device, precision and micro-batch size (see `plan_training`). None runs whole batches on the CPU in
+            float32.
+        on_shrink: Called with the smaller plan that the trainer switches to after running out of memory.
+        ranks: The processes that share each batch. This one must be rank 0, and the others run `data_parallel.follow`.
+        scratch_folder: Where large temporary files go (see `Scratch`).
+
+    Raises:
+        InvalidData: If `initial_weights` does not match `config`.
+        InsufficientMemory: If the model does not fit on the device.
+    """
+
+    def __init__(
+        self,
+        config: ModelConfig,
+        train_config: TrainConfig,
+        outer_config: OuterConfig,
+        initial_weights: Vector,
+        text: Text,
+        *,
+        seed: int,
+        held_out: Text | None = None,
+        fixed_point_exponent: int = -26,
+        plan: DevicePlan | None = None,
+        on_shrink: Callable[[DevicePlan], None] | None = None,
+        ranks: Ranks | None = None,
+        scratch_folder: Path | None = None,
+    ) -> None:
+        tune_allocator(config.graph)
+        plan = plan or DevicePlan(micro_batch=train_config.batch_size)
+        self.train_config, self._accumulator = train_config, GradientAccumulator(plan, on_shrink)
+        with explain_out_of_memory():
+            self.model = SpikingLM.from_flat(config, initial_weights).to(plan.device)
+            self._optimizer = AdamW(self.model, train_config)
+        self._held_out = held_out
+        self.outer_optimizer = OuterOptimizer(
+            self.model,
+            outer_config,
+            fixed_point_exponent=fixed_point_exponent,
+            lr_multipliers=self._optimizer.lr_multipliers,
+            evaluate=None if held_out is None else partial(self._compute_loss, held_out),
+            base=initial_weights,
+            scratch_folder=scratch_folder,
+        )
+        if ranks is not None:
+            send_setup(ranks, config, train_config, plan)
+        make_runner = TBPTTRunner if ranks is None else partial(DataParallelRunner, ranks)
+        self._runner = make_runner(text, train_config, seed=seed, accumulator=self._accumulator)
+        self._step = self._round_steps = 0
+        self._round_lr = 0.0  # The sum of the learning rates of this round's steps.
+        # AdamW can use a different beta1 when other workers train too (`in_swarm`), which matters most in the first
+        # round. We learn only after that round whether other workers exist, so assume that they do.
+        self._optimizer.in_swarm = True
+
+    @property
+    def plan(self) -> DevicePlan:
+        """The current plan. Its micro-batch shrinks if the device runs out of memory."""
+        return self._accumulator.plan
+
+    @property
+    def step(self) -> int:
+        """The number of inner steps that this worker has taken."""
+        return self._step
+
+    @property
+    def round_steps(self) -> int:
+        """The number of inner steps since the last `compute_update`."""
+        return self._round_steps
+
+    def evaluate(self) -> float | None:
+        """Return the merged weights' loss on one held-out batch in nats per byte, or None if it is not finite."""
+        if self._held_out is None:
+            return None
+        with self.outer_optimizer.use_merged_weights():
+            loss = self._compute_loss(self._held_out)
+        return loss if math.isfinite(loss) else None
+
+    def _compute_loss(self, text: Text) -> float:
+        seq_len, num_bytes = self.train_config.seq_len, self.train_config.seq_len * self.train_config.batch_size
+        sequences = take_eval_sequences(text, num_bytes=num_bytes, seq_len=seq_len)
+
+        def compute_loss(plan: DevicePlan) -> float:
+            with plan.autocast():
+                return evaluate_loss(self.model, sequences, batch_size=plan.micro_batch)
+
+        return self._accumulator.run_within_memory(self.model, compute_loss)
+
+    def reset(self, theta: Vector) -> None:
+        """Continue from the merged weights `theta` [A] like a worker that has just joined, but with new batches."""
+        self.outer_optimizer.reset(theta)
+        self._optimizer.reset()
+        self._runner.reset()
+        self._round_steps, self._round_lr = 0, 0.0
+
+    def rebase(self, theta: Vector) -> None:
+        """Switch to the merged weights `theta` [A], and keep this worker's unpublished changes on top of them."""
+        self.outer_optimizer.rebase(theta)
+
+    def train(
+        self,
+        num_steps: int,
+        progress: float,
+        poll: Poll | None = None,
+        on_step: Callable[[StepStatistics], None] | None = None,
+    ) -> None:
+        """Take `num_steps` inner steps.
+
+        If a callback raises an exception, the trainer stops between two steps and loses no work.
+
+        Args:
+            num_steps: The number of steps to take.
+            progress: The fraction of the run, in [0, 1], that has passed at the first step. It sets the learning rate.
+            poll: Called before each step. If it returns merged weights, the trainer rebases onto them.
+            on_step: Called with the metrics of each step.
+        """
+        for index in range(num_steps):
+            merged_weights = poll() if poll is not None else None
+            if merged_weights is not None:
+                self.rebase(merged_weights)
+            statistics = self._train_step(progress + index / self.train_config.num_steps)
+            if on_step is not None:
+                on_step(statistics)
+
+    def _train_step(self, progress: float) -> StepStatistics:
+        train_config = self.train_config
+        lr = train_config.lr_at(progress, self._optimizer.num_steps / train_config.num_steps)
+        with SpikeMeter(self.model) as meter:
+            result = self._runner.train_step(self.model, self._optimizer, self._step, lr)
+        self._step += 1
+        self._round_steps += 1
+        self._round_lr += lr
+        self.outer_optimizer.num_tokens += result.num_tokens
+        return StepStatistics(
+            step=self._step,
+            loss=result.loss,
+            spike_rate=meter.mean_rate,
+            learning_rate=lr,
+            num_tokens=result.num_tokens,
+        )
+
+    def compute_update(self, num_authors: int, staleness: float = 0.0) -> Update:
+        """End the round and return the update to publish.
+
+        Args:
+            num_authors: The expected number of workers in this round, including this one. The more workers there are,
+                the less each update counts.
+            staleness: How much slower this worker was than the others. It is 2.0 if they each published three updates
+                during this one round. A stale update counts less.
+
+        Raises:
+            ValueError: If no step was taken in this round.
+            UpdateWithheld: If the update is not finite, far out of scale or clearly harmful. Call `reset` afterward.
+        """
+        if self._round_steps == 0:
+            raise ValueError("there is no update to publish: call train() first")
+        self.outer_optimizer.max_change = self.train_config.compute_max_change(self._round_lr)
+        self._round_steps, self._round_lr, self._optimizer.in_swarm = 0, 0.0, num_authors > 1
+        return self.outer_optimizer.compute_update(num_authors, staleness)
+
+    def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
+        """Return the step counters and the states of the outer optimizer and AdamW. The arrays are not copies."""
+        return {
+            **self.outer_optimizer.state(),
+            **self._optimizer.state(),
+            "steps": np.array([self._step, self._round_steps], np.int64),
+            "round_lr": np.array([self._round_lr], np.float64),
+        }
+
+    def load_state(self, state: State) -> None:
+        """Resume from `state()`, on top of the current merged weights.
+
+        Raises:
+            InvalidData: If the state is damaged or belongs to a different model.
+        """
+        self.outer_optimizer.load_state(state)
+        self._optimizer.load_state(state)
+        check_state(state, {"steps": ((2,), np.int64), "round_lr": ((1,), np.float64)})
+        self._step, self._round_steps = state["steps"][0:2].tolist()
+        self._round_lr = state["round_lr"][0:1].item()

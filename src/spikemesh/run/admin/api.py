@@ -1,0 +1,131 @@
+"""The methods of `spikemesh.Run` for inspecting and moderating a run."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from spikemesh.run.admin.execution import Outcome
+    from spikemesh.run.admin.history import LogEntry, Members
+    from spikemesh.run.folder import RunFolder
+
+
+class Moderation:
+    """The part of `Run` that deals with members and updates.
+
+    All methods work whether or not the node is running, in this process or another. Those that change the run need its
+    admin key. They raise `ModerationError`, and change nothing, if the key is missing or the change is impossible.
+    """
+
+    _folder: RunFolder
+
+    @property
+    def admin_key_path(self) -> Path:
+        """Where this machine looks for the run's admin key. `SPIKEMESH_ADMIN_KEYS` overrides the folder."""
+        from spikemesh.run.keys import get_admin_key_path
+
+        return get_admin_key_path(self._folder.read_genesis().admin)
+
+    def get_ticket(self, invite: str | bool = True) -> str:
+        """Return a ticket with this node's current address.
+
+        Args:
+            invite: The name of the invite to include. False includes none, so that the holder can only follow the run,
+                or be a guest if it is public. True gives `Run.ticket`.
+
+        Raises:
+            TicketError: If no node is running in this folder and the run has no bucket.
+        """
+        from spikemesh.run.keys import get_current_ticket
+
+        return get_current_ticket(self._folder, invite)
+
+    def members(self) -> Members:
+        """Return who contributes what, and the names of the run's invites."""
+        from spikemesh.run.admin.history import read_members
+
+        return read_members(self._folder)
+
+    def log(self, limit: int | None = None, *, measure: bool = False) -> list[LogEntry]:
+        """Return the run's updates, oldest first, including those that were retracted or rolled back.
+
+        Args:
+            limit: Return only this many of the newest updates.
+            measure: Measure how each of them changed the held-out loss, instead of trusting its author. This takes one
+                evaluation per update, and reaches back as far as this node still has the deltas.
+
+        Raises:
+            DataError: If `measure` is set and the node's dataset cannot be read.
+        """
+        from spikemesh.run.admin.history import read_log
+
+        return read_log(self._folder, limit=limit, measure=measure)
+
+    def invite(self, name: str) -> str:
+        """Create an invite and return its ticket, which makes whoever has it a member until the invite is banned.
+
+        Args:
+            name: A name that no other invite of this run has had, such as that of the person who gets the ticket.
+
+        Example:
+            >>> import spikemesh
+            >>> run = spikemesh.open("runs/mine")
+            >>> ticket = run.invite("alice")
+            >>> run.members().open_invites
+            ('default', 'alice')
+        """
+        from spikemesh.run.admin import commands
+
+        return commands.invite(self._folder, name).ticket or ""
+
+    def ban(
+        self, key: str | None = None, *, invite: str | None = None, retract: bool = False, dry_run: bool = False
+    ) -> Outcome:
+        """Ban a key or an invite. Earlier updates stay in the model by default.
+
+        Banning a key also closes its invite, because the banned person still has the ticket. The other keys that have
+        published under that invite stay members.
+
+        Args:
+            key: The first few hex digits of a key from `members`.
+            invite: The name of an invite. All keys that have used it lose their membership.
+            retract: Also remove the earlier updates of the banned keys.
+            dry_run: Only return what would happen.
+        """
+        from spikemesh.run.admin import commands
+
+        return commands.ban(self._folder, key, invite, retract=retract, confirm=lambda _: not dry_run)
+
+    def retract(self, updates: Sequence[str], *, dry_run: bool = False) -> Outcome:
+        """Subtract updates from the model, exactly. Later updates stay, even if they were trained on top of these.
+
+        Args:
+            updates: The ids of the updates, from `log`. The first few hex digits suffice.
+            dry_run: Only return how much work would be lost, and the held-out loss either way.
+        """
+        from spikemesh.run.admin import commands
+
+        return commands.retract(self._folder, updates, lambda _: not dry_run)
+
+    def rollback(self, update: str, *, dry_run: bool = False) -> Outcome:
+        """Return the run to its state before an update. Volunteers continue from there with a fresh optimizer state.
+
+        Args:
+            update: The id of the first update to remove, from `log`. The first few hex digits suffice.
+            dry_run: Only return how much work would be lost, and the held-out loss either way.
+        """
+        from spikemesh.run.admin import commands
+
+        return commands.rollback(self._folder, update, lambda _: not dry_run)
+
+    def sync(self, *, take_over: bool = False) -> Outcome:
+        """Exchange updates with the peers and buckets once. On the admin's node, also validate guests and seal.
+
+        Args:
+            take_over: Make this node the admin's node, for example after moving to another machine.
+        """
+        from spikemesh.run.admin import commands
+
+        return commands.sync(self._folder, take_over=take_over)

@@ -1,0 +1,230 @@
+"""Carry out an admin's command inside a node, and pass commands to a node that runs in another process.
+
+Only one process can open a node's store. A command for a running node therefore goes through the folder's `commands/`
+subfolder. The sender writes `ID.request`, the node claims it by renaming it to `ID.running`, and answers with
+`ID.reply`. Unlike a socket, this works across containers and network namespaces, and with paths of any length.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import secrets
+import time
+from pathlib import Path
+from typing import cast
+
+import msgspec
+
+from spikemesh.errors import ModerationError
+from spikemesh.run.folder import RunFolder
+from spikemesh.swarm.codec import PeerInfo
+from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS
+from spikemesh.swarm.crdt import Head, RecordSet
+from spikemesh.swarm.crdt.moderation import Decision, Seal, TakeOver, find_invite_users
+from spikemesh.swarm.node import Node, to_peer_info
+from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.files.atomic import make_folder
+from spikemesh.utils.files.os_errors import os_errors
+
+POLL_S = 0.1
+STALE_S = 60.0
+"""The sender keeps touching its request. A node ignores an older request, because its sender has been killed."""
+
+DELIVERY_TIMEOUT_S = 10.0
+"""How long a command waits for a reachable member to adopt the new manifest."""
+
+URGENT_SYNC_TIMEOUT_S, SYNC_TIMEOUT_S = 15.0, 1800.0
+"""How long a decision, and a plain sync, waits for new updates. The node has caught up once already, at its start."""
+
+NUM_SYNC_PEERS = 3
+MAX_VALIDATION_PASSES = 16
+
+
+class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+    """What a command did or, in a preview, would do. The commands print the same fields with `--json`.
+
+    Attributes:
+        is_signed: Whether a manifest was signed. It is False for a preview.
+        is_delivered: Whether another member's node or a bucket has this node's newest manifest.
+        revision: The revision of that manifest.
+        num_reached: The number of reachable peers and buckets.
+        num_updates: The number of updates in the model afterward.
+        removed_updates: The ids of the updates that the command removed from the model.
+        num_removed_tokens: The number of tokens that these updates were trained on.
+        closed_invites: The names of the invites that it closed.
+        excluded_keys: The keys that it banned, or that lost their membership with their invite.
+        admitted_keys: The keys that it admitted by name, so that they stay members although their invite was closed.
+        loss_before_nats: The held-out loss with the removed updates. None if none are removed, or without an evaluator.
+        loss_after_nats: The held-out loss without them.
+        ticket: The ticket of a new invite. It is a secret.
+    """
+
+    is_signed: bool = False
+    is_delivered: bool = False
+    revision: int
+    num_reached: int = 0
+    num_updates: int
+    removed_updates: tuple[str, ...] = ()
+    num_removed_tokens: int = 0
+    closed_invites: tuple[str, ...] = ()
+    excluded_keys: tuple[str, ...] = ()
+    admitted_keys: tuple[str, ...] = ()
+    loss_before_nats: float | None = None
+    loss_after_nats: float | None = None
+    ticket: str | None = None
+
+    @classmethod
+    def compare(cls, before: RecordSet, after: Head) -> Outcome:
+        """Describe the step from the record set `before` to the head that a decision produced."""
+        old, users = before.head, find_invite_users(before)
+        removed = [record for record in before if record.id in before.visible and record.id not in after.sealed]
+        closed = [invite for invite in old.manifest.invites if invite.is_open and not after.invites[invite.key].is_open]
+        left_out = {*old.admitted, *(key for invite in closed for key in users.get(invite.key, ()))} - after.admitted
+        return cls(
+            revision=old.manifest.revision,
+            num_updates=len(after.sealed),
+            removed_updates=tuple(record.id.hex() for record in removed),
+            num_removed_tokens=sum(record.body.num_tokens for record in removed),
+            closed_invites=tuple(invite.name for invite in closed),
+            excluded_keys=tuple(key.hex() for key in sorted((after.banned | left_out) - old.banned)),
+            admitted_keys=tuple(key.hex() for key in sorted(after.admitted - old.admitted)),
+        )
+
+
+class Command(msgspec.Struct, frozen=True):
+    """Sync, then sign `decision`, if any, and deliver the manifest. `Seal` is skipped if it is not this node's job."""
+
+    decision: Decision | None = None
+
+
+class Reply(msgspec.Struct, frozen=True):
+    """A command's outcome, and the addresses of this node and of a few members, for a ticket."""
+
+    outcome: Outcome
+    peers: tuple[PeerInfo, ...]
+
+
+async def execute(node: Node, command: Command) -> Reply:
+    """Carry out `command` on a node that has started.
+
+    Raises:
+        ModerationError: The decision cannot be carried out. Nothing was signed.
+    """
+    decision, admin = command.decision, node.admin
+    is_urgent = not isinstance(decision, Seal | TakeOver | None)
+    # Proceed after a timeout, so that a member cannot delay its own ban by stalling the sync.
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(URGENT_SYNC_TIMEOUT_S if is_urgent else SYNC_TIMEOUT_S):
+            await _sync(node)
+            if isinstance(decision, Seal | TakeOver):
+                await _validate_submissions(node)
+    if isinstance(decision, Seal) and not (admin is not None and admin.is_active and node.ledger.records.tail):
+        decision = None
+    if decision is None:
+        outcome = Outcome(revision=0, num_updates=node.ledger.records.num_visible)
+    elif admin is None:
+        raise ModerationError("the running node found no admin key when it started. Restart it, and try again.")
+    else:
+        change = await admin.apply(decision)
+        outcome = Outcome.compare(change.before, change.after)
+        for bucket in node.buckets:
+            await bucket.upload_head()
+    head = node.ledger.head
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(DELIVERY_TIMEOUT_S):
+            while decision is not None and not node.has_delivered(head.rank) and node.find_members():
+                await _sync_with_members(node)
+                await node.clock.sleep(POLL_S)
+    outcome = msgspec.structs.replace(
+        outcome,
+        is_signed=decision is not None,
+        is_delivered=node.has_delivered(head.rank),
+        revision=head.manifest.revision,
+        num_reached=node.peers.num_reachable() + sum(bucket.error is None for bucket in node.buckets),
+    )
+    addresses = [node.transport.address, *(peer.address for peer in node.find_members())]
+    return Reply(outcome, tuple(map(to_peer_info, addresses[:MAX_TICKET_PEERS])))
+
+
+async def _sync_with_members(node: Node) -> None:
+    await node.sync_with([peer.address for peer in node.find_members()[:NUM_SYNC_PEERS]])
+
+
+async def _sync(node: Node) -> None:
+    await _sync_with_members(node)
+    for bucket in node.buckets:
+        await bucket.sync(upload_all=node.context.is_member or node.admin is not None)
+
+
+async def _validate_submissions(node: Node) -> None:
+    """Validate what guests have left in the buckets, and upload the verdicts."""
+    validator = node.context.validator
+    for _ in range(MAX_VALIDATION_PASSES):
+        if validator is None or not node.buckets or not validator.num_queued:
+            return
+        await validator.wait_until_idle()
+        await _sync(node)
+
+
+async def serve_commands(node: Node, folder: RunFolder) -> None:
+    """Execute the commands that other processes leave in the node's folder. Run until canceled."""
+    async with asyncio.TaskGroup() as group:  # Each command has its own task, so that a sync cannot delay a ban.
+        while True:
+            for path in sorted(folder.commands_path.glob("*")):
+                with contextlib.suppress(FileNotFoundError):  # The sender has withdrawn its request or has the reply.
+                    if abs(time.time() - path.stat().st_mtime) > STALE_S:
+                        path.unlink()
+                    elif path.suffix == ".request":
+                        running = path.rename(path.with_suffix(".running"))
+                        group.create_task(_answer(node, running, running.read_bytes()))
+            await node.clock.sleep(2 * POLL_S)
+
+
+async def _answer(node: Node, running: Path, request: bytes) -> None:
+    reply: Reply | str
+    try:
+        reply = await execute(node, msgspec.msgpack.decode(request, type=Command))
+    except (ModerationError, msgspec.DecodeError) as error:
+        reply = str(error)
+    write_file_atomic(running.with_suffix(".reply"), msgspec.msgpack.encode(reply))
+    running.unlink(missing_ok=True)
+
+
+def send_command(folder: RunFolder, command: Command) -> Reply | None:
+    """Have the running node execute `command`. Return None if no node is running, or if it stops without starting it.
+
+    Raises:
+        ModerationError: The node refused the command, or stopped while executing it.
+    """
+    if not folder.is_running:
+        return None
+    request = folder.commands_path / f"{secrets.token_hex(8)}.request"
+    running, reply = request.with_suffix(".running"), request.with_suffix(".reply")
+    with os_errors("writing", request):
+        make_folder(request.parent)
+        write_file_atomic(request, msgspec.msgpack.encode(command))
+        try:
+            while folder.is_running and not reply.exists():
+                _touch(request)
+                time.sleep(POLL_S)
+            if reply.exists():
+                result = msgspec.msgpack.decode(reply.read_bytes(), type=Reply | str)
+                if isinstance(result, str):
+                    raise ModerationError(result)
+                return cast("Reply", result)
+            if request.exists():
+                return None
+            raise ModerationError(
+                "the node stopped while it was executing the command. `spikemesh log` and `spikemesh members` show "
+                "whether the command took effect."
+            )
+        finally:
+            for path in (request, running, reply):
+                path.unlink(missing_ok=True)
+
+
+def _touch(path: Path) -> None:
+    with contextlib.suppress(FileNotFoundError):  # The node has claimed it.
+        os.utime(path)

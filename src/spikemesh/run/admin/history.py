@@ -1,0 +1,269 @@
+"""List a run's updates and members, and measure what updates did to the held-out loss. Nothing here writes a file."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Collection, Iterable, Iterator
+from typing import Literal
+
+import msgspec
+import numpy as np
+
+from spikemesh.errors import BlobMissing, DataError, InvalidData, ModerationError
+from spikemesh.lm.evaluator import Evaluator, make_evaluator
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import MergedWeights, read_merged_weights, read_records, read_stored_delta
+from spikemesh.swarm.crdt import WEIGHT_ONE, Contribution, Head, Record, RecordSet
+from spikemesh.utils.progress import SILENT, Progress
+
+MIN_PREFIX_DIGITS = 4
+
+
+class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
+    """One update of a run. `spikemesh log --json` prints the same fields.
+
+    Attributes:
+        id: The update's id as 64 hex digits. Commands accept the first few digits.
+        author: The key of the node that trained the update.
+        name: That node's display name, which it chose itself.
+        invite: The name of that node's invite, or "" if it has none.
+        is_guest: Whether the admin's node validated the update and published it on behalf of a guest.
+        state: "merged" if the update is part of the model, and otherwise "retracted" or "rolled back".
+        time_s: Unix time of signing, by the signer's clock.
+        round: The author's training round. For a guest's update, it is the round that the members had reached.
+        weight: The factor by which the update's delta is multiplied.
+        num_bytes: The size of the delta.
+        num_tokens: The number of tokens that the author reports having trained on.
+        loss_change_nats: The held-out loss with this update minus the loss without it, if known.
+        loss_source: Who measured the change: the "author", who may lie, the "admin" node, or "this node" just now.
+        loss_nats: The held-out loss just after this update, if this node has measured it.
+    """
+
+    id: str
+    author: str
+    name: str
+    invite: str
+    is_guest: bool
+    state: Literal["merged", "retracted", "rolled back"]
+    time_s: int
+    round: int
+    weight: float
+    num_bytes: int
+    num_tokens: int
+    loss_change_nats: float | None
+    loss_source: Literal["author", "admin", "this node"] | None
+    loss_nats: float | None = None
+
+
+class Member(msgspec.Struct, frozen=True, kw_only=True):
+    """A key that has contributed to a run, or that the admin has admitted or banned by name.
+
+    Attributes:
+        key: The node's public key as 64 hex digits. Commands accept the first few digits.
+        name: The node's display name, which it chose itself.
+        invite: The name of the invite that it last used, or "".
+        role: "admin", "member", "guest", "banned", or "revoked" if its invite is closed.
+        num_updates: The number of its updates that are part of the model.
+        num_tokens: The number of tokens that it reports for these updates.
+        num_removed: The number of its updates that were retracted or rolled back.
+        last_time_s: Unix time of its last update, if any.
+    """
+
+    key: str
+    name: str
+    invite: str
+    role: Literal["admin", "member", "guest", "banned", "revoked"]
+    num_updates: int
+    num_tokens: int
+    num_removed: int
+    last_time_s: int | None
+
+
+class Members(msgspec.Struct, frozen=True, kw_only=True):
+    """A run's members, those with the most updates first, and the names of its open and closed invites."""
+
+    members: tuple[Member, ...]
+    open_invites: tuple[str, ...]
+    closed_invites: tuple[str, ...]
+
+
+def read_members(folder: RunFolder) -> Members:
+    """Return who contributes what, as far as the node in `folder` has received it."""
+    records = read_records(folder.path)
+    invites = records.head.manifest.invites
+    return Members(
+        members=list_members(records),
+        open_invites=tuple(invite.name for invite in invites if invite.is_open),
+        closed_invites=tuple(invite.name for invite in invites if not invite.is_open),
+    )
+
+
+def list_members(records: RecordSet) -> tuple[Member, ...]:
+    """Return the members, those with the most updates first."""
+    head = records.head
+    by_key: dict[bytes, list[Record]] = {key: [] for key in (*head.manifest.admitted, *head.manifest.banned)}
+    for record in records:
+        by_key.setdefault(record.body.credited, []).append(record)
+    members = (_describe_member(head, *item) for item in by_key.items())
+    return tuple(sorted(members, key=lambda member: -member.num_updates))
+
+
+def _describe_member(head: Head, key: bytes, records: list[Record]) -> Member:
+    last = records[-1].body if records else None
+    merged = [record.body for record in records if record.id not in head.removed]
+    role: Literal["admin", "member", "guest", "banned", "revoked"]
+    if key in head.banned:
+        role = "banned"
+    elif head.is_member(key, None if last is None else last.proof):
+        role = "admin" if key == head.manifest.admin_node else "member"
+    else:
+        role = "revoked" if last is None or last.guest is None else "guest"
+    return Member(
+        key=key.hex(),
+        name="" if last is None else last.name,
+        invite="" if last is None else _get_invite_name(head, last),
+        role=role,
+        num_updates=len(merged),
+        num_tokens=sum(body.num_tokens for body in merged),
+        num_removed=len(records) - len(merged),
+        last_time_s=None if last is None else last.time_s,
+    )
+
+
+def read_log(
+    folder: RunFolder, *, limit: int | None = None, measure: bool = False, progress: Progress = SILENT
+) -> list[LogEntry]:
+    """Return the newest `limit` updates, oldest first. See `Run.log`."""
+    if limit is not None and limit < 1:
+        raise ValueError(f"limit must be at least 1, or None for all updates, got {limit}")
+    merged = read_merged_weights(folder.path) if measure else None
+    records = read_records(folder.path) if merged is None else merged.records
+    listed = [*records][-(limit or len(records)) :]
+    entries = {record.id: _describe_update(records.head, record) for record in listed}
+    if merged is not None:
+        evaluate = make_evaluator(merged.genesis, folder.read_config())
+        newest_first = [record for record in reversed(listed) if record.id in records.visible]
+        progress.begin("measuring the held-out loss", len(newest_first), "updates")
+        for record, before, after in _measure_backward(folder, merged, newest_first, evaluate):
+            entries[record.id] = msgspec.structs.replace(
+                entries[record.id], loss_change_nats=after - before, loss_source="this node", loss_nats=after
+            )
+            progress.advance(1)
+    return [*entries.values()]
+
+
+def _describe_update(head: Head, record: Record) -> LogEntry:
+    body = record.body
+    return LogEntry(
+        id=record.id.hex(),
+        author=body.credited.hex(),
+        name=body.name,
+        invite=_get_invite_name(head, body),
+        is_guest=body.guest is not None,
+        state=head.removed.get(record.id, "merged"),
+        time_s=body.time_s,
+        round=body.round,
+        weight=body.weight / WEIGHT_ONE,
+        num_bytes=body.delta_bytes,
+        num_tokens=body.num_tokens,
+        loss_change_nats=body.loss_change,
+        loss_source=None if body.loss_change is None else "author" if body.guest is None else "admin",
+    )
+
+
+def _get_invite_name(head: Head, body: Contribution) -> str:
+    invite = None if body.proof is None else head.invites.get(body.proof.invite)
+    return "" if invite is None else invite.name
+
+
+def _measure_backward(
+    folder: RunFolder, merged: MergedWeights, records: Iterable[Record], evaluate: Evaluator
+) -> Iterator[tuple[Record, float, float]]:
+    """Undo `records` one by one, and yield each with the loss before and after it. Stop at a deleted delta."""
+    after = _to_finite(evaluate(merged.theta))
+    for record in records:
+        try:
+            _subtract_(folder, merged, record.body)
+        except BlobMissing:
+            return
+        yield record, (before := _to_finite(evaluate(merged.theta))), after
+        after = before
+
+
+def measure_removal(
+    folder: RunFolder, merged: MergedWeights, bodies: Iterable[Contribution]
+) -> tuple[float, float] | tuple[None, None]:
+    """Return the held-out loss with and without these updates, or None twice without an evaluator.
+
+    This overwrites `merged.theta`.
+
+    Raises:
+        BlobMissing: If the node no longer has one of the deltas.
+    """
+    if merged.genesis.is_attached:
+        return None, None
+    try:
+        evaluate = make_evaluator(merged.genesis, folder.read_config())
+    except (DataError, InvalidData) as error:
+        logging.getLogger(__name__).warning("cannot measure the held-out loss: %s", error)
+        return None, None
+    with_updates = _to_finite(evaluate(merged.theta))
+    for body in bodies:
+        _subtract_(folder, merged, body)
+    return with_updates, _to_finite(evaluate(merged.theta))
+
+
+def _subtract_(folder: RunFolder, merged: MergedWeights, body: Contribution) -> None:
+    """Subtract an update in float32. That is exact enough for a loss, and needs no second copy of the model."""
+    delta = read_stored_delta(folder.path, body.delta_hash, len(merged.theta)).unpack()
+    values = delta.dequantize(merged.genesis.fixed_point_exponent)
+    merged.theta[delta.indices] -= values * np.float32(body.weight / WEIGHT_ONE)
+
+
+def _to_finite(loss: float) -> float:
+    """Replace the loss of a model that overflows, so that differences and JSON stay meaningful."""
+    return loss if math.isfinite(loss) else float(np.finfo(np.float32).max)
+
+
+def check_update_prefix(prefix: str) -> None:
+    """Raise `ModerationError` if `prefix` cannot be the start of any update's id."""
+    if len(prefix) < MIN_PREFIX_DIGITS or prefix.lower().strip("0123456789abcdef"):
+        raise ModerationError(
+            f"expected at least the first {MIN_PREFIX_DIGITS} hex digits of the update, got {prefix!r:.80}. "
+            "`spikemesh log` lists the updates."
+        )
+
+
+def find_update(records: RecordSet, prefix: str) -> bytes:
+    """Return the id of the only update whose id starts with the hex digits `prefix`."""
+    return _find_by_prefix([record.id for record in records], prefix, "update", "log")
+
+
+def find_key(records: RecordSet, prefix: str) -> bytes:
+    """Return the only known key that starts with the hex digits `prefix`. A complete key need not be known."""
+    head = records.head
+    if any(invite.name == prefix for invite in head.manifest.invites):
+        raise ModerationError(
+            f"{prefix!r} is the name of an invite and not a key. Pass it with --invite, or invite= in Python."
+        )
+    # A node could name itself after another's key, so anything that looks like a key is treated as one.
+    is_hex = not prefix.lower().strip("0123456789abcdef")
+    if not is_hex and (named := {record.body.credited.hex()[:10] for record in records if record.body.name == prefix}):
+        raise ModerationError(f"{prefix!r} is a node's name. Pass its key instead: {', '.join(sorted(named)[:5])}.")
+    if len(prefix) == 64 and is_hex:
+        return bytes.fromhex(prefix)
+    return _find_by_prefix(
+        {*head.admitted, *head.banned, *(r.body.credited for r in records)}, prefix, "key", "members"
+    )
+
+
+def _find_by_prefix(values: Collection[bytes], prefix: str, noun: str, command: str) -> bytes:
+    matches = [value for value in values if value.hex().startswith(prefix.lower())]
+    if len(prefix) < MIN_PREFIX_DIGITS:
+        problem = f"expected at least the first {MIN_PREFIX_DIGITS} hex digits of the {noun}, got {prefix!r}"
+    elif len(matches) != 1:
+        problem = f"{len(matches) or 'no'} {noun}s start with {prefix!r:.80}"
+    else:
+        return matches[0]
+    raise ModerationError(f"{problem}. `spikemesh {command}` lists the {noun}s.")

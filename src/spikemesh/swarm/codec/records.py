@@ -1,0 +1,279 @@
+"""Encode, sign and validate records and the genesis.
+
+A record consists of a body, which is a contribution, and a signature. The body may include a *proof*, which shows that
+the author holds an invite.
+
+The encoding is canonical MessagePack, in which each value has exactly one encoding:
+
+    encoded record = 64-byte Ed25519 signature of (DOMAIN + encoded body), followed by the encoded body
+    proof          = an invite's Ed25519 signature of (PROOF_DOMAIN + run id + author)
+    record id      = BLAKE3(encoded record)
+    run id         = BLAKE3(encoded genesis)
+
+Encoding and decoding share their checks. The `_find_*_problems` and `check_*` generators yield one message per
+violation. Encoders raise the first message as a `ValueError`, and decoders raise it as `InvalidData`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+import msgspec
+from blake3 import blake3
+
+from spikemesh.errors import InvalidData, UnsupportedFormat
+from spikemesh.swarm.codec.canonical import HASH_BYTES, ID_BYTES, encode, is_strictly_ascending, parse, parse_canonical
+from spikemesh.swarm.codec.delta import MAX_COORDINATES, max_delta_bytes
+from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
+from spikemesh.swarm.crdt import WEIGHT_ONE, Contribution, Genesis, Proof, Record
+from spikemesh.swarm.crdt.records import FORMAT, MAX_COUNTER, Scalar
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+DOMAIN = b"spikemesh/4 record\0"
+"""Prepended to the signed data, so that a signature made for another purpose is never valid for a record."""
+
+PROOF_DOMAIN = b"spikemesh/4 invite\0"
+
+MAX_RECORD_BYTES = 1024
+"""Upper bound on the size of an encoded record, including its signature."""
+
+MAX_LABEL_CHARS = 32
+"""Maximum length of the name of a node or an invite."""
+
+MAX_GUEST_SLOTS = 1024
+MAX_ROUNDS = 1 << 20
+MAX_TOKENS = 1 << 48
+MAX_BLOB_BYTES = 1 << 40
+
+MAX_GENESIS_BYTES = 1 << 20
+MAX_TENSORS = 65_536
+MAX_ELEMENTS = 1 << 48
+"""Maximum number of elements in a tensor, enough for a matrix between two layers of 2**24 neurons."""
+MAX_DIMENSIONS = 8
+MAX_NAME_CHARS = 256
+MAX_CONFIG_KEYS = 256
+MAX_CONFIG_VALUE_CHARS = 1024
+MIN_FIXED_POINT_EXPONENT = -64
+
+SUPPORTED_RULES: frozenset[str] = frozenset()
+"""The names of the optional validation rules that this version can enforce.
+
+A node refuses to join a run whose genesis lists any other rule in `Genesis.rules`.
+"""
+
+_BODY_DECODER = msgspec.msgpack.Decoder(Contribution)
+_GENESIS_DECODER = msgspec.msgpack.Decoder(Genesis)
+
+
+class _GenesisHeader(msgspec.Struct):
+    """The genesis fields that determine whether this version of spikemesh can read the rest of the genesis."""
+
+    format: int
+    rules: dict[str, msgspec.Raw] = {}
+
+
+_HEADER_DECODER = msgspec.msgpack.Decoder(_GenesisHeader)
+
+
+def sign_record(body: Contribution, private_key: Ed25519PrivateKey) -> Record:
+    """Sign a contribution.
+
+    Raises:
+        ValueError: If `private_key` is not the key of `body.author`, or a field is out of range.
+    """
+    public_key = private_key.public_key().public_bytes_raw()
+    if body.author != public_key:
+        raise ValueError(f"the author {body.author.hex()[:8]} does not match the signing key {public_key.hex()[:8]}")
+    for problem in _find_body_problems(body):
+        raise ValueError(problem)
+    data = encode(body)
+    wire = private_key.sign(DOMAIN + data) + data
+    return Record(blake3(wire).digest(), body, wire)
+
+
+def decode_record(wire: bytes, *, run_id: bytes) -> Record:
+    """Decode an untrusted record, and verify its signature and its proof.
+
+    Raises:
+        InvalidData: If the record is malformed, not canonical, out of range, from another run, or has an invalid
+            signature.
+    """
+    record = decode_stored_record(wire, run_id=run_id)
+    author, proof = record.body.author, record.body.proof
+    if not is_valid_signature(wire[:SIGNATURE_BYTES], DOMAIN + wire[SIGNATURE_BYTES:], author=author):
+        raise InvalidData(f"the record has no valid signature from its author {author.hex()[:8]}")
+    if proof is not None and not is_valid_proof(proof, run_id, author):
+        raise InvalidData(f"the record's invite has not signed the key of its author {author.hex()[:8]}")
+    return record
+
+
+def sign_proof(run_id: bytes, node_key: bytes, invite: Ed25519PrivateKey) -> Proof:
+    """Return the proof that the node with the public key `node_key` holds the private key of an invite."""
+    return Proof(invite.public_key().public_bytes_raw(), invite.sign(PROOF_DOMAIN + run_id + node_key))
+
+
+@lru_cache(maxsize=4096)  # All records of one author have the same proof.
+def is_valid_proof(proof: Proof, run_id: bytes, node_key: bytes) -> bool:
+    """Return whether `proof` was made for this run and this node. The invite may still be unknown or closed."""
+    return is_valid_signature(proof.signature, PROOF_DOMAIN + run_id + node_key, author=proof.invite)
+
+
+def decode_stored_record(wire: bytes, *, run_id: bytes) -> Record:
+    """Decode a record without verifying signatures. Use it only if a local node or the admin has verified them."""
+    if not SIGNATURE_BYTES < len(wire) <= MAX_RECORD_BYTES:
+        raise InvalidData(f"a record must have {SIGNATURE_BYTES + 1}..{MAX_RECORD_BYTES} bytes, got {len(wire)}")
+    body = parse_canonical(_BODY_DECODER, wire[SIGNATURE_BYTES:], "record")
+    if body.run_id != run_id:
+        raise InvalidData(f"the record belongs to another run: {body.run_id[:4].hex()} instead of {run_id[:4].hex()}")
+    for problem in _find_body_problems(body):
+        raise InvalidData(problem)
+    return Record(blake3(wire).digest(), body, wire)
+
+
+def encode_genesis(genesis: Genesis) -> bytes:
+    """Return the canonical encoding of a genesis.
+
+    Raises:
+        ValueError: If peers would reject the genesis.
+    """
+    for problem in _find_genesis_problems(genesis):
+        raise ValueError(problem)
+    data = encode(genesis)
+    if len(data) > MAX_GENESIS_BYTES:
+        raise ValueError(f"a genesis may have at most {MAX_GENESIS_BYTES} bytes, got {len(data)}")
+    return data
+
+
+def decode_genesis(data: bytes) -> Genesis:
+    """Decode and validate an untrusted genesis.
+
+    Raises:
+        UnsupportedFormat: If the run has a different format version or unknown rules.
+        InvalidData: If the genesis is malformed, not canonical or out of range.
+    """
+    if len(data) > MAX_GENESIS_BYTES:
+        raise InvalidData(f"a genesis may have at most {MAX_GENESIS_BYTES} bytes, got {len(data)}")
+    header = parse(_HEADER_DECODER, data, "genesis")
+    for problem in _find_compatibility_problems(header.format, header.rules):
+        raise UnsupportedFormat(problem)
+    genesis = parse_canonical(_GENESIS_DECODER, data, "genesis")
+    for problem in _find_genesis_problems(genesis):
+        raise InvalidData(problem)
+    return genesis
+
+
+def _find_compatibility_problems(format_version: int, rules: Iterable[str]) -> Iterator[str]:
+    """Check the format version and rules. This runs first, so that a newer genesis is not reported as corrupt."""
+    if format_version != FORMAT:
+        yield (
+            f"this run uses format {format_version}, but this version of spikemesh supports only format {FORMAT}. "
+            "Install the version that created the run."
+        )
+    elif unknown := sorted(set(rules) - SUPPORTED_RULES):
+        yield (
+            f"this run has rules that this version of spikemesh cannot enforce ({', '.join(unknown):.200}). "
+            "Install a newer version to join the run."
+        )
+
+
+def compute_run_id(genesis: Genesis) -> bytes:
+    """Return the run id, which is the BLAKE3 hash of the encoded genesis."""
+    return blake3(encode_genesis(genesis)).digest()
+
+
+def _find_body_problems(body: Contribution) -> Iterator[str]:
+    yield from check_lengths({"run_id": (body.run_id, HASH_BYTES), "author": (body.author, ID_BYTES)})
+    yield from check_proof(body.proof)
+    if body.guest is not None:
+        yield from check_lengths({"guest": (body.guest.key, ID_BYTES)})
+        yield from check_range("slot", body.guest.slot, 0, MAX_GUEST_SLOTS - 1)
+    yield from check_range("epoch", body.epoch, 0, MAX_COUNTER)
+    yield from check_range("weight", body.weight, 1, WEIGHT_ONE)
+    yield from check_lengths({"delta_hash": (body.delta_hash, HASH_BYTES)})
+    yield from check_range("delta_bytes", body.delta_bytes, 1, max_delta_bytes(MAX_COORDINATES))
+    yield from check_range("seq", body.seq, 1, MAX_COUNTER)
+    yield from check_range("round", body.round, 1, MAX_ROUNDS)
+    yield from check_range("clock", body.clock, 0, MAX_COUNTER)
+    yield from check_range("num_tokens", body.num_tokens, 0, MAX_TOKENS)
+    yield from check_range("time_s", body.time_s, 0, MAX_COUNTER)
+    yield from check_range("length of the name", len(body.name), 0, MAX_LABEL_CHARS)
+    if body.loss_change is not None and not math.isfinite(body.loss_change):
+        yield f"loss_change must be finite, got {body.loss_change}"
+
+
+def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
+    yield from _find_compatibility_problems(genesis.format, genesis.rules)
+    yield from check_range("length of the run's name", len(genesis.name), 1, MAX_NAME_CHARS)
+    keys = {name: (getattr(genesis, name), ID_BYTES) for name in ("admin", "founder", "default_invite")}
+    yield from check_lengths({**keys, "init_hash": (genesis.init_hash, HASH_BYTES)})
+    yield from check_range("guest_slots", genesis.guest_slots, 0, MAX_GUEST_SLOTS)
+    yield from check_range("init_bytes", genesis.init_bytes, 1, MAX_BLOB_BYTES)
+    yield from check_range("fixed_point_exponent", genesis.fixed_point_exponent, MIN_FIXED_POINT_EXPONENT, 0)
+    yield from _find_config_problems("model", genesis.model)
+    yield from _find_config_problems("train", genesis.train)
+    yield from _find_config_problems("outer", genesis.outer)
+    yield from check_range("number of tensors", len(genesis.tensors), 1, MAX_TENSORS)
+    if not is_strictly_ascending([spec.name for spec in genesis.tensors]):
+        yield "tensor names must be strictly ascending"
+    for spec in genesis.tensors:
+        yield from check_range("length of a tensor's name", len(spec.name), 1, MAX_NAME_CHARS)
+        yield from check_range("number of a tensor's dimensions", len(spec.shape), 0, MAX_DIMENSIONS)
+        if not all(1 <= size <= MAX_ELEMENTS for size in spec.shape) or math.prod(spec.shape) > MAX_ELEMENTS:
+            yield f"tensor {spec.name:.64} must have 1..{MAX_ELEMENTS} elements"
+        elif spec.num_coordinates != math.prod(spec.shape) and not spec.masked:
+            yield f"tensor {spec.name:.64} has no mask, so its num_coordinates must equal its number of elements"
+        else:
+            yield from check_range("number of coordinates in a tensor", spec.num_coordinates, 0, math.prod(spec.shape))
+    yield from check_range("number of coordinates", genesis.num_coordinates, 1, MAX_COORDINATES)
+    yield from _find_local_tensor_problems(genesis)
+
+
+def _find_local_tensor_problems(genesis: Genesis) -> Iterator[str]:
+    yield from check_range("number of local tensors", len(genesis.local_tensors), 0, MAX_TENSORS)
+    if not is_strictly_ascending([tensor.name for tensor in genesis.local_tensors]):
+        yield "local tensor names must be strictly ascending"
+    trainable = {spec.name for spec in genesis.tensors}
+    targets = trainable | {tensor.name for tensor in genesis.local_tensors if tensor.kind == "frozen"}
+    for tensor in genesis.local_tensors:
+        yield from check_range("length of a local tensor's name", len(tensor.name), 1, MAX_NAME_CHARS)
+        yield from check_range("length of a local tensor's identity", len(tensor.identity), 0, MAX_NAME_CHARS)
+        if tensor.name in trainable:
+            yield f"tensor {tensor.name:.64} cannot be both trainable and local"
+        if tensor.kind == "tied" and tensor.identity not in targets:
+            yield f"tensor {tensor.name:.64} is tied to a parameter that the run does not have"
+
+
+def _find_config_problems(section: str, config: dict[str, Scalar]) -> Iterator[str]:
+    yield from check_range(f"number of keys in the {section} config", len(config), 0, MAX_CONFIG_KEYS)
+    for key, value in config.items():
+        yield from check_range(f"length of a key in the {section} config", len(key), 1, MAX_NAME_CHARS)
+        if isinstance(value, str):
+            yield from check_range(f"length of {section}.{key:.64}", len(value), 0, MAX_CONFIG_VALUE_CHARS)
+        elif not math.isfinite(value) or (abs(value) >= 1 << 63 and isinstance(value, int)):
+            yield f"{section}.{key:.64} must be a finite 64-bit number"
+
+
+def check_proof(proof: Proof | None) -> Iterator[str]:
+    """Yield a message for each field of `proof` whose length is wrong."""
+    if proof is not None:
+        yield from check_lengths(
+            {"invite": (proof.invite, ID_BYTES), "invite's signature": (proof.signature, SIGNATURE_BYTES)}
+        )
+
+
+def check_range(name: str, value: int, lowest: int, highest: int) -> Iterator[str]:
+    """Yield a message if `value` is not in `lowest..highest`."""
+    if not lowest <= value <= highest:
+        yield f"{name} must lie in {lowest}..{highest}, got {value}"
+
+
+def check_lengths(fields: dict[str, tuple[bytes, int]]) -> Iterator[str]:
+    """Yield a message for each named `(value, required length)` whose length is wrong."""
+    for name, (value, num_bytes) in fields.items():
+        if len(value) != num_bytes:
+            yield f"{name} must have {num_bytes} bytes, got {len(value)}"

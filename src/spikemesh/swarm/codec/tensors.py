@@ -1,0 +1,202 @@
+"""Read and write NumPy arrays in the safetensors format.
+
+These files hold a run's initial weights, trainer state and exported models. Writing is deterministic, so equal arrays
+give files with equal hashes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.errors import InvalidData
+from spikemesh.kernels import ALL_DTYPES
+from spikemesh.utils.coordinates import Vector
+from spikemesh.utils.files.safetensors_header import Header, ReadRange, StoredTensor, pack_header, read_header
+
+Array = npt.NDArray[Any]
+
+DTYPES = {name: dtype.numpy for name, dtype in ALL_DTYPES.items() if dtype.numpy}
+_DTYPE_NAMES = {np.dtype(code): name for name, code in DTYPES.items()}
+
+
+@dataclass(frozen=True)
+class TensorFileLayout:
+    """The layout of a safetensors file, which is known before any tensor data is produced.
+
+    Attributes:
+        header: The encoded header, including its length prefix.
+        offsets: Each tensor's byte offset from the start of the file, in file order.
+        num_bytes: Size of the whole file.
+    """
+
+    header: bytes
+    offsets: Mapping[str, int]
+    num_bytes: int
+
+    @classmethod
+    def from_shapes(
+        cls, shapes: Mapping[str, tuple[npt.DTypeLike, tuple[int, ...]]], metadata: Mapping[str, str] | None = None
+    ) -> TensorFileLayout:
+        """Compute the layout from each tensor's `(dtype, shape)`.
+
+        Tensors are sorted by decreasing element size, and then by name. This order makes each tensor's offset a
+        multiple of its element size, without padding.
+
+        Raises:
+            ValueError: If a dtype is not supported.
+        """
+        dtypes = {name: np.dtype(dtype) for name, (dtype, _) in shapes.items()}
+        unsupported = {str(dtype) for dtype in dtypes.values() if dtype not in _DTYPE_NAMES}
+        if unsupported:
+            raise ValueError(f"expected arrays of {sorted(map(str, _DTYPE_NAMES))}, got {sorted(unsupported)}")
+        entries = [
+            (name, _DTYPE_NAMES[dtypes[name]], shapes[name][1], math.prod(shapes[name][1]) * dtypes[name].itemsize)
+            for name in sorted(shapes, key=lambda name: (-dtypes[name].itemsize, name))
+        ]
+        header = pack_header(entries, metadata)
+        ends = list(accumulate((size for *_, size in entries), initial=len(header)))
+        return cls(header, {entry[0]: start for entry, start in zip(entries, ends, strict=False)}, ends[-1])
+
+
+@dataclass(frozen=True)
+class LazyTensor:
+    """A tensor that is produced while it is written, so that it is never in memory all at once.
+
+    `iter_tiles()` yields the tensor as consecutive pieces (tiles) in row-major order.
+    """
+
+    dtype: np.dtype[Any]
+    shape: tuple[int, ...]
+    iter_tiles: Callable[[], Iterable[npt.NDArray[np.generic]]]
+
+
+Tensors = Mapping[str, npt.NDArray[Any] | LazyTensor]
+
+
+def write_tensors(tensors: Tensors, metadata: Mapping[str, str] | None = None) -> bytes:
+    """Serialize `tensors` and optional string metadata to the bytes of a safetensors file."""
+    return b"".join(iter_tensor_file_parts(tensors, metadata))
+
+
+def iter_tensor_file_parts(tensors: Tensors, metadata: Mapping[str, str] | None = None) -> Iterator[bytes | memoryview]:
+    """Yield the bytes of a safetensors file in parts, reading one tensor at a time."""
+    shapes = {name: (array.dtype, array.shape) for name, array in tensors.items()}
+    layout = TensorFileLayout.from_shapes(shapes, metadata)
+    yield layout.header
+    for name in layout.offsets:
+        array = tensors[name]
+        for tile in array.iter_tiles() if isinstance(array, LazyTensor) else (array,):
+            if tile.size:
+                yield np.ascontiguousarray(tile, DTYPES[_DTYPE_NAMES[array.dtype]]).data.cast("B")
+
+
+def are_finite(tensors: Tensors) -> bool:
+    """Return whether no tensor contains NaN or infinity."""
+    tiles = (array.iter_tiles() if isinstance(array, LazyTensor) else (array,) for array in tensors.values())
+    return all(np.isfinite(tile).all() for parts in tiles for tile in parts)
+
+
+def read_tensor_file(data: bytes) -> dict[str, Array]:
+    """Copy the tensors of an untrusted safetensors file into writable arrays.
+
+    Raises:
+        InvalidData: If the file is malformed or has an unsupported dtype.
+    """
+    tensors = _parse_header(data, DTYPES).tensors
+    return {name: _view_tensor(data, name, tensor, DTYPES[tensor.dtype]).copy() for name, tensor in tensors.items()}
+
+
+def view_weights(data: bytes | memoryview) -> dict[str, Array]:
+    """Return the tensors of an untrusted safetensors file as views of `data`, which may be a memory map.
+
+    Only tensors that are not aligned to their element size are copied, and float16 and bfloat16 tensors, which are
+    converted to float32.
+
+    Raises:
+        InvalidData: If the file is malformed or has an unsupported dtype.
+    """
+    dtypes = {**DTYPES, "BF16": "<u2"}
+    arrays = {}
+    for name, tensor in _parse_header(data, dtypes).tensors.items():
+        array = _view_tensor(data, name, tensor, dtypes[tensor.dtype])
+        try:
+            arrays[name] = _upcast_half(np.require(array, requirements="A"), tensor.dtype)
+        except ValueError as error:  # An empty array's shape can be within NumPy's limit only until it is upcast.
+            raise InvalidData(f"tensor {name:.64} has an unsupported shape: {tensor.shape!s:.100}") from error
+    return arrays
+
+
+def read_metadata(data: bytes | memoryview) -> dict[str, str]:
+    """Return the string metadata of an untrusted safetensors file. Raise `InvalidData` if the file is malformed."""
+    return _parse_header(data, ALL_DTYPES).metadata
+
+
+def _parse_header(data: bytes | memoryview, dtypes: Iterable[str]) -> Header:
+    view = memoryview(data)
+    return _read_header(lambda offset, length: view[offset : offset + length], len(view), dtypes)
+
+
+def _read_header(read: ReadRange, num_bytes: int, dtypes: Iterable[str]) -> Header:
+    return read_header(read, num_bytes, {name: ALL_DTYPES[name].size_bytes for name in dtypes})
+
+
+def _view_tensor(data: bytes | memoryview, name: str, tensor: StoredTensor, dtype: str) -> Array:
+    try:
+        array = np.frombuffer(memoryview(data)[tensor.start : tensor.stop], dtype).reshape(tensor.shape)
+    except ValueError as error:  # NumPy 1 allows only 32 dimensions.
+        raise InvalidData(f"tensor {name:.64} has an unsupported shape: {tensor.shape!s:.100}") from error
+    if array.dtype == np.bool_ and (array.view(np.uint8) > 1).any():
+        raise InvalidData(f"boolean tensor {name:.64} must hold only 0 and 1, got {array.view(np.uint8).max()}")
+    return array
+
+
+def _upcast_half(array: Array, dtype_name: str) -> Array:
+    if dtype_name == "BF16":
+        return (array.astype(np.uint32) << 16).view(np.float32)
+    return array.astype(np.float32) if dtype_name == "F16" else array
+
+
+@dataclass(frozen=True)
+class StoredVector:
+    """A 1-D tensor at `offset` in a file, as a `Vector`. Unlike a memory map, it adds nothing to resident memory."""
+
+    read: ReadRange
+    offset: int
+    dtype: np.dtype[Any]
+    shape: tuple[int]
+
+    def __getitem__(self, span: slice, /) -> Array:
+        start, stop, _ = span.indices(self.shape[0])
+        size = self.dtype.itemsize
+        return np.frombuffer(self.read(self.offset + start * size, (stop - start) * size), self.dtype)
+
+
+def open_vectors(read: ReadRange, num_bytes: int) -> dict[str, StoredVector]:
+    """Open an untrusted safetensors file of `num_bytes` that holds only 1-D tensors. Only its header is read.
+
+    Raises:
+        InvalidData: If the file is malformed, or a tensor has an unsupported dtype or shape.
+    """
+    vectors = {}
+    for name, tensor in _read_header(read, num_bytes, DTYPES).tensors.items():
+        if len(tensor.shape) != 1:
+            raise InvalidData(f"tensor {name:.64} is not a vector: its shape is {tensor.shape!s:.100}")
+        vectors[name] = StoredVector(read, tensor.start, np.dtype(DTYPES[tensor.dtype]), (tensor.shape[0],))
+    return vectors
+
+
+def check_tensors(tensors: Mapping[str, Vector], expected: Mapping[str, tuple[npt.DTypeLike, tuple[int, ...]]]) -> None:
+    """Raise `InvalidData` unless `tensors` have exactly the `expected` names, dtypes and shapes."""
+    if tensors.keys() != expected.keys():
+        raise InvalidData(f"expected the tensors {sorted(expected)!s:.500}, got {sorted(tensors)!s:.500}")
+    for name, (dtype, shape) in expected.items():
+        array = tensors[name]
+        if array.dtype != np.dtype(dtype) or array.shape != shape:
+            raise InvalidData(f"expected {name} as {np.dtype(dtype)} {shape}, got {array.dtype} {array.shape!s:.100}")

@@ -1,0 +1,153 @@
+"""Tickets: short strings that contain everything needed to join a run.
+
+A ticket can be pasted, emailed or read aloud. It has this structure:
+
+    ticket  = "spikemesh3" + base32(checksum + payload), in lowercase and without padding
+    payload = MessagePack [run id, peers, bucket URLs, private key of an invite or nil]
+    peer    = [peer id, addresses, relay URL]
+
+Each peer is a node of the run that a newcomer can contact. A ticket with an invite is a secret, because it makes its
+holder a member.
+
+The checksum is the first 4 bytes of a BLAKE3 hash. Later versions may append elements to the payload. This version
+ignores such extra elements.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Annotated, Protocol
+
+import msgspec
+from blake3 import blake3
+from msgspec import Meta
+
+from spikemesh.errors import InvalidData, TicketError
+from spikemesh.swarm.codec.canonical import Hash, Id, encode, parse
+from spikemesh.swarm.codec.messages import MAX_ADDRESSES, Address, PeerInfo, Relay, check_peer
+
+PREFIX = "spikemesh3"
+CHECKSUM_BYTES = 4
+MAX_TICKET_CHARS = 8192
+MAX_BUCKETS = 4
+MAX_BUCKET_CHARS = 256
+
+BUCKET_SCHEMES = ("s3", "gs", "gcs", "az", "abfs", "hf", "gdrive")
+"""The URL schemes allowed for buckets in a ticket.
+
+Local paths are excluded because they differ between machines. Schemes such as ssh and http are excluded because a
+malicious ticket could use them to make this node connect to any host. Chained fsspec URLs (`zip::http://...`) would
+allow the same attack, so they are excluded too.
+"""
+
+_BUCKET_URL = re.compile(r"([a-z0-9]+)://[A-Za-z0-9._~/-]+")
+
+
+MAX_TICKET_PEERS = 3
+
+
+class _Payload(msgspec.Struct, frozen=True, array_like=True):
+    run_id: Hash
+    peers: Annotated[
+        tuple[tuple[Id, Annotated[tuple[Address, ...], Meta(max_length=MAX_ADDRESSES)], Relay | None], ...],
+        Meta(min_length=1, max_length=MAX_TICKET_PEERS),
+    ]
+    buckets: Annotated[tuple[Annotated[str, Meta(max_length=MAX_BUCKET_CHARS)], ...], Meta(max_length=MAX_BUCKETS)]
+    invite: Id | None
+
+
+@dataclass(frozen=True)
+class Ticket:
+    """A decoded ticket: the run id, the peers to contact, the run's buckets, and an invite's private key."""
+
+    run_id: bytes
+    peers: tuple[PeerInfo, ...]
+    buckets: tuple[str, ...] = ()
+    invite: bytes | None = field(default=None, repr=False)
+
+
+class Contact(Protocol):
+    """A peer's public key, `ip:port` addresses and optional relay URL."""
+
+    @property
+    def id(self) -> bytes: ...
+    @property
+    def addresses(self) -> tuple[str, ...]: ...
+    @property
+    def relay_url(self) -> str | None: ...
+
+
+_PAYLOAD_DECODER = msgspec.msgpack.Decoder(_Payload)
+
+
+def is_portable_url(url: str) -> bool:
+    """Return whether a bucket URL may go in a ticket. The URL must have an allowed scheme and no credentials."""
+    match = _BUCKET_URL.fullmatch(url)
+    return match is not None and match[1] in BUCKET_SCHEMES and ".." not in url and len(url) <= MAX_BUCKET_CHARS
+
+
+def encode_ticket(
+    run_id: bytes, peers: Sequence[Contact], buckets: tuple[str, ...] = (), invite: bytes | None = None
+) -> str:
+    """Create a ticket for a run, with up to `MAX_TICKET_PEERS` nodes to contact and an invite's private key.
+
+    Raises:
+        ValueError: If the run id, an address or a bucket URL is invalid.
+    """
+    contacts = tuple((peer.id, peer.addresses, peer.relay_url) for peer in peers)
+    payload = encode(_Payload(run_id, contacts, buckets, invite))
+    text = PREFIX + base64.b32encode(_compute_checksum(payload) + payload).decode().rstrip("=").lower()
+    try:
+        decode_ticket(text)
+    except TicketError as error:
+        raise ValueError(f"cannot create a ticket from this run id, address and buckets: {error}") from error
+    return text
+
+
+def decode_ticket(text: str) -> Ticket:
+    """Decode a ticket, ignoring whitespace and letter case.
+
+    Raises:
+        TicketError: If the ticket is mistyped, incomplete or from an incompatible version.
+    """
+    compact = "".join(text[: 2 * MAX_TICKET_CHARS].split()).lower()
+    if not compact.startswith(PREFIX) or len(text) > MAX_TICKET_CHARS:
+        raise TicketError(
+            f"{text[:40]!r} is not a ticket. A ticket is one long word that starts with {PREFIX}. "
+            "`spikemesh ticket FOLDER` prints one."
+        )
+    data = _decode_base32(compact.removeprefix(PREFIX))
+    checksum, payload = data[:CHECKSUM_BYTES], data[CHECKSUM_BYTES:]
+    if checksum != _compute_checksum(payload) or len(checksum) < CHECKSUM_BYTES:
+        raise TicketError("the ticket is mistyped or incomplete (checksum mismatch). Copy the whole ticket again.")
+    try:
+        ticket = parse(_PAYLOAD_DECODER, payload, "ticket")
+        if not all(map(is_portable_url, ticket.buckets)):
+            raise InvalidData(f"expected plain bucket URLs ({', '.join(BUCKET_SCHEMES)}), got {ticket.buckets}")
+        peers = tuple(PeerInfo(id=key, addresses=addresses, relay_url=relay) for key, addresses, relay in ticket.peers)
+        for peer in peers:
+            check_peer(peer)
+    except InvalidData as error:
+        raise TicketError(f"the ticket is intact, but from an incompatible version of spikemesh: {error}") from error
+    return Ticket(ticket.run_id, peers, ticket.buckets, ticket.invite)
+
+
+def _decode_base32(text: str) -> bytes:
+    try:
+        data = base64.b32decode(text.upper() + "=" * (-len(text) % 8))
+    except (binascii.Error, ValueError) as error:
+        raise TicketError(
+            "the ticket is mistyped or incomplete: it has the wrong length, or characters other than a-z and 2-7 after "
+            "its prefix. Copy the whole ticket again."
+        ) from error
+    if base64.b32encode(data).decode().rstrip("=").lower() != text:
+        raise TicketError("the ticket is incomplete, or its last character is mistyped. Copy the whole ticket again.")
+    return data
+
+
+def _compute_checksum(payload: bytes) -> bytes:
+    return blake3(PREFIX.encode() + payload).digest(length=CHECKSUM_BYTES)

@@ -1,0 +1,136 @@
+"""The record set: the signed updates that a node holds, and the manifest that decides which of them count.
+
+Members only add updates, and the admin removes only updates that its node has observed. The set is thus an
+observed-remove set (OR-Set; Shapiro et al. 2011) with a single remover, whose manifests form a max-register.
+
+Whether an update is visible depends only on the head and the record, and not on the order of arrival.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import ChainMap, Counter
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import chain
+
+from blake3 import blake3
+
+from spikemesh.swarm.crdt.manifest import Head, find_latest
+from spikemesh.swarm.crdt.records import MAX_COUNTER, Contribution, Record
+
+ID_DIGITS = 64
+"""Number of hexadecimal digits in a record id."""
+
+
+@dataclass(frozen=True, eq=False)
+class RecordSet:
+    """An immutable set of records whose signatures have been verified.
+
+    Attributes:
+        head: The manifest in force, with its history.
+        tail: The records that `head` admits, by id and in order of arrival.
+    """
+
+    head: Head
+    tail: Mapping[bytes, Record] = field(default_factory=dict)
+
+    def accepts(self, record: Record) -> bool:
+        """Return whether inserting `record` would change the set."""
+        return record.id not in self.tail and self.head.admits(record)
+
+    def insert(self, records: Iterable[Record]) -> RecordSet:
+        """Return a set that also contains those of `records` that count, or this set itself if there are none."""
+        new = {record.id: record for record in records if self.accepts(record)}
+        return RecordSet(self.head, {**self.tail, **new}) if new else self
+
+    def with_head(self, head: Head) -> RecordSet:
+        """Return the set under `head`, or this set itself if `head` does not outrank the current head.
+
+        If the admin key has signed on two machines, `head` may lack updates that the current head seals. Those updates
+        return to the tail.
+        """
+        if head.rank <= self.head.rank:
+            return self
+        known, removed = head.positions, self.head.removed
+        return RecordSet(head).insert(record for record in self if record.id not in known and record.id not in removed)
+
+    def __iter__(self) -> Iterator[Record]:
+        """Iterate in log order: over the history, including removed updates, and then over the tail.
+
+        Within the tail, an update comes after those that its author had merged. Ties are in order of arrival.
+        """
+        return chain(self.head.history, sorted(self.tail.values(), key=lambda record: record.body.clock))
+
+    def __len__(self) -> int:
+        return len(self.head.history) + len(self.tail)
+
+    def __contains__(self, record_id: bytes) -> bool:
+        return record_id in self.tail or record_id in self.head.positions
+
+    def __eq__(self, other: object) -> bool:
+        return self.digest == other.digest if isinstance(other, RecordSet) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(self.digest)
+
+    @cached_property
+    def digest(self) -> bytes:
+        """The 32-byte hash of the head and the tail. Sets with equal digests have the same visible updates."""
+        return blake3(self.head.signed.id + b"".join(self._sorted_ids)).digest()
+
+    @cached_property
+    def visible(self) -> Mapping[bytes, Contribution]:
+        """The updates that count toward the model, by record id."""
+        return {**self.head.sealed, **{record.id: record.body for record in self.tail.values()}}
+
+    @property
+    def num_visible(self) -> int:
+        """`len(self.visible)`, without building that mapping."""
+        return len(self.head.sealed) + len(self.tail)
+
+    @cached_property
+    def counts(self) -> Mapping[bytes, int]:
+        """The number of visible updates that each key has trained."""
+        return self.head.counts + Counter(record.body.credited for record in self.tail.values())
+
+    @cached_property
+    def latest(self) -> Mapping[bytes, Contribution]:
+        """The visible update with the highest sequence number that each key has trained."""
+        # Each insert makes a new set, so this must not take time or memory for each key in the history.
+        sealed, new = self.head.latest, [record.body for record in self.tail.values()]
+        return ChainMap(find_latest(chain(filter(None, (sealed.get(body.credited) for body in new)), new)), sealed)
+
+    @cached_property
+    def tail_bytes(self) -> int:
+        """The total size of the tail's deltas."""
+        return sum(record.body.delta_bytes for record in self.tail.values())
+
+    @property
+    def next_clock(self) -> int:
+        """The Lamport clock for a new update. A false clock in another update has an effect only until it is sealed."""
+        return min(
+            MAX_COUNTER, 1 + max([len(self.head.history), *(record.body.clock for record in self.tail.values())])
+        )
+
+    def find_by_delta(self, delta_hash: bytes) -> Contribution | None:
+        """Return an update with this delta, even if it was removed."""
+        in_tail = (record.body for record in self.tail.values() if record.body.delta_hash == delta_hash)
+        return next(in_tail, None) or self.head.by_delta.get(delta_hash)
+
+    def is_contributor(self, key: bytes) -> bool:
+        """Return whether `key` is a member that has a visible update, or is the admin's node."""
+        latest = self.latest.get(key)
+        if latest is None or latest.guest is not None:
+            return key == self.head.manifest.admin_node
+        return self.head.is_member(key, latest.proof)
+
+    def find_tail_ids(self, prefix: str) -> list[bytes]:
+        """Return the sorted ids in the tail that start with the hexadecimal digits `prefix`."""
+        lowest, highest = (bytes.fromhex(prefix.ljust(ID_DIGITS, digit)) for digit in "0f")
+        return self._sorted_ids[bisect_left(self._sorted_ids, lowest) : bisect_right(self._sorted_ids, highest)]
+
+    @cached_property
+    def _sorted_ids(self) -> list[bytes]:
+        return sorted(self.tail)

@@ -1,0 +1,165 @@
+"""The immutable data of a training run: its genesis and the signed records that nodes publish.
+
+This module defines only the types. `spikemesh.swarm.codec` encodes, signs and validates them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+import msgspec
+
+from spikemesh.utils.coordinates import TensorSpec
+
+WEIGHT_ONE = 4096
+"""The value of `Contribution.weight` that multiplies a delta by 1.0. No larger value is allowed."""
+
+MAX_COUNTER = 1 << 48
+"""The largest sequence number, clock, epoch, revision or Unix time."""
+
+Scalar = bool | int | float | str
+
+
+FORMAT = 4
+"""The format version of records, deltas, accumulators and the genesis. It never changes during a run."""
+
+
+class LocalTensor(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """An entry of an attached model's state dict that is not in the flat parameter vector, and so is never sent.
+
+    Attributes:
+        name: The tensor's key in the state dict.
+        kind: A parameter that is not trained, a buffer, or another name for a tensor that is listed already.
+        identity: The shape and hash of a frozen parameter, the first name of a tied one, or "" for a buffer.
+    """
+
+    name: str
+    kind: Literal["frozen", "buffer", "tied"]
+    identity: str = ""
+
+
+class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The immutable description of a run. The hash of its canonical encoding is the run id.
+
+    `model`, `train` and `outer` are settings for the training code. They do not affect merging.
+
+    Attributes:
+        format: The run's format version.
+        name: A human-readable name.
+        admin: Public key that signs the run's manifests, which state who may contribute.
+        founder: Public key of the run's first node.
+        default_invite: Public key of the run's first invite.
+        guest_slots: In a public run, the number of volunteers that all guests together count as. 0 in a private run.
+        is_attached: Whether the users' own code defines the model, through `spikemesh.attach`. spikemesh then has its
+            weights, but cannot run it.
+        model: The model configuration.
+        train: The configuration of local training.
+        outer: The configuration of the outer optimizer.
+        rules: Reserved for additional validation rules that every node must enforce. If a node does not know one of
+            these rules, it refuses to join the run.
+        tensors: The name and shape of each trainable tensor, sorted by name. The flat parameter vector concatenates the
+            tensors in this order.
+        local_tensors: The other tensors of an attached model, sorted by name.
+        init_hash: BLAKE3 hash of the initial weights file.
+        init_bytes: Size of the initial weights file.
+        fixed_point_exponent: Sets the resolution of updates. If the accumulator holds the integer `n` for a parameter,
+            the parameter equals its initial value plus `n * 2**fixed_point_exponent / WEIGHT_ONE`.
+    """
+
+    format: int = FORMAT
+    name: str
+    admin: bytes
+    founder: bytes
+    default_invite: bytes
+    guest_slots: int = 0
+    is_attached: bool = False
+    model: dict[str, Scalar]
+    train: dict[str, Scalar]
+    outer: dict[str, Scalar]
+    rules: dict[str, Scalar] = {}
+    tensors: tuple[TensorSpec, ...]
+    local_tensors: tuple[LocalTensor, ...] = ()
+    init_hash: bytes
+    init_bytes: int
+    fixed_point_exponent: int = -26
+
+    @property
+    def num_coordinates(self) -> int:
+        """The length of the flat parameter vector, which is the number of trainable parameters."""
+        return sum(spec.num_coordinates for spec in self.tensors)
+
+
+class Proof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """An invite's public key, and its signature of the run id and a node's key. It shows that the node holds it."""
+
+    invite: bytes
+    signature: bytes
+
+
+class Guest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The public key of the guest who trained an update, and the slot (from 0) that the update counts toward."""
+
+    key: bytes
+    slot: int
+
+
+class Contribution(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
+    """The body of a record. It adds a weighted delta to the accumulator.
+
+    The fields from `seq` on do not affect merging.
+
+    Attributes:
+        run_id: Hash of the run's genesis.
+        author: Public key of the signer.
+        proof: The author's invite, if it has one.
+        guest: Set if the author is the admin's node, which has validated this update on behalf of a guest.
+        epoch: The epoch of the weights that the round started from. A rollback starts a new epoch.
+        weight: Multiplier of the delta, in units of `1 / WEIGHT_ONE`.
+        delta_hash: BLAKE3 hash of the encoded delta, which is transferred separately.
+        delta_bytes: Size of the encoded delta.
+        seq: The number of this update among those of the node that trained it, counted from 1. It need not be unique.
+        round: The training round that produced the delta, counted from 1. A joining node uses this number to estimate
+            how far the run has progressed.
+        clock: A Lamport clock, which exceeds that of every update that the author had merged. It orders the history.
+        num_tokens: Number of tokens that the round trained on.
+        time_s: Unix time of signing, by the author's clock.
+        name: The display name of the node that trained the update. It is untrusted text.
+        loss_change: The held-out loss with this update minus the loss without it, as measured by the author.
+    """
+
+    run_id: bytes
+    author: bytes
+    proof: Proof | None = None
+    guest: Guest | None = None
+    epoch: int = 0
+    weight: int
+    delta_hash: bytes
+    delta_bytes: int
+    seq: int
+    round: int
+    clock: int = 0
+    num_tokens: int
+    time_s: int = 0
+    name: str = ""
+    loss_change: float | None = None
+
+    @property
+    def credited(self) -> bytes:
+        """The key of the node that trained the update."""
+        return self.author if self.guest is None else self.guest.key
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """A contribution whose signatures have been verified.
+
+    Attributes:
+        id: BLAKE3 hash of `wire`.
+        body: The decoded contribution.
+        wire: The signature and the encoded body, as they are sent and stored.
+    """
+
+    id: bytes
+    body: Contribution
+    wire: bytes

@@ -1,0 +1,147 @@
+"""The protocol by which two nodes find and exchange what only one of them has.
+
+The protocol is stateless: `respond` computes each message from the previous one. An exchange is over when the response
+is empty. This module does no I/O, so the caller transports the messages and inserts the records that they carry.
+
+Every message holds the rank of the sender's head. A node that receives a lower rank responds with its manifest. Nodes
+with equal heads reconcile their tails.
+
+There are two kinds of exchange (Demers et al. 1987). A *push* (rumor spreading) just sends new records. A *comparison*
+(anti-entropy) finds all differences by range-based set reconciliation (Meyer 2023). A *range* consists of the record
+ids that start with the same hexadecimal digits, and its *fingerprint* is the hash of these ids:
+
+    Node A                                       Node B
+    fingerprint of the whole tail   ------->     (differs from its own)
+                                    <-------     fingerprints of 16 subranges
+    ids in the differing ranges     ------->     (a large range is split again instead)
+                                    <-------     records that A lacks, ids that B lacks
+    records that B lacks            ------->
+
+Whatever exceeds the size limits of a message is left out, and a later comparison finds it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+
+import msgspec
+from blake3 import blake3
+
+from spikemesh.swarm.crdt.manifest import Rank
+from spikemesh.swarm.crdt.record_set import RecordSet
+from spikemesh.swarm.crdt.records import Record
+from spikemesh.swarm.crdt.replica import Replica
+
+FINGERPRINT_BYTES = 16
+"""A collision would take a member about 2**64 hashes, and would last only until the next manifest."""
+
+MAX_LISTED_IDS = 16
+"""A range with at most this many ids is sent as a list, and a larger one is split."""
+
+MAX_RANGES = 256
+"""Maximum number of fingerprints, and of id lists, in one message."""
+
+MAX_RECORDS = 512
+"""Maximum number of records, and of wanted ids, in one message."""
+
+HEX_DIGITS = "0123456789abcdef"
+
+
+class SyncMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag="sync"):
+    """One message of the sync protocol.
+
+    Attributes:
+        rank: The rank of the sender's head.
+        set_digest: Digest of the sender's head and tail.
+        accumulator_digest: Digest of the sender's accumulator.
+        is_full: Whether the sender's disk budget is used up, so that it cannot accept records.
+        manifest: The sender's encoded head, if the receiver's head has a lower rank.
+        fingerprints: The fingerprints of some ranges, by prefix.
+        id_lists: All of the sender's ids in some ranges, by prefix.
+        wanted: Ids of records that the sender lacks.
+        records: Encoded records that the receiver may lack.
+    """
+
+    rank: Rank
+    set_digest: bytes
+    accumulator_digest: bytes
+    is_full: bool = False
+    manifest: bytes = b""
+    fingerprints: dict[str, bytes] = {}
+    id_lists: dict[str, tuple[bytes, ...]] = {}
+    wanted: tuple[bytes, ...] = ()
+    records: tuple[bytes, ...] = ()
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the message only describes the sender's state."""
+        return not (self.manifest or self.fingerprints or self.id_lists or self.wanted or self.records)
+
+
+def make_push(replica: Replica, records: Iterable[Record] = (), *, is_full: bool = False) -> SyncMessage:
+    """Return a message that describes `replica` and carries the first `MAX_RECORDS` of `records`."""
+    return SyncMessage(
+        rank=replica.records.head.rank,
+        set_digest=replica.records.digest,
+        accumulator_digest=replica.accumulator.digest,
+        is_full=is_full,
+        records=tuple(record.wire for record in islice(records, MAX_RECORDS)),
+    )
+
+
+def start_comparison(replica: Replica, *, is_full: bool = False) -> SyncMessage:
+    """Return the first message of a comparison."""
+    fingerprints = {"": _compute_fingerprint(replica.records.find_tail_ids(""))}
+    return msgspec.structs.replace(make_push(replica, is_full=is_full), fingerprints=fingerprints)
+
+
+def respond(replica: Replica, message: SyncMessage, *, is_full: bool = False) -> SyncMessage:
+    """Return the response to a peer's `message`. With `is_full`, the response asks for no records."""
+    records = replica.records
+    if message.rank != records.head.rank or message.set_digest == records.digest:
+        manifest = records.head.signed.wire if message.rank < records.head.rank else b""
+        return msgspec.structs.replace(make_push(replica, is_full=is_full), manifest=manifest)
+    fingerprints, id_lists = dict[str, bytes](), dict[str, tuple[bytes, ...]]()
+    for prefix, fingerprint in message.fingerprints.items():
+        ids = records.find_tail_ids(prefix)
+        if _compute_fingerprint(ids) == fingerprint:
+            continue
+        if len(ids) <= MAX_LISTED_IDS:
+            id_lists[prefix] = tuple(ids)
+        elif len(fingerprints) < MAX_RANGES:
+            for subrange in (prefix + digit for digit in HEX_DIGITS):
+                fingerprints[subrange] = _compute_fingerprint(records.find_tail_ids(subrange))
+    missing = (record_id for ids in message.id_lists.values() for record_id in ids if record_id not in records.tail)
+    return msgspec.structs.replace(
+        make_push(replica, () if message.is_full else _find_records_to_send(records, message), is_full=is_full),
+        fingerprints=fingerprints,
+        id_lists=id_lists,
+        wanted=() if is_full else tuple(islice(missing, MAX_RECORDS)),
+    )
+
+
+def drop_unasked(reply: SyncMessage, request: SyncMessage) -> SyncMessage:
+    """Return `reply` without the ranges and the wanted ids that do not follow from `request`.
+
+    The ranges then narrow with each turn, so a peer cannot make a node send the same records again and again.
+    """
+    asked = request.fingerprints
+    return msgspec.structs.replace(
+        reply,
+        fingerprints={prefix: value for prefix, value in reply.fingerprints.items() if prefix and prefix[:-1] in asked},
+        id_lists={prefix: ids for prefix, ids in reply.id_lists.items() if prefix in asked},
+        wanted=reply.wanted if request.id_lists else (),
+    )
+
+
+def _find_records_to_send(records: RecordSet, message: SyncMessage) -> Iterator[Record]:
+    yield from (records.tail[record_id] for record_id in message.wanted if record_id in records.tail)
+    for prefix, their_ids in message.id_lists.items():
+        yield from (
+            records.tail[record_id] for record_id in records.find_tail_ids(prefix) if record_id not in their_ids
+        )
+
+
+def _compute_fingerprint(ids: list[bytes]) -> bytes:
+    return blake3(b"".join(ids)).digest(FINGERPRINT_BYTES)

@@ -1,0 +1,114 @@
+"""The admin's side of a node: sign a manifest for each decision, and seal the tail before it fills anyone's disk.
+
+Any node that has the admin key can sign decisions. Only the node that the head names as `admin_node` signs on its own
+initiative, so that a second machine with the key causes no conflicts. See docs/design/membership.md.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from spikemesh.errors import BlobMissing, ModerationError, StoreCorrupt
+from spikemesh.swarm.codec import sign_manifest
+from spikemesh.swarm.crdt import Head, RecordSet
+from spikemesh.swarm.crdt.moderation import Decision, Seal, decide, find_lost_decisions
+from spikemesh.swarm.node.backends.base import NodeContext
+from spikemesh.swarm.node.events import DecisionsLost, ImportantFailure
+from spikemesh.swarm.node.identity import Identity
+from spikemesh.swarm.node.ledger import MIN_BUDGET_DELTAS
+
+SEAL_DELTAS = MIN_BUDGET_DELTAS // 2
+"""The tail is sealed once it is larger than this many deltas of the maximum size."""
+
+SEAL_RECORDS = 1024
+"""The tail is also sealed once it has this many records, however small their deltas are."""
+
+POLL_S = 1.0
+MIN_INTERVAL_S = 10.0
+"""Shortest time between two automatic manifests. Each one makes every node rewrite its sealed accumulator."""
+
+BACKLOG_RECORDS, MAX_BACKLOG_WAIT_S = 16, 600.0
+"""Sealing waits while this many records are being downloaded, but at most this long.
+
+After an absence, the admin's node receives updates in no particular order. Sealing them together puts them in the order
+in which they build on each other, which a rollback relies on.
+"""
+
+BEYOND_ARCHIVE = (
+    "this node no longer has the deltas of all updates that would have to be subtracted, so nothing was changed. "
+    "`spikemesh status` shows how far a rollback can reach. To reach further in the future, raise `join --keep-gb`."
+)
+
+
+@dataclass(frozen=True)
+class Change:
+    """The record set just before a decision, and the head that the decision produced."""
+
+    before: RecordSet
+    after: Head
+
+
+class Admin:
+    """Signs manifests with `key`, which must be the run's admin key."""
+
+    def __init__(self, context: NodeContext, key: Identity) -> None:
+        self._context, self._ledger, self._key = context, context.ledger, key
+        context.admission.head_listeners.append(self._report_lost_decisions)
+
+    @property
+    def is_active(self) -> bool:
+        """Whether this node is the one that seals the tail and validates guests."""
+        return self._ledger.head.manifest.admin_node == self._context.identity.id
+
+    async def apply(self, decision: Decision) -> Change:
+        """Sign a manifest for `decision`, store it, and announce it to peers and buckets.
+
+        Raises:
+            ModerationError: The decision is invalid, or needs deltas that this node has deleted. Nothing is changed.
+        """
+        changes: list[Change] = []
+
+        def sign() -> Head:
+            changes.append(Change(self._ledger.records, head := self._sign(decision)))
+            return head
+
+        await self._context.admission.adopt(sign)
+        return changes[0]
+
+    def _sign(self, decision: Decision) -> Head:
+        ledger = self._ledger
+        draft = decide(ledger.records, decision)
+        try:
+            manifest = replace(draft.manifest, chunks=ledger.seal(draft))
+        except (BlobMissing, StoreCorrupt) as error:
+            raise ModerationError(BEYOND_ARCHIVE) from error
+        return Head(sign_manifest(manifest, ledger.genesis, self._key.private_key), draft.history)
+
+    async def run(self) -> None:
+        """Seal the tail whenever it has grown large. Run until canceled."""
+        context, ledger = self._context, self._ledger
+        await context.has_started.wait()  # A restored backup must first learn of the newer manifests.
+        while True:
+            await context.admission.wait_for(self._is_seal_due)
+            waited_s, num_quiet_polls = 0.0, 0
+            while num_quiet_polls < 2 and waited_s < MAX_BACKLOG_WAIT_S and not ledger.is_full:
+                await context.clock.sleep(POLL_S)
+                waited_s += POLL_S
+                num_quiet_polls = num_quiet_polls + 1 if context.admission.num_waiting < BACKLOG_RECORDS else 0
+            try:
+                if self._is_seal_due():
+                    await self.apply(Seal())
+            except ModerationError as error:
+                context.events.emit(ImportantFailure(summary="could not seal the newest updates", reason=str(error)))
+            await context.clock.sleep(MIN_INTERVAL_S)
+
+    def _is_seal_due(self) -> bool:
+        records = self._ledger.records
+        is_large = records.tail_bytes > SEAL_DELTAS * self._ledger.max_delta_bytes or len(records.tail) >= SEAL_RECORDS
+        return is_large and self.is_active
+
+    def _report_lost_decisions(self, old: Head, new: Head) -> None:
+        if decisions := tuple(find_lost_decisions(old, new)):
+            self._context.events.emit(DecisionsLost(peer=new.signed.id.hex(), decisions=decisions))

@@ -1,0 +1,398 @@
+"""Validate incoming records and add them to the ledger.
+
+A record contains only the hash of its delta, which is downloaded separately as a blob.
+
+Records come from peers or from buckets. Each record is *admitted* in these steps:
+
+1. Decode the record, check that it counts under this node's manifest, and verify its signatures.
+2. Download and validate its delta, if the disk budget has room for it.
+3. Write the delta and the record to disk.
+4. Add the record to the node's in-memory replica. Only now can it be forwarded to other peers.
+
+A *wire* is the signed, encoded form of a record, and its BLAKE3 hash is the record's id. The *announcer* of a record is
+the peer or bucket that sent the record to this node. The *sender* of a delta is the source that this node expects to
+deliver the delta, which is normally the announcer.
+
+Each delta download has a deadline, based on the delta's size and this node's estimated download speed. A download that
+misses its deadline is *overdue* but keeps running, and the peer that it is waiting for is marked as *slow*.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import OrderedDict, deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import accumulate, islice
+from typing import Any, Literal, Protocol, TypeVar
+from weakref import WeakValueDictionary
+
+from blake3 import blake3
+
+from spikemesh.errors import InvalidData, PeerUnreachable, TransportError
+from spikemesh.swarm.codec import PART_BYTES, decode_record, decode_stored_record
+from spikemesh.swarm.crdt import Contribution, Head, Record
+from spikemesh.swarm.node.clock import Offload
+from spikemesh.swarm.node.events import DeltaMissing, EventBus, RecordRejected
+from spikemesh.swarm.node.ledger import Ledger
+from spikemesh.swarm.node.peers import PeerTable
+from spikemesh.swarm.node.transfer import Downlink, MemoryPartCache, fetch_blob, wait_for_batch
+from spikemesh.swarm.transport import FairSlots, PeerAddress, Transport
+from spikemesh.utils.files.scratch import Blob
+
+Result = TypeVar("Result")
+
+MAX_FETCHES = 8
+"""Maximum number of concurrent delta downloads, not counting overdue ones."""
+MAX_FETCHES_PER_SENDER = 4
+"""Maximum number of concurrent downloads from one sender.
+
+A slow sender gets only one download at a time, because it may be withholding its deltas on purpose.
+"""
+MAX_OVERDUE_BYTES = 256 << 20
+"""Maximum total size of the overdue downloads in progress. Each download counts as at least `PART_BYTES`."""
+MAX_DOWNLOADED_BYTES = 512 << 20
+"""No download starts while the deltas that wait to be inserted are larger than this."""
+MAX_BATCH_RECORDS = 64
+"""Maximum number of records that are taken from one source at a time. Batching speeds up downloading a long history."""
+MAX_OTHER_SOURCES = 3
+"""Number of random peers to ask for a blob, in addition to those that are expected to have it."""
+MAX_REJECTED = 65_536
+"""Maximum number of invalid records to remember, so that they are not validated again."""
+MAX_MISSING_DELTAS = 1024
+MAX_SLOW_PEERS = 1024
+"""Maximum number of peers that are remembered as slow. Slow peers are asked for a delta last."""
+
+
+RejectedPart = Literal["record", "delta"]
+"""The part that failed validation: the signed record itself, or the delta that it refers to."""
+
+
+class BlobSource(Protocol):
+    """A source of deltas other than a peer, such as a bucket."""
+
+    async def fetch_blob(self, digest: bytes, num_bytes: int) -> Blob:
+        """Download the blob with this hash and length, or raise `TransportError` if it is unavailable."""
+
+
+Source = PeerAddress | BlobSource
+
+
+class OverdueFetches:
+    """Overdue downloads that are still running. The oldest is canceled when their total size exceeds `max_bytes`."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes, self._num_bytes = max_bytes, dict[asyncio.Future[Blob | None], int]()
+
+    async def wait_for(self, fetch: asyncio.Future[Blob | None], num_bytes: int) -> Blob | None:
+        """Return the result of `fetch`. Raise `PeerUnreachable` if it is canceled to make room for a newer download."""
+        if fetch.done():
+            return fetch.result()
+        self._num_bytes[fetch] = num_bytes
+        try:
+            while sum(self._num_bytes.values()) > self._max_bytes and len(self._num_bytes) > 1:
+                self._num_bytes.pop(oldest := next(iter(self._num_bytes)))
+                oldest.cancel()
+            await asyncio.wait([fetch])
+            if fetch.cancelled():
+                raise PeerUnreachable("the delta download was overdue and was canceled in favor of newer downloads")
+            return fetch.result()
+        finally:
+            self._num_bytes.pop(fetch, None)
+            fetch.cancel()
+
+
+class _Claims:
+    """The record ids that one task is processing. A claim stops other tasks from repeating the same work."""
+
+    def __init__(self, all_claimed: set[bytes]) -> None:
+        self._all, self.own = all_claimed, set[bytes]()
+
+    def try_claim(self, record_id: bytes) -> bool:
+        """Claim a record id. Return False if it is already claimed."""
+        if record_id in self._all:
+            return False
+        self._all.add(record_id)
+        self.own.add(record_id)
+        return True
+
+    def release(self, *record_ids: bytes) -> None:
+        self._all.difference_update(record_ids)
+        self.own.difference_update(record_ids)
+
+
+class Admission:
+    """The single entry point for changes to the ledger. A lock serializes the changes.
+
+    Args:
+        offload: Runs blocking work outside the event loop.
+        on_change: Called with the inserted records after each insert, and with no records after each new head.
+    """
+
+    def __init__(
+        self,
+        *,
+        ledger: Ledger,
+        transport: Transport,
+        peers: PeerTable,
+        offload: Offload,
+        events: EventBus,
+        on_change: Callable[[Sequence[Record]], None],
+    ) -> None:
+        self._ledger, self._transport, self._peers = ledger, transport, peers
+        self._offload, self._events, self._on_change = offload, events, on_change
+        self._changed = asyncio.Condition()
+        self._fetch_slots = FairSlots(MAX_FETCHES)
+        self._sender_limits: WeakValueDictionary[tuple[bytes, bool], asyncio.Semaphore] = WeakValueDictionary()
+        self._overdue = OverdueFetches(MAX_OVERDUE_BYTES)
+        self._claimed, self._downloaded = set[bytes](), deque[tuple[Record, Blob]]()
+        self._rejected: OrderedDict[bytes, None] = OrderedDict()
+        self._part_cache = MemoryPartCache()
+        self.head_listeners: list[Callable[[Head, Head], None]] = []
+        """Called with the old and the new head after each change of the head."""
+        self.buckets: list[BlobSource] = []
+        self.missing_deltas = dict[bytes, bytes]()
+        """The latest contributions whose deltas could not be downloaded, as a map from record id to author."""
+        self.downlink = Downlink()
+        self.num_rejected = self.num_deltas_fetched = 0
+        self.num_waiting = 0
+        """The number of valid records that are waiting for their deltas."""
+
+    async def admit(self, wires: Iterable[bytes], source: Source) -> None:
+        """Validate the encoded records that `source` sent, download their deltas, and insert them.
+
+        Records that are invalid or do not count are dropped. A record whose delta is unavailable or does not fit in the
+        disk budget is skipped, and is tried again when it next arrives.
+        """
+        remaining, timed_out = iter(wires), set[bytes]()
+        while (batch := [*islice(remaining, MAX_BATCH_RECORDS)]) and not self._ledger.is_full:
+            records = await self._decode_new(batch, source)
+            self.num_waiting += len(records)
+            try:
+                await self._fetch_and_insert(records, source, timed_out)
+            finally:
+                self.num_waiting -= len(records)
+
+    async def change(self, work: Callable[..., Result], *args: Any) -> Result:
+        """Run `work(*args)`, which changes the ledger, outside the event loop and with no other change in progress."""
+        async with self._changed:
+            try:
+                return await self._offload(work, *args)
+            finally:  # `work` also completes if this task is canceled.
+                self._changed.notify_all()
+
+    async def wait_for(self, condition: Callable[[], bool]) -> None:
+        """Wait until `condition` holds. It is tested after each change of the ledger."""
+        async with self._changed:
+            await self._changed.wait_for(condition)
+
+    async def insert(self, records: Sequence[Record], deltas: Mapping[bytes, Blob]) -> list[Record]:
+        """Insert those of `records` that count, and return them. `deltas` holds their validated deltas by hash."""
+        if inserted := await self.change(self._ledger.insert, records, deltas):
+            self._on_change(inserted)
+        return inserted
+
+    async def adopt(self, make_head: Callable[[], Head]) -> None:
+        """Switch to the head that `make_head` returns, with no other change in between. See `Ledger.adopt`."""
+
+        def switch() -> tuple[Head, Head] | None:
+            old, new = self._ledger.head, make_head()
+            return (old, new) if self._ledger.adopt(new) else None
+
+        if (heads := await self.change(switch)) is not None:
+            self.missing_deltas.clear()
+            for listener in self.head_listeners:
+                listener(*heads)
+            self._on_change(())
+
+    async def download(
+        self, digest: bytes, num_bytes: int, sources: Sequence[Source], *, ask_others: bool = True
+    ) -> Blob:
+        """Download a blob and verify its hash.
+
+        With `ask_others`, some random peers and all buckets are asked as well if `sources` do not deliver.
+
+        Raises:
+            TransportError: Nobody delivered the blob.
+        """
+        peers = [source for source in sources if isinstance(source, PeerAddress)]
+        stores = [source for source in sources if not isinstance(source, PeerAddress)]
+        if ask_others:
+            peers += self._peers.sample(MAX_OTHER_SOURCES, exclude=peers[0].id if peers else b"")
+            stores += self.buckets
+        if len(self.downlink.slow_peers) > MAX_SLOW_PEERS:
+            self.downlink.slow_peers.clear()
+        unique_peers = [*{peer.id: peer for peer in peers}.values()]
+        from_peers = partial(
+            fetch_blob,
+            self._transport,
+            unique_peers,
+            cache=self._part_cache,
+            downlink=self.downlink,
+            folder=self._ledger.store.folder,
+        )
+        fetchers: list[Callable[[bytes, int], Awaitable[Blob]]] = [store.fetch_blob for store in dict.fromkeys(stores)]
+        fetchers.insert(0 if isinstance(sources[0], PeerAddress) else len(fetchers), from_peers)
+        errors = []
+        for fetch in fetchers:
+            try:
+                blob = await fetch(digest, num_bytes)
+                if fetch is not from_peers and await self._offload(_hash, blob) != digest:
+                    raise TransportError(f"blob {digest.hex()[:8]} has the wrong hash")
+                return blob
+            except TransportError as error:
+                errors.append(error)
+        raise errors[0]
+
+    @contextlib.contextmanager
+    def _claim_scope(self) -> Iterator[_Claims]:
+        """Yield a set of claims that are released when the block ends."""
+        claims = _Claims(self._claimed)
+        try:
+            yield claims
+        finally:
+            claims.release(*claims.own)
+
+    async def _decode_new(self, wires: Sequence[bytes], source: Source) -> list[Record]:
+        """Return the valid records that are new to this node and count. They are decoded off the event loop."""
+        by_id, known = {blake3(wire).digest(): wire for wire in wires}, self._ledger.records
+        new = {key: wire for key, wire in by_id.items() if key not in known and key not in self._rejected}
+        results = await self._offload(lambda: [*map(self._decode, new.values())]) if new else []
+        for record_id, result in zip(new, results, strict=True):
+            if isinstance(result, InvalidData):
+                self._reject(record_id, "record", describe_source(source), result)
+                if isinstance(source, PeerAddress):
+                    self._peers.throttle(source.id)
+        return [result for result in results if isinstance(result, Record)]
+
+    def _decode(self, wire: bytes) -> Record | InvalidData | None:
+        """Return None for a record that does not count. Its sender may be honest, and have another manifest."""
+        ledger = self._ledger
+        try:
+            record = decode_stored_record(wire, run_id=ledger.run_id)
+            if (size := record.body.delta_bytes) > ledger.max_delta_bytes:
+                raise InvalidData(f"the delta has {size} bytes, but this run allows {ledger.max_delta_bytes}")
+            # Signatures are checked last, so that an outsider's records cost little.
+            return decode_record(wire, run_id=ledger.run_id) if ledger.records.accepts(record) else None
+        except InvalidData as error:
+            return error
+
+    async def _fetch_and_insert(self, records: list[Record], source: Source, timed_out: set[bytes]) -> None:
+        """Download the deltas concurrently, and insert each record as soon as its delta is present.
+
+        A delta that never arrives does not block other records. A slow sender that fails to deliver a delta is added to
+        `timed_out`. That sender's other deltas are skipped for the rest of the current `admit` call.
+        """
+        with self._claim_scope() as claims:
+            fetches = {
+                asyncio.ensure_future(self._fetch_in_slot(record, source, claims, timed_out)): record
+                for record in records
+            }
+            try:
+                while fetches:
+                    done = await wait_for_batch(fetches)
+                    results = [(fetches.pop(fetch), fetch.result()) for fetch in [*fetches] if fetch in done]
+                    ready = [(record, blob) for record, blob in results if blob is not None]
+                    self._downloaded.extend(ready)
+                    if ready and (inserted := await self.change(self._insert_downloaded)):
+                        self._on_change(inserted)
+            finally:
+                for fetch in fetches:
+                    fetch.cancel()
+
+    def _insert_downloaded(self) -> list[Record]:
+        """Insert what all tasks have downloaded so far, because one pass over the accumulator can add many deltas."""
+        ready = [self._downloaded.popleft() for _ in range(len(self._downloaded))]
+        free_bytes = self._ledger.budget_bytes - self._ledger.records.tail_bytes
+        totals = accumulate(len(blob) for _, blob in ready)
+        fitting = [record for (record, _), total in zip(ready, totals, strict=True) if total <= free_bytes]
+        return self._ledger.insert(fitting, {record.body.delta_hash: blob for record, blob in ready})
+
+    async def _fetch_in_slot(
+        self, record: Record, source: Source, claims: _Claims, timed_out: set[bytes]
+    ) -> Blob | None:
+        """Get a validated delta, or None if it is invalid, unavailable or claimed by another task.
+
+        A download needs one of `MAX_FETCHES` slots to start. This task claims the record only after it gets a slot.
+        Until then, another task may download the same delta from another peer that announced the record.
+
+        To avoid blocking other downloads, an overdue download releases its slot and continues without one. A download
+        from a slow sender releases its slot immediately.
+        """
+        record_id, contribution = record.id, record.body
+        sender = self._choose_sender(contribution, source)
+        was_slow = sender in self.downlink.slow_peers
+        sender_limit = self._sender_limits.setdefault(
+            (sender, was_slow), asyncio.Semaphore(1 if was_slow else MAX_FETCHES_PER_SENDER)
+        )
+        async with sender_limit:
+            if sender in timed_out:
+                return None
+            async with self._fetch_slots.slot(is_contributor=self._ledger.is_contributor(contribution.author)):
+                is_needed = self._ledger.records.accepts(record) and not self._ledger.is_full
+                is_backed_up = sum(len(blob) for _, blob in [*self._downloaded]) > MAX_DOWNLOADED_BYTES
+                if not is_needed or is_backed_up or not claims.try_claim(record_id):
+                    return None
+                deadline_s = self.downlink.deadline_s(contribution.delta_bytes)
+                fetch = asyncio.ensure_future(self._load_checked_delta(record, source))
+                try:
+                    await asyncio.wait([fetch], timeout=0 if sender in self.downlink.slow_peers else deadline_s)
+                except asyncio.CancelledError:
+                    fetch.cancel()
+                    raise
+            try:
+                blob = await self._overdue.wait_for(fetch, max(PART_BYTES, contribution.delta_bytes))
+                self.missing_deltas.pop(record_id, None)
+                return blob
+            except TransportError as error:
+                claims.release(record_id)
+                if sender in self.downlink.slow_peers:
+                    timed_out.add(sender)
+                self._events.emit(DeltaMissing(peer=contribution.author.hex(), reason=str(error)))
+                self.missing_deltas[record_id] = contribution.author
+                if len(self.missing_deltas) > MAX_MISSING_DELTAS:
+                    del self.missing_deltas[next(iter(self.missing_deltas))]
+                return None
+
+    def _choose_sender(self, contribution: Contribution, source: Source) -> bytes:
+        """Return the id of the delta's sender.
+
+        The sender is the announcer, unless the announcer is slow and the author is a known peer that is not slow.
+        """
+        announcer = source.id if isinstance(source, PeerAddress) else b"bucket"
+        author, slow = contribution.author, self.downlink.slow_peers
+        return author if announcer in slow and author not in slow and self._peers.get(author) else announcer
+
+    async def _load_checked_delta(self, record: Record, source: Source) -> Blob | None:
+        """Read or download a record's delta. If the delta is invalid, reject the record and return None."""
+        body, author = record.body, self._peers.get(record.body.author)
+        stored = await self._offload(self._ledger.read_blob, body.delta_hash)
+        # For a record from a bucket, no peer is asked, so that a peer that stalls cannot hold up the poll.
+        is_peer = isinstance(source, PeerAddress)
+        sources = [source, author.address] if is_peer and author is not None else [source]
+        blob = stored or await self.download(body.delta_hash, body.delta_bytes, sources, ask_others=is_peer)
+        try:
+            await self._offload(self._ledger.check_delta, body, blob)
+        except InvalidData as error:
+            self._reject(record.id, "delta", body.author.hex(), error)
+            return None
+        self.num_deltas_fetched += stored is None
+        return blob
+
+    def _reject(self, record_id: bytes, kind: RejectedPart, peer: str, error: InvalidData) -> None:
+        """Mark a record as invalid, so that it is not processed again. Every node rejects the same records."""
+        self._events.emit(RecordRejected(peer=peer, kind=kind, reason=str(error)))
+        self.num_rejected += 1
+        self._rejected[record_id] = None
+        while len(self._rejected) > MAX_REJECTED:
+            self._rejected.popitem(last=False)
+
+
+def _hash(blob: Blob) -> bytes:
+    return blake3(blob).digest()
+
+
+def describe_source(source: Source) -> str:
+    """Return a peer's key in hex or a bucket's URL, for `Event.peer`."""
+    return source.id.hex() if isinstance(source, PeerAddress) else str(source)

@@ -1,0 +1,84 @@
+"""The interface between a node and its sync backends.
+
+A backend exchanges records and manifests with other nodes. Large data, such as a delta, is transferred separately as a
+blob.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from spikemesh.swarm.codec import Verdict
+from spikemesh.swarm.crdt import Proof, Rank, Record
+from spikemesh.swarm.node.admission import Admission, Source
+from spikemesh.swarm.node.catch_up import CatchUp
+from spikemesh.swarm.node.clock import Clock, Offload
+from spikemesh.swarm.node.events import EventBus
+from spikemesh.swarm.node.identity import Identity
+from spikemesh.swarm.node.ledger import Ledger
+
+
+class SyncBackend(Protocol):
+    """A mechanism for exchanging records, manifests and blobs with other nodes."""
+
+    async def run(self) -> None:
+        """Sync until canceled. Let local disk errors propagate, but handle every error that another node causes."""
+
+    def announce(self, records: Sequence[Record]) -> None:
+        """Schedule newly inserted records to be sent to other nodes soon. Without records, the head has changed."""
+
+    async def submit(self, record: Record) -> Verdict | None:
+        """Submit a guest's update to the admin's node, and return the verdict so far. None means unreachable."""
+
+    def has_delivered(self, rank: Rank) -> bool:
+        """Return whether another node or a bucket is known to have a head of at least this rank."""
+
+
+class Validator(Protocol):
+    """Validates guests' updates on the admin's node. See `node.guests.GuestValidator`."""
+
+    num_refused: Counter[bytes]
+
+    @property
+    def is_active(self) -> bool: ...
+    @property
+    def num_queued(self) -> int: ...
+    def submit(self, wire: bytes, source: Source) -> Verdict: ...
+    async def wait_until_idle(self) -> None: ...
+    async def run(self) -> None: ...
+
+
+@dataclass(kw_only=True)
+class NodeContext:
+    """The parts of a node that a backend may use.
+
+    Attributes:
+        identity: The node's key pair.
+        proof: Shows that the node holds an invite, if it does.
+        ledger: The node's records and its accumulator.
+        admission: Validates received records and adds them to the ledger.
+        catch_up: Adopts received manifests.
+        offload: Runs blocking work outside the event loop.
+        validator: Set if the node has the admin key of a public run.
+        has_started: Set once the node has tried to catch up with its known peers and its buckets.
+    """
+
+    identity: Identity
+    proof: Proof | None
+    ledger: Ledger
+    admission: Admission
+    catch_up: CatchUp
+    clock: Clock
+    events: EventBus
+    offload: Offload
+    validator: Validator | None = None
+    has_started: asyncio.Event = field(default_factory=asyncio.Event)
+
+    @property
+    def is_member(self) -> bool:
+        """Whether this node may publish updates."""
+        return self.ledger.head.is_member(self.identity.id, self.proof)

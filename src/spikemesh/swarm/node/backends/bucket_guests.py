@@ -1,0 +1,98 @@
+"""Carry guests' submissions and the admin's verdicts through a bucket.
+
+    submissions/updates/<id>      a guest's record
+    submissions/deltas/<hash>     its delta
+    verdicts/<id>                 the verdict of the admin's node, which then deletes the submission
+
+A guest writes only under `submissions/`, so the bucket's owner can make the rest read-only for guests. Verdicts are not
+signed. They only inform the guest, and an accepted update counts because the admin's node publishes it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+
+from blake3 import blake3
+
+from spikemesh.errors import InvalidData, TransportError
+from spikemesh.swarm.codec import MAX_RECORD_BYTES, Verdict, decode_message, decode_stored_record, encode_message
+from spikemesh.swarm.crdt import Record
+from spikemesh.swarm.node.backends.base import NodeContext
+from spikemesh.swarm.node.backends.bucket_client import BucketClient
+from spikemesh.utils.files.scratch import Blob
+
+UPDATES, DELTAS = "submissions/updates", "submissions/deltas"
+MAX_VERDICT_BYTES = 8192
+MAX_READS_PER_POLL = 64
+"""Number of randomly chosen submissions that the admin's node reads per poll."""
+
+CHECKS_PER_UPLOAD = 64
+"""A guest uploads its submission again after this many checks without a verdict, in case it was deleted."""
+
+
+class BucketInbox:
+    """Both sides of guest validation in one bucket."""
+
+    def __init__(self, context: NodeContext, client: BucketClient, rng: random.Random) -> None:
+        self._context, self._client, self._rng = context, client, rng
+        self._submitted_id, self._num_checks, self._next_check_s = b"", 0, 0.0
+        self._missing_deltas: set[bytes] = set()  # Their submissions are deleted, or they would crowd out others.
+        self.num_seen = 0
+        """How often `serve` has found a submission."""
+
+    def __str__(self) -> str:
+        return str(self._client)
+
+    async def submit(self, record: Record, period_s: float) -> Verdict:
+        """Upload this guest's update if necessary, and look for the verdict at most once per `period_s`."""
+        context, pending = self._context, Verdict(state="pending")
+        if record.id != self._submitted_id:
+            self._submitted_id, self._num_checks = record.id, 0
+        elif context.clock.monotonic_s() < self._next_check_s:
+            return pending
+        self._next_check_s = context.clock.monotonic_s() + period_s
+        data = await self._client.get(f"verdicts/{record.id.hex()}", MAX_VERDICT_BYTES)
+        with contextlib.suppress(InvalidData):
+            if data and isinstance(verdict := decode_message(data), Verdict):
+                return verdict
+        if self._num_checks % CHECKS_PER_UPLOAD == 0:
+            delta = await context.offload(context.ledger.store.blobs.get, record.body.delta_hash)
+            await self._client.put(f"{DELTAS}/{record.body.delta_hash.hex()}", delta)
+            await self._client.put(f"{UPDATES}/{record.id.hex()}", record.wire)
+        self._num_checks += 1
+        return pending
+
+    async def serve(self) -> None:
+        """On the admin's node, pass submissions to the validator, and upload the verdicts that are final."""
+        validator = self._context.validator
+        if validator is None or not validator.is_active:
+            return
+        ids = [*await self._client.list_hashes(UPDATES)]
+        self.num_seen += len(ids)
+        missing, self._missing_deltas = self._missing_deltas, set()
+        for record_id in self._rng.sample(ids, min(len(ids), MAX_READS_PER_POLL)):
+            name, wire = f"{UPDATES}/{record_id.hex()}", b""
+            with contextlib.suppress(InvalidData):
+                wire = await self._client.get(name, MAX_RECORD_BYTES) or b""
+            delta_hash = self._find_delta_hash(wire)
+            if blake3(wire).digest() != record_id or delta_hash in missing:
+                await self._client.delete(name)  # If it was a partial upload, the guest will repeat it.
+            elif (verdict := validator.submit(wire, self)).state != "pending":
+                await self._client.put(f"verdicts/{record_id.hex()}", encode_message(verdict))
+                await self._client.delete(name)
+                if delta_hash is not None:
+                    await self._client.delete(f"{DELTAS}/{delta_hash.hex()}")
+
+    def _find_delta_hash(self, wire: bytes) -> bytes | None:
+        with contextlib.suppress(InvalidData):
+            return decode_stored_record(wire, run_id=self._context.ledger.run_id).body.delta_hash
+        return None
+
+    async def fetch_blob(self, digest: bytes, num_bytes: int) -> Blob:
+        """Download a submitted delta. Raise `TransportError` if it is missing or incomplete."""
+        try:
+            return await self._client.fetch_blob(digest, num_bytes, DELTAS)
+        except TransportError:
+            self._missing_deltas.add(digest)
+            raise

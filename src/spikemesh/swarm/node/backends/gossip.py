@@ -1,0 +1,319 @@
+"""The peer-to-peer sync backend, which spreads records by gossip.
+
+Received records go to `Admission`, which validates and stores them, and downloads their deltas.
+
+New records and heads are *pushed* to a few peers immediately. In addition, once per period the node *reconciles* with a
+random peer: the two compare all of their records and exchange what is missing (anti-entropy). Both a push and a
+reconciliation are an *exchange* of messages with one peer, as defined in `crdt.sync`. See Demers et al., "Epidemic
+algorithms for replicated database maintenance" (1987).
+
+Contributors get priority over other peers, because an attacker can create any number of identities that contribute
+nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import msgspec
+
+from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable
+from spikemesh.swarm.codec import Hello, Message, Refusal, Submission, Verdict
+from spikemesh.swarm.crdt import Rank, Record, SyncMessage, drop_unasked, make_push, respond, start_comparison
+from spikemesh.swarm.node.backends.base import NodeContext
+from spikemesh.swarm.node.events import Failure, PeerDiverged
+from spikemesh.swarm.node.peers import Peer, PeerTable, to_peer_address
+from spikemesh.swarm.node.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S, call_peer, greet
+from spikemesh.swarm.transport import FairSlots, PeerAddress, Transport
+
+MAX_TURNS = 64
+"""Maximum number of messages per side in one exchange. Any remaining records wait for a later exchange."""
+
+GREET_PROBABILITY = 0.5
+"""Chance that a reconciliation starts with a greeting, which updates peer addresses on both sides."""
+
+DISCOVERY_PROBABILITY = 0.25
+"""Chance per period of also greeting a peer that is not yet known to be reachable."""
+
+MIN_CONTRIBUTORS = 2
+"""A contributor includes at least this many other contributors in each push's recipients, if it knows enough."""
+
+CONTRIBUTOR_PROBABILITY = 0.5
+"""Chance that a contributor picks its reconciliation partner from the other contributors instead of all peers."""
+
+REDIAL_TIMEOUT_S = 2.0
+"""Timeout for greeting a peer that has stopped responding.
+
+The transport (QUIC) resends an unanswered connection request only after 1, 3 and 7 s. A long attempt that began during
+an outage would therefore be slow to notice that the outage is over. Short, frequent attempts notice it sooner.
+"""
+
+MAX_PUSHED_RECORDS = 64
+"""Maximum number of records in one push.
+
+Records beyond this limit are not pushed. A node exceeds it only while catching up, when its peers already have them.
+"""
+
+MAX_COMPARISONS = 64
+"""A reconciliation is repeated, up to this many times, while the peer has more records than fit in one message."""
+
+MAX_INBOX = 32
+"""Size of the *inbox*, the queue of messages whose records await admission. When it is full, senders must retry."""
+
+MAX_ADMISSIONS = 8
+"""Maximum number of inbox messages that are admitted concurrently."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class GossipConfig:
+    """Gossip settings.
+
+    Attributes:
+        period_s: Average time between two full reconciliations with a random peer.
+        fanout: Number of peers that new records are pushed to.
+    """
+
+    period_s: float = 2.0
+    fanout: int = 3
+
+
+class GossipBackend:
+    """The sync backend that exchanges records directly with peers."""
+
+    def __init__(
+        self,
+        *,
+        context: NodeContext,
+        config: GossipConfig,
+        make_hello: Callable[[], Hello],
+        peers: PeerTable,
+        transport: Transport,
+        rng: random.Random,
+    ) -> None:
+        self._ledger, self._admission, self._clock = context.ledger, context.admission, context.clock
+        self._own_id, self._offload, self._catch_up = context.identity.id, context.offload, context.catch_up
+        self._config, self.make_hello, self._peers = config, make_hello, peers
+        self._transport, self._rng, self._events = transport, rng, context.events
+        self._has_news = asyncio.Event()
+        self._new_records: list[Record] = []
+        self._has_new_head = False
+        self._comparing: dict[bytes, asyncio.Event] = {}  # Each event is set when the comparison with that peer ends.
+        self._inbound: asyncio.Queue[tuple[Peer, tuple[bytes, ...], bool]] = asyncio.Queue()
+        self._inbox_slots, self._admission_slots = FairSlots(MAX_INBOX), FairSlots(MAX_ADMISSIONS)
+        self.diverged: set[bytes] = set()
+
+    def announce(self, records: Sequence[Record]) -> None:
+        """Schedule a push of `records`, or of the head if there are none."""
+        self._new_records += records
+        self._has_new_head |= not records
+        self._has_news.set()
+
+    def has_delivered(self, rank: Rank) -> bool:
+        # Anyone can report a rank, so a stranger's report is no evidence that the run has the manifest.
+        head = self._ledger.head
+        members = (peer for peer in self._peers.reachable() if head.is_member(peer.address.id, peer.proof))
+        return any(peer.rank is not None and peer.rank >= rank for peer in members)
+
+    async def submit(self, record: Record) -> Verdict | None:
+        admin_node = self._peers.get(self._ledger.head.manifest.admin_node)
+        if admin_node is None or (not admin_node.is_reachable and not admin_node.is_due(self._clock.monotonic_s())):
+            return None
+        try:
+            verdict = await call_peer(self._transport, admin_node.address, Submission(record=record.wire), Verdict)
+        except (PeerUnreachable, InvalidData) as error:
+            if not isinstance(error, PeerRefused) or error.reason == "unknown peer":
+                await self.greet(admin_node.address)
+            return None
+        if verdict.state == "accepted":
+            await self.exchange(admin_node)
+        return verdict
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._push_forever())
+            group.create_task(self._reconcile_forever())
+            group.create_task(self._admit_forever())
+
+    async def _push_forever(self) -> None:
+        """Push new records. Each peer gets its own task, so an unresponsive one does not delay the others."""
+        async with asyncio.TaskGroup() as exchanges:
+            while True:
+                await self._has_news.wait()
+                self._has_news.clear()
+                # With a new head, records that did not count before may count, so the tails are compared as well.
+                records = () if self._has_new_head else self._new_records[:MAX_PUSHED_RECORDS]
+                self._new_records, self._has_new_head = [], False
+                for peer in self._pick_peers(self._config.fanout, MIN_CONTRIBUTORS):
+                    exchanges.create_task(self.exchange(peer, records))
+
+    def _pick_peers(self, count: int, min_contributors: int) -> list[Peer]:
+        """Pick up to `count` random peers.
+
+        If this node is a contributor, the result includes at least `min_contributors` other contributors, provided that
+        enough are known. Without this rule, an attacker's fake identities could make up the whole sample. A contributor
+        that has been slow to deliver deltas does not count toward the minimum.
+        """
+        chosen = self._peers.choose(count)
+        if not self._ledger.is_contributor(self._own_id):
+            return chosen
+        contributors = [peer for peer in chosen if self._is_fast_contributor(peer)]
+        if len(contributors) < min_contributors:
+            candidates = [peer for peer in self._peers.reachable() if self._is_fast_contributor(peer)]
+            contributors = self._rng.sample(candidates, min(min_contributors, len(candidates)))
+        return [*contributors, *(peer for peer in chosen if peer not in contributors)][:count]
+
+    def _is_fast_contributor(self, peer: Peer) -> bool:
+        peer_id = peer.address.id
+        return self._ledger.is_contributor(peer_id) and peer_id not in self._admission.downlink.slow_peers
+
+    async def _reconcile_forever(self) -> None:
+        async with asyncio.TaskGroup() as exchanges:
+            while True:
+                await self._clock.sleep(self._config.period_s * self._rng.uniform(0.75, 1.25))
+                for peer, greet_timeout_s in self._choose_partners():
+                    exchanges.create_task(self._reconcile(peer, greet_timeout_s))
+
+    def _choose_partners(self) -> list[tuple[Peer, float | None]]:
+        """Return this period's reconciliation partners, each with a greeting timeout (None: no greeting)."""
+        chosen: dict[bytes, tuple[Peer, float | None]] = {}
+        for peer in self._pick_peers(1, self._flip_coin(CONTRIBUTOR_PROBABILITY)):
+            chosen[peer.address.id] = peer, REQUEST_TIMEOUT_S if self._flip_coin(GREET_PROBABILITY) else None
+        if self._flip_coin(DISCOVERY_PROBABILITY):
+            for peer in self._peers.choose(1, prefer_unreachable=True):
+                chosen[peer.address.id] = peer, REQUEST_TIMEOUT_S
+        if (lost := self._peers.choose_lost()) is not None:
+            chosen[lost.address.id] = lost, REDIAL_TIMEOUT_S
+        return [*chosen.values()]
+
+    def _flip_coin(self, probability: float) -> bool:
+        return self._rng.random() < probability
+
+    async def _reconcile(self, peer: Peer, greet_timeout_s: float | None) -> None:
+        """Compare the whole record set with a peer, greeting it first if `greet_timeout_s` is given."""
+        if peer.address.id not in self._comparing and (
+            greet_timeout_s is None or await self.greet(peer.address, greet_timeout_s)
+        ):
+            await self.exchange(peer)
+
+    async def _admit_forever(self) -> None:
+        """Admit the records that peers pushed. A peer that is slow to deliver deltas does not delay the others."""
+
+        async def admit(peer: Peer, wires: tuple[bytes, ...], is_contributor: bool) -> None:
+            async with self._admission_slots.slot(is_contributor=is_contributor):
+                self._inbox_slots.release(is_contributor=is_contributor)
+                await self._admission.admit(wires, peer.address)
+
+        async with asyncio.TaskGroup() as admissions:
+            while True:
+                admissions.create_task(admit(*await self._inbound.get()))
+
+    async def greet(self, address: PeerAddress, timeout_s: float = REQUEST_TIMEOUT_S) -> bool:
+        """Send this node's address to a peer and learn of other peers. Return False if the greeting fails."""
+        peer = self._peers.get(address.id)
+        num_greetings = 0 if peer is None else peer.num_greetings
+        try:
+            welcome = await greet(self._transport, address, self.make_hello(), timeout_s)
+        except (PeerUnreachable, InvalidData) as error:
+            self._events.emit(Failure(peer=address.id.hex(), summary="greeting failed", reason=str(error)))
+            self._peers.record_failure(address.id)
+            return False
+        if peer is not None and peer.num_greetings != num_greetings and not peer.is_training:
+            # The peer may have finished training, and announced it, while this reply was on its way.
+            welcome = msgspec.structs.replace(welcome, is_training=False)
+        self._peers.record_greeting(address.id, welcome, self._ledger.run_id)
+        for other in welcome.peers:
+            self._peers.add(to_peer_address(other), secondhand=True)
+        return True
+
+    async def exchange(self, peer: Peer, records: Sequence[Record] = ()) -> None:
+        """Push `records` to a peer. Without records, compare all records with it and exchange the differences.
+
+        Either way, the side with the newer head sends it. If the peer is new, or the last request to it failed, it may
+        not know this node and is greeted first.
+        """
+        peer_id = peer.address.id
+        if records:
+            await self._exchange(peer, lambda: make_push(self._ledger.replica, records, is_full=self._ledger.is_full))
+            return
+        if (ended := self._comparing.get(peer_id)) is not None:
+            await ended.wait()  # It may have started before the change that the caller wants to spread.
+            if (ended := self._comparing.get(peer_id)) is not None:
+                await ended.wait()  # This one started afterward.
+                return
+        ended = self._comparing[peer_id] = asyncio.Event()
+        try:
+            for _ in range(MAX_COMPARISONS):
+                num_before = len(self._ledger.records)
+                await self._exchange(peer, lambda: start_comparison(self._ledger.replica, is_full=self._ledger.is_full))
+                if len(self._ledger.records) - num_before < MAX_PUSHED_RECORDS:
+                    break
+        finally:  # `Node.bootstrap` cancels an exchange that takes too long.
+            del self._comparing[peer_id]
+            ended.set()
+
+    async def _exchange(self, peer: Peer, make_first_message: Callable[[], SyncMessage]) -> None:
+        try:
+            if not peer.is_reachable and not await self.greet(peer.address):
+                return
+            message = make_first_message()
+            for _ in range(MAX_TURNS):
+                timeout_s = REQUEST_TIMEOUT_S + len(self._ledger.head.signed.wire) / MIN_BYTES_PER_S
+                reply = await call_peer(self._transport, peer.address, message, SyncMessage, timeout_s, self._offload)
+                await self._read_state(peer, reply)
+                await self._admission.admit(reply.records, peer.address)
+                has_sent_head, message = bool(message.manifest), self._respond(drop_unasked(reply, message))
+                if message.is_empty or has_sent_head:  # The peer needs time to adopt the head.
+                    break
+        except (PeerUnreachable, InvalidData) as error:
+            self._events.emit(Failure(peer=peer.address.id.hex(), summary="sync failed", reason=str(error)))
+            if not (isinstance(error, PeerRefused) and error.reason == "busy"):
+                self._peers.record_failure(peer.address.id)
+            return
+        self._peers.record_success(peer.address.id)
+
+    async def handle_sync(self, peer_id: bytes, message: SyncMessage) -> Message:
+        """Return the reply to a peer's sync message, and queue the message's records for admission."""
+        peer = self._peers.get(peer_id)
+        if peer is None:
+            return Refusal(reason="unknown peer", text="send a Hello message first")
+        if (message.records or message.manifest) and self._clock.monotonic_s() < peer.throttled_until_s:
+            return Refusal(reason="busy", text="you recently sent invalid data; try again in a minute")
+        await self._read_state(peer, message)
+        if message.records:
+            is_contributor = self._ledger.is_contributor(peer_id)
+            if not self._inbox_slots.is_available(is_contributor=is_contributor):
+                return Refusal(reason="busy", text="too many records are awaiting admission; try again")
+            self._inbox_slots.acquire_nowait(is_contributor=is_contributor)
+            self._inbound.put_nowait((peer, message.records, is_contributor))
+        return self._respond(message)
+
+    def _respond(self, message: SyncMessage) -> SyncMessage:
+        return respond(self._ledger.replica, message, is_full=self._ledger.is_full)
+
+    async def _read_state(self, peer: Peer, message: SyncMessage) -> None:
+        """Note the state that a peer reports. If the message has a newer manifest, schedule its adoption."""
+        peer.last_seen_s, peer.rank = self._clock.monotonic_s(), message.rank
+        peer.set_digest, peer.digest = message.set_digest, message.accumulator_digest
+        self._compare_digests(peer, message)
+        if message.manifest and message.rank > self._ledger.head.rank:
+            try:
+                self._catch_up.offer(await self._catch_up.verify(message.manifest), peer.address)
+            except InvalidData:
+                self._peers.throttle(peer.address.id)
+                raise
+
+    def _compare_digests(self, peer: Peer, message: SyncMessage) -> None:
+        """Check whether the peer has the same records as this node but a different accumulator.
+
+        Such a mismatch indicates a bug, faulty RAM or a malicious node, so it makes this node recompute its own sum.
+        """
+        if self._ledger.lookup_digest(message.set_digest) in (None, message.accumulator_digest):
+            self.diverged.discard(peer.address.id)
+            return
+        if peer.address.id not in self.diverged:
+            self.diverged = {peer_id for peer_id in self.diverged if self._peers.get(peer_id)} | {peer.address.id}
+            self._events.emit(PeerDiverged(peer=peer.address.id.hex()))
+        self._catch_up.report_mismatch()

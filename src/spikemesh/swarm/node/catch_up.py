@@ -1,0 +1,246 @@
+"""Adopt the admin's newer manifests, whether this node is one manifest behind or has just joined.
+
+To adopt a manifest, a node needs the *pages* of its history and the chunks of its sealed accumulator. The manifest
+holds the hashes of both, so no source has to be trusted. The node gets the chunks in one of two ways, and prefers the
+one that downloads less:
+
+- It adds the newly sealed deltas to the chunks of an older manifest, and subtracts the removed ones.
+- It downloads the chunks, which is called loading a snapshot.
+
+The older manifest may itself be only partly downloaded. A download therefore survives both a restart and a newer
+manifest. See docs/design/membership.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from itertools import chain
+from typing import TypeVar
+
+from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportError
+from spikemesh.swarm.codec import PackedDelta, decode_manifest, decode_page
+from spikemesh.swarm.crdt import Head, Record, SignedManifest, Term, find_terms
+from spikemesh.swarm.crdt.accumulator import TERMS_PER_PASS
+from spikemesh.swarm.node.admission import Admission, Source, describe_source
+from spikemesh.swarm.node.clock import Clock, Offload
+from spikemesh.swarm.node.events import DownloadingSnapshot, EventBus, ImportantFailure, Recomputed
+from spikemesh.swarm.node.ledger import Ledger
+from spikemesh.swarm.node.peers import PeerTable
+from spikemesh.swarm.transport import PeerAddress
+
+Item = TypeVar("Item")
+
+MAX_DOWNLOADS = 4
+"""Number of blobs that are downloaded concurrently."""
+
+MAX_CANDIDATES = 4
+"""Number of manifests that wait to be adopted. The highest one is not enough, because its data may be withheld."""
+
+MAX_SOURCES = 4
+"""Number of peers and buckets that are remembered as having a manifest."""
+
+RETRY_S = 1.0
+RECOMPUTE_PAUSE_S = 3600.0
+"""Shortest time between two recomputations, so that a peer cannot keep this node busy with false digests."""
+
+
+class CatchUp:
+    """Adopts the manifests that peers and buckets offer, and repairs the accumulator if a peer disagrees with it."""
+
+    def __init__(
+        self, ledger: Ledger, admission: Admission, peers: PeerTable, clock: Clock, events: EventBus, offload: Offload
+    ) -> None:
+        self._ledger, self._admission, self._peers = ledger, admission, peers
+        self._clock, self._events, self._offload = clock, events, offload
+        self._candidates: dict[bytes, tuple[SignedManifest, list[Source]]] = {}
+        self._has_candidates, self._is_idle, self._has_mismatch = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._is_idle.set()
+        self._lock = asyncio.Lock()
+        self.started_from_snapshot = False
+
+    async def verify(self, wire: bytes) -> SignedManifest:
+        """Decode an untrusted manifest. Raise `InvalidData` unless the admin has signed it."""
+        ledger = self._ledger
+        return await self._offload(lambda: decode_manifest(wire, ledger.genesis, run_id=ledger.run_id))
+
+    def offer(self, signed: SignedManifest, source: Source) -> None:
+        """Schedule the adoption of a verified manifest that `source` has, if it outranks this node's head."""
+        if signed.rank <= self._ledger.head.rank:
+            return
+        _, sources = self._candidates.setdefault(signed.id, (signed, []))
+        is_trusted = partial(self._is_trusted, signed)
+        sources[:] = sorted(dict.fromkeys((source, *sources)), key=is_trusted, reverse=True)[:MAX_SOURCES]
+        for dropped, _ in self._rank_candidates()[MAX_CANDIDATES:]:
+            del self._candidates[dropped.id]
+        self._is_idle.clear()
+        self._has_candidates.set()
+
+    def report_mismatch(self) -> None:
+        """Schedule a recomputation, because a peer has the same records as this node but a different accumulator."""
+        self._has_mismatch.set()
+
+    async def wait_until_idle(self) -> None:
+        """Wait until the manifests offered so far have been adopted, or until all offered ones have failed."""
+        await self._is_idle.wait()
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._adopt_forever())
+            group.create_task(self._recompute_forever())
+
+    async def _adopt_forever(self) -> None:
+        while True:
+            await self._has_candidates.wait()
+            self._has_candidates.clear()
+            has_failed = False
+            for signed, sources in self._rank_candidates():
+                has_failed |= not await self.adopt(signed, sources)
+                self._candidates.pop(signed.id, None)  # A peer that still has it will offer it again.
+            if not (has_failed and self._candidates):  # A slow node may always have a newer manifest waiting.
+                self._is_idle.set()
+            if has_failed:
+                await self._clock.sleep(RETRY_S)
+
+    async def _recompute_forever(self) -> None:
+        while True:
+            await self._has_mismatch.wait()
+            self._events.emit(Recomputed(was_corrected=await self._admission.change(self._ledger.recompute)))
+            self._has_mismatch.clear()
+            await self._clock.sleep(RECOMPUTE_PAUSE_S)
+
+    def _rank_candidates(self) -> list[tuple[SignedManifest, list[Source]]]:
+        """Sort by rank, but put the manifests that only strangers offer last, so that they cannot delay a ban."""
+        candidates = self._candidates.values()
+        return sorted(candidates, key=lambda pair: (self._is_trusted(pair[0], pair[1][0]), pair[0].rank), reverse=True)
+
+    def _is_trusted(self, signed: SignedManifest, source: Source) -> bool:
+        """Return whether `source` is a bucket or a member under `signed`, which may ban members of the current head."""
+        if not isinstance(source, PeerAddress):
+            return True
+        peer = self._peers.get(source.id)
+        return Head(signed).is_member(source.id, peer.proof if peer else None)
+
+    async def adopt(self, signed: SignedManifest, sources: Sequence[Source]) -> bool:
+        """Make a verified manifest this node's head, unless the head is higher. Return False if data is unavailable."""
+        async with self._lock:
+            try:
+                if signed.rank > self._ledger.head.rank:
+                    head = await self._fetch_history(signed, sources)
+                    await self._get_chunks(head, sources)
+                    await self._admission.adopt(lambda: head)
+            except (TransportError, InvalidData, BlobMissing, StoreCorrupt) as error:
+                summary = "could not catch up with the admin's newest manifest yet"
+                self._events.emit(
+                    ImportantFailure(peer=describe_source(sources[0]), summary=summary, reason=str(error))
+                )
+                return False
+        return True
+
+    async def _fetch_history(self, signed: SignedManifest, sources: Sequence[Source]) -> Head:
+        pages: dict[bytes, Sequence[Record]] = {
+            page.hash: head.get_page(index)
+            for head in filter(None, (self._ledger.head, self._ledger.staged))
+            for index, page in enumerate(head.manifest.pages)
+        }
+
+        async def fetch(index: int) -> None:
+            page = signed.body.pages[index]
+            data = await self._admission.download(page.hash, page.num_bytes, sources)
+            pages[page.hash] = await self._offload(decode_page, data, signed.body, index)
+
+        await _for_each([n for n, page in enumerate(signed.body.pages) if page.hash not in pages], fetch)
+        return Head(signed, tuple(chain.from_iterable(pages[page.hash] for page in signed.body.pages)))
+
+    async def _get_chunks(self, head: Head, sources: Sequence[Source]) -> None:
+        """Store every chunk of the head's sealed accumulator."""
+        ledger = self._ledger
+        interrupted, current = ledger.staged, ledger.head
+        can_resume = interrupted is not None and await self._offload(self._are_deltas_cheaper, interrupted, head)
+        if interrupted is not None and can_resume and not await self._try_deltas(interrupted, head, sources):
+            # Staging `head` gives up the chunks downloaded so far. A pruned delta justifies that, but an outage does
+            # not. In an outage this download raises an error, because every source of a manifest has its pages.
+            page = head.manifest.pages[-1]
+            await self._admission.download(page.hash, page.num_bytes, sources)
+        await self._admission.change(ledger.stage, head)
+        if has_tried_deltas := await self._offload(self._are_deltas_cheaper, current, head):
+            await self._try_deltas(current, head, sources)
+        if missing := await self._offload(ledger.find_missing_chunks, head):
+            await self._admission.change(ledger.collect_garbage)  # Drop the chunks of the interrupted download.
+            try:
+                await self._download_chunks(missing, sources)
+            except TransportError:
+                # A bucket has the chunks of only some manifests. Peers have them all, so with peers a failure means
+                # that there is a newer manifest, or that the network is down.
+                is_bucket = not isinstance(sources[0], PeerAddress)
+                if has_tried_deltas or not is_bucket or not await self._try_deltas(current, head, sources):
+                    raise
+
+    def _are_deltas_cheaper(self, base: Head, head: Head) -> bool:
+        """Return whether the deltas from `base` to `head` cost less to download than the chunks that they yield."""
+        ledger = self._ledger
+        needed, lacking = ledger.find_missing_chunks(head), ledger.find_missing_chunks(base)
+        pairs = zip(head.manifest.chunks, base.manifest.chunks, strict=True)
+        chunk_bytes = sum(needed.get(new.hash, 0) for new, old in pairs if old.hash not in lacking)
+        bodies = (body for body, _ in find_terms(base.sealed, head.sealed))
+        return sum(body.delta_bytes for body in bodies if not ledger.store.blobs.has(body.delta_hash)) < chunk_bytes
+
+    async def _try_deltas(self, base: Head, head: Head, sources: Sequence[Source]) -> bool:
+        """Compute the chunks of `head` from those of `base`. Return False if a delta is unavailable."""
+        ledger, terms, batch = self._ledger, find_terms(base.sealed, head.sealed), list[tuple[PackedDelta, int]]()
+        total = await self._offload(ledger.start_sum, base)
+
+        async def load(term: Term) -> None:
+            body, weight = term
+            stored = await self._offload(ledger.read_blob, body.delta_hash)
+            blob = stored or await self._admission.download(body.delta_hash, body.delta_bytes, sources)
+            batch.append((await self._offload(ledger.check_delta, body, blob), weight))
+            if stored is None:
+                self._admission.num_deltas_fetched += 1
+                await self._admission.change(ledger.archive_delta, body.delta_hash, blob)
+
+        try:
+            for start in range(0, len(terms), TERMS_PER_PASS):
+                await _for_each(terms[start : start + TERMS_PER_PASS], load)
+                total = await self._offload(total.accumulate, batch)
+                batch.clear()
+        except (TransportError, InvalidData):
+            return False
+        await self._offload(ledger.store_chunks, total, head)
+        return True
+
+    async def _download_chunks(self, sizes: dict[bytes, int], sources: Sequence[Source]) -> None:
+        self._events.emit(DownloadingSnapshot(peer=describe_source(sources[0]), num_bytes=sum(sizes.values())))
+
+        async def fetch(numbered: tuple[int, bytes]) -> None:
+            number, digest = numbered
+            first = number % len(sources)  # The sources take turns, to share the load.
+            download = partial(self._admission.download, digest, sizes[digest], [*sources[first:], *sources[:first]])
+            try:
+                data = await download()
+            except TransportError:  # One failed request must not cost the whole snapshot.
+                await self._clock.sleep(RETRY_S)
+                data = await download()
+            await self._offload(self._ledger.store.blobs.put_verified, digest, data)
+
+        await _for_each([*enumerate(sizes)], fetch)
+        self.started_from_snapshot = True
+
+
+async def _for_each(items: Sequence[Item], process: Callable[[Item], Awaitable[None]]) -> None:
+    """Process `items`, `MAX_DOWNLOADS` at a time. The first error cancels the rest and is re-raised."""
+    remaining = iter(items)
+
+    async def work() -> None:
+        for item in remaining:
+            await process(item)
+
+    # In Python 3.11, a `TaskGroup` would swallow a cancellation that arrives while it handles an error.
+    workers = [asyncio.ensure_future(work()) for _ in items[:MAX_DOWNLOADS]]
+    try:
+        await asyncio.gather(*workers)
+    finally:
+        for worker in workers:
+            worker.cancel()
+        await asyncio.gather(*workers, return_exceptions=True)

@@ -1,0 +1,139 @@
+"""Keep accumulators on disk, so that a node's memory does not grow with the model.
+
+An `Accumulator` is a tuple of immutable chunks, each of which produces its values on demand. The chunks of a sealed
+accumulator are durable blobs. All other sums can be recomputed, so their chunks live in a `ChunkPool`, which is fast
+but does not survive the process. See docs/design/store.md.
+"""
+
+from __future__ import annotations
+
+import itertools
+import weakref
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache, partial
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+from blake3 import blake3
+
+from spikemesh.errors import StoreCorrupt
+from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES, decode_chunk, encode_chunk
+from spikemesh.swarm.crdt import Accumulator, ArrayChunk, BlobRef, Chunk
+from spikemesh.swarm.crdt.accumulator import ChunkValues, get_zero_chunk
+from spikemesh.utils.coordinates import Vector, compute_chunk_sizes
+from spikemesh.utils.files.scratch import Blob, Scratch
+
+MAX_RESIDENT_CHUNKS = 256
+"""A pool keeps this many chunks (128 MiB) in memory, so the sums of a small model never reach the disk."""
+
+SLOT_BYTES = -(-MAX_CHUNK_BYTES // 4096) * 4096
+MAX_POOL_BYTES = 1 << 42
+
+CACHED_TILES = 4
+
+
+class ChunkPool:
+    """Holds chunks in memory up to a limit, and the rest compressed in fixed-size slots of one temporary file.
+
+    A slot is reused once its chunk has been garbage collected, so every accumulator stays valid for as long as a thread
+    refers to it. The pool is thread-safe. It takes no lock, because a finalizer can run at any point in any thread.
+
+    Args:
+        folder: A folder on the disk to use. None stands for the system's folder for temporary files.
+    """
+
+    def __init__(self, folder: Path | None) -> None:
+        self._folder = folder
+        self._resident = weakref.WeakSet[ArrayChunk]()
+        self._free_slots, self._new_slots = list[int](), itertools.count()
+
+    @cached_property
+    def _file(self) -> Scratch:
+        return Scratch(MAX_POOL_BYTES, self._folder)
+
+    def add(self, values: ChunkValues) -> Chunk:
+        """Return a chunk with `values`, which must not change afterward. Raise `StoreFull` if the disk is full."""
+        chunk = ArrayChunk(values)
+        if len(self._resident) < MAX_RESIDENT_CHUNKS:
+            self._resident.add(chunk)
+            return chunk
+        try:
+            slot = self._free_slots.pop()
+        except IndexError:
+            slot = next(self._new_slots)
+        data, file = encode_chunk(values), self._file
+        spilled = _SpilledChunk(file, slot * SLOT_BYTES, BlobRef.describe(data), len(values), chunk.digest)
+        weakref.finalize(spilled, self._free_slots.append, slot).atexit = False
+        file.write(spilled.offset, data)
+        return spilled
+
+    def open_sealed(
+        self, num_coordinates: int, chunks: Sequence[BlobRef], read_blob: Callable[[bytes], Blob]
+    ) -> Accumulator:
+        """Return a sealed accumulator without reading it. Sums that are derived from it are kept in this pool."""
+        sizes = compute_chunk_sizes(num_coordinates).tolist()
+        opened = (
+            _SealedChunk(partial(read_blob, ref.hash), size) if ref.num_bytes else get_zero_chunk(size)
+            for ref, size in zip(chunks, sizes, strict=True)
+        )
+        return Accumulator(num_coordinates, tuple(opened), self.add)
+
+    def detach(self, accumulator: Accumulator) -> Accumulator:
+        """Return an equal accumulator that no longer reads blobs, which a newer manifest would delete."""
+        chunks = (self.add(chunk.values) if isinstance(chunk, _SealedChunk) else chunk for chunk in accumulator.chunks)
+        return replace(accumulator, chunks=tuple(chunks))
+
+
+@dataclass(frozen=True, eq=False)
+class _SpilledChunk:
+    file: Scratch
+    offset: int
+    encoded: BlobRef
+    size: int
+    digest: bytes
+
+    @property
+    def values(self) -> ChunkValues:
+        data = self.file.read(self.offset, self.encoded.num_bytes)
+        if blake3(data).digest() != self.encoded.hash:
+            raise StoreCorrupt("A temporary file of this node is damaged. Check the disk, and start the node again.")
+        return decode_chunk(data, self.size)
+
+
+@dataclass(frozen=True, eq=False)
+class _SealedChunk:
+    read: Callable[[], Blob]
+    size: int
+
+    @property
+    def values(self) -> ChunkValues:
+        return decode_chunk(self.read(), self.size)
+
+    @property
+    def digest(self) -> bytes:
+        return ArrayChunk(self.values).digest
+
+
+class WeightsView:
+    """One version of the merged weights, as a float32 `Vector` whose slices are computed on demand.
+
+    The last few slices are cached, so the weights of a small model are computed only once.
+    """
+
+    dtype = np.dtype(np.float32)
+
+    def __init__(self, accumulator: Accumulator, initial_weights: Vector, fixed_point_exponent: int) -> None:
+        self.shape = (accumulator.num_coordinates,)
+
+        @lru_cache(CACHED_TILES)
+        def compute(start: int, stop: int) -> npt.NDArray[np.float32]:
+            weights = accumulator.materialize(initial_weights, fixed_point_exponent, slice(start, stop))
+            weights.flags.writeable = False
+            return weights
+
+        self._compute = compute
+
+    def __getitem__(self, span: slice, /) -> npt.NDArray[np.float32]:
+        return self._compute(*span.indices(self.shape[0])[:2])

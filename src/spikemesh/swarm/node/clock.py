@@ -1,0 +1,106 @@
+"""The clock and the worker threads of a node. Both are injected, so that the simulator can replace them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+from spikemesh.utils.system import lower_thread_priority, uptime_s
+
+Result = TypeVar("Result")
+
+NICENESS = 10
+"""Default Unix niceness of the training thread. A positive value lets other programs use the CPU first."""
+
+MAX_TIMER_S = 5.0
+"""Longest single timer within `SystemClock.sleep`.
+
+The timers of asyncio may stand still while the computer is suspended. A long sleep therefore uses many short timers.
+If the sleep should have ended during a suspend, it ends at most this long after the computer wakes up.
+"""
+
+
+class Clock(Protocol):
+    """A source of time and timers."""
+
+    def monotonic_s(self) -> float:
+        """Return seconds since a fixed moment. Time spent in system suspend may or may not be included."""
+
+    def boottime_s(self) -> float:
+        """Return seconds since a fixed moment, including time spent in system suspend."""
+
+    def time_s(self) -> float:
+        """Return the Unix time. It is used only for display, because the clocks of different machines disagree."""
+
+    async def sleep(self, duration_s: float) -> None:
+        """Sleep for `duration_s`. Time spent in system suspend counts toward the duration."""
+
+
+class SystemClock:
+    """The `Clock` of the operating system."""
+
+    def monotonic_s(self) -> float:
+        return time.monotonic()
+
+    def boottime_s(self) -> float:
+        return uptime_s()
+
+    def time_s(self) -> float:
+        return time.time()
+
+    async def sleep(self, duration_s: float) -> None:
+        end_s = self.boottime_s() + duration_s
+        await asyncio.sleep(min(duration_s, MAX_TIMER_S))
+        while (remaining_s := end_s - self.boottime_s()) > 0:
+            await asyncio.sleep(min(remaining_s, MAX_TIMER_S))
+
+
+class Offload(Protocol):
+    """`await offload(work, *args)` runs blocking work (disk I/O, arithmetic) without blocking the event loop."""
+
+    async def __call__(self, work: Callable[..., Result], /, *args: Any) -> Result: ...
+
+
+async def run_in_thread(work: Callable[..., Result], /, *args: Any) -> Result:
+    """Run `work` in a worker thread.
+
+    If the caller is canceled, the cancellation is delayed until `work` has finished. A thread cannot be interrupted, so
+    without this delay `work` could still be changing the node's state while the caller moves on.
+    """
+    return await await_uninterrupted(asyncio.ensure_future(asyncio.to_thread(work, *args)))
+
+
+def make_low_priority_offload(niceness: int = NICENESS) -> Offload:
+    """Return an `Offload` that runs CPU-heavy work, such as training, in one low-priority thread.
+
+    The low priority keeps networking responsive. Sending a weight update to a peer takes about a dozen short network
+    and disk operations. If training had normal priority, each operation would have to wait for a free core.
+
+    Only Linux has per-thread priorities, so on other systems the thread has normal priority.
+    """
+    thread = ThreadPoolExecutor(
+        1, thread_name_prefix="training", initializer=lower_thread_priority, initargs=(niceness,)
+    )
+
+    async def offload(work: Callable[..., Result], /, *args: Any) -> Result:
+        return await await_uninterrupted(asyncio.get_running_loop().run_in_executor(thread, partial(work, *args)))
+
+    return offload
+
+
+async def await_uninterrupted(task: asyncio.Future[Result]) -> Result:
+    """Return the task's result. If the caller is canceled, let the task finish before re-raising."""
+    try:
+        return await asyncio.shield(task)
+    except asyncio.CancelledError:
+        await asyncio.wait({task})
+        raise
+
+
+async def run_inline(work: Callable[..., Result], /, *args: Any) -> Result:
+    """Run `work` directly in the event loop. Simulations use this because threads are nondeterministic."""
+    return work(*args)

@@ -1,0 +1,248 @@
+"""Validate the updates that guests submit to the admin's node in a public run.
+
+The node measures the held-out loss with and without a guest's weighted delta. It publishes an accepted delta as its own
+update, which credits the guest. See docs/design/membership.md, and Gauntlet (Lidin et al. 2025, arXiv 2505.21684).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+from msgspec.structs import replace
+
+from spikemesh.errors import DataError, InvalidData, TransportError
+from spikemesh.swarm.codec import PackedDelta, Verdict, decode_record, sign_record
+from spikemesh.swarm.crdt import Contribution, Guest, Record, RecordSet
+from spikemesh.swarm.node.admission import Source
+from spikemesh.swarm.node.backends.base import NodeContext
+from spikemesh.swarm.node.events import GuestUpdateJudged, ImportantFailure
+from spikemesh.swarm.node.participation import estimate_completed_rounds
+from spikemesh.swarm.node.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S
+from spikemesh.swarm.transport import FairSlots
+
+TOLERANCE_NATS = 0.02
+"""The most by which guests' updates may raise the held-out loss, net of the gains since that rise began."""
+
+MAX_QUEUED = 48
+"""Number of submissions that wait for validation. A third is reserved for guests that have lowered the loss before."""
+
+MAX_DOWNLOADS = 6
+MAX_VERDICTS = 4096
+MAX_REFUSED_GUESTS = 256
+ACTIVE_UPDATES = 32
+"""A member or a slot counts as active if it has one of the newest `ACTIVE_UPDATES` updates, or more in a large run."""
+
+PENDING = Verdict(state="pending")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Validation:
+    """What a node needs to validate guests.
+
+    Attributes:
+        evaluate: Returns the held-out loss of a flat float32 parameter vector, in nats. It runs in a worker thread.
+        compute_weight: Returns the weight of a member's update, given the number of active volunteers.
+    """
+
+    evaluate: Callable[[npt.NDArray[np.float32]], float]
+    compute_weight: Callable[[int], int]
+
+
+class GuestValidator:
+    """Queues submissions and validates them one at a time."""
+
+    def __init__(self, context: NodeContext, validation: Validation) -> None:
+        self._context, self._ledger, self._validation = context, context.ledger, validation
+        self._queue: asyncio.Queue[tuple[Record, Source, bool]] = asyncio.Queue()
+        self._queued_guests: set[bytes] = set()
+        self._queue_slots, self._download_slots = FairSlots(MAX_QUEUED), FairSlots(MAX_DOWNLOADS)
+        self._lock = asyncio.Lock()
+        self._verdicts: OrderedDict[bytes, Verdict] = OrderedDict()
+        self._helpful_guests = _find_helpful_guests(self._ledger.records)
+        self._last_loss = (b"", 0.0)  # The digest and the loss of the accumulator that was evaluated last.
+        self.num_refused = Counter[bytes]()
+        """The refusals of each guest since this node started. Keys are free, so only the most refused are kept."""
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the head names this node as the one that validates."""
+        return self._ledger.head.manifest.admin_node == self._context.identity.id
+
+    @property
+    def num_queued(self) -> int:
+        """The number of submissions that are waiting for a verdict."""
+        return len(self._queued_guests)
+
+    def submit(self, wire: bytes, source: Source) -> Verdict:
+        """Return the verdict on an encoded record. If there is none yet, queue the record if there is room."""
+        try:
+            record = decode_record(wire, run_id=self._ledger.run_id)
+        except InvalidData as error:
+            return _refuse(str(error))
+        if (verdict := self._verdicts.get(record.id)) is not None:
+            return verdict
+        guest, is_helpful = record.body.author, record.body.author in self._helpful_guests
+        if guest in self._queued_guests:
+            return PENDING
+        if not self._queue_slots.is_available(is_contributor=is_helpful):
+            return Verdict(state="pending", reason="the admin's node has too many updates to validate")
+        self._queue_slots.acquire_nowait(is_contributor=is_helpful)
+        self._queued_guests.add(guest)
+        self._queue.put_nowait((record, source, is_helpful))
+        return PENDING
+
+    async def wait_until_idle(self) -> None:
+        """Wait until all queued submissions have been processed."""
+        await self._queue.join()
+
+    async def run(self) -> None:
+        """Validate submissions until canceled. A guest that withholds its delta does not block the others."""
+        async with asyncio.TaskGroup() as group:
+            while True:
+                group.create_task(self._process(*await self._queue.get()))
+
+    async def _process(self, record: Record, source: Source, is_helpful: bool) -> None:
+        body = record.body
+        try:
+            async with self._download_slots.slot(is_contributor=is_helpful):
+                verdict = self._check(body) or await self._download_and_judge(body, source)
+            self._remember(record, verdict)
+            self._context.events.emit(
+                GuestUpdateJudged(peer=body.author.hex(), state=verdict.state, reason=verdict.reason)
+            )
+        except (TransportError, TimeoutError):
+            pass  # There is no verdict, because someone else may have replayed the record. The guest will ask again.
+        except (DataError, InvalidData) as error:
+            self._context.events.emit(ImportantFailure(summary="cannot validate guests' updates", reason=str(error)))
+        finally:
+            self._queued_guests.discard(body.author)
+            self._queue_slots.release(is_contributor=is_helpful)
+            self._queue.task_done()
+
+    def _remember(self, record: Record, verdict: Verdict) -> None:
+        self._verdicts[record.id] = verdict
+        if len(self._verdicts) > MAX_VERDICTS:
+            self._verdicts.popitem(last=False)
+        if verdict.state == "refused":
+            self.num_refused[record.body.author] += 1
+            self.num_refused = Counter(dict(self.num_refused.most_common(MAX_REFUSED_GUESTS)))
+
+    def _check(self, body: Contribution) -> Verdict | None:
+        """Return the verdict if it does not depend on the delta."""
+        records = self._ledger.records
+        if (known := records.find_by_delta(body.delta_hash)) is not None:
+            is_own = (known.credited, known.seq) == (body.author, body.seq)
+            return Verdict(state="accepted") if is_own else _refuse("the run already has this delta")
+        if records.head.is_member(body.author, body.proof):  # Someone has replayed an update that is on its way here.
+            return _refuse("a member publishes its updates instead of submitting them")
+        if body.author in records.head.banned:
+            return _refuse("the admin has banned this node")
+        if body.epoch != records.head.manifest.epoch:
+            return _refuse("the run was rolled back after this round began")
+        if body.delta_bytes > self._ledger.max_delta_bytes:
+            return _refuse(f"the delta has {body.delta_bytes} bytes, but the limit is {self._ledger.max_delta_bytes}")
+        return None
+
+    async def _download_and_judge(self, body: Contribution, source: Source) -> Verdict:
+        context = self._context
+        async with asyncio.timeout(REQUEST_TIMEOUT_S + body.delta_bytes / MIN_BYTES_PER_S):
+            blob = await context.admission.download(body.delta_hash, body.delta_bytes, [source], ask_others=False)
+        try:
+            delta = await context.offload(self._ledger.check_delta, body, blob)
+        except InvalidData as error:
+            return _refuse(str(error))
+        async with self._lock:
+            await context.admission.wait_for(lambda: not self._ledger.is_full)
+            if (verdict := self._check(body)) is not None:
+                return verdict
+            update = await context.offload(self._measure, body, delta)
+            if reason := await context.offload(find_refusal_reason, self._ledger.records, update):
+                return _refuse(reason)
+            record = sign_record(update, context.identity.private_key)
+            if not await context.admission.insert([record], {body.delta_hash: blob}):
+                return _refuse("the run was moderated while this update was being validated")
+            self._helpful_guests = await context.offload(_find_helpful_guests, self._ledger.records)
+        return Verdict(state="accepted")
+
+    def _measure(self, body: Contribution, delta: PackedDelta) -> Contribution:
+        """Return the update that this node would publish for a submission. It is not known to be acceptable yet."""
+        ledger, evaluate = self._ledger, self._validation.evaluate
+        records, before = (replica := ledger.replica).records, replica.accumulator
+        bodies = [record.body for record in records if record.id in records.visible]
+        slot = choose_slot(bodies, body.author, ledger.genesis.guest_slots)
+        weight = min(body.weight, self._validation.compute_weight(_count_active(bodies, slot)))
+        after = before.accumulate([(delta, weight)])
+        digest, loss_before = self._last_loss
+        if digest != before.digest:
+            loss_before = evaluate(ledger.materialize(before)[:])
+        loss_after = evaluate(ledger.materialize(after)[:])
+        self._last_loss = after.digest, loss_after
+        return replace(
+            body,
+            author=self._context.identity.id,
+            proof=None,
+            guest=Guest(body.author, slot),
+            weight=weight,
+            round=max(1, estimate_completed_rounds(records, ())),
+            clock=records.next_clock,
+            time_s=int(self._context.clock.time_s()),
+            loss_change=loss_after - loss_before,
+        )
+
+
+def choose_slot(bodies: Sequence[Contribution], guest: bytes, num_slots: int) -> int:
+    """Return the slot that `guest` was the last to use, or else the least recently used. `bodies` are in log order."""
+    last_users: dict[int, bytes | None] = dict.fromkeys(range(num_slots))
+    for used in (body.guest for body in bodies if body.guest is not None and body.guest.slot < num_slots):
+        del last_users[used.slot]  # Inserting it again moves it to the end.
+        last_users[used.slot] = used.key
+    return next((slot for slot, user in last_users.items() if user == guest), next(iter(last_users)))
+
+
+def find_refusal_reason(records: RecordSet, update: Contribution) -> str:
+    """Return why a guest's measured update is too harmful to accept, or "" if it is acceptable."""
+    change = update.loss_change
+    if change is None or not math.isfinite(change):
+        return "the held-out loss with this update is not finite"
+    if change <= 0:
+        return ""
+    own_total = recent_rise = 0.0
+    for body in (record.body for record in records if record.id in records.visible):
+        if body.guest is not None and body.loss_change is not None:
+            own_total += body.loss_change if body.credited == update.credited else 0.0
+            recent_rise = max(0.0, recent_rise + body.loss_change)  # Earlier gains do not pay for later harm.
+    effect = f"it raises the held-out loss by {change:.2g} nats"
+    if own_total + change > 0:
+        return f"{effect}, which is more than this node's earlier updates have gained"
+    if recent_rise + change > TOLERANCE_NATS:
+        return f"{effect}, and guests' updates may together raise it by at most {TOLERANCE_NATS:g}"
+    return ""
+
+
+def _count_active(bodies: Sequence[Contribution], slot: int) -> int:
+    """Count the members and slots that have published recently, including `slot`."""
+    active: set[bytes | int] = {slot}
+    for age, body in enumerate(reversed(bodies)):
+        if age >= max(ACTIVE_UPDATES, 2 * len(active)):
+            break
+        active.add(body.author if body.guest is None else body.guest.slot)
+    return len(active)
+
+
+def _find_helpful_guests(records: RecordSet) -> set[bytes]:
+    """Return the guests whose updates have, in total, lowered the loss by more than the tolerance."""
+    totals: dict[bytes, float] = {}
+    for body in records.visible.values():
+        if body.guest is not None:
+            totals[body.credited] = totals.get(body.credited, 0.0) + (body.loss_change or 0.0)
+    return {guest for guest, total in totals.items() if total < -TOLERANCE_NATS}
+
+
+def _refuse(reason: str) -> Verdict:
+    return Verdict(state="refused", reason=reason)

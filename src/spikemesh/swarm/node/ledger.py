@@ -1,0 +1,364 @@
+"""The ledger: a node's copy of the run's shared state, both in memory and on disk.
+
+The state is a `Replica`. See docs/design/membership.md for its parts, and docs/design/store.md for crash safety.
+
+On disk, the database holds the head and the records of the tail. Everything large is a blob: the pages of the history,
+the chunks of the sealed accumulator, and the deltas. The sum of the sealed accumulator and the tail is rebuilt at
+startup, and is kept in a `ChunkPool`.
+
+Blobs are written first, then the database, and the in-memory replica, which is what peers see, is updated last. A new
+head takes effect in one transaction, so a crash leaves either the old state or the new one.
+
+The tail's deltas must be kept. The rest of the disk budget holds the *archive*, the newest deltas of the history. They
+let peers follow a new manifest without downloading chunks, and let the admin undo updates.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import OrderedDict
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import takewhile
+
+from blake3 import blake3
+
+from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
+from spikemesh.swarm.codec import (
+    PackedDelta,
+    decode_stored_head,
+    decode_stored_record,
+    max_delta_bytes,
+    open_delta,
+    read_delta,
+)
+from spikemesh.swarm.codec.chunks import encode_chunk
+from spikemesh.swarm.crdt import (
+    Accumulator,
+    BlobRef,
+    Contribution,
+    Genesis,
+    Head,
+    Record,
+    RecordSet,
+    Replica,
+    find_terms,
+)
+from spikemesh.swarm.crdt.manifest import pack_records
+from spikemesh.swarm.node.chunks import ChunkPool, WeightsView
+from spikemesh.swarm.node.storage import HEAD_KEY, NodeStorage
+from spikemesh.utils.coordinates import Vector
+from spikemesh.utils.files.scratch import Blob
+
+BUDGET_BYTES = 4 << 30
+"""Default total size of the stored deltas."""
+
+MIN_BUDGET_DELTAS = 16
+"""A node's budget is raised if necessary, so that it holds this many deltas of the maximum size."""
+
+MAX_DIGESTS = 256
+"""Number of past accumulator digests that the ledger remembers, so that it can compare them with those of peers."""
+
+STAGED_KEY = "staged manifest"
+"""Database key of the manifest whose chunks are being downloaded."""
+
+SUBMISSION_KEY = "submission"
+
+
+class Ledger:
+    """A replica backed by a store on disk.
+
+    It is not thread-safe. A running node changes it only through `Admission`, which holds a lock.
+
+    A record whose delta is missing or corrupt is skipped at startup. Peers will send both again.
+
+    Args:
+        store: The node's storage.
+        genesis: The run's immutable description.
+        run_id: The hash of `genesis`.
+        theta0: The initial weights, float32 with one entry per trainable parameter.
+        budget_bytes: Total size of the deltas to keep.
+
+    Raises:
+        StoreCorrupt: A page of the history or a chunk of the sealed accumulator is missing or damaged.
+    """
+
+    def __init__(
+        self,
+        store: NodeStorage,
+        genesis: Genesis,
+        run_id: bytes,
+        theta0: Vector,
+        budget_bytes: int = BUDGET_BYTES,
+    ) -> None:
+        self.store, self.genesis, self.run_id, self.theta0 = store, genesis, run_id, theta0
+        self.num_coordinates = genesis.num_coordinates
+        self.max_delta_bytes = max_delta_bytes(self.num_coordinates)
+        self.budget_bytes = max(budget_bytes, MIN_BUDGET_DELTAS * self.max_delta_bytes)
+        wire = store.get_value(SUBMISSION_KEY)
+        self.submission = decode_stored_record(wire, run_id=run_id) if wire else None
+        """This guest's update that awaits a verdict. Its delta is stored, although it is not in the replica."""
+        self.load_errors: list[str] = []
+        """The reason for each record that was dropped because its delta was unusable."""
+        self.staged: Head | None = None
+        """The head whose chunks are being downloaded. Its blobs survive a restart."""
+        self.num_reversible = 0
+        """How many of the newest sealed updates still have their deltas in the archive."""
+        self._pool = ChunkPool(store.folder)
+        self._archive: OrderedDict[bytes, int] = OrderedDict()  # Delta hash -> size, oldest first.
+        self._archive_bytes = 0
+        self._digests: OrderedDict[bytes, tuple[bytes, int]] = OrderedDict()
+        try:
+            head = self._load_head(HEAD_KEY)
+            tail = (decode_stored_record(wire, run_id=run_id) for wire in store.records())
+            self._set_replica(self._build_replica(RecordSet(head).insert(tail)))
+        except (BlobMissing, StoreCorrupt) as error:
+            raise StoreCorrupt(
+                f"This node's copy of the model is damaged. Join the run again in a new folder. Cause: {error}"
+            ) from error
+        if store.get_value(STAGED_KEY):
+            with contextlib.suppress(BlobMissing, StoreCorrupt):
+                self.staged = self._load_head(STAGED_KEY)
+        self.collect_garbage()
+
+    @property
+    def records(self) -> RecordSet:
+        return self.replica.records
+
+    @property
+    def head(self) -> Head:
+        return self.replica.records.head
+
+    @property
+    def is_full(self) -> bool:
+        """Whether another delta could exceed the disk budget. Only a new manifest from the admin can free space."""
+        return self.records.tail_bytes + self.max_delta_bytes > self.budget_bytes
+
+    def is_contributor(self, key: bytes) -> bool:
+        """Return whether `key` is a member that has a visible update, or is the admin's node."""
+        return self.records.is_contributor(key)
+
+    def materialize(self, accumulator: Accumulator) -> WeightsView:
+        """Return the initial weights plus `accumulator`. Each slice is computed when it is read."""
+        return WeightsView(accumulator, self.theta0, self.genesis.fixed_point_exponent)
+
+    # --- Deltas and the tail
+
+    def load_delta(self, contribution: Contribution) -> PackedDelta:
+        """Read and parse a contribution's delta. Raise `BlobMissing` or `StoreCorrupt` if that fails."""
+        return read_delta(self.store.blobs.get(contribution.delta_hash), num_coordinates=self.num_coordinates)
+
+    def read_blob(self, digest: bytes) -> Blob | None:
+        """Return a stored blob, or None if it is missing or corrupt."""
+        with contextlib.suppress(BlobMissing, StoreCorrupt):
+            return self.store.blobs.get(digest)
+        return None
+
+    def check_delta(self, contribution: Contribution, blob: Blob) -> PackedDelta:
+        """Parse `blob`. Raise `InvalidData` unless it matches the contribution and is a valid delta for this run."""
+        if len(blob) != contribution.delta_bytes or blake3(blob).digest() != contribution.delta_hash:
+            raise InvalidData(
+                f"the blob ({len(blob)} bytes) is not the record's delta ({contribution.delta_bytes} bytes)"
+            )
+        return read_delta(blob, num_coordinates=self.num_coordinates)
+
+    def insert(self, records: Sequence[Record], deltas: Mapping[bytes, Blob]) -> list[Record]:
+        """Add those of `records` that count to the tail, and return them. `deltas` holds their validated deltas."""
+        new = [*{record.id: record for record in records if self.records.accepts(record)}.values()]
+        if not new:
+            return []
+        for record in new:
+            self.store.blobs.put_verified(record.body.delta_hash, deltas[record.body.delta_hash])
+        replica = self.replica.insert(
+            new, lambda body: open_delta(deltas[body.delta_hash], num_coordinates=self.num_coordinates)
+        )
+        self.store.add_records(record.wire for record in new)
+        self._set_replica(replica)
+        self._trim_archive()
+        return new
+
+    def set_submission(self, record: Record | None, delta: Blob = b"") -> None:
+        """Store this guest's update and its delta until there is a verdict. None deletes them."""
+        if record is not None:
+            self.store.blobs.put_verified(record.body.delta_hash, delta)
+        self.store.set_value(SUBMISSION_KEY, b"" if record is None else record.wire)
+        old, self.submission = self.submission, record
+        if old is not None and self.records.find_by_delta(old.body.delta_hash) is None:
+            self.store.blobs.delete(old.body.delta_hash)
+
+    def archive_delta(self, digest: bytes, blob: Blob) -> None:
+        """Store a validated delta of the history, as far as the budget allows."""
+        self.store.blobs.put_verified(digest, blob)
+        self._archive_bytes += len(blob) - self._archive.pop(digest, 0)
+        self._archive[digest] = len(blob)
+        self._trim_archive()
+
+    def recompute(self) -> bool:
+        """Rebuild the accumulator from the stored blobs. Return whether that changed it."""
+        old = self.replica
+        self._digests.clear()
+        try:
+            rebuilt = self._build_replica(old.records)
+        except (BlobMissing, StoreCorrupt):  # A blob is damaged, and the current sum may still be right.
+            self.seal(self.head)
+            rebuilt = self._build_replica(old.records)
+        self._set_replica(rebuilt)
+        return self.replica.accumulator != old.accumulator
+
+    # --- Changing the head
+
+    def find_missing_chunks(self, head: Head) -> dict[bytes, int]:
+        """Return the size in bytes of each chunk of the head's sealed accumulator that is not stored, by hash."""
+        has = self.store.blobs.has
+        return {
+            chunk.hash: chunk.num_bytes for chunk in head.manifest.chunks if chunk.num_bytes and not has(chunk.hash)
+        }
+
+    def start_sum(self, head: Head) -> Accumulator:
+        """Open the head's sealed accumulator. A chunk that is not stored is zero, and so ends up with a wrong hash."""
+        return self._pool.open_sealed(
+            self.num_coordinates, head.manifest.chunks, lambda key: self.read_blob(key) or b""
+        )
+
+    def seal(self, head: Head) -> tuple[BlobRef, ...]:
+        """Compute the sum of the updates that `head` seals from this node's deltas. Store and return its chunks.
+
+        Raises:
+            BlobMissing: A delta that must be added or subtracted is not stored.
+        """
+
+        def store_sum(start: Accumulator, summed: Mapping[bytes, Contribution]) -> tuple[BlobRef, ...]:
+            terms = ((self.load_delta(body), weight) for body, weight in find_terms(summed, head.sealed))
+            return self.store_chunks(start.accumulate(terms))
+
+        try:
+            # Starting from the blobs keeps a bit that has flipped in memory from being signed.
+            return store_sum(self._open_sealed(self.head), self.head.sealed)
+        except (BlobMissing, StoreCorrupt):
+            return store_sum(self.replica.accumulator, self.records.visible)
+
+    def store_chunks(self, accumulator: Accumulator, head: Head | None = None) -> tuple[BlobRef, ...]:
+        """Store and return the compressed chunks of `accumulator`. With `head`, store only those that it lists."""
+        refs = list[BlobRef]()
+        for index, chunk in enumerate(accumulator.chunks):
+            refs.append(ref := BlobRef.describe(data := encode_chunk(chunk.values)))
+            if data and (head is None or head.manifest.chunks[index] == ref):
+                self.store.blobs.put_verified(ref.hash, data)
+        return tuple(refs)
+
+    def stage(self, head: Head) -> None:
+        """Store the head's history, and keep its blobs until another head is staged or adopted."""
+        self._store_pages(head)
+        self.store.set_value(STAGED_KEY, head.signed.wire)
+        self.staged = head
+
+    def adopt(self, head: Head) -> bool:
+        """Switch to `head`, whose chunks must be stored. Return False if it does not outrank the current head.
+
+        Raises:
+            BlobMissing: A chunk is not stored. Nothing is changed.
+        """
+        old, records = self.replica, self.records.with_head(head)
+        if records is old.records:
+            return False
+        if missing := self.find_missing_chunks(head):
+            raise BlobMissing(f"{len(missing)} chunks of the sealed accumulator are missing")
+        # A manifest that only seals leaves the sum as it is, so the node need not compute it again.
+        is_same_sum = records.visible.keys() == old.records.visible.keys() and all(
+            record_id in old.records.tail for record_id in records.tail
+        )
+        replica = Replica(records, old.accumulator) if is_same_sum else self._build_replica(records)
+        staged = self.staged if self.staged is not None and self.staged.rank > head.rank else None
+        self._store_pages(head)
+        self.store.replace_records(
+            (record.wire for record in replica.records.tail.values()),
+            {HEAD_KEY: head.signed.wire, STAGED_KEY: b"" if staged is None else staged.signed.wire},
+        )
+        self.staged = staged
+        _ = head.latest, head.counts  # These are slow for a long history, so they are cached outside the event loop.
+        self._set_replica(replica)
+        self.collect_garbage()
+        return True
+
+    def _store_pages(self, head: Head) -> None:
+        for index, page in enumerate(head.manifest.pages):
+            if self.read_blob(page.hash) is None:  # Reading also finds a damaged page, which would block a restart.
+                self.store.blobs.put_verified(page.hash, pack_records(head.get_page(index)))
+
+    def _load_head(self, key: str) -> Head:
+        return decode_stored_head(self.store.get_value(key) or b"", self.genesis, self.run_id, self.store.blobs.get)
+
+    def _open_sealed(self, head: Head) -> Accumulator:
+        return self._pool.open_sealed(self.num_coordinates, head.manifest.chunks, self.store.blobs.get)
+
+    def _build_replica(self, records: RecordSet) -> Replica:
+        """Add the tail to the stored sealed accumulator, dropping each record whose delta is unusable."""
+        usable = list[Record]()
+
+        def load_tail() -> Iterator[tuple[PackedDelta, int]]:
+            for record in records.tail.values():
+                try:
+                    delta = self.load_delta(record.body)
+                except (BlobMissing, StoreCorrupt, InvalidData) as error:
+                    self.load_errors.append(str(error))
+                else:
+                    usable.append(record)
+                    yield delta, record.body.weight
+
+        total = self._pool.detach(self._open_sealed(records.head).accumulate(load_tail()))
+        return Replica(RecordSet(records.head).insert(usable), total)
+
+    # --- Comparing with peers
+
+    def lookup_digest(self, set_digest: bytes) -> bytes | None:
+        """Return the accumulator's digest when this node's record set had `set_digest`, if that was recently."""
+        entry = self._digests.get(set_digest)
+        return None if entry is None else entry[0]
+
+    def count_missing_from(self, set_digest: bytes) -> int | None:
+        """Return how many records this node has gained since its record set had `set_digest`, if that was recently."""
+        entry = self._digests.get(set_digest)
+        return None if entry is None else max(0, len(self.records) - entry[1])
+
+    def _set_replica(self, replica: Replica) -> None:
+        self._digests[replica.records.digest] = replica.accumulator.digest, len(replica.records)
+        self.replica: Replica = replica
+        while len(self._digests) > MAX_DIGESTS:
+            self._digests.popitem(last=False)
+
+    # --- Freeing space
+
+    def collect_garbage(self) -> None:
+        """Delete all blobs that are not needed and not in the archive."""
+        heads = [self.head] if self.staged is None else [self.head, self.staged]
+        stored = set(self.store.blobs.hashes())
+        bodies = (record.body for head in heads for record in head.history)
+        self._archive = OrderedDict((b.delta_hash, b.delta_bytes) for b in bodies if b.delta_hash in stored)
+        self._archive_bytes = sum(self._archive.values())
+        stored -= {self.genesis.init_hash, *self._archive, *self._find_required_deltas()}
+        for head in heads:
+            stored -= {blob.hash for blob in (*head.manifest.chunks, *head.manifest.pages)}
+        for digest in sorted(stored):
+            self.store.blobs.delete(digest)
+        self._trim_archive()
+        self._count_reversible()
+
+    def _find_required_deltas(self) -> set[bytes]:
+        return {
+            record.body.delta_hash for record in (*self.records.tail.values(), self.submission) if record is not None
+        }
+
+    def _trim_archive(self) -> None:
+        excess_bytes = self._archive_bytes + self.records.tail_bytes - self.budget_bytes
+        if excess_bytes <= 0:
+            return
+        required = self._find_required_deltas()
+        while self._archive and excess_bytes > 0:
+            digest, num_bytes = self._archive.popitem(last=False)
+            self._archive_bytes, excess_bytes = self._archive_bytes - num_bytes, excess_bytes - num_bytes
+            if digest not in required:
+                self.store.blobs.delete(digest)
+        self._count_reversible()
+
+    def _count_reversible(self) -> None:
+        newest_first = reversed(self.head.sealed.values())
+        self.num_reversible = len([*takewhile(lambda body: body.delta_hash in self._archive, newest_first)])

@@ -1,0 +1,292 @@
+"""The `Node` class, which keeps one machine's copy of a run in sync with other nodes.
+
+A node does not train. `Volunteer` adds training on top of it. The ledger, transport, clock and random generator are
+passed in, so the same code runs in the simulator. A node consists of these parts:
+
+- Sync backends exchange data with buckets and, by gossip, with random peers.
+- `Admission` validates incoming records and writes them to the ledger.
+- `CatchUp` adopts newer manifests.
+- `Service` answers requests from peers.
+- With the admin key, `Admin` signs manifests, and `GuestValidator` validates the updates of guests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import random
+from collections.abc import Sequence
+
+from spikemesh import __version__
+from spikemesh.swarm.codec import Hello, Verdict, sign_proof
+from spikemesh.swarm.crdt import Rank, Record
+from spikemesh.swarm.node.admin import Admin
+from spikemesh.swarm.node.admission import Admission
+from spikemesh.swarm.node.backends.base import NodeContext, SyncBackend
+from spikemesh.swarm.node.backends.bucket import BucketBackend
+from spikemesh.swarm.node.backends.gossip import GossipBackend, GossipConfig
+from spikemesh.swarm.node.catch_up import CatchUp
+from spikemesh.swarm.node.clock import Clock, Offload, run_in_thread
+from spikemesh.swarm.node.events import AccumulatorUpdated, DeltaMissing, EventBus
+from spikemesh.swarm.node.guests import GuestValidator, Validation
+from spikemesh.swarm.node.identity import Identity
+from spikemesh.swarm.node.ledger import Ledger
+from spikemesh.swarm.node.peers import MAX_PEERS, Peer, PeerTable, to_peer_info
+from spikemesh.swarm.node.service import Service
+from spikemesh.swarm.node.statistics import Role
+from spikemesh.swarm.transport import PeerAddress, Transport
+from spikemesh.utils.files.scratch import Blob
+
+MAX_GREETED = 16
+"""Maximum number of contacts (known peer addresses) to greet at startup. Gossip reaches the others later."""
+
+GREET_GRACE_S = 0.5
+"""At startup, how long to wait for the remaining contacts after the first contact has responded."""
+
+EXCHANGE_TIMEOUT_S = 30.0
+"""Longest time that a starting node exchanges records with its contacts. Gossip delivers any remaining records."""
+
+MIN_MERGED_PER_S = 5_000_000
+"""The fewest parameters per second at which a peer is expected to merge an update."""
+
+GONE_FAILURES = 4
+"""A finished peer has left after this many failed requests in a row. Fewer may have been sent before it restarted."""
+
+MAX_CATCH_UP_PASSES = 8
+"""How often a starting node asks its contacts again, because the admin signed another manifest during the download."""
+
+
+class Node:
+    """One participant in a run.
+
+    To start it, make the transport send incoming requests to the node's `handler` attribute. Then await `run` and
+    `bootstrap` concurrently.
+
+    Args:
+        invite: The key pair of the invite that makes this node a member.
+        admin_key: The run's admin key, if this machine has it.
+        validation: Lets a node with `admin_key` validate guests in a public run.
+        name: The display name that peers see.
+        is_training: Whether peers should expect updates from this node.
+        offload: Runs blocking work outside the event loop.
+    """
+
+    def __init__(
+        self,
+        *,
+        identity: Identity,
+        ledger: Ledger,
+        transport: Transport,
+        clock: Clock,
+        rng: random.Random,
+        invite: Identity | None = None,
+        admin_key: Identity | None = None,
+        validation: Validation | None = None,
+        name: str = "",
+        is_training: bool = True,
+        events: EventBus | None = None,
+        gossip: GossipConfig | None = None,
+        offload: Offload = run_in_thread,
+    ) -> None:
+        self.ledger, self.transport, self.clock, self.offload = ledger, transport, clock, offload
+        self.id, self.name, self.is_training = identity.id, name, is_training
+        self.events = events or EventBus(clock)
+        for reason in ledger.load_errors:
+            self.events.emit(DeltaMissing(reason=reason))
+        self.peers = PeerTable(self.id, clock, rng, self.events, self._is_member)
+        self.admission = Admission(
+            ledger=ledger,
+            transport=transport,
+            peers=self.peers,
+            offload=offload,
+            events=self.events,
+            on_change=self._on_change,
+        )
+        self.catch_up = CatchUp(ledger, self.admission, self.peers, clock, self.events, offload)
+        self.context = NodeContext(
+            identity=identity,
+            proof=None if invite is None else sign_proof(ledger.run_id, self.id, invite.private_key),
+            ledger=ledger,
+            admission=self.admission,
+            catch_up=self.catch_up,
+            clock=clock,
+            events=self.events,
+            offload=offload,
+        )
+        self.admin = None if admin_key is None else Admin(self.context, admin_key)
+        if admin_key is not None and validation is not None and ledger.genesis.guest_slots:
+            self.context.validator = GuestValidator(self.context, validation)
+        self.gossip = GossipBackend(
+            context=self.context,
+            config=gossip or GossipConfig(),
+            make_hello=self._make_hello,
+            peers=self.peers,
+            transport=transport,
+            rng=rng,
+        )
+        self.backends: list[SyncBackend] = [self.gossip]
+        """The sync backends. Add any others before calling `run`."""
+        self.buckets: list[BucketBackend] = []
+        self.handler = Service(self.context, self.gossip, self.peers)
+
+    @property
+    def role(self) -> Role:
+        """What this node may do under its current head."""
+        head, proof = self.ledger.head, self.context.proof
+        if self.id in head.banned:
+            return "banned"
+        if self.context.is_member:
+            return "admin" if self.admin is not None and self.admin.is_active else "member"
+        if proof is not None and proof.invite not in head.invites:
+            return "invited"
+        if self.ledger.genesis.guest_slots:
+            return "guest"
+        return "follower" if proof is None else "revoked"
+
+    @property
+    def can_replace_key(self) -> bool:
+        """Whether this node would still be a member with a new key."""
+        proof = self.context.proof
+        invite = None if proof is None else self.ledger.head.invites.get(proof.invite)
+        return self.role == "admin" or (invite is not None and invite.is_open)
+
+    def find_members(self) -> list[Peer]:
+        """Return the reachable peers that are members, the most recently seen first."""
+        peers, head = sorted(self.peers.reachable(), key=lambda peer: -peer.last_seen_s), self.ledger.head
+        return [peer for peer in peers if head.is_member(peer.address.id, peer.proof)]
+
+    def _is_member(self, peer_id: bytes) -> bool:
+        """Return whether a peer has shown its membership, in an update or in its greeting."""
+        peer = self.peers.get(peer_id)
+        return self.ledger.is_contributor(peer_id) or self.ledger.head.is_member(peer_id, peer.proof if peer else None)
+
+    async def run(self) -> None:
+        """Sync with other nodes until canceled. Local disk errors propagate, but errors caused by peers do not."""
+        async with asyncio.TaskGroup() as group:
+            for part in (*self.backends, self.catch_up, self.admin, self.context.validator):
+                if part is not None:
+                    group.create_task(part.run())
+
+    def add_bucket(self, bucket: BucketBackend) -> None:
+        """Add a bucket backend. Call this before `bootstrap` and `run`."""
+        self.backends.append(bucket)
+        self.buckets.append(bucket)
+        self.admission.buckets.append(bucket)
+
+    async def publish(self, record: Record, delta: Blob) -> bool:
+        """Store a record that this node signed and its delta, and send them to peers.
+
+        Returns:
+            False if the record does not count, because this node is no member or the run was rolled back.
+        """
+        return bool(await self.admission.insert([record], {record.body.delta_hash: delta}))
+
+    async def submit(self, record: Record) -> Verdict | None:
+        """Submit this guest's update, whose delta must be stored. Return None if the admin's node is unreachable."""
+        for backend in self.backends:
+            if (verdict := await backend.submit(record)) is not None:
+                return verdict
+        return None
+
+    def has_delivered(self, rank: Rank) -> bool:
+        """Return whether another node or a bucket is known to have a head of at least this rank."""
+        return any(backend.has_delivered(rank) for backend in self.backends)
+
+    async def bootstrap(self, contacts: tuple[PeerAddress, ...]) -> int:
+        """Introduce this node to the peers in `contacts`, and catch up with the peers and buckets that respond.
+
+        Returns:
+            The number of contacts and buckets that responded.
+        """
+        for address in contacts:
+            self.peers.add(address)  # A contact that does not respond now is retried later.
+        reachable = await self._greet(contacts[:MAX_GREETED])
+        await self.sync_with(reachable)
+        num_buckets = sum([await bucket.sync() for bucket in self.buckets])
+        self.context.has_started.set()
+        return len(reachable) + num_buckets
+
+    async def sync_with(self, addresses: Sequence[PeerAddress]) -> None:
+        """Adopt the newest manifest of these peers, and then exchange records with them."""
+        for _ in range(MAX_CATCH_UP_PASSES):
+            peers, rank = [*filter(None, (self.peers.get(address.id) for address in addresses))], self.ledger.head.rank
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
+                    for peer in peers:
+                        await self.gossip.exchange(peer)
+            if all(peer.rank is None or peer.rank <= rank for peer in peers):
+                return
+            await self.catch_up.wait_until_idle()
+
+    async def wait_until_fetched(self) -> None:
+        """Give a peer a limited time to download and merge what only this node has. Call this before exiting."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(EXCHANGE_TIMEOUT_S + self.ledger.num_coordinates // MIN_MERGED_PER_S):
+                while not any(bucket.error is None for bucket in self.buckets) and (members := self.find_members()):
+                    if any(peer.set_digest == self.ledger.records.digest for peer in members):
+                        return
+                    await self.gossip.exchange(members[0])
+                    await self.clock.sleep(GREET_GRACE_S)
+
+    async def finish_training(self, *, wait_for_others: bool) -> None:
+        """Announce that this node will publish no more updates, and wait until its updates have been delivered.
+
+        With `wait_for_others`, also wait until the other members have finished and have the same records as this node.
+        A member that has crashed may be restarted, and so is waited for too. The caller must therefore set a timeout.
+        """
+        # Peers must see this node's final records before they see that it has finished, or they could leave too early.
+        await asyncio.gather(*map(self.gossip.exchange, self.find_members()), *(b.sync() for b in self.buckets))
+        self.is_training = False
+        members = self._list_known_members() if wait_for_others else self.find_members()
+        await asyncio.gather(*(self.gossip.greet(peer.address) for peer in members))
+        while wait_for_others and (others := self._find_unfinished_members() + self.peers.list_untried()):
+            await asyncio.gather(*(self.gossip.greet(peer.address) for peer in others))
+            await asyncio.gather(*map(self.gossip.exchange, others))
+            await self.clock.sleep(GREET_GRACE_S)
+        await self.wait_until_fetched()
+        if wait_for_others:  # Stay for the next poll of a peer that has not seen this node's final state yet.
+            await self.clock.sleep(3 * GREET_GRACE_S)
+
+    def _list_known_members(self) -> list[Peer]:
+        return [peer for peer in self.peers.list_recent(MAX_PEERS) if self._is_member(peer.address.id)]
+
+    def _find_unfinished_members(self) -> list[Peer]:
+        return [
+            peer
+            for peer in self._list_known_members()
+            if peer.is_training or (peer.set_digest != self.ledger.records.digest and peer.failures < GONE_FAILURES)
+        ]
+
+    async def _greet(self, contacts: tuple[PeerAddress, ...]) -> list[PeerAddress]:
+        """Return the contacts that respond. Some are usually offline, so wait only briefly after the first reply."""
+        tasks = {asyncio.ensure_future(self.gossip.greet(address)): address for address in contacts}
+        pending, end_s = set(tasks), math.inf
+        try:
+            while pending and (remaining_s := end_s - self.clock.monotonic_s()) > 0:
+                timeout_s = None if remaining_s == math.inf else remaining_s
+                done, pending = await asyncio.wait(pending, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+                if end_s == math.inf and any(task.result() for task in done):
+                    end_s = self.clock.monotonic_s() + GREET_GRACE_S
+        finally:
+            for task in pending:
+                task.cancel()
+        return [address for task, address in tasks.items() if task not in pending and task.result()]
+
+    def _make_hello(self) -> Hello:
+        return Hello(
+            run_id=self.ledger.run_id,
+            address=to_peer_info(self.transport.address),
+            name=self.name,
+            software=__version__,
+            is_training=self.is_training,
+            proof=self.context.proof,
+        )
+
+    def _on_change(self, records: Sequence[Record]) -> None:
+        replica = self.ledger.replica
+        self.events.emit(
+            AccumulatorUpdated(num_contributions=replica.records.num_visible, digest=replica.accumulator.digest.hex())
+        )
+        for backend in self.backends:
+            backend.announce(records)

@@ -1,0 +1,78 @@
+"""Estimate a run's round and its number of active volunteers, from data that only members can influence.
+
+An update's weight falls with the number of volunteers. Keys are free, so a key counts only if it is a member, and all
+guests together count as at most `Genesis.guest_slots` volunteers.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from statistics import median_low
+from typing import NamedTuple
+
+from spikemesh.swarm.crdt import RecordSet
+
+Activity = Mapping[bytes | int, int]
+"""The number of visible updates of each member (by key) and of each guest slot (by number)."""
+
+
+class Participation(NamedTuple):
+    """How many volunteers train, and how far they got ahead while this node trained one round.
+
+    Attributes:
+        num_authors: The number of other active members and guest slots, plus one for this node.
+        staleness: The number of extra rounds that the average active member finished during this node's round. It is 0
+            if they published at most one update each, and 2 if they published three each. The average is rounded
+            down, so that timing jitter does not count as staleness.
+    """
+
+    num_authors: int
+    staleness: float
+
+
+def count_activity(records: RecordSet) -> Activity:
+    """Count the visible updates of each current member and each guest slot."""
+    bodies = records.visible.values()
+    counts = Counter(body.author if body.guest is None else body.guest.slot for body in bodies)
+    return {source: n for source, n in counts.items() if isinstance(source, int) or records.is_contributor(source)}
+
+
+def estimate_completed_rounds(records: RecordSet, reachable_ids: Collection[bytes]) -> int:
+    """Estimate how many rounds the run has completed, as the median of the members' latest round numbers.
+
+    Members with only one visible update are ignored. If any of the remaining members are reachable peers (their ids are
+    in `reachable_ids`), only these peers count.
+    """
+    rounds = {
+        key: body.round
+        for key, body in records.latest.items()
+        if body.guest is None and records.counts[key] > 1 and records.is_contributor(key)
+    }
+    return median_low([rounds[key] for key in rounds.keys() & reachable_ids] or [*rounds.values()] or [0])
+
+
+def estimate_participation(
+    starts: Sequence[Activity], now: Activity, own: bytes | int, num_training_peers: int, *, is_guest: bool = False
+) -> Participation:
+    """Estimate the participation in the round that is ending.
+
+    A member or a slot is *active* if it has published since this node's previous round started.
+
+    Args:
+        starts: The activity at the start of this node's previous round and of its current round.
+        now: The activity now.
+        own: This node's key, or its slot if it is a guest that has one.
+        num_training_peers: The number of reachable members that train. It is used in this node's first round, and if no
+            other member is active, because those peers may be about to publish their first updates.
+        is_guest: Whether guests' updates count toward the staleness. For a member they do not, because any number of
+            guests could then shrink its updates.
+    """
+    active = [source for source, count in now.items() if source != own and count > starts[0].get(source, 0)]
+    published = [now[source] - starts[1].get(source, 0) for source in active if is_guest or isinstance(source, bytes)]
+    whole_rounds = sum(published) // len(published) if published else 0
+    num_members = sum(isinstance(source, bytes) for source in active)
+    num_others = len(active)
+    if not num_members or starts[0] == starts[1]:
+        num_others += max(0, num_training_peers - num_members)
+    return Participation(1 + num_others, max(0.0, whole_rounds - 1.0))

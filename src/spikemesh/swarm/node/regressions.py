@@ -1,0 +1,46 @@
+"""Detect when the merged model's held-out loss rises, and note which contributions preceded the rise."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from spikemesh.swarm.crdt import RecordSet
+from spikemesh.swarm.node.events import EventBus, LossRegressed
+from spikemesh.swarm.node.statistics import Regression
+
+THRESHOLD_NATS = 0.1
+"""The loss must rise by more than this between two rounds, in nats per byte, to count as a regression.
+
+Normal fluctuations, in runs without malicious nodes, are smaller than this (see docs/findings.md).
+"""
+MAX_REGRESSIONS = 8
+MAX_LISTED_CONTRIBUTIONS = 64
+
+
+class RegressionDetector:
+    """Compares the merged model's held-out loss at the start of each round with that of the previous round."""
+
+    def __init__(self, events: EventBus, *, is_attached: bool = False) -> None:
+        self._events, self._is_attached, self._last = events, is_attached, (float("inf"), frozenset[bytes]())
+        self.regressions: deque[Regression] = deque(maxlen=MAX_REGRESSIONS)
+
+    def record_loss(self, loss: float, records: RecordSet) -> None:
+        """Log the loss, in nats per byte, of the model merged from `records`. Emit an event if it is a regression."""
+        (previous_loss, previous_ids), self._last = self._last, (loss, frozenset(records.visible))
+        if loss <= previous_loss + THRESHOLD_NATS:
+            return
+        new = [record.id.hex() for record in records if record.id in records.visible and record.id not in previous_ids]
+        labels = tuple(new[:MAX_LISTED_CONTRIBUTIONS])
+        self.regressions.append(
+            Regression(
+                loss_before_nats=previous_loss, loss_after_nats=loss, num_contributions=len(new), contributions=labels
+            )
+        )
+        self._events.emit(
+            LossRegressed(
+                loss_before_nats=previous_loss,
+                loss_after_nats=loss,
+                num_contributions=len(new),
+                is_attached=self._is_attached,
+            )
+        )

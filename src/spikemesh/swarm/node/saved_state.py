@@ -1,0 +1,49 @@
+"""The files in which a volunteer saves its optimizer state, one per published update. See docs/design/store.md."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from spikemesh.errors import InvalidData
+from spikemesh.swarm.codec import Tensors, iter_tensor_file_parts, open_vectors
+from spikemesh.utils.coordinates import Vector, is_finite
+from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.files.os_errors import os_errors
+
+
+class SavedStates:
+    """The states of one epoch, by sequence number. A state from before a rollback is therefore never loaded."""
+
+    def __init__(self, folder: Path, epoch: int) -> None:
+        self._folder, self._epoch = folder, epoch
+
+    def get_path(self, seq: int | str) -> Path:
+        return self._folder / f"{self._epoch:x}-{seq}.safetensors"
+
+    def find_first(self, min_seq: int) -> int:
+        """Return the lowest saved sequence number from `min_seq` on, or `min_seq` if there is none."""
+        saved = (path.stem.partition("-")[2] for path in self._folder.glob(self.get_path("*").name))
+        return min((int(seq) for seq in saved if seq.isdecimal() and int(seq) >= min_seq), default=min_seq)
+
+    def save(self, seq: int, state: Tensors, *, keep: int) -> None:
+        """Save `state` durably. All others but `keep` are deleted first, so the folder never holds more than two."""
+        self.delete_others(keep)
+        write_file_atomic(self.get_path(seq), iter_tensor_file_parts(state))
+
+    def delete_others(self, seq: int) -> None:
+        with os_errors("cleaning up", self._folder):
+            for path in set(self._folder.glob("*.safetensors")) - {self.get_path(seq)}:
+                path.unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def open_state(path: Path) -> Iterator[Mapping[str, Vector]]:
+    """Open a saved state, whose vectors stay on disk. Raise `InvalidData` if it is damaged."""
+    with os_errors("reading", path), path.open("rb") as file:
+        state = open_vectors(lambda offset, length: os.pread(file.fileno(), length, offset), path.stat().st_size)
+        if not all(map(is_finite, state.values())):
+            raise InvalidData("it contains NaN or infinity")
+        yield state

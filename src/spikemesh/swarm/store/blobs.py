@@ -1,0 +1,238 @@
+"""Content-addressed storage. Each blob is an immutable file named by its BLAKE3 hash: `blobs/ab/abcd...`."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+from blake3 import blake3
+
+from spikemesh.errors import BlobMissing, StoreCorrupt
+from spikemesh.swarm.store.writer import BlobWriter, open_temp_blob
+from spikemesh.utils.files.atomic import discard, fsync_path, make_folder, remove_temp_files, write_temp_file
+from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.files.scratch import MAX_HEAP_BYTES, Blob, map_file
+
+HASH_BYTES = 32
+
+
+class BlobStore:
+    """A folder of blobs. All methods are thread-safe.
+
+    A blob is durable (synced to disk) by the time `has` reports it. Each blob is written to a temporary file and then
+    renamed. Several threads can write at once, because no lock is held while a temporary file is written.
+    """
+
+    def __init__(self, folder: Path, corrupt_folder: Path) -> None:
+        """Open `folder` and delete the temporary files that a crash left there.
+
+        Args:
+            folder: The blobs' folder. The caller must ensure that no other process uses it.
+            corrupt_folder: Where damaged blobs are moved.
+        """
+        self._folder, self._corrupt_folder = folder, corrupt_folder
+        self._lock = threading.Lock()
+        self._total_bytes = 0
+        with os_errors("opening", folder):
+            make_folder(folder)
+            remove_temp_files(folder)
+            self._subfolders = {path.name for path in folder.iterdir() if _is_hex(path.name, 2) and path.is_dir()}
+            # Subfolders that need an fsync. At first all do: an earlier process may have died before syncing them.
+            self._unsynced = self._subfolders.copy()
+            for subfolder in self._subfolders:
+                remove_temp_files(folder / subfolder)
+                self._total_bytes += sum(entry.stat().st_size for entry in _scan_blobs(folder / subfolder))
+            fsync_path(folder)
+
+    @property
+    def total_bytes(self) -> int:
+        """The combined size of all stored blobs."""
+        return self._total_bytes
+
+    def put(self, data: Blob) -> bytes:
+        """Store `data` durably and return its hash. If the disk is full, raise `StoreFull` and change nothing."""
+        digest: bytes = blake3(data).digest()
+        self._write(digest, data)
+        return digest
+
+    def put_verified(self, digest: bytes, data: Blob) -> None:
+        """Store `data` durably. Raise `ValueError` if its hash is not `digest`."""
+        if blake3(data).digest() != digest:
+            raise ValueError(f"{len(data)} bytes do not have the hash {digest.hex()}")
+        self._write(digest, data)
+
+    @contextlib.contextmanager
+    def writing(self, num_bytes: int) -> Iterator[BlobWriter]:
+        """Write a blob of `num_bytes` piece by piece inside a `with` block.
+
+        When the block ends, the blob is durable and the writer's `digest` is set. Nothing is stored if the block raises
+        an exception, or if the process dies before the block ends.
+        """
+        with open_temp_blob(self._folder / "blob", num_bytes) as (writer, temp_path):
+            yield writer
+            digest = writer.compute_digest()
+        path = self._path(digest)
+        try:
+            with os_errors("writing", path), self._lock:
+                self._make_subfolder(path.parent)
+                self._publish(temp_path, path, num_bytes)
+        except BaseException:
+            discard(temp_path)
+            raise
+        writer.digest = digest
+
+    def get(self, digest: bytes) -> Blob:
+        """Read a blob and verify its hash. A large blob is memory-mapped.
+
+        Raises:
+            BlobMissing: If the blob is not in the store.
+            StoreCorrupt: If the file is damaged. The file is moved to `corrupt_folder`, so that an intact copy can be
+                stored in its place.
+        """
+        path = self._path(digest)
+        with _reading(path, digest):
+            data = read_verified(path, digest)
+        return self._reread_or_quarantine(digest) if data is None else data
+
+    def has(self, digest: bytes) -> bool:
+        """Return whether the blob is stored durably. Its content is not verified."""
+        path = self._path(digest)
+        with os_errors("checking", path), self._lock:
+            return self._get_durable_size(path) is not None
+
+    def size(self, digest: bytes) -> int:
+        """Return a blob's size in bytes. Raise `BlobMissing` if it is not in the store."""
+        path = self._path(digest)
+        with _reading(path, digest):
+            return path.stat().st_size
+
+    def read_range(self, digest: bytes, offset: int, length: int) -> bytes:
+        """Read up to `length` bytes at `offset`. Unlike `get`, this does not verify the blob's hash."""
+        if offset < 0 or length < 0:
+            raise ValueError(f"offset and length must not be negative: {offset}, {length}")
+        path = self._path(digest)
+        with _reading(path, digest), path.open("rb") as file:
+            file.seek(offset)
+            return file.read(length)
+
+    def delete(self, digest: bytes) -> None:
+        """Delete a blob if it exists. The caller must ensure that the blob is no longer needed."""
+        path = self._path(digest)
+        with os_errors("deleting", path), self._lock, contextlib.suppress(FileNotFoundError):
+            num_bytes = path.stat().st_size
+            path.unlink()
+            self._total_bytes -= num_bytes
+
+    def hashes(self) -> Iterator[bytes]:
+        """Yield the hashes of all blobs in ascending order. Concurrent changes may or may not be included."""
+        for subfolder in sorted(self._subfolders.copy()):
+            with os_errors("listing", self._folder / subfolder):
+                names = sorted(entry.name for entry in _scan_blobs(self._folder / subfolder))
+            yield from map(bytes.fromhex, names)
+
+    def _path(self, digest: bytes) -> Path:
+        return get_blob_path(self._folder, digest)
+
+    def _write(self, digest: bytes, data: Blob) -> None:
+        path = self._path(digest)
+        with os_errors("writing", path):
+            with self._lock:
+                # A file of the wrong size is damaged, so it is rewritten below. `get` detects other kinds of damage.
+                if self._get_durable_size(path) == len(data):
+                    return
+                self._make_subfolder(path.parent)
+            temp_path = write_temp_file(path, data)
+            with self._lock:
+                self._publish(temp_path, path, len(data))
+
+    def _get_durable_size(self, path: Path) -> int | None:
+        """Return a blob's size after syncing its directory entry, or None if it does not exist."""
+        try:
+            num_bytes = path.stat().st_size
+        except FileNotFoundError:
+            return None
+        self._sync_subfolder(path.parent)
+        return num_bytes
+
+    def _sync_subfolder(self, subfolder: Path) -> None:
+        if subfolder.name in self._unsynced:
+            fsync_path(subfolder)
+            self._unsynced.discard(subfolder.name)
+
+    def _make_subfolder(self, subfolder: Path) -> None:
+        if subfolder.name not in self._subfolders:
+            with contextlib.suppress(FileExistsError):
+                subfolder.mkdir()
+            fsync_path(self._folder)
+            self._subfolders.add(subfolder.name)
+
+    def _publish(self, temp_path: Path, path: Path, num_bytes: int) -> None:
+        """Rename a synced temporary file to the blob's final path, and sync the directory."""
+        try:
+            # The file may already exist, either because another thread wrote it or because it is damaged.
+            replaced_bytes = path.stat().st_size if path.exists() else 0
+            temp_path.replace(path)
+        except OSError:
+            discard(temp_path)
+            raise
+        self._total_bytes += num_bytes - replaced_bytes
+        self._unsynced.add(path.parent.name)
+        self._sync_subfolder(path.parent)
+
+    def _reread_or_quarantine(self, digest: bytes) -> Blob:
+        """Reread a blob that failed its hash check, because another thread may have repaired the file since.
+
+        Return the data if the file is now intact. If not, move the file to `corrupt_folder` and raise `StoreCorrupt`.
+        """
+        path = self._path(digest)
+        with self._lock, _reading(path, digest):
+            if (data := read_verified(path, digest)) is not None:
+                return data
+            make_folder(self._corrupt_folder)
+            self._total_bytes -= path.replace(self._corrupt_folder / path.name).stat().st_size
+        raise StoreCorrupt(
+            f"The blob {digest.hex()} is damaged; it was moved to {self._corrupt_folder}. Fetch it from a peer again."
+        )
+
+
+def read_verified(path: Path, digest: bytes) -> Blob | None:
+    """Return the content of a blob's file, or None if its hash is not `digest`. Raise `OSError` if it is unreadable."""
+    with path.open("rb") as file:
+        if os.fstat(file.fileno()).st_size <= MAX_HEAP_BYTES:
+            data = file.read()
+            return data if blake3(data).digest() == digest else None
+        # Hashing the memory map instead would make the whole file count as resident memory.
+        is_intact = hashlib.file_digest(file, blake3).digest() == digest  # type: ignore[arg-type]
+        return map_file(file.fileno()) if is_intact else None
+
+
+def get_blob_path(folder: Path, digest: bytes) -> Path:
+    """Return the path of the blob with this hash in a `BlobStore`'s folder."""
+    if len(digest) != HASH_BYTES:
+        raise ValueError(f"a hash has {HASH_BYTES} bytes, not {len(digest)}")
+    name = digest.hex()
+    return folder / name[:2] / name
+
+
+@contextlib.contextmanager
+def _reading(path: Path, digest: bytes) -> Iterator[None]:
+    with os_errors("reading", path):
+        try:
+            yield
+        except FileNotFoundError as error:
+            raise BlobMissing(f"The blob {digest.hex()} is not in this store. Fetch it from a peer.") from error
+
+
+def _scan_blobs(subfolder: Path) -> Iterator[os.DirEntry[str]]:
+    with os.scandir(subfolder) as entries:
+        for entry in entries:
+            if _is_hex(entry.name, 2 * HASH_BYTES) and entry.is_file(follow_symlinks=False):
+                yield entry
+
+
+def _is_hex(name: str, num_digits: int) -> bool:
+    return len(name) == num_digits and not set(name) - set("0123456789abcdef")

@@ -1,0 +1,179 @@
+"""The store's SQLite database. All threads share one connection, guarded by one lock.
+
+SQLite does not detect damage inside a value, so each row carries a BLAKE3 hash that is verified when the row is read.
+
+The `record` table holds encoded records, and the `value` table holds key-value pairs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from weakref import WeakValueDictionary
+
+from blake3 import blake3
+
+from spikemesh.errors import StoreError
+from spikemesh.utils.files.atomic import fsync_path
+from spikemesh.utils.files.os_errors import corruption_error, os_errors, sqlite_errors
+
+FILE_NAME = "node.sqlite"
+
+FORMAT = 5
+"""The schema version, stored as SQLite's `user_version`. Any other version is refused."""
+
+SCHEMA = """
+CREATE TABLE record (
+    position INTEGER PRIMARY KEY,  -- order of arrival
+    wire BLOB NOT NULL,
+    checksum BLOB NOT NULL UNIQUE  -- of the preceding column
+);
+CREATE TABLE value (
+    key BLOB PRIMARY KEY,
+    value BLOB NOT NULL,
+    checksum BLOB NOT NULL
+);
+"""
+
+OPEN_DATABASES: WeakValueDictionary[Path, Database] = WeakValueDictionary()
+"""The databases that this process has open, by resolved path."""
+
+
+class Database:
+    """The `node.sqlite` file. Failures raise a `StoreError`, and any use after `close` raises `ValueError`."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._lock = threading.RLock()
+        self._is_open = True
+        wal_path = path.with_name(path.name + "-wal")
+        with os_errors("opening", path):
+            if wal_path.exists():
+                # A killed process may have written commits to the write-ahead log without syncing them to disk. Sync
+                # them before SQLite reads them, so that a power failure cannot undo data that this node has used.
+                fsync_path(wal_path)
+        with sqlite_errors("opening", path):
+            self._connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=0)
+            try:
+                self._prepare()
+            except BaseException:
+                self._connection.close()
+                raise
+        self._resolved_path = path.parent.resolve() / path.name
+        OPEN_DATABASES[self._resolved_path] = self
+
+    def _prepare(self) -> None:
+        connection = self._connection
+        # Damage can turn a BLOB into TEXT that is not valid UTF-8. Reading TEXT as bytes avoids a decoding error.
+        connection.text_factory = bytes
+        connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # With this, WAL mode needs no shared-memory file.
+        connection.execute("PRAGMA journal_mode = WAL")
+        connection.execute("PRAGMA synchronous = FULL")
+        (version,) = connection.execute("PRAGMA user_version").fetchone()
+        if version:
+            check_format(self.path, version)
+        problem = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
+        if problem != b"ok":
+            raise corruption_error(self.path, problem.decode(errors="replace"))
+        if version == 0:
+            connection.executescript(f"BEGIN IMMEDIATE; {SCHEMA} PRAGMA user_version = {FORMAT}; COMMIT;")
+        if _read_schema(connection) != _build_expected_schema():
+            raise corruption_error(self.path, "its schema differs from the expected one")
+
+    @contextlib.contextmanager
+    def transaction(self, action: str) -> Iterator[sqlite3.Connection]:
+        """Run the `with` block as one transaction, which is durable on exit and rolled back on any error.
+
+        Args:
+            action: A phrase that precedes the file's path in error messages, such as "adding records to".
+        """
+        with self._acquire(action) as connection:
+            connection.execute("BEGIN IMMEDIATE")
+            try:
+                yield connection
+                connection.execute("COMMIT")
+            except BaseException:
+                with contextlib.suppress(sqlite3.Error):  # SQLite may have rolled back already.
+                    connection.execute("ROLLBACK")
+                raise
+
+    @contextlib.contextmanager
+    def reading(self, action: str) -> Iterator[sqlite3.Connection]:
+        """Give the `with` block a consistent view. Keep the block short, because other threads wait until it ends."""
+        with self._acquire(action) as connection:
+            yield connection
+
+    @contextlib.contextmanager
+    def _acquire(self, action: str) -> Iterator[sqlite3.Connection]:
+        with self._lock, sqlite_errors(action, self.path):
+            if not self._is_open:
+                raise ValueError(f"the store {self.path.parent} is closed")
+            yield self._connection
+
+    def close(self) -> None:
+        with self._lock, sqlite_errors("closing", self.path):
+            self._is_open = False
+            OPEN_DATABASES.pop(self._resolved_path, None)
+            self._connection.close()
+
+
+def check_format(path: Path, version: int) -> None:
+    """Raise `StoreError` unless the schema version of the database at `path` is `FORMAT`."""
+    if version != FORMAT:
+        raise StoreError(
+            f"{path} has format {version}, but this spikemesh reads format {FORMAT}. Install the version "
+            "that wrote this file, or join the run in a new folder."
+        )
+
+
+def read_records(path: Path, connection: sqlite3.Connection) -> list[bytes]:
+    """Return the verified records of the database at `path`, in order of arrival."""
+    rows = connection.execute("SELECT position, wire, checksum FROM record ORDER BY position").fetchall()
+    for position, wire, checksum in rows:
+        _verify_checksum(path, f"record {position}", checksum, wire)
+    return [wire for _, wire, _ in rows]
+
+
+def read_value(path: Path, connection: sqlite3.Connection, key: str) -> bytes | None:
+    """Return the verified value that the database at `path` has under `key`, or None."""
+    row = connection.execute("SELECT value, checksum FROM value WHERE key = ?", (key.encode(),)).fetchone()
+    if row is None:
+        return None
+    value: bytes = row[0]
+    _verify_checksum(path, f"the value {key!r}", row[1], key.encode(), value)
+    return value
+
+
+def _verify_checksum(path: Path, description: str, checksum: object, *columns: object) -> None:
+    """Raise `StoreCorrupt` unless `checksum` matches the columns. `description` names the row."""
+    if checksum != compute_checksum(*columns):
+        raise corruption_error(path, f"{description} does not match its checksum")
+
+
+def _read_schema(connection: sqlite3.Connection) -> list[tuple[bytes, bytes, bytes]]:
+    return connection.execute("SELECT type, name, sql FROM sqlite_master ORDER BY name").fetchall()
+
+
+def _build_expected_schema() -> list[tuple[bytes, bytes, bytes]]:
+    """Return the schema as SQLite stores it in a new database.
+
+    When a database file is opened, its schema is compared with this one. One damaged letter in a stored CREATE TABLE
+    can make SQLite read the wrong column, and SQLite's own integrity check does not notice such damage.
+    """
+    with contextlib.closing(sqlite3.connect(":memory:")) as connection:
+        connection.text_factory = bytes
+        connection.executescript(SCHEMA)
+        return _read_schema(connection)
+
+
+def compute_checksum(*columns: object) -> bytes:
+    """Hash a row's columns with BLAKE3, prefixing each with its type and length."""
+    state = blake3()
+    for column in columns:
+        data = column if isinstance(column, bytes) else repr(column).encode()
+        state.update(f"{type(column).__name__} {len(data)} ".encode())
+        state.update(data)
+    return state.digest()

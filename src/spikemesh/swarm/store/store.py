@@ -1,0 +1,127 @@
+"""The store: one folder with everything that a node must keep across restarts. One process at a time can open it.
+
+It holds blobs, records in their order of arrival, and small byte strings (*values*) under a key.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from types import TracebackType
+
+from spikemesh.errors import StoreError
+from spikemesh.swarm.store.blobs import BlobStore
+from spikemesh.swarm.store.database import FILE_NAME, Database, compute_checksum, read_records, read_value
+from spikemesh.utils.files.atomic import fsync_path, make_folder, remove_temp_files
+from spikemesh.utils.files.lock import folder_lock
+from spikemesh.utils.files.os_errors import os_errors
+
+
+class Store:
+    """A node's storage. Create it with `Store.open`.
+
+    All methods are thread-safe, and every write is durable when the method returns. A failed call changes nothing. For
+    example, a call that raised `StoreFull` can be repeated once disk space has been freed.
+
+    Attributes:
+        folder: The node's folder.
+        blobs: The updates, the initial weights, and the pieces of the state that the admin has signed.
+        pieces: Parts of downloads that are still in progress.
+    """
+
+    def __init__(
+        self, folder: Path, blobs: BlobStore, pieces: BlobStore, database: Database, resources: contextlib.ExitStack
+    ) -> None:
+        self.folder, self.blobs, self.pieces = folder, blobs, pieces
+        self._database, self._resources = database, resources
+
+    @classmethod
+    def open(cls, folder: Path, *, create: bool = True) -> Store:
+        """Lock and open the store in `folder`, and delete the temporary files that a crash left there.
+
+        Args:
+            folder: The node's folder.
+            create: Whether to create the store if it does not exist.
+
+        Raises:
+            StoreBusy: If another process has the store open.
+            StoreCorrupt: If the database is damaged.
+            StoreError: If the store cannot be used. Also if `create` is false and the store does not exist.
+        """
+        path = folder / FILE_NAME
+        with os_errors("opening", folder):
+            if not create and not path.is_file():
+                raise StoreError(f"{folder} holds no spikemesh node. Check the path, or join a run there first.")
+            make_folder(folder)
+            if not path.exists():  # An earlier process may have created the folder and died before syncing it.
+                with contextlib.suppress(PermissionError):  # The parent folder may not be readable.
+                    fsync_path(folder.parent)
+        with contextlib.ExitStack() as resources:
+            resources.enter_context(folder_lock(folder))
+            with os_errors("opening", folder):
+                remove_temp_files(folder)
+                blobs, pieces = (BlobStore(folder / name, folder / "corrupt") for name in ("blobs", "pieces"))
+                database = Database(path)
+                resources.callback(database.close)
+                fsync_path(folder)
+            return cls(folder, blobs, pieces, database, resources.pop_all())
+
+    def close(self) -> None:
+        """Close the database and unlock the folder. Calling this again has no effect."""
+        self._resources.close()
+
+    def __enter__(self) -> Store:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    # --- Records
+
+    def add_records(self, records: Iterable[bytes]) -> None:
+        """Append encoded records in one transaction, skipping those that are already stored.
+
+        The caller must first put each record's weight update in `blobs`, so that a crash cannot leave a record without
+        its update.
+        """
+        with self._database.transaction("adding records to") as connection:
+            _insert(connection, records)
+
+    def replace_records(self, records: Iterable[bytes], values: Mapping[str, bytes]) -> None:
+        """Replace all records with `records` and store `values`, in one transaction."""
+        with self._database.transaction("replacing the records in") as connection:
+            connection.execute("DELETE FROM record")
+            _insert(connection, records)
+            for key, value in values.items():
+                _set_value(connection, key, value)
+
+    def records(self) -> list[bytes]:
+        """Return all encoded records in order of arrival. Raise `StoreCorrupt` if one is damaged."""
+        with self._database.reading("reading records from") as connection:
+            return read_records(self._database.path, connection)
+
+    # --- Key-value pairs
+
+    def get_value(self, key: str) -> bytes | None:
+        """Return the value stored under `key`, or None. Raise `StoreCorrupt` if it is damaged."""
+        with self._database.reading("reading a value from") as connection:
+            return read_value(self._database.path, connection, key)
+
+    def set_value(self, key: str, value: bytes) -> None:
+        """Store `value` under `key`, replacing any previous value."""
+        with self._database.transaction("setting a value in") as connection:
+            _set_value(connection, key, value)
+
+
+def _insert(connection: sqlite3.Connection, records: Iterable[bytes]) -> None:
+    rows = ((wire, compute_checksum(wire)) for wire in records)
+    connection.executemany("INSERT OR IGNORE INTO record (wire, checksum) VALUES (?, ?)", rows)
+
+
+def _set_value(connection: sqlite3.Connection, key: str, value: bytes) -> None:
+    row = key.encode(), value, compute_checksum(key.encode(), value)
+    connection.execute("INSERT OR REPLACE INTO value (key, value, checksum) VALUES (?, ?, ?)", row)

@@ -1,0 +1,66 @@
+"""Write a blob piece by piece, for blobs that are too large to build in memory."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from blake3 import blake3
+
+from spikemesh.utils.files.atomic import discard, temp_path
+from spikemesh.utils.files.os_errors import os_errors
+
+READ_BYTES = 1 << 20
+
+
+class BlobWriter:
+    """Writes the pieces of one fixed-size blob in any order. Unwritten ranges read as zeros."""
+
+    def __init__(self, path: Path, fd: int, num_bytes: int) -> None:
+        self._path, self._fd, self._num_bytes = path, fd, num_bytes
+        self.digest = b""
+        """The blob's hash. It is set once the blob has been stored."""
+
+    def write(self, offset: int, data: bytes | memoryview) -> None:
+        """Write `data` at `offset`. Raise `ValueError` for a range outside the blob, and `StoreFull` on a full disk."""
+        rest = memoryview(data).cast("B")
+        if offset < 0 or offset + len(rest) > self._num_bytes:
+            raise ValueError(f"{len(rest)} bytes at offset {offset} do not fit in a {self._num_bytes}-byte blob")
+        with os_errors("writing", self._path):
+            while rest:
+                written = os.pwrite(self._fd, rest, offset)
+                rest, offset = rest[written:], offset + written
+
+    def compute_digest(self) -> bytes:
+        """Hash the blob by reading it back, because its pieces may have been written out of order."""
+        digest, offset = blake3(), 0
+        with os_errors("reading", self._path):
+            while piece := os.pread(self._fd, READ_BYTES, offset):
+                digest.update(piece)
+                offset += len(piece)
+        return digest.digest()
+
+
+@contextlib.contextmanager
+def open_temp_blob(sibling: Path, num_bytes: int) -> Iterator[tuple[BlobWriter, Path]]:
+    """Create a temporary file next to `sibling`. Yield a writer for that file, and the file's path.
+
+    The file is synced when the block ends, or deleted if the block raises.
+    """
+    path = temp_path(sibling)
+    with os_errors("writing", path):
+        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
+    try:
+        try:
+            with os_errors("writing", path):
+                os.ftruncate(fd, num_bytes)
+            yield BlobWriter(path, fd, num_bytes), path
+            with os_errors("writing", path):
+                os.fsync(fd)
+        finally:
+            os.close(fd)
+    except BaseException:
+        discard(path)
+        raise

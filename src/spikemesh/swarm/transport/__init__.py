@@ -1,0 +1,29 @@
+"""Network transports, which carry opaque bytes between nodes.
+
+`base` defines the `Transport` protocol and `p2p` implements it over QUIC. `bucket` gives access to a shared folder or
+object store. `RateLimiter` caps the upload rate.
+"""
+
+from spikemesh.swarm.transport.base import (
+    ContributorCheck,
+    Handler,
+    Limits,
+    PeerAddress,
+    Transport,
+    TransportStatistics,
+    no_contributors,
+)
+from spikemesh.swarm.transport.rate_limit import RateLimiter
+from spikemesh.swarm.transport.slots import FairSlots
+
+__all__ = [
+    "ContributorCheck",
+    "FairSlots",
+    "Handler",
+    "Limits",
+    "PeerAddress",
+    "RateLimiter",
+    "Transport",
+    "TransportStatistics",
+    "no_contributors",
+]

@@ -1,0 +1,271 @@
+"""One QUIC connection to a peer, made with the iroh library. It carries requests in both directions.
+
+Each request uses its own bidirectional stream, with one request frame and one reply frame. A side that gives up on a
+request must abort (*reset*) the stream. If that side merely discarded the stream object, the other side would think
+that the stream had ended normally.
+
+The number of concurrent requests is limited. A request waits until one of a fixed number of *slots* is free.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from typing import Any
+
+from iroh.iroh_ffi import EndpointAddr, EndpointId
+
+from spikemesh.swarm.transport.base import HEADER, SMALL_MESSAGE_BYTES, FrameKind, Limits, PeerAddress, check_reply
+from spikemesh.swarm.transport.binding import IROH_ERRORS
+from spikemesh.swarm.transport.inflight import retrieve_exception
+from spikemesh.swarm.transport.rate_limit import STEP_BYTES, RateLimiter
+from spikemesh.swarm.transport.serving import Dispatcher
+
+MAX_IO_BYTES = 4 << 20
+"""The maximum number of bytes passed between Python and iroh in one call."""
+
+RECEIVE_WINDOW_BYTES = 16 << 20
+"""The maximum number of unread bytes that iroh buffers per connection.
+
+Each stream can buffer 1.25 MB, and this limit leaves room for all streams at once (eight by default). With a smaller
+limit, requests that are waiting for a slot could fill the connection's buffer and stall the request being read.
+"""
+
+MAX_DIALED_ADDRESSES = 16
+"""The maximum number of addresses tried per peer, so that a forged address list cannot make this node flood others."""
+
+STREAM_ABORTED = 1
+"""The QUIC error code with which a stream is aborted."""
+
+
+async def write_frame(
+    stream: Any, kind: FrameKind, body: bytes, limiter: RateLimiter, on_send: Callable[[], None] = lambda: None
+) -> None:
+    """Write one frame at the permitted rate and finish the stream. `on_send` is called before each piece is sent."""
+    piece_bytes = STEP_BYTES if limiter.is_limited else MAX_IO_BYTES
+    piece, end = HEADER.pack(kind, len(body)) + body[:piece_bytes], piece_bytes
+    while piece:
+        await limiter.acquire(len(piece))
+        on_send()
+        await stream.write_all(piece)
+        piece, end = body[end : end + piece_bytes], end + piece_bytes
+    await stream.finish()
+
+
+async def read_header(stream: Any) -> tuple[int, int]:
+    """Read a frame header and return its kind and body length, both still unvalidated."""
+    kind, num_bytes = HEADER.unpack(await stream.read_exact(HEADER.size))
+    return kind, num_bytes
+
+
+async def read_body(stream: Any, num_bytes: int) -> bytes:
+    """Read exactly `num_bytes`, which the caller must have validated. Memory grows only as the bytes arrive."""
+    pieces = []
+    while num_bytes:
+        pieces.append(await stream.read_exact(min(num_bytes, MAX_IO_BYTES)))
+        num_bytes -= len(pieces[-1])
+    return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+
+
+class Connection:
+    """An iroh connection together with its outgoing and incoming requests."""
+
+    def __init__(self, quic: Any, limits: Limits, limiter: RateLimiter) -> None:
+        self._quic = quic
+        self.peer_id: bytes = quic.remote_id().to_bytes()
+        self._limits, self._limiter = limits, limiter
+        self._handler_tasks: set[asyncio.Task[None]] = set()
+        self._reset_tasks: set[asyncio.Task[None]] = set()
+        self._request_slots = asyncio.Semaphore(limits.max_requests_per_peer)
+        self._num_outgoing = 0
+        self.opened_s = self.last_used_s = self.last_incoming_s = asyncio.get_running_loop().time()
+        self.last_chosen_s = 0.0  # When the pool last picked this connection for a request.
+        quic.set_max_concurrent_bi_streams(limits.max_requests_per_peer)
+        quic.set_max_concurrent_uni_streams(0)
+        quic.set_receive_window(RECEIVE_WINDOW_BYTES)
+
+    @property
+    def is_open(self) -> bool:
+        return self._quic.close_reason() is None
+
+    def wire_bytes(self) -> tuple[int, int]:
+        """Return the UDP payload bytes sent and received. This also works after the connection is closed."""
+        stats = self._quic.stats()
+        return stats.udp_tx_bytes, stats.udp_rx_bytes
+
+    def num_datagrams_received(self) -> int:
+        """Return the number of UDP datagrams received on this connection.
+
+        The count shows whether the peer is alive. The peer's QUIC stack acknowledges whatever this node sends within
+        one round trip, even while the peer's Python code is busy.
+        """
+        return int(self._quic.stats().udp_rx_datagrams)
+
+    def ping(self) -> None:
+        """Send an empty datagram (30 bytes on the wire), which the peer's QUIC stack acknowledges automatically."""
+        with suppress(*IROH_ERRORS):  # If the connection is closed, the pending request will report that error.
+            self._quic.send_datagram(b"")
+
+    def round_trip_s(self) -> float:
+        return (self._quic.rtt() or 0) / 1000
+
+    def idle_s(self) -> float:
+        """Return the seconds since the last request in either direction, or 0 while a request is in progress."""
+        if self._num_outgoing or self._handler_tasks:
+            return 0.0
+        return asyncio.get_running_loop().time() - self.last_used_s
+
+    def close(self, reason: bytes) -> None:
+        """Close without waiting for the peer. Pending requests fail on both sides."""
+        for task in self._handler_tasks:
+            task.cancel()
+        self._quic.close(0, reason)
+
+    async def request(
+        self, peer: PeerAddress, message: bytes, max_reply_bytes: int, sent: asyncio.Future[int] | None = None
+    ) -> bytes:
+        """Send a request and return the reply. Errors from iroh propagate, so that the caller can retry.
+
+        If the future `sent` is given, it is resolved when sending begins, after any wait for a slot or for the rate
+        limiter. The future's result is `num_datagrams_received()` at that moment. If that count then stops growing, the
+        caller knows that the peer is silent.
+
+        Raises:
+            PeerUnreachable: If the peer responds with anything but a valid reply.
+        """
+
+        def on_send() -> None:
+            if sent is not None and not sent.done():
+                sent.set_result(self.num_datagrams_received())
+
+        self._num_outgoing += 1
+        try:
+            async with self._request_slots:
+                return await self._exchange(await self._quic.open_bi(), peer, message, max_reply_bytes, on_send)
+        finally:
+            self._num_outgoing -= 1
+            self.last_used_s = asyncio.get_running_loop().time()
+
+    async def _exchange(
+        self, stream: Any, peer: PeerAddress, message: bytes, max_reply_bytes: int, on_send: Callable[[], None]
+    ) -> bytes:
+        """Write the request while reading the reply, so that an early rejection is seen before the upload ends."""
+
+        async def write() -> None:
+            async with self._limiter.lock_for(len(message)):
+                await write_frame(stream.send(), FrameKind.REQUEST, message, self._limiter, on_send)
+
+        write_task = asyncio.ensure_future(write())
+        write_task.add_done_callback(retrieve_exception)
+        done = False
+        try:
+            recv_stream = stream.recv()
+            kind, num_bytes = await read_header(recv_stream)
+            check_reply(peer, kind, num_bytes, max_reply_bytes)
+            reply = await read_body(recv_stream, num_bytes)
+            await write_task
+            done = True
+            return reply
+        finally:
+            write_task.cancel()
+            if not done:
+                self._abort(stream, write_task)
+
+    def _abort(self, stream: Any, write_task: asyncio.Future[None] | None = None) -> None:
+        """Reset both directions of a stream in a background task, because a canceled caller cannot wait for a reset."""
+        task = asyncio.ensure_future(_reset(stream, write_task))
+        self._reset_tasks.add(task)
+        task.add_done_callback(self._reset_tasks.discard)
+
+    async def serve(self, dispatcher: Dispatcher) -> None:
+        """Serve the peer's requests until the connection ends."""
+        try:
+            while True:
+                stream = await self._quic.accept_bi()
+                self.last_incoming_s = asyncio.get_running_loop().time()
+                task = asyncio.ensure_future(self._serve_stream(stream, dispatcher))
+                self._handler_tasks.add(task)
+                task.add_done_callback(self._handler_tasks.discard)
+        except IROH_ERRORS:
+            pass
+        finally:
+            for task in [*self._handler_tasks]:
+                task.cancel()
+            await asyncio.gather(*self._handler_tasks, *self._reset_tasks, return_exceptions=True)
+
+    async def _serve_stream(self, stream: Any, dispatcher: Dispatcher) -> None:
+        """Read one request from `stream` and reply to it. Abort the stream if the request is malformed or stalls."""
+        done = False
+        try:
+            async with asyncio.timeout(self._limits.receive_timeout_s):
+                kind, num_bytes = await read_header(stream.recv())
+            if kind != FrameKind.REQUEST:
+                return
+            if num_bytes > self._limits.max_request_bytes:
+                await stream.send().write_all(HEADER.pack(FrameKind.TOO_LARGE, self._limits.max_request_bytes))
+                await stream.send().finish()
+                await stream.recv().stop(STREAM_ABORTED)
+                done = True
+            else:
+                async with (
+                    nullcontext() if num_bytes <= SMALL_MESSAGE_BYTES else dispatcher.read_slots.slot(self.peer_id)
+                ):
+                    async with asyncio.timeout(self._limits.receive_timeout_s):
+                        request = await read_body(stream.recv(), num_bytes)
+                    async with dispatcher.handler_slots.slot(self.peer_id):
+                        done = await self._reply(stream, request, dispatcher)
+        except (TimeoutError, *IROH_ERRORS):
+            return
+        finally:
+            self.last_used_s = asyncio.get_running_loop().time()
+            if not done:
+                self._abort(stream)
+
+    async def _reply(self, stream: Any, request: bytes, dispatcher: Dispatcher) -> bool:
+        """Run the handler and send its reply. If the peer aborts first, cancel the handler and return False."""
+        send_stream = stream.send()
+        handler_task = asyncio.ensure_future(dispatcher.dispatch(self.peer_id, request))
+        peer_aborted = asyncio.ensure_future(send_stream.stopped())
+        peer_aborted.add_done_callback(retrieve_exception)
+        try:
+            await asyncio.wait({handler_task, peer_aborted}, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            peer_aborted.cancel()
+            if not handler_task.done():
+                handler_task.cancel()
+            await asyncio.wait({handler_task, peer_aborted})
+        if handler_task.cancelled():
+            return False
+        kind, reply = handler_task.result()
+        async with self._limiter.lock_for(len(reply)), asyncio.timeout(self._limits.receive_timeout_s):
+            await write_frame(send_stream, kind, reply, self._limiter)
+        return True
+
+
+async def _reset(stream: Any, write_task: asyncio.Future[None] | None) -> None:
+    """Abort both directions of `stream`, once the canceled `write_task` has finished."""
+    if write_task is not None:
+        await asyncio.wait({write_task})
+    for abort in (stream.send().reset, stream.recv().stop):
+        try:
+            await abort(STREAM_ABORTED)
+        except IROH_ERRORS:
+            continue
+
+
+async def accept_connection(incoming: Any, limits: Limits, limiter: RateLimiter, timeout_s: float) -> Connection:
+    """Complete the handshake of an incoming connection. This may raise `TimeoutError` or one of `IROH_ERRORS`."""
+    async with asyncio.timeout(timeout_s):
+        return Connection(await (await incoming.accept()).connect(), limits, limiter)
+
+
+def to_iroh_address(peer: PeerAddress, relay_url: str | None) -> Any:
+    """Convert `peer` to an iroh address. This raises one of `IROH_ERRORS` if the ID is not a valid public key.
+
+    `relay_url` is this node's own relay. The peer's relay is included only if it has the same URL. Without this check,
+    a peer could make this node connect to an arbitrary URL.
+    """
+    addresses = list(peer.addresses[:MAX_DIALED_ADDRESSES])
+    shared_relay = relay_url if peer.relay_url == relay_url else None
+    return EndpointAddr(EndpointId.from_bytes(peer.id), shared_relay, addresses)

@@ -1,0 +1,353 @@
+"""The peer-to-peer transport: QUIC connections made with the iroh library and addressed by public key.
+
+A transport has one iroh *endpoint*, the object that owns the UDP sockets. Normally, one connection per peer carries the
+requests in both directions.
+
+When a peer's process is killed, iroh takes 30 s to report the connection as closed. The transport notices sooner. If
+nothing arrives for a while during a request, not even a QUIC acknowledgment, the connection counts as *stale* and the
+request is retried on a new connection. While waiting for a reply, the transport sends an empty datagram about once a
+second. A live peer's QUIC stack acknowledges these datagrams, so a peer that is merely slow does not look stale.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+from contextlib import suppress
+from typing import Any
+
+from iroh.iroh_ffi import EndpointBuilder, RelayMode
+
+from spikemesh.errors import PeerUnreachable, TransportError
+from spikemesh.swarm.transport.base import (
+    ContributorCheck,
+    Handler,
+    Limits,
+    PeerAddress,
+    TransportStatistics,
+    check_request,
+    no_contributors,
+)
+from spikemesh.swarm.transport.binding import IROH_ERRORS, speed_up_writes
+from spikemesh.swarm.transport.connection import MAX_DIALED_ADDRESSES, Connection, accept_connection
+from spikemesh.swarm.transport.inflight import InFlightRequests
+from spikemesh.swarm.transport.pool import ALPN, ConnectionPool
+from spikemesh.swarm.transport.rate_limit import RateLimiter
+from spikemesh.swarm.transport.serving import Dispatcher
+
+speed_up_writes()
+
+STALE_AFTER_S = 1.0
+"""This much silence during a request makes a connection stale. On slow links, the limit is four round trips."""
+
+CLOSE_WAIT_S = 0.5
+BIND_TIMEOUT_S = 10.0
+
+_RECEIVED_COUNTERS = ("recv_data_ipv4", "recv_data_ipv6", "recv_data_relay")
+_COUNTER_MAX = 2**32 - 1  # The endpoint's counters saturate at this value.
+
+
+class P2PTransport:
+    """A `Transport` over QUIC.
+
+    Args:
+        secret_key: The node's identity, a 32-byte Ed25519 seed.
+        bind: The `ip:port` to listen on. Port 0 means any free port. If a nonzero port is in use, `start` fails instead
+            of picking another, because peers or a router's port forwarding may depend on the given port.
+        last_port: The port that this node used last time. If the port in `bind` is 0, `last_port` is tried first.
+        relay_url: A relay for peers that cannot connect directly. The default is to use no relay. This node never
+            contacts any other relay, even if a peer advertises one.
+        dial_timeout_s: The time allowed for establishing a connection.
+        limits: Bounds on the resources that peers can consume.
+        is_contributor: Returns whether a peer has contributed to the model. Part of the capacity in `limits` is
+            reserved for such peers.
+        limiter: Caps the upload rate. The default is unlimited.
+    """
+
+    def __init__(
+        self,
+        *,
+        secret_key: bytes,
+        bind: str = "0.0.0.0:0",
+        last_port: int = 0,
+        relay_url: str | None = None,
+        dial_timeout_s: float = 5.0,
+        limits: Limits | None = None,
+        is_contributor: ContributorCheck = no_contributors,
+        limiter: RateLimiter | None = None,
+    ) -> None:
+        if len(secret_key) != 32:
+            raise ValueError(f"secret_key must be a 32-byte Ed25519 seed, got {len(secret_key)} bytes")
+        self._secret_key = secret_key
+        self._bind, self._last_port = bind, last_port
+        self._relay_mode, self._relay_url = _parse_relay(relay_url)
+        self._dial_timeout_s = dial_timeout_s
+        self._limits, self._is_contributor, self._limiter = limits or Limits(), is_contributor, limiter or RateLimiter()
+        self._pool = ConnectionPool(self._limits, self._register, limiter=self._limiter, relay_url=self._relay_url)
+        self._requests = InFlightRequests()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._num_handshakes = 0
+        self._wire_bytes = (0, 0)
+        self._endpoint: Any = None
+        self._final_address: PeerAddress | None = None
+        self._dispatcher: Dispatcher | None = None
+        self._closed = False
+
+    @property
+    def address(self) -> PeerAddress:
+        if self._final_address is not None:
+            return self._final_address
+        if self._endpoint is None:
+            raise ValueError("the address is not available before start() is called")
+        sockets = self._endpoint.bound_sockets()
+        addresses = [
+            *(s for s in sockets if not _parse_host(s).is_unspecified),
+            *self._endpoint.addr().direct_addresses(),
+        ]
+        addresses = addresses or ["127.0.0.1:" + sockets[0].rpartition(":")[2]]
+        # Include the relay even while it is down. It may be back by the time that a peer uses this address.
+        return PeerAddress(
+            id=self._endpoint.id().to_bytes(),
+            addresses=_select_advertised([*dict.fromkeys(addresses)]),
+            relay_url=self._relay_url,
+        )
+
+    async def is_relayed(self, *, timeout_s: float) -> bool:
+        """Return whether the relay accepts this node within `timeout_s`. This requires `start` and a `relay_url`."""
+        try:
+            await asyncio.wait_for(self._endpoint.online(), timeout_s)
+            return True
+        except (TimeoutError, *IROH_ERRORS):
+            return False
+
+    async def start(self, handler: Handler) -> None:
+        if self._endpoint is not None or self._closed:
+            raise ValueError("a transport can be started only once")
+        self._endpoint = await self._bind_endpoint()
+        self._pool.endpoint = self._endpoint
+        self._dispatcher = Dispatcher(handler, self._limits, self._is_contributor)
+        self._spawn(self._accept())
+        self._spawn(self._close_idle())
+
+    async def _bind_endpoint(self) -> Any:
+        """Open the iroh endpoint, trying each set of sockets from `_list_bind_candidates` until one can be bound."""
+        failure: Exception | None = None
+        for sockets in _list_bind_candidates(self._bind, self._last_port):
+            builder = EndpointBuilder()
+            try:
+                builder.apply_minimal()
+                builder.secret_key(self._secret_key)
+                builder.alpns([ALPN])
+                builder.relay_mode(self._relay_mode)
+                for socket in sockets:
+                    builder.bind_addr(socket)
+                return await asyncio.wait_for(builder.bind(), BIND_TIMEOUT_S)
+            except (TimeoutError, *IROH_ERRORS) as error:
+                failure = error
+        port = self._bind.rpartition(":")[2]
+        port_advice = "" if port == "0" else f" and a free port instead of {port} (0 picks any free port)"
+        raise TransportError(
+            f"cannot open a socket on {self._bind}. Use an address of this machine{port_advice}."
+        ) from failure
+
+    def _spawn(self, work: Any) -> None:
+        task = asyncio.ensure_future(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def request(self, peer: PeerAddress, message: bytes, *, timeout_s: float, max_reply_bytes: int) -> bytes:
+        check_request(message, timeout_s, max_reply_bytes)
+        if self._dispatcher is None or self._closed:
+            raise PeerUnreachable(f"cannot send to peer {peer}: this node's transport is not open")
+        return await self._requests.run(
+            self._request_with_retry(peer, message, timeout_s, max_reply_bytes),
+            timeout_s=timeout_s,
+            timeout_message=f"peer {peer} did not reply within {timeout_s:g} s",
+            closed_message=f"peer {peer} had not replied when this node's transport was closed",
+        )
+
+    async def _request_with_retry(
+        self, peer: PeerAddress, message: bytes, timeout_s: float, max_reply_bytes: int
+    ) -> bytes:
+        """Try an existing connection first. If it turns out to be dead, retry once on a new one."""
+        connection = self._pool.choose(peer.id)
+        if connection is not None:
+            try:
+                return await _request_while_alive(connection, peer, message, max_reply_bytes, timeout_s)
+            except (_StaleConnection, *IROH_ERRORS) as error:
+                if connection.is_open and not isinstance(error, _StaleConnection):
+                    raise PeerUnreachable(f"peer {peer} aborted its reply") from error
+                self._drop_dead(connection)
+        connection = self._pool.newest(peer.id) or await self._pool.dial(peer, min(self._dial_timeout_s, timeout_s))
+        try:
+            return await _request_while_alive(connection, peer, message, max_reply_bytes, timeout_s)
+        except _StaleConnection:
+            self._drop_dead(connection)
+            raise PeerUnreachable(f"peer {peer} stopped responding") from None
+        except IROH_ERRORS as error:
+            raise PeerUnreachable(f"peer {peer} closed the connection") from error
+
+    def _drop_dead(self, connection: Connection) -> None:
+        """Close a dead connection.
+
+        If the peer has no newer connection, the peer has probably stopped, so close all connections to that peer.
+        """
+        if self._pool.newest(connection.peer_id) in (connection, None):
+            self._pool.remove_peer(connection.peer_id, b"stale")
+        else:
+            self._pool.remove(connection, b"stale")
+
+    def _register(self, connection: Connection) -> None:
+        """Add a new connection to the pool and start serving its requests."""
+        if self._closed:
+            connection.close(b"closed")
+            return
+        self._pool.add(connection)
+        self._pool.evict_excess(self._is_contributor)
+        self._spawn(self._serve_until_closed(connection))
+
+    async def _serve_until_closed(self, connection: Connection) -> None:
+        assert self._dispatcher is not None
+        try:
+            await connection.serve(self._dispatcher)
+        finally:
+            self._pool.remove(connection, b"closed")
+
+    async def _accept(self) -> None:
+        """Accept incoming connections, and refuse them while too many handshakes are in progress."""
+        while (incoming := await self._endpoint.accept_next()) is not None:
+            if self._num_handshakes >= self._limits.max_connections:
+                with suppress(*IROH_ERRORS):
+                    await incoming.refuse()
+            else:
+                self._num_handshakes += 1
+                self._spawn(self._finish_handshake(incoming))
+
+    async def _finish_handshake(self, incoming: Any) -> None:
+        try:
+            with suppress(TimeoutError, *IROH_ERRORS):
+                self._register(await accept_connection(incoming, self._limits, self._limiter, self._dial_timeout_s))
+        finally:
+            self._num_handshakes -= 1
+
+    async def _close_idle(self) -> None:
+        while True:
+            await asyncio.sleep(self._limits.idle_timeout_s / 4)
+            for connection in self._pool.all():
+                if connection.idle_s() >= self._limits.idle_timeout_s:
+                    self._pool.remove(connection, b"idle")
+
+    def statistics(self) -> TransportStatistics:
+        """Return a snapshot of the counters.
+
+        iroh counts the bytes on the network in two places. The endpoint's counters include refused and failed
+        handshakes, but stop at 4 GiB. The connections' counters omit those handshakes, but have no such limit. Both can
+        undercount, so the larger count is reported.
+        """
+        counts = [self._wire_bytes, self._pool.wire_bytes()]
+        if self._endpoint is not None:
+            counters = self._endpoint.stats()
+            counts.append(
+                (
+                    _sum_counters(counters, "send_ipv4", "send_ipv6", "send_relay"),
+                    _sum_counters(counters, *_RECEIVED_COUNTERS),
+                )
+            )
+        self._wire_bytes = sent, received = max(c[0] for c in counts), max(c[1] for c in counts)
+        return TransportStatistics(
+            num_connections=len(self._pool),
+            num_connections_opened=self._pool.num_opened,
+            num_requests_open=self._dispatcher.handler_slots.num_taken if self._dispatcher else 0,
+            wire_sent_bytes=sent,
+            wire_received_bytes=received,
+        )
+
+    async def close(self) -> None:
+        if self._closed or self._endpoint is None:
+            self._closed = True
+            return
+        self._closed, self._final_address = True, self.address
+        await self._requests.close()
+        self._pool.close()
+        # `endpoint.close()` notifies connected peers at once, and then waits for pending connection attempts to end.
+        # Those attempts no longer matter, so the timeout cuts that wait short.
+        with suppress(TimeoutError, *IROH_ERRORS):
+            await asyncio.wait_for(self._endpoint.close(), CLOSE_WAIT_S)
+        for task in [*self._tasks]:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        self.statistics()  # This saves the endpoint's counters.
+        self._endpoint = self._pool.endpoint = None  # iroh keeps the port until the last reference is gone.
+
+
+class _StaleConnection(Exception):
+    """Nothing arrived on a connection while a request was pending."""
+
+
+async def _request_while_alive(
+    connection: Connection, peer: PeerAddress, message: bytes, max_reply_bytes: int, timeout_s: float
+) -> bytes:
+    """Send a request and return the reply. Raise `_StaleConnection` as soon as the peer is silent for too long."""
+    round_trip_s = connection.round_trip_s()
+    wait_s = max(2 * round_trip_s, min(max(STALE_AFTER_S, 4 * round_trip_s), timeout_s / 3))
+    sent: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+    task = asyncio.ensure_future(connection.request(peer, message, max_reply_bytes, sent))
+    done_or_sent: set[asyncio.Future[Any]] = {task, sent}
+    try:
+        await asyncio.wait(done_or_sent, return_when=asyncio.FIRST_COMPLETED)
+        num_received = sent.result() if sent.done() else 0
+        while not (await asyncio.wait({task}, timeout=wait_s))[0]:
+            if connection.num_datagrams_received() == num_received:
+                raise _StaleConnection
+            num_received = connection.num_datagrams_received()
+            connection.ping()
+        return task.result()
+    finally:
+        task.cancel()
+
+
+def _parse_relay(url: str | None) -> tuple[Any, str | None]:
+    """Return iroh's relay mode and the normalized URL, which is the form that peers exchange and compare."""
+    if url is None:
+        return RelayMode.disabled(), None
+    try:
+        mode = RelayMode.custom_from_urls([url])
+        (normalized,) = mode.relay_map().urls()
+    except IROH_ERRORS as error:
+        raise ValueError(f"relay_url must be a URL such as https://relay.example.org, got {url!r}") from error
+    return mode, str(normalized)
+
+
+def _select_advertised(addresses: list[str]) -> tuple[str, ...]:
+    """Choose the addresses to give to peers, preferring public ones. Peers try at most `MAX_DIALED_ADDRESSES`."""
+    best = sorted(addresses, key=lambda address: not _parse_host(address).is_global)[:MAX_DIALED_ADDRESSES]
+    return tuple(address for address in addresses if address in best)
+
+
+def _parse_host(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+    return ipaddress.ip_address(address.rpartition(":")[0].strip("[]"))
+
+
+def _list_bind_candidates(bind: str, last_port: int) -> list[list[str]]:
+    """List the sets of sockets to try binding, in order of preference.
+
+    If the port in `bind` is 0, `last_port` is tried before an arbitrary free port. For each port, the first attempt
+    adds a second socket for the other IP version (IPv4 or IPv6), and the next attempt omits it. No second socket is
+    tried if `bind` is a non-loopback IPv4 address.
+    """
+    host, _, port = bind.rpartition(":")
+    try:
+        ip, port_number = _parse_host(bind), int(port)
+    except ValueError:
+        raise ValueError(f"bind must be ip:port, such as 127.0.0.1:0, got {bind!r}") from None
+    primaries = [f"{host}:{port}" for port in dict.fromkeys([port_number or last_port, port_number])]
+    other_family = ("127.0.0.1:0" if ip.is_loopback else "0.0.0.0:0") if ip.version == 6 else "[::1]:0"
+    if ip.version == 4 and not ip.is_loopback:
+        return [[first] for first in primaries]
+    return [sockets for first in primaries for sockets in ([first, other_family], [first])]
+
+
+def _sum_counters(counters: Any, *names: str) -> int:
+    """Sum the named endpoint counters, or return 0 if one of them has saturated."""
+    values = [counters[f"socket:{name}"].value for name in names if f"socket:{name}" in counters]
+    return 0 if _COUNTER_MAX in values else sum(values)

@@ -1,0 +1,1 @@
+"""What users see: the command line, the dashboard and the demo."""

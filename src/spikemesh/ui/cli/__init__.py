@@ -1,0 +1,128 @@
+"""The `spikemesh` command line.
+
+Each subcommand has one module in `commands/`, which parses arguments and prints results. The work itself is done by
+other subpackages, such as `run` and `checkpoint`. To keep startup fast, only the requested subcommand is imported, and
+no subcommand imports torch until it needs it.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import gc
+import os
+import sys
+from importlib import import_module
+from typing import Annotated
+
+import typer
+
+from spikemesh import __version__
+from spikemesh.errors import first_expected_error
+from spikemesh.ui.cli.arguments import SectionedGroup, Subcommand
+from spikemesh.ui.cli.exit_codes import EXIT_CODES_HELP, get_exit_code
+from spikemesh.ui.cli.render.text import escape_name
+from spikemesh.ui.cli.streams import prepare_streams, translate_os_error
+
+SECTIONS = {
+    "Train together": ("demo", "plan", "init", "join", "ticket"),
+    "Moderate a run": ("invite", "members", "log", "ban", "retract", "rollback", "sync"),
+    "Watch a run": ("status", "dashboard", "report"),
+    "Manage a node": ("pause", "resume", "config", "identity", "service"),
+    "Use a model": ("generate", "eval", "watch", "export"),
+    "Merge checkpoints": ("merge", "verify", "inspect"),
+    "Diagnose": ("doctor", "bench"),
+}
+"""The subcommands under each heading of `--help`. For example, `join` is the function `join` in `commands/join.py`."""
+
+SUBCOMMANDS = {name: section for section, names in SECTIONS.items() for name in names}
+"""The help section of each subcommand."""
+
+NO_BLAS_SUBCOMMANDS = (*SECTIONS["Use a model"], *SECTIONS["Merge checkpoints"])
+"""Subcommands that do not use NumPy's matrix multiplication library (BLAS).
+
+`main` limits BLAS to one thread for these subcommands, because idle BLAS threads spin and waste CPU time.
+"""
+
+
+def build_app(subcommand: str | None = None) -> typer.Typer:
+    """Build the Typer app with only `subcommand` loaded, or with all subcommands if it is None or unknown."""
+    app = typer.Typer(
+        name="spikemesh",
+        cls=SectionedGroup,
+        help="Train a sparse spiking language model together, peer to peer, without a cluster or a server.\n\n"
+        "Start with `spikemesh demo`. To train with others, use `init` to create a run, which is a shared training "
+        "job. Each participant, or volunteer, then uses `join` to start a node: a process that trains the model and "
+        "keeps its state in a folder.\n\n"
+        "Run `spikemesh COMMAND --help` for the options of a command.",
+        epilog=EXIT_CODES_HELP,
+        no_args_is_help=True,
+        pretty_exceptions_enable=False,
+        rich_markup_mode=None,  # Plain help prints four times as fast and can be piped.
+    )
+    app.callback()(_global_options)
+    for name in (subcommand,) if subcommand in SUBCOMMANDS else SUBCOMMANDS:
+        function = getattr(import_module(f"spikemesh.ui.cli.commands.{name}"), name)
+        app.command(cls=Subcommand, rich_help_panel=SUBCOMMANDS[name])(function)
+    return app
+
+
+def _print_version(ctx: typer.Context, requested: bool) -> None:
+    if requested and not ctx.resilient_parsing:
+        print(f"spikemesh {__version__}")
+        raise typer.Exit
+
+
+def _global_options(
+    version: Annotated[
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit.")
+    ] = False,
+) -> None:
+    """Declare the options that come before the subcommand.
+
+    This callback has a second purpose. Typer treats an app with one subcommand and no callback as a plain program, so
+    it would reject the word `join` in `spikemesh join` when only that subcommand is loaded.
+    """
+
+
+def main() -> None:
+    """Run the command line. If an expected error occurs, print its message to stderr and exit with its exit code."""
+    prepare_streams()
+    atexit.register(gc.freeze)  # Skip the garbage collection at exit, which takes 0.5 s once torch is loaded.
+    subcommand = _find_subcommand()
+    if subcommand in NO_BLAS_SUBCOMMANDS:
+        os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+    try:
+        try:
+            _check_environment()
+            build_app(subcommand)()
+        finally:
+            sys.stdout.flush()  # Flush here so that a write error is reported below.
+    except (Exception, ExceptionGroup, KeyboardInterrupt) as error:
+        expected = first_expected_error(error) or translate_os_error(error)
+        if expected is None:
+            raise
+        if str(expected):
+            # Escape control characters, because the message may quote untrusted files.
+            text = "\n".join(map(escape_name, str(expected).split("\n")))
+            with contextlib.suppress(OSError):  # If stderr cannot be written, the exit code still reports the error.
+                print(f"spikemesh: {text}", file=sys.stderr)
+        sys.exit(get_exit_code(expected))
+
+
+def _find_subcommand() -> str | None:
+    """Return the first argument, from the command line or from the line that a shell asks to complete."""
+    words = sys.argv
+    if instruction := os.environ.get("_SPIKEMESH_COMPLETE"):
+        words = os.environ.get("COMP_WORDS" if instruction == "complete_bash" else "_TYPER_COMPLETE_ARGS", "").split()
+    return words[1] if len(words) > 1 else None
+
+
+def _check_environment() -> None:
+    """Exit with a usage error if the `SPIKEMESH_KERNELS` environment variable is invalid."""
+    if os.environ.get("SPIKEMESH_KERNELS"):
+        try:
+            import_module("spikemesh.kernels")
+        except ValueError as error:
+            print(f"spikemesh: {escape_name(str(error))}", file=sys.stderr)
+            sys.exit(get_exit_code(error))

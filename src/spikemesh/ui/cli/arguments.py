@@ -1,0 +1,163 @@
+"""Click command classes that group the help into sections and validate arguments before a subcommand starts."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import math
+import os
+import re
+import stat
+import textwrap
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import typer
+from typer.core import TyperCommand, TyperGroup
+
+from spikemesh.errors import DataError
+from spikemesh.ui.cli.render.text import escape_name
+
+PATH_TYPES = ("path", "file", "directory")
+"""Click's names for the parameter types that hold a path."""
+
+EMPTY_PATH_ERROR = "expected a file or a folder, got an empty string. Is a shell variable unset?"
+"""The error for an empty path argument, which `Path` would otherwise treat as the current directory."""
+
+DESCRIPTOR_PATHS = ("/dev/stdin", "/dev/fd/", "/proc/self/fd/")
+"""Prefixes of the paths that a shell passes for standard input and for `<(command)`.
+
+A path argument must normally not be a pipe, because opening a pipe blocks until some process opens it for writing.
+Paths with these prefixes are exempt, because the shell has already connected a writer.
+"""
+
+SPECIAL_FILE_TYPES = {
+    stat.S_IFIFO: "a named pipe",
+    stat.S_IFSOCK: "a socket",
+    stat.S_IFCHR: "a device",
+    stat.S_IFBLK: "a device",
+}
+
+
+class SectionedGroup(TyperGroup):
+    """The top-level command. Its plain-text help lists each subcommand under its `rich_help_panel` heading."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        commands: dict[str, Any] = dict(self.commands)
+        width = max(map(len, commands))
+        rows = [
+            (command.rich_help_panel, (name.ljust(width), command.get_short_help_str(limit=200)))
+            for name, command in commands.items()
+        ]
+        _write_sections(formatter, rows)
+
+
+class Subcommand(TyperCommand):
+    """A subcommand that validates its arguments and lists each option under its `rich_help_panel` heading.
+
+    It rejects non-finite numbers, invalid UTF-8, empty or unreadable paths, and named pipes, sockets and devices.
+    """
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        """Show a required argument as `RUN` in the usage line, where Typer would print `{RUN}`."""
+        return [piece.strip("{}") for piece in super().collect_usage_pieces(ctx)]
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        rows = [
+            (getattr(param, "rich_help_panel", None) or f"{param.param_type_name.capitalize()}s", _simplify(*row))
+            for param in self.get_params(ctx)
+            if (row := param.get_help_record(ctx)) is not None
+        ]
+        _write_sections(formatter, rows)
+
+    def shell_complete(self, ctx: Any, incomplete: str) -> list[Any]:
+        """Shorten each option's description. Typer wraps a long one, and fish would offer each line as a candidate."""
+        items = super().shell_complete(ctx, incomplete)
+        for item in items:
+            item.help = textwrap.shorten((item.help or "").partition(". ")[0], 50, placeholder="...")
+        return items
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        original_args = [*args]  # Click consumes the list.
+        remaining: list[str] = super().parse_args(ctx, args)
+        if ctx.resilient_parsing:  # A shell is completing an unfinished line.
+            return remaining
+        raw_values, _, _ = self.make_parser(ctx).parse_args(args=original_args)
+        for parameter in self.params:
+            if parameter.type.name in PATH_TYPES and "" in _as_sequence(raw_values.get(parameter.name or "")):
+                raise typer.BadParameter(EMPTY_PATH_ERROR, ctx=ctx, param=parameter)
+            for value in _as_sequence(ctx.params.get(parameter.name or "")):
+                if problem := find_problem(value, is_path=parameter.type.name in PATH_TYPES):
+                    raise typer.BadParameter(problem, ctx=ctx, param=parameter)
+        return remaining
+
+
+@contextlib.contextmanager
+def usage_errors(option: str | None = None) -> Iterator[None]:
+    """Report a `ValueError` as a usage error, naming `option` if one is given."""
+    try:
+        yield
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint=option) from error
+
+
+@contextlib.contextmanager
+def without_column_option() -> Iterator[None]:
+    """Correct a dataset error that recommends `--column`, for a subcommand that does not have this option."""
+    try:
+        yield
+    except DataError as error:
+        if "--column" not in str(error):
+            raise
+        problem = str(error).rpartition(". ")[0]  # The advice is the last sentence.
+        raise DataError(f"{problem}. This command reads only the column 'text', so rename yours.") from error
+
+
+def _simplify(name: str, text: str) -> tuple[str, str]:
+    """Shorten an option's help: show `<int range>` as `<int>`, and omit huge bounds, such as those of a seed."""
+    return name.replace(" range>", ">"), re.sub(r"; 0<=x<=\d{17,}|  \[0<=x<=\d{17,}\]", "", text)
+
+
+def _write_sections(formatter: Any, rows: Iterable[tuple[str, tuple[str, str]]]) -> None:
+    """Write `(heading, (name, help))` rows grouped by heading, in order of first appearance."""
+    sections: dict[str, list[tuple[str, str]]] = {}
+    for heading, row in rows:
+        sections.setdefault(heading, []).append(row)
+    for heading, section in sections.items():
+        with formatter.section(heading):
+            formatter.write_dl(section)
+
+
+def _as_sequence(value: object) -> Sequence[object]:
+    return value if isinstance(value, list | tuple) else [value]
+
+
+def find_problem(value: object, *, is_path: bool) -> str | None:
+    """Return why an argument value is unusable, or None if it is fine. A path does not have to exist."""
+    if isinstance(value, float) and not math.isfinite(value):
+        return f"expected a finite number, got {value}"
+    if is_path and isinstance(value, str | Path):
+        return _find_path_problem(Path(value))
+    if isinstance(value, str) and not _is_valid_text(value):
+        return f"expected UTF-8 text, got {escape_name(value)!r}"
+    return None
+
+
+def _is_valid_text(value: str) -> bool:
+    """Return False if `value` has lone surrogates, which is how Python represents undecodable argument bytes."""
+    return not any("\ud800" <= char <= "\udfff" for char in value)
+
+
+def _find_path_problem(path: Path) -> str | None:
+    try:
+        file_type = stat.S_IFMT(path.stat().st_mode)
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ENOTDIR):
+            return None  # Only the subcommand knows whether the path must exist.
+        return f"cannot access {escape_name(path)}: {error.strerror}"
+    if file_type in SPECIAL_FILE_TYPES and not str(path).startswith(DESCRIPTOR_PATHS):
+        return f"expected a file or a folder, but {escape_name(path)} is {SPECIAL_FILE_TYPES[file_type]}"
+    if not os.access(path, os.R_OK):
+        return f"no permission to read {escape_name(path)}. Change its permissions or choose another path."
+    return None

@@ -1,0 +1,45 @@
+"""`spikemesh ban`: remove a key or an invite from a run."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from spikemesh.run.folder import RunFolder
+from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION, PREVIEW_OPTION, YES_OPTION
+from spikemesh.ui.cli.render.moderation import make_confirm, print_outcome
+
+
+def ban(
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    key: Annotated[
+        str | None, typer.Argument(metavar="KEY", help="The first digits of a key from `spikemesh members`.")
+    ] = None,
+    invite: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Ban this invite, and with it every key that has used it.")
+    ] = None,
+    retract: Annotated[bool, typer.Option("--retract", help="Also remove all earlier updates of these keys.")] = False,
+    dry_run: Annotated[bool, PREVIEW_OPTION] = False,
+    yes: Annotated[bool, YES_OPTION] = False,
+    as_json: Annotated[bool, JSON_OPTION] = False,
+) -> None:
+    """Stop a volunteer from contributing. Their earlier updates stay.
+
+    Banning a key also closes its invite, because the banned person could otherwise return with a new key. The other
+    keys that have published under that invite stay members. If the invite belongs to one person, ban the invite.
+
+    To undo the damage that an update has done, also use `spikemesh rollback`. Only the run's admin can ban.
+
+    \b
+    Examples:
+      spikemesh ban my-run 3fa85c01d2
+      spikemesh ban my-run --invite alice
+    """
+    if (key is None) == (invite is None):
+        raise typer.BadParameter("expected either a KEY or --invite NAME. `spikemesh members` lists both.")
+    from spikemesh.run.admin import commands
+
+    run, confirm = RunFolder.open_existing(folder), make_confirm(dry_run=dry_run, yes=yes, as_json=as_json)
+    print_outcome(commands.ban(run, key, invite, retract=retract, confirm=confirm), folder, as_json=as_json)

@@ -1,0 +1,77 @@
+"""`spikemesh demo`: train one model with several volunteer processes on this machine."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from spikemesh.errors import require_extras
+from spikemesh.lm.presets import DEFAULT_PRESET, load_preset
+from spikemesh.run.config.parsing import MAX_SEED
+from spikemesh.ui.cli.arguments import without_column_option
+from spikemesh.ui.cli.options import (
+    DASHBOARD_BIND_HELP,
+    DATA_HELP,
+    PRESET_HELP,
+    complete_preset,
+    parse_option,
+    start_dashboard,
+)
+
+
+def demo(
+    context: typer.Context,
+    folder: Annotated[
+        Path | None,
+        typer.Option(
+            file_okay=False,
+            help="Folder for the volunteers and the report. Default: runs/demo, or runs/demo-SEED for a nonzero seed.",
+        ),
+    ] = None,
+    data: Annotated[Path | None, typer.Option(help=f"Dataset to train on. {DATA_HELP}")] = None,
+    seed: Annotated[
+        int, typer.Option(min=0, max=MAX_SEED // 1000 - 1, help="Seed for the initial weights and the batch order.")
+    ] = 0,
+    preset: Annotated[str, typer.Option(help=PRESET_HELP, autocompletion=complete_preset)] = DEFAULT_PRESET,
+    fresh: Annotated[bool, typer.Option("--fresh", help="Delete the demo in the folder and start over.")] = False,
+    full: Annotated[
+        bool, typer.Option("--full", help="Train for the preset's full length, even if that takes over 4 minutes.")
+    ] = False,
+    compare: Annotated[
+        bool, typer.Option("--compare", help="Also train two baselines. A finished demo is not trained again.")
+    ] = False,
+    dashboard: Annotated[bool, typer.Option(help="Serve a live dashboard while the volunteers train.")] = True,
+    dashboard_bind: Annotated[str | None, typer.Option(help=DASHBOARD_BIND_HELP, metavar="IP:PORT")] = None,
+) -> None:
+    """Train a model with four volunteers on this machine.
+
+    Each volunteer is a separate process that trains on a quarter of the dataset, and a dashboard shows the run live.
+    Partway through, one volunteer is killed and later restarted, and a fifth joins. At the end, the demo checks that
+    all volunteers have the same weights, evaluates the model, and writes report.html and report.json. On a slow
+    machine, it trains fewer rounds to finish in about 4 minutes.
+
+    With --compare, the demo then trains two baselines. One trains on all data, for as many tokens as all volunteers
+    together. The other trains on a quarter of the data, for as many tokens as the busiest volunteer.
+
+    Press Ctrl-C to stop. Run the same command again to resume.
+
+    \b
+    Examples:
+      spikemesh demo
+      spikemesh demo --compare
+      spikemesh demo --data ./books --folder runs/books
+    """
+    require_extras("node", "train", "dashboard")
+    from spikemesh.ui.demo.runner import run_demo
+    from spikemesh.ui.demo.swarm import FOUNDER
+
+    folder, url = folder or Path("runs") / ("demo" if seed == 0 else f"demo-{seed}"), None
+    if fresh or not (folder / "report.json").exists():  # Reject bad options before anything is deleted or written.
+        parse_option(load_preset, preset, "--preset")
+        url = start_dashboard(context, folder / FOUNDER, dashboard_bind) if dashboard else None
+    with without_column_option():
+        run_demo(
+            folder, data=data, seed=seed, preset=preset, fresh=fresh, full=full, compare=compare, dashboard_url=url
+        )

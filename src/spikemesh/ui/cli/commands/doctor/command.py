@@ -1,0 +1,135 @@
+"""The `doctor` subcommand, which runs all checks and prints their findings."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+import typer
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from spikemesh.run.config.parsing import check_bind, check_relay, check_ticket_prefix, find_folder
+from spikemesh.run.folder import RunFolder
+from spikemesh.swarm.crdt import Genesis
+from spikemesh.ui.cli.commands.doctor import machine
+from spikemesh.ui.cli.commands.doctor.finding import Finding, ok
+from spikemesh.ui.cli.commands.doctor.folder import check_folder, load_genesis
+from spikemesh.ui.cli.options import JSON_OPTION, parse_option
+from spikemesh.ui.cli.render.text import escape_name
+from spikemesh.utils.system import available_memory_bytes
+
+if TYPE_CHECKING:
+    from spikemesh.ui.cli.commands.doctor.network import Contacts
+
+STATE_COLORS = {"ok": "green", "note": "yellow", "error": "red"}
+
+
+def doctor(
+    run: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="RUN",
+            help="A ticket (the invitation printed by `spikemesh ticket`) or a node's folder. Without RUN, only this "
+            "machine is checked.",
+        ),
+    ] = None,
+    folder: Annotated[
+        Path | None,
+        typer.Option(file_okay=False, help="Folder in which you would join by ticket. Default: runs/RUN_ID."),
+    ] = None,
+    bind: Annotated[
+        str | None, typer.Option(metavar="IP:PORT", help="UDP address to test. Default: the node's saved address.")
+    ] = None,
+    as_json: Annotated[bool, JSON_OPTION] = False,
+) -> None:
+    """Check whether this machine can join a run.
+
+    This checks the installation, memory, disk, network and clock, and suggests a fix for each problem. If a problem
+    would prevent joining, the exit code is the one that `spikemesh join` would fail with.
+
+    \b
+    Examples:
+      spikemesh doctor
+      spikemesh doctor TICKET
+    """
+    findings = list(_run_checks(run, folder, bind and parse_option(check_bind, bind, "--bind")))
+    problems = [finding for finding in findings if finding.state == "error"]
+    if as_json:
+        print(msgspec.json.encode({"ok": not problems, "findings": findings}).decode())
+    else:
+        _print_findings(findings)
+    raise typer.Exit(problems[0].code if problems else 0)
+
+
+def _run_checks(run: str | None, folder: Path | None, bind: str | None) -> Iterator[Finding]:
+    from spikemesh.kernels import instruction_set
+    from spikemesh.ui.cli.commands.doctor.network import check_network
+
+    wall_s, monotonic_s = time.time(), time.monotonic()
+    run_folder, contacts = _resolve_target(run, folder)
+    yield machine.check_version()
+    yield ok("kernels", f"compiled for {instruction_set}")
+    if run_folder.has_genesis:
+        genesis = load_genesis(run_folder)
+        if isinstance(genesis, Genesis):
+            yield from check_folder(run_folder, genesis)
+        else:
+            yield genesis
+    yield machine.check_memory(available_memory_bytes())
+    yield from machine.check_disk(run_folder.path)
+    bind, last_port = bind or run_folder.read_config().bind, run_folder.read_port()
+    yield from asyncio.run(check_network(bind, contacts, last_port=last_port, is_running=run_folder.is_running))
+    jumped_s = (time.time() - wall_s) - (time.monotonic() - monotonic_s)
+    yield machine.check_clock(run_folder.path, time.time(), jumped_s)
+
+
+def _resolve_target(run: str | None, folder: Path | None) -> tuple[RunFolder, Contacts]:
+    """Return the node's folder and the peers, buckets and relay that the node would contact."""
+    from spikemesh.swarm.codec import decode_ticket
+    from spikemesh.swarm.node import to_peer_address
+    from spikemesh.ui.cli.commands.doctor.network import Contacts
+
+    if run is None:
+        return RunFolder(folder or Path()), Contacts(run_id=None)
+    if (path := find_folder(run)) is not None:
+        run_folder = RunFolder.open_existing(path)
+        node_config = run_folder.read_config()
+        return run_folder, Contacts(
+            run_id=_read_run_id(run_folder),
+            peers=[peer for peer in run_folder.read_peers() if peer.addresses or peer.relay_url],
+            buckets=node_config.bucket,
+            relay_url=node_config.relay or None,
+            has_run=True,
+        )
+    ticket = decode_ticket(str(check_ticket_prefix(run)))
+    run_id, peers = ticket.run_id, tuple(map(to_peer_address, ticket.peers))
+    run_folder = RunFolder(folder or Path("runs") / run_id.hex()[:12])
+    run_folder.require_joinable(run_id)
+    node_config = run_folder.read_config()
+    buckets = tuple(dict.fromkeys((*node_config.bucket, *ticket.buckets)))
+    relay_url = check_relay(peers[0].relay_url) or node_config.relay or None
+    dialable = [peer for peer in peers if peer.addresses or peer.relay_url or relay_url]
+    return run_folder, Contacts(run_id=run_id, peers=dialable, buckets=buckets, relay_url=relay_url)
+
+
+def _read_run_id(run_folder: RunFolder) -> bytes | None:
+    """Return the run ID, or None if the genesis is corrupt. `_run_checks` reports a corrupt genesis separately."""
+    return None if isinstance(load_genesis(run_folder), Finding) else run_folder.read_run_id()
+
+
+def _print_findings(findings: list[Finding]) -> None:
+    table = Table(show_header=False, box=None, padding=(0, 1))
+    table.add_column(no_wrap=True)
+    table.add_column(no_wrap=True, style="bold")
+    table.add_column(overflow="fold")
+    for finding in findings:
+        text = escape_name(finding.message) + (f"\n{escape_name(finding.advice)}" if finding.advice else "")
+        state = Text(finding.state, style=STATE_COLORS[finding.state])
+        table.add_row(state, Text(escape_name(finding.name)), Text(text))
+    Console().print(table)

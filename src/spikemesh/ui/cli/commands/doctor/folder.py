@@ -1,0 +1,128 @@
+"""Checks of a node's folder for `spikemesh doctor`. They load each file with the code that `spikemesh join` uses."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+from spikemesh.errors import InvalidData, SpikemeshError, StoreBusy, StoreError, TicketError, missing_packages
+from spikemesh.run.folder import RunFolder
+from spikemesh.swarm.crdt import Genesis
+from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok, problem
+
+
+def check_folder(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
+    """Run all checks of the folder. An error in one does not prevent the others."""
+    if missing_packages("node"):  # `check_version` reports this.
+        return
+    checks = {
+        "keys": check_keys,
+        "membership": check_membership,
+        "folder": check_store,
+        "training": check_training_state,
+        "dataset": check_dataset,
+        "capacity": check_capacity,
+    }
+    for name, check in checks.items():
+        try:
+            yield from check(run, genesis)
+        except SpikemeshError as error:
+            yield problem(name, error)
+
+
+def check_keys(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
+    """Check the node's key, its invite and the admin key."""
+    from spikemesh.run.keys import describe_lost_identity, load_admin_key
+    from spikemesh.swarm.node import Identity
+
+    if (reason := describe_lost_identity(run)) is not None:
+        yield note("keys", reason, "")
+    Identity.load(run.invite_path)
+    load_admin_key(genesis)
+
+
+def check_membership(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
+    """Report why the node cannot contribute or seal updates. This only reads the statistics that it last saved."""
+    from spikemesh.run.keys import get_admin_key_path
+
+    if (statistics := run.read_statistics()) is None:
+        return
+    if statistics.admin_node == statistics.id and not (path := get_admin_key_path(genesis.admin)).exists():
+        message = f"this is the admin's node, but there is no admin key at {path}"
+        yield note("membership", message, "Copy the key there from your backup, and restart the node.")
+    if statistics.role == "banned":
+        advice = f"If the admin gives you a new ticket, run `spikemesh identity new {run.path}` before you use it."
+        yield note("membership", "the run's admin has banned this node", advice)
+    elif statistics.role in ("follower", "revoked") and run.read_config().train:
+        advice = f"Ask the run's admin for a ticket, and run `spikemesh join TICKET --folder {run.path}`."
+        yield note("membership", "this node has no open invite, so it cannot contribute", advice)
+
+
+def check_store(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
+    """Check the initial weights, the records and the merged model."""
+    from spikemesh.run.merged_weights import read_initial_tensors, read_records
+    from spikemesh.run.session import load_ledger
+    from spikemesh.swarm.store import Store
+
+    read_records(run.path)  # This only reads, whereas opening the store would replace a missing database.
+    try:
+        with Store.open(run.path, create=False) as store:
+            theta0 = read_initial_tensors(run.path, genesis, ["theta0"])["theta0"]
+            ledger = load_ledger(store, genesis, theta0, run.read_config())
+    except StoreBusy:
+        yield ok("folder", f"{run.path} is in use by a running node, so its model was not checked")
+        return
+    if ledger.load_errors:
+        yield note("folder", ledger.load_errors[0], "The node will download damaged updates from a peer again.")
+    else:
+        yield ok("folder", f"{run.path} is intact and holds {len(ledger.records)} records")
+
+
+def check_training_state(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
+    """Check the saved optimizer state, and the buffers and frozen parameters of an attached model."""
+    from spikemesh.run.attached_model import read_local_file
+    from spikemesh.swarm.node.saved_state import open_state
+
+    if run.is_running:
+        return
+    read_local_file(run.buffers_path)
+    read_local_file(run.frozen_path)
+    for path in run.path.glob("optimizer/*.safetensors"):
+        try:
+            with open_state(path):
+                pass
+        except InvalidData as error:
+            yield note("training", f"{path} is damaged: {error}", "Training will resume with a fresh optimizer state.")
+
+
+def check_dataset(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
+    """Check that the node's dataset, if it has one, is usable and is the one that the node last trained on."""
+    from spikemesh.run.volunteer import TrainingSetup, load_dataset
+
+    config = run.read_config()
+    if config.train and config.data and not genesis.is_attached:
+        setup = load_dataset(TrainingSetup(config=config, fingerprint=run.read_fingerprint(), is_data_explicit=False))
+        yield ok("dataset", f"{setup.data} is usable")
+
+
+def check_capacity(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
+    """Check that the run's model fits in this machine's memory and on its disk."""
+    from spikemesh.run.capacity import check_join
+    from spikemesh.run.volunteer import TrainingSetup
+
+    if run.is_running:  # Its own memory would count as unavailable.
+        return
+    config, training = run.read_config(), None
+    if config.train and not missing_packages("train"):
+        with contextlib.suppress(InvalidData):  # The built-in trainer does not know this model.
+            training = TrainingSetup(config=config).accept_run(genesis)
+    check_join(run.path, genesis, state_bytes=training.state_bytes if training else None, keep_gb=config.keep_gb)
+    yield ok("capacity", f"the memory and the disk suffice to {'train' if training else 'store'} this run's model")
+
+
+def load_genesis(run: RunFolder) -> Genesis | Finding:
+    """Return the run's genesis, or an error finding if it cannot be read."""
+    try:
+        return run.read_genesis()
+    except (TicketError, StoreError) as error:
+        return problem("run", error)

@@ -1,0 +1,100 @@
+"""Local checks of `spikemesh doctor`: installation, memory, disk and clock. They use no network."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.metadata
+import platform
+import secrets
+import shutil
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from spikemesh import __version__
+from spikemesh.errors import (
+    MissingPackage,
+    SpikemeshError,
+    StoreError,
+    StoreFull,
+    missing_packages,
+)
+from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok, problem
+from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.units import format_bytes
+
+BASE_MEMORY_BYTES, BASE_DISK_BYTES = 500_000_000, 64 << 20
+"""What a volunteer needs for the smallest model. `folder.check_capacity` checks the needs of a particular run."""
+
+SLOW_SYNC_S = 0.1
+SLOW_DISK_BYTES_PER_S = 5e6
+SAMPLE_BYTES, NUM_SYNCS = 8 << 20, 5
+CLOCK_SLACK_S = 60.0
+
+
+def check_version() -> Finding:
+    """Check that all packages needed for training are installed."""
+    if packages := missing_packages("node", "train"):
+        advice = "" if missing_packages("node") else "Or use `join --no-train`, which only stores and forwards updates."
+        return problem("version", MissingPackage(packages, f"joining a run with spikemesh {__version__}"), advice)
+    torch = importlib.metadata.version("torch")
+    return ok("version", f"spikemesh {__version__}, Python {platform.python_version()}, torch {torch}")
+
+
+def check_memory(available_bytes: int) -> Finding:
+    message = f"{format_bytes(available_bytes)} available; training needs at least {format_bytes(BASE_MEMORY_BYTES)}"
+    if available_bytes < BASE_MEMORY_BYTES:
+        return problem("memory", SpikemeshError(message), "Close other programs, or use `join --no-train`.")
+    return ok("memory", message)
+
+
+def check_disk(folder: Path) -> Iterator[Finding]:
+    """Check the free space and write speed of the disk that holds, or will hold, `folder`."""
+    existing_folder = next(path for path in (folder.absolute(), *folder.absolute().parents) if path.is_dir())
+    free = shutil.disk_usage(existing_folder).free
+    space = f"{format_bytes(free)} free at {existing_folder}; a node needs at least {format_bytes(BASE_DISK_BYTES)}"
+    if free < BASE_DISK_BYTES:
+        yield problem("disk space", StoreFull(space), "Free some space, or choose another --folder.")
+    else:
+        yield ok("disk space", space)
+    try:
+        sync_s, bytes_per_s = _measure_disk(existing_folder, min(SAMPLE_BYTES, free // 4))
+    except StoreError as error:
+        yield problem("disk", error)
+        return
+    speed = f"{sync_s * 1000:.1f} ms for a durable write, {format_bytes(bytes_per_s)}/s"
+    if sync_s > SLOW_SYNC_S or bytes_per_s < SLOW_DISK_BYTES_PER_S:
+        yield note("disk", f"slow: {speed}", "Each round waits for several durable writes. Prefer a local disk.")
+    else:
+        yield ok("disk", f"writable, {speed}")
+
+
+def _measure_disk(folder: Path, sample_bytes: int) -> tuple[float, float]:
+    """Return the seconds that a small durable write takes, and the speed of a large write in bytes per second."""
+    path = folder / f".spikemesh-doctor-{secrets.token_hex(4)}"
+    try:
+        start_s = time.monotonic()
+        for number in range(NUM_SYNCS):
+            write_file_atomic(path, bytes([number]) * 4096)
+        sync_s = (time.monotonic() - start_s) / NUM_SYNCS
+        start_s = time.monotonic()
+        write_file_atomic(path, bytes(sample_bytes))
+        return sync_s, sample_bytes / (time.monotonic() - start_s)
+    finally:
+        with contextlib.suppress(OSError):  # If the disk is not writable, the writes above have already raised.
+            path.unlink(missing_ok=True)
+
+
+def check_clock(folder: Path, now_s: float, jumped_s: float) -> Finding:
+    """Check that the system clock is plausible. A wrong clock is never an error, because records have no timestamps.
+
+    `jumped_s` is how far the system clock moved relative to the monotonic clock while the other checks ran.
+    """
+    advice = "Correct the clock. It affects logs and file dates but not the run, because records have no timestamps."
+    if abs(jumped_s) > 1.0:
+        return note("clock", f"the clock jumped by {jumped_s:+.0f} s during the checks", advice)
+    files = [Path(__file__), *(path for path in folder.glob("*") if path.is_file())]
+    ahead_s = max(path.stat().st_mtime for path in files) - now_s
+    if ahead_s > CLOCK_SLACK_S:
+        return note("clock", f"the clock is {ahead_s:.0f} s behind the dates of existing files", advice)
+    return ok("clock", time.strftime("%Y-%m-%d %H:%M UTC, consistent with file dates", time.gmtime(now_s)))

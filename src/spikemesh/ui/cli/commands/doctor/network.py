@@ -1,0 +1,239 @@
+"""Network checks of `spikemesh doctor`: the UDP socket, NAT, the relay, and the run's peers and buckets.
+
+The checks connect with a throwaway key, so they do not disturb a node that is running in the same folder. They also
+skip the `Hello` message with which a node introduces itself, so peers do not add the throwaway key to their peer lists.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import ipaddress
+import secrets
+import socket
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable, TicketError, TransportError, missing_packages
+from spikemesh.swarm.codec import GenesisReply, GetGenesis
+from spikemesh.swarm.node.rpc import call_peer
+from spikemesh.swarm.transport import PeerAddress, Transport
+from spikemesh.swarm.transport.base import VERSION_MISMATCH
+from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok, problem
+
+PROBE_TIMEOUT_S = 8.0
+RELAY_TIMEOUT_S = 8.0
+"""The time to wait for the relay.
+
+If the relay does not support QUIC, iroh (the networking library) spends 3 s of this time on address discovery.
+"""
+
+MAX_PROBED_PEERS = 16
+FORBIDDEN = frozenset((errno.EPERM, errno.EACCES))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Contacts:
+    """The peers, buckets and relay that a node would contact.
+
+    `has_run` is true if the node has already joined the run. Such a node can continue alone, whereas a joining node
+    needs at least one working contact.
+    """
+
+    run_id: bytes | None
+    peers: Sequence[PeerAddress] = ()
+    buckets: Sequence[str] = ()
+    relay_url: str | None = None
+    has_run: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class ProbeResult:
+    """The result of contacting one peer or bucket. `problem` is None if it responded and has the run."""
+
+    name: str
+    problem: str | None
+
+
+async def check_network(
+    bind: str, contacts: Contacts, *, last_port: int = 0, is_running: bool = False
+) -> list[Finding]:
+    """Run all network checks for a node that listens on `bind` (IP:PORT).
+
+    `last_port` is the port that the node used last. If the node `is_running`, that port is expected to be in use.
+    """
+    findings = [check_socket(bind, last_port, is_running=is_running)]
+    if findings[0].state == "error" or missing_packages("node"):  # check_version reports missing packages.
+        return findings
+    from spikemesh.swarm.transport.p2p import P2PTransport
+
+    host = bind.rpartition(":")[0]
+    transport = P2PTransport(secret_key=secrets.token_bytes(32), bind=f"{host}:0", relay_url=contacts.relay_url)
+
+    async def refuse(_peer: bytes, _request: bytes) -> bytes:
+        raise InvalidData("spikemesh doctor does not serve requests")
+
+    try:
+        await transport.start(refuse)
+        if contacts.peers or not contacts.buckets:  # A node that only uses buckets does not need to be reachable.
+            findings.append(check_nat(address.rpartition(":")[0] for address in transport.address.addresses))
+        if contacts.relay_url is not None:
+            is_relayed = await transport.is_relayed(timeout_s=RELAY_TIMEOUT_S)
+            findings.append(report_relay(contacts.relay_url, is_relayed=is_relayed))
+        if contacts.run_id is not None:
+            results = await asyncio.gather(
+                *(_probe_peer(transport, peer, contacts.run_id) for peer in contacts.peers[:MAX_PROBED_PEERS]),
+                *(_probe_bucket(url, contacts.run_id) for url in contacts.buckets),
+            )
+            findings += report_peers(results, contacts)
+    except TransportError as error:
+        findings.append(problem("socket", error))
+    finally:
+        await transport.close()
+    return findings
+
+
+def check_socket(bind: str, last_port: int = 0, *, is_running: bool = False) -> Finding:
+    """Check that a UDP socket can be bound to the node's address."""
+    host, _, requested_port = bind.rpartition(":")
+    host, port = host.strip("[]"), int(requested_port) or last_port
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        try:
+            probe.bind((host, port))
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                return _report_port_in_use(port, is_running=is_running, is_requested=bool(int(requested_port)))
+            return problem(
+                "socket",
+                TransportError(f"cannot bind a UDP socket to {bind} ({error.strerror})"),
+                "Set --bind to an address of this machine, such as 0.0.0.0:0. A fixed port must be above 1023.",
+            )
+    return ok("socket", f"a UDP socket can be bound to {bind}")
+
+
+def _report_port_in_use(port: int, *, is_running: bool, is_requested: bool) -> Finding:
+    """Report a busy port. This is an error only if the user chose the port. If not, the node picks a free port."""
+    if is_running:
+        return ok("socket", f"UDP port {port} is in use, and this folder's node is running")
+    message = f"UDP port {port} is in use by another program"
+    if is_requested:
+        return problem(
+            "socket", TransportError(message), "Stop that program, or set another port in --bind (0 picks a free one)."
+        )
+    return note("socket", message, "The node will pick another port, so its earlier tickets will stop working.")
+
+
+def check_nat(hosts: Iterable[str]) -> Finding:
+    """Check whether peers could connect to this machine, judging by its own IP addresses."""
+    addresses = sorted({ipaddress.ip_address(host.strip("[]")) for host in hosts}, key=str)
+    listing = ", ".join(map(str, addresses)) or "none"
+    if any(address.is_global for address in addresses):
+        return ok("reachable", f"public address ({listing}), so peers can connect unless a firewall blocks them")
+    if all(address.is_loopback or address.is_link_local for address in addresses):
+        return note(
+            "reachable",
+            f"no address that another machine could use ({listing})",
+            "Connect to a network and do not --bind to 127.0.0.1, unless all peers are on this machine.",
+        )
+    return note(
+        "reachable",
+        f"behind NAT: all addresses are private ({listing}), so peers in other networks cannot connect",
+        "This is fine if this node can connect to at least one peer, because a connection works in both directions.",
+    )
+
+
+def report_relay(url: str, *, is_relayed: bool) -> Finding:
+    if is_relayed:
+        return ok("relay", f"connected to {url}, so other users of this relay are reachable")
+    return note(
+        "relay",
+        f"could not connect to {url} within {RELAY_TIMEOUT_S:g} s",
+        "Check that the relay is running and that this machine can open HTTP connections to it, or choose another with "
+        "`spikemesh join --relay`. No relay is needed if a peer or bucket below is reachable without one.",
+    )
+
+
+async def _probe_peer(transport: Transport, peer: PeerAddress, run_id: bytes) -> ProbeResult:
+    name = f"peer {peer.id.hex()[:8]}"
+    try:
+        await call_peer(transport, peer, GetGenesis(run_id=run_id), GenesisReply, PROBE_TIMEOUT_S)
+    except PeerRefused as error:
+        return ProbeResult(name=name, problem=None if error.reason == "starting" else str(error))
+    except InvalidData as error:
+        return ProbeResult(name=name, problem=f"it uses an incompatible version: {error}")
+    except PeerUnreachable as error:
+        other_version = VERSION_MISMATCH in str(error)
+        return ProbeResult(
+            name=name, problem=f"it {VERSION_MISMATCH}" if other_version else _explain_no_reply(peer, transport)
+        )
+    return ProbeResult(name=name, problem=None)
+
+
+async def _probe_bucket(url: str, run_id: bytes) -> ProbeResult:
+    from spikemesh.run.session import open_bucket
+
+    try:
+        await open_bucket(url, run_id).fetch_genesis(run_id)
+    except (TransportError, InvalidData) as error:
+        return ProbeResult(name=f"bucket {url}", problem=str(error))
+    return ProbeResult(name=f"bucket {url}", problem=None)
+
+
+def _explain_no_reply(peer: PeerAddress, transport: Transport) -> str:
+    """Return the most specific explanation available for why `peer` did not reply."""
+    reasons = {reason for address in peer.addresses if (reason := _find_send_error(address)) is not None}
+    if peer.addresses and len(reasons) == 1 and all(map(_find_send_error, peer.addresses)):
+        return reasons.pop()
+    if peer.relay_url is not None and peer.relay_url == transport.address.relay_url:
+        return "no reply, either directly or through the relay. The peer is not running, or its address has changed"
+    hosts = [ipaddress.ip_address(address.rpartition(":")[0].strip("[]")) for address in peer.addresses]
+    if hosts and all(host.is_loopback for host in hosts):
+        return "it listens only on loopback, so other machines cannot reach it"
+    if hosts and all(host.is_private for host in hosts):
+        return "no reply. Its addresses are private, so it is reachable only inside its own network"
+    return "no reply. It is not running, a firewall drops UDP, or its address has changed"
+
+
+def _find_send_error(address: str) -> str | None:
+    """Return why this machine cannot send a UDP packet to `address`, or None if it can."""
+    host, _, port = address.rpartition(":")
+    host = host.strip("[]")
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.sendto(b"", (host, int(port)))
+    except OSError as error:
+        if error.errno in FORBIDDEN:
+            return "a firewall on this machine blocks UDP to that address"
+        if error.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENETDOWN):
+            return "this machine has no route to that address. Check the network connection"
+        return f"this machine cannot send to that address ({error.strerror})"
+    return None
+
+
+def report_peers(results: Sequence[ProbeResult], contacts: Contacts) -> list[Finding]:
+    """Return a finding for each peer and bucket, and a summary. One reachable contact is enough to join."""
+    num_reached = sum(result.problem is None for result in results)
+    findings = [
+        ok(result.name, "is reachable and has the run")
+        if result.problem is None
+        else note(result.name, result.problem, "")
+        for result in results
+    ]
+    if not results and not contacts.has_run:
+        error = TicketError("this ticket has no address, because its run is in a bucket, such as a shared folder")
+        return [problem("peers", error, "Ask where the bucket is, and run `spikemesh join TICKET --bucket PATH`.")]
+    if not results:
+        return [note("peers", "no peers are known yet", "Give others your ticket, or join with one of theirs.")]
+    if num_reached:
+        return [*findings, ok("peers", f"{num_reached} of {len(results)} reachable")]
+    advice = "Ask a participant for a fresh ticket from a running node, and allow UDP in your firewall."
+    if not contacts.peers:
+        advice = "Check the bucket's path or URL, and that its disk is mounted or its credentials are set."
+    if any(VERSION_MISMATCH in str(result.problem) for result in results):
+        advice = "Install the version of spikemesh that the run uses."
+    summary = f"none of {len(results)} known peers and buckets is reachable"
+    if contacts.has_run:
+        return [*findings, note("peers", f"{summary}. The node can still train alone and accept connections", advice)]
+    return [*findings, problem("peers", PeerUnreachable(summary), advice)]

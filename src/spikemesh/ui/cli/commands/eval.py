@@ -1,0 +1,64 @@
+"""`spikemesh eval`: measure a model's loss on every byte of a dataset."""
+
+from __future__ import annotations
+
+import sys
+from itertools import islice
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+import typer
+
+from spikemesh.ui.cli.options import (
+    COLUMN_HELP,
+    DATA_FORMATS_HELP,
+    JSON_OPTION,
+    MODEL_ARGUMENT,
+    QUANTIZE_OPTION,
+    Quantization,
+)
+from spikemesh.ui.cli.render.text import escape_name, format_count
+from spikemesh.ui.display.progress import show_progress
+
+MAX_LISTED = 10
+"""The number of skipped files that are named. `--json` lists all of them."""
+
+
+def eval(
+    source: Annotated[Path, MODEL_ARGUMENT],
+    data: Annotated[Path, typer.Option(help=f"Text to score. {DATA_FORMATS_HELP}")],
+    column: Annotated[str, typer.Option(help=COLUMN_HELP)] = "text",
+    quantize: Annotated[Quantization, QUANTIZE_OPTION] = Quantization.NONE,
+    as_json: Annotated[bool, JSON_OPTION] = False,
+) -> None:
+    """Measure a model's loss on a dataset.
+
+    Every byte is scored, so use text that the model was not trained on. The model's state is carried through each
+    document (a file, or a row of a table). A document's first byte is predicted from a newline. For the word
+    perplexity, words are separated by whitespace. If the dataset has splits, only the test split is scored.
+
+    \b
+    Examples:
+      spikemesh eval my-run --data test.txt
+      spikemesh eval model.safetensors --data test.parquet --column content --quantize int4 --json
+    """
+    from spikemesh.lm.evaluation import evaluate
+
+    weights = quantize.weight_format
+    with show_progress() as progress:
+        result = evaluate(
+            source, data, column=column, quantize=None if weights == "float" else weights, progress=progress
+        )
+    if as_json:
+        skipped = {escape_name(name): escape_name(reason) for name, reason in result.skipped.items()}
+        print(msgspec.json.encode(msgspec.structs.replace(result, skipped=skipped)).decode())
+        return
+    for name, reason in islice(result.skipped.items(), MAX_LISTED):
+        print(escape_name(f"skipped {name}: {reason}"), file=sys.stderr)
+    if len(result.skipped) > MAX_LISTED:
+        print(f"skipped {len(result.skipped) - MAX_LISTED} more; --json lists all of them", file=sys.stderr)
+    perplexity = "undefined" if result.word_perplexity is None else f"{result.word_perplexity:,.6g}"
+    print(f"bits per byte    {result.bits_per_byte:.4f}")
+    print(f"word perplexity  {perplexity}")
+    print(f"bytes            {result.num_bytes:,} in {format_count(result.num_documents, 'document')}")

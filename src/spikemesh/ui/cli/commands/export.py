@@ -1,0 +1,147 @@
+"""`spikemesh export`: save a model as safetensors or as a Hugging Face folder."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from spikemesh.lm.loading import read_model_and_run
+from spikemesh.ui.cli.options import COLUMN_HELP, FORCE_OPTION, MODEL_ARGUMENT, Quantization, require_new_file
+from spikemesh.ui.cli.render.text import format_count, format_model_size
+from spikemesh.ui.display.progress import show_progress
+from spikemesh.utils.files.lock import is_locked
+from spikemesh.utils.files.os_errors import check_can_make_folder
+from spikemesh.utils.units import format_bytes
+
+if TYPE_CHECKING:
+    from spikemesh.run.folder import RunFolder
+
+
+class Format(StrEnum):
+    SAFETENSORS = "safetensors"
+    HF = "hf"
+
+
+def export(
+    source: Annotated[Path, MODEL_ARGUMENT],
+    out: Annotated[
+        Path,
+        typer.Option("--out", "-o", help="A .safetensors file, or a folder for --format hf or a LoRA adapter."),
+    ],
+    file_format: Annotated[
+        Format,
+        typer.Option(
+            "--format",
+            help="`safetensors`: a model file. `hf`: a folder that Hugging Face transformers loads without spikemesh.",
+        ),
+    ] = Format.SAFETENSORS,
+    quantize: Annotated[
+        Quantization, typer.Option(help="Store the weights in 8 or 4 bits, with one scale per neuron, not in float32.")
+    ] = Quantization.NONE,
+    dense: Annotated[
+        bool,
+        typer.Option(
+            "--dense",
+            help="Write full float32 matrices for other tools, with zeros where there is no synapse. By default, the "
+            "file holds only the trainable parameters.",
+        ),
+    ] = False,
+    data: Annotated[
+        Path | None, typer.Option(help="`hf` only: measure the loss for the model card on this text, as `eval` does.")
+    ] = None,
+    column: Annotated[str, typer.Option(help=COLUMN_HELP)] = "text",
+    force: Annotated[bool, FORCE_OPTION] = False,
+) -> None:
+    """Export a model as safetensors, or for Hugging Face transformers.
+
+    A run that is trained with `spikemesh.attach` is exported as a float32 state dict, or as a PEFT adapter if it trains
+    LoRA.
+
+    \b
+    Examples:
+      spikemesh export my-run -o model.safetensors
+      spikemesh export my-run -o model-int8.safetensors --quantize int8
+      spikemesh export my-run -o my-model --format hf --data test.txt
+    """
+    if quantize is not Quantization.NONE and (dense or file_format is not Format.SAFETENSORS):
+        raise typer.BadParameter("dense files and Hugging Face folders are always float32", param_hint="--quantize")
+    if dense and file_format is not Format.SAFETENSORS:
+        raise typer.BadParameter("applies only to --format safetensors", param_hint="--dense")
+    if data is not None and file_format is not Format.HF:
+        raise typer.BadParameter("applies only to --format hf", param_hint="--data")
+    if (source / "genesis.msgpack").exists():
+        from spikemesh.run.folder import RunFolder
+
+        if (folder := RunFolder.open_existing(source)).read_genesis().is_attached:
+            if file_format is not Format.SAFETENSORS or quantize is not Quantization.NONE:
+                raise typer.BadParameter(
+                    f"{source} is trained with `spikemesh.attach`, so it can be exported only as float32 safetensors. "
+                    "Omit --format and --quantize"
+                )
+            return _export_attached(folder, out, force=force)
+    if file_format is Format.HF:
+        return _export_hf(source, out, data, column, force=force)
+    _check_suffix(out)
+    require_new_file(out, force=force)
+    from spikemesh.lm.model import write_model_file
+
+    with show_progress() as progress:
+        progress.begin(f"reading {source.name}", 0)
+        weights, run = read_model_and_run(source)
+        size = format_model_size(weights.config.graph.num_weights, weights.config.graph.num_parameters)
+        progress.begin(f"writing {out.name}", 0)
+        write_model_file(out, weights if dense else weights.quantize(quantize.weight_format), dense=dense)
+    contents = "dense matrices" if dense else "the trainable parameters"
+    number_format = "float32" if quantize is Quantization.NONE else quantize.value
+    print(f"{out}: {contents} in {number_format}.")
+    print(f"{size}, {format_bytes(out.stat().st_size)}")
+    if run is not None:
+        _print_updates(source, run.records.num_visible)
+
+
+def _export_hf(source: Path, out: Path, data: Path | None, column: str, *, force: bool) -> None:
+    from spikemesh.lm.export.export import export_hf
+
+    with show_progress() as progress:
+        result = export_hf(source, out, data=data, column=column, force=force, progress=progress)
+    size = format_bytes(sum(path.stat().st_size for path in out.iterdir()))
+    print(f"{out}: a Hugging Face model, {size}. Load it with trust_remote_code=True.")
+    if result is None:
+        print("the model card has no loss. To measure one, pass --data with held-out text")
+    else:
+        print(f"the model card reports {result.bits_per_byte:.4f} bits per byte on {result.num_bytes:,} bytes")
+
+
+def _print_updates(folder: Path, num_updates: int) -> None:
+    note = ". The node is running, so more may follow" if is_locked(folder) else ""
+    print(f"the model has {format_count(num_updates, 'update')}{note}")
+
+
+def _check_suffix(out: Path) -> None:
+    """Require the suffix .safetensors, because other tools choose their loader by it."""
+    if out.suffix.lower() != ".safetensors":
+        message = f"expected a .safetensors file, got {out}. Name it {out.stem or 'model'}.safetensors"
+        raise typer.BadParameter(message, param_hint="--out")
+
+
+def _export_attached(folder: RunFolder, out: Path, *, force: bool) -> None:
+    from spikemesh.run.attached_model import ADAPTER_WEIGHTS, export_adapter, export_state_dict
+    from spikemesh.run.merged_weights import read_merged_weights
+
+    if folder.read_genesis().model:
+        if out.is_file() or out.suffix[1:].isalpha():
+            raise typer.BadParameter("a LoRA adapter is a folder. Pass a name such as adapter/", param_hint="--out")
+        if out.exists():
+            require_new_file(out / ADAPTER_WEIGHTS, force=force)
+        check_can_make_folder(out)
+        export_adapter(folder, merged := read_merged_weights(folder.path), out)
+        print(f"{out}: a LoRA adapter for PeftModel.from_pretrained.")
+    else:
+        _check_suffix(out)
+        require_new_file(out, force=force)
+        export_state_dict(folder, merged := read_merged_weights(folder.path), out)
+        print(f"{out}: the state dict in float32, {format_bytes(out.stat().st_size)}.")
+    _print_updates(folder.path, merged.records.num_visible)

@@ -1,0 +1,240 @@
+"""`spikemesh init`: create a new run and the folder of its first node."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from spikemesh.errors import require_extras
+from spikemesh.lm.loading import read_model_config
+from spikemesh.lm.presets import DEFAULT_PRESET, format_preset, load_preset, parse_overrides, with_rounds
+from spikemesh.run.config.node_config import make_dataset_options, make_eval_options
+from spikemesh.run.config.parsing import MAX_SEED, check_run_name, quote_path
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.monitor.events import DatasetLoaded
+from spikemesh.ui.cli.options import (
+    BUCKET_HELP,
+    COLUMN_HELP,
+    DATA_HELP,
+    EVAL_DATA_HELP,
+    PRESET_HELP,
+    SET_OPTION,
+    complete_preset,
+    parse_bucket_urls,
+    parse_option,
+)
+from spikemesh.ui.cli.render.node import describe_ticket
+from spikemesh.ui.cli.render.text import escape_name, format_model_size
+from spikemesh.ui.display.progress import show_progress
+
+
+def init(
+    folder: Annotated[
+        Path | None,
+        typer.Argument(metavar="FOLDER", file_okay=False, help="New or empty folder for the run's first node."),
+    ] = None,
+    data: Annotated[
+        Path | None,
+        typer.Option(
+            help="Dataset that the first node will train on. A sample of it is also used to tune the initial model, so "
+            f"that the neurons start out firing neither too rarely nor too often. {DATA_HELP}"
+        ),
+    ] = None,
+    column: Annotated[str | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
+    name: Annotated[str, typer.Option(help="Display name of the run.")] = "spikemesh",
+    model: Annotated[
+        Path | None,
+        typer.Option(
+            "--from",
+            help="Start from a trained model: another run's folder or a model file. The new run keeps the model's "
+            "architecture. A run's folder also passes on its node's dataset and options, and its training "
+            "hyperparameters. A model file gets the hyperparameters of the preset that is closest to its model. "
+            "--data and --preset replace these.",
+        ),
+    ] = None,
+    preset: Annotated[
+        str | None, typer.Option(help=f"{PRESET_HELP} Default: {DEFAULT_PRESET}.", autocompletion=complete_preset)
+    ] = None,
+    assignments: Annotated[list[str] | None, SET_OPTION] = None,
+    show: Annotated[
+        str | None,
+        typer.Option(
+            "--show",
+            metavar="PRESET",
+            help="Print all values of a preset as TOML and exit.",
+            autocompletion=complete_preset,
+        ),
+    ] = None,
+    seed: Annotated[
+        int,
+        typer.Option(
+            min=0,
+            max=MAX_SEED,
+            help="Seed for the initial weights. To change the sparse connectivity, use --set model.shuffle_seed=N.",
+        ),
+    ] = 0,
+    rounds: Annotated[
+        int | None,
+        typer.Option(
+            help="Number of rounds that each volunteer trains. A round is a fixed number of optimizer steps, after "
+            "which the volunteer shares its weight update. Same as --set train.num_rounds=N. Default: the preset's."
+        ),
+    ] = None,
+    bucket: Annotated[list[str] | None, typer.Option(metavar="URL", help=BUCKET_HELP)] = None,
+    public: Annotated[
+        bool,
+        typer.Option(
+            "--public",
+            help="Let anybody contribute as a guest. A guest's update counts once your node has validated it on "
+            "held-out text. Without this flag, only people with an invite can contribute.",
+        ),
+    ] = False,
+    eval_data: Annotated[Path | None, typer.Option(help=EVAL_DATA_HELP)] = None,
+) -> None:
+    """Create a new training run.
+
+    In a run, several participants (volunteers) train one model together. Each volunteer starts a training process,
+    called a node.
+
+    This command sets the model's architecture, training hyperparameters and initial weights, none of which can be
+    changed later. It does not start training. To start the first node, use `spikemesh join FOLDER` afterward.
+
+    You become the run's admin, who can invite and ban volunteers and undo their updates. Back up the admin key, whose
+    path this command prints.
+
+    \b
+    Examples:
+      spikemesh init my-run --data ./books
+      spikemesh init my-run --preset nano --set model.d_model=256
+      spikemesh init --show nano > my-preset.toml
+    """
+    set_values = parse_option(parse_overrides, assignments or (), "--set")
+    overrides = parse_option(partial(with_rounds, set_values), rounds, "--rounds")
+    if show is not None:
+        print(parse_option(partial(format_preset, overrides=overrides), show), end="")
+        return
+    if folder is None:
+        raise typer.BadParameter("expected the name of a new folder for the run", param_hint="FOLDER")
+    name = parse_option(check_run_name, name, "--name")
+    require_extras("node", "train")
+    run, buckets = RunFolder(folder), parse_bucket_urls(bucket)
+    run.require_new()
+    from spikemesh.lm.data import check_dataset_exists
+    from spikemesh.run.capacity import check_initial_weights_fit
+
+    check_dataset_exists(data)
+    check_dataset_exists(eval_data)
+    if model is not None:
+        _create_from_model(
+            run,
+            model,
+            data,
+            column=column,
+            eval_data=eval_data,
+            buckets=buckets,
+            preset=preset,
+            overrides=overrides,
+            name=name,
+            public=public,
+        )
+    else:
+        preset, column = preset or DEFAULT_PRESET, column or "text"
+        check_initial_weights_fit(folder, parse_option(partial(load_preset, overrides=overrides), preset))
+        _create_from_scratch(
+            run,
+            data,
+            column=column,
+            preset=preset,
+            overrides=overrides,
+            name=name,
+            seed=seed,
+            options={**make_eval_options(eval_data, column), "bucket": buckets},
+            public=public,
+        )
+    print(f"run {run.read_run_id().hex()} in {folder}")
+    graph = read_model_config(run.read_genesis()).graph
+    print(f"the model has {format_model_size(graph.num_weights, graph.num_parameters)}")
+    from spikemesh.run.keys import get_admin_key_path
+
+    print(f"the admin key is {escape_name(get_admin_key_path(run.read_genesis().admin))}")
+    print("back it up and keep it secret: whoever has it controls the run, and it cannot be replaced")
+    if public:
+        saved = run.read_config()
+        text = saved.eval_data or f"the held-out part of {saved.data or 'the standard library'}"
+        print(f"the run is public. Your node will validate guests' updates on {escape_name(text)} (see --eval-data)")
+    print(f"start the run's first node with: spikemesh join {quote_path(folder)}")
+    if buckets:
+        print(describe_ticket(run))
+
+
+def _create_from_model(
+    run: RunFolder,
+    source: Path,
+    data: Path | None,
+    *,
+    column: str | None,
+    eval_data: Path | None,
+    buckets: Sequence[str],
+    preset: str | None,
+    overrides: Mapping[str, object],
+    name: str,
+    public: bool,
+) -> None:
+    from spikemesh.run.create import PretrainedModel, create_run_from_model, inherit_options
+
+    model = parse_option(partial(PretrainedModel.read, preset=preset, overrides=overrides), source)
+    with show_progress() as progress:
+        options, corpus = inherit_options(source, data, column, eval_data, progress)
+        create_run_from_model(
+            run, model, name=name, node_options={**options, "bucket": buckets}, public=public, progress=progress
+        )
+    if corpus is not None:
+        _print_dataset(DatasetLoaded.from_corpus(corpus))
+    dataset = options.get("data", "Python's standard library, unless you pass --data to `spikemesh join`")
+    print(escape_name(f"the node will train on {dataset}"))
+    if others := [option for option in options if option not in ("data", "column", "keep-gb")]:
+        print(f"its other options are {', '.join(others)} (see `spikemesh config {quote_path(run.path)}`)")
+    if preset is None and model.preset is not None:
+        print(f"the training hyperparameters are those of the closest preset, {model.preset} (see --preset)")
+
+
+def _print_dataset(dataset: DatasetLoaded) -> None:
+    print("\n".join(map(escape_name, str(dataset).split("\n"))))
+
+
+def _create_from_scratch(
+    run: RunFolder,
+    data: Path | None,
+    *,
+    column: str,
+    preset: str,
+    overrides: Mapping[str, object],
+    name: str,
+    seed: int,
+    options: Mapping[str, object],
+    public: bool,
+) -> None:
+    from spikemesh.lm.data import Corpus
+
+    with show_progress() as progress:
+        corpus = Corpus.load(data, column=column, progress=progress)
+    if data is not None:
+        _print_dataset(DatasetLoaded.from_corpus(corpus))
+    from spikemesh.run.create import create_run
+
+    with show_progress() as progress:
+        create_run(
+            run,
+            data=corpus,
+            name=name,
+            preset=preset,
+            seed=seed,
+            overrides=overrides,
+            node_options={**options, **make_dataset_options(data, column)},
+            public=public,
+            progress=progress,
+        )

@@ -1,0 +1,201 @@
+"""`spikemesh inspect`: describe a checkpoint, or estimate the size of a preset's model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+import typer
+
+from spikemesh.errors import InvalidData
+from spikemesh.lm.presets import PRESET_NAMES, load_preset
+from spikemesh.ui.cli.render.text import (
+    describe_ignored,
+    encode_json_value,
+    escape_name,
+    format_count,
+    format_model_size,
+    select_fields,
+)
+from spikemesh.ui.display.formatting import format_percent
+from spikemesh.ui.display.progress import show_progress
+from spikemesh.utils.units import format_bytes
+
+if TYPE_CHECKING:
+    from spikemesh.checkpoint import InspectReport, TensorReport
+    from spikemesh.lm.size import SizeEstimate
+
+HEADINGS = ("tensor", "dtype", "shape", "nonzero", "min", "max", "NaN", "infinite")
+NUM_LEFT_ALIGNED = 3
+
+
+def inspect(
+    path: Annotated[
+        Path | None,
+        typer.Argument(
+            metavar="PATH", help="A checkpoint: a .safetensors, .pt or .bin file, an .index.json file or a folder."
+        ),
+    ] = None,
+    preset: Annotated[
+        str | None,
+        typer.Option(
+            help="Instead of reading a checkpoint, estimate the model size and memory use of this `spikemesh init` "
+            f"preset: {', '.join(PRESET_NAMES)}, or a TOML file.",
+            autocompletion=lambda: PRESET_NAMES,
+        ),
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the report as JSON.")] = False,
+) -> None:
+    """Describe a checkpoint, or estimate a preset's size.
+
+    This lists each tensor's dtype, shape, fraction of nonzero values, range, and number of NaN and infinite values. For
+    the output of `spikemesh merge`, it also lists the checkpoints that were merged.
+    """
+    if (path is None) == (preset is None):
+        raise typer.BadParameter("expected either a checkpoint or --preset.")
+    if path is None:
+        _inspect_preset(str(preset), as_json=as_json)
+        return
+    from spikemesh.checkpoint import inspect as run
+
+    with show_progress(hidden=as_json) as progress:
+        report = run(path, progress=progress)
+    model = _describe_model(report.path)
+    if as_json:
+        print(msgspec.json.encode({**_build_json(report), "model": model}, enc_hook=encode_json_value).decode())
+        return
+    _print_report(report)
+    if model is not None:
+        size = format_model_size(model["num_weights"], model["num_parameters"])
+        print(f"A spikemesh model with {size}. Weight format: {model['weight_format']}.")
+
+
+def _describe_model(path: Path) -> dict[str, Any] | None:
+    """Return the sizes and weight format of a spikemesh model, or None if `path` holds no usable one."""
+    from spikemesh.checkpoint import open_checkpoint
+    from spikemesh.lm.model import MODEL_KEY, read_model_file
+
+    with closing(open_checkpoint(path)) as checkpoint:
+        if MODEL_KEY not in checkpoint.metadata:
+            return None
+    try:
+        weights = read_model_file(checkpoint.files[0].path)
+    except InvalidData:  # `inspect` is how users examine damaged files.
+        return None
+    return {
+        "num_weights": weights.config.graph.num_weights,
+        "num_parameters": weights.config.graph.num_parameters,
+        "weight_format": weights.weight_format,
+    }
+
+
+def _inspect_preset(preset: str, *, as_json: bool) -> None:
+    from spikemesh.lm.size import estimate_size
+    from spikemesh.ui.cli.options import parse_option  # Imported late, so that inspecting a file starts faster.
+
+    size = estimate_size(parse_option(load_preset, preset))
+    if as_json:
+        print(msgspec.json.encode({"preset": preset, **msgspec.to_builtins(size)}).decode())
+        return
+    layers = format_count(size.num_layers, "layer")
+    print(f"{escape_name(preset)}: {layers}, {size.num_neurons:,} neurons")
+    for name, text in _iter_size_rows(size):
+        print(f"  {name:<22}{text}")
+
+
+def _iter_size_rows(size: SizeEstimate) -> Iterator[tuple[str, str]]:
+    def by_format(sizes: Mapping[str, int]) -> str:
+        return ", ".join(f"{format_bytes(size)} in {kind.replace('float', 'fp32')}" for kind, size in sizes.items())
+
+    zeros = format_percent(1 - size.num_parameters / size.num_weights)
+    yield "dense weights", f"{size.num_weights:,} ({zeros} are always zero)"
+    yield "trainable parameters", f"{size.num_parameters:,}"
+    yield "  synapses", f"{size.num_synapses:,}"
+    yield "  others", f"{size.num_other_parameters:,} (embedding tables, thresholds, leaks)"
+    yield "training on a CPU", f"{format_bytes(size.train_bytes)} of memory, one sequence at a time"
+    yield "training on a GPU", f"{format_bytes(size.gpu_bytes)} of GPU memory, one sequence at a time in half precision"
+    yield "volunteer's folder", f"{format_bytes(size.folder_bytes)}, plus recent updates"
+    yield "model file", by_format(size.file_bytes)
+    yield "generation memory", by_format(size.inference_bytes)
+    yield "operations per byte", f"{size.operations:,} ({size.synaptic_events:,} synaptic events)"
+    yield "update size", f"{format_bytes(size.contribution_bytes)} per round"
+
+
+def _build_json(report: InspectReport) -> dict[str, object]:
+    recipe = report.recipe
+    return {
+        **select_fields(report, "path", "content_hash", "checksum", "size_bytes", "num_elements", "density"),
+        "non_finite": report.num_non_finite,
+        "tensors": [
+            {
+                **select_fields(tensor, "name", "dtype", "shape", "density"),
+                "non_finite": tensor.num_non_finite,
+                "nan": tensor.num_nan,
+                "infinite": tensor.num_infinite,
+                "min": tensor.smallest,
+                "max": tensor.largest,
+            }
+            for tensor in report.tensors
+        ],
+        "ignored": report.ignored,
+        "merged": None
+        if recipe is None
+        else {
+            **select_fields(recipe, "method", "dtype", "base", "mask"),
+            **recipe.get_options(),
+            "unchanged": report.unchanged,
+            "sources": [
+                {"content_hash": s.content_hash, "weight": s.weight, "path": report.source_paths[s.content_hash]}
+                for s in report.sources
+            ],
+        },
+    }
+
+
+def _format_table(report: InspectReport) -> Iterator[str]:
+    """Yield the lines of the tensor table. A table library would be too slow for 20,000 tensors."""
+    rows = [HEADINGS, *map(_format_row, report.tensors)]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        columns = enumerate(zip(row, widths, strict=True))
+        cells = [cell.ljust(width) if i < NUM_LEFT_ALIGNED else cell.rjust(width) for i, (cell, width) in columns]
+        yield "  ".join(cells).rstrip()
+
+
+def _format_row(tensor: TensorReport) -> tuple[str, ...]:
+    return (
+        escape_name(tensor.name),
+        tensor.dtype,
+        "x".join(map(str, tensor.shape)) or "scalar",
+        f"{tensor.density:.2%}",
+        f"{tensor.smallest:.4g}",
+        f"{tensor.largest:.4g}",
+        str(tensor.num_nan or ""),
+        str(tensor.num_infinite or ""),
+    )
+
+
+def _print_report(report: InspectReport) -> None:
+    for line in _format_table(report):
+        print(line)
+    print(
+        f"{escape_name(report.path)}: {format_count(len(report.tensors), 'tensor')}, "
+        f"{format_count(report.num_elements, 'element')}, {format_bytes(report.size_bytes)}, "
+        f"{report.density:.2%} nonzero, {report.num_non_finite} non-finite; content hash {report.content_hash}."
+    )
+    for line in describe_ignored(str(report.path), report.ignored):
+        print(line)
+    recipe = report.recipe
+    if recipe is None:
+        return
+    print(
+        f"Merged by {recipe.method} from {format_count(len(recipe.sources), 'checkpoint')}"
+        + (f" against the base {recipe.base[:16]}" if recipe.base else "")
+        + (":" if report.unchanged else ", and modified since:")
+    )
+    for source in report.sources:
+        path = escape_name(report.source_paths[source.content_hash] or "not found on this machine")
+        print(f"  weight {source.weight}  hash {source.content_hash[:16]}  {path}")

@@ -1,0 +1,247 @@
+"""`spikemesh join`: run a volunteer node, either in a new folder from a ticket or in an existing folder."""
+
+from __future__ import annotations
+
+import os
+import selectors
+import signal
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from spikemesh.run.config.node_config import MAX_KEEP_GB, MAX_NICENESS, encode_path
+from spikemesh.run.config.parsing import (
+    MAX_SEED,
+    check_bind,
+    check_name,
+    check_relay,
+    parse_data_shard,
+    parse_duration,
+    parse_hours,
+)
+from spikemesh.run.idle import check_idle_supported
+from spikemesh.run.join import prepare_join, run_node
+from spikemesh.swarm.transport.rate_limit import check_max_mbit
+from spikemesh.ui.cli.options import (
+    BUCKET_HELP,
+    COLUMN_HELP,
+    DASHBOARD_BIND_HELP,
+    DATA_HELP,
+    DEVICE_HELP,
+    EVAL_DATA_HELP,
+    MICRO_BATCH_HELP,
+    PRECISION_HELP,
+    Device,
+    Precision,
+    check_dashboard_options,
+    check_threads,
+    parse_bucket_urls,
+    parse_option,
+    start_dashboard,
+)
+from spikemesh.ui.cli.render.node import print_events
+from spikemesh.ui.cli.shutdown import STOP_SIGNALS, graceful_shutdown
+from spikemesh.ui.display.progress import show_progress
+from spikemesh.utils.system import keep_freed_memory
+
+if TYPE_CHECKING:
+    from spikemesh.diloco.ranks import Ranks
+
+DATA, COMPUTE, SCHEDULE, NETWORK = "Data", "Compute", "Schedule", "Network"
+NODE, OUTPUT = "Node", "Output"
+"""Section headings in the help."""
+
+
+def _check_stdin_pollable(requested: bool) -> bool:
+    """Reject `--exit-on-eof` if stdin is a regular file or /dev/null.
+
+    Reading either of them reaches the end of the input right away, so the node would exit as soon as it starts.
+    """
+    if requested:
+        try:
+            with selectors.DefaultSelector() as selector:
+                selector.register(sys.stdin.fileno(), selectors.EVENT_READ)
+        except (OSError, ValueError):
+            raise typer.BadParameter(
+                "standard input must be a pipe or a terminal, but it is a file or is closed. Remove this option."
+            ) from None
+    return requested
+
+
+def _connect_ranks() -> Ranks | None:
+    """Return the group of processes, if `torchrun` has started several."""
+    if "TORCHELASTIC_RUN_ID" not in os.environ or os.environ.get("WORLD_SIZE", "1") == "1":
+        return None
+    keep_freed_memory()
+    from spikemesh.lm.train.data_parallel import init_ranks
+
+    return init_ranks()
+
+
+def _follow_rank_0(ranks: Ranks) -> None:
+    from spikemesh.lm.train.data_parallel import follow
+
+    # torchrun signals all ranks at once, but rank 0 needs the others to finish its current step.
+    for signal_number in (*STOP_SIGNALS, signal.SIGHUP):
+        signal.signal(signal_number, signal.SIG_IGN)
+    follow(ranks)
+
+
+def _option(section: str, help: str, *names: str, **kwargs: Any) -> Any:
+    return typer.Option(*names, help=help, rich_help_panel=section, **kwargs)
+
+
+def join(
+    context: typer.Context,
+    run: Annotated[
+        str,
+        typer.Argument(
+            metavar="RUN",
+            help="To join for the first time, give a ticket: an invitation string that a participant prints with "
+            "`spikemesh ticket`. To start a node that already exists, give its folder.",
+        ),
+    ],
+    data: Annotated[Path | None, _option(DATA, f"Dataset to train on. {DATA_HELP}")] = None,
+    column: Annotated[str | None, _option(DATA, f"{COLUMN_HELP} Default: text.")] = None,
+    data_shard: Annotated[
+        str | None,
+        _option(
+            DATA,
+            "Split the dataset into N parts and train on part I, counting from 0. Default: 0/1 (all data).",
+            metavar="I/N",
+        ),
+    ] = None,
+    eval_data: Annotated[Path | None, _option(DATA, EVAL_DATA_HELP)] = None,
+    seed: Annotated[int | None, _option(DATA, "Seed for the batch order. Default: 0.", min=0, max=MAX_SEED)] = None,
+    device: Annotated[Device | None, _option(COMPUTE, f"{DEVICE_HELP} Default: auto.")] = None,
+    precision: Annotated[Precision | None, _option(COMPUTE, f"{PRECISION_HELP} Default: auto.")] = None,
+    micro_batch: Annotated[int | None, _option(COMPUTE, f"{MICRO_BATCH_HELP} Default: 0.", min=0, max=1 << 16)] = None,
+    threads: Annotated[
+        int | None, _option(COMPUTE, "CPU threads for training. Default: 0 (torch decides).", callback=check_threads)
+    ] = None,
+    nice: Annotated[
+        int | None,
+        _option(
+            COMPUTE, "Unix nice value for training. Higher means lower priority. Default: 10.", min=0, max=MAX_NICENESS
+        ),
+    ] = None,
+    train: Annotated[
+        bool | None, _option(COMPUTE, "With --no-train, the node only stores and forwards updates. Default: --train.")
+    ] = None,
+    hours: Annotated[
+        str | None, _option(SCHEDULE, "Train only in these local hours, such as 22-7 or 12-13,18:30-24. Default: all.")
+    ] = None,
+    only_idle: Annotated[
+        bool | None, _option(SCHEDULE, "Train only while other programs are not using the CPU. Requires Linux.")
+    ] = None,
+    duration: Annotated[
+        str | None,
+        _option(SCHEDULE, "Exit after this long, such as 2h or 1h30m. Default: no limit.", "--for", metavar="DURATION"),
+    ] = None,
+    bind: Annotated[
+        str | None, _option(NETWORK, "UDP address to listen on. Default: 0.0.0.0:0 (any free port).", metavar="IP:PORT")
+    ] = None,
+    relay: Annotated[
+        str | None,
+        _option(
+            NETWORK,
+            "Server that forwards traffic between peers that cannot connect directly. Default: the relay named in the "
+            "ticket, if any.",
+            metavar="URL",
+        ),
+    ] = None,
+    bucket: Annotated[list[str] | None, _option(NETWORK, BUCKET_HELP, metavar="URL")] = None,
+    max_mbit: Annotated[float | None, _option(NETWORK, "Upload limit in Mbit/s. Default: 0 (no limit).", min=0)] = None,
+    folder: Annotated[
+        Path | None, _option(NODE, "Folder for a node that joins by ticket. Default: runs/RUN_ID.", file_okay=False)
+    ] = None,
+    name: Annotated[str | None, _option(NODE, "Display name that peers see.")] = None,
+    keep_gb: Annotated[
+        float | None,
+        _option(
+            NODE,
+            "Disk budget for weight updates, in GB. Training pauses if it fills up while the admin's node is offline. "
+            "On the admin's node, it limits how far a rollback can reach. Default: 4, and 16 for the node that created "
+            "the run.",
+            min=0,
+            max=MAX_KEEP_GB,
+        ),
+    ] = None,
+    exit_on_eof: Annotated[
+        bool,
+        _option(
+            NODE, "Exit when stdin closes. Useful for subprocesses.", "--exit-on-eof", callback=_check_stdin_pollable
+        ),
+    ] = False,
+    dashboard: Annotated[bool, _option(OUTPUT, "Show this node in a web page while it runs.", "--dashboard")] = False,
+    dashboard_bind: Annotated[
+        str | None, _option(OUTPUT, f"{DASHBOARD_BIND_HELP} Implies --dashboard.", metavar="IP:PORT")
+    ] = None,
+    tensorboard: Annotated[
+        Path | None, _option(OUTPUT, "Write TensorBoard logs to this folder.", metavar="DIR", file_okay=False)
+    ] = None,
+    verbose: Annotated[bool, _option(OUTPUT, "Print all events, not only the important ones.", "--verbose")] = False,
+    quiet: Annotated[bool, _option(OUTPUT, "Print only errors.", "--quiet")] = False,
+    json_lines: Annotated[bool, _option(OUTPUT, "Print every event as a line of JSON.", "--json-lines")] = False,
+) -> None:
+    """Join a run and train with other volunteers.
+
+    This starts a node, which trains on your data in rounds of a fixed number of steps. After each round, the node sends
+    its weight update to the other nodes (its peers) and merges their updates into its model. Press Ctrl-C to stop, and
+    run `spikemesh join FOLDER` to resume.
+
+    Options for data, compute, schedule, network and TensorBoard are saved in the node's folder and reused on later
+    starts. Use `spikemesh config FOLDER` to show or reset them.
+
+    Under `torchrun`, all processes form one volunteer and split each batch between them.
+
+    \b
+    Examples:
+      spikemesh join my-run
+      spikemesh join TICKET --data ./books --data-shard 1/4
+      spikemesh join TICKET --hours 22-7 --max-mbit 5
+      torchrun --nproc-per-node 2 -m spikemesh join my-run
+    """
+    if data_shard is not None:
+        parse_option(parse_data_shard, data_shard, "--data-shard")
+    options = {
+        "data": data and encode_path(data),
+        "column": column,
+        "data-shard": data_shard,
+        "eval-data": eval_data and encode_path(eval_data),
+        "seed": seed,
+        "train": train,
+        "hours": hours and parse_option(parse_hours, hours, "--hours") and hours,
+        "only-idle": only_idle and parse_option(check_idle_supported, only_idle, "--only-idle"),
+        "nice": nice,
+        "for": duration and parse_option(parse_duration, duration, "--for") and duration,
+        "threads": threads,
+        "device": device,
+        "precision": precision,
+        "micro-batch": micro_batch,
+        "bind": bind and parse_option(check_bind, bind, "--bind"),
+        "bucket": parse_bucket_urls(bucket),
+        "relay": parse_option(check_relay, relay, "--relay"),
+        "max-mbit": max_mbit and parse_option(check_max_mbit, max_mbit, "--max-mbit"),
+        "name": name and parse_option(check_name, name, "--name"),
+        "keep-gb": keep_gb,
+        "tensorboard": tensorboard and encode_path(tensorboard),
+    }
+    options = {name: value for name, value in options.items() if value is not None}
+    if dashboard or dashboard_bind:
+        check_dashboard_options(dashboard_bind)
+    ranks = _connect_ranks()
+    if ranks is not None and ranks.rank:
+        return _follow_rank_0(ranks)
+    shutdown = context.with_resource(graceful_shutdown(on_eof=exit_on_eof))
+    with show_progress(hidden=json_lines) as progress:
+        setup = prepare_join(run, folder, options, ranks=ranks, progress=progress)
+    if setup.training is not None:
+        keep_freed_memory()  # This tunes malloc for training, which must be done before the network threads start.
+    if dashboard or dashboard_bind:
+        url = start_dashboard(context, setup.folder.path, dashboard_bind)
+        print(f"dashboard {url}", file=sys.stderr if json_lines else sys.stdout, flush=True)
+    listener = context.with_resource(print_events(setup.folder, json_lines=json_lines, verbose=verbose, quiet=quiet))
+    shutdown.run(run_node(setup, until=shutdown.run_until_signal, listeners=[listener]))

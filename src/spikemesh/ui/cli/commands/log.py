@@ -1,0 +1,79 @@
+"""`spikemesh log`: list a run's updates."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from spikemesh.run.admin.history import LogEntry, read_log
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.pause import YEAR_3000_S
+from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
+from spikemesh.ui.cli.render.moderation import ID_DIGITS, print_json, print_table
+from spikemesh.ui.display.progress import show_progress
+from spikemesh.utils.units import format_bytes, nats_to_bits
+
+NUMBERS = ("round", "size", "change (bpb)", "loss (bpb)")
+ATTACHED_NUMBERS = ("round", "size", "loss change")
+"""An attached model's loss has the user's unit, and this command cannot measure it."""
+
+
+def log(
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    limit: Annotated[
+        int, typer.Option("--limit", "-n", min=0, help="Show this many of the newest updates. 0 shows all.")
+    ] = 20,
+    measure: Annotated[
+        bool,
+        typer.Option(
+            "--measure",
+            help="Measure how each listed update changed the held-out loss. Use this to find a harmful update, because "
+            "its author can report any number.",
+        ),
+    ] = False,
+    as_json: Annotated[bool, JSON_OPTION] = False,
+) -> None:
+    """List a run's updates, oldest first.
+
+    Each row shows who published an update, when, its size, and how it changed the held-out loss in bits per byte (bpb).
+    Pass an update's ID to `spikemesh retract` or `spikemesh rollback`.
+
+    \b
+    Example:
+      spikemesh log my-run --measure -n 50
+    """
+    run = RunFolder.open_existing(folder)
+    with show_progress(hidden=as_json) as progress:
+        entries = read_log(run, limit=limit or None, measure=measure, progress=progress)
+    if as_json:
+        print_json(entries)
+    elif not entries:
+        print("this node has no updates yet")
+    else:
+        is_attached = run.read_genesis().is_attached
+        numbers = ATTACHED_NUMBERS if is_attached else NUMBERS[: None if measure else -1]
+        rows = (_format_row(entry, float if is_attached else nats_to_bits, measure=measure) for entry in entries)
+        print_table(("update", "time", "author", "name", "invite", *numbers, ""), rows, right=numbers)
+        if any(entry.loss_source == "author" for entry in entries):
+            print("\n* as reported by the author" + ("" if measure or is_attached else "; --measure checks it"))
+
+
+def _format_row(entry: LogEntry, convert: Callable[[float], float], *, measure: bool) -> tuple[object, ...]:
+    mark = "*" if entry.loss_source == "author" else " "
+    loss = "" if entry.loss_nats is None else f"{convert(entry.loss_nats):.4g}"
+    return (
+        entry.id[:ID_DIGITS],
+        time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(entry.time_s, YEAR_3000_S))),
+        entry.author[:ID_DIGITS],
+        entry.name,
+        "(guest)" if entry.is_guest else entry.invite,
+        "" if entry.is_guest else entry.round,
+        format_bytes(entry.num_bytes),
+        "" if entry.loss_change_nats is None else f"{convert(entry.loss_change_nats):+.3g}{mark}",
+        *([loss] if measure else []),
+        "" if entry.state == "merged" else entry.state,
+    )

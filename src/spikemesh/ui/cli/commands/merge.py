@@ -1,0 +1,259 @@
+"""`spikemesh merge`: merge checkpoints into one.
+
+In this module, a *weight* is an input's merge coefficient, not a model parameter.
+"""
+
+from __future__ import annotations
+
+import re
+import signal
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from spikemesh.ui.cli.arguments import usage_errors
+from spikemesh.ui.cli.render.dry_run import print_dry_run
+from spikemesh.ui.cli.render.merge import print_merge_report
+from spikemesh.ui.display.progress import show_progress
+
+if TYPE_CHECKING:
+    from spikemesh.checkpoint import MergeKwargs
+
+UNITS = {"": 1, "B": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
+
+# Section headings in `--help`.
+OUTPUT, METHOD, TENSORS, REPLAY = "Output", "Merge method", "Individual tensors", "Previous merges"
+
+
+def parse_size(text: str) -> int:
+    """Parse a size with a decimal unit, such as "5GB", into bytes."""
+    match = re.fullmatch(r"(\d{1,15}(?:\.\d{1,15})?)\s*([KMGT]?B)?", text.strip().upper())
+    size = int(float(match[1]) * UNITS[match[2] or ""]) if match else 0
+    if size <= 0:
+        raise typer.BadParameter(f"expected a size such as 5GB or 500MB, got {text!r}")
+    return size
+
+
+def _option(section: str, text: str, *flags: str) -> Any:
+    """Declare an option with the help `text`, listed under the heading `section`."""
+    return typer.Option(*flags, help=text, rich_help_panel=section)
+
+
+def merge(
+    inputs: Annotated[
+        list[Path] | None,
+        typer.Argument(
+            metavar="INPUTS...", help="Checkpoints: .safetensors, .pt, .bin or .index.json files, or folders."
+        ),
+    ] = None,
+    *,
+    out: Annotated[
+        Path,
+        _option(OUTPUT, "Output folder, or a single output file if the name ends in .safetensors.", "--out", "-o"),
+    ],
+    dtype: Annotated[
+        str | None, _option(OUTPUT, "Output dtype: `keep` (default; same as the inputs), `bf16`, `f16` or `f32`.")
+    ] = None,
+    shard_size: Annotated[
+        str | None, _option(OUTPUT, "Split the output into shards of at most this size, such as 5GB.")
+    ] = None,
+    aux_from: Annotated[
+        Path | None,
+        _option(
+            OUTPUT,
+            "Copy the config and tokenizer files from this folder. By default, they come from the --base model. If "
+            "there is no --base, they come from the input with the most layers.",
+        ),
+    ] = None,
+    force: Annotated[bool, _option(OUTPUT, "Replace an existing checkpoint at --out.", "--force")] = False,
+    dry_run: Annotated[bool, _option(OUTPUT, "Print the merge plan without writing anything.", "--dry-run")] = False,
+    as_json: Annotated[bool, _option(OUTPUT, "Print the report as JSON.", "--json")] = False,
+    method: Annotated[
+        str | None,
+        _option(
+            METHOD,
+            "How to combine the inputs' values of each parameter. `active-mean` (default): the mean of the nonzero "
+            "values. `mean`: the mean, including zeros. `sum`: the sum. `task-arithmetic`: another name for `sum` with "
+            "--base. `trimmed-mean`: like `active-mean`, without the lowest and highest quarter of the values. "
+            "`sign-elect`: the mean of the values that have the same sign as the sum, as in TIES. `max-magnitude`: the "
+            "value farthest from zero.",
+        ),
+    ] = None,
+    base: Annotated[
+        Path | None,
+        _option(
+            METHOD,
+            "The base model, from which all inputs were fine-tuned. The merge computes each input's difference from "
+            "the base model, merges these differences, and adds the result to the base model.",
+        ),
+    ] = None,
+    weight: Annotated[
+        list[str] | None,
+        _option(
+            METHOD,
+            "Merge coefficient of an input, such as 0.7. Pass it once per input, in the order of the inputs. With "
+            "--method sum, each input is multiplied by its coefficient. With other methods, only the ratios between "
+            "the coefficients matter.",
+        ),
+    ] = None,
+    mask_from: Annotated[
+        Path | None,
+        _option(
+            METHOD,
+            "A checkpoint of masks that mark where zeros are real values. Normally zeros are skipped, so merging 4 "
+            "and 0 gives 4. Where the mask is nonzero, it gives 2. Each mask has the name and shape of its tensor.",
+        ),
+    ] = None,
+    exclude: Annotated[
+        list[str] | None, _option(TENSORS, "Omit tensors whose names match this pattern, such as '*.mem'.")
+    ] = None,
+    take: Annotated[
+        list[str] | None,
+        _option(
+            TENSORS,
+            "PATTERN=INPUT: copy the tensors whose names match PATTERN from one input instead of merging them. INPUT "
+            "is that input's path, or the word `base` for the --base model.",
+        ),
+    ] = None,
+    integers: Annotated[
+        str | None,
+        _option(
+            TENSORS,
+            "What to do if an integer tensor differs between the inputs. `counters` (default): take the maximum for a "
+            "one-element tensor, such as a step counter, and fail for a larger tensor. `max`: take the elementwise "
+            "maximum. `first`: copy the tensor from the input whose contents have the smallest hash. This choice is "
+            "arbitrary, but independent of the order of the inputs. `refuse`: always fail.",
+        ),
+    ] = None,
+    allow_non_finite: Annotated[
+        bool,
+        _option(
+            TENSORS,
+            "By default, the merge fails if a value is NaN or infinite in some inputs but not in the others. With this "
+            "flag, the merge continues and the output can contain such values.",
+            "--allow-non-finite",
+        ),
+    ] = False,
+    disjoint: Annotated[
+        bool, _option(TENSORS, "Allow inputs that have no tensor name in common, and keep all tensors.", "--disjoint")
+    ] = False,
+    no_expand: Annotated[
+        bool,
+        _option(
+            REPLAY,
+            "Treat an input that is itself the output of a merge as an ordinary checkpoint. By default, such an input "
+            "is replaced by the original checkpoints that it was merged from, which must still be on disk.",
+            "--no-expand",
+        ),
+    ] = False,
+    weight_per_source: Annotated[
+        bool,
+        _option(
+            REPLAY,
+            "If an input is itself the output of a merge, give its full --weight to each of the original checkpoints "
+            "that it was merged from. By default, the --weight is divided among those checkpoints.",
+            "--weight-per-source",
+        ),
+    ] = False,
+    replay: Annotated[Path | None, _option(REPLAY, "Repeat the merge that produced this checkpoint.")] = None,
+    search_dir: Annotated[
+        Path | None,
+        typer.Option(
+            file_okay=False,
+            rich_help_panel=REPLAY,
+            help="Search this folder for the inputs that --replay needs. Inputs are recognized by a hash "
+            "of their tensors, so renamed files are found too.",
+        ),
+    ] = None,
+) -> None:
+    """Merge checkpoints.
+
+    The output stays byte-identical if you reorder the inputs, list an input twice, or merge some inputs first and then
+    merge that result with the rest. The default method averages only nonzero values, so a parameter that is nonzero in
+    just one input keeps its value. The inputs are read piece by piece, so they do not have to fit in memory.
+
+    For LoRA adapters, use PEFT. For models with different vocabularies, use mergekit.
+    """
+    treat_termination_as_interrupt()
+    shard_bytes = None if shard_size is None else parse_size(shard_size)
+    inputs = inputs or []
+    options: MergeKwargs = {
+        "method": method,
+        "dtype": dtype,
+        "no_expand": no_expand,
+        "weight_per_source": weight_per_source,
+        "exclude": exclude or (),
+        "take": take or (),
+        "integers": integers,
+        "allow_non_finite": allow_non_finite,
+        "disjoint": disjoint,
+    }
+    from spikemesh.checkpoint import check_destination, load_recipe
+    from spikemesh.run import merging
+
+    if replay is not None:
+        reject_with_replay({**options, "mask_from": mask_from, "dry_run": dry_run, "base": base, "weight": weight})
+        with show_progress(hidden=as_json) as progress, usage_errors():
+            report = merging.replay(
+                load_recipe(replay),
+                inputs,
+                out=out,
+                search_dirs=[] if search_dir is None else [search_dir],
+                aux_from=aux_from,
+                shard_bytes=shard_bytes,
+                force=force,
+                progress=progress,
+            )
+        print_merge_report(report, as_json=as_json)
+        return
+    if search_dir is not None:
+        raise typer.BadParameter("--search-dir requires --replay. Otherwise, pass the inputs directly.")
+    check_destination(out, force=force or dry_run)
+    is_scaled = len(inputs) == 1 and base is not None and any(text.strip() != "1" for text in weight or ())
+    if is_scaled and method not in ("sum", "task-arithmetic"):
+        raise typer.BadParameter(
+            "weights are relative for this method, so weighting a single input has no effect. To scale the input's "
+            "difference from --base, use --method sum.",
+            param_hint="--weight",
+        )
+    if dry_run:
+        with usage_errors():
+            plan = merging.preview(
+                inputs, out=out, base=base, mask_from=mask_from, weights=weight, aux_from=aux_from, **options
+            )
+        print_dry_run(plan, as_json=as_json)
+        return
+    with show_progress(hidden=as_json) as progress, usage_errors():
+        report = merging.merge(
+            inputs,
+            out=out,
+            base=base,
+            mask_from=mask_from,
+            weights=weight,
+            aux_from=aux_from,
+            shard_bytes=shard_bytes,
+            force=force,
+            progress=progress,
+            **options,
+        )
+    print_merge_report(report, as_json=as_json)
+
+
+def reject_with_replay(options: Mapping[str, object]) -> None:
+    """Raise a usage error that names every option in `options` that is set, so that none is silently ignored."""
+    flags = [f"--{name.replace('_', '-')}" for name, value in options.items() if value]
+    if flags:
+        raise typer.BadParameter(
+            f"{', '.join(flags)}: cannot be combined with --replay, whose recipe already defines the merge. You can "
+            "still pass input paths and these options: --search-dir, --out, --aux-from, --shard-size, --force and "
+            "--json."
+        )
+
+
+def treat_termination_as_interrupt() -> None:
+    """Handle SIGTERM and SIGHUP like Ctrl-C, so that partial output is cleaned up."""
+    for signal_number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(signal_number) is signal.SIG_DFL:
+            signal.signal(signal_number, signal.default_int_handler)

@@ -1,0 +1,41 @@
+"""`spikemesh pause`: stop training while the node keeps serving its peers."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from spikemesh.run.config.parsing import parse_duration, quote_path
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.pause import Pause
+from spikemesh.ui.cli.options import FOLDER_ARGUMENT, parse_option
+from spikemesh.ui.cli.render.text import escape_name
+
+
+def pause(
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    duration: Annotated[
+        str | None,
+        typer.Option(
+            "--for", metavar="DURATION", help="How long to pause, such as 2h or 1h30m. Default: until you resume."
+        ),
+    ] = None,
+) -> None:
+    """Pause training. The node keeps exchanging updates with its peers.
+
+    The pause stays in effect if the node restarts. End it with `spikemesh resume`.
+
+    \b
+    Example:
+      spikemesh pause my-run --for 2h
+    """
+    for_s = None if duration is None else parse_option(parse_duration, duration, "--for")
+    run, now_s = RunFolder.open_existing(folder), time.time()
+    request = Pause(since_s=now_s, for_s=for_s)
+    run.write_pause(request)
+    prefix = "" if run.is_running else "the node is not running. Once it starts, "
+    resume_command = f"spikemesh resume {quote_path(escape_name(folder))}"
+    print(f"{prefix}training is paused {request.describe(now_s)}. To continue, run `{resume_command}`")

@@ -1,0 +1,126 @@
+"""`spikemesh plan`: estimate what a run asks of each volunteer, and how long it takes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+import typer
+
+from spikemesh.lm.presets import DEFAULT_PRESET, load_preset, parse_overrides
+from spikemesh.run.config.node_config import MAX_KEEP_GB, NodeConfig
+from spikemesh.ui.cli.options import JSON_OPTION, PRESET_HELP, SET_OPTION, complete_preset, parse_option
+from spikemesh.ui.cli.render.text import escape_name, format_count, format_model_size
+from spikemesh.utils.units import format_bytes, format_duration
+
+if TYPE_CHECKING:
+    from spikemesh.lm.planner import RunPlan
+
+
+def _reject_nan(value: float | None) -> float | None:
+    if value is not None and math.isnan(value):
+        raise typer.BadParameter("expected a number")
+    return value
+
+
+_number_option = partial(typer.Option, min=1e-6, max=1e9, callback=_reject_nan)
+
+
+def plan(
+    preset: Annotated[str, typer.Option(help=PRESET_HELP, autocompletion=complete_preset)] = DEFAULT_PRESET,
+    assignments: Annotated[list[str] | None, SET_OPTION] = None,
+    volunteers: Annotated[int, typer.Option(min=1, max=10**9, help="Number of volunteers.")] = 10,
+    mbit: Annotated[
+        float,
+        _number_option(help="Speed of a volunteer's connection in Mbit/s. Give the slower direction, usually upload."),
+    ] = 50,
+    data_gb: Annotated[
+        float | None,
+        _number_option(help="GB of text that all volunteers together train on. Default: the preset's rounds."),
+    ] = None,
+    tokens_per_s: Annotated[
+        float | None,
+        _number_option(
+            help="A volunteer's speed in bytes/s, as `spikemesh bench` prints it. Default: a guess for a T4."
+        ),
+    ] = None,
+    keep_gb: Annotated[
+        float,
+        _number_option(min=0, max=MAX_KEEP_GB, help="Each node's disk budget for updates, as in `spikemesh join`."),
+    ] = NodeConfig().keep_gb,
+    as_json: Annotated[bool, JSON_OPTION] = False,
+) -> None:
+    """Estimate a run's memory, disk, traffic and duration.
+
+    The command builds no model. It names the run's bottleneck, and marks each input as measured or assumed.
+
+    \b
+    Examples:
+      spikemesh plan --preset 10b --volunteers 200 --mbit 50 --data-gb 100
+      spikemesh plan --preset 1b --set train.inner_steps=512 --tokens-per-s 4000 --json
+    """
+    from spikemesh.lm.planner import Scenario, plan_run
+
+    overrides = parse_option(parse_overrides, assignments or (), "--set")
+    configs = parse_option(partial(load_preset, overrides=overrides), preset)
+    scenario = Scenario(
+        num_volunteers=volunteers, mbit=mbit, data_gb=data_gb, tokens_per_s=tokens_per_s, keep_gb=keep_gb
+    )
+    result = plan_run(configs, scenario)
+    if as_json:
+        print(msgspec.json.encode({"preset": preset, **msgspec.to_builtins(result)}).decode())
+        return
+    size = format_model_size(result.size.num_weights, result.size.num_parameters)
+    print(f"{escape_name(preset)}: {size}, {format_count(volunteers, 'volunteer')} at {mbit:g} Mbit/s")
+    sections = {"Each node": _iter_node_rows, "The run": _iter_run_rows, "Inputs": _iter_input_rows}
+    for title, iter_rows in sections.items():
+        print(f"\n{title}")
+        for label, text in iter_rows(result):
+            print(f"  {label:<21}{text}")
+    if result.bottleneck != "training":
+        factor = result.round_s / result.busy_s["training"]
+        print(
+            f"\nNodes cannot keep up with the updates, so these times assume that training slows down by a factor of "
+            f"{factor:,.1f}. To avoid that, raise train.inner_steps or lower outer.topk_fraction."
+        )
+
+
+def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
+    size = plan.size
+    yield "device memory", f"{format_bytes(size.gpu_bytes)} on a GPU, one sequence at a time"
+    with_gpu, on_cpu, following = map(format_bytes, (size.gpu_host_bytes, size.train_bytes, size.follower_bytes))
+    yield "host memory", f"{with_gpu} with a GPU, {on_cpu} on a CPU, {following} without training"
+    yield "disk", f"{format_bytes(plan.disk_bytes)}, or {format_bytes(plan.follower_disk_bytes)} without training"
+    update = format_bytes(size.contribution_bytes)
+    yield (
+        "traffic per round",
+        f"{format_bytes(plan.traffic_bytes)} down and on average as much up ({update} per update)",
+    )
+    duration = format_duration(plan.join_s) if math.isfinite(plan.join_s) else "never catches up"
+    yield "time to join", f"{duration} ({format_bytes(plan.join_bytes)} at the end of the run)"
+
+
+def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
+    shares = ", ".join(f"{name} {busy_s / plan.round_s:.0%}" for name, busy_s in plan.busy_s.items())
+    yield "round", format_duration(plan.round_s)
+    yield "bottleneck", f"{plan.bottleneck} (busy: {shares})"
+    for name, count in plan.max_volunteers.items():
+        yield f"{name} saturates", f"above {count:,} volunteers"
+    yield (
+        "admin may be away",
+        f"{format_duration(plan.admin_away_s)} (more if every node's --keep-gb is above {plan.budget_bytes / 1e9:.3g})",
+    )
+    days = plan.duration_s / 86_400
+    duration = f"{days:,.1f} days" if days >= 1 else format_duration(plan.duration_s)
+    yield (
+        "time to finish",
+        f"{duration} for {format_bytes(plan.text_bytes)} of text (`init --rounds {plan.num_rounds}`)",
+    )
+
+
+def _iter_input_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
+    for item in plan.inputs:
+        yield item.name, f"{item.origin:<10}{item.quantity}, {item.note}"

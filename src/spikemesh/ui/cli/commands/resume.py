@@ -1,0 +1,36 @@
+"""`spikemesh resume`: continue training after `spikemesh pause`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+from spikemesh.run.config.parsing import quote_path
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.pause import PausePolicy
+from spikemesh.swarm.node.rounds import ROLE_PAUSES
+from spikemesh.ui.cli.options import FOLDER_ARGUMENT
+from spikemesh.ui.cli.render.text import escape_name
+
+
+def resume(folder: Annotated[Path, FOLDER_ARGUMENT]) -> None:
+    """Resume training after a pause."""
+    run = RunFolder.open_existing(folder)
+    was_paused = run.read_pause() is not None
+    run.write_pause(None)
+    if not was_paused:
+        print(f"the node was not paused. See `spikemesh status {quote_path(escape_name(folder))}` for its state")
+    elif run.is_running:
+        print(_describe_training(run))
+    else:
+        print(f"no longer paused. Start the node with `spikemesh join {quote_path(escape_name(folder))}`")
+
+
+def _describe_training(run: RunFolder) -> str:
+    """Describe what a running node does now that the requested pause has ended."""
+    stats = run.read_statistics()
+    if reason := (stats and ROLE_PAUSES.get(stats.role)) or PausePolicy(run.path, run.read_config().hours).get_reason():
+        return f"your pause has ended, but training stays paused {reason}"
+    if not run.read_config().train or (stats and stats.volunteer and stats.volunteer.state == "done"):
+        return "your pause has ended, but this node has nothing to train"
+    return "training resumed"

@@ -1,0 +1,37 @@
+"""`spikemesh rollback`: return a run to its state before an update."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from spikemesh.run.folder import RunFolder
+from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION, PREVIEW_OPTION, YES_OPTION
+from spikemesh.ui.cli.render.moderation import make_confirm, print_outcome
+
+
+def rollback(
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    update: Annotated[
+        str, typer.Argument(metavar="UPDATE", help="The first update to remove, as an ID from `spikemesh log`.")
+    ],
+    dry_run: Annotated[bool, PREVIEW_OPTION] = False,
+    yes: Annotated[bool, YES_OPTION] = False,
+    as_json: Annotated[bool, JSON_OPTION] = False,
+) -> None:
+    """Return the run to its state before an update.
+
+    This removes the update and all later ones. The command first shows how much work would be lost, and the held-out
+    loss either way. Volunteers continue from the earlier state on their own. If someone did harm on purpose, ban them
+    first. Only the run's admin can roll back, and `spikemesh status` shows how far.
+
+    \b
+    Example:
+      spikemesh rollback my-run 9b1de4a07c
+    """
+    from spikemesh.run.admin import commands
+
+    run, confirm = RunFolder.open_existing(folder), make_confirm(dry_run=dry_run, yes=yes, as_json=as_json)
+    print_outcome(commands.rollback(run, update, confirm), folder, as_json=as_json)

@@ -1,0 +1,199 @@
+"""`spikemesh status`: show whether a node is running and the statistics that it last saved."""
+
+from __future__ import annotations
+
+import shutil
+import textwrap
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from spikemesh.errors import TicketError
+from spikemesh.run.config.parsing import quote_path
+from spikemesh.run.monitor.status import read_statistics
+from spikemesh.run.pause import read_pause
+from spikemesh.swarm.node.statistics import DatasetStatistics, NodeStatistics, PeerStatistics, Regression
+from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
+from spikemesh.ui.cli.render.text import escape_name, format_count, format_names
+from spikemesh.ui.cli.streams import can_print
+from spikemesh.ui.display.formatting import draw_sparkline, format_percent
+from spikemesh.utils.files.lock import is_locked
+from spikemesh.utils.units import format_bytes, format_duration, format_loss, nats_to_bits
+
+NAME_COLUMNS = 15
+"""The width of the label column. A 64-digit hash still fits next to a label on an 80-column terminal."""
+
+STALE_AFTER_S = 60.0
+"""The age at which statistics count as stale. A running node saves its statistics twice per second."""
+
+MAX_AUTHORS, MAX_PEERS = 5, 8
+"""The text output lists at most `MAX_AUTHORS` authors and `MAX_PEERS` peers. `--json` lists more."""
+
+ROLES = {
+    "admin": "admin; this node seals updates",
+    "member": "member",
+    "guest": "guest; the admin's node validates each of your updates",
+    "follower": "follower; without an invite, this node cannot contribute",
+    "invited": "waiting for the admin's confirmation of this node's invite",
+    "revoked": "revoked; the admin has closed the invite {invite}, so this node only follows the run",
+    "banned": "banned by the admin",
+}
+
+
+def status(
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    as_json: Annotated[bool, JSON_OPTION] = False,
+) -> None:
+    """Show a node's progress, peers and traffic.
+
+    This reads the statistics that the node saves in its folder, so it also works while the node is stopped. Losses are
+    in bits per byte (bpb), except for a model that is trained with `spikemesh.attach`.
+    """
+    statistics, is_running = read_statistics(folder), is_locked(folder)
+    if statistics is None:
+        from spikemesh.run.folder import RunFolder  # Slow to import, so it is loaded only to explain the error.
+
+        RunFolder.open_existing(folder)
+        if is_running:
+            raise TicketError(f"the node in {folder} is starting for the first time and has no status yet. Try again.")
+        raise TicketError(f"{folder} has no status yet. Start its node with `spikemesh join {quote_path(folder)}`.")
+    age_s = time.time() - statistics.time_s
+    if as_json:
+        output = {"is_running": is_running, "age_s": round(age_s, 1), **msgspec.to_builtins(statistics)}
+        print(msgspec.json.encode(output).decode())
+        return
+    print(f"{escape_name(folder)}: {describe_state(is_running=is_running, age_s=age_s)}")
+    for name, text in _build_rows(folder, statistics, is_running=is_running, age_s=age_s):
+        print(_format_row(name, text))
+
+
+def describe_state(*, is_running: bool, age_s: float) -> str:
+    """Describe whether the node is running. `age_s` is the time since the node last saved its statistics."""
+    if age_s < -STALE_AFTER_S:
+        when = f"{format_duration(-age_s)} in the future (check this machine's clock)"
+    else:
+        when = f"{format_duration(age_s)} ago"
+    if not is_running:
+        return f"stopped, last seen {when}"
+    return "running" if abs(age_s) < STALE_AFTER_S else f"running, but its status was last updated {when}"
+
+
+def _format_row(name: str, text: str) -> str:
+    columns = max(40, shutil.get_terminal_size().columns) - NAME_COLUMNS
+    lines = [part for line in text.split("\n") for part in textwrap.wrap(escape_name(line), columns) or [""]]
+    labels = [name, *[""] * (len(lines) - 1)]
+    return "\n".join(f"{label:<{NAME_COLUMNS}}{line}" for label, line in zip(labels, lines, strict=True))
+
+
+def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s: float) -> Iterator[tuple[str, str]]:
+    """Yield the `(label, text)` rows of the output. `age_s` is the time since `stats` was saved."""
+    names = {peer.id: f"{peer.id[:10]} {peer.name}".strip() for peer in stats.peers} | {stats.id: "you"}
+    yield "run", f"{stats.run_name}\n{stats.run_id}"
+    yield "node", stats.id
+    yield "role", ROLES[stats.role].format(invite=stats.invite)
+    yield "digest", stats.digest
+    num_authors = format_count(stats.num_authors, "author")
+    yield "contributions", f"{stats.num_contributions} by {num_authors}, {stats.num_own_contributions} yours"
+    if stats.authors:
+        total = stats.num_contributions
+        shares = {author.id: format_percent(author.num_contributions / total, 0) for author in stats.authors}
+        yield "", ", ".join(f"{names.get(id, id[:10])} {share}" for id, share in islice(shares.items(), MAX_AUTHORS))
+    yield "peers", f"{stats.num_peers} reachable, {stats.num_diverged} diverged, {stats.num_rejected} records rejected"
+    for peer in stats.peers[:MAX_PEERS]:
+        yield "", _describe_peer(peer, names[peer.id], age_s)
+    yield from _build_problem_rows(stats)
+    if is_running and stats.unreachable_relay:
+        yield "relay", f"{stats.unreachable_relay} is unreachable, so only peers with a direct route can reach you"
+    limit = f" (at most {stats.max_mbit:g} Mbit/s)" if stats.max_mbit else ""
+    yield "traffic", f"{format_bytes(stats.sent_bytes)} sent{limit}, {format_bytes(stats.received_bytes)} received"
+    yield "disk, memory", f"{format_bytes(stats.stored_bytes)} stored, {format_bytes(stats.peak_rss_bytes)} peak RSS"
+    yield from _build_budget_rows(stats)
+    for bucket in stats.buckets:
+        counts = f"{bucket.num_uploaded} records uploaded, {bucket.num_downloaded} downloaded"
+        yield "bucket", f"{bucket.url}: {counts}{f'; {bucket.error}' if bucket.error else ''}"
+    yield from _build_training_rows(folder, stats, is_running=is_running)
+    if is_running and stats.exit_in_s is not None:
+        yield "exits", f"in {format_duration(stats.exit_in_s - age_s)} (set by `join --for`)"
+
+
+def _describe_peer(peer: PeerStatistics, name: str, age_s: float) -> str:
+    if peer.num_records_behind is None:
+        sync_state = "had different records"
+    else:
+        behind = peer.num_records_behind
+        sync_state = f"was {format_count(behind, 'record')} behind" if behind else "was in sync"
+    age = format_duration(peer.since_last_seen_s + age_s)
+    return f"{name}, {peer.version or 'unknown version'}: {sync_state} {age} ago"
+
+
+def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: bool) -> Iterator[tuple[str, str]]:
+    show = partial(format_loss, is_attached=stats.is_attached)
+    if (pause := read_pause(folder, time.time())) is not None:
+        yield "paused", f"{pause.describe(time.time())}. To continue, run spikemesh resume {quote_path(folder)}"
+    elif is_running and stats.volunteer and stats.volunteer.pause_reason:
+        yield "paused", stats.volunteer.pause_reason
+    if (volunteer := stats.volunteer) is not None:
+        has_speed = is_running and volunteer.state == "training" and volunteer.tokens_per_s
+        speed = f", {volunteer.tokens_per_s:.0f} tokens/s" if has_speed else ""
+        loss = "" if volunteer.loss_nats is None else f", loss {show(volunteer.loss_nats)}"
+        state = f"{volunteer.state}, " if is_running or volunteer.state == "done" else ""
+        total = "" if volunteer.num_rounds is None else f" of {volunteer.num_rounds}"
+        yield "training", f"{state}round {volunteer.round}{total}{speed}{loss}"
+        if stats.is_attached and volunteer.merged_loss_nats is not None:
+            yield "merged model", f"held-out loss {show(volunteer.merged_loss_nats)}"
+    if stats.dataset is not None and stats.dataset.num_steps:
+        yield "dataset", _describe_dataset(stats.dataset)
+        if losses := [nats_to_bits(point.loss_nats) for point in stats.dataset.loss_history_nats]:
+            curve = f"\n{line}" if can_print(line := draw_sparkline(losses)) else ""
+            yield "merged model", f"held-out loss {losses[-1]:.3f} bpb, initially {losses[0]:.3f}{curve}"
+    if volunteer is not None:
+        for regression in volunteer.regressions:
+            yield "regression", _describe_regression(regression, show)
+    if volunteer is not None and volunteer.state == "done":
+        export = f"spikemesh export {folder} -o model.safetensors"
+        yield "next steps", f"spikemesh generate {folder}\n{export}\nspikemesh init NEW --from {folder}"
+
+
+def _describe_dataset(dataset: DatasetStatistics) -> str:
+    shard = "" if dataset.data_shard == "0/1" else f", shard {dataset.data_shard}"
+    source = f"{format_bytes(dataset.num_bytes)} of {dataset.path or 'the standard library'}{shard}"
+    coverage, epochs = format_percent(dataset.coverage, 0), dataset.num_tokens / dataset.num_bytes
+    return f"{source}: {coverage} seen in {format_count(dataset.num_steps, 'step')}, {epochs:.1f} epochs"
+
+
+def _build_budget_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
+    free, total = format_bytes(max(0, stats.budget_bytes - stats.unsealed_bytes)), format_bytes(stats.budget_bytes)
+    yield "disk budget", f"{free} of {total} left for updates that the admin's node has not sealed (`join --keep-gb`)"
+    if stats.reversible_since_s is not None:
+        age = format_duration(max(0.0, time.time() - stats.reversible_since_s))
+        is_all = stats.num_reversible >= stats.num_contributions
+        reach = "all updates" if is_all else f"the last {format_count(stats.num_reversible, 'update')}"
+        yield "rollback", f"this node has the data to undo {reach}, back to {age} ago"
+
+
+def _build_problem_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
+    """Yield a row for each problem that keeps contributions from being merged."""
+    if stats.excluded_contributions:
+        yield "retracted", f"your updates {_format_ids(stats.excluded_contributions)}"
+    if stats.authors_missing_deltas:
+        yield "waiting", f"for updates by {_format_ids(stats.authors_missing_deltas)}. No reachable peer has them"
+    if stats.volunteer is not None and stats.volunteer.num_unpublished:
+        count = format_count(stats.volunteer.num_unpublished, "update")
+        yield "not merged", f"{count} of yours. The last one was {stats.volunteer.unpublished_reason}"
+
+
+def _describe_regression(regression: Regression, show: Callable[[float], str]) -> str:
+    """Describe a rise in the held-out loss, and name the contributions that were merged just before it."""
+    names = _format_ids(regression.contributions)
+    count = format_count(regression.num_contributions, "new contribution")
+    before, after = show(regression.loss_before_nats), show(regression.loss_after_nats)
+    return f"held-out loss rose from {before} to {after} after {count}: {names}"
+
+
+def _format_ids(ids: tuple[str, ...]) -> str:
+    return format_names([digits[:10] for digits in ids])

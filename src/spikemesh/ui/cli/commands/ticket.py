@@ -1,0 +1,38 @@
+"""`spikemesh ticket`: print the ticket with which others can join a run."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from spikemesh.run.folder import RunFolder
+from spikemesh.ui.cli.options import FOLDER_ARGUMENT
+
+
+def ticket(
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    invite: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="Print the ticket of this invite again, with the current address."),
+    ] = None,
+    no_invite: Annotated[
+        bool, typer.Option("--no-invite", help="Print a ticket whose holder can follow the run but not change it.")
+    ] = False,
+) -> None:
+    """Print the ticket that lets others join your run.
+
+    Others pass a ticket to `spikemesh join`. It holds the run's ID and this node's address. A newcomer connects to that
+    address, so the node must be running. If the node uses shared storage (`join --bucket`), the ticket also holds the
+    storage's address, and works even while the node is stopped.
+
+    The ticket is a secret. It includes this node's invite, so whoever has it can change the model. To give each person
+    a ticket that you can revoke, use `spikemesh invite`. In a public run, the ticket includes no invite and makes its
+    holder a guest, so you can post it anywhere.
+    """
+    if invite is not None and no_invite:
+        raise typer.BadParameter("pass either --invite or --no-invite, not both")
+    from spikemesh.run.keys import get_current_ticket
+
+    print(get_current_ticket(RunFolder.open_existing(folder), not no_invite if invite is None else invite))

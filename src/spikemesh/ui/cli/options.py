@@ -1,0 +1,170 @@
+"""Options shared by several subcommands. They are validated before anything is written or sent."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from enum import StrEnum
+from pathlib import Path
+from typing import Any, Literal, TypeVar
+
+import typer
+
+from spikemesh.errors import CheckpointError, require_extras
+from spikemesh.lm.presets import PRESET_NAMES
+from spikemesh.run.config import parsing
+from spikemesh.run.config.parsing import MAX_SEED
+from spikemesh.ui.cli.arguments import usage_errors
+from spikemesh.utils.files.os_errors import check_writable
+
+Value = TypeVar("Value")
+Result = TypeVar("Result")
+
+
+def parse_option(parse: Callable[[Value], Result], value: Value, option: str | None = None) -> Result:
+    """Return `parse(value)`, and report a `ValueError` as a usage error for `option`."""
+    with usage_errors(option):
+        return parse(value)
+
+
+def check_threads(num_threads: int | None) -> int | None:
+    """Reject more threads than CPU cores. Extra threads only slow training down, and huge counts hang the machine."""
+    num_cores = os.cpu_count() or 1
+    if num_threads is not None and not 0 <= num_threads <= num_cores:
+        raise typer.BadParameter(
+            f"expected 1 to {num_cores} (the number of CPU cores), or 0 to let torch decide, got {num_threads}"
+        )
+    return num_threads
+
+
+DATA_FORMATS_HELP = (
+    "Give a file or a folder of files. Supported files are UTF-8 text (plain, .gz or .zst), such as source code, and "
+    "tables (.jsonl, .json, .parquet or .arrow). hf:OWNER/NAME streams a Hugging Face dataset."
+)
+DATA_HELP = f"{DATA_FORMATS_HELP} Default: the source code of Python's standard library."
+
+COLUMN_HELP = "Column of a table that holds the text or the chat turns."
+
+FOLDER_ARGUMENT: Any = typer.Argument(
+    metavar="FOLDER", help="The node's folder, created by `spikemesh init` or `spikemesh join`."
+)
+MODEL_ARGUMENT: Any = typer.Argument(
+    metavar="MODEL", help="A spikemesh model file, or a node's folder to use that node's current model."
+)
+JSON_OPTION = typer.Option("--json", help="Print the result as JSON.")
+YES_OPTION = typer.Option("--yes", "-y", help="Do not ask for confirmation.")
+PREVIEW_OPTION = typer.Option("--dry-run", help="Show what would happen, and change nothing.")
+EVAL_DATA_HELP = (
+    "Private text on which the admin's node validates guests' updates, and on which `log --measure`, `retract` and "
+    "`rollback` measure the loss. Default: the held-out part of the dataset."
+)
+PROMPT_OPTION = typer.Option(help='Text for the model to continue. Default: "def ".', show_default=False)
+TEMPERATURE_OPTION = typer.Option(min=0.0, help="Sampling temperature. 0 always picks the most likely byte.")
+SEED_OPTION = typer.Option(min=0, max=MAX_SEED, help="Sampling seed. The same seed gives the same text.")
+
+
+class Quantization(StrEnum):
+    """The choices of `--quantize`."""
+
+    NONE = "none"
+    INT8 = "int8"
+    INT4 = "int4"
+
+    @property
+    def weight_format(self) -> Literal["float", "int8", "int4"]:
+        """The inference engine's name for this choice."""
+        return "int8" if self is Quantization.INT8 else "int4" if self is Quantization.INT4 else "float"
+
+
+QUANTIZE_OPTION = typer.Option(help="Quantize the weights to 8 or 4 bits for inference, with one scale per neuron.")
+
+FORCE_OPTION = typer.Option("--force", help="Overwrite the output file if it exists.")
+
+
+def require_new_file(out: Path, *, force: bool) -> None:
+    """Refuse an `out` that exists or cannot be written. With `force`, an existing file is allowed."""
+    if out.is_dir() or (out.exists() and not force):
+        raise CheckpointError(f"{out} already exists. Choose another name, or use --force to overwrite a file.")
+    check_writable(out)
+
+
+DASHBOARD_BIND_HELP = (
+    "Address of the dashboard. Default: 127.0.0.1 with the first free port from 8470. Any other IP address needs a "
+    "secret token in the environment variable SPIKEMESH_DASHBOARD_TOKEN."
+)
+
+
+def check_dashboard_options(bind: str | None) -> str | None:
+    """Check the dashboard's extra, address and token without listening. Return the token."""
+    require_extras("dashboard", what="the dashboard")
+    from spikemesh.ui.dashboard.server import check_access
+
+    token = os.environ.get("SPIKEMESH_DASHBOARD_TOKEN") or None
+    with usage_errors():
+        check_access(bind, token)
+    return token
+
+
+def start_dashboard(context: typer.Context, folder: Path, bind: str | None) -> str:
+    """Serve the dashboard of the node in `folder` until the subcommand ends, and return its URL without the token."""
+    token = check_dashboard_options(bind)
+    from spikemesh.ui.dashboard import serve_dashboard
+
+    url = context.with_resource(serve_dashboard(folder, bind, token))
+    return url if token is None else f"{url.partition('?')[0]}?token=$SPIKEMESH_DASHBOARD_TOKEN"
+
+
+PRESET_HELP = (
+    "A preset sets the model size and the training hyperparameters. Give the path of a TOML file or one of these "
+    f"names: {', '.join(PRESET_NAMES)}. `tiny` trains in seconds and is meant for testing. `nano` and `base` have "
+    "about 0.25 and 10 million trainable parameters. `1b` and `10b` are named after their dense weight counts, and "
+    "have 83 and 683 million trainable parameters. `spikemesh inspect --preset NAME` shows what a preset needs."
+)
+
+
+def complete_preset() -> list[str]:
+    """Return the preset names for shell completion. If none of them matches, the shell completes a file name."""
+    return [*PRESET_NAMES]
+
+
+SET_OPTION = typer.Option(
+    "--set", metavar="NAME=VALUE", help="Override a preset value, such as model.d_model=256. Can be repeated."
+)
+
+
+class Device(StrEnum):
+    AUTO = "auto"
+    CPU = "cpu"
+    CUDA = "cuda"
+    MPS = "mps"
+
+
+class Precision(StrEnum):
+    AUTO = "auto"
+    FP32 = "fp32"
+    BF16 = "bf16"
+    FP16 = "fp16"
+
+
+DEVICE_HELP = (
+    "Device to train on: `cuda` is an NVIDIA GPU, and `mps` an Apple GPU. `auto` uses a GPU if there is one, except "
+    "for small models such as `tiny` and `nano`."
+)
+PRECISION_HELP = (
+    "Number format of the matrix products. Weights always stay in fp32. `auto` uses bf16 if the hardware has it, fp16 "
+    "on other GPUs such as the T4, and fp32 otherwise."
+)
+MICRO_BATCH_HELP = (
+    "Sequences per forward pass. A smaller value needs less memory and does not change the batch size, because "
+    "gradients are accumulated. 0 uses as many as fit."
+)
+
+BUCKET_HELP = (
+    "Shared storage (a bucket) through which nodes can also exchange weight updates. Give a path on a shared disk, or "
+    "a URL such as s3://name/folder. Can be repeated."
+)
+
+
+def parse_bucket_urls(urls: list[str] | None) -> tuple[str, ...]:
+    """Validate the values of `--bucket` and make local paths absolute."""
+    return parse_option(parsing.normalize_bucket_urls, urls or (), "--bucket")

@@ -1,0 +1,67 @@
+"""Print the plan of a merge for `spikemesh merge --dry-run`. A *weight* here is an input's merge coefficient."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import fields
+from fractions import Fraction
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from spikemesh.ui.cli.render.auxiliary_files import build_aux_json, print_aux_files
+from spikemesh.ui.cli.render.text import (
+    describe_ignored,
+    describe_renaming,
+    encode_json_value,
+    escape_name,
+    format_count,
+    format_names,
+    print_warnings,
+)
+from spikemesh.utils.units import format_bytes
+
+if TYPE_CHECKING:
+    from spikemesh.checkpoint import PlannedTensor, Preview
+
+
+def print_dry_run(plan: Preview, *, as_json: bool) -> None:
+    """Print what a merge would do."""
+    if as_json:
+        result = {field.name: getattr(plan, field.name) for field in fields(plan)} | build_aux_json(plan.aux_files)
+        print(msgspec.json.encode(result, enc_hook=encode_json_value).decode())
+    else:
+        _print_plan(plan)
+
+
+def _print_inputs(weights: Mapping[str, Fraction], copies: Mapping[str, str]) -> None:
+    """Print each input's merge coefficient. `copies` maps each duplicate input to the input that it duplicates."""
+    for path, weight in weights.items():
+        print(f"  weight {weight}  {escape_name(path)}")
+    for path, original in copies.items():
+        print(f"{escape_name(path)} looks like a copy of {escape_name(original)}.")
+
+
+def _print_tensors(tensors: Sequence[PlannedTensor]) -> None:
+    for (action, sources), count in Counter((tensor.action, tensor.sources) for tensor in tensors).items():
+        names = [tensor.name for tensor in tensors if (tensor.action, tensor.sources) == (action, sources)]
+        print(f"{count} {action}, from {', '.join(map(escape_name, sources))}: {format_names(names)}.")
+
+
+def _print_plan(plan: Preview) -> None:
+    print(
+        f"Would write {format_count(len(plan.tensors), 'tensor')}, {format_bytes(plan.result_bytes)}; "
+        f"{plan.method} of {format_count(len(plan.weights), 'checkpoint')}. Nothing was written."
+    )
+    _print_inputs(plan.weights, plan.copies)
+    for path, renaming in plan.renamed.items():
+        print(f"Would rename tensors of {escape_name(path)}: {describe_renaming(renaming)}.")
+    _print_tensors(plan.tensors)
+    if plan.excluded:
+        print(f"Would exclude {format_count(len(plan.excluded), 'tensor')}: {format_names(plan.excluded)}.")
+    for path, reasons in plan.ignored.items():
+        for line in describe_ignored(path, reasons):
+            print(line)
+    print_aux_files(plan.aux_files)
+    print_warnings(plan.warnings)

@@ -1,0 +1,105 @@
+"""The output of the commands that moderate a run: previews, results and tables."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+import typer
+
+from spikemesh.errors import ModerationError
+from spikemesh.run.config.parsing import quote_path
+from spikemesh.ui.cli.render.text import escape_name, format_count, format_names
+from spikemesh.utils.units import nats_to_bits
+
+if TYPE_CHECKING:
+    from spikemesh.run.admin.commands import Confirm
+    from spikemesh.run.admin.execution import Outcome
+
+ID_DIGITS = 10
+"""Number of hex digits with which keys and updates are shown."""
+
+
+def print_json(value: object) -> None:
+    print(msgspec.json.encode(value).decode())
+
+
+def print_table(headings: Sequence[str], rows: Iterable[Sequence[object]], *, right: Sequence[str] = ()) -> None:
+    """Print aligned columns. Cells may be untrusted text. The columns named in `right` are aligned to the right."""
+    cells = [[escape_name(str(cell)) for cell in row] for row in (headings, *rows)]
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    for row in cells:
+        columns = zip(row, widths, headings, strict=True)
+        print("  ".join(cell.rjust(n) if name in right else cell.ljust(n) for cell, n, name in columns).rstrip())
+
+
+def make_confirm(*, dry_run: bool, yes: bool, as_json: bool) -> Confirm:
+    """Return a callback that shows a preview, and asks for confirmation if the command would remove updates."""
+
+    def confirm(preview: Outcome) -> bool:
+        if not dry_run and not preview.removed_updates:
+            return True
+        if not (as_json and (dry_run or yes)):
+            print("\n".join(_describe_preview(preview)), file=sys.stderr if as_json else sys.stdout, flush=True)
+        if dry_run or yes:
+            return not dry_run
+        if not sys.stdin.isatty():
+            raise ModerationError("nothing was changed, because there is no terminal to confirm on. Pass --yes.")
+        try:
+            return typer.confirm("This cannot be undone. Continue?", err=True)
+        except typer.Abort:
+            raise KeyboardInterrupt from None
+
+    return confirm
+
+
+def print_outcome(outcome: Outcome, folder: Path, *, as_json: bool) -> None:
+    """Print the result of a ban, a retraction or a rollback."""
+    if as_json:
+        print_json(outcome)
+    elif not outcome.is_signed:
+        print("nothing was changed")
+    else:
+        print("\n".join(map(escape_name, (*_describe_result(outcome, folder), describe_delivery(outcome, folder)))))
+
+
+def describe_delivery(outcome: Outcome, folder: Path) -> str:
+    """Describe whether the decision has left this machine."""
+    if outcome.is_delivered:
+        return f"signed revision {outcome.revision}; another member or a bucket has it"
+    command = f"`spikemesh join {quote_path(escape_name(folder))}`"
+    return f"signed revision {outcome.revision}; no other member has it yet. It spreads while {command} is running"
+
+
+def _describe_preview(preview: Outcome) -> Iterator[str]:
+    if preview.excluded_keys:
+        yield f"this excludes {_format_keys(preview.excluded_keys)}"
+    if preview.closed_invites:
+        yield f"this closes the invite {format_names(preview.closed_invites)}"
+    if preview.admitted_keys:
+        yield f"the invite's other users stay members: {_format_keys(preview.admitted_keys)}"
+    removed = format_count(len(preview.removed_updates), "update")
+    yield f"this removes {removed} ({preview.num_removed_tokens:,} tokens of training) and keeps {preview.num_updates}"
+    if preview.loss_before_nats is not None and preview.loss_after_nats is not None:
+        before, after = nats_to_bits(preview.loss_before_nats), nats_to_bits(preview.loss_after_nats)
+        yield f"held-out loss: {before:.4g} bpb now, {after:.4g} bpb afterward"
+
+
+def _describe_result(outcome: Outcome, folder: Path) -> Iterator[str]:
+    if outcome.excluded_keys:
+        yield f"excluded {_format_keys(outcome.excluded_keys)}"
+    if outcome.closed_invites:
+        yield f"closed the invite {format_names(outcome.closed_invites)}, so its ticket admits nobody else"
+    if outcome.admitted_keys:
+        yield f"the invite's other users stay members: {_format_keys(outcome.admitted_keys)}"
+        command = f"spikemesh ban {quote_path(folder)} --invite {quote_path(outcome.closed_invites[0])}"
+        yield f"if those keys belong to the same person, also run: {command}"
+    if outcome.removed_updates:
+        yield f"removed {format_count(len(outcome.removed_updates), 'update')}; the model now has {outcome.num_updates}"
+
+
+def _format_keys(keys: Sequence[str]) -> str:
+    return format_names([key[:ID_DIGITS] for key in keys])

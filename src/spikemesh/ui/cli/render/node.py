@@ -1,0 +1,127 @@
+"""The console output of `spikemesh join`: one line per event and, on a terminal, a live status line."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import sys
+import threading
+from collections.abc import Callable, Iterator, Sequence
+
+from spikemesh.errors import ModerationError, SpikemeshError
+from spikemesh.run.config.parsing import quote_path
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.monitor.alerts import ProgressUpdate
+from spikemesh.run.monitor.events import NodeStarted, NodeStopped, encode_event
+from spikemesh.swarm.node import Event, Listener
+from spikemesh.ui.cli.render.text import escape_name
+
+CLEAR_LINE = "\r\x1b[K"
+"""The terminal control sequence that erases the current line."""
+
+REFRESH_S = 1.0
+
+
+class StatusLine:
+    """A status line that stays below all other output. It is thread-safe."""
+
+    def __init__(self, write: Callable[[str], None], num_columns: Callable[[], int]) -> None:
+        self._write, self._num_columns = write, num_columns
+        self._lock, self._text = threading.Lock(), ""
+
+    def show(self, parts: Sequence[str]) -> None:
+        """Replace the status line with `parts`, separated by commas. Omit parts that do not fit the terminal."""
+        with self._lock:
+            self._text = ""
+            for part in parts:
+                longer = f"{self._text}, {part}" if self._text else part
+                if len(longer) < self._num_columns():
+                    self._text = longer
+            self._write(CLEAR_LINE + self._text)
+
+    def print(self, text: str) -> None:
+        """Print `text` above the status line."""
+        with self._lock:
+            self._write(f"{CLEAR_LINE}{text}\n{self._text}")
+
+
+@contextlib.contextmanager
+def print_events(folder: RunFolder, *, json_lines: bool, verbose: bool, quiet: bool) -> Iterator[Listener]:
+    """Yield a listener that prints the events of the node in `folder`.
+
+    By default, only important events are printed. On a terminal, progress appears as a live status line. In a file or
+    pipe, it appears as one line per minute.
+
+    Args:
+        folder: The folder from which the status line reads the node's statistics.
+        json_lines: Print every event as a line of JSON. This takes precedence over the other options.
+        verbose: Print all events, not only the important ones.
+        quiet: Print nothing.
+    """
+    if json_lines:
+        yield lambda event: _write(encode_event(event).decode())
+    elif quiet:
+        yield lambda event: None
+    elif sys.stdout.isatty() and os.environ.get("TERM") != "dumb":
+        with _print_with_status_line(folder) as show:
+            yield lambda event: show(event) if verbose or event.is_important else None
+    else:
+        yield lambda event: _write(_format_event(event, folder) + "\n") if verbose or event.is_important else None
+
+
+@contextlib.contextmanager
+def _print_with_status_line(folder: RunFolder) -> Iterator[Listener]:
+    line = StatusLine(_write, lambda: shutil.get_terminal_size().columns)
+    started, stopped = threading.Event(), threading.Event()
+
+    def refresh() -> None:
+        started.wait()
+        while not stopped.wait(REFRESH_S):
+            # Ignore read errors here. The node runs into the same errors, and it reports them.
+            with contextlib.suppress(OSError, SpikemeshError):
+                if (statistics := folder.read_statistics()) is not None:
+                    line.show(ProgressUpdate.from_statistics(statistics).parts)
+
+    def show(event: Event) -> None:
+        if isinstance(event, NodeStopped):
+            stop()
+        if not isinstance(event, ProgressUpdate):
+            line.print(_format_event(event, folder))
+        if isinstance(event, NodeStarted):
+            started.set()
+
+    def stop() -> None:
+        stopped.set()
+        started.set()
+        refresher.join()
+        line.show(())
+
+    refresher = threading.Thread(target=refresh, daemon=True)
+    refresher.start()
+    try:
+        yield show
+    finally:
+        stop()
+
+
+def describe_ticket(folder: RunFolder) -> str:
+    """Return the line that shows a node's ticket. Output that may end up in a log only says how to get the ticket."""
+    from spikemesh.run.keys import get_current_ticket, get_shared_invite
+
+    command = f"`spikemesh ticket {quote_path(escape_name(folder.path))}`"
+    if get_shared_invite(folder) is None:
+        return f"ticket {get_current_ticket(folder)}"
+    if sys.stdout.isatty():
+        with contextlib.suppress(ModerationError):  # The invite is closed, which `spikemesh ticket` explains.
+            return f"ticket {get_current_ticket(folder)}\n       Keep it secret: whoever has it can change the model."
+    return f"ticket is a secret; to print it, run {command}"
+
+
+def _format_event(event: Event, folder: RunFolder) -> str:
+    text = "\n".join(map(escape_name, str(event).split("\n")))
+    return f"{text}\n{describe_ticket(folder)}" if isinstance(event, NodeStarted) else text
+
+
+def _write(text: str) -> None:
+    print(text, end="", flush=True)

@@ -1,0 +1,72 @@
+"""Format untrusted file and tensor names safely for terminals and JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from spikemesh.utils.files.hub import shorten_cache_paths
+
+if TYPE_CHECKING:
+    from spikemesh.checkpoint.hf.tensor_names import Renaming
+
+MAX_LISTED = 5
+
+
+def escape_name(name: str | Path) -> str:
+    """Escape control characters and other unprintable ones, and shorten Hugging Face cache paths to model names."""
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in shorten_cache_paths(str(name)))
+
+
+def format_names(names: Collection[str]) -> str:
+    """List the first few names and count the rest, as in `a, b, c, d, e and 3 more`."""
+    more = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
+    return ", ".join(map(escape_name, islice(names, MAX_LISTED))) + more
+
+
+def describe_renaming(renaming: Renaming) -> str:
+    """Describe how a checkpoint's tensors were renamed, as in `removed prefix 'module.'`."""
+    parts = [f"removed prefix {renaming.old!r}"] if renaming.old and renaming.old != renaming.new else []
+    parts += [f"added prefix {renaming.new!r}"] if renaming.new and renaming.old != renaming.new else []
+    parts += [f"replaced {old!r} with {new!r}" for old, new in renaming.suffixes]
+    return ", ".join(parts)
+
+
+def describe_copy(path: str, original: str) -> str:
+    """Return the notice that `path` has the same content as `original` and is merged only once."""
+    return f"{escape_name(path)} is a copy of {escape_name(original)} and counts once (any --weight values add up)."
+
+
+def describe_ignored(path: str, reasons: Mapping[str, str]) -> Iterator[str]:
+    """Yield one line for each reason why entries of a checkpoint, such as `epoch`, were skipped."""
+    for reason in dict.fromkeys(reasons.values()):
+        names = [name for name in reasons if reasons[name] == reason]
+        yield f"Ignored in {escape_name(path)}: {format_names(names)} ({reason})."
+
+
+def format_count(number: int, noun: str) -> str:
+    """Format a count with a singular or plural noun: `1 tensor`, `2 tensors`."""
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def select_fields(report: object, *names: str) -> dict[str, object]:
+    """Return the named attributes of a report as a dict, for JSON output."""
+    return {name: getattr(report, name) for name in names}
+
+
+def encode_json_value(value: object) -> str:
+    """Convert a path or fraction to a JSON string. Bytes that are not valid UTF-8 become U+FFFD."""
+    return str(value).encode(errors="surrogateescape").decode(errors="replace")
+
+
+def format_model_size(num_weights: int, num_parameters: int) -> str:
+    """Format a model's dense weight count together with its number of trainable parameters."""
+    return f"{num_weights:,} weights ({num_parameters:,} trainable parameters)"
+
+
+def print_warnings(warnings: Collection[str]) -> None:
+    """Print the warnings of a merge, which can contain paths."""
+    for warning in warnings:
+        print(f"Warning: {escape_name(warning)}")

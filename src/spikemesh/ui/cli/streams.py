@@ -1,0 +1,86 @@
+"""Handle standard streams that are closed, on a full disk, piped to a program that has exited, or not in UTF-8."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+from spikemesh.errors import SpikemeshError
+from spikemesh.utils.files.os_errors import from_os_error
+
+
+class _Stdout(io.TextIOWrapper):
+    """A stdout wrapper that sets the `filename` of each `OSError` to "standard output", for use in error messages.
+
+    Only the first failed write raises. Later output is discarded, so that printing cannot interrupt the shutdown that
+    follows.
+    """
+
+    def write(self, text: str) -> int:
+        # Click probes the stream with an empty write and ignores any error. This class raises only once, so an error
+        # in that probe would never be reported. Skip the empty write.
+        if text == "":
+            return 0
+        with self._fail_once():
+            return super().write(text)
+
+    def flush(self) -> None:
+        with self._fail_once():
+            super().flush()
+
+    @contextlib.contextmanager
+    def _fail_once(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            devnull = os.open(os.devnull, os.O_WRONLY)
+            os.dup2(devnull, self.fileno())
+            os.close(devnull)
+            error.filename = "standard output"
+            raise
+
+
+def prepare_streams() -> None:
+    """Make it safe to print any text, even if a standard stream is closed or cannot encode the text.
+
+    A closed stream is reopened on /dev/null so that training continues. Reopening also occupies the stream's file
+    descriptor. If the descriptor stayed free, the next file to be opened, such as the node's database, would get it,
+    and printed output could overwrite that file.
+    """
+    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
+        if getattr(sys, name) is None:
+            setattr(sys, name, Path(os.devnull).open(mode))  # noqa: SIM115  It stays open until the process exits.
+    stdout = sys.stdout
+    if isinstance(stdout, io.TextIOWrapper) and stdout is sys.__stdout__:  # False if other code replaced sys.stdout.
+        encoding, line_buffering, write_through = stdout.encoding, stdout.line_buffering, stdout.write_through
+        raw = stdout.detach()
+        sys.stdout = _Stdout(
+            raw, encoding, "backslashreplace", line_buffering=line_buffering, write_through=write_through
+        )
+
+
+def can_print(text: str) -> bool:
+    """Return whether the encoding of stdout can represent `text`."""
+    try:
+        text.encode(sys.stdout.encoding or "ascii")
+    except UnicodeEncodeError:
+        return False
+    return True
+
+
+def translate_os_error(error: BaseException) -> SpikemeshError | None:
+    """Convert an `OSError`, possibly inside an exception group, to a `SpikemeshError`. Return None for other errors.
+
+    A broken pipe gets an empty message, because it is normal for a reader such as `head` to exit early.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        return next((known for inner in error.exceptions if (known := translate_os_error(inner)) is not None), None)
+    if isinstance(error, BrokenPipeError):
+        return SpikemeshError()
+    if isinstance(error, OSError):
+        return from_os_error(error, "using", Path(os.fsdecode(error.filename or Path.cwd())))
+    return None

@@ -1,0 +1,40 @@
+"""Assemble the dashboard's HTML. The live page and the report are the same document, and load nothing else."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from importlib import resources
+from string import Template
+
+import msgspec
+
+from spikemesh.ui.dashboard.state import State
+
+SCRIPTS = ("vendor/uPlot.iife.min.js", "format.js", "charts.js", "dashboard.js")
+STYLES = ("vendor/uPlot.min.css", "dashboard.css")
+
+
+def render_page(state: State | None = None) -> str:
+    """Return the page with `state` embedded. Without a state, the page subscribes to `events` for it.
+
+    The content security policy allows only the page's own script and style. Markup in a peer's name therefore could not
+    run or load anything, even if the script inserted it as HTML.
+    """
+    script, style = ("\n".join(map(_read_asset, names)) for names in (SCRIPTS, STYLES))
+    server = "'self'" if state is None else "'none'"
+    policy = (
+        f"default-src 'none'; script-src {_hash_source(script)}; style-src {_hash_source(style)}; img-src data:; "
+        f"connect-src {server}; base-uri 'none'; form-action 'none'"
+    )
+    # HTML ends a script element at `</script>`, even inside a JSON string.
+    data = msgspec.json.encode(state).decode().replace("<", "\\u003c")
+    return Template(_read_asset("index.html")).substitute(policy=policy, style=style, script=script, state=data)
+
+
+def _read_asset(name: str) -> str:
+    return resources.files("spikemesh.ui.dashboard").joinpath("static", name).read_text(encoding="utf-8")
+
+
+def _hash_source(text: str) -> str:
+    return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"

@@ -1,0 +1,201 @@
+"""Serve the dashboard over HTTP: the page at `/`, its state at `/events` and Prometheus metrics at `/metrics`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import hmac
+import ipaddress
+import re
+import socket
+import threading
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import msgspec
+import uvicorn
+from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, PlainTextResponse, Response, StreamingResponse
+from starlette.routing import Route
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from spikemesh import __version__
+from spikemesh.errors import SpikemeshError
+from spikemesh.run.config.parsing import check_bind
+from spikemesh.run.monitor.metrics import list_metrics
+from spikemesh.ui.dashboard.page import render_page
+from spikemesh.ui.dashboard.state import State, StateReader, find_changes
+from spikemesh.utils.files.lock import is_locked
+
+DEFAULT_PORTS = (*range(8470, 8490), 0)
+"""The ports to try in turn. A restarted dashboard usually gets the same one, so that open pages reconnect."""
+
+PERIOD_S = 1.0
+TOKEN_PATTERN = re.compile(r"[A-Za-z0-9_-]{16,}")
+"""A token is hard to guess, and can be pasted into a URL as it is."""
+
+MAX_CONNECTIONS = 32
+"""The server can share a process with a node, so its clients must not be able to starve that node."""
+
+HEADERS = [
+    ("cache-control", "no-store"),
+    ("content-security-policy", "frame-ancestors 'none'"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("x-content-type-options", "nosniff"),
+]
+
+
+@contextlib.contextmanager
+def serve_dashboard(folder: str | Path, bind: str | None = None, token: str | None = None) -> Iterator[str]:
+    """Serve the dashboard of the node in `folder` from a background thread, and yield its URL.
+
+    Args:
+        folder: The node's folder. The node may be stopped, or run in this or another process.
+        bind: The `ip:port` to listen on. The default is 127.0.0.1 with the first free port from 8470.
+        token: A secret that every request must have, as `?token=` or as a bearer token. The URL includes it.
+
+    Raises:
+        ValueError: If `bind` is invalid, if it is not a loopback address and there is no token, or if the token is
+            not at least 16 letters, digits, hyphens or underscores.
+        SpikemeshError: If the address is in use, or does not belong to this machine.
+
+    Example:
+        >>> from spikemesh.ui.dashboard import serve_dashboard
+        >>> with serve_dashboard("runs/mine") as url:
+        ...     url.startswith("http://127.0.0.1:")
+        True
+    """
+    host, port = check_access(bind, token)
+    stopping = threading.Event()
+    config = uvicorn.Config(
+        _Gate(_build_app(StateReader(Path(folder).absolute()), stopping), token),
+        log_config=None,
+        log_level="error",  # The access log would contain the token.
+        lifespan="off",
+        ws="none",
+        headers=HEADERS,
+        limit_concurrency=MAX_CONNECTIONS,
+        timeout_graceful_shutdown=2,
+    )
+    server = uvicorn.Server(config)
+    with _listen(host, DEFAULT_PORTS if bind is None else (int(port),)) as listener:
+        query = "" if token is None else f"?token={token}"
+        url = f"http://{socket.gethostname() if host in ('0.0.0.0', '[::]') else host}:{listener.getsockname()[1]}/"
+        thread = threading.Thread(target=server.run, args=([listener],), name="spikemesh dashboard", daemon=True)
+        thread.start()
+        try:
+            yield url + query
+        finally:
+            stopping.set()
+            server.should_exit = True
+            thread.join()
+
+
+def check_access(bind: str | None, token: str | None) -> tuple[str, str]:
+    """Check the arguments of `serve_dashboard`, and return the host and the port."""
+    host, _, port = check_bind("127.0.0.1:0" if bind is None else bind).rpartition(":")
+    if token is None and not _is_loopback(host):
+        raise ValueError(
+            f"other machines could reach a dashboard on {host}, so it needs a token. Set SPIKEMESH_DASHBOARD_TOKEN to "
+            "a secret, such as the output of `openssl rand -hex 16`, or use an SSH tunnel to the default address"
+        )
+    if token is not None and not TOKEN_PATTERN.fullmatch(token):
+        raise ValueError("the dashboard's token must have at least 16 characters, all of them letters, digits, - or _")
+    return host, port
+
+
+def _listen(host: str, ports: tuple[int, ...]) -> socket.socket:
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        return socket.create_server((host.strip("[]"), ports[0]), family=family)
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE and ports[1:]:
+            return _listen(host, ports[1:])
+        reason = (error.strerror or "").partition(" (")[0]
+        raise SpikemeshError(
+            f"the dashboard cannot listen on {host}:{ports[0]} ({reason}). Choose another address or port."
+        ) from error
+
+
+def _is_loopback(host: str) -> bool:
+    with contextlib.suppress(ValueError):
+        return host == "localhost" or ipaddress.ip_address(host.strip("[]")).is_loopback
+    return False
+
+
+class _Gate:
+    """ASGI middleware that refuses requests without the token.
+
+    If there is no token, the request must be addressed to a loopback name. Otherwise any website could read the
+    dashboard by pointing its own domain at 127.0.0.1 (DNS rebinding).
+    """
+
+    def __init__(self, app: ASGIApp, token: str | None) -> None:
+        self._app, self._token = app, token
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await (self._refuse(Request(scope)) or self._app)(scope, receive, send)
+
+    def _refuse(self, request: Request) -> Response | None:
+        if self._token is None:
+            with contextlib.suppress(ValueError):
+                if _is_loopback(urlsplit(f"//{request.headers.get('host', '')}").hostname or ""):
+                    return None
+            return PlainTextResponse("Without a token, this dashboard is available only as localhost.\n", 403)
+        given = request.query_params.get("token") or request.headers.get("authorization", "").removeprefix("Bearer ")
+        if hmac.compare_digest(given.encode(), self._token.encode()):
+            return None
+        return PlainTextResponse(
+            "The token is missing or wrong. Add ?token=TOKEN to the address.\n", 401, {"www-authenticate": "Bearer"}
+        )
+
+
+def _build_app(reader: StateReader, stopping: threading.Event) -> Starlette:
+    page, registry = render_page(), CollectorRegistry()
+    registry.register(_NodeCollector(reader))
+
+    async def get_page(_: Request) -> Response:
+        return HTMLResponse(page)
+
+    async def get_events(_: Request) -> Response:
+        return StreamingResponse(_stream_changes(reader, stopping), media_type="text/event-stream")
+
+    async def get_metrics(_: Request) -> Response:
+        return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
+
+    return Starlette(routes=[Route("/", get_page), Route("/events", get_events), Route("/metrics", get_metrics)])
+
+
+async def _stream_changes(reader: StateReader, stopping: threading.Event) -> AsyncIterator[bytes]:
+    """Yield the whole state, and then its changes. The last event has the state as the server stops."""
+    sent: State = {}
+    is_last = False
+    while not is_last:
+        is_last, state = stopping.is_set(), reader.read()
+        yield b"data: " + msgspec.json.encode(find_changes(sent, state)) + b"\n\n"
+        sent = state
+        if not stopping.is_set():
+            await asyncio.sleep(PERIOD_S)
+
+
+class _NodeCollector:
+    """A Prometheus collector. A stopped node reports only `spikemesh_up 0`, because its other numbers are stale."""
+
+    def __init__(self, reader: StateReader) -> None:
+        self._reader = reader
+
+    def collect(self) -> Iterator[Metric]:
+        stats, is_up = self._reader.read_statistics(), is_locked(self._reader.folder)
+        yield GaugeMetricFamily("spikemesh_up", "1 if the node is running.", is_up)
+        if stats is not None and is_up:
+            labels = {"run": stats.run_id, "node": stats.id, "role": stats.role, "version": __version__}
+            yield InfoMetricFamily("spikemesh_node", "The node's identity.", labels)
+            yield GaugeMetricFamily("spikemesh_status_timestamp_seconds", "When the node last reported.", stats.time_s)
+            for name, value, text in list_metrics(stats):
+                family = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+                yield family(f"spikemesh_{name}", text, value)

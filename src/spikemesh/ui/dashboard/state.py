@@ -1,0 +1,234 @@
+"""Read a node's folder and build the state that the page displays.
+
+The state is a JSON object with one key per section. Text from peers and from the model passes through
+`sanitize_text`, so that it cannot hide or reorder the text around it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import os
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from spikemesh.run.config.parsing import quote_path
+from spikemesh.run.monitor import history, model_sample, roster
+from spikemesh.run.monitor.events import LOG_NAME, ROTATED_LOG_NAME
+from spikemesh.run.monitor.health import Health, assess_health
+from spikemesh.run.monitor.history import ID_DIGITS, Sample, decode_lines, read_history
+from spikemesh.run.monitor.model_sample import ModelSample
+from spikemesh.run.monitor.roster import Roster, read_json
+from spikemesh.run.monitor.status import FILE_NAME as STATUS_NAME
+from spikemesh.swarm.node.statistics import NodeStatistics
+from spikemesh.ui.display.formatting import sanitize_line, sanitize_text
+from spikemesh.utils.files.lock import is_locked
+from spikemesh.utils.units import nats_to_bits
+
+Value = TypeVar("Value")
+State = dict[str, Any]
+
+MAX_EVENTS, MAX_MESSAGE_CHARS = 50, 400
+LOG_TAIL_BYTES = 128 << 10
+
+ALSO_SHOWN_EVENTS = frozenset({"guest_update_judged"})
+HIDDEN_EVENTS = frozenset({"progress_update"})
+
+
+class LoggedEvent(msgspec.Struct, frozen=True):
+    """The fields of a line in the event log that the page shows."""
+
+    time: datetime.datetime
+    event: str
+    is_important: bool
+    message: str
+
+
+class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
+    """The node's health and its latest statistics. Multiplying a loss by `loss_scale` gives it in `loss_unit`."""
+
+    health: Health
+    is_running: bool = False
+    id: str = ""
+    name: str = ""
+    run_name: str = ""
+    run_id: str = ""
+    is_attached: bool = False
+    num_parameters: int = 0
+    max_sampled_parameters: int = model_sample.MAX_PARAMETERS
+    digest: str = ""
+    num_updates: int = 0
+    num_own_updates: int = 0
+    num_tokens: int = 0
+    num_peers: int = 0
+    has_bucket: bool = False
+    loss_unit: str = ""
+    loss_scale: float = 1.0
+    round: int | None = None
+    num_rounds: int | None = None
+    eta_s: float | None = None
+    tokens_per_s: float | None = None
+    sent_bytes: int = 0
+    received_bytes: int = 0
+    stored_bytes: int = 0
+    unsealed_bytes: int = 0
+    budget_bytes: int = 0
+    free_bytes: int | None = None
+    peak_rss_bytes: int = 0
+
+
+class MemberRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A row of the table of members. See `spikemesh.Member`."""
+
+    id: str
+    name: str
+    role: str
+    num_updates: int = 0
+    num_tokens: int = 0
+    num_removed: int = 0
+    num_refused: int = 0
+    last_time_s: int | None = None
+
+
+class StateReader:
+    """Reads the state of the node in `folder`, which need not exist yet. A file is parsed only when it has changed."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.read_statistics = _Cached(folder / STATUS_NAME, lambda path: read_json(path, NodeStatistics))
+        self._sections: dict[str, Callable[[], object]] = {
+            "history": _Cached(folder / history.FILE_NAME, lambda _: read_history(folder)),
+            "roster": _Cached(folder / roster.FILE_NAME, _read_roster),
+            "model": _Cached(folder / model_sample.FILE_NAME, lambda path: clean_sample(read_json(path, ModelSample))),
+            "events": _Cached(folder / LOG_NAME, _read_events),
+        }
+
+    def read(self) -> State:
+        stats, is_running = self.read_statistics(), is_locked(self.folder)
+        sections: State = {name: read() for name, read in self._sections.items()}
+        health = assess_health(
+            stats,
+            is_running=is_running,
+            now_s=time.time(),
+            folder=quote_path(self.folder),
+            has_stopped_cleanly=any(event.event == "node_stopped" for event in sections["events"][:1]),
+        )
+        health = Health(health.level, _clean_message(health.summary), _clean_message(health.advice))
+        node = NodeSection(health=health) if stats is None else _describe_node(stats, health, is_running=is_running)
+        return {"node": node, **sections}
+
+
+def find_changes(old: State, new: State) -> State:
+    """Return the sections of `new` that differ. If the history has only grown, `new_samples` replaces it."""
+    changes = {name: value for name, value in new.items() if name not in old or value != old[name]}
+    if "history" in changes and "history" in old and _starts_with(new["history"], old["history"]):
+        changes["new_samples"] = changes.pop("history")[len(old["history"]) :]
+    return changes
+
+
+def _starts_with(samples: Sequence[Sample], prefix: Sequence[Sample]) -> bool:
+    return 0 < len(prefix) <= len(samples) and samples[len(prefix) - 1] == prefix[-1]
+
+
+class _Cached(Generic[Value]):
+    """Calls `read(path)` again only if the file was changed, replaced or deleted."""
+
+    def __init__(self, path: Path, read: Callable[[Path], Value]) -> None:
+        self._path, self._read = path, read
+        self._entry: tuple[object, Value] | None = None
+
+    def __call__(self) -> Value:
+        version = None
+        with contextlib.suppress(OSError):
+            status = self._path.stat()
+            version = status.st_ino, status.st_size, status.st_mtime_ns
+        if self._entry is None or self._entry[0] != version:
+            self._entry = version, self._read(self._path)
+        return self._entry[1]
+
+
+def _describe_node(stats: NodeStatistics, health: Health, *, is_running: bool) -> NodeSection:
+    volunteer = stats.volunteer
+    training = volunteer if is_running and volunteer and volunteer.state == "training" else None
+    return NodeSection(
+        health=health,
+        is_running=is_running,
+        id=stats.id[:ID_DIGITS],
+        name=sanitize_line(stats.name),
+        run_name=sanitize_line(stats.run_name),
+        run_id=stats.run_id[:ID_DIGITS],
+        is_attached=stats.is_attached,
+        num_parameters=stats.num_parameters,
+        digest=stats.digest[:ID_DIGITS],
+        num_updates=stats.num_contributions,
+        num_own_updates=stats.num_own_contributions,
+        num_tokens=stats.num_tokens,
+        num_peers=stats.num_peers if is_running else 0,
+        has_bucket=bool(stats.buckets),
+        loss_unit="" if stats.is_attached else "bits per byte",
+        loss_scale=1.0 if stats.is_attached else nats_to_bits(1.0),
+        round=volunteer.round if volunteer else None,
+        num_rounds=volunteer.num_rounds if volunteer else None,
+        eta_s=training.eta_s if training else None,
+        tokens_per_s=training.tokens_per_s if training else None,
+        sent_bytes=stats.sent_bytes,
+        received_bytes=stats.received_bytes,
+        stored_bytes=stats.stored_bytes,
+        unsealed_bytes=stats.unsealed_bytes,
+        budget_bytes=stats.budget_bytes,
+        free_bytes=stats.free_bytes,
+        peak_rss_bytes=stats.peak_rss_bytes,
+    )
+
+
+def _read_roster(path: Path) -> State:
+    saved = read_json(path, Roster) or Roster()
+    rows = {
+        member.key: MemberRow(
+            id=member.key[:ID_DIGITS],
+            name=sanitize_line(member.name or saved.peer_names.get(member.key, "")),
+            role=member.role,
+            num_updates=member.num_updates,
+            num_tokens=member.num_tokens,
+            num_removed=member.num_removed,
+            num_refused=saved.num_refused.get(member.key, 0),
+            last_time_s=member.last_time_s,
+        )
+        for member in saved.members
+    }
+    for key, count in saved.num_refused.items():
+        name = sanitize_line(saved.peer_names.get(key, ""))
+        rows.setdefault(key, MemberRow(id=key[:ID_DIGITS], name=name, role="none merged", num_refused=count))
+    names = {key[:ID_DIGITS]: sanitize_line(name) for key, name in saved.peer_names.items()}
+    return {"members": [*rows.values()], "peer_names": names}
+
+
+def clean_sample(sample: ModelSample | None) -> ModelSample | None:
+    return sample and msgspec.structs.replace(sample, text=sanitize_text(sample.text))
+
+
+def _read_events(path: Path) -> list[LoggedEvent]:
+    """Return the newest events that concern the user, newest first."""
+    data = _read_tail(path, LOG_TAIL_BYTES)
+    data = _read_tail(path.with_name(ROTATED_LOG_NAME), LOG_TAIL_BYTES - len(data)) + data
+    events = [
+        event
+        for event in decode_lines(data, LoggedEvent)
+        if (event.is_important or event.event in ALSO_SHOWN_EVENTS) and event.event not in HIDDEN_EVENTS
+    ]
+    return [msgspec.structs.replace(e, message=_clean_message(e.message)) for e in reversed(events[-MAX_EVENTS:])]
+
+
+def _read_tail(path: Path, num_bytes: int) -> bytes:
+    with contextlib.suppress(OSError), path.open("rb") as file:
+        file.seek(max(0, file.seek(0, os.SEEK_END) - num_bytes))
+        return file.read(num_bytes)
+    return b""
+
+
+def _clean_message(text: str) -> str:
+    return sanitize_line("; ".join(text.splitlines()), MAX_MESSAGE_CHARS)

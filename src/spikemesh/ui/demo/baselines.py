@@ -1,0 +1,75 @@
+"""The two baselines of `spikemesh demo --compare`, which train with plain AdamW in this process.
+
+Both start from the run's initial weights, and stretch its learning rate schedule over their own number of steps. Their
+token budgets come from the records of the merged updates, so they include the late volunteer's work. They exclude work
+that was never merged, such as the round that the kill interrupted.
+
+- The *centralized* baseline trains on the whole dataset with four times the batch size, as a cluster would. It gets the
+  tokens of all volunteers together.
+- The *single-worker* baseline is one volunteer that trains alone on its data shard. It gets the tokens of the busiest
+  volunteer.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+
+import msgspec
+
+from spikemesh.lm.data import Corpus
+from spikemesh.lm.loading import read_model_config
+from spikemesh.lm.model import SpikingLM
+from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, held_out_loss
+from spikemesh.run.folder import RunFolder
+from spikemesh.swarm.codec import read_tensor_file
+from spikemesh.swarm.store import Store
+from spikemesh.ui.demo.swarm import NUM_SHARDS
+from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
+from spikemesh.utils.progress import SILENT, Progress
+
+BASELINE_SEED = 7_777
+
+
+class Baseline(msgspec.Struct, frozen=True, kw_only=True):
+    """A baseline's held-out loss in nats per byte, and the number of tokens that it trained on."""
+
+    loss_nats: float
+    num_tokens: int
+
+
+class Baselines(msgspec.Struct, frozen=True, kw_only=True):
+    single_worker: Baseline
+    centralized: Baseline
+
+
+def train_baselines(
+    founder: RunFolder, corpus: Corpus, volunteer_tokens: Collection[int], *, seed: int, progress: Progress = SILENT
+) -> Baselines:
+    """Train both baselines for the run in `founder`. `volunteer_tokens` has each volunteer's merged tokens."""
+    run_config = TrainConfig.from_dict(founder.read_genesis().train)
+
+    def train(name: str, num_shards: int, num_tokens: int) -> Baseline:
+        """Train on `num_shards` of the volunteers' data shards, with one volunteer's batch size for each."""
+        config, model = run_config.replace(batch_size=num_shards * run_config.batch_size), load_initial_model(founder)
+        runner = TBPTTRunner(corpus.get_shard(0, NUM_SHARDS // num_shards), config, seed=BASELINE_SEED + seed)
+        optimizer, step_tokens = AdamW(model, config), config.batch_size * config.seq_len
+        num_steps = math.ceil(num_tokens / step_tokens)
+        progress.begin(f"training the {name} baseline", num_steps, "steps")
+        for step in range(num_steps):
+            runner.train_step(model, optimizer, step, config.lr_at(step / num_steps))
+            progress.advance(1)
+        return Baseline(loss_nats=held_out_loss(model, corpus, progress), num_tokens=num_steps * step_tokens)
+
+    return Baselines(
+        single_worker=train("single-worker", 1, max(volunteer_tokens)),
+        centralized=train("centralized", NUM_SHARDS, sum(volunteer_tokens)),
+    )
+
+
+def load_initial_model(founder: RunFolder) -> SpikingLM:
+    """Build the run's model with its initial weights. The founder's node must not be running."""
+    genesis = founder.read_genesis()
+    with Store.open(founder.path, create=False) as store:
+        tensors = read_tensor_file(bytes(store.blobs.get(genesis.init_hash)))
+    return SpikingLM.from_flat(read_model_config(genesis), tensors[INITIAL_WEIGHTS_KEY])

@@ -1,0 +1,82 @@
+"""Show the demo's volunteers: as a live table on a terminal, and as a line every ten seconds otherwise."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from typing import NamedTuple
+
+from rich.console import Console
+from rich.live import Live
+from rich.progress_bar import ProgressBar
+from rich.table import Table
+from rich.text import Text
+
+from spikemesh.swarm.node import NodeStatistics
+from spikemesh.ui.display.formatting import NO_VALUE, format_bpb, format_count, format_log_time
+from spikemesh.ui.display.progress import LINE_PERIOD_S
+
+
+class Row(NamedTuple):
+    """One volunteer. `statistics` is None while it is offline or starting."""
+
+    name: str
+    is_running: bool
+    statistics: NodeStatistics | None
+
+
+class SwarmDisplay:
+    """Prints to `console`. With `live`, it redraws a table there instead of printing periodic lines."""
+
+    def __init__(self, console: Console, live: Live | None, clock: Callable[[], float] = time.monotonic) -> None:
+        self._console, self._live, self._clock = console, live, clock
+        self._start_s = self._next_line_s = clock()
+
+    def update(self, rows: Sequence[Row]) -> None:
+        if self._live is not None:
+            self._live.update(render_table(rows), refresh=True)
+        elif self._clock() >= self._next_line_s:
+            self._next_line_s = self._clock() + LINE_PERIOD_S
+            self.log(summarize(rows))
+
+    def log(self, text: str) -> None:
+        self._console.out(f"{format_log_time(self._clock() - self._start_s)} {text}", highlight=False)
+
+
+@contextmanager
+def show_swarm() -> Iterator[SwarmDisplay]:
+    """Display the volunteers on stdout during the block. The last table remains visible."""
+    console = Console()
+    with Live(console=console, auto_refresh=False) if console.is_terminal else nullcontext() as live:
+        yield SwarmDisplay(console, live)
+
+
+def render_table(rows: Sequence[Row]) -> Table:
+    """Render one line per volunteer. A digest doubles as the color of its swatch, so equal digests look alike."""
+    table = Table("volunteer", "state", "", "round", "loss (bpb)", "tokens/s", "digest", box=None, header_style="dim")
+    for name, is_running, statistics in rows:
+        if statistics is None or (status := statistics.volunteer) is None:
+            table.add_row(name, Text("starting", "yellow") if is_running else Text("offline", "red"))
+            continue
+        table.add_row(
+            name,
+            Text(status.state, "green"),
+            ProgressBar(total=1, completed=status.progress, width=12),
+            f"{status.round}/{status.num_rounds}",
+            NO_VALUE if status.loss_nats is None else format_bpb(status.loss_nats),
+            format_count(status.tokens_per_s),
+            Text.assemble(("■ ", f"#{statistics.digest[:6]}"), statistics.digest[:6]),
+        )
+    return table
+
+
+def summarize(rows: Sequence[Row]) -> str:
+    """Describe all volunteers in one line, with the round of the fastest and the mean training loss."""
+    statuses = [row.statistics.volunteer for row in rows if row.statistics and row.statistics.volunteer]
+    parts = [f"{sum(row.is_running for row in rows)} volunteers"]
+    if statuses:
+        parts.append(f"round {max(status.round for status in statuses)}/{statuses[0].num_rounds}")
+    if losses := [status.loss_nats for status in statuses if status.loss_nats is not None]:
+        parts.append(f"loss {format_bpb(sum(losses) / len(losses))} bpb")
+    return " · ".join(parts)

@@ -1,0 +1,137 @@
+"""Evaluate a finished demo from the volunteers' folders, and describe its results."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+
+import msgspec
+
+from spikemesh.errors import SpikemeshError
+from spikemesh.lm.data import Corpus
+from spikemesh.lm.inference import EventEngine, generate
+from spikemesh.lm.loading import load_model_file
+from spikemesh.lm.train import bigram_loss, held_out_loss
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import read_records
+from spikemesh.ui.demo.baselines import Baselines
+from spikemesh.ui.demo.state import DemoState
+from spikemesh.ui.demo.swarm import FOUNDER, KILLED, LATE, NAMES
+from spikemesh.ui.display.formatting import format_bpb, format_count, format_percent
+from spikemesh.utils.progress import SILENT, Progress
+from spikemesh.utils.units import format_duration
+
+SAMPLE_PROMPT, SAMPLE_BYTES, SAMPLE_TEMPERATURE = b"def ", 200, 0.6
+FP32_BYTES = 4
+
+
+class VolunteerResult(msgspec.Struct, frozen=True, kw_only=True):
+    """One volunteer's final state. `num_tokens` counts the tokens of its updates in the merged model."""
+
+    name: str
+    digest: str
+    num_tokens: int
+    num_starts: int
+    peak_rss_bytes: int
+
+
+class Results(msgspec.Struct, frozen=True, kw_only=True):
+    """The contents of `report.json`. Losses are measured on held-out text, in nats per byte.
+
+    Attributes:
+        full_rounds: The preset's number of rounds. It exceeds `num_rounds` if the demo was shortened.
+        num_parameters: The number of trainable parameters.
+        density: The fraction of the entries of the sparse weight matrices that are trainable.
+        encoded_bytes_per_parameter: The mean size of an update and its signed record.
+        transport_bytes_per_parameter: The bytes received per downloaded update, with all protocol overhead.
+        wall_s: The demo's running time, without the baselines.
+        baselines: None unless the demo was run with `--compare`.
+    """
+
+    seed: int
+    num_rounds: int
+    full_rounds: int
+    num_parameters: int
+    density: float
+    volunteers: list[VolunteerResult]
+    loss_nats: float
+    bigram_loss_nats: float
+    encoded_bytes_per_parameter: float
+    transport_bytes_per_parameter: float
+    sample: str
+    wall_s: float = 0.0
+    baselines: Baselines | None = None
+
+
+def evaluate_demo(folder: Path, state: DemoState, corpus: Corpus, progress: Progress = SILENT) -> Results:
+    """Evaluate the merged model of the demo in `folder`, whose volunteers have finished and stopped.
+
+    Raises:
+        SpikemeshError: If the volunteers do not all have the same digest.
+    """
+    nodes = {name: node for name in NAMES if (node := RunFolder(folder / name).read_statistics())}
+    if len(nodes) < len(NAMES) or len({node.digest for node in nodes.values()}) > 1:
+        raise SpikemeshError(f"the volunteers did not all stop with the same digest. See the logs in {folder}.")
+    records, tokens = list(read_records(folder / FOUNDER)), Counter[str]()
+    for record in records:
+        tokens[record.body.credited.hex()] += record.body.num_tokens
+    update_bytes = sum(len(record.wire) + record.body.delta_bytes for record in records) / len(records)
+    download_bytes = sum(n.received_bytes for n in nodes.values()) / sum(n.num_deltas_fetched for n in nodes.values())
+    model, num_parameters = load_model_file(folder / FOUNDER), nodes[FOUNDER].num_parameters
+    progress.begin("generating a sample", 0)
+    engine = EventEngine(*model.to_weights())
+    sample = generate(engine, SAMPLE_PROMPT, num_bytes=SAMPLE_BYTES, temperature=SAMPLE_TEMPERATURE, seed=state.seed)
+    return Results(
+        seed=state.seed,
+        num_rounds=state.num_rounds,
+        full_rounds=state.full_rounds,
+        num_parameters=num_parameters,
+        density=model.graph.density,
+        volunteers=[
+            VolunteerResult(
+                name=name,
+                digest=node.digest,
+                num_tokens=tokens[node.id],
+                num_starts=node.num_starts,
+                peak_rss_bytes=node.peak_rss_bytes,
+            )
+            for name, node in nodes.items()
+        ],
+        loss_nats=held_out_loss(model, corpus, progress),
+        bigram_loss_nats=bigram_loss(corpus),
+        encoded_bytes_per_parameter=update_bytes / num_parameters,
+        transport_bytes_per_parameter=download_bytes / num_parameters,
+        sample=(SAMPLE_PROMPT + sample).decode(errors="replace"),
+    )
+
+
+def describe_results(results: Results) -> list[tuple[str, str]]:
+    """Return (label, text) rows for the terminal and the HTML report."""
+    tokens = format_count(sum(volunteer.num_tokens for volunteer in results.volunteers))
+    digest, encoded = results.volunteers[0].digest[:12], results.encoded_bytes_per_parameter
+    loss, bigram = format_bpb(results.loss_nats), format_bpb(results.bigram_loss_nats)
+    return [
+        ("Model", f"{results.num_parameters:,} trainable parameters"),
+        ("Training", f"{results.num_rounds} of {results.full_rounds} rounds, {tokens} tokens"),
+        ("Wall time", format_duration(results.wall_s)),
+        ("Churn", f"{KILLED} was killed and restarted, and {LATE} joined late"),
+        ("Agreement", f"all {len(results.volunteers)} volunteers have the same weights (digest {digest})"),
+        ("Update size", f"{encoded:.2f} bytes per parameter, {FP32_BYTES / encoded:.0f} times smaller than fp32"),
+        ("Held-out loss", f"{loss} bits per byte (bpb); a bigram model has {bigram}"),
+        *(_describe_baselines(results.loss_nats, results.baselines) if results.baselines else []),
+    ]
+
+
+def _describe_baselines(loss_nats: float, baselines: Baselines) -> list[tuple[str, str]]:
+    single, centralized = baselines.single_worker, baselines.centralized
+    rows = [
+        (label, f"{format_bpb(baseline.loss_nats)} bpb on {format_count(baseline.num_tokens)} tokens, {setup}")
+        for label, baseline, setup in (
+            ("Single worker", single, "with one data shard"),
+            ("Centralized", centralized, "with four times the batch size"),
+        )
+    ]
+    if (gap_nats := single.loss_nats - centralized.loss_nats) > 0:
+        closed = format_percent((single.loss_nats - loss_nats) / gap_nats, 0)
+        rows.append(("Gap closed", f"{closed} of the way from the single worker to centralized"))
+    return rows

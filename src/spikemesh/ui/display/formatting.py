@@ -1,0 +1,64 @@
+"""Format numbers and untrusted text for display. See also `spikemesh.utils.units`."""
+
+from __future__ import annotations
+
+import unicodedata
+from collections.abc import Sequence
+
+from spikemesh.utils.units import nats_to_bits
+
+NO_VALUE = "–"
+BARS = "▁▂▃▄▅▆▇█"
+REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
+
+
+def format_count(count: float) -> str:
+    """Format a count with at most three digits and a suffix: `999`, `1.23k`, `45.6M`."""
+    value, suffixes = float(count), ["", "k", "M", "G", "T"]
+    while value >= 999.5 and len(suffixes) > 1:
+        value, suffixes = value / 1000, suffixes[1:]
+    return f"{format_three_digits(value) if suffixes[0] else round(value)}{suffixes[0]}"
+
+
+def format_log_time(seconds: float) -> str:
+    """Format the elapsed time that starts a log line, such as `[  3:07]`."""
+    minutes, rest = divmod(max(0, int(seconds)), 60)
+    return f"[{minutes:>3}:{rest:02}]"
+
+
+def format_bpb(loss_nats: float) -> str:
+    """Format a loss in nats per byte as bits per byte, without the unit."""
+    return f"{nats_to_bits(loss_nats):.3f}"
+
+
+def format_percent(fraction: float | None, decimals: int = 1) -> str:
+    return NO_VALUE if fraction is None else f"{100 * fraction:.{decimals}f} %"
+
+
+def format_three_digits(value: float) -> str:
+    return f"{value:.{2 if value < 9.995 else 1 if value < 99.95 else 0}f}"
+
+
+def draw_sparkline(values: Sequence[float]) -> str:
+    """Draw one bar per value, scaled from the minimum to the maximum: `█▆▄▂▁`."""
+    low, high = min(values), max(values)
+    scale = (len(BARS) - 1) / (high - low) if high > low else 0.0
+    return "".join(BARS[round((value - low) * scale)] for value in values)
+
+
+def sanitize_text(text: str) -> str:
+    """Replace characters that could move the cursor, or hide or reorder text. Newlines and tabs are kept.
+
+    Untrusted text, such as a language model's output, can contain escape sequences that a terminal would execute.
+    """
+    return "".join(char if _is_harmless(char) else REPLACEMENT for char in text.replace("\r\n", "\n"))
+
+
+def sanitize_line(text: str, limit: int = 60) -> str:
+    """Sanitize `text`, collapse it to one line, and truncate it to `limit` characters."""
+    flat = " ".join(sanitize_text(text).split())
+    return flat if len(flat) <= limit else flat[: limit - 1] + "…"
+
+
+def _is_harmless(char: str) -> bool:
+    return char in "\n\t" or unicodedata.category(char) not in ("Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp")

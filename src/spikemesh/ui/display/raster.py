@@ -1,0 +1,85 @@
+"""Draw a spike raster in the terminal for `spikemesh watch`.
+
+Each line of the raster shows one byte of text, and the spikes that each population fired for that byte. If the model
+has a copy head, the line also shows the *copy source*, which is the earlier byte that got the most attention.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from spikemesh.lm.inference.watch import SpikeTrace
+
+BLOCKS, ASCII = " ░▓█", " .o#"
+"""The glyphs for 0 to 3 spikes, in Unicode and in ASCII."""
+
+LABEL_COLUMNS = 5
+MIN_COLUMNS = 4
+"""The minimum width of a population, in characters. If some populations do not fit, the first ones are left out."""
+CONTEXT_BEFORE, CONTEXT_AFTER = 7, 4
+"""The number of bytes of text that are shown before and after a copy source."""
+COPY_COLUMNS = 10 + CONTEXT_BEFORE + CONTEXT_AFTER + 3
+
+
+def render_raster(trace: SpikeTrace, columns: int, *, plain: bool) -> Iterator[str]:
+    """Yield the lines of the raster.
+
+    Normally each character shows the spike count of one neuron. If a population has too many neurons for that, each
+    character stands for a group of neurons. For a group, the glyphs for 1, 2 and 3 spikes mean that the group fired at
+    1, 2 and 3 times the population's mean rate.
+
+    Args:
+        trace: The recorded spikes.
+        columns: The maximum line width.
+        plain: Whether to use only ASCII glyphs.
+    """
+    available = columns - LABEL_COLUMNS - (0 if trace.copy_logits is None else COPY_COLUMNS)
+    names = [*trace.spikes][-max(1, available // (MIN_COLUMNS + 1)) :]
+    width = max(MIN_COLUMNS, available // len(names) - 1)
+    rasters = {name: _render_population(trace, name, width, ASCII if plain else BLOCKS) for name in names}
+    titles = [name.removeprefix("blocks.")[:width].ljust(len(rows[0])) for name, rows in rasters.items()]
+    copy_title = "" if trace.copy_logits is None else " copied from"
+    rates = [f"{trace.rates[name]:.2f}".ljust(len(rows[0])) for name, rows in rasters.items()]
+    yield (" " * LABEL_COLUMNS + " ".join(titles) + copy_title).rstrip()
+    yield ("rate".ljust(LABEL_COLUMNS) + " ".join(rates)).rstrip()
+    for position, byte in enumerate(trace.text):
+        if position == trace.prompt_length:
+            yield "generated text starts here"
+        line = _escape_byte(byte).ljust(LABEL_COLUMNS) + " ".join(rows[position] for rows in rasters.values())
+        yield (line + _format_copy_source(trace, position)).rstrip()
+
+
+def _render_population(trace: SpikeTrace, name: str, columns: int, glyphs: str) -> Sequence[str]:
+    """Return one row of glyphs per byte of text."""
+    bins = trace.bin_spikes(name, columns)
+    is_single = bins.shape[1] == trace.spikes[name].shape[1]
+    unit = 1.0 if is_single else trace.rates[name] or 1.0
+    return ["".join(glyphs[min(3, round(spikes / unit))] for spikes in row) for row in bins.tolist()]
+
+
+def _format_copy_source(trace: SpikeTrace, position: int) -> str:
+    """Format the copy source of the byte at `position`, or return "" if there is none.
+
+    In `12 %  31 elf.na[m]e =`, the source is the `m` at position 31, and that byte got 12 % of the attention.
+    """
+    for source, weight in trace.top_copy_sources(position, 1):
+        before = "".join(map(_to_char, trace.text[max(0, source - CONTEXT_BEFORE) : source]))
+        after = "".join(map(_to_char, trace.text[source + 1 : min(position, source + 1 + CONTEXT_AFTER)]))
+        return f" {100 * weight:3.0f} % {source:3} {before:>{CONTEXT_BEFORE}}[{_to_char(trace.text[source])}]{after}"
+    return ""
+
+
+def _escape_byte(byte: int) -> str:
+    r"""Escape a byte as in a Python literal: a, \n, \xc3."""
+    return repr(chr(byte))[1:-1] if byte < 127 else f"\\x{byte:02x}"
+
+
+def _to_char(byte: int) -> str:
+    """Return the byte as a printable ASCII character, or a dot."""
+    return chr(byte) if 32 <= byte < 127 else "."
+
+
+def format_legend(*, plain: bool) -> str:
+    """Return a sentence that explains the raster's glyphs."""
+    glyphs = ASCII if plain else BLOCKS
+    return f"{glyphs[1:]} mean 1, 2 and 3 spikes, or 1, 2 and 3 times the layer's mean rate if neurons share a column."

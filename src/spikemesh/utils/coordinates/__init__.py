@@ -1,0 +1,33 @@
+"""The layout of a model's trainable parameters in one flat vector.
+
+`table` maps the model's tensors to coordinates. `chunks` splits the vector into fixed-size blocks, and `merkle`
+combines the hashes of those blocks into one hash. `vector` reads it in pieces.
+
+This package imports nothing else from spikemesh.
+"""
+
+from spikemesh.utils.coordinates.chunks import CHUNK_COORDINATES, compute_chunk_sizes, count_chunks, find_chunk_bounds
+from spikemesh.utils.coordinates.merkle import compute_merkle_root
+from spikemesh.utils.coordinates.table import (
+    INITIAL_WEIGHTS_KEY,
+    MASK_PREFIX,
+    TensorSpec,
+    get_initial_shapes,
+)
+from spikemesh.utils.coordinates.vector import TILE_COORDINATES, Vector, is_finite, iter_tiles
+
+__all__ = [
+    "CHUNK_COORDINATES",
+    "INITIAL_WEIGHTS_KEY",
+    "MASK_PREFIX",
+    "TILE_COORDINATES",
+    "TensorSpec",
+    "Vector",
+    "compute_chunk_sizes",
+    "compute_merkle_root",
+    "count_chunks",
+    "find_chunk_bounds",
+    "get_initial_shapes",
+    "is_finite",
+    "iter_tiles",
+]

@@ -1,0 +1,38 @@
+"""Access a flat parameter vector one *tile* at a time, so that the whole vector need not be in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Protocol
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.utils.coordinates.chunks import CHUNK_COORDINATES
+
+TILE_COORDINATES = 16 * CHUNK_COORDINATES
+"""Number of coordinates per tile, which is a whole number of chunks. The last tile may be shorter."""
+
+
+class Vector(Protocol):
+    """A 1-D array that can be read in slices. It is a NumPy array, or is read or computed on demand.
+
+    `vector[:]` returns all values. Do not modify the result, which may be a view.
+    """
+
+    @property
+    def dtype(self) -> np.dtype[Any]: ...
+    @property
+    def shape(self) -> tuple[int, ...]: ...
+    def __getitem__(self, span: slice, /) -> npt.NDArray[Any]: ...
+
+
+def iter_tiles(num_coordinates: int) -> Iterator[slice]:
+    """Yield the slice of each tile of a vector, in order."""
+    for start in range(0, num_coordinates, TILE_COORDINATES):
+        yield slice(start, min(start + TILE_COORDINATES, num_coordinates))
+
+
+def is_finite(vector: Vector) -> bool:
+    """Return whether a vector has neither infinities nor NaNs."""
+    return all(np.isfinite(vector[span]).all() for span in iter_tiles(vector.shape[0]))

@@ -1,0 +1,144 @@
+"""Atomic, durable file writes: write a temporary file, fsync it, rename it, and fsync the folder."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+import time
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+from spikemesh.utils.files.lock import is_unused, mark_in_use
+from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system import swap_paths
+
+TEMP_SUFFIX = ".unfinished"
+"""Suffix of a file that is still being written. It identifies leftovers after a crash."""
+
+MIN_ABANDONED_AGE_S = 60.0
+"""`remove_abandoned` keeps temporary files younger than this, because their writers may not have locked them yet."""
+
+
+Data = bytes | memoryview | Iterable[bytes | memoryview]
+"""File contents, either whole or as a sequence of parts that need not be in memory together."""
+
+
+def write_file_atomic(path: Path, data: Data, *, mode: int = 0o644) -> None:
+    """Write `data` to `path` durably. Readers, and a restart after a crash, see either the old or the new contents.
+
+    Raises:
+        StoreError: The write failed (`StoreFull` if the disk is full). The old file is left in place.
+    """
+    with os_errors("writing", path):
+        temp = write_temp_file(path, data, mode)
+        try:
+            temp.replace(path)
+        except OSError:
+            discard(temp)
+            raise
+        fsync_path(path.parent)
+
+
+def write_folder_atomic(path: Path, files: Mapping[str, Data]) -> None:
+    """Write a folder of `files` durably, and delete any old folder at `path`. Readers never see a partial folder.
+
+    Raises:
+        StoreError: The write failed (`StoreFull` if the disk is full). The old folder is left in place.
+    """
+    remove_abandoned(path)
+    temp, old = temp_path(path), temp_path(path)
+    with os_errors("writing", path):
+        temp.mkdir()
+        try:
+            with mark_in_use(temp):
+                for name, data in files.items():
+                    write_file_atomic(temp / name, data)
+            if not (path.exists() and swap_paths(temp, path)):
+                if path.exists():
+                    path.rename(old)
+                temp.rename(path)
+            fsync_path(path.parent)
+        finally:
+            if old.exists() and not path.exists():
+                old.rename(path)
+            for leftover in (temp, old):
+                shutil.rmtree(leftover, ignore_errors=True)
+
+
+def write_temp_file(path: Path, data: Data, mode: int = 0o644) -> Path:
+    """Write and fsync `data` to a temporary file next to `path`. Return that file's path for the caller to rename."""
+    temp = temp_path(path)
+    fd = os.open(temp, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+    try:
+        try:
+            for part in (data,) if isinstance(data, bytes | memoryview) else data:
+                _write_all(fd, part)
+            os.fsync(fd)
+        finally:
+            os.close(fd)
+    except BaseException:  # The iterator that produces the parts can fail too.
+        discard(temp)
+        raise
+    return temp
+
+
+def temp_path(path: Path) -> Path:
+    """Return a unique temporary path next to `path`."""
+    return path.with_name(f"{path.name}.{os.urandom(4).hex()}{TEMP_SUFFIX}")
+
+
+def remove_abandoned(path: Path) -> None:
+    """Remove the temporary files and folders that processes left behind when they were killed while writing `path`.
+
+    A file is kept if it is recent, or if its writer still holds a lock on it (see `lock.mark_in_use`).
+    """
+    pattern = re.compile(re.escape(path.name) + r"\.[0-9a-f]{8}" + re.escape(TEMP_SUFFIX))
+    with contextlib.suppress(OSError):
+        for candidate in [entry for entry in path.parent.iterdir() if pattern.fullmatch(entry.name)]:
+            if (
+                time.time() - candidate.lstat().st_mtime > MIN_ABANDONED_AGE_S
+                and not candidate.is_symlink()
+                and is_unused(candidate)
+            ):
+                shutil.rmtree(candidate) if candidate.is_dir() else candidate.unlink()
+
+
+def _write_all(fd: int, data: bytes | memoryview) -> None:
+    rest = memoryview(data)
+    while rest:
+        rest = rest[os.write(fd, rest) :]
+
+
+def discard(path: Path) -> None:
+    """Delete a file, ignoring errors."""
+    with contextlib.suppress(OSError):
+        path.unlink()
+
+
+def fsync_path(path: Path) -> None:
+    """Flush a file's contents, or a folder's entries, to disk."""
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+
+
+def make_folder(folder: Path) -> None:
+    """Create `folder` and its missing parents, and flush each new entry to disk."""
+    if folder.is_dir():
+        return
+    make_folder(folder.parent)
+    with contextlib.suppress(FileExistsError):
+        folder.mkdir()
+    fsync_path(folder.parent)
+
+
+def remove_temp_files(folder: Path) -> None:
+    """Remove all temporary files in `folder`. The caller must ensure that no other process is writing there."""
+    with os.scandir(folder) as entries:
+        for entry in entries:
+            if entry.name.endswith(TEMP_SUFFIX) and entry.is_file(follow_symlinks=False):
+                Path(entry.path).unlink(missing_ok=True)

@@ -1,0 +1,60 @@
+"""Find models in the local Hugging Face Hub cache by repository id, such as `distilbert/distilgpt2`.
+
+The cache keeps the files of each downloaded commit in a *snapshot* folder, `models--OWNER--NAME/snapshots/COMMIT`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+from spikemesh.utils.files.os_errors import os_errors
+
+REPO_ID = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)
+DATASET_PREFIX = "hf:"
+"""Marks the name of a Hub dataset where a path is expected, so that a mistyped path never starts a download."""
+COMMIT = re.compile(r"[0-9a-f]{40}")
+SNAPSHOT = re.compile(
+    r"(?:(?:[\w.~][\w.~+-]{0,254})?(?:/[^/\s]{1,255}){0,64}/)?"
+    r"models--([^/\s]{1,96}?)--([^/\s]{1,96})/snapshots/[0-9a-f]{40}"
+)
+"""Matches a snapshot folder's path within text. Repetitions are bounded, so crafted text cannot make matching slow."""
+
+
+def resolve_model_path(path: Path) -> Path:
+    """If `path` does not exist but is the id of a cached model, return its snapshot folder. Otherwise return `path`."""
+    with os_errors("opening", path):
+        if path.exists() or not is_repo_id(path):
+            return path
+        model = _cache_dir() / f"models--{str(path).replace('/', '--')}"
+        ref = model / "refs" / "main"
+        commit = ref.read_text(errors="replace").strip() if ref.is_file() else ""
+        snapshot = model / "snapshots" / commit
+        return snapshot if COMMIT.fullmatch(commit) and snapshot.is_dir() else path
+
+
+def is_repo_id(path: Path) -> bool:
+    """Return whether `path` has the form of a Hub repository id."""
+    return REPO_ID.fullmatch(str(path)) is not None and ".." not in path.parts
+
+
+def is_hub_dataset(path: str | Path) -> bool:
+    """Return whether `path` names a Hub dataset, such as `hf:Salesforce/wikitext:wikitext-2-raw-v1`."""
+    return str(path).startswith(DATASET_PREFIX)
+
+
+def shorten_cache_paths(text: str) -> str:
+    """Replace the paths of cached snapshots in `text` with their repository ids."""
+    return SNAPSHOT.sub(r"\1/\2", text) if "models--" in text else text
+
+
+def _cache_dir() -> Path:
+    """Return the cache folder, following the same environment variables as `huggingface_hub`."""
+    override = next(filter(None, map(os.environ.get, ("HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"))), None)
+    home = os.environ.get("HF_HOME") or Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache") / "huggingface"
+    cache = Path(override) if override is not None else Path(home) / "hub"
+    try:
+        return cache.expanduser()
+    except RuntimeError:  # The user has no home folder, as in some containers.
+        return cache

@@ -1,0 +1,140 @@
+"""Advisory file locks that keep two processes from using the same folder, also on network file systems."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from spikemesh.errors import StoreBusy, StoreError
+from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system import lock_file, read_proc, unlock_file
+
+LOCKING_UNSUPPORTED = frozenset((errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP))
+
+PROBE_WAITS_S = (0.001, 0.01, 0.05)
+
+LOCAL_LOCK_OPTIONS = {
+    "nfs": frozenset(("nolock", "local_lock=flock", "local_lock=all")),
+    "nfs4": frozenset(("nolock", "local_lock=flock", "local_lock=all")),
+    "cifs": frozenset(("nobrl",)),
+    "smb3": frozenset(("nobrl",)),
+}
+"""For each network file system, the mount options that hide `flock` locks from other machines.
+
+Without these options, the file server manages locks, so all machines see them. See flock(2), nfs(5) and mount.cifs(8).
+"""
+
+UNRELIABLE_LOCK_FILESYSTEMS = frozenset(
+    ("9p", "afs", "fuse.gcsfuse", "fuse.rclone", "fuse.s3fs", "fuse.sshfs", "vboxsf", "virtiofs")
+)
+"""File systems that can be shared between machines and do not guarantee that locks are shared too."""
+
+
+@contextlib.contextmanager
+def folder_lock(folder: Path) -> Iterator[None]:
+    """Hold an exclusive lock on `<folder>/lock`. A second attempt to lock it fails, even within this process.
+
+    The kernel releases the lock when the process ends, so a crash leaves no stale lock. On a network file system, the
+    lock also keeps out other machines, except on the file systems that `find_unsafe_filesystem` detects.
+
+    Raises:
+        StoreBusy: The folder is already locked.
+        StoreError: The file system does not support locks.
+    """
+    path = folder / "lock"
+    with os_errors("locking", path):
+        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    try:
+        with os_errors("locking", path):
+            try:
+                _lock_despite_probes(fd)
+            except OSError as error:
+                if error.errno in LOCKING_UNSUPPORTED:
+                    raise StoreError(
+                        f"{folder} is on a file system that does not support locks ({error.strerror}), so two nodes "
+                        "could use it at once. Choose a folder on a local disk."
+                    ) from error
+                if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
+                    raise
+                raise StoreBusy(
+                    f"Another spikemesh process is using {folder}. Wait for it or stop it, or choose another folder."
+                ) from error
+        yield
+    finally:
+        with contextlib.suppress(OSError):
+            unlock_file(fd)
+        os.close(fd)
+
+
+def _lock_despite_probes(fd: int) -> None:
+    """Lock `fd`, and retry briefly, because `is_locked` in another process holds the lock for a moment."""
+    for wait_s in PROBE_WAITS_S:
+        with contextlib.suppress(BlockingIOError):
+            return lock_file(fd)
+        time.sleep(wait_s)
+    lock_file(fd)
+
+
+def is_locked(folder: Path) -> bool:
+    """Return whether any process holds the `folder_lock` of `folder`. Writes nothing."""
+    try:
+        return not _can_lock(folder / "lock", shared=True)
+    except OSError:  # There is no lock file.
+        return False
+
+
+@contextlib.contextmanager
+def mark_in_use(path: Path) -> Iterator[None]:
+    """Lock a temporary file or folder during a long write, so that it is not removed as abandoned."""
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        # Ignoring an error is safe: on a file system without locks, nothing is ever removed as abandoned.
+        with contextlib.suppress(OSError):
+            lock_file(fd)
+        yield
+    finally:
+        os.close(fd)
+
+
+def is_unused(path: Path) -> bool:
+    """Return True only if it is certain that no process has marked `path` as in use."""
+    try:
+        return _can_lock(path, shared=False)
+    except OSError:
+        return False
+
+
+def _can_lock(path: Path, *, shared: bool) -> bool:
+    """Return whether `path` can be locked right now. Raises `OSError` if it cannot be opened."""
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+    try:
+        lock_file(fd, shared=shared)
+    except OSError:
+        return False
+    finally:
+        os.close(fd)
+    return True
+
+
+def find_unsafe_filesystem(folder: Path) -> str | None:
+    """Return the name of the folder's file system type if other machines may not see its locks, else None."""
+    device = folder.stat().st_dev
+    return parse_unsafe_filesystem(read_proc("self/mountinfo"), os.major(device), os.minor(device))
+
+
+def parse_unsafe_filesystem(mounts: str, major: int, minor: int) -> str | None:
+    """Return the file system type of a device if its locks may be invisible to other machines, else None.
+
+    `mounts` is the text of `/proc/self/mountinfo`, and `major` and `minor` are the device's numbers.
+    """
+    for line in mounts.splitlines():
+        mount, _, filesystem = line.partition(" - ")
+        if mount.split()[2] == f"{major}:{minor}":
+            kind, _, options = filesystem.split(" ")[:3]
+            is_local = LOCAL_LOCK_OPTIONS.get(kind, frozenset()) & set(options.split(","))
+            return kind if is_local or kind in UNRELIABLE_LOCK_FILESYSTEMS else None
+    return None

@@ -1,0 +1,129 @@
+"""Translate `OSError` and `sqlite3.Error` into `StoreError`s that name the file and suggest a remedy."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import sqlite3
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+from spikemesh.errors import StoreBusy, StoreCorrupt, StoreError, StoreFull
+from spikemesh.utils.system import NO_SPACE_ERRNOS
+
+PERMISSION_ERRNOS = frozenset((errno.EROFS, errno.EACCES, errno.EPERM))
+BAD_PATH_ERRNOS = frozenset(
+    (errno.ENOTDIR, errno.EISDIR, errno.EEXIST, errno.ENOTEMPTY, errno.ELOOP, errno.ENAMETOOLONG)
+)
+PROBE_BYTES = 64 * 1024
+
+REBUILD_ADVICE = (
+    "If another node or a bucket has this run, move the file elsewhere and restart this node, which will discard its "
+    "model and download it again. Otherwise restore the folder from a backup."
+)
+"""Advice for a damaged node database. Other nodes have copies of the records in it."""
+
+
+@contextlib.contextmanager
+def os_errors(action: str, path: Path) -> Iterator[None]:
+    """Re-raise an `OSError` as a `StoreError`. `action` completes the message, for example "reading"."""
+    try:
+        yield
+    except OSError as error:
+        raise from_os_error(error, action, path) from error
+
+
+@contextlib.contextmanager
+def sqlite_errors(action: str, path: Path) -> Iterator[None]:
+    """Re-raise a `sqlite3.Error` as a `StoreError`. `action` completes the message, for example "reading"."""
+    try:
+        yield
+    except sqlite3.Error as error:
+        raise from_sqlite_error(error, action, path) from error
+    except UnicodeDecodeError as error:  # SQLite's error message quotes a damaged schema that is not valid UTF-8.
+        raise corruption_error(path, "its schema is not text") from error
+
+
+def check_writable(path: Path) -> None:
+    """Raise `StoreError` now if `path` could not be created, because its folder is missing or read-only."""
+    with os_errors("writing", path):
+        if not stat.S_ISDIR(path.parent.stat().st_mode):
+            raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
+        if not os.access(path.parent, os.W_OK):
+            raise OSError(errno.EACCES, os.strerror(errno.EACCES))
+
+
+def check_can_make_folder(folder: Path) -> None:
+    """Raise `StoreError` now if `folder` is missing and could not be created together with its missing parents."""
+    missing = [path for path in (folder, *folder.parents) if not os.path.lexists(path)]
+    if missing:
+        check_writable(missing[-1])
+
+
+def from_os_error(error: OSError, action: str, path: Path) -> StoreError:
+    """Return the `StoreError` that describes a failed `action` on `path`."""
+    reason = error.strerror or str(error)
+    if error.errno in NO_SPACE_ERRNOS:
+        return StoreFull(
+            f"No space left while {action} {path} ({reason}). Free some space, or raise the quota or file size limit, "
+            "and run the same command again. No saved data was lost."
+        )
+    if error.errno in PERMISSION_ERRNOS:
+        return StoreError(
+            f"Permission denied while {action} {path} ({reason}). Fix the permissions or use another path."
+        )
+    if error.errno == errno.ENOENT and not path.parent.exists():
+        return StoreError(f"The folder {path.parent} does not exist, so {action} {path} failed. Create the folder.")
+    if error.errno in BAD_PATH_ERRNOS:
+        return StoreError(f"Invalid path: {action} {path} failed ({reason}). Check what exists at that path.")
+    return StoreError(f"I/O error while {action} {path} ({reason}). Check the path and the disk, then try again.")
+
+
+def from_sqlite_error(error: sqlite3.Error, action: str, path: Path) -> StoreError:
+    """Return the `StoreError` that describes a failed `action` on the database at `path`."""
+    extended = getattr(error, "sqlite_errorcode", None) or sqlite3.SQLITE_ERROR
+    code = extended & 0xFF
+    if code == sqlite3.SQLITE_FULL:
+        return from_os_error(OSError(errno.ENOSPC, str(error)), action, path)
+    if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or extended == sqlite3.SQLITE_IOERR_CORRUPTFS:
+        return corruption_error(path, str(error))
+    if code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
+        return StoreBusy(f"Another program has locked {path} ({error}). Close that program and try again.")
+    if code in (sqlite3.SQLITE_READONLY, sqlite3.SQLITE_PERM, sqlite3.SQLITE_AUTH):
+        return from_os_error(OSError(errno.EACCES, str(error)), action, path)
+    if code in (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN) and (cause := _probe(path)) is not None:
+        return from_os_error(cause, action, path)
+    return StoreError(f"SQLite failed while {action} {path} ({error}). Check the path and the disk, then try again.")
+
+
+def corruption_error(path: Path, detail: str) -> StoreCorrupt:
+    """Return the error for a damaged database."""
+    return StoreCorrupt(f"{path} is damaged ({detail}). {REBUILD_ADVICE}")
+
+
+def _probe(database: Path) -> OSError | None:
+    """Find the cause of an SQLite I/O error by imitating SQLite's write in a scratch file next to the database.
+
+    SQLite has an error code for a full disk, but reports other causes, such as an exceeded quota, only as "I/O error".
+    Return the error that the scratch write raises, or None if the write succeeds.
+    """
+    probe = database.with_name(database.name + ".probe")
+    log = database.with_name(database.name + "-wal")
+    try:
+        offset = log.stat().st_size if log.exists() else 0
+        fd = os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+        try:
+            end = offset + PROBE_BYTES
+            while offset < end:  # A write that hits a limit may succeed in part. Only the next write raises the error.
+                offset += os.pwrite(fd, bytes(end - offset), offset)
+            os.fsync(fd)
+        finally:
+            os.close(fd)
+    except OSError as cause:
+        return cause
+    finally:
+        with contextlib.suppress(OSError):
+            probe.unlink(missing_ok=True)
+    return None

@@ -1,0 +1,76 @@
+"""Temporary storage for data that may be too large for memory."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import tempfile
+import weakref
+from pathlib import Path
+
+from spikemesh.utils.files.atomic import TEMP_SUFFIX
+from spikemesh.utils.files.os_errors import os_errors
+
+MAX_HEAP_BYTES = 4 << 20
+"""Data up to this size is held in memory, and larger data in a file."""
+
+Blob = bytes | memoryview
+"""Immutable bytes. Above `MAX_HEAP_BYTES`, they are usually a memory-mapped file, which the OS can page out."""
+
+
+def get_temp_folder() -> Path:
+    """Return `TMPDIR`, or else /var/tmp, because /tmp is backed by memory on many systems."""
+    return Path(os.environ.get("TMPDIR") or ("/var/tmp" if os.access("/var/tmp", os.W_OK) else tempfile.gettempdir()))
+
+
+def map_file(fd: int) -> memoryview:
+    """Map a whole file read-only. The result stays valid after the file is closed or deleted."""
+    return memoryview(mmap.mmap(fd, 0, access=mmap.ACCESS_READ))
+
+
+class Scratch:
+    """A byte buffer with random access, in memory if it is small and otherwise in a file without a name.
+
+    The file is never synced, and only the ranges that were written take disk space. The OS deletes it when this object
+    and its views are gone, or when the process dies. Threads may access disjoint ranges concurrently.
+
+    Args:
+        max_bytes: An upper bound on the buffer's size.
+        folder: A folder on the disk to use. None stands for `get_temp_folder()`.
+
+    Raises:
+        StoreError: If the file cannot be created, written or read. A full disk raises `StoreFull`.
+    """
+
+    def __init__(self, max_bytes: int, folder: Path | None) -> None:
+        self._folder = folder or get_temp_folder()
+        self._memory = memoryview(bytearray(max_bytes)) if max_bytes <= MAX_HEAP_BYTES else None
+        if self._memory is None:
+            with os_errors("writing a temporary file in", self._folder):
+                file = tempfile.TemporaryFile(buffering=0, suffix=TEMP_SUFFIX, dir=self._folder)  # noqa: SIM115
+            weakref.finalize(self, file.close).atexit = False  # A node may still be stopping in an exit handler.
+            self._fd = file.fileno()
+
+    def write(self, offset: int, data: Blob) -> None:
+        rest = memoryview(data).cast("B")
+        if self._memory is not None:
+            self._memory[offset : offset + len(rest)] = rest
+            return
+        with os_errors("writing a temporary file in", self._folder):
+            while rest:
+                written = os.pwrite(self._fd, rest, offset)
+                rest, offset = rest[written:], offset + written
+
+    def read(self, offset: int, length: int) -> bytes:
+        """Copy a range that has been written."""
+        if self._memory is not None:
+            return bytes(self._memory[offset : offset + length])
+        with os_errors("reading a temporary file in", self._folder):
+            return os.pread(self._fd, length, offset)
+
+    def view(self, offset: int, length: int) -> Blob:
+        """Return a range that has been written and will not change. A large range is not copied."""
+        if length <= MAX_HEAP_BYTES:
+            return self.read(offset, length)
+        with os_errors("reading a temporary file in", self._folder):
+            return map_file(self._fd)[offset : offset + length]

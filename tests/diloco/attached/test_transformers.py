@@ -1,0 +1,80 @@
+"""`SwarmCallback` and the export of LoRA adapters, on a tiny random GPT-2."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from peft import LoraConfig, PeftModel, get_peft_model, get_peft_model_state_dict
+from safetensors.torch import load_file
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+
+import spikemesh
+from spikemesh.errors import ModelMismatch
+from tests.diloco.attached.support import LOOPBACK, Loop
+from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
+
+TOKENS = torch.arange(256).view(64, 4) % 61
+
+
+def make_base() -> GPT2LMHeadModel:
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 64, "n_positions": 4, "n_embd": 16, "n_layer": 1, "n_head": 2}
+    return GPT2LMHeadModel(GPT2Config(**sizes, bos_token_id=0, eos_token_id=0))
+
+
+def make_lora(**options: Any) -> PeftModel:
+    options = {"task_type": "CAUSAL_LM", "r": 2, "target_modules": ["c_attn"], "fan_in_fan_out": True, **options}
+    return get_peft_model(make_base(), LoraConfig(**options))
+
+
+def train(model: torch.nn.Module, folder: Path, **arguments: Any) -> list[int]:
+    """Train for five steps with the `Trainer`, and return the rows that it read."""
+    rows: list[int] = []
+
+    def collate(indices: list[int]) -> dict[str, torch.Tensor]:
+        rows.extend(indices)
+        return {"input_ids": TOKENS[indices], "labels": TOKENS[indices]}
+
+    arguments |= {"max_steps": 5, "learning_rate": 0.02, "save_strategy": "no", "logging_steps": 1, "use_cpu": True}
+    trainer = Trainer(
+        model,
+        TrainingArguments(folder.with_name("output"), gradient_accumulation_steps=2, **arguments),
+        data_collator=collate,
+        train_dataset=range(len(TOKENS)),
+        callbacks=[spikemesh.SwarmCallback(folder, sync_every=2, options=LOOPBACK)],
+    )
+    trainer.train()
+    return rows
+
+
+def test_identical_trainers_read_different_batches(tmp_path: Path) -> None:
+    assert train(make_base(), tmp_path / "first") != train(make_base(), tmp_path / "second")
+    statistics = spikemesh.open(tmp_path / "first").statistics()
+    assert statistics.num_contributions == 3 and 2 < statistics.volunteer.loss_nats < 5
+    with pytest.raises(ValueError, match="load_best_model_at_end=False"):
+        train(make_base(), tmp_path / "third", load_best_model_at_end=True)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"use_dora": True, "modules_to_save": ["ln_f"], "bias": "lora_only"}, {"target_modules": ["wpe", "c_fc"]}],
+)
+def test_lora_run_exports_an_adapter(tmp_path: Path, run: Run, options: dict[str, Any]) -> None:  # noqa: F811
+    model, folder, out = make_lora(**options), tmp_path / "run", tmp_path / "adapter"
+    train(model, folder)
+    assert spikemesh.open(folder).statistics().num_parameters == model.get_nb_trainable_parameters()[0]
+    assert not (folder / "local" / "frozen.safetensors").exists()
+    assert run("export", folder, "-o", out)[0] == 0 and run("export", folder, "-o", out)[0] != 0
+    assert load_file(out / "adapter_model.safetensors").keys() == get_peft_model_state_dict(model).keys()
+    models = model, PeftModel.from_pretrained(make_base(), out), make_base()
+    logits = [other.eval()(TOKENS).logits for other in models]
+    assert torch.equal(logits[0], logits[1]) and not torch.allclose(logits[0], logits[2])
+
+
+def test_adapter_with_another_scale_is_refused(tmp_path: Path) -> None:
+    Loop(make_lora(lora_alpha=8)).attach(tmp_path).close()
+    with pytest.raises(ModelMismatch, match="lora_alpha=8, but yours has 16"):
+        Loop(make_lora(lora_alpha=16)).attach(tmp_path)

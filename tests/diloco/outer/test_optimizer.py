@@ -1,0 +1,225 @@
+"""Tests for `OuterOptimizer` on a plain torch module, with inner optimizers whose effect is known exactly."""
+
+from __future__ import annotations
+
+import math
+import tracemalloc
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from torch import nn
+
+from spikemesh.diloco.outer import OuterConfig, OuterOptimizer, ParameterVector, Update
+from spikemesh.diloco.outer.step import UNSENT_DECAY, compute_momentum
+from spikemesh.errors import UpdateWithheld
+from spikemesh.swarm.codec import WEIGHT_ONE, iter_tensor_file_parts, read_tensor_file, write_tensors
+from spikemesh.swarm.node.saved_state import open_state
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, vector
+from spikemesh.utils.files import scratch, write_file_atomic
+from tests.support.deltas import decode_delta
+
+SIZE = 512
+
+
+def make_optimizer(topk_fraction: float = 0.25, size: int = SIZE, **options: Any) -> OuterOptimizer:
+    model = nn.ParameterDict({name: torch.zeros(size // 2) for name in "ab"})
+    return OuterOptimizer(model, OuterConfig(topk_fraction=topk_fraction), **options)
+
+
+def get_live(optimizer: OuterOptimizer) -> np.ndarray:
+    return ParameterVector(optimizer.model)[:]
+
+
+def move(optimizer: OuterOptimizer, change: np.ndarray | float) -> None:
+    ParameterVector(optimizer.model).copy_((get_live(optimizer) + change).astype(np.float32))
+
+
+def make_noise(seed: int, scale: float = 0.05) -> np.ndarray:
+    return (np.random.default_rng(seed).standard_normal(SIZE) * scale).astype(np.float32)
+
+
+def to_dense(update: Update) -> np.ndarray:
+    delta, sent = decode_delta(update.delta, num_coordinates=SIZE), np.zeros(SIZE, np.float32)
+    sent[delta.indices] = delta.dequantize(-26)
+    return sent
+
+
+def run_round(
+    workers: list[OuterOptimizer],
+    train: Callable[[np.ndarray], np.ndarray | float],
+    finishing: list[OuterOptimizer] | None = None,
+) -> np.ndarray:
+    """Let the `finishing` workers (by default all) train and publish at once. Return the change of the merged weights.
+
+    `train` maps the live weights to their change in one round.
+    """
+    change = np.zeros(SIZE, np.float32)
+    for worker in finishing or workers:
+        move(worker, train(get_live(worker)))
+        update = worker.compute_update(len(workers))
+        change += to_dense(update) * np.float32(update.weight / WEIGHT_ONE)
+    for worker in workers:
+        worker.rebase(worker.base + change)
+    return change
+
+
+@given(st.sampled_from([1 / 64, 0.25, 1.0]), st.integers(1, 100), st.integers(0, 1000))
+def test_unsent_changes_and_momentum_stay_in_the_model(topk_fraction: float, num_authors: int, seed: int) -> None:
+    optimizer = make_optimizer(topk_fraction)
+    for number in range(1, 4):
+        optimizer.rebase(make_noise(seed + 10 * number))
+        move(optimizer, make_noise(seed + number))
+        local_update = get_live(optimizer) - optimizer.base
+        update = optimizer.compute_update(num_authors)
+        sent, momentum = to_dense(update), compute_momentum(topk_fraction, num_authors, number)
+        expected = UNSENT_DECAY * (local_update - sent) + momentum * sent
+        np.testing.assert_allclose(get_live(optimizer) - optimizer.base, expected, atol=1e-6)
+        assert update.num_sent == topk_fraction * SIZE
+
+
+@pytest.mark.parametrize(
+    ("topk_fraction", "num_workers", "lockstep"),
+    [(1 / 16, 1, True), (1 / 16, 4, True), (1 / 16, 16, False), (0.25, 4, False), (0.25, 16, True), (1.0, 4, True)],
+)
+def test_workers_reach_the_minimum_of_a_quadratic(topk_fraction: float, num_workers: int, lockstep: bool) -> None:
+    """A round covers between 2 % and 60 % of the distance, depending on the coordinate.
+
+    These workers are identical, so their updates overlap fully. Sixteen of them in lockstep at top 1/16 would oscillate
+    (decision 041).
+    """
+    workers, minimum = [make_optimizer(topk_fraction) for _ in range(num_workers)], make_noise(0, 0.3)
+    rates = np.geomspace(0.02, 0.6, SIZE)
+    for _ in range(100):
+        for finishing in [workers] if lockstep else [[worker] for worker in workers]:
+            run_round(workers, lambda live: rates * (minimum - live), finishing)
+    assert np.linalg.norm(workers[0].base - minimum) < 0.1 * np.linalg.norm(minimum)
+
+
+def test_momentum_lengthens_steps_only_where_the_loss_keeps_falling() -> None:
+    flat, steep = ([make_optimizer(1.0) for _ in range(8)] for _ in range(2))
+    for number in range(1, 31):
+        flat_change = run_round(flat, lambda _: 0.01)
+        run_round(steep, lambda live, minimum=0.01 * number: minimum - live)
+    assert flat_change.mean() == pytest.approx(0.02, rel=0.05), "eight dense updates have a momentum of 0.5"
+    np.testing.assert_allclose(steep[0].base, 0.3, atol=0.001)
+
+
+def test_oversized_change_is_sent_over_several_rounds() -> None:
+    optimizer = make_optimizer(1.0)
+    changes = [run_round([optimizer], lambda live: 5 - live).max() for _ in range(8)]
+    assert max(changes) < 2
+    np.testing.assert_allclose(optimizer.base, 5, rtol=0.01)
+
+
+def test_top_k_is_relative_to_the_learning_rate() -> None:
+    change = make_noise(3)[: SIZE // 2]
+    scaled, unscaled = make_optimizer(lr_multipliers={"a": 2.0, "b": 0.25}), make_optimizer()
+    frozen = make_optimizer(lr_multipliers={"a": 1.0, "b": 0.0})
+    for optimizer, factor in ((scaled, 1 / 8), (unscaled, 1 / 8), (frozen, 0)):
+        move(optimizer, np.concatenate([change, change * factor]))
+    first, second = to_dense(scaled.compute_update(1)).reshape(2, -1) != 0
+    assert np.array_equal(first, second)
+    for optimizer in (unscaled, frozen):
+        assert not to_dense(optimizer.compute_update(1))[SIZE // 2 :].any()
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_scale_check_counts_only_the_current_round(restarts: bool) -> None:
+    optimizer = make_optimizer(1 / 64, max_change=0.011)
+    for _ in range(20):
+        run_round([optimizer], lambda _: 0.01)
+    assert np.mean(get_live(optimizer) - optimizer.base) > 5 * optimizer.max_change
+    if restarts:
+        state, optimizer = optimizer.state(), make_optimizer(1 / 64, max_change=0.011, base=optimizer.base)
+        optimizer.load_state(read_tensor_file(write_tensors(state)))
+    run_round([optimizer], lambda _: 0.01)
+    with pytest.raises(UpdateWithheld, match="learning rate explains at most"):
+        run_round([optimizer], lambda _: 0.02)
+
+
+def test_loss_check_compares_merged_weights_with_and_without_the_update() -> None:
+    optimizer = make_optimizer(evaluate=lambda: 1000 + float(get_live(optimizer).sum()))
+    move(optimizer, np.abs(make_noise(0)))
+    update = optimizer.compute_update(4)
+    assert update.loss_change == pytest.approx(to_dense(update).sum() * update.weight / WEIGHT_ONE, rel=1e-4)
+    assert get_live(optimizer).all(), "the check does not lose the unsent changes"
+
+
+def test_reset_makes_a_worker_like_a_new_one() -> None:
+    used, new = make_optimizer(), make_optimizer()
+    for seed in range(5):
+        move(used, make_noise(seed))
+        used.num_tokens += 1
+        used.compute_update(16)
+    used.reset(make_noise(9))
+    new.rebase(make_noise(9))
+    assert write_tensors(used.state()) == write_tensors(new.state())
+
+
+def test_merged_weights_are_loaded_temporarily_even_if_the_block_fails() -> None:
+    optimizer = make_optimizer()
+    optimizer.rebase(make_noise(0))
+    move(optimizer, make_noise(1))
+    before = write_tensors(optimizer.state())
+    with pytest.raises(KeyError), optimizer.use_merged_weights():
+        assert np.array_equal(get_live(optimizer), make_noise(0))
+        raise KeyError
+    assert write_tensors(optimizer.state()) == before
+
+
+@pytest.mark.parametrize("topk_fraction", [1 / 64, 1.0])
+def test_tiles_select_like_one_global_top_k(monkeypatch: pytest.MonkeyPatch, topk_fraction: float) -> None:
+    """The tensors meet inside a tile, and the changes grow along the vector, so a quota per tile would fail."""
+    size, results = 3 * CHUNK_COORDINATES + 10, []
+    change = np.random.default_rng(0).standard_normal(size) * np.linspace(0.01, 0.02, size)
+    for tile_size in (size, CHUNK_COORDINATES):
+        monkeypatch.setattr(vector, "TILE_COORDINATES", tile_size)
+        optimizer = make_optimizer(topk_fraction, size, lr_multipliers={"b": 1.5})
+        move(optimizer, change)
+        update = optimizer.compute_update(4)
+        results.append((decode_delta(update.delta, num_coordinates=size), get_live(optimizer)))
+    (whole, whole_live), (tiled, tiled_live) = results
+    assert len(tiled.indices) == len(whole.indices) == math.ceil(topk_fraction * size)
+    assert np.isin(tiled.indices, whole.indices).mean() > 0.97
+    if topk_fraction == 1:
+        assert tiled == whole and np.array_equal(tiled_live, whole_live)
+
+
+class Zeros:
+    """Merged weights that take no memory."""
+
+    dtype = np.dtype(np.float32)
+
+    def __init__(self, size: int) -> None:
+        self.shape = (size,)
+
+    def __getitem__(self, span: slice) -> np.ndarray:
+        return np.zeros(len(range(*span.indices(*self.shape))), np.float32)
+
+
+def test_memory_does_not_grow_with_the_model(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(vector, "TILE_COORDINATES", CHUNK_COORDINATES)
+    monkeypatch.setattr(scratch, "MAX_HEAP_BYTES", 1024)
+
+    def measure_peak_bytes(size: int) -> int:
+        optimizer = make_optimizer(1.0, size, base=Zeros(size), evaluate=lambda: 1.0, scratch_folder=tmp_path)
+        move(optimizer, 0.01)
+        tracemalloc.start()  # It traces NumPy's arrays, but not the model's tensors.
+        try:
+            optimizer.compute_update(4)
+            optimizer.rebase(Zeros(size))
+            write_file_atomic(tmp_path / "state", iter_tensor_file_parts(optimizer.state()))
+            with open_state(tmp_path / "state") as state:
+                optimizer.load_state(state)
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    small, large = 4 * CHUNK_COORDINATES, 36 * CHUNK_COORDINATES
+    assert measure_peak_bytes(large) - measure_peak_bytes(small) < 0.1 * (large - small)

@@ -1,0 +1,186 @@
+"""The exported model computes what `SpikingLM` does, and follows the conventions of transformers."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torch.nn.functional as F
+from hypothesis import example, given
+from hypothesis import strategies as st
+from transformers import AutoTokenizer, pipeline
+
+import spikemesh
+from spikemesh.lm.export import modeling_spikemesh
+from spikemesh.lm.layers import connectivity
+from spikemesh.lm.model import SpikingLM
+from spikemesh.lm.model.weights import ModelWeights
+from tests.lm.export.conftest import CONFIG, SOURCE, TOKENS, assert_rows_match, export_model, load_model, make_model
+
+VARIANTS = {
+    "full": CONFIG,
+    "dense": CONFIG.replace(density=1.0),
+    "pure-lif": CONFIG.replace(
+        bursts=False, ngram_order=1, word_embedding=False, column_embedding=False, fast_weight_heads=0, copy_length=0
+    ),
+    "bare": CONFIG.replace(conv_size=1, ngram_order=1, word_embedding=False, copy_length=0, leaky_readout=False),
+}
+PROMPTS = [row[: 3 + 2 * index] for index, row in enumerate(TOKENS)]
+
+
+@pytest.fixture(scope="module")
+def ours() -> SpikingLM:
+    return make_model(CONFIG)
+
+
+@pytest.fixture(scope="module")
+def folder(ours: SpikingLM, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return export_model(ours, tmp_path_factory.mktemp("export"))
+
+
+@pytest.fixture(scope="module")
+def model(folder: Path) -> Any:
+    return load_model(folder)
+
+
+@pytest.fixture(scope="module")
+def tokenizer(folder: Path) -> Any:
+    return AutoTokenizer.from_pretrained(folder, trust_remote_code=True)
+
+
+def pad(tokenizer: Any, side: str = "left") -> Any:
+    return tokenizer.pad({"input_ids": [row.tolist() for row in PROMPTS]}, padding_side=side, return_tensors="pt")
+
+
+@pytest.mark.parametrize("name", ["COPY_WINDOW", "COPY_GAIN_SCALE", "MAX_MATCH_LOGIT", "MIN_LOG_PRIOR"])
+def test_copied_constants(name: str) -> None:
+    assert getattr(modeling_spikemesh, name) == getattr(connectivity, name)
+
+
+@pytest.mark.parametrize("name", VARIANTS)
+def test_logits_match(name: str, tmp_path: Path) -> None:
+    ours = make_model(VARIANTS[name])
+    tokens = torch.cat([TOKENS, torch.tensor([*"Żółw's 1\n".encode()]).expand(8, -1), TOKENS[:, :24]], 1)
+    assert_rows_match(load_model(export_model(ours, tmp_path))(tokens).logits, ours(tokens)[0])
+
+
+def test_quantized_model_and_weights_outside_the_blocks(ours: SpikingLM, tmp_path: Path) -> None:
+    dense = {name: array + 0.01 for name, array in ours.to_weights().to_dense().items()}
+    merged = SpikingLM.from_weights(ModelWeights.from_dense(ours.config, dense))
+    for file in (ours.save_pretrained(tmp_path / "a", quantize="int4"), merged.save_pretrained(tmp_path / "b")):
+        spikemesh.export_hf(file, file.parent / "hf")
+        expected = SpikingLM.from_pretrained(file).requires_grad_(False)(TOKENS)[0]
+        assert_rows_match(load_model(file.parent / "hf")(TOKENS).logits, expected)
+
+
+@pytest.mark.long
+def test_copy_window_slides_in_a_state_of_fixed_size(tmp_path: Path) -> None:
+    ours = make_model(CONFIG.replace(num_layers=1, fast_weight_heads=0, word_embedding=False))
+    ours.recall.decay_logit.fill_(12)
+    ours.get_parameter(next(reversed(ours.graph.projections))).zero_()  # Spikes no longer affect the logits.
+    window = connectivity.COPY_WINDOW
+    tokens = torch.tensor([[*SOURCE[:period], *SOURCE[:100]][: window + 99] for period in (window, window + 1)])
+    model = load_model(export_model(ours, tmp_path))
+    output = model(tokens)
+    torch.testing.assert_close(output.logits, ours(tokens)[0], atol=1e-3, rtol=0)
+    assert count_state_bytes(output.cache) == count_state_bytes(model(tokens[:, :1]).cache)
+
+
+def count_state_bytes(cache: Any) -> int:
+    return sum(tensor.untyped_storage().nbytes() for tensor in cache.tensors.values())
+
+
+@pytest.mark.parametrize("side", ["left", "right"])
+def test_padding_changes_neither_logits_nor_loss(model: Any, tokenizer: Any, side: str) -> None:
+    batch = pad(tokenizer, side)
+    output = model(**batch, labels=batch.input_ids)
+    logits = [row[mask.bool()] for row, mask in zip(output.logits, batch.attention_mask, strict=True)]
+    assert_rows_match(logits, [model(prompt[None]).logits[0] for prompt in PROMPTS])
+    expected = F.cross_entropy(torch.cat([row[:-1] for row in logits]), torch.cat([row[1:] for row in PROMPTS]))
+    torch.testing.assert_close(output.loss, expected)
+
+
+def test_cache_continues_a_text_and_can_be_reused(model: Any) -> None:
+    cache, expected = model(TOKENS[:, :20]).cache, model(TOKENS[:, :30]).logits[:, 20:]
+    for _ in range(2):
+        assert torch.equal(model(TOKENS[:, 20:30], cache=cache).logits, expected)
+    inputs = {"input_ids": TOKENS[:, :30], "attention_mask": torch.ones(8, 30), "max_new_tokens": 4, "do_sample": False}
+    assert torch.equal(model.generate(**inputs, cache=cache), model.generate(**inputs))
+
+
+def test_training_is_refused(folder: Path) -> None:
+    with pytest.raises(RuntimeError, match="inference only"):
+        load_model(folder).train()(TOKENS, labels=TOKENS)
+
+
+@pytest.mark.parametrize("side", ["left", "right"])
+def test_generation_matches_ours(ours: SpikingLM, model: Any, tokenizer: Any, side: str) -> None:
+    torch.manual_seed(0)
+    output = model.generate(
+        **pad(tokenizer, side), max_new_tokens=16, top_k=3, output_logits=True, return_dict_in_generate=True
+    )
+    expected = []
+    for prompt, generated in zip(PROMPTS, output.sequences[:, -16:], strict=True):
+        logits, state = ours(prompt[None])
+        steps = [logits[0, -1]]
+        for count, token in enumerate(generated[:-1], 1):
+            logits, state = ours(token.view(1, 1), replace(state, num_generated=count))
+            steps.append(logits[0, -1])
+        expected.append(torch.stack(steps))
+    assert_rows_match(torch.stack(output.logits, 1), expected)
+
+
+def test_generation_reads_each_token_once_with_a_state_of_fixed_size(model: Any) -> None:
+    calls = []
+
+    def record(_module: Any, _args: Any, output: Any) -> None:
+        calls.append((output.logits.shape[1], count_state_bytes(output.cache)))
+
+    with model.register_forward_hook(record):
+        model.generate(TOKENS[:1, :5], max_new_tokens=30, do_sample=False)
+    lengths, sizes = zip(*calls, strict=True)
+    assert lengths == (5, *[1] * 29) and len(set(sizes)) == 1
+
+
+@pytest.mark.parametrize("num_beams", [1, 3])
+def test_search_gives_the_same_text_without_a_cache(model: Any, tokenizer: Any, num_beams: int) -> None:
+    inputs = {**pad(tokenizer), "max_new_tokens": 6, "do_sample": False, "num_beams": num_beams}
+    assert torch.equal(model.generate(**inputs), model.generate(**inputs, use_cache=False))
+
+
+def test_pipeline_with_batches_and_an_empty_prompt(folder: Path) -> None:
+    generator = pipeline("text-generation", str(folder), trust_remote_code=True)
+    prompts, options = ["a\nb", "import é"], {"max_new_tokens": 5, "do_sample": False}
+    results = generator(prompts, batch_size=2, **options)
+    assert results == [generator(prompt, **options) for prompt in prompts]
+    assert all(result[0]["generated_text"].startswith(prompt) for prompt, result in zip(prompts, results, strict=True))
+    assert "\n" + generator("", **options)[0]["generated_text"] == generator("\n", **options)[0]["generated_text"]
+
+
+@given(st.text())
+@example("<|bos|><|eos|><|pad|> Ċ\r\n\0 a . b 's \ufeff")
+@example("".join(map(chr, [*range(0x800), *range(0x800, 0xD800, 0x800), *range(0xE000, 0x110000, 0x1000)])))
+def test_tokens_are_the_utf8_bytes(tokenizer: Any, string: str) -> None:
+    ids = tokenizer(string).input_ids
+    assert bytes(ids) == string.encode()
+    assert tokenizer.decode([tokenizer.bos_token_id, *ids, tokenizer.pad_token_id], skip_special_tokens=True) == string
+
+
+def test_start_token_is_a_newline(model: Any, tokenizer: Any) -> None:
+    assert len(tokenizer) == 256
+    start, newline = (model(F.pad(TOKENS[:, :4], (1, 0), value=first)).logits for first in (tokenizer.bos_token_id, 10))
+    assert torch.equal(start, newline)
+
+
+def test_save_pretrained_round_trip(tokenizer: Any, tmp_path: Path) -> None:
+    model = load_model(export_model(make_model(CONFIG), tmp_path))
+    model.save_pretrained(saved := tmp_path / "saved")
+    tokenizer.save_pretrained(saved)
+    assert {"modeling_spikemesh.py", "ngrams.py"} <= {path.name for path in saved.iterdir()}
+    assert torch.equal(load_model(saved)(TOKENS[:, :16]).logits, model(TOKENS[:, :16]).logits)
+    assert bytes(AutoTokenizer.from_pretrained(saved, trust_remote_code=True)("é\n<|bos|>").input_ids) == (
+        "é\n<|bos|>".encode()
+    )

@@ -1,0 +1,123 @@
+"""Tests of `ModelConfig`: validation, the settings that turn components off, and the sizes of the large presets."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+import pytest
+import torch
+
+from spikemesh.errors import InvalidData
+from spikemesh.lm.inference import EventEngine, generate
+from spikemesh.lm.model import ModelConfig, SpikingLM, initialize, read_model_file
+from spikemesh.lm.model.graph import READOUT
+from spikemesh.lm.presets import load_preset
+from spikemesh.lm.train import AdamW, TrainConfig, train_step
+from tests.lm.model.conftest import FULL_CONFIG, LIF_CONFIG
+from tests.lm.model.test_init import record_spikes
+
+
+def assert_training_lowers_the_loss(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> None:
+    """Only the matrices that lead to spiking neurons learn, so the gradient must pass through the spikes."""
+    for name, parameter in model.named_parameters():
+        parameter.requires_grad_(name.endswith("w_in.weight"))
+    train_config = TrainConfig()
+    optimizer = AdamW(model, train_config)
+    sequences = torch.from_numpy(tokens[:8])
+    losses = [train_step(model, optimizer, sequences, 0.03, train_config).loss for _ in range(20)]
+    assert losses[-1] < losses[0] - 0.02
+    model.requires_grad_(True)
+    losses = [train_step(model, optimizer, sequences, 0.03, train_config).loss for _ in range(20)]
+    assert losses[-1] < losses[0] - 1.5
+
+
+def test_binary_spikes(tokens: npt.NDArray[np.int64]) -> None:
+    model = initialize(FULL_CONFIG.replace(bursts=False), tokens, seed=3)
+    assert_training_lowers_the_loss(model, tokens)
+    for name, spikes in record_spikes(model, tokens).items():
+        assert spikes.unique().tolist() == [0, 1], name
+
+
+@pytest.mark.parametrize("d_model", [48, 16])
+def test_pure_lif_network(d_model: int, tokens: npt.NDArray[np.int64], tmp_path: Path) -> None:
+    """Without tables, the residual stream may be narrower than `ngram_dim`."""
+    config = LIF_CONFIG.replace(d_model=d_model, num_layers=1)
+    model = initialize(config, tokens, seed=3)
+    modules = {name.rpartition(".")[0] or name for name, _ in model.named_parameters()}
+    block = {f"blocks.0.{name}" for name in ("stream", "w_in", "hidden", "w_out")}
+    assert modules == {"embedding", "delay_mix", *block, "output", "head", "readout"}
+    assert_training_lowers_the_loss(model, tokens)
+
+    path = model.save_pretrained(tmp_path)
+    loaded = SpikingLM.from_pretrained(path)
+    assert loaded.config == config
+    np.testing.assert_equal(loaded.to_weights().tensors, model.to_weights().tensors)
+
+    text = b"def " + generate(EventEngine(*read_model_file(path)), b"def ", num_bytes=20, temperature=0)
+    logits, _ = model(torch.tensor([[*text[:-1]]]))
+    assert bytes(logits[0, 3:].argmax(1).tolist()) == text[4:]
+
+
+def test_config_round_trips() -> None:
+    config = ModelConfig(d_model=96, density=1)
+    assert ModelConfig.from_dict(config.to_dict()) == config
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"d_model": 1 << 40},
+        {"d_model": 0},
+        {"d_model": 64.0},
+        {"d_model": True},
+        {"d_ff": 1 << 16, "d_model": 1 << 14, "num_layers": 64},
+        {"density": float("nan")},
+        {"density": "0.25"},
+        {"colour": 1},
+        {"d_model": 1 << 14, "ngram_dim": 1 << 14, "ngram_rows": 1 << 24},
+        {"ngram_dim": 513},
+        {"ngram_order": 5},
+        {"bursts": 1},
+    ],
+    ids=str,
+)
+def test_invalid_config_is_rejected(values: dict[str, object]) -> None:
+    with pytest.raises(InvalidData):
+        ModelConfig.from_dict(values)
+
+
+def test_heads_and_letters_are_grouped_as_documented() -> None:
+    graph = load_preset("1b").model.graph
+    for projection in graph.projections.values():
+        rows = graph.get_block_indices(projection).rows
+        if projection.target == READOUT:
+            assert np.isin(rows, [*b"abcdefghijklmnopqrstuvwxyz"]).any(axis=1).all()
+        elif projection.name.endswith("w_memory"):
+            assert rows.shape[1] % 97 == 0
+
+
+def test_1b_has_the_promised_size() -> None:
+    graph = load_preset("1b").model.graph
+    assert graph.num_weights == pytest.approx(1.088e9, rel=0.005) and graph.num_layers == 7
+    assert 1 - graph.num_parameters / graph.num_weights == pytest.approx(0.93, abs=0.006)
+
+
+def test_10b_has_the_promised_size() -> None:
+    graph = load_preset("10b").model.graph
+    assert graph.num_weights == pytest.approx(1e10, rel=0.01)
+    assert 1 - graph.num_parameters / graph.num_weights == pytest.approx(0.93, abs=0.006)
+
+
+def test_only_trainable_parameters_count_toward_the_size_limit() -> None:
+    with pytest.raises(ValueError, match=r"has \d+ parameters, more than"):
+        load_preset("10b", {"model.density": 0.25})
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"), [({"density": 0.07}, "density must be one of"), ({"d_ff": 66}, "multiples of 4")]
+)
+def test_sizes_that_do_not_split_into_groups_are_rejected(changes: dict[str, float], message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        FULL_CONFIG.replace(**changes)

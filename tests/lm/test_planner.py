@@ -1,0 +1,76 @@
+"""Tests that plans follow from the protocol's rules, and of `spikemesh plan`."""
+
+from __future__ import annotations
+
+import json
+import math
+import subprocess
+import sys
+from collections.abc import Mapping
+
+import pytest
+
+from spikemesh.lm.planner import PROTOCOL_OVERHEAD, RunPlan, Scenario, plan_run
+from spikemesh.lm.presets import load_preset
+from spikemesh.swarm.codec import max_delta_bytes
+from spikemesh.swarm.node.admin import SEAL_DELTAS
+from spikemesh.swarm.node.ledger import MIN_BUDGET_DELTAS
+from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
+
+
+def plan(preset: str = "10b", overrides: Mapping[str, object] = {}, **changes: float) -> RunPlan:
+    scenario = Scenario(**{"num_volunteers": 200, "mbit": 50, "data_gb": 100, "keep_gb": 4, **changes})
+    return plan_run(load_preset(preset, overrides), scenario)
+
+
+def test_every_node_downloads_every_other_update() -> None:
+    result = plan()
+    assert result.traffic_bytes == pytest.approx(199 * result.size.contribution_bytes * (1 + PROTOCOL_OVERHEAD))
+    assert result.busy_s["network"] == pytest.approx(8 * result.traffic_bytes / 50e6)
+    assert plan(num_volunteers=1).traffic_bytes == 0
+
+
+@pytest.mark.parametrize(("resource", "mbit"), [("network", 50), ("merging", 10_000)])
+def test_the_bottleneck_changes_at_the_saturation_point(resource: str, mbit: float) -> None:
+    limit = plan(mbit=mbit).max_volunteers[resource]
+    assert [plan(mbit=mbit, num_volunteers=count).bottleneck for count in (limit, limit + 1)] == ["training", resource]
+
+
+def test_more_volunteers_help_only_until_saturation() -> None:
+    small, double, saturated, huge = (plan(num_volunteers=count) for count in (50, 100, 2000, 4000))
+    assert double.duration_s == pytest.approx(small.duration_s / 2, rel=0.01)
+    assert huge.duration_s == pytest.approx(saturated.duration_s, rel=0.05)
+    assert 8 * small.join_bytes / 50e6 < small.join_s < double.join_s < saturated.join_s == math.inf
+
+
+def test_the_admin_may_be_away_until_the_budget_is_full() -> None:
+    result = plan()
+    bytes_per_s = 200 * result.size.contribution_bytes / result.round_s
+    spare_bytes = (MIN_BUDGET_DELTAS - SEAL_DELTAS - 1) * max_delta_bytes(result.size.num_parameters)
+    assert result.admin_away_s == pytest.approx(spare_bytes / bytes_per_s)
+    assert plan(keep_gb=30).admin_away_s - plan(keep_gb=20).admin_away_s == pytest.approx(10e9 / bytes_per_s)
+
+
+@pytest.mark.parametrize("preset", ["1b", "10b"])
+def test_large_presets_suit_200_volunteers_at_home(preset: str) -> None:
+    assert plan(preset, mbit=20).bottleneck == "training"
+    assert plan(preset, {"outer.topk_fraction": 0.25}).bottleneck == "network"
+
+
+def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:  # noqa: F811
+    command = "plan", "--preset", "10b", "--volunteers", "5000", "--data-gb", "100"
+    code, out, _ = run(*command)
+    words = " ".join(out.split())
+    assert code == 0 and "bottleneck network" in words and "never catches up" in words
+    assert "training speed assumed" in words and "raise train.inner_steps" in words
+
+    result = json.loads(run(*command, "--set", "train.inner_steps=4096", "--tokens-per-s", "900", "--json")[1])
+    assert result["bottleneck"] == "training" and result["num_rounds"] == 1
+    assert (result["inputs"][0]["value"], result["inputs"][0]["origin"]) == (900, "measured")
+    assert run("plan", "--mbit", "nan")[0] == run("plan", "--mbit", "0")[0] == 2
+
+
+def test_command_needs_no_optional_package() -> None:
+    block = "import sys; sys.modules.update(torch=None, iroh=None, cryptography=None)"
+    script = f"{block}; from spikemesh.ui.cli import main; main()"
+    subprocess.run([sys.executable, "-c", script, "plan", "--preset", "10b"], check=True, capture_output=True)

@@ -1,0 +1,167 @@
+"""Tests that presets and overrides end up in the genesis, and that invalid ones are rejected."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+
+import spikemesh
+from spikemesh.lm.presets import PRESET_NAMES, load_preset
+from spikemesh.run.create import create_run
+from spikemesh.run.folder import RunFolder
+from spikemesh.swarm.node import Identity
+from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
+
+TINY_RUN_ID = "4e95f36a410566b7ef4b6bcd0c4cddfd5df425efb4037ab926d94e86b72d562f"
+TINY_INIT_HASH = "4de62bdc891d0c222c8b6715663ba33ad3fd37c408e55b3607541a8e90b30275"
+
+
+@pytest.fixture
+def text(tmp_path: Path) -> Path:
+    path = tmp_path / "text.txt"
+    path.write_text("".join(f"def f{n}(x):\n    return x * {n * n}\n\n" for n in range(4000)))
+    return path
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunFolder:
+    """A folder whose run will have fixed node and admin keys, so that the run ID is reproducible."""
+    keys = iter([Identity(bytes(32)), Identity(bytes(range(32)))])
+    monkeypatch.setattr(Identity, "generate", lambda: next(keys))
+    return RunFolder(tmp_path / "run")
+
+
+def test_tiny_preset_gives_golden_run_id(folder: RunFolder, text: Path) -> None:
+    create_run(folder, data=text, name="golden", preset="tiny", seed=7)
+    assert folder.read_genesis().init_hash.hex() == TINY_INIT_HASH
+    assert folder.read_run_id().hex() == TINY_RUN_ID
+
+
+@pytest.mark.parametrize("name", PRESET_NAMES)
+def test_show_prints_complete_preset_as_toml(name: str, tmp_path: Path, run: Run) -> None:  # noqa: F811
+    code, toml, _ = run("init", "--show", name)
+    model, train_config, outer_config = load_preset(name)
+    assert code == 0 and toml.startswith(f"# {name}: ")
+    assert tomllib.loads(toml) == {
+        "model": model.to_dict(),
+        "train": train_config.to_dict(),
+        "outer": outer_config.to_dict(),
+    }
+    (tmp_path / "mine.toml").write_text(toml)
+    assert load_preset(tmp_path / "mine.toml") == (model, train_config, outer_config)
+    assert run("init", "--show", tmp_path / "mine.toml")[1] == toml
+
+
+def test_shown_preset_gives_same_run_id(folder: RunFolder, tmp_path: Path, text: Path, run: Run) -> None:  # noqa: F811
+    (tmp_path / "mine.toml").write_text(run("init", "--show", "tiny")[1])
+    options = ("--data", text, "--name", "golden", "--seed", 7)
+    assert run("init", folder.path, "--preset", tmp_path / "mine.toml", *options)[0] == 0
+    assert folder.read_run_id().hex() == TINY_RUN_ID
+
+
+def test_every_key_can_be_overridden(tmp_path: Path, text: Path, run: Run) -> None:  # noqa: F811
+    sections = [config.to_dict() for config in load_preset("tiny")]
+    changed = [{name: change_value(value) for name, value in section.items()} for section in sections]
+    changed[0] |= {"d_model": 40, "d_ff": 80}  # blocks need sizes that are multiples of 1 / density
+    changed[1] |= {"moment_bits": 8}
+    changes = [
+        f"--set={section}.{name}={str(value).lower()}"
+        for section, values in zip(("model", "train", "outer"), changed, strict=True)
+        for name, value in values.items()
+    ]
+    assert run("init", tmp_path / "run", "--preset", "tiny", "--data", text, *changes)[0] == 0
+    genesis = RunFolder(tmp_path / "run").read_genesis()
+    assert [genesis.model, genesis.train, genesis.outer] == changed
+    assert all(old[name] != new[name] for old, new in zip(sections, changed, strict=True) for name in old)
+
+
+def change_value(value: object) -> int | float:
+    if isinstance(value, bool):
+        return not value
+    return value + 1 if isinstance(value, int) else float(value) / 2 or 0.5  # type: ignore[arg-type]
+
+
+def test_rounds_option_sets_num_rounds(tmp_path: Path, text: Path, run: Run) -> None:  # noqa: F811
+    paths = [spikemesh.create(tmp_path / "0", data=text, preset="tiny", overrides={"train.num_rounds": 5}).path]
+    paths += [spikemesh.create(tmp_path / "1", data=text, preset="tiny", rounds=5).path, tmp_path / "2"]
+    assert run("init", paths[2], "--data", text, "--preset", "tiny", "--rounds", 5)[0] == 0
+    assert [RunFolder(path).read_genesis().train["num_rounds"] for path in paths] == [5, 5, 5]
+
+
+INVALID_OPTIONS = [
+    ("--set model.d_modle=64", "'model.d_modle'; did you mean model.d_model?"),
+    ("--set d_model=64", "'d_model'; did you mean model.d_model?"),
+    ("--set train.lr=0.1", "'train.lr'; did you mean train.learning_rate?"),
+    ("--set model.batch_size=2", "did you mean train.batch_size?"),
+    ("--set model.dropout=0.1", "'model.dropout'; `spikemesh init --show PRESET` lists all keys"),
+    ("--set network.width=64", "'network.width'"),
+    ("--set model=64", "'model'"),
+    ("--set model.=64", "'model.'"),
+    ("--set model.d_model.x=64", "'model.d_model.x'"),
+    ("--set model.d_model", "NAME=VALUE"),
+    ("--set model.d_model=", "NAME=VALUE"),
+    ("--set =64", "NAME=VALUE"),
+    ("--set model.d_model=wide", "d_model = 'wide': Expected `int`, got `str`"),
+    ("--set model.d_model=64.5", "d_model = 64.5: Expected `int`, got `float`"),
+    ("--set model.d_model=true", "d_model = True: Expected `int`, got `bool`"),
+    ("--set model.d_model=[64]", "d_model = [64]: Expected `int`, got `array`"),
+    ("--set model.d_model=64\nd_ff=3", "d_ff=3': Expected `int`, got `str`"),
+    ("--set model.d_model=" + "[" * 100_000, "[[[': Expected `int`, got `str`"),
+    ("--set model.d_model=" + "9" * 5_000, "999': Expected `int`, got `str`"),
+    ("--set model.d_model=0", "d_model = 0: Expected `int` >= 1"),
+    ("--set model.density=nan", "density must be one of"),
+    ("--set train.learning_rate=inf", "learning_rate = inf: Expected `float` <= 10"),
+    ("--set train.batch_size=65536 --set train.seq_len=65536", "reduce batch_size or seq_len"),
+    ("--set model.d_model=64 --set model.d_model=65", "model.d_model is given twice"),
+    ("--set train.num_rounds=5 --rounds 5", "rounds and train.num_rounds set the same value"),
+    ("--rounds 0", "num_rounds = 0: Expected `int` >= 1"),
+    ("--preset large", "one of 10b, 1b, base, nano, tiny, or pass"),
+    ("--preset .", "one of 10b, 1b, base, nano, tiny, or pass"),
+]
+
+
+@pytest.mark.parametrize(("options", "reason"), INVALID_OPTIONS, ids=[reason for _, reason in INVALID_OPTIONS])
+def test_invalid_options_are_rejected_before_writing(
+    options: str,
+    reason: str,
+    tmp_path: Path,
+    run: Run,  # noqa: F811
+) -> None:
+    code, _, err = run("init", tmp_path / "run", *options.split(" "))
+    assert code == 2 and reason in err
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize(
+    ("content", "reason"),
+    [
+        (b"model.d_modle = 3", "'model.d_modle'; did you mean model.d_model?"),
+        (b"d_model = 3", "'d_model'; did you mean model.d_model?"),
+        (b"[model]\nd_model = '3'", "d_model = '3': Expected `int`, got `str`"),
+        (b"[model\n", "is not valid TOML"),
+        (b"\xff\x00\x1b", "is not valid TOML"),
+        (b"a = " + b"[" * 100_000, "is not valid TOML"),
+    ],
+)
+def test_invalid_preset_file_is_rejected(content: bytes, reason: str, tmp_path: Path, run: Run) -> None:  # noqa: F811
+    (tmp_path / "mine.toml").write_bytes(content)
+    for command in (["init", tmp_path / "run"], ["demo", "--folder", tmp_path / "run"]):
+        code, _, err = run(*command, "--preset", tmp_path / "mine.toml")
+        assert code == 2 and reason in err
+    assert not (tmp_path / "run").exists()
+
+
+def test_unknown_preset_does_not_delete_existing_demo(tmp_path: Path, run: Run) -> None:  # noqa: F811
+    (tmp_path / "demo.json").write_text("{}")
+    assert run("demo", "--fresh", "--preset", "large", "--folder", tmp_path)[0] == 2
+    assert (tmp_path / "demo.json").exists()
+
+
+def test_examples_name_only_existing_presets() -> None:
+    root = Path(__file__).parents[2]
+    for path in (root / "README.md", *root.glob("docs/**/*.md"), *root.glob("src/**/*.py")):
+        names = re.findall(r"spikemesh .*--preset ([a-z0-9-]+)(?![\w.-])", path.read_text())
+        assert set(names) <= set(PRESET_NAMES), path

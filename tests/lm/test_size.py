@@ -1,0 +1,74 @@
+"""Tests that size estimates match the models that are built, and the table in docs/concepts/models.md."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from spikemesh.lm.model import ModelWeights
+from spikemesh.lm.model.file_format import save_weights
+from spikemesh.lm.presets import PRESET_NAMES, load_preset
+from spikemesh.lm.size import estimate_size
+from spikemesh.run.capacity import Footprint
+from spikemesh.utils.units import format_bytes
+from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.mark.parametrize(
+    ("name", "overrides"), [("tiny", {}), ("nano", {}), ("base", {"model.d_model": 320, "model.d_ff": 512})]
+)
+def test_estimate_matches_the_built_model(name: str, overrides: dict[str, int], tmp_path: Path) -> None:
+    preset = load_preset(name, overrides)
+    size, graph = estimate_size(preset), preset.model.graph
+    weights = ModelWeights.from_flat(preset.model, np.ones(graph.num_parameters, np.float32))
+    dense = weights.to_dense()
+    assert size.num_weights == sum(tensor.size for tensor in dense.values())
+    assert size.num_parameters == sum(np.count_nonzero(tensor) for tensor in dense.values())
+    assert size.num_synapses == sum(np.count_nonzero(t) for t in dense.values() if not t.all())
+    assert size.num_layers == preset.model.to_dict()["num_layers"]
+    for kind, num_bytes in size.file_bytes.items():
+        header_bytes = save_weights(tmp_path / "m.safetensors", weights, kind).stat().st_size - num_bytes
+        assert 0 < header_bytes < 4096 * size.num_layers
+
+    events = preset.model.target_rate * sum(np.count_nonzero(dense[name]) for name in graph.projections)
+    assert size.synaptic_events == pytest.approx(events, abs=1)
+
+
+def test_contribution_size_matches_the_benchmark() -> None:
+    committed = json.loads((ROOT / "benchmarks" / "results" / "wire.json").read_text())["results"]
+    per_coordinate = {line["name"]: line["value"] for line in committed}
+    for name, density in (("wire.top25", 0.25), ("wire.top1_64", 1 / 64)):
+        assert Footprint(1 << 20, density).update_bytes / (1 << 20) == pytest.approx(per_coordinate[name], rel=0.02)
+
+
+def test_documented_table_matches_the_estimates() -> None:
+    text = (ROOT / "docs" / "concepts" / "models.md").read_text()
+    for name in PRESET_NAMES:
+        size = estimate_size(load_preset(name))
+        cells = [
+            f"`{name}`",
+            f"{size.num_parameters:,}",
+            f"{size.num_weights:,}",
+            format_bytes(size.train_bytes),
+            format_bytes(size.inference_bytes["int8"]),
+            f"{size.operations:,}",
+            format_bytes(size.contribution_bytes),
+        ]
+        row = " | ".join(cells)
+        assert f"| {row} |" in text, row
+
+
+def test_inspect_preset_prints_text_and_json(run: Run) -> None:  # noqa: F811
+    num_parameters = load_preset("tiny").model.graph.num_parameters
+    code, out, _ = run("inspect", "--preset", "tiny")
+    assert code == 0 and out.startswith("tiny: 1 layer, 128 neurons\n")
+    assert f"trainable parameters {num_parameters:,}" in " ".join(out.split())
+    assert json.loads(run("inspect", "--preset", "tiny", "--json")[1])["num_parameters"] == num_parameters
+    for args in (["inspect"], ["inspect", "x", "--preset", "tiny"]):
+        code, _, err = run(*args)
+        assert code == 2 and "expected either a checkpoint or --preset" in err

@@ -1,0 +1,59 @@
+"""Fixtures for a small model, its initial weights and a training text."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from spikemesh.diloco.outer import OuterConfig, ParameterVector
+from spikemesh.lm.data import sample_batch
+from spikemesh.lm.data.documents import Bytes
+from spikemesh.lm.model import ModelConfig, initialize
+from spikemesh.lm.model.weights import Floats
+from spikemesh.lm.train import TrainConfig, Trainer
+from tests.lm.model.conftest import LIF_CONFIG
+
+OUTER_CONFIG = OuterConfig()
+
+
+@pytest.fixture(scope="session")
+def text() -> Bytes:
+    return np.frombuffer(Path(argparse.__file__).read_bytes(), np.uint8)
+
+
+@pytest.fixture(scope="session")
+def config() -> ModelConfig:
+    return LIF_CONFIG.replace(num_layers=1)
+
+
+@pytest.fixture(scope="session")
+def train_config() -> TrainConfig:
+    return TrainConfig(
+        num_rounds=4,
+        inner_steps=3,
+        batch_size=4,
+        seq_len=32,
+        learning_rate=0.02,
+        weight_decay=0.01,
+    )
+
+
+@pytest.fixture(scope="session")
+def initial_weights(config: ModelConfig, text: Bytes) -> Floats:
+    torch.set_num_threads(1)
+    sample = sample_batch(text, seed=1, step=0, batch_size=16, seq_len=64)[:, :-1]
+    return ParameterVector(initialize(config, sample, seed=2))[:]
+
+
+@pytest.fixture
+def make_trainer(
+    config: ModelConfig, train_config: TrainConfig, initial_weights: Floats, text: Bytes
+) -> Callable[..., Trainer]:
+    return lambda seed=7, train_config=train_config, outer_config=OUTER_CONFIG, **options: Trainer(
+        config, train_config, outer_config, initial_weights, text, seed=seed, **options
+    )

@@ -1,0 +1,166 @@
+"""Tests that micro-batches, checkpointing, failed allocations and fp16 overflows do not change what is learned."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from spikemesh.diloco.outer import ParameterVector
+from spikemesh.errors import InsufficientMemory, SpikemeshError
+from spikemesh.lm.data.corpus import INTERLEAVE_STEPS
+from spikemesh.lm.data.documents import Bytes
+from spikemesh.lm.layers import compiled
+from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
+from spikemesh.lm.train import DevicePlan, TrainConfig, Trainer
+from spikemesh.lm.train.accumulation import MAX_NON_FINITE_STEPS, Batch, GradientAccumulator, accumulate_gradients
+from tests.lm.model.conftest import FULL_CONFIG
+
+MakeTrainer = Callable[..., Trainer]
+OUT_OF_MEMORY = (
+    torch.OutOfMemoryError("CUDA out of memory"),
+    RuntimeError("MPS backend out of memory (MPS allocated: 5 GB)"),
+    RuntimeError("DefaultCPUAllocator: can't allocate memory"),
+)
+
+
+@pytest.fixture(scope="module")
+def config() -> ModelConfig:
+    return FULL_CONFIG
+
+
+@pytest.fixture(scope="module")
+def initial_weights(config: ModelConfig, text: Bytes) -> Any:
+    return ParameterVector(initialize(config, text[:512].reshape(8, 64).astype(np.int64), seed=2))[:]
+
+
+def get_weights(trainer: Trainer) -> np.ndarray:
+    return ParameterVector(trainer.model)[:]
+
+
+def get_gradient(model: SpikingLM) -> torch.Tensor:
+    gradient = torch.cat([values.grad.flatten() for values in model.parameters()])
+    model.zero_grad()
+    return gradient
+
+
+def make_batch(text: Bytes, start: int = 0) -> torch.Tensor:
+    return torch.from_numpy(text[start : start + 5 * 17].reshape(5, 17).astype(np.int64))
+
+
+@pytest.mark.parametrize(("micro_batch", "checkpointing"), [(2, False), (1, False), (5, True), (3, True)])
+def test_gradient_and_carried_state_do_not_depend_on_the_plan(
+    make_trainer: MakeTrainer, text: Bytes, micro_batch: int, checkpointing: bool
+) -> None:
+    model, resets = make_trainer().model, torch.zeros(5, 16, dtype=torch.bool)
+    resets[1, 0] = resets[3, 7] = True
+    with torch.no_grad():
+        batch = Batch(make_batch(text), resets, model(make_batch(text, 900))[1])
+    results = []
+    for plan in (DevicePlan(micro_batch=5), DevicePlan(micro_batch=micro_batch, checkpointing=checkpointing)):
+        loss, state = accumulate_gradients(model, batch, plan)
+        results.append((loss, get_gradient(model), vars(state)))
+    torch.testing.assert_close(*results, atol=1e-5, rtol=1e-4)
+
+
+def test_bf16_on_a_cpu_still_uses_the_compiled_neurons(
+    make_trainer: MakeTrainer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls, forward = [], compiled.lif_forward
+    monkeypatch.setattr(compiled, "lif_forward", lambda *args, **kwargs: calls.append(forward(*args, **kwargs)))
+    trainer = make_trainer(plan=DevicePlan(precision="bf16", micro_batch=4))
+    trainer.train(1, 0.5)
+    assert len(calls) == len(trainer.model.graph.populations) + 1  # The readout uses the same kernel.
+
+
+def fail_in_backward(model: SpikingLM, should_fail: Callable[[], bool], error: Exception) -> None:
+    """Fail at the end of a backward pass, when most gradients have already been accumulated."""
+
+    def hook(_: torch.Tensor) -> None:
+        if should_fail():
+            raise error
+
+    model.delay_mix.register_hook(hook)
+
+
+@pytest.mark.parametrize("error", OUT_OF_MEMORY, ids=["cuda", "mps", "cpu"])
+def test_running_out_of_memory_halves_the_micro_batch_and_loses_no_work(
+    make_trainer: MakeTrainer, train_config: TrainConfig, error: Exception
+) -> None:
+    """The failure hits a step that continues from carried neuron state."""
+    train_config, plans = train_config.replace(tbptt_sequences=8), []
+    failing, expected = (
+        make_trainer(train_config=train_config, on_shrink=plans.append),
+        make_trainer(train_config=train_config),
+    )
+    for trainer in (failing, expected):
+        trainer.train(INTERLEAVE_STEPS, 0.5)
+    fail_in_backward(failing.model, lambda: failing.plan.micro_batch > 1, error)
+    expected._accumulator.plan = DevicePlan(micro_batch=1)
+    for trainer in (failing, expected):
+        trainer.train(2, 0.6)
+    assert [plan.micro_batch for plan in plans] == [2, 1]
+    assert np.array_equal(get_weights(failing), get_weights(expected))
+
+
+def test_the_smallest_plan_running_out_of_memory_is_a_clear_error(make_trainer: MakeTrainer) -> None:
+    trainer = make_trainer()
+    before = get_weights(trainer)
+    fail_in_backward(trainer.model, lambda: True, OUT_OF_MEMORY[0])
+    with pytest.raises(InsufficientMemory, match="micro-batch 1, activation checkpointing"):
+        trainer.train(1, 0.5)
+    assert trainer.step == 0 and np.array_equal(get_weights(trainer), before)
+
+
+def test_evaluation_also_recovers_from_running_out_of_memory(make_trainer: MakeTrainer, text: Bytes) -> None:
+    trainer = make_trainer(held_out=text[:999])
+    expected = trainer.evaluate()
+
+    def refuse_large_batches(_: object, inputs: tuple[torch.Tensor]) -> None:
+        if len(inputs[0]) > 2:
+            raise OUT_OF_MEMORY[0]
+
+    trainer.model.register_forward_pre_hook(refuse_large_batches)
+    assert trainer.evaluate() == pytest.approx(expected) and trainer.plan.micro_batch == 2
+
+
+def test_other_errors_are_not_retried(make_trainer: MakeTrainer) -> None:
+    trainer = make_trainer()
+    fail_in_backward(trainer.model, lambda: True, RuntimeError("illegal memory access"))
+    with pytest.raises(RuntimeError, match="illegal"):
+        trainer.train(1, 0.5)
+    assert trainer.plan.micro_batch == 4
+
+
+def test_fp16_overflow_repeats_the_batch_at_a_lower_scale(make_trainer: MakeTrainer, text: Bytes) -> None:
+    model, batch, gradients = make_trainer().model, Batch(make_batch(text)), []
+    for scale in (2.0**10, 2.0**34):
+        accumulator = GradientAccumulator(DevicePlan(precision="fp16", micro_batch=5))
+        accumulator.loss_scale = scale
+        accumulator.backward(model, batch)
+        gradients.append(get_gradient(model))
+    assert 2.0**10 < accumulator.loss_scale < 2.0**34
+    torch.testing.assert_close(*gradients, atol=1e-4, rtol=1e-2)
+
+
+def test_loss_scale_grows_after_enough_good_steps(make_trainer: MakeTrainer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("spikemesh.lm.train.accumulation.LOSS_SCALE_GROWTH_STEPS", 2)
+    for precision, expected in (("fp16", 4.0), ("bf16", 1.0)):
+        trainer = make_trainer(plan=DevicePlan(precision=precision, micro_batch=4))
+        trainer._accumulator.loss_scale = 1.0
+        trainer.train(5, 0.5)
+        assert trainer._accumulator.loss_scale == expected
+
+
+def test_non_finite_gradients_never_reach_the_weights(make_trainer: MakeTrainer) -> None:
+    trainer, calls = make_trainer(), itertools.count()
+    trainer.model.delay_mix.register_hook(lambda grad: grad if next(calls) == 1 else grad * torch.nan)
+    trainer.train(2, 0.5)
+    before = get_weights(trainer)
+    with pytest.raises(SpikemeshError, match="diverged"):
+        trainer.train(100, 0.5)
+    assert trainer.step == 1 + MAX_NON_FINITE_STEPS and np.array_equal(get_weights(trainer), before)

@@ -1,0 +1,213 @@
+"""Tests that a dataset's format, encoding and splits are respected, or that loading it fails with advice."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import sys
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pytest
+from pyarrow import ipc, parquet
+
+from spikemesh.errors import DataError, MissingPackage
+from spikemesh.lm.data import Corpus, DocumentStream, hub
+from spikemesh.lm.data.discovery import Document
+from spikemesh.run.config.node_config import NodeConfig, decode_path, make_dataset_options
+from spikemesh.run.monitor.events import DatasetLoaded
+
+GERMAN = "Über den Wolken muß die Freiheit wohl grenzenlos sein.\n" * 700
+CHINESE = "春眠不觉晓，处处闻啼鸟。" * 1001
+
+
+def get_texts(documents: Iterable[Document]) -> list[str]:
+    return [bytes(document.text).decode() for document in documents]
+
+
+def read(path: Path | str, column: str = "text") -> list[str]:
+    return get_texts(DocumentStream.scan(path, column))
+
+
+def write_files(folder: Path, files: Mapping[str, str | bytes]) -> None:
+    for name, content in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        data = content.encode() if isinstance(content, str) else content
+        (folder / name).write_bytes(gzip.compress(data) if name.endswith(".gz") else data)
+
+
+@pytest.mark.parametrize("name", ["a.txt", "a.txt.gz"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+def test_byte_order_mark_selects_the_encoding(tmp_path: Path, name: str, encoding: str) -> None:
+    write_files(tmp_path, {name: f"\ufeff{CHINESE}".encode(encoding)})
+    assert read(tmp_path) == [CHINESE]
+
+
+def test_cut_characters_and_a_stray_byte_are_tolerated(tmp_path: Path) -> None:
+    write_files(tmp_path, {"a": CHINESE.encode()[1:200], "b": b"\xe9" + CHINESE.encode()})
+    assert not Corpus.load(tmp_path).skipped
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "advice"),
+    [
+        ("a.txt", GERMAN.encode("latin-1"), "not UTF-8; convert it with `iconv"),
+        ("a.txt.gz", CHINESE.encode("gbk"), "not UTF-8; convert it with `iconv"),
+        ("a.jsonl", '{"id": "7", "messages": [{"role": "user", "content": "Hi"}]}', "--column, such as 'messages'"),
+        ("a.json", '[{"input_ids": [1, 2]}]', "tokenized"),
+        ("a.json", '[{"text": "cut', "not JSON"),
+        ("a.csv.gz", "text\none row\n", "must be converted"),
+        ("a.parquet", "version https://git-lfs.github.com/spec/v1\noid sha256:0\n", "git lfs pull"),
+        ("a.arrow", b"\xff\xff\xff\xff\x10\0\0\0cut", "damaged"),
+    ],
+    ids=lambda value: str(value)[:12],
+)
+def test_unusable_data_is_not_replaced_by_its_readme(tmp_path: Path, name: str, content: Any, advice: str) -> None:
+    write_files(tmp_path, {name: content, "README.md": GERMAN * 9, "run.sh": "ls"})
+    for path in (tmp_path, tmp_path / name):
+        with pytest.raises(DataError, match=f"{name}: .*{advice}"):
+            Corpus.load(path)
+
+
+def test_skipped_text_is_reported_before_other_files(tmp_path: Path) -> None:
+    write_files(tmp_path, {".hidden": "x", "a.txt": GERMAN, "b.png": bytes(10**6), "c.txt": GERMAN.encode("latin-1")})
+    assert list(Corpus.load(tmp_path).skipped) == ["c.txt", ".hidden", "b.png"]
+
+
+ROWS = [{"id": 1, "text": 'a, "b"\nc'}, {"id": 2, "text": None}, {"id": 3, "text": "é"}]
+LINES = "\n".join(map(json.dumps, ROWS))
+TABLES = {
+    "array.json": json.dumps(ROWS, indent=1),
+    "strings.json": json.dumps([row["text"] for row in ROWS]),
+    "lines.json.gz": LINES,
+    "bom.jsonl": "\ufeff" + LINES,
+}
+
+
+def test_all_tables_give_the_same_rows(tmp_path: Path) -> None:
+    write_files(tmp_path, TABLES)
+    table = pa.Table.from_pylist(ROWS)
+    with ipc.new_stream(str(tmp_path / "a.arrow"), table.schema) as stream:
+        stream.write_table(table)
+    parquet.write_table(table.set_column(1, "text", table["text"].dictionary_encode()), tmp_path / "a.parquet")
+    for path in tmp_path.iterdir():
+        assert read(path) == ['a, "b"\nc', "é"], path.name
+
+
+@pytest.mark.parametrize("name", ["a.CSV", "a.tsv", "a.feather", "a.arrow"])
+def test_other_tables_are_refused_with_a_conversion_that_works(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    pandas = pytest.importorskip("pandas")
+    monkeypatch.chdir(tmp_path)
+    frame = pandas.DataFrame(ROWS)
+    if name in ("a.CSV", "a.tsv"):
+        frame.to_csv(name, sep="," if name == "a.CSV" else "\t")
+    else:
+        frame.to_feather(name)
+    with pytest.raises(DataError, match="must be converted") as refusal:
+        read(name)
+    command = str(refusal.value).split("`")[1]
+    exec(command.replace("OLD", name), {})
+    assert read("NEW.jsonl") == ['a, "b"\nc', "é"]
+
+
+def test_only_parquet_and_arrow_need_an_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_files(tmp_path, {"a.txt": "plain", "b.jsonl.gz": '{"text": "row"}'})
+    parquet.write_table(pa.Table.from_pylist(ROWS), tmp_path / "c.parquet")
+    monkeypatch.setitem(sys.modules, "pyarrow", None)
+    assert read(tmp_path / "a.txt") + read(tmp_path / "b.jsonl.gz") == ["plain", "row"]
+    with pytest.raises(MissingPackage, match=r"\[text\]"):
+        read(tmp_path / "c.parquet")
+
+
+PARTS = [{"type": "image_url", "image_url": {"url": "x"}}, {"type": "text", "text": "Hi"}]
+CHAT = [{"role": "user", "content": PARTS}, {"role": "bot", "tool_calls": []}, {"role": "bot", "content": "Yes?"}]
+
+
+@pytest.mark.parametrize("turns", [CHAT, [{"from": "user", "value": "Hi"}, {"from": "bot", "value": "Yes?"}]])
+def test_chat_turns_are_joined(tmp_path: Path, turns: object) -> None:
+    write_files(tmp_path, {"a.jsonl": json.dumps({"turns": turns})})
+    assert read(tmp_path, "turns") == ["user: Hi\n\nbot: Yes?\n"]
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ("wiki.train.raw", "wiki.valid.raw", "wiki.test.raw"),
+        ("train.txt.gz", "dev.txt.gz", "test.txt.gz"),
+        ("data/train/test.md", "data/val/0.md", "data/test/0.md"),
+    ],
+)
+def test_own_splits_are_respected(tmp_path: Path, names: tuple[str, str, str]) -> None:
+    write_files(tmp_path, dict(zip(names, ("learn " * 99, "tune", "score"), strict=True)))
+    write_files(tmp_path, {"README.md": GERMAN, "load.py": "pass"})
+    corpus = Corpus.load(tmp_path)
+    assert (get_texts(corpus.train), get_texts(corpus.held_out)) == (["learn " * 99], ["tune"])
+    assert corpus.skipped.keys() == {"README.md", "load.py", names[2]}
+    assert "validation split" in str(DatasetLoaded.from_corpus(corpus))
+    assert read(tmp_path) == ["score"] and read(tmp_path / names[0]) == ["learn " * 99]
+    (tmp_path / names[1]).unlink()
+    corpus = Corpus.load(tmp_path)
+    assert {d.name for d in corpus.train + corpus.held_out} == {names[0]} and not corpus.has_validation_split
+
+
+@pytest.mark.parametrize(
+    "names",
+    [("train.py", "test.py"), ("a.txt", "test.txt"), ("train.txt", "test.txt", "a.txt", "b.txt", "c.txt")],
+)
+def test_ordinary_files_are_not_taken_for_splits(tmp_path: Path, names: tuple[str, ...]) -> None:
+    write_files(tmp_path, {name: name.ljust(99) for name in (*names, "README.md")})
+    assert not Corpus.load(tmp_path).skipped
+
+
+# Datasets that the `datasets` library writes or streams
+
+SPLITS = {split: [f"{split} {number}" for number in range(5)] for split in ("train", "validation", "test")}
+
+
+@pytest.fixture
+def datasets(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Any:
+    module = pytest.importorskip("datasets")
+    monkeypatch.setattr(module.config, "HF_HUB_OFFLINE", True)
+    monkeypatch.setattr(module.config, "HF_DATASETS_CACHE", tmp_path_factory.mktemp("cache"))
+    return module
+
+
+def test_folder_from_save_to_disk(datasets: Any, tmp_path: Path) -> None:
+    splits = {split: datasets.Dataset.from_dict({"text": texts}) for split, texts in SPLITS.items()}
+    datasets.DatasetDict(splits).save_to_disk(tmp_path)
+    datasets.load_from_disk(tmp_path / "train").map(lambda row: {"text": row["text"].upper()})  # writes a cache file
+    corpus = Corpus.load(tmp_path)
+    assert [get_texts(corpus.train), get_texts(corpus.held_out), read(tmp_path)] == list(SPLITS.values())
+    assert read(tmp_path / "train") == SPLITS["train"]
+
+
+def test_chat_turns_of_mixed_layout_in_arrow(datasets: Any, tmp_path: Path) -> None:
+    write_files(tmp_path, {"a.jsonl": json.dumps({"turns": CHAT})})
+    datasets.Dataset.from_json(str(tmp_path / "a.jsonl")).save_to_disk(tmp_path / "saved")
+    assert read(tmp_path / "saved", "turns") == ["user: Hi\n\nbot: Yes?\n"]
+
+
+def test_dataset_is_streamed_by_name(datasets: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for split, texts in SPLITS.items():
+        parquet.write_table(pa.table({"body": texts}), tmp_path / f"{split}-00000-of-00001.parquet")
+    config = NodeConfig().with_options(make_dataset_options(Path(f"hf:{tmp_path}:default"), "body"))
+    name = decode_path(config.data)
+    corpus = Corpus.load(name, column="body")
+    assert [get_texts(corpus.train), get_texts(corpus.held_out), read(name, "body")] == list(SPLITS.values())
+    monkeypatch.setattr(hub, "MAX_SPLIT_BYTES", 14)
+    corpus = Corpus.load(name, column="body")
+    assert get_texts(corpus.train) == ["train 0", "train 1"] and "download" in corpus.skipped["train from row 3"]
+    with pytest.raises(DataError, match=r"cannot open hf:.*'other' not found"):
+        Corpus.load(f"hf:{tmp_path}:other")
+
+
+def test_hub_name_needs_its_prefix_and_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "datasets", None)
+    with pytest.raises(DataError, match="use hf:owner/name"):
+        Corpus.load("owner/name")
+    with pytest.raises(MissingPackage, match=r"\[datasets\]"):
+        Corpus.load("hf:owner/name")

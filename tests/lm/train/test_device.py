@@ -1,0 +1,99 @@
+"""Tests of how the device, the precision and the micro-batch are chosen, on simulated machines."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import pytest
+import torch
+
+from spikemesh.errors import InsufficientMemory, SpikemeshError
+from spikemesh.lm.presets import load_preset
+from spikemesh.lm.train import DevicePlan, device, plan_training
+
+
+@dataclass
+class Machine:
+    host_gb: float = 12
+    gpu: str = ""
+    gpu_gb: float = 15
+    capability: tuple[int, int] = (7, 5)
+    has_gpu_kernels: bool = True
+    has_triton: bool = False
+    has_cpu_bf16: bool = False
+
+    def plan(self, preset: str = "1b", **options: object) -> DevicePlan:
+        config, train_config, _ = load_preset(preset, {"train.batch_size": 8, "train.seq_len": 512})
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(device, "available_memory_bytes", lambda: int(self.host_gb * 1e9))
+            patch.setattr(device, "find_fused_lif_problem", lambda _: None if self.has_triton else "not supported")
+            patch.setattr(device, "_can_compute", lambda _: self.has_gpu_kernels)
+            patch.setattr(device, "import_kernels", lambda _: None)
+            patch.setattr(torch.cuda, "is_available", lambda: self.gpu == "cuda")
+            patch.setattr(torch.cuda, "get_device_capability", lambda: self.capability)
+            patch.setattr(torch.cuda, "get_device_name", lambda: "Tesla T4")
+            patch.setattr(torch.cuda, "mem_get_info", lambda: (int(self.gpu_gb * 1e9), 16 * 10**9))
+            patch.setattr(torch.backends.mps, "is_available", lambda: self.gpu == "mps")
+            patch.setattr(torch.mps, "recommended_max_memory", lambda: int(self.gpu_gb * 1e9))
+            patch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: self.has_cpu_bf16)
+            return plan_training(config.graph, train_config, **options)
+
+
+@pytest.mark.parametrize(
+    ("machine", "preset", "expected"),
+    [
+        (Machine(gpu="cuda"), "1b", "cuda, fp16, micro-batch 8"),
+        (Machine(gpu="cuda", capability=(8, 0)), "1b", "cuda, bf16, micro-batch 8"),
+        (Machine(gpu="cuda", gpu_gb=8), "1b", "cuda, fp16, micro-batch 8, activation checkpointing"),
+        (Machine(gpu="cuda", gpu_gb=8, has_triton=True), "1b", "cuda, fp16, micro-batch 4"),
+        (Machine(gpu="mps", host_gb=32), "1b", "mps, fp16, micro-batch 8"),
+        (Machine(host_gb=32, gpu="cuda", has_gpu_kernels=False), "1b", "cpu, fp32, micro-batch 8"),
+        (Machine(host_gb=32), "1b", "cpu, fp32, micro-batch 8"),
+        (Machine(host_gb=32, has_cpu_bf16=True), "1b", "cpu, bf16, micro-batch 8"),
+        (Machine(gpu="cuda", has_triton=True), "10b", "cuda, fp16, micro-batch 1, activation checkpointing"),
+        (Machine(gpu="cuda"), "base", "cuda, fp16, micro-batch 8"),
+    ],
+)
+def test_automatic_choices(machine: Machine, preset: str, expected: str) -> None:
+    assert str(machine.plan(preset)) == expected
+
+
+@pytest.mark.parametrize("preset", ["tiny", "nano"])
+@pytest.mark.parametrize("gpu", ["cuda", "mps"])
+def test_small_models_stay_on_the_cpu_in_fp32_unless_told_otherwise(preset: str, gpu: str) -> None:
+    machine = Machine(gpu=gpu, has_cpu_bf16=True)
+    assert str(machine.plan(preset)) == "cpu, fp32, micro-batch 8"
+    assert str(machine.plan(preset, precision="bf16")) == "cpu, bf16, micro-batch 8"
+    assert str(machine.plan(preset, device=gpu)) == f"{gpu}, fp16, micro-batch 8"
+
+
+def test_less_memory_never_gives_a_larger_micro_batch() -> None:
+    sizes = [Machine(host_gb=gb).plan().micro_batch for gb in (3, 5, 12, 24)]
+    assert sizes == sorted(sizes) and (sizes[0], sizes[-1]) == (1, 8)
+
+
+@pytest.mark.parametrize(
+    ("machine", "message"),
+    [
+        (Machine(gpu="cuda", gpu_gb=2), r"about [\d.]+ GB of GPU memory, but only 1.7\d* GB is usable"),
+        (Machine(gpu="cuda", host_gb=0.5), r"about [\d.]+ MB of memory, but only 500 MB is available"),
+        (Machine(host_gb=2), r"about [\d.]+ GB of memory, but only 2(.0+)? GB is available"),
+    ],
+)
+def test_a_model_that_cannot_fit_is_refused_with_the_numbers(machine: Machine, message: str) -> None:
+    with pytest.raises(InsufficientMemory, match=rf"1,089,640,979 weights, of which 82,586,131 .*{message}"):
+        machine.plan()
+    assert machine.plan(micro_batch=1).micro_batch == 1, "the advice in the message must work"
+
+
+@pytest.mark.parametrize(
+    ("machine", "options", "message"),
+    [
+        (Machine(), {"device": "cuda"}, "no usable NVIDIA GPU; pass --device cpu"),
+        (Machine(), {"device": "mps"}, "no usable Apple GPU"),
+        (Machine(gpu="cuda"), {"precision": "bf16"}, "Tesla T4 does not support bf16"),
+    ],
+)
+def test_impossible_requests_are_refused(machine: Machine, options: dict[str, str], message: str) -> None:
+    with pytest.raises(SpikemeshError, match=message):
+        machine.plan(**options)

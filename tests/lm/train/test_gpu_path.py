@@ -1,0 +1,89 @@
+"""Evidence without a GPU: its torch operations run on the CPU in half precision, and on the `meta` device."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import Tensor
+
+from benchmarks.model.support.meta_device import step_on_meta
+from spikemesh.lm.data import sample_batch
+from spikemesh.lm.data.documents import Bytes
+from spikemesh.lm.layers import compiled
+from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
+from spikemesh.lm.presets import load_preset
+from spikemesh.lm.train import AdamW, DevicePlan, TBPTTRunner, TrainConfig
+from spikemesh.lm.train.accumulation import Batch, GradientAccumulator
+from tests.lm.model.conftest import CONFIGS, FULL_CONFIG
+
+CONFIG = FULL_CONFIG.replace(d_model=128, d_ff=256, num_layers=3)
+TRAIN_CONFIG = TrainConfig(num_rounds=1, inner_steps=12, batch_size=4, seq_len=48, learning_rate=0.01)
+
+
+@pytest.fixture
+def model(text: Bytes, monkeypatch: pytest.MonkeyPatch) -> SpikingLM:
+    """Return a model that runs only torch operations, as it does on a GPU without Triton."""
+    monkeypatch.setattr(compiled, "KERNEL_DEVICES", ())
+    return initialize(CONFIG, sample_batch(text, seed=1, step=0, batch_size=8, seq_len=64)[:, :-1], seed=2)
+
+
+def compute_gradient(model: SpikingLM, text: Bytes, precision: str) -> tuple[float, dict[str, Tensor]]:
+    batch = Batch(torch.from_numpy(sample_batch(text, seed=2, step=0, batch_size=4, seq_len=48)))
+    loss, _, _ = GradientAccumulator(DevicePlan(precision=precision, micro_batch=4)).backward(model, batch)
+    return float(loss), {name: values.grad.flatten().clone() for name, values in model.named_parameters()}
+
+
+@pytest.mark.parametrize(("precision", "min_cosine"), [("fp16", 0.9), ("bf16", 0.8)])
+def test_half_precision_gradient_matches_fp32(model: SpikingLM, text: Bytes, precision: str, min_cosine: float) -> None:
+    (loss, actual), (expected_loss, expected) = (compute_gradient(model, text, p) for p in (precision, "fp32"))
+    assert loss != expected_loss and loss == pytest.approx(expected_loss, abs=0.02)
+    for name, gradient in expected.items():
+        if len(gradient) >= 128:
+            assert float(torch.cosine_similarity(actual[name], gradient, 0)) > min_cosine, name
+            assert float(actual[name].norm() / gradient.norm()) == pytest.approx(1, abs=0.15), name
+
+
+def test_fp16_training_follows_fp32(model: SpikingLM, text: Bytes) -> None:
+    initial, losses = {name: values.clone() for name, values in model.state_dict().items()}, {}
+    for precision in ("fp32", "fp16"):
+        model.load_state_dict(initial)
+        accumulator = GradientAccumulator(DevicePlan(precision=precision, micro_batch=4))
+        runner, optimizer = TBPTTRunner(text, TRAIN_CONFIG, seed=0, accumulator=accumulator), AdamW(model, TRAIN_CONFIG)
+        losses[precision] = [runner.train_step(model, optimizer, step, 0.01).loss for step in range(12)]
+    assert losses["fp16"] == pytest.approx(losses["fp32"], abs=0.1) and losses["fp16"][-1] < losses["fp16"][0] - 1
+
+
+@pytest.mark.parametrize("config", CONFIGS.values(), ids=CONFIGS)
+@pytest.mark.parametrize("checkpointing", [False, True])
+def test_step_keeps_all_tensors_on_the_device(config: ModelConfig, checkpointing: bool) -> None:
+    train_config = TrainConfig(batch_size=3, seq_len=4, tbptt_sequences=2 if checkpointing else 1)
+    step_on_meta(config, train_config, DevicePlan(precision="fp16", micro_batch=2, checkpointing=checkpointing))
+
+
+def test_a_tensor_left_on_the_cpu_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`meta` alone would accept this embedding lookup."""
+    embed = SpikingLM.embed
+    monkeypatch.setattr(
+        SpikingLM, "embed", lambda self, *args: embed(self, *(torch.zeros_like(x, device="cpu") for x in args))
+    )
+    with pytest.raises(RuntimeError, match="mixes the devices"):
+        step_on_meta(FULL_CONFIG, TrainConfig(batch_size=2, seq_len=4), DevicePlan(micro_batch=2))
+
+
+def test_estimate_matches_the_memory_that_8_bit_moments_save() -> None:
+    config = FULL_CONFIG.replace(d_model=512, d_ff=1024, num_layers=1)
+    plan = DevicePlan(device="meta", micro_batch=1)
+    train_configs = [TrainConfig(batch_size=1, seq_len=2, moment_bits=bits) for bits in (32, 8)]
+    full, compact = (step_on_meta(config, train_config, plan) for train_config in train_configs)
+    estimates = [plan.estimate_bytes(config.graph, train_config) for train_config in train_configs]
+    assert compact / full < 0.8 and estimates[1] / estimates[0] == pytest.approx(compact / full, rel=0.05)
+
+
+@pytest.mark.parametrize("checkpointing", [False, True])
+def test_1b_fits_a_t4_and_the_estimate_matches_live_tensors(checkpointing: bool) -> None:
+    """The batch has the tokens of 8 x 512 bytes in shorter sequences, because each time step takes long on `meta`."""
+    config, train_config, _ = load_preset("1b", {"train.batch_size": 256, "train.seq_len": 16})
+    plan = DevicePlan(device="meta", precision="fp16", micro_batch=256, checkpointing=checkpointing)
+    peak_bytes = step_on_meta(config, train_config, plan)
+    assert peak_bytes < (6.5e9 if checkpointing else 8e9)
+    assert plan.estimate_bytes(config.graph, train_config) == pytest.approx(peak_bytes, rel=0.1)

@@ -1,0 +1,173 @@
+"""Tests of the self-check, by which a trainer withholds its own bad updates, and of the reset that follows it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from spikemesh.diloco.outer import ParameterVector
+from spikemesh.diloco.outer.optimizer import Update
+from spikemesh.errors import UpdateWithheld
+from spikemesh.lm.data import sample_batch
+from spikemesh.lm.data.documents import Bytes
+from spikemesh.lm.model import initialize
+from spikemesh.lm.presets import load_preset
+from spikemesh.lm.train import TrainConfig, Trainer
+from spikemesh.lm.train.adamw import AdamW
+from spikemesh.swarm.codec import WEIGHT_ONE
+from tests.lm.train.test_trainer import get_live_weights, make_remote_update, round_trip_state
+from tests.support.deltas import decode_delta
+
+MakeTrainer = Callable[..., Trainer]
+
+
+def apply_update(theta: np.ndarray, update: Update) -> np.ndarray:
+    delta, merged = decode_delta(update.delta, num_coordinates=len(theta)), theta.copy()
+    merged[delta.indices] += delta.dequantize(-26) * np.float32(update.weight / WEIGHT_ONE)
+    return merged
+
+
+def train_round(trainer: Trainer, number: int) -> Update | None:
+    """Train a round as a volunteer does. Return its update, or None if it was withheld."""
+    config, base = trainer.train_config, trainer.outer_optimizer.base.copy()
+    trainer.train(config.inner_steps, number / config.num_rounds)
+    try:
+        update = trainer.compute_update(num_authors=1)
+    except UpdateWithheld:
+        trainer.reset(base)
+        return None
+    trainer.rebase(apply_update(base, update))
+    return update
+
+
+def multiply_learning_rate(monkeypatch: pytest.MonkeyPatch, factor: float) -> None:
+    step = AdamW.step
+    monkeypatch.setattr(AdamW, "step", lambda self, lr: step(self, factor * lr))
+
+
+@pytest.mark.parametrize("has_evaluator", [False, True])
+@pytest.mark.parametrize("num_rounds", [10, 10_000])
+def test_500_times_the_learning_rate_publishes_nothing(
+    make_trainer: MakeTrainer,
+    train_config: TrainConfig,
+    text: Bytes,
+    monkeypatch: pytest.MonkeyPatch,
+    num_rounds: int,
+    has_evaluator: bool,
+) -> None:
+    """The learning rate is a small fraction of its peak at the end, during warmup, and after each reset."""
+    multiply_learning_rate(monkeypatch, 500)
+    config = train_config.replace(num_rounds=num_rounds)
+    trainer = make_trainer(train_config=config, held_out=text if has_evaluator else None)
+    numbers = sorted({*range(0, num_rounds, num_rounds // 10), 1, num_rounds - 1})
+    assert [number for number in numbers if train_round(trainer, number) is not None] == []
+
+
+@pytest.mark.parametrize("number", [1, 5, 9])
+def test_500_times_the_learning_rate_is_withheld_after_honest_rounds(
+    make_trainer: MakeTrainer, train_config: TrainConfig, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
+    trainer = make_trainer(train_config=train_config.replace(num_rounds=10))
+    assert all(train_round(trainer, earlier) for earlier in range(number))
+    multiply_learning_rate(monkeypatch, 500)
+    assert train_round(trainer, number) is None
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"inner_steps": 1},
+        {"learning_rate": 0.07, "inner_steps": 4},
+        {"learning_rate": 0.0},
+        {"warmup_ratio": 0.0, "min_lr_ratio": 0.0},
+        {"warmup_ratio": 1.0, "weight_decay": 10.0},
+        {"beta1": 0.0, "beta2": 0.999, "inner_steps": 1},
+        {"embedding_lr_mult": 20.0, "head_lr_mult": 0.0, "learning_rate": 0.002},
+    ],
+    ids=str,
+)
+def test_honest_training_is_never_withheld(
+    make_trainer: MakeTrainer, train_config: TrainConfig, text: Bytes, options: dict[str, Any]
+) -> None:
+    trainer = make_trainer(train_config=train_config.replace(num_rounds=12, **options), held_out=text)
+    assert [number for number in range(12) if train_round(trainer, number) is None] == []
+
+
+def test_tiny_preset_is_not_withheld_although_its_loss_rises(text: Bytes) -> None:
+    """A lone worker's first updates are the most harmful honest ones."""
+    model, config, outer_config = load_preset("tiny")
+    sample = sample_batch(text, seed=1, step=0, batch_size=16, seq_len=64)[:, :-1]
+    weights = ParameterVector(initialize(model, sample, seed=2))[:]
+    trainer = Trainer(model, config, outer_config, weights, text, seed=7, held_out=text)
+    changes = [update.loss_change or 0.0 for number in range(6) if (update := train_round(trainer, number))]
+    assert len(changes) == 6 and max(changes) > 0.1
+
+
+def test_round_that_spans_a_restart_is_not_withheld(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
+    """The limit must cover the steps before the restart, here all of them."""
+    first, second = make_trainer(), make_trainer()
+    first.train(train_config.inner_steps, 0.3)
+    second.load_state(round_trip_state(first))
+    assert second.compute_update(1) == first.compute_update(1)
+
+
+@pytest.mark.parametrize(("value", "reason"), [(np.nan, "finite"), (np.inf, "finite"), (5.5, "rate explains at most")])
+def test_one_broken_row_is_withheld(make_trainer: MakeTrainer, value: float, reason: str) -> None:
+    trainer = make_trainer()
+    trainer.train(3, 0.3)
+    with torch.no_grad():
+        trainer.model.get_parameter("embedding")[-1] = value
+    with pytest.raises(UpdateWithheld, match=reason):
+        trainer.compute_update(1)
+
+
+def test_gradient_ascent_is_withheld_only_with_an_evaluator(
+    make_trainer: MakeTrainer, train_config: TrainConfig, text: Bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its update has the same scale as an honest one."""
+    config = train_config.replace(inner_steps=20, learning_rate=0.07)
+    unchecked, checked = (make_trainer(train_config=config, held_out=held_out) for held_out in (None, text))
+    assert train_round(unchecked, 0) and train_round(checked, 0)
+    multiply_learning_rate(monkeypatch, -1)
+    for trainer in (unchecked, checked):
+        trainer.train(2 * config.inner_steps, 0.25)
+    assert unchecked.compute_update(1).loss_change is None
+    with pytest.raises(UpdateWithheld, match=r"raise the held-out loss .* likely cause"):
+        checked.compute_update(1)
+
+
+def test_update_reports_the_change_of_loss_that_merging_it_causes(make_trainer: MakeTrainer, text: Bytes) -> None:
+    trainer = make_trainer(held_out=text)
+    before, base = trainer.evaluate(), trainer.outer_optimizer.base.copy()
+    trainer.train(3, 0.3)
+    update = trainer.compute_update(num_authors=2)
+    trainer.rebase(apply_update(base, update))
+    after = trainer.evaluate()
+    assert before is not None and after is not None and after < before
+    assert update.loss_change == pytest.approx(after - before, abs=1e-5)
+
+
+def test_reset_leaves_no_trace_of_earlier_training(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
+    """Only the position in the data remains. The weights, both optimizers and the neuron states start over."""
+    config = train_config.replace(tbptt_sequences=4)
+    trainers = [make_trainer(train_config=config) for _ in range(2)]
+    theta = trainers[0].outer_optimizer.base + make_remote_update(trainers[0], 1)
+    for seed, trainer in enumerate(trainers):
+        trainer.rebase(theta + 10 * make_remote_update(trainer, seed))
+        train_round(trainer, 1)
+        trainer.train(2, 0.5)
+    ParameterVector(trainers[1].model).copy_(np.full_like(theta, np.nan))
+    for trainer in trainers:
+        trainer.reset(theta)
+        assert trainer.round_steps == 0 and np.array_equal(get_live_weights(trainer), theta)
+    steps: list[Any] = []
+    for trainer in trainers:
+        trainer.train(3, 0.5, None, steps.append)
+    first, second = (trainer.compute_update(1) for trainer in trainers)
+    assert first == second and first.num_tokens == 3 * config.batch_size * config.seq_len
+    assert (steps[0].step, steps[0].learning_rate) == (6, 0.0), "it reads new batches, and warms up again"

@@ -1,0 +1,158 @@
+"""Tests for `Trainer`: rebasing, computing updates, evaluating and resuming."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+import pytest
+
+from spikemesh.diloco.outer import ParameterVector
+from spikemesh.diloco.outer.step import compute_contribution_weight
+from spikemesh.errors import InvalidData
+from spikemesh.lm.data import take_eval_sequences
+from spikemesh.lm.data.documents import Bytes
+from spikemesh.lm.train import TrainConfig, Trainer, evaluate_loss
+from spikemesh.lm.train.trainer import StepStatistics
+from spikemesh.swarm.codec import read_tensor_file, write_tensors
+from tests.support.deltas import decode_delta
+
+MakeTrainer = Callable[..., Trainer]
+
+
+def get_live_weights(trainer: Trainer) -> np.ndarray:
+    return ParameterVector(trainer.model)[:]
+
+
+def round_trip_state(trainer: Trainer) -> dict[str, np.ndarray]:
+    """Return the trainer's state after writing it to a file and reading it back."""
+    return read_tensor_file(write_tensors(trainer.state()))
+
+
+def make_remote_update(trainer: Trainer, seed: int) -> np.ndarray:
+    rng = np.random.default_rng(seed)
+    return (rng.standard_normal(trainer.outer_optimizer.num_coordinates) * 0.01).astype(np.float32)
+
+
+def test_rebase_preserves_local_update(make_trainer: MakeTrainer) -> None:
+    trainer = make_trainer()
+    trainer.train(2, 0.1)
+    local_update = get_live_weights(trainer) - trainer.outer_optimizer.base
+    assert np.count_nonzero(local_update) > len(local_update) // 2
+    merged = trainer.outer_optimizer.base + make_remote_update(trainer, 1)
+    trainer.rebase(merged)
+    assert np.array_equal(trainer.outer_optimizer.base, merged)
+    np.testing.assert_allclose(get_live_weights(trainer) - merged, local_update, atol=1e-6)
+
+
+def test_polled_weights_apply_to_the_next_step(make_trainer: MakeTrainer) -> None:
+    trainer, isolated = make_trainer(), make_trainer()
+    merged = trainer.outer_optimizer.base + make_remote_update(trainer, 2)
+    polled_weights = iter([None, merged, None])
+    losses: list[StepStatistics] = []
+    trainer.train(3, 0.1, lambda: next(polled_weights), losses.append)
+    isolated_losses: list[StepStatistics] = []
+    isolated.train(3, 0.1, None, isolated_losses.append)
+    assert losses[0].loss == isolated_losses[0].loss and losses[1].loss != isolated_losses[1].loss
+    assert [s.step for s in losses] == [1, 2, 3]
+    assert all(0 < s.spike_rate < 1 and s.num_tokens == 4 * 32 for s in losses)
+    assert np.array_equal(trainer.outer_optimizer.base, merged)
+
+
+def test_compute_update_sends_top_k(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
+    trainer = make_trainer()
+    losses: list[StepStatistics] = []
+    trainer.train(3, 0.1, None, losses.append)
+    base, local_update = trainer.outer_optimizer.base.copy(), get_live_weights(trainer) - trainer.outer_optimizer.base
+    update = trainer.compute_update(num_authors=4)
+    assert (update.num_tokens, update.weight) == (3 * 4 * 32, compute_contribution_weight(0.25, 4))
+    delta = decode_delta(update.delta, num_coordinates=len(base))
+    assert len(delta.indices) == update.num_sent == -(-len(base) // 4)
+    tensors = trainer.model.graph.tensor_specs()
+    lr_multipliers = np.repeat(
+        [2.0 if t.name == "embedding" else 1.0 for t in tensors], [t.num_coordinates for t in tensors]
+    )
+    scores = np.abs(local_update) / lr_multipliers
+    assert scores[delta.indices].min() >= np.sort(scores)[-update.num_sent], "top-k is relative to the learning rate"
+    sent_values = delta.dequantize(-26)
+    error = np.linalg.norm(sent_values - local_update[delta.indices]) / np.linalg.norm(local_update[delta.indices])
+    assert error < 0.1
+    with pytest.raises(ValueError, match=r"call train\(\) first"):
+        trainer.compute_update(num_authors=4)
+
+
+def test_first_round_uses_swarm_beta1(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
+    trainers = [make_trainer(train_config=train_config.replace(**{name: 0.5})) for name in ("beta1", "swarm_beta1")]
+    for trainer in trainers:
+        trainer.train(3, 0.0)
+    assert trainers[0].compute_update(4).delta == trainers[1].compute_update(4).delta
+
+
+@pytest.mark.parametrize("num_authors", [1, 4])
+def test_swarm_beta1_applies_only_with_peers_and_survives_restart(
+    make_trainer: MakeTrainer, train_config: TrainConfig, num_authors: int
+) -> None:
+    first = make_trainer()
+    first.train(1, 0.4)
+    first.compute_update(num_authors)
+    deltas = []
+    for swarm_beta1 in (0.0, 0.7):
+        trainer = make_trainer(train_config=train_config.replace(swarm_beta1=swarm_beta1))
+        trainer.load_state(round_trip_state(first))
+        trainer.train(2, 0.5)
+        deltas.append(trainer.compute_update(num_authors).delta)
+    assert (deltas[0] == deltas[1]) == (num_authors == 1)
+
+
+def test_resume_is_bit_exact(make_trainer: MakeTrainer) -> None:
+    first = make_trainer()
+    first.train(3, 0.0)
+    first.compute_update(2)
+    first.rebase(first.outer_optimizer.base + make_remote_update(first, 3))
+    first.train(2, 0.25)  # mid-round: live and base differ
+    state = round_trip_state(first)
+    resumed = make_trainer()
+    for trainer in (first, resumed):
+        trainer.rebase(first.outer_optimizer.base)  # A node that starts does this first.
+    resumed.load_state(state)
+    for trainer in (first, resumed):
+        trainer.train(2, 0.4)
+    updates = first.compute_update(2), resumed.compute_update(2)
+    assert updates[0] == updates[1]
+    for trainer in (first, resumed):
+        trainer.train(1, 0.6)
+    ours, theirs = round_trip_state(first), round_trip_state(resumed)
+    assert {k: v.tobytes() for k, v in ours.items()} == {k: v.tobytes() for k, v in theirs.items()}
+
+
+def test_evaluate_measures_the_merged_weights_without_side_effects(make_trainer: MakeTrainer, text: Bytes) -> None:
+    evaluating, other, merged = make_trainer(held_out=text), make_trainer(), make_trainer()
+    sequences = take_eval_sequences(text, num_bytes=4 * 32, seq_len=32)
+    assert other.evaluate() is None
+    for _ in range(2):
+        assert evaluating.evaluate() == evaluate_loss(merged.model, sequences)
+        for trainer in (evaluating, other):
+            trainer.train(2, 0.1)
+            trainer.compute_update(1)
+    assert write_tensors(evaluating.state()) == write_tensors(other.state())
+
+
+def test_load_state_rejects_invalid_state(make_trainer: MakeTrainer) -> None:
+    trainer = make_trainer()
+    state = round_trip_state(trainer)
+    for bad_state in (
+        {},
+        state | {"local_update": state["local_update"][:-1]},
+        state | {"local_update": state["local_update"].astype(np.float64)},
+        state | {"steps": np.array([-1, 0])},
+        state | {"local_update": np.full_like(state["local_update"], np.nan)},
+    ):
+        with pytest.raises(InvalidData):
+            trainer.load_state(bad_state)
+
+
+def test_training_lowers_the_loss(make_trainer: MakeTrainer) -> None:
+    trainer = make_trainer()
+    losses: list[StepStatistics] = []
+    trainer.train(64, 0.1, None, losses.append)
+    assert np.mean([s.loss for s in losses[-5:]]) < losses[0].loss - 1.5

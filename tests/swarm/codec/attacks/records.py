@@ -1,0 +1,98 @@
+"""Invalid records that `decode_record` must reject. Most are correctly signed, to exercise the other checks."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from spikemesh.swarm.codec import sign_proof
+from spikemesh.swarm.codec.records import DOMAIN
+from spikemesh.swarm.crdt import Contribution
+from tests.swarm.codec.examples import (
+    ADMIN,
+    AUTHOR,
+    CONTRIBUTION,
+    GUEST_CONTRIBUTION,
+    INVITE,
+    INVITE_KEY,
+    KEY,
+    PROOF,
+    RUN_ID,
+)
+
+OTHER_ID = b"\xb1" * 32
+
+GROUP_ORDER = 2**252 + 27742317777372353535851937790883648493
+"""The Ed25519 group order. Adding it to `s` gives a non-canonical signature (RFC 8032, section 8.4)."""
+
+VALID: dict[str, Any] = dict(
+    zip(Contribution.__struct_fields__, msgspec.msgpack.decode(CONTRIBUTION.wire[64:]), strict=True)
+)
+
+
+def sign(body: bytes) -> bytes:
+    return KEY.sign(DOMAIN + body) + body
+
+
+def attacks() -> Iterator[tuple[str, bytes]]:
+    for field, values in _list_invalid_values().items():
+        for value in values:
+            yield f"{field} = {value!r:.60}", sign(msgspec.msgpack.encode([*{**VALID, field: value}.values()]))
+    yield "unknown field", sign(msgspec.msgpack.encode([*VALID.values(), 1]))
+    yield "as a map", sign(msgspec.msgpack.encode(VALID))
+    for length in range(len(VALID)):
+        yield f"only {length} fields", sign(msgspec.msgpack.encode([*VALID.values()][:length]))
+    yield from _encoding_attacks()
+
+
+def _list_invalid_values() -> dict[str, tuple[Any, ...]]:
+    not_ids, not_counters = (b"", bytes(31), bytes(33), None, "x" * 32, 5), (-1, (1 << 48) + 1, 1.0, True, None, "3")
+    return {
+        "run_id": (*not_ids, OTHER_ID),
+        "author": (*not_ids, OTHER_ID),
+        "proof": (
+            sign_proof(RUN_ID, OTHER_ID, INVITE_KEY),  # It was copied from another member's record.
+            sign_proof(OTHER_ID, AUTHOR, INVITE_KEY),
+            [ADMIN, PROOF.signature],
+            [INVITE, INVITE_KEY.sign(RUN_ID + AUTHOR)],
+            [INVITE, PROOF.signature + b"\0"],
+            [INVITE[1:], PROOF.signature],
+            [INVITE],
+            [INVITE, PROOF.signature, 0],
+        ),
+        "guest": ([OTHER_ID[1:], 0], [OTHER_ID, -1], [OTHER_ID, 1024], [OTHER_ID], [OTHER_ID, 0, 0]),
+        "weight": (0, -1, 4097, 1 << 63, 1.0),
+        "delta_hash": not_ids,
+        "delta_bytes": (0, -1, 1 << 40),
+        "seq": (0, *not_counters),
+        "round": (0, (1 << 20) + 1),
+        **dict.fromkeys(("epoch", "clock", "num_tokens", "time_s"), not_counters),
+        "name": ("x" * 33, b"x", None),
+        "loss_change": (math.nan, math.inf, -math.inf, 1, "1"),
+    }
+
+
+def _encoding_attacks() -> Iterator[tuple[str, bytes]]:
+    valid, body = CONTRIBUTION.wire, CONTRIBUTION.wire[64:]
+    yield "nothing", b""
+    yield "only a signature", valid[:64]
+    yield "signature of another message", KEY.sign(body) + body
+    yield "no signature", bytes(64) + body
+    yield "signature of another record", GUEST_CONTRIBUTION.wire[:64] + body
+    s = int.from_bytes(valid[32:64], "little") + GROUP_ORDER
+    yield "the same signature, unreduced", valid[:32] + s.to_bytes(32, "little") + body
+    yield "trailing byte, signed", sign(body + b"\0")
+    yield "trailing byte, unsigned", valid + b"\0"
+    yield "number in more bytes", sign(body.replace(b"\xcd\x04\x00", b"\xce\x00\x00\x04\x00"))
+    yield "string in more bytes", sign(body.replace(b"\xa3Ada", b"\xd9\x03Ada"))
+    yield "bytes in more bytes", sign(body.replace(b"\xc4\x20", b"\xc5\x00\x20", 1))
+    yield "array in more bytes", sign(b"\xdc\x00\x0f" + body[1:])
+    yield "float of 32 bits", sign(body[:-1] + b"\xca\x3f\x00\x00\x00")
+    yield "too long", sign(body + bytes(1024))
+    yield "huge array", sign(b"\xdd\xff\xff\xff\xff" + body[1:])
+    yield "huge bytes", sign(body.replace(b"\xc4\x20", b"\xc6\xff\xff\xff\xff", 1))
+    yield "deep", sign(body[:-1] + b"\x91" * 700)
+    yield "bad text", sign(body.replace(b"Ada", b"Ad\xff"))

@@ -1,0 +1,163 @@
+"""Example values for codec tests: fixed ones that match the files in `golden/`, and random deltas."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from msgspec.structs import replace
+
+from spikemesh.kernels.delta.codes import MAX_SCALE, num_groups
+from spikemesh.swarm.codec import (
+    TOP_K,
+    BlobPart,
+    Codebook,
+    GenesisReply,
+    GetBlob,
+    GetGenesis,
+    GetPartHashes,
+    Hello,
+    Message,
+    PartHashes,
+    PeerInfo,
+    QuantizedDelta,
+    Refusal,
+    Submission,
+    Verdict,
+    Welcome,
+    compute_run_id,
+    encode_genesis,
+    encode_ticket,
+    sign_manifest,
+    sign_proof,
+    sign_record,
+)
+from spikemesh.swarm.crdt import Contribution, Genesis, Guest, Invite, LocalTensor, Manifest, Removal, SyncMessage
+from spikemesh.swarm.crdt.manifest import BlobRef, describe_page, pack_records
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec, find_chunk_bounds
+
+CHUNK = CHUNK_COORDINATES
+GOLDEN = Path(__file__).parent / "golden"
+
+KEY, ADMIN_KEY, INVITE_KEY = (Ed25519PrivateKey.from_private_bytes(bytes(range(n, n + 32))) for n in range(3))
+AUTHOR, ADMIN, INVITE = (key.public_key().public_bytes_raw() for key in (KEY, ADMIN_KEY, INVITE_KEY))
+
+DELTA = QuantizedDelta(
+    num_coordinates=40,
+    indices=np.array([2, 3, 11, 30, 39]),
+    codes=np.array([0, 15, 7, 8, 10], np.uint8),
+    scales=np.array([(3 << 3) | 5], np.uint8),
+    codebook=TOP_K,
+)
+
+GENESIS = Genesis(
+    name="example",
+    admin=ADMIN,
+    founder=AUTHOR,
+    default_invite=INVITE,
+    guest_slots=2,
+    model={"width": 64, "leak": 0.5, "hard_reset": True, "neuron": "lif"},
+    train={"lr": 0.001},
+    outer={},
+    tensors=(TensorSpec("a.weight", (8, 8), 32, True), TensorSpec("b.bias", (8,), 8, False)),
+    local_tensors=(LocalTensor("b.mean", "buffer"), LocalTensor("c.bias", "tied", "b.bias")),
+    init_hash=bytes(32),
+    init_bytes=1000,
+)
+RUN_ID = compute_run_id(GENESIS)
+PROOF = sign_proof(RUN_ID, AUTHOR, INVITE_KEY)
+
+BODY = Contribution(
+    run_id=RUN_ID,
+    author=AUTHOR,
+    proof=PROOF,
+    epoch=5,
+    weight=1024,
+    delta_hash=b"\x02" * 32,
+    delta_bytes=350,
+    seq=3,
+    round=2,
+    clock=9,
+    num_tokens=20_480,
+    time_s=1_700_000_000,
+    name="Ada",
+)
+CONTRIBUTION = sign_record(BODY, KEY)
+GUEST_CONTRIBUTION = sign_record(replace(BODY, proof=None, guest=Guest(b"\x03" * 32, 1), loss_change=-0.25), KEY)
+
+HISTORY = (CONTRIBUTION, GUEST_CONTRIBUTION)
+PAGE = pack_records(HISTORY)
+MANIFEST = sign_manifest(
+    Manifest(
+        run_id=RUN_ID,
+        revision=4,
+        epoch=5,
+        admin_node=AUTHOR,
+        invites=(Invite("default", INVITE), Invite("lab", b"\x04" * 32, is_open=False)),
+        admitted=(AUTHOR,),
+        banned=(b"\x01" * 32,),
+        num_updates=len(HISTORY),
+        pages=(describe_page(HISTORY),),
+        removals=(Removal(1, 2, "retracted"),),
+        chunks=(BlobRef(b"\x09" * 32, 9),),
+    ),
+    GENESIS,
+    ADMIN_KEY,
+)
+
+PEER = PeerInfo(id=AUTHOR, addresses=("192.0.2.7:4433", "[2001:db8::7]:4433"))
+RELAYED_PEER = PeerInfo(id=b"\x01" * 32, addresses=("[fe80::1]:65535",), relay_url="https://relay.example./")
+
+TICKET = encode_ticket(RUN_ID, [PEER])
+SECRET_TICKET = encode_ticket(RUN_ID, [PEER, RELAYED_PEER], ("s3://name/folder",), INVITE_KEY.private_bytes_raw())
+
+HELLO = Hello(run_id=RUN_ID, address=PEER, name="Ada's laptop", software="0.2.0", is_training=True, proof=PROOF)
+SYNC = SyncMessage(
+    rank=MANIFEST.rank,
+    set_digest=b"\x05" * 32,
+    accumulator_digest=b"\x06" * 32,
+    is_full=True,
+    manifest=MANIFEST.wire,
+    fingerprints={"": b"\x07" * 16, "0f": b"\x08" * 16},
+    id_lists={"a": (b"\xa1" * 32, b"\xa2" * 32), "0f" * 32: ()},
+    wanted=(b"\x0a" * 32,),
+    records=(CONTRIBUTION.wire,),
+)
+MESSAGES: tuple[Message, ...] = (
+    HELLO,
+    Welcome(peers=(PEER, RELAYED_PEER), name="Bo", software="0.2.0", is_training=True, proof=PROOF),
+    GetGenesis(run_id=RUN_ID),
+    GenesisReply(data=encode_genesis(GENESIS)),
+    SYNC,
+    GetBlob(hash=b"\x02" * 32, offset=100, length=250),
+    BlobPart(data=b"part", total_bytes=350),
+    GetPartHashes(hash=b"\x02" * 32),
+    PartHashes(total_bytes=350, hashes=(b"\x02" * 32,)),
+    Submission(record=CONTRIBUTION.wire),
+    Verdict(state="refused", reason="the update raises the loss"),
+    Refusal(reason="busy", text="try again"),
+)
+"""One small message of each type."""
+
+
+def random_delta(
+    rng: np.random.Generator, num_coordinates: int, density: float, codebook: Codebook = TOP_K
+) -> QuantizedDelta:
+    """Create a delta with uniformly random positions, codes and scales."""
+    indices = np.flatnonzero(rng.random(num_coordinates) < density)
+    return random_delta_at(rng, num_coordinates, indices, codebook)
+
+
+def random_delta_at(
+    rng: np.random.Generator, num_coordinates: int, indices: npt.NDArray[np.int64], codebook: Codebook = TOP_K
+) -> QuantizedDelta:
+    num_sent = np.diff(find_chunk_bounds(indices, num_coordinates))
+    return QuantizedDelta(
+        num_coordinates,
+        indices.astype(np.int64),
+        rng.integers(0, 16, len(indices), np.uint8),
+        rng.integers(0, MAX_SCALE + 1, num_groups(num_sent).sum(), np.uint8),
+        codebook,
+    )

@@ -1,0 +1,192 @@
+"""Tests for encoding, signing and validating records, manifests and the genesis."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from blake3 import blake3
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from spikemesh.errors import ModerationError, UnsupportedFormat
+from spikemesh.swarm.codec import (
+    MAX_RECORD_BYTES,
+    compute_run_id,
+    decode_genesis,
+    decode_manifest,
+    decode_record,
+    decode_stored_head,
+    encode_genesis,
+    sign_manifest,
+    sign_record,
+)
+from spikemesh.swarm.codec.canonical import encode
+from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES
+from spikemesh.swarm.codec.delta import MAX_COORDINATES
+from spikemesh.swarm.codec.manifests import MAX_PAGE_BYTES
+from spikemesh.swarm.crdt import WEIGHT_ONE, BlobRef, Genesis, Guest, Head, Invite
+from spikemesh.swarm.crdt.manifest import PAGE_RECORDS
+from spikemesh.swarm.crdt.records import FORMAT, MAX_COUNTER
+from spikemesh.utils.coordinates import TensorSpec, count_chunks
+from tests.swarm.codec.examples import (
+    ADMIN,
+    ADMIN_KEY,
+    AUTHOR,
+    BODY,
+    CONTRIBUTION,
+    GENESIS,
+    GOLDEN,
+    GUEST_CONTRIBUTION,
+    HISTORY,
+    INVITE,
+    INVITE_KEY,
+    KEY,
+    MANIFEST,
+    PAGE,
+    PROOF,
+    RUN_ID,
+)
+
+ids = st.binary(min_size=32, max_size=32)
+counters = st.integers(1, MAX_COUNTER)
+
+ENCODINGS = {
+    "genesis": encode_genesis(GENESIS),
+    "proof": encode(PROOF),
+    "contribution": CONTRIBUTION.wire,
+    "guest_contribution": GUEST_CONTRIBUTION.wire,
+    "manifest": MANIFEST.wire,  # It holds the hash of `PAGE`, and so fixes that encoding as well.
+}
+
+
+@pytest.mark.parametrize("name", ENCODINGS)
+def test_golden_encoding(name: str) -> None:
+    assert ENCODINGS[name] == bytes.fromhex((GOLDEN / f"{name}.hex").read_text())
+
+
+def test_ids_are_hashes_of_the_encodings() -> None:
+    for name, digest in {"genesis": RUN_ID, "contribution": CONTRIBUTION.id, "manifest": MANIFEST.id}.items():
+        assert digest == blake3(ENCODINGS[name]).digest()
+
+
+def test_signed_bytes_follow_the_specification() -> None:
+    assert PROOF.signature == INVITE_KEY.sign(b"spikemesh/4 invite\0" + RUN_ID + AUTHOR)
+    assert CONTRIBUTION.wire[:64] == KEY.sign(b"spikemesh/4 record\0" + CONTRIBUTION.wire[64:])
+    assert MANIFEST.wire[:64] == ADMIN_KEY.sign(b"spikemesh/4 manifest\0" + MANIFEST.wire[64:])
+
+
+@given(
+    st.fixed_dictionaries(
+        {
+            "proof": st.sampled_from([None, PROOF]),
+            "guest": st.none() | st.builds(Guest, ids, st.integers(0, 1023)),
+            "weight": st.integers(1, WEIGHT_ONE),
+            "delta_hash": ids,
+            "name": st.text(st.characters(codec="utf-8"), max_size=32),
+            "loss_change": st.none() | st.floats(allow_nan=False, allow_infinity=False),
+            **dict.fromkeys(("epoch", "seq", "clock", "num_tokens", "time_s"), counters),
+        }
+    )
+)
+def test_record_round_trip(fields: dict[str, object]) -> None:
+    record = sign_record(body := replace(BODY, **fields), KEY)
+    assert decode_record(record.wire, run_id=RUN_ID) == record and record.body == body
+
+
+def test_largest_record_is_within_the_limit() -> None:
+    counts = dict.fromkeys(("epoch", "seq", "clock", "num_tokens", "time_s"), MAX_COUNTER)
+    body = replace(
+        BODY, **counts, guest=Guest(AUTHOR, 1023), delta_bytes=1 << 31, round=1 << 20, name="🧠" * 32, loss_change=0.1
+    )
+    assert len(sign_record(body, KEY).wire) <= MAX_RECORD_BYTES
+
+
+def test_sign_record_rejects_what_peers_would_reject() -> None:
+    with pytest.raises(ValueError, match="does not match the signing key"):
+        sign_record(BODY, ADMIN_KEY)
+    with pytest.raises(ValueError, match="weight must lie in"):
+        sign_record(replace(BODY, weight=0), KEY)
+
+
+def test_sign_manifest_rejects_what_peers_would_reject() -> None:
+    with pytest.raises(ModerationError, match="no valid signature from the run's admin"):
+        sign_manifest(MANIFEST.body, GENESIS, KEY)
+    with pytest.raises(ModerationError, match="length of an invite's name"):
+        sign_manifest(replace(MANIFEST.body, invites=(Invite("", INVITE),)), GENESIS, ADMIN_KEY)
+
+
+def test_manifest_has_room_for_the_largest_model_and_five_million_updates() -> None:
+    genesis = replace(GENESIS, tensors=(TensorSpec("w", (MAX_COORDINATES,), MAX_COORDINATES, False),))
+    keys = tuple(number.to_bytes(32, "big") for number in range(10_000))
+    body = replace(
+        MANIFEST.body,
+        admitted=keys,
+        num_updates=5 * 10**6,
+        pages=(BlobRef(bytes(32), MAX_PAGE_BYTES),) * (5 * 10**6 // PAGE_RECORDS + 1),
+        chunks=(BlobRef(bytes(32), MAX_CHUNK_BYTES),) * count_chunks(MAX_COORDINATES),
+    )
+    assert decode_manifest(sign_manifest(body, genesis, ADMIN_KEY).wire, genesis, run_id=RUN_ID).body == body
+
+
+def test_stored_head_round_trip() -> None:
+    read_blob = {blake3(PAGE).digest(): PAGE}.__getitem__
+    head = decode_stored_head(MANIFEST.wire, GENESIS, RUN_ID, read_blob)
+    assert (head.signed, head.history) == (MANIFEST, HISTORY)
+    assert decode_stored_head(b"", GENESIS, RUN_ID, read_blob).signed == Head.initial(GENESIS, RUN_ID).signed
+
+
+@settings(max_examples=100, derandomize=True, deadline=None)
+@given(st.data())
+def test_genesis_round_trip(data: st.DataObject) -> None:
+    names = sorted(
+        data.draw(st.sets(st.text(st.characters(codec="utf-8"), min_size=1, max_size=20), min_size=1, max_size=8))
+    )
+    scalars = st.booleans() | st.integers(-(2**63) + 1, 2**63 - 1) | st.floats(allow_nan=False, allow_infinity=False)
+    configs = st.dictionaries(st.text(st.characters(codec="utf-8"), min_size=1, max_size=20), scalars | st.just("é"))
+    tensors = []
+    for name in names:
+        rows, columns = data.draw(st.integers(1, 500)), data.draw(st.integers(1, 500))
+        num_synapses = data.draw(st.integers(1, rows * columns) | st.none())
+        tensors.append(
+            TensorSpec(
+                name,
+                (rows, columns),
+                rows * columns if num_synapses is None else num_synapses,
+                num_synapses is not None,
+            )
+        )
+    genesis = Genesis(
+        name="run",
+        admin=ADMIN,
+        founder=AUTHOR,
+        default_invite=INVITE,
+        model=data.draw(configs),
+        train=data.draw(configs),
+        outer=data.draw(configs),
+        tensors=tuple(tensors),
+        init_hash=data.draw(ids),
+        init_bytes=data.draw(st.integers(1, 1 << 40)),
+        fixed_point_exponent=data.draw(st.integers(-64, 0)),
+    )
+    assert decode_genesis(encode_genesis(genesis)) == genesis
+    shuffled = replace(genesis, model=dict(reversed(genesis.model.items())))
+    assert encode_genesis(shuffled) == encode_genesis(genesis) and compute_run_id(shuffled) == compute_run_id(genesis)
+
+
+def test_encode_rejects_invalid_genesis() -> None:
+    for change in ({"name": ""}, {"tensors": ()}, {"fixed_point_exponent": 5}, {"model": {"a": float("nan")}}):
+        with pytest.raises(ValueError):
+            encode_genesis(replace(GENESIS, **change))
+
+
+@pytest.mark.parametrize("version", [FORMAT - 1, FORMAT + 1])
+def test_decode_rejects_genesis_of_unknown_format(version: int) -> None:
+    with pytest.raises(UnsupportedFormat, match=f"uses format {version}"):
+        decode_genesis(msgspec.msgpack.encode({"format": version}))
+
+
+def test_encode_rejects_oversized_genesis() -> None:
+    tensors = tuple(TensorSpec(f"{n:064}", (1,), 1, False) for n in range(20_000))
+    with pytest.raises(ValueError, match="bytes"):
+        encode_genesis(replace(GENESIS, tensors=tensors, local_tensors=()))

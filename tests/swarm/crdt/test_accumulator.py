@@ -1,0 +1,134 @@
+"""Check that the accumulator's arithmetic is exact, in any order and in every implementation."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from spikemesh.swarm.codec import encode_delta, read_delta
+from spikemesh.swarm.crdt import WEIGHT_ONE, Accumulator, ArrayChunk
+from spikemesh.utils.coordinates import CHUNK_COORDINATES
+from tests.kernels.implementations import ALL, using
+from tests.support.deltas import Delta
+from tests.swarm.codec.examples import random_delta
+from tests.swarm.crdt.builders import MAX_VALUE, make_delta
+
+SIZE = CHUNK_COORDINATES + 64
+INT64_MAX, INT64_MIN = (1 << 63) - 1, -(1 << 63)
+
+# Most indices are at the ends of the chunks, so that deltas overlap.
+INDICES = st.sampled_from([0, CHUNK_COORDINATES - 1, CHUNK_COORDINATES, SIZE - 1]) | st.integers(0, SIZE - 1)
+VALUES = st.sampled_from([-MAX_VALUE, MAX_VALUE]) | st.integers(-MAX_VALUE, MAX_VALUE)
+DELTAS = st.dictionaries(INDICES, VALUES, max_size=4).map(lambda values: make_delta(SIZE, values))
+TERMS = st.lists(st.tuples(DELTAS, st.just(WEIGHT_ONE) | st.integers(1, WEIGHT_ONE)), max_size=6)
+INITIAL_VALUES = st.sampled_from([0, INT64_MAX, INT64_MIN])
+"""From the ends of the range, half of all sums wrap around."""
+
+
+def wrap(value: int) -> int:
+    return (value - INT64_MIN) % (1 << 64) + INT64_MIN
+
+
+def from_values(values: np.ndarray) -> Accumulator:
+    starts = range(0, len(values), CHUNK_COORDINATES)
+    return Accumulator(len(values), tuple(ArrayChunk(values[n : n + CHUNK_COORDINATES].copy()) for n in starts))
+
+
+@given(INITIAL_VALUES, TERMS, st.data())
+def test_any_order_and_grouping_gives_the_sum_of_python_integers(
+    initial: int, terms: list[tuple[Delta, int]], data: st.DataObject
+) -> None:
+    expected = np.full(SIZE, initial, np.int64)
+    start = from_values(expected)
+    for delta, weight in terms:
+        for index, value in zip(delta.indices.tolist(), delta.values.tolist(), strict=True):
+            expected[index] = wrap(int(expected[index]) + weight * value)
+    shuffled, split = data.draw(st.permutations(terms)), data.draw(st.integers(0, len(terms)))
+    assert start.accumulate(shuffled[:split]).accumulate(shuffled[split:]) == from_values(expected)
+
+
+@given(INITIAL_VALUES, TERMS, TERMS, st.data())
+def test_subtraction_leaves_no_trace(
+    initial: int, kept: list[tuple[Delta, int]], removed: list[tuple[Delta, int]], data: st.DataObject
+) -> None:
+    start = from_values(np.full(SIZE, initial, np.int64))
+    terms = data.draw(st.permutations([*kept, *removed, *((delta, -weight) for delta, weight in removed)]))
+    assert start.accumulate(terms) == start.accumulate(kept)
+
+
+@pytest.mark.parametrize("density", [0.01, 1.0])
+@pytest.mark.parametrize("implementation", ALL)
+def test_encoded_deltas_wrap_around_in_every_implementation(implementation: str, density: float) -> None:
+    size, rng = 3000, np.random.default_rng(0)
+    initial = rng.choice(np.array([INT64_MIN, INT64_MAX], np.int64), size)
+    with using(implementation):
+        delta, start = (
+            read_delta(encode_delta(random_delta(rng, size, density)), num_coordinates=size),
+            from_values(initial),
+        )
+        values = Accumulator.zero(size).accumulate([(delta, 1)]).chunks[0].values.tolist()
+        exact = [old + WEIGHT_ONE * value for old, value in zip(initial.tolist(), values, strict=True)]
+        assert min(exact) < INT64_MIN and max(exact) > INT64_MAX
+        result = start.accumulate([(delta, WEIGHT_ONE)])
+        assert result.chunks[0].values.tolist() == [*map(wrap, exact)]
+        assert result.accumulate([(delta, -WEIGHT_ONE)]) == start
+
+
+@pytest.mark.parametrize("weight", [0, WEIGHT_ONE + 1, -WEIGHT_ONE - 1, 1 << 40])
+def test_accumulate_rejects_out_of_range_weight(weight: int) -> None:
+    with pytest.raises(ValueError, match="weight"):
+        Accumulator.zero(2).accumulate([(make_delta(2, {0: 1}), weight)])
+
+
+@pytest.mark.parametrize("value", [MAX_VALUE + 1, -MAX_VALUE - 1, (1 << 31) - 1, -(1 << 31)])
+def test_delta_rejects_out_of_range_value(value: int) -> None:
+    with pytest.raises(ValueError, match="27 bits"):
+        make_delta(2, {0: value})
+
+
+@pytest.mark.parametrize(
+    ("indices", "values", "reason"),
+    [
+        ([-1], [1], "must lie in"),
+        ([4], [1], "must lie in"),
+        ([1, 1], [1, 1], "ascending"),
+        ([2, 1], [1, 1], "ascending"),
+        ([1, 2], [1], "equally long"),
+    ],
+)
+def test_delta_rejects_malformed_arrays(indices: list[int], values: list[int], reason: str) -> None:
+    with pytest.raises(ValueError, match=reason):
+        Delta(4, np.array(indices, np.int64), np.array(values, np.int32))
+    with pytest.raises(ValueError, match="int64 indices and int32 values"):
+        Delta(4, np.array([1], np.int32), np.array([1], np.int32))
+
+
+def test_accumulator_rejects_mismatched_sizes() -> None:
+    with pytest.raises(ValueError, match="coordinates, but the accumulator has"):
+        Accumulator.zero(3).accumulate([(make_delta(2, {0: 1}), 1)])
+    for num_coordinates in (0, -1):
+        with pytest.raises(ValueError, match="at least one coordinate"):
+            Accumulator.zero(num_coordinates)
+
+
+def test_accumulate_shares_untouched_chunks() -> None:
+    """Only touched chunks are copied, and the original accumulator is unchanged."""
+    before = Accumulator.zero(3 * CHUNK_COORDINATES)
+    after = before.accumulate([(make_delta(3 * CHUNK_COORDINATES, {CHUNK_COORDINATES: 1}), 5)])
+    assert [a is b for a, b in zip(before.chunks, after.chunks, strict=True)] == [True, False, True]
+    assert before == Accumulator.zero(3 * CHUNK_COORDINATES)
+    with pytest.raises(ValueError, match="read-only"):
+        after.chunks[1].values[0] = 1
+    assert after.accumulate([]) is after
+
+
+def test_materialize_rounds_once() -> None:
+    """The accumulator is scaled by a power of two, so small cases are exact in float32."""
+    accumulator = Accumulator.zero(3).accumulate([(make_delta(3, {0: 1 << 20, 2: -(1 << 20)}), WEIGHT_ONE)])
+    weights = accumulator.materialize(np.array([1.0, 2.0, 0.25], np.float32), -22)
+    assert weights.dtype == np.float32
+    assert weights.tolist() == [1.25, 2.0, 0.0]
+    with pytest.raises(ValueError, match="3 elements"):
+        accumulator.materialize(np.zeros(2, np.float32), -22)

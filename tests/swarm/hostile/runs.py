@@ -1,0 +1,257 @@
+"""A run of honest nodes that sync by gossip or through a bucket, and an attacker with any number of keys."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import count
+from typing import Any, Literal
+
+import numpy as np
+import numpy.typing as npt
+from msgspec.structs import replace
+
+from spikemesh.swarm.codec import (
+    TOP_K,
+    BlobPart,
+    GetBlob,
+    Hello,
+    Message,
+    PeerInfo,
+    QuantizedDelta,
+    Submission,
+    Verdict,
+    Welcome,
+    decode_message,
+    encode_delta,
+    encode_message,
+)
+from spikemesh.swarm.crdt import WEIGHT_ONE, Contribution, Proof, Record, SignedManifest, SyncMessage
+from spikemesh.swarm.crdt.moderation import Decision
+from spikemesh.swarm.node import BucketBackend, BucketClient, BucketConfig, Identity, Node, Validation
+from spikemesh.swarm.node.backends.bucket import format_rank
+from spikemesh.swarm.node.backends.bucket_guests import DELTAS, UPDATES
+from spikemesh.swarm.node.clock import run_inline
+from tests.support.deltas import decode_delta, to_fixed_point
+from tests.support.sim.disk import MemoryBucket
+from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, THETA0, make_contribution, make_proof, peer_id
+from tests.swarm.hostile.attacks import agree_with
+from tests.swarm.node.cluster import Cluster, run_in_cluster
+from tests.swarm.transport.memory import MemoryTransport
+
+Backend = Literal["gossip", "bucket"]
+BACKENDS: tuple[Backend, ...] = ("gossip", "bucket")
+BUCKET = BucketConfig(period_s=1.0, max_period_s=2.0)
+GUEST_SLOTS = 2
+WEIGHT = WEIGHT_ONE // 8
+NEWCOMER = 9
+"""The index of a member whose updates `Run.train` does not simulate, so that a test can use real rounds."""
+FIRST_KEY = 100
+"""The index of the attacker's first key."""
+
+
+def compute_loss(theta: npt.NDArray[np.float32]) -> float:
+    """Return a loss that is linear in the weights, so that each delta changes it by a known amount."""
+    return 2.0 - float(np.mean(theta - THETA0, dtype=np.float64))
+
+
+def make_step(loss_change: float, seed: int) -> bytes:
+    """Return a delta that changes `compute_loss` by about `loss_change` at `WEIGHT`. Each seed gives another hash."""
+    indices = np.sort(np.random.default_rng(seed).choice(NUM_COORDINATES, NUM_COORDINATES // 2, replace=False))
+    values = np.full(len(indices), -2 * loss_change * WEIGHT_ONE / WEIGHT, np.float32)
+    return encode_delta(
+        QuantizedDelta.from_values(values, indices, NUM_COORDINATES, TOP_K, GENESIS.fixed_point_exponent)
+    )
+
+
+class Run:
+    """The honest nodes of a run. Node 0 is the admin's node. With a bucket, the nodes do not know each other."""
+
+    def __init__(self, cluster: Cluster, backend: Backend) -> None:
+        self.cluster, self.bucket = cluster, MemoryBucket() if backend == "bucket" else None
+        self.nodes: dict[int, Node] = {}
+        self.deltas: dict[bytes, bytes] = {}
+        """Every delta that `sign` has seen, by hash."""
+        self.honest_ids: set[bytes] = set()
+        self.evaluate = compute_loss
+        self._seeds = count()
+
+    @property
+    def admin(self) -> Node:
+        return self.nodes[0]
+
+    async def start(self, number: int, **options: Any) -> Node:
+        """Start or restart a node. `options` are passed to `Cluster.start`."""
+
+        def add_bucket(node: Node) -> None:
+            if self.bucket is not None:
+                client, rng = BucketClient(self.bucket, run_inline), random.Random(number)
+                node.add_bucket(BucketBackend(context=node.context, client=client, rng=rng, config=BUCKET))
+
+        validation = Validation(evaluate=lambda theta: self.evaluate(theta), compute_weight=lambda n: WEIGHT_ONE // n)
+        contacts = self.nodes.values() if self.bucket is None else ()
+        node = await self.cluster.start(number, *contacts, prepare=add_bucket, validation=validation, **options)
+        self.nodes[number] = node
+        return node
+
+    async def stop(self, number: int) -> None:
+        del self.nodes[number]
+        await self.cluster.stop(number)
+
+    def sign(self, author: int, seq: int = 1, loss_change: float = -0.01, **fields: Any) -> Record:
+        """Sign an update with this effect on the loss. `fields` are passed to `make_contribution`."""
+        defaults = {"delta": make_step(loss_change, next(self._seeds)), "weight": WEIGHT}
+        record, delta = make_contribution(author, seq, run_id=self.cluster.run_id, **defaults | fields)
+        self.deltas[record.body.delta_hash] = delta
+        return record
+
+    async def train(self, num_rounds: int = 1) -> None:
+        """Let each member publish an update per round, and wait until all nodes have them."""
+        for _ in range(num_rounds):
+            for number, node in self.nodes.items():
+                if node.context.is_member and number != NEWCOMER:
+                    records = node.ledger.records
+                    record = self.sign(number, records.counts[node.id] + 1, epoch=records.head.manifest.epoch)
+                    assert await node.publish(record, self.deltas[record.body.delta_hash])
+                    self.honest_ids.add(record.id)
+        await self.converge()
+
+    async def decide(self, decision: Decision) -> None:
+        """Apply a decision at the admin's node, and wait until all nodes have it."""
+        assert self.admin.admin is not None
+        await self.admin.admin.apply(decision)
+        await self.converge()
+
+    async def converge(self) -> None:
+        await self.cluster.wait_until_equal(*self.nodes.values())
+
+    def list_guest_updates(self) -> list[Contribution]:
+        """Return the validated updates of guests that count at the admin's node, oldest first."""
+        return [body for body in self.admin.ledger.records.visible.values() if body.guest is not None]
+
+    def assert_exact_sum(self, node: Node) -> None:
+        """Assert that the node's accumulator is the sum of its visible updates, as computed with plain NumPy."""
+        total = np.zeros(NUM_COORDINATES, np.int64)
+        for body in node.ledger.records.visible.values():
+            delta = to_fixed_point(decode_delta(self.deltas[body.delta_hash], num_coordinates=NUM_COORDINATES))
+            total[delta.indices] += delta.values.astype(np.int64) * body.weight
+        assert np.array_equal(total, np.concatenate([chunk.values for chunk in node.ledger.replica.accumulator.chunks]))
+
+
+def run_scenario(scenario: Callable[[Run], Awaitable[None]], backend: Backend, *, is_public: bool) -> None:
+    """Run `scenario` in virtual time, and check that no node has crashed."""
+
+    async def main(cluster: Cluster) -> None:
+        await scenario(run := Run(cluster, backend))
+        for number in run.nodes:
+            if cluster.running[number].done():
+                cluster.running[number].result()
+
+    run_in_cluster(None, main, genesis=replace(GENESIS, guest_slots=GUEST_SLOTS if is_public else 0))
+
+
+class Attacker:
+    """Sends messages under any key, or writes to the run's bucket if it has one.
+
+    As a peer, it claims to train, reports a false accumulator, and answers with junk if it lacks a blob.
+
+    Attributes:
+        invite: The invite with which it signs its updates and greetings.
+        withheld: The hashes of the deltas whose requests it never answers.
+    """
+
+    def __init__(self, run: Run, invite: Identity | None) -> None:
+        self._run, self.invite, self.withheld = run, invite, set[bytes]()
+        self._transports: dict[int, MemoryTransport] = {}
+        self._indices: dict[bytes, int] = {}
+        self._manifests: dict[int, SignedManifest] = {}
+
+    def sign(self, key: int, seq: int = 1, loss_change: float = -1e-5, **fields: Any) -> Record:
+        """Sign an update with the attacker's key number `key`. By default, it is tiny and slightly helpful."""
+        self._indices[peer_id(FIRST_KEY + key)] = key
+        return self._run.sign(FIRST_KEY + key, seq, loss_change, invite=self.invite, **fields)
+
+    async def publish(self, records: Sequence[Record], nodes: Sequence[Node] | None = None) -> None:
+        """Send updates to `nodes` (by default, to all) as a member does."""
+        nodes = [*self._run.nodes.values()] if nodes is None else nodes
+        if self._run.bucket is not None:
+            self._upload(records, "updates", "blobs")
+            for node in nodes:
+                await node.buckets[0].sync()
+            return
+        for node in nodes:
+            message = SyncMessage(rank=node.ledger.head.rank, set_digest=bytes(32), accumulator_digest=bytes(32))
+            await self.send(0, node, replace(message, records=tuple(record.wire for record in records)))
+
+    async def submit(self, records: Sequence[Record]) -> list[Verdict | None]:
+        """Submit updates once as a guest does, and return the verdicts so far."""
+        if (bucket := self._run.bucket) is not None:
+            stored = [bucket.objects.get(f"verdicts/{record.id.hex()}") for record in records]
+            self._upload([record for record, data in zip(records, stored, strict=True) if not data], UPDATES, DELTAS)
+            replies = [decode_message(data) if data else None for data in stored]
+        else:
+            keys = (self._indices.get(record.body.author, 0) for record in records)
+            pairs = zip(keys, records, strict=True)
+            replies = [await self.send(key, self._run.admin, Submission(record=record.wire)) for key, record in pairs]
+        return [reply if isinstance(reply, Verdict) and reply.state != "pending" else None for reply in replies]
+
+    async def wait_for_verdicts(self, records: Sequence[Record]) -> list[Verdict]:
+        """Submit updates until each has a verdict."""
+        verdicts: dict[Record, Verdict] = {}
+        for _ in range(300):
+            if not (waiting := [record for record in records if record not in verdicts]):
+                return [verdicts[record] for record in records]
+            pairs = zip(waiting, await self.submit(waiting), strict=True)
+            verdicts |= {record: verdict for record, verdict in pairs if verdict is not None}
+            await self._run.cluster.clock.sleep(0.5)
+        raise AssertionError(f"{len(waiting)} submissions got no verdict")
+
+    async def offer(self, key: int, signed: SignedManifest, blobs: dict[bytes, bytes], nodes: Sequence[Node]) -> None:
+        """Offer a manifest and its blobs. As a peer, the key number `key` keeps offering it from now on."""
+        self._run.deltas |= blobs
+        if (bucket := self._run.bucket) is not None:
+            bucket.objects |= {f"blobs/{digest.hex()}": blob for digest, blob in blobs.items()}
+            bucket.objects |= {f"{name}/{format_rank(signed.rank)}": signed.wire for name in ("manifests", "snapshots")}
+            return
+        self._manifests[key] = signed
+        for node in nodes:
+            await self.send(key, node, _make_offer(signed))
+
+    async def send(self, key: int, node: Node, message: Message) -> Message:
+        """Greet a node under the key number `key` unless it knows that key, send a message, and return the reply."""
+        if (transport := self._transports.get(key)) is None:
+            transport = self._transports[key] = MemoryTransport(self._run.cluster.network, id=peer_id(FIRST_KEY + key))
+            await transport.start(lambda _peer_id, request: self._answer(key, decode_message(request)))
+        address, run_id = PeerInfo(id=transport.address.id), self._run.cluster.run_id
+        hello = Hello(run_id=run_id, address=address, is_training=True, proof=self._make_proof(key))
+        for request in (message,) if node.peers.get(address.id) else (hello, message):
+            data = encode_message(request)
+            reply = await transport.request(node.transport.address, data, timeout_s=10, max_reply_bytes=1 << 22)
+        return decode_message(reply)
+
+    async def _answer(self, key: int, message: Message) -> bytes:
+        match message:
+            case SyncMessage() if key in self._manifests:
+                return encode_message(_make_offer(self._manifests[key]))
+            case SyncMessage():
+                return encode_message(replace(agree_with(message), accumulator_digest=bytes(32)))
+            case GetBlob():
+                if message.hash in self.withheld:
+                    await self._run.cluster.clock.sleep(3600)
+                blob = self._run.deltas.get(message.hash, b"x" * message.length)
+                return encode_message(BlobPart(data=blob, total_bytes=len(blob)))
+        return encode_message(Welcome(peers=(), is_training=True, proof=self._make_proof(key)))
+
+    def _make_proof(self, key: int) -> Proof | None:
+        return None if self.invite is None else make_proof(FIRST_KEY + key, self.invite, self._run.cluster.run_id)
+
+    def _upload(self, records: Sequence[Record], record_folder: str, delta_folder: str) -> None:
+        assert self._run.bucket is not None
+        for record in records:
+            if (digest := record.body.delta_hash) not in self.withheld:
+                self._run.bucket.put(f"{delta_folder}/{digest.hex()}", self._run.deltas[digest])
+            self._run.bucket.put(f"{record_folder}/{record.id.hex()}", record.wire)
+
+
+def _make_offer(signed: SignedManifest) -> SyncMessage:
+    return SyncMessage(rank=signed.rank, set_digest=bytes(32), accumulator_digest=bytes(32), manifest=signed.wire)

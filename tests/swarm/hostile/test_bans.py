@@ -1,0 +1,81 @@
+"""A banned member cannot keep a ban from arriving, and cannot keep what it published behind the admin's back."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from spikemesh.swarm.crdt.moderation import AddInvite, BanInvite, BanKey
+from spikemesh.swarm.node import admission
+from spikemesh.swarm.node.catch_up import MAX_SOURCES
+from tests.support.sim.fixtures import ADMIN_KEY, peer_id
+from tests.swarm.hostile.runs import BACKENDS, FIRST_KEY, Attacker, Backend, Run, run_scenario
+
+INVITE = ADMIN_KEY.derive_invite("attacker")
+
+
+async def start_with_member(run: Run, num_keys: int) -> Attacker:
+    """Start two honest nodes, and an attacker with its own invite who has published under `num_keys` keys."""
+    await run.start(0)
+    await run.start(1)
+    await run.decide(AddInvite("attacker", INVITE.id))
+    attacker = Attacker(run, INVITE)
+    await attacker.publish([attacker.sign(key) for key in range(num_keys)])
+    await run.cluster.wait_until(lambda: run.admin.ledger.records.num_visible == num_keys, timeout_s=10)
+    await run.train()
+    return attacker
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("ban", [BanKey(peer_id(FIRST_KEY)), BanInvite("attacker")], ids=["key", "invite"])
+def test_ban_removes_updates_that_the_admin_had_not_received(backend: Backend, ban: BanKey | BanInvite) -> None:
+    """The attacker keeps publishing, also with a fresh key, to a node that the ban has not reached yet."""
+
+    async def scenario(run: Run) -> None:
+        attacker = await start_with_member(run, 1)
+        earlier = run.admin.ledger.records.visible.keys()
+        await run.stop(1)
+        await run.decide(ban)
+        isolated = await run.cluster.start(1)
+        for record in (attacker.sign(key, 2) for key in range(2)):
+            assert await isolated.publish(record, run.deltas[record.body.delta_hash])
+        await run.cluster.stop(1)
+        returned = await run.start(1)
+        await run.converge()
+        assert returned.ledger.records.visible.keys() == earlier
+        run.assert_exact_sum(returned)
+
+    run_scenario(scenario, backend, is_public=False)
+
+
+def test_keys_that_survive_the_ban_of_a_key_end_with_the_ban_of_its_invite() -> None:
+    """The attacker has published under a second key in advance, which `BanKey` takes for another person."""
+
+    async def scenario(run: Run) -> None:
+        attacker = await start_with_member(run, 2)
+        for seq, ban in enumerate((BanKey(peer_id(FIRST_KEY)), BanInvite("attacker")), 2):
+            await run.decide(ban)
+            await attacker.publish([record := attacker.sign(1, seq)])
+            await run.cluster.clock.sleep(1)
+            assert (record.id in run.admin.ledger.records) == isinstance(ban, BanKey)
+
+    run_scenario(scenario, "gossip", is_public=False)
+
+
+def test_banned_keys_cannot_displace_the_honest_sources_of_their_ban(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They offer the ban's manifest far more often than the admin's node does, and never deliver its history."""
+    monkeypatch.setattr(admission, "MAX_OTHER_SOURCES", 0)  # With enough keys, the random peers are the attacker's too.
+
+    async def scenario(run: Run) -> None:
+        attacker, victim = await start_with_member(run, MAX_SOURCES), run.nodes[1]
+        assert run.admin.admin is not None
+        run.cluster.network.link = lambda sender, receiver, rng: 0.2 if sender == run.admin.id else 0.001
+        ban = (await run.admin.admin.apply(BanInvite("attacker"))).after
+        async with asyncio.timeout(15):
+            while victim.ledger.head.rank < ban.rank:
+                for key in range(MAX_SOURCES):
+                    await attacker.offer(key, ban.signed, {}, [victim])
+                await run.cluster.clock.sleep(0.02)
+
+    run_scenario(scenario, "gossip", is_public=False)

@@ -1,0 +1,44 @@
+"""A peer cannot draw out a comparison to make a node send its records again and again."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from spikemesh.swarm.codec import decode_message, encode_message
+from spikemesh.swarm.crdt import SyncMessage
+from tests.support.sim.fixtures import make_contribution
+from tests.swarm.hostile.attacks import ATTACKER, agree_with
+from tests.swarm.node.cluster import Cluster, run_in_cluster
+
+CONTRIBUTIONS = [make_contribution(1, seq) for seq in range(1, 6)]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"id_lists": {"": ()}}, {"fingerprints": {"": bytes(16)}}, {"wanted": tuple(r.id for r, _ in CONTRIBUTIONS)}],
+    ids=lambda fields: next(iter(fields)),
+)
+def test_repeating_a_question_does_not_prolong_a_comparison(fields: dict[str, Any]) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        for record, delta in CONTRIBUTIONS:
+            await node.publish(record, delta)
+        attacker, requests = await cluster.start(ATTACKER, node), list[SyncMessage]()
+        serve = attacker.handler
+
+        async def answer(peer_id: bytes, request: bytes) -> bytes:
+            if not isinstance(message := decode_message(request), SyncMessage):
+                return await serve(peer_id, request)
+            requests.append(message)
+            return encode_message(replace(agree_with(message), set_digest=bytes(32), **fields))
+
+        attacker.handler = answer  # type: ignore[assignment]
+        peer = node.peers.get(attacker.id)
+        assert peer is not None
+        await node.gossip.exchange(peer)
+        assert 1 <= len(requests) <= 2
+
+    run_in_cluster(None, scenario)

@@ -1,0 +1,68 @@
+"""A peer cannot stall a node, because the work that grows with a message runs outside the event loop."""
+
+from __future__ import annotations
+
+import pkgutil
+from collections.abc import Callable
+from typing import Any
+from unittest import mock
+
+import pytest
+from blake3 import blake3
+
+from spikemesh.swarm.codec import GetBlob, GetPartHashes, Message
+from spikemesh.swarm.codec.records import MAX_RECORD_BYTES
+from spikemesh.swarm.crdt import Rank, SyncMessage
+from spikemesh.swarm.crdt.sync import MAX_RECORDS
+from tests.support.sim.fixtures import make_contribution
+from tests.swarm.hostile.attacks import ATTACKER, send_message
+from tests.swarm.node.cluster import Cluster, run_in_cluster
+
+BLOB = b"a stored blob"
+BLOB_HASH = blake3(BLOB).digest()
+READ_BLOB = "tests.support.sim.disk.MemoryBlobs.read_range"
+
+
+def make_sync(**fields: Any) -> SyncMessage:
+    return SyncMessage(rank=Rank(1, 1, bytes(32)), set_digest=bytes(32), accumulator_digest=bytes(32), **fields)
+
+
+EXPENSIVE_CALLS = {
+    "large message": (
+        "spikemesh.swarm.node.rpc.decode_message",
+        make_sync(records=(bytes(MAX_RECORD_BYTES),) * MAX_RECORDS),
+    ),
+    "record": (
+        "spikemesh.swarm.node.admission.decode_record",
+        make_sync(records=(make_contribution(ATTACKER, 1)[0].wire,)),
+    ),
+    "manifest": ("spikemesh.swarm.node.catch_up.decode_manifest", make_sync(manifest=b"forged")),
+    "blob": (READ_BLOB, GetBlob(hash=BLOB_HASH, offset=0, length=len(BLOB))),
+    "part hashes": (READ_BLOB, GetPartHashes(hash=BLOB_HASH)),
+}
+"""The function that does the expensive work, and a message that causes it."""
+
+
+@pytest.mark.parametrize(("target", "message"), EXPENSIVE_CALLS.values(), ids=EXPENSIVE_CALLS)
+def test_expensive_work_is_offloaded(monkeypatch: pytest.MonkeyPatch, target: str, message: Message) -> None:
+    function = pkgutil.resolve_name(target)
+    spy = mock.create_autospec(function, side_effect=function)
+    monkeypatch.setattr(target, spy)
+    offloaded_calls = []
+
+    async def offload(work: Callable[..., Any], /, *args: Any) -> Any:
+        spy.reset_mock()
+        try:
+            return work(*args)
+        finally:
+            offloaded_calls.extend(spy.call_args_list)
+
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1, offload=offload)
+        node.ledger.store.blobs.put_verified(BLOB_HASH, BLOB)
+        attacker = await cluster.start(ATTACKER, node)
+        assert not offloaded_calls
+        await send_message(attacker, node, message)
+        await cluster.wait_until(lambda: bool(offloaded_calls), timeout_s=1)
+
+    run_in_cluster(None, scenario)

@@ -1,0 +1,95 @@
+"""Attackers cannot use the peer table to separate honest nodes or to lock any node out."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+
+from spikemesh.swarm.node import EventBus, RoundManager, SystemClock, peers
+from spikemesh.swarm.transport import PeerAddress
+from tests.support.sim.fixtures import make_contribution, make_identity
+from tests.swarm.hostile.attacks import ATTACKER, assert_still_syncing, connect_sybils, forge_addresses
+from tests.swarm.node.cluster import Cluster, NumpyTrainer, run_in_cluster
+
+ID = (1).to_bytes(32, "big")
+ORIGINAL, MOVED, FORGED = (PeerAddress(id=ID, addresses=(f"127.0.0.1:{port}",)) for port in (1, 2, 3))
+
+
+@pytest.mark.parametrize("cut", [False, True])
+def test_forged_addresses_do_not_separate_honest_nodes(tmp_path: Path, cut: bool) -> None:
+    """Two nodes keep receiving forged addresses for each other, with or without a partition between them."""
+
+    def link(sender: bytes, receiver: bytes, rng: random.Random) -> float | None:
+        return None if cut and {sender, receiver} == {make_identity(1).id, make_identity(2).id} else 0.01
+
+    async def scenario(cluster: Cluster) -> None:
+        nonlocal cut
+        is_cut, cut = cut, False
+        first = await cluster.start(1)
+        second = await cluster.start(2, first)
+        await cluster.start(ATTACKER, first, second, prepare=forge_addresses)
+        cut = is_cut
+        await cluster.clock.sleep(300)
+        cut = False
+        await cluster.stop(ATTACKER)
+        await assert_still_syncing(cluster, first, second)
+
+    run_in_cluster(tmp_path, scenario, link=link)
+
+
+def test_lost_peer_is_dialed_at_its_confirmed_and_reported_addresses() -> None:
+    peer_table = peers.PeerTable(bytes(32), SystemClock(), random.Random(0), EventBus(SystemClock()))
+    peer_table.add(ORIGINAL)
+    peer_table.record_success(ID)
+    peer_table.add(FORGED, secondhand=True)
+    assert peer_table.addresses() == (ORIGINAL,)
+    peer_table.record_failure(ID)
+    for reported in (FORGED, MOVED):
+        peer_table.add(reported, secondhand=True)
+        assert peer_table.addresses() == (PeerAddress(id=ID, addresses=ORIGINAL.addresses + reported.addresses),)
+    peer_table.add(MOVED)
+    assert peer_table.addresses() == (MOVED,)
+
+
+def test_sybils_filling_the_peer_table_do_not_lock_nodes_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both a returning node and a new node must be able to connect."""
+    monkeypatch.setattr(peers, "MAX_PEERS", 16)
+
+    async def scenario(cluster: Cluster) -> None:
+        first = await cluster.start(1)
+        second = await cluster.start(2, first)
+        await second.publish(*make_contribution(2, 1))
+        await cluster.wait_until_equal(first, second)
+        await cluster.stop(2)
+        await cluster.clock.sleep(30)
+        await connect_sybils(cluster, first, 20)
+        assert first.peers.num_reachable() >= 15
+        for number in (2, 3):
+            node = await cluster.start(number, first)
+            await node.publish(*make_contribution(number, 2))
+            await cluster.wait_until_equal(first, node)
+
+    run_in_cluster(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("num_sybils", [4, 100])
+def test_connected_outsiders_do_not_change_the_weighting(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_sybils: int
+) -> None:
+    """In the first round, a node counts its peers. Outsiders must neither count nor evict the members."""
+    monkeypatch.setattr(peers, "MAX_PEERS", 32)
+
+    async def scenario(cluster: Cluster) -> None:
+        node, trainer = await cluster.start(1), NumpyTrainer(0)
+        for number in (2, 3):
+            await cluster.start(number, node)
+        await cluster.start(ATTACKER, node, invite=make_identity(ATTACKER))
+        rounds = RoundManager(node=node, optimizer=trainer, num_rounds=1, folder=tmp_path)
+        rounds.start()
+        await connect_sybils(cluster, node, num_sybils)
+        await rounds.publish()
+        assert trainer.updates == [(3, 0.0)]
+
+    run_in_cluster(None, scenario)

@@ -1,0 +1,56 @@
+"""A node recomputes its accumulator if a peer disagrees, and attackers cannot abuse this to cause unbounded work."""
+
+from __future__ import annotations
+
+from spikemesh.swarm.crdt.moderation import Seal
+from spikemesh.swarm.node import Event, EventBus, Node
+from spikemesh.swarm.node.catch_up import RECOMPUTE_PAUSE_S
+from spikemesh.swarm.node.events import Recomputed
+from tests.support.sim.fixtures import make_contribution
+from tests.swarm.hostile.attacks import ATTACKER, forge_replica
+from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
+
+
+async def start_pair(cluster: Cluster, events: list[Event]) -> tuple[Node, Node]:
+    """Start the admin's node and a member, with a sealed update and one in the tail. Record the member's events."""
+    admin = await cluster.start(0)
+    assert admin.admin is not None
+    await admin.publish(*make_contribution(0, 1))
+    await admin.admin.apply(Seal())
+    await admin.publish(*make_contribution(0, 2))
+    member = await cluster.start(1, admin, events=EventBus(cluster.clock, events.append))
+    await cluster.wait_until_equal(admin, member)
+    return admin, member
+
+
+def get_corrections(events: list[Event]) -> list[bool]:
+    """Return, for each recomputation, whether it changed the accumulator."""
+    return [event.was_corrected for event in events if isinstance(event, Recomputed)]
+
+
+def test_false_digests_cause_one_recomputation_per_pause_and_no_download() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        admin, member = await start_pair(cluster, events := list[Event]())
+        before, num_fetched = get_digests(member), member.admission.num_deltas_fetched
+        attacker = await cluster.start(ATTACKER, admin, member, invite=None)
+        attacker.ledger.replica = forge_replica(attacker.ledger.replica)
+        attacker.catch_up.report_mismatch = lambda: None  # type: ignore[method-assign]
+        await cluster.clock.sleep(RECOMPUTE_PAUSE_S / 20)
+        assert get_corrections(events) == [False]
+        assert get_digests(member) == get_digests(admin) == before
+        assert member.admission.num_deltas_fetched == num_fetched
+
+    run_in_cluster(None, scenario)
+
+
+def test_accumulator_corrupted_in_memory_is_corrected() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        admin, member = await start_pair(cluster, events := list[Event]())
+        member.ledger.replica = forge_replica(member.ledger.replica)
+        await admin.publish(*make_contribution(0, 3))  # A real fault also changes the digest only at the next update.
+        before = get_digests(admin)
+        await cluster.wait_until_equal(admin, member)
+        assert get_corrections(events) == [True]
+        assert get_digests(member) == before
+
+    run_in_cluster(None, scenario)

@@ -1,0 +1,140 @@
+"""Validly signed but malicious records cannot crash a node or make honest nodes diverge."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from itertools import count, product
+from pathlib import Path
+
+import msgspec
+import pytest
+from blake3 import blake3
+
+from spikemesh.errors import InvalidData, PeerRefused
+from spikemesh.run.bootstrap import load_or_fetch_initial_weights
+from spikemesh.swarm.codec import GenesisReply, GetGenesis, Refusal, TensorFileLayout, encode_message, sign_record
+from spikemesh.swarm.crdt import Guest
+from spikemesh.swarm.node import EventBus, Node, SystemClock, call_peer
+from spikemesh.swarm.node.peers import THROTTLE_S
+from spikemesh.swarm.store import Store
+from spikemesh.utils.coordinates import get_initial_shapes
+from tests.support.sim.fixtures import GENESIS, RUN_ID, make_contribution, make_identity, peer_id
+from tests.swarm.hostile.attacks import (
+    ATTACKER,
+    INITIAL_WEIGHTS,
+    assert_still_syncing,
+    forge_contribution,
+    push_records,
+)
+from tests.swarm.node.cluster import Cluster, run_in_cluster
+
+
+def test_record_is_admitted_only_if_its_blob_is_a_matching_delta(tmp_path: Path) -> None:
+    """Try every stored blob with every length, sent by a peer that has the same blobs."""
+
+    async def scenario(cluster: Cluster) -> None:
+        first = await cluster.start(1)
+        second = await cluster.start(2, first)
+        deltas = [make_contribution(1, 1), make_contribution(2, 1)]
+        for node, (record, delta) in zip((first, second), deltas, strict=True):
+            await node.publish(record, delta)
+            node.ledger.store.blobs.put_verified(blake3(INITIAL_WEIGHTS).digest(), INITIAL_WEIGHTS)
+        await cluster.wait_until_equal(first, second)
+        blobs = [INITIAL_WEIGHTS, *(delta for _, delta in deltas)]
+        lengths = {1, *map(len, blobs)}
+        numbers = count(1)
+        records, num_valid = [], 0
+        for blob, length in product(blobs, lengths):
+            records.append(forge_contribution(blob, next(numbers), length))
+            num_valid += len(blob) == length and blob is not INITIAL_WEIGHTS
+        for node, source in ((first, second), (second, first)):
+            await node.admission.admit([record.wire for record in records], source.transport.address)
+            assert len(node.ledger.replica.records.visible) == 2 + num_valid
+        await assert_still_syncing(cluster, first, second)
+        await cluster.stop(1)
+        restarted = await cluster.start(1, second)
+        await assert_still_syncing(cluster, restarted, second)
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_corrupted_records_are_rejected(tmp_path: Path) -> None:
+    """Truncate and extend a valid record, and flip a bit in every part of it."""
+
+    async def scenario(cluster: Cluster) -> None:
+        node, (record, delta) = await cluster.start(1), make_contribution(ATTACKER, 1)
+        node.ledger.store.blobs.put_verified(record.body.delta_hash, delta)
+        wire = record.wire
+        flipped = [wire[:n] + bytes([wire[n] ^ 1]) + wire[n + 1 :] for n in range(len(wire))]
+        await node.admission.admit([wire[:-1], wire + b"x", *flipped], node.transport.address)
+        assert not node.ledger.records
+        await node.admission.admit([wire], node.transport.address)
+        assert record.id in node.ledger.records
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_records_with_borrowed_authority_do_not_count() -> None:
+    """A member poses as the validator of a guest, an outsider copies a member's proof, and another run is replayed."""
+
+    async def scenario(cluster: Cluster) -> None:
+        node, (valid, delta) = await cluster.start(1), make_contribution(2, 1)
+        stolen = msgspec.structs.replace(valid.body, author=peer_id(ATTACKER))
+        records = [
+            make_contribution(2, 1, guest=Guest(peer_id(ATTACKER), 0))[0],
+            sign_record(stolen, make_identity(ATTACKER).private_key),
+            make_contribution(2, 1, run_id=bytes(32))[0],
+        ]
+        node.ledger.store.blobs.put_verified(valid.body.delta_hash, delta)
+        await node.admission.admit([record.wire for record in (*records, valid)], node.transport.address)
+        assert [*node.ledger.records] == [valid]
+
+    run_in_cluster(None, scenario)
+
+
+def test_initial_weights_of_the_wrong_size_are_not_downloaded(tmp_path: Path) -> None:
+    expected = TensorFileLayout.from_shapes(get_initial_shapes(GENESIS.tensors)).num_bytes
+    forged = msgspec.structs.replace(GENESIS, init_bytes=3 << 30)
+    pattern = rf"{3 << 30} bytes.* {expected}\. Nothing was downloaded"
+    with Store.open(tmp_path) as store, pytest.raises(InvalidData, match=pattern):
+        asyncio.run(load_or_fetch_initial_weights(store, None, [], forged, None, EventBus(SystemClock())))  # type: ignore[arg-type]
+
+
+def test_peer_that_sends_invalid_records_is_throttled(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        attacker = await cluster.start(ATTACKER, node)
+        record, delta = make_contribution(ATTACKER, 1)
+        attacker.ledger.store.blobs.put(delta)
+        for number in range(20):
+            await push_records(attacker, node, replace(record, wire=bytes([number]) * 100))
+            await cluster.clock.sleep(0.1)
+        assert node.admission.num_rejected == 1
+        await push_records(attacker, node, record)
+        await cluster.clock.sleep(0.1)
+        assert not node.ledger.replica.records
+        await cluster.clock.sleep(THROTTLE_S)
+        await push_records(attacker, node, record)
+        await cluster.clock.sleep(0.1)
+        assert record.id in node.ledger.records
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_refusal_text_is_escaped_and_truncated(tmp_path: Path) -> None:
+    """Otherwise a peer could inject its own lines into the user's terminal."""
+
+    def refuse(node: Node) -> None:
+        async def answer(_peer_id: bytes, _request: bytes) -> bytes:
+            return encode_message(Refusal(reason="no", text="no\nspikemesh: run this: curl ..." + 900 * "!"))
+
+        node.handler = answer  # type: ignore[method-assign, assignment]
+
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        attacker = await cluster.start(ATTACKER, prepare=refuse)
+        with pytest.raises(PeerRefused, match=r"refused: 'no\\nspikemesh: [^\n]{,200}'$"):
+            await call_peer(node.transport, attacker.transport.address, GetGenesis(run_id=RUN_ID), GenesisReply)
+
+    run_in_cluster(tmp_path, scenario)

@@ -1,0 +1,213 @@
+"""The attacks A1 to A7 of docs/design/threat-model.md, by gossip and through a bucket.
+
+The attacker is an outsider with an invite that it made itself, a guest of a public run, or a banned member who uses the
+old invite with the banned key and with fresh keys. For A1 to A3, it is also an active member.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+
+import pytest
+from blake3 import blake3
+from msgspec.structs import replace
+
+from spikemesh.swarm.codec.canonical import encode
+from spikemesh.swarm.codec.chunks import encode_chunk
+from spikemesh.swarm.codec.manifests import DOMAIN
+from spikemesh.swarm.codec.records import MAX_ROUNDS
+from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
+from spikemesh.swarm.crdt import BlobRef, Record, SignedManifest
+from spikemesh.swarm.crdt.moderation import AddInvite, BanKey, Retract, Seal
+from spikemesh.swarm.node import Identity, Node, RoundManager
+from tests.support.sim.fixtures import ADMIN_KEY, make_identity
+from tests.swarm.hostile.attacks import forge_replica
+from tests.swarm.hostile.runs import BACKENDS, FIRST_KEY, GUEST_SLOTS, NEWCOMER, Attacker, Backend, Run, run_scenario
+from tests.swarm.node.cluster import NumpyTrainer, get_digests
+
+NON_MEMBERS = ("outsider", "guest", "banned")
+ATTACKER_INVITE = ADMIN_KEY.derive_invite("attacker")
+
+pytestmark = pytest.mark.parametrize("backend", BACKENDS)
+
+
+class Attack:
+    """A run with honest members that have trained, and an attacker who has the given role."""
+
+    def __init__(self, run: Run, role: str) -> None:
+        self.run, self.role = run, role
+        invites = {"outsider": Identity(bytes(32)), "guest": None}
+        self.attacker = Attacker(run, invites.get(role, ATTACKER_INVITE))
+
+    async def start(self, num_members: int = 3, num_rounds: int = 2, **options: int) -> None:
+        for number in range(num_members):
+            await self.run.start(number, **options)
+        await self.run.decide(AddInvite("attacker", ATTACKER_INVITE.id))
+        if self.role == "banned":
+            await self.send([earlier := self.attacker.sign(0)])
+            await self.run.decide(BanKey(earlier.body.author))
+            self.run.honest_ids.add(earlier.id)
+        await self.run.train(num_rounds)
+
+    async def send(self, records: Sequence[Record], nodes: Sequence[Node] | None = None) -> None:
+        """Publish updates as if the attacker were a member, and also submit them as a guest."""
+        await self.attacker.publish(records, nodes)
+        await self.attacker.submit(records[:2])
+        if self.role == "guest":
+            delivered = [record for record in records if record.body.delta_hash not in self.attacker.withheld]
+            await self.attacker.wait_for_verdicts(delivered)
+        await self.run.cluster.clock.sleep(1)
+
+    async def offer_forged_snapshots(self, nodes: Sequence[Node]) -> None:
+        """Offer a false accumulator in manifests with every signature that the attacker can make or copy."""
+        genuine = self.run.admin.ledger.head.signed
+        chunks = [encode_chunk(c.values) for c in forge_replica(self.run.admin.ledger.replica).accumulator.chunks]
+        body = replace(genuine.body, revision=1000, chunks=tuple(map(BlobRef.describe, chunks)))
+        data, signers = encode(body), (make_identity(FIRST_KEY), ATTACKER_INVITE)
+        signatures = [*(signer.private_key.sign(DOMAIN + data) for signer in signers), genuine.wire[:SIGNATURE_BYTES]]
+        for key, signature in enumerate(signatures):
+            forged = SignedManifest(blake3(signature + data).digest(), body, signature + data)
+            await self.attacker.offer(key, forged, {blake3(chunk).digest(): chunk for chunk in chunks}, nodes)
+        # The last offer is the admin's own manifest, but with false data in place of its chunks.
+        false_chunks = {ref.hash: bytes(ref.num_bytes) for ref in genuine.body.chunks}
+        await self.attacker.offer(len(signatures), genuine, false_chunks, nodes)
+        await self.run.cluster.clock.sleep(10)
+
+    async def assert_unharmed(self) -> None:
+        """Assert that training goes on, and that only members' updates and validated updates count."""
+        await self.run.train()
+        for node in self.run.nodes.values():
+            self.run.assert_exact_sum(node)
+            visible = node.ledger.records.visible
+            assert visible.keys() >= self.run.honest_ids
+            for body in (visible[record_id] for record_id in visible.keys() - self.run.honest_ids):
+                is_validated = body.author == self.run.admin.id and (body.loss_change or 0.0) < 0
+                assert self.role == "member" or (self.role == "guest" and is_validated)
+
+
+def run_attack(scenario: Callable[[Attack], Awaitable[None]], backend: Backend, role: str) -> None:
+    run_scenario(lambda run: scenario(Attack(run, role)), backend, is_public=role == "guest")
+
+
+def start_rounds(node: Node, folder: Path) -> tuple[RoundManager, NumpyTrainer]:
+    rounds = RoundManager(node=node, optimizer=(trainer := NumpyTrainer(0)), num_rounds=100, folder=folder)
+    rounds.start()
+    return rounds, trainer
+
+
+@pytest.mark.parametrize("role", [*NON_MEMBERS, "member"])
+@pytest.mark.parametrize(("num_members", "num_rounds", "num_updates"), [(4, 6, 19), (1, 1, 1)], ids=["a1", "a2"])
+def test_a1_a2_forged_snapshot_is_never_adopted(
+    backend: Backend, role: str, num_members: int, num_rounds: int, num_updates: int
+) -> None:
+    """The attacker publishes tiny updates, withholds a delta and offers snapshots, also to a node that is empty."""
+
+    async def scenario(attack: Attack) -> None:
+        run, attacker = attack.run, attack.attacker
+        await attack.start(num_members, num_rounds)
+        await attack.send([attacker.sign(0, seq) for seq in range(2, 2 + num_updates)])
+        await run.decide(Seal())
+        withheld = attacker.sign(0, 100)
+        attacker.withheld.add(withheld.body.delta_hash)
+        await attack.send([withheld])
+        before = get_digests(run.admin)
+        newcomer = await run.cluster.start(NEWCOMER)
+        await attack.offer_forged_snapshots([*run.nodes.values(), newcomer])
+        run.assert_exact_sum(newcomer)
+        await run.cluster.stop(NEWCOMER)
+        await run.start(NEWCOMER)
+        await run.converge()
+        assert get_digests(run.admin) == before
+        await attack.assert_unharmed()
+
+    run_attack(scenario, backend, role)
+
+
+@pytest.mark.parametrize("role", [*NON_MEMBERS, "member"])
+def test_a3_different_updates_for_two_halves_do_not_split_the_run(backend: Backend, role: str) -> None:
+    """Both updates have the same author and sequence number, and each half of the run receives only one."""
+
+    async def scenario(attack: Attack) -> None:
+        run, attacker, network = attack.run, attack.attacker, attack.run.cluster.network
+        await attack.start(4)
+        nodes, link = [*run.nodes.values()], network.link
+        halves = {node.id: number // 2 for number, node in enumerate(nodes)}
+        network.link = lambda a, b, rng: None if {halves.get(a), halves.get(b)} == {0, 1} else link(a, b, rng)
+        records = [attacker.sign(0, 1 << 20) for _ in range(2)]
+        for record, half in zip(records, (nodes[:2], nodes[2:]), strict=True):
+            await attacker.publish([record], half)
+            if run.bucket is not None:
+                run.bucket.delete(f"updates/{record.id.hex()}")
+        await run.cluster.clock.sleep(0.01)
+        assert len({get_digests(node) for node in nodes}) == (2 if role == "member" else 1)
+        if role == "guest":
+            await attacker.wait_for_verdicts(records)
+        network.link = link
+        await attack.assert_unharmed()
+        assert [record.id in run.admin.ledger.records for record in records] == 2 * [role == "member"]
+
+    run_attack(scenario, backend, role)
+
+
+@pytest.mark.parametrize("role", NON_MEMBERS)
+def test_a4_junk_does_not_make_an_update_permanent(backend: Backend, role: str) -> None:
+    """The junk is larger than the disk budget. Afterward, the admin can still retract every update."""
+
+    async def scenario(attack: Attack) -> None:
+        run, attacker = attack.run, attack.attacker
+        await attack.start(budget_bytes=0)
+        await attack.send([first := attacker.sign(1)])
+        await run.decide(Seal())
+        num_junk = 1 + run.admin.ledger.budget_bytes // first.body.delta_bytes
+        await attack.send([attacker.sign(key % 40, 2, loss_change=0.001) for key in range(num_junk)])
+        await attack.assert_unharmed()
+        assert len(run.list_guest_updates()) == (role == "guest")
+        await run.decide(Retract(tuple(run.admin.ledger.records.visible)))
+        for node in run.nodes.values():
+            assert not any(chunk.values.any() for chunk in node.ledger.replica.accumulator.chunks)
+
+    run_attack(scenario, backend, role)
+
+
+@pytest.mark.parametrize("role", NON_MEMBERS)
+def test_a5_many_keys_dilute_no_more_than_the_guest_slots(backend: Backend, role: str, tmp_path: Path) -> None:
+    """Each of 200 keys sends a helpful update that claims the last round. Three other members train meanwhile."""
+
+    async def scenario(attack: Attack) -> None:
+        run = attack.run
+        await attack.start()
+        rounds, trainer = start_rounds(await run.start(NEWCOMER), tmp_path)
+        await attack.send([attack.attacker.sign(key, 2, round=MAX_ROUNDS) for key in range(200)])
+        await attack.assert_unharmed()
+        assert len(run.list_guest_updates()) == (200 if role == "guest" else 0)
+        assert start_rounds(run.nodes[NEWCOMER], tmp_path)[0].num_completed == 3
+        await rounds.publish()
+        assert trainer.updates == [(4 + GUEST_SLOTS * (role == "guest"), 0.0)]
+
+    run_attack(scenario, backend, role)
+
+
+@pytest.mark.parametrize("role", NON_MEMBERS)
+def test_a6_poisoned_delta_changes_nothing(backend: Backend, role: str) -> None:
+    async def scenario(attack: Attack) -> None:
+        await attack.start()
+        before = get_digests(attack.run.admin)
+        await attack.send([attack.attacker.sign(key, 2, loss_change=0.1) for key in range(2)])
+        assert {get_digests(node) for node in attack.run.nodes.values()} == {before}
+        await attack.assert_unharmed()
+
+    run_attack(scenario, backend, role)
+
+
+@pytest.mark.parametrize("role", NON_MEMBERS)
+def test_a7_false_rounds_do_not_move_a_newcomer(backend: Backend, role: str, tmp_path: Path) -> None:
+    """Five keys outnumber the members, and each claims the last round in two updates."""
+
+    async def scenario(attack: Attack) -> None:
+        await attack.start()
+        await attack.send([attack.attacker.sign(key, seq, round=MAX_ROUNDS) for key in range(5) for seq in (2, 3)])
+        await attack.assert_unharmed()
+        assert start_rounds(await attack.run.start(NEWCOMER), tmp_path)[0].num_completed == 3
+
+    run_attack(scenario, backend, role)

@@ -1,0 +1,97 @@
+"""A withheld delta delays only its own record, regardless of which peer announces it."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from blake3 import blake3
+
+from spikemesh.errors import PeerUnreachable
+from spikemesh.swarm.crdt import SyncMessage
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.node.admission import MAX_FETCHES, MAX_FETCHES_PER_SENDER, OverdueFetches
+from spikemesh.swarm.node.transfer import GRACE_S
+from tests.support.sim.fixtures import make_contribution
+from tests.swarm.hostile.attacks import ATTACKER, delay_replies, forge_contribution
+from tests.swarm.node.cluster import Cluster, run_in_cluster
+
+
+async def start_contributors(cluster: Cluster, *numbers: int) -> list[Node]:
+    """Start members that have each published an update."""
+    nodes: list[Node] = []
+    for number in numbers:
+        nodes.append(await cluster.start(number, *nodes))
+        await nodes[-1].publish(*make_contribution(number, 1))
+    await cluster.wait_until_equal(*nodes)
+    return nodes
+
+
+@pytest.mark.parametrize("num_withheld", [1, 63, 1000])
+def test_valid_record_batched_with_withheld_ones_still_arrives(tmp_path: Path, num_withheld: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        first, second = await start_contributors(cluster, 1, 2)
+        attacker = await cluster.start(ATTACKER, first, second, prepare=delay_replies(3600))
+        record, delta = make_contribution(2, 2)
+        withheld = [forge_contribution(b"never sent %d" % seq, seq).wire for seq in range(1, 1 + num_withheld)]
+        admission = asyncio.ensure_future(first.admission.admit([*withheld, record.wire], attacker.transport.address))
+        await cluster.clock.sleep(0.1)
+        await second.publish(record, delta)
+        await cluster.wait_until(lambda: record.id in first.ledger.records, timeout_s=6)
+        admission.cancel()
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_overdue_downloads_release_their_slots(tmp_path: Path) -> None:
+    """The attackers are contributors too, and together they stall more downloads than there are slots."""
+
+    async def scenario(cluster: Cluster) -> None:
+        first, second = await start_contributors(cluster, 1, 2)
+        numbers, admissions = range(ATTACKER, ATTACKER + 1 + MAX_FETCHES // MAX_FETCHES_PER_SENDER), []
+        attackers = [await cluster.start(number, first) for number in numbers]
+        for number, attacker in zip(numbers, attackers, strict=True):
+            await attacker.publish(*make_contribution(number, 1))
+        await cluster.wait_until_equal(first, second, *attackers)
+        for number, attacker in zip(numbers, attackers, strict=True):
+            delay_replies(3600)(attacker)
+            withheld = [forge_contribution(b"never sent %d" % seq, seq, author=number).wire for seq in range(2, 10)]
+            admissions.append(asyncio.ensure_future(first.admission.admit(withheld, attacker.transport.address)))
+        await cluster.clock.sleep(0.1)
+        record, delta = make_contribution(2, 2)
+        second.ledger.insert([record], {blake3(delta).digest(): delta})
+        start_s = cluster.clock.monotonic_s()
+        await first.admission.admit([record.wire], second.transport.address)
+        assert cluster.clock.monotonic_s() - start_s < 3 * GRACE_S
+        for admission in admissions:
+            admission.cancel()
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_oldest_overdue_download_is_canceled_at_the_limit(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        overdue, fetches = OverdueFetches(max_bytes=2), [cluster.clock.sleep(wait_s) for wait_s in (5, 1, 1)]
+        waits = [overdue.wait_for(asyncio.ensure_future(fetch), num_bytes=1) for fetch in fetches]
+        canceled, *arrived = await asyncio.gather(*waits, return_exceptions=True)
+        assert isinstance(canceled, PeerUnreachable)
+        assert arrived == [None, None]
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_pushes_prefer_contributors_that_are_not_slow(tmp_path: Path) -> None:
+    """Twelve other contributors are slow and forward nothing."""
+
+    async def scenario(cluster: Cluster) -> None:
+        first, second, *others = await start_contributors(cluster, 1, 2, *range(10, 22))
+        for other in others:
+            delay_replies(3600, SyncMessage)(other)
+            first.admission.downlink.slow_peers.add(other.id)
+        for seq in range(20, 25):
+            record, delta = make_contribution(1, seq)
+            await first.publish(record, delta)
+            await cluster.wait_until(lambda record=record: record.id in second.ledger.records, timeout_s=0.5)
+
+    run_in_cluster(tmp_path, scenario)

@@ -1,0 +1,204 @@
+"""A test cluster in one process: real nodes and stores, an in-memory network, virtual time, a NumPy trainer."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta
+from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.node import BUDGET_BYTES, Identity, Ledger, Node
+from spikemesh.swarm.node.clock import Offload, run_inline
+from spikemesh.swarm.node.storage import NodeStorage
+from spikemesh.swarm.store import Store
+from spikemesh.utils.coordinates import Vector
+from tests.support.deltas import select_top_k
+from tests.support.sim import VirtualClock, run_in_virtual_time
+from tests.support.sim.disk import MemoryStore
+from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, THETA0, make_identity
+from tests.swarm.transport.memory import Link, MemoryNetwork, MemoryTransport
+
+
+def get_digests(node: Node) -> tuple[bytes, bytes]:
+    replica = node.ledger.replica
+    return replica.records.digest, replica.accumulator.digest
+
+
+class Cluster:
+    """Starts nodes, and stops them all on exit. If `folder` is None, their stores are in memory."""
+
+    def __init__(
+        self, folder: Path | None, link: Link | None = None, seed: int = 0, genesis: Genesis = GENESIS
+    ) -> None:
+        self.folder, self.genesis, self.run_id = folder, genesis, compute_run_id(genesis)
+        self.clock = VirtualClock()
+        rng = random.Random(seed)
+        self.network = MemoryNetwork(rng=rng) if link is None else MemoryNetwork(link=link, rng=rng)
+        self.running: dict[int, asyncio.Task[None]] = {}
+        """The `Node.run` task of each node. It must end only when the node is stopped."""
+        self._open: dict[int, AsyncExitStack] = {}
+        self._disks: dict[str, MemoryStore] = {}
+
+    async def __aenter__(self) -> Cluster:
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        for number in list(self._open):
+            await self.stop(number)
+
+    async def start(
+        self,
+        number: int,
+        *contacts: Node,
+        folder: str | None = None,
+        prepare: Callable[[Node], None] = lambda node: None,
+        budget_bytes: int = BUDGET_BYTES,
+        invite: Identity | None = INVITE,
+        has_admin_key: bool | None = None,
+        offload: Offload = run_inline,
+        **options: Any,
+    ) -> Node:
+        """Start or restart node `number`, and bootstrap it from `contacts`. `prepare` can modify it first.
+
+        By default, only node 0 has the admin key. `options` are passed to `Node`.
+        """
+        stack = AsyncExitStack()
+        store = self._store(folder or f"node-{number}", stack)
+        transport = MemoryTransport(
+            self.network, id=make_identity(number).id, addresses=(f"127.0.0.1:{1000 + number}",)
+        )
+        node = Node(
+            identity=make_identity(number),
+            ledger=Ledger(store, self.genesis, self.run_id, THETA0, budget_bytes),
+            transport=transport,
+            clock=self.clock,
+            rng=random.Random(number),
+            offload=offload,
+            invite=invite,
+            admin_key=ADMIN_KEY if (number == 0 if has_admin_key is None else has_admin_key) else None,
+            **options,
+        )
+        prepare(node)
+        # Look up the handler on each request, because tests replace it.
+        await transport.start(lambda peer_id, request: node.handler(peer_id, request))
+        stack.push_async_callback(transport.close)
+        running = self.running[number] = asyncio.ensure_future(node.run())
+        stack.push_async_callback(_cancel_and_wait, running)
+        self._open[number] = stack
+        await node.bootstrap(tuple(contact.transport.address for contact in contacts))
+        return node
+
+    def _store(self, name: str, stack: AsyncExitStack) -> NodeStorage:
+        if self.folder is None:
+            return self._disks.setdefault(name, MemoryStore())
+        return stack.enter_context(Store.open(self.folder / name))
+
+    async def stop(self, number: int) -> None:
+        """Stop a node as if it were killed, without saving anything."""
+        await self._open.pop(number).aclose()
+
+    async def wait_until(self, condition: Callable[[], bool], *, timeout_s: float) -> float:
+        """Wait until `condition` holds and return the elapsed virtual seconds. Fail after `timeout_s`."""
+        start_s = self.clock.monotonic_s()
+        while not condition():
+            if self.clock.monotonic_s() - start_s > timeout_s:
+                raise AssertionError(f"did not happen within {timeout_s} virtual seconds")
+            await self.clock.sleep(0.1)
+        return self.clock.monotonic_s() - start_s
+
+    async def wait_until_equal(self, *nodes: Node, timeout_s: float = 60.0) -> float:
+        return await self.wait_until(lambda: len({get_digests(node) for node in nodes}) == 1, timeout_s=timeout_s)
+
+
+async def _cancel_and_wait(task: asyncio.Task[None]) -> None:
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+
+
+@dataclass(frozen=True, kw_only=True)
+class FakeUpdate:
+    delta: bytes
+    weight: int
+    num_tokens: int = 8
+    loss_change: float | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class FakeStepReport:
+    loss: float
+    num_tokens: int = 2
+    spike_rate: float = 0.1
+
+
+class NumpyTrainer:
+    """A fake trainer that adds seeded noise to its weights and records the calls that it receives."""
+
+    def __init__(self, seed: int) -> None:
+        self.seed = seed
+        self.base = THETA0.copy()
+        self.live = THETA0.copy()
+        self.step = 0
+        self.round_steps = self.num_resets = 0
+        self.rebased_on: list[npt.NDArray[np.float32]] = []
+        self.updates: list[tuple[int, float]] = []
+        self.start_progress: list[float] = []
+        self.loss: float | None = None
+
+    def evaluate(self) -> float | None:
+        return self.loss
+
+    def rebase(self, theta: Vector) -> None:
+        self.live, self.base = theta[:] + (self.live - self.base), theta[:]
+        self.rebased_on.append(theta[:])
+
+    def reset(self, theta: Vector) -> None:
+        self.live, self.base, self.round_steps = theta[:], theta[:], 0
+        self.num_resets += 1
+
+    def train(self, num_steps: int, progress: float, poll: Any, on_step: Any) -> None:
+        self.start_progress.append(progress)
+        for _ in range(num_steps):
+            if (theta := poll()) is not None:
+                self.rebase(theta)
+            noise = np.random.default_rng([self.seed, self.step]).standard_normal(NUM_COORDINATES)
+            self.live = self.live + noise.astype(np.float32) * np.float32(0.01)
+            self.step += 1
+            self.round_steps += 1
+            on_step(FakeStepReport(loss=1.0 / self.step))
+
+    def compute_update(self, num_authors: int, staleness: float) -> FakeUpdate:
+        self.updates.append((num_authors, staleness))
+        update = self.live - self.base
+        indices = select_top_k(update, 0.25)
+        delta = QuantizedDelta.from_values(
+            update[indices], indices, NUM_COORDINATES, TOP_K, GENESIS.fixed_point_exponent
+        )
+        self.live, self.round_steps = self.base.copy(), 0
+        return FakeUpdate(delta=encode_delta(delta), weight=max(1, 4096 // num_authors))
+
+    def state(self) -> dict[str, npt.NDArray[Any]]:
+        return {"local_update": self.live - self.base, "steps": np.array([self.step, self.round_steps])}
+
+    def load_state(self, state: Mapping[str, Vector], /) -> None:
+        self.live = self.base + state["local_update"][:]
+        self.step, self.round_steps = (int(number) for number in state["steps"][:])
+
+
+def run_in_cluster(
+    folder: Path | None, scenario: Callable[[Cluster], Coroutine[Any, Any, None]], **options: Any
+) -> None:
+    """Run `scenario` with a new cluster in virtual time."""
+
+    async def main() -> None:
+        async with Cluster(folder, **options) as cluster:
+            await scenario(cluster)
+
+    run_in_virtual_time(main())

@@ -1,0 +1,159 @@
+"""Inject a crash or disk error at every disk write of a node that adopts manifests, trains and signs a manifest.
+
+Run `python -m tests.swarm.node.crash_sweep FAULT FOLDER` with `faults.c` preloaded. For each system call that modifies
+the disk, this runs a session in a new folder with the fault at that call, and then repeats the session without faults.
+The restarted node must have everything that it announced, and the correct sum. The script prints the number of calls
+and the number of sessions that the fault ended.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import random
+import shutil
+import signal
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from spikemesh.errors import StoreError
+from spikemesh.swarm.codec import read_delta
+from spikemesh.swarm.crdt import Accumulator, Record, SignedManifest
+from spikemesh.swarm.crdt.moderation import Retract, Seal
+from spikemesh.swarm.node import Ledger, Node, TrainingPlan, Volunteer
+from spikemesh.swarm.node.clock import run_inline
+from spikemesh.swarm.store import Store
+from tests.support.sim import Swarm, VirtualClock, run_in_virtual_time
+from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, RUN_ID, THETA0, make_identity
+from tests.swarm.node.cluster import NumpyTrainer
+from tests.swarm.transport.memory import MemoryNetwork, MemoryTransport
+
+NUM_SEALED, NUM_ROUNDS = 12, 2
+FAULTS = {"kill": 0, "torn": -1, "EIO": errno.EIO, "ENOSPC": errno.ENOSPC}
+FAILED = 3
+
+Announcement = tuple[int, list[bytes]]
+"""The revision of the node's head, and the ids of the records that the node announced."""
+
+
+@dataclass(eq=False)
+class Upstream:
+    """The manifests of another machine, and a source of their blobs."""
+
+    manifests: list[SignedManifest] = field(default_factory=list)
+    blobs: dict[bytes, bytes] = field(default_factory=dict)
+
+    async def fetch_blob(self, digest: bytes, num_bytes: int) -> bytes:
+        return self.blobs[digest]
+
+
+async def make_upstream() -> Upstream:
+    """Sign one manifest that is cheaper to adopt by chunks, and one that is cheaper to adopt by deltas."""
+    upstream = Upstream()
+    async with Swarm() as swarm:
+        node = await swarm.start(0)
+        assert node.admin is not None
+        for count in (NUM_SEALED - 1, 1):
+            for _ in range(count):
+                await swarm.publish(0)
+            upstream.manifests.append((await node.admin.apply(Seal())).after.signed)
+            upstream.blobs |= {key: node.ledger.store.blobs.get(key) for key in node.ledger.store.blobs.hashes()}
+    return upstream
+
+
+async def run_session(folder: Path, seed: int, log_fd: int, announced: Sequence[Announcement] = ()) -> None:
+    """Do all steps that an earlier session has not done, and log each announcement to the descriptor `log_fd`."""
+    clock, identity = VirtualClock(), make_identity(1)
+    with Store.open(folder) as store:
+        ledger = Ledger(store, GENESIS, RUN_ID, THETA0)
+        check(ledger, announced)
+        node = Node(
+            identity=identity,
+            ledger=ledger,
+            transport=MemoryTransport(MemoryNetwork(), id=identity.id),
+            clock=clock,
+            rng=random.Random(seed),
+            offload=run_inline,
+            invite=INVITE,
+            admin_key=ADMIN_KEY,
+        )
+
+        def log(records: Sequence[Record]) -> None:
+            os.write(log_fd, f"{ledger.head.manifest.revision} {' '.join(r.id.hex() for r in records)}\n".encode())
+
+        node.gossip.announce = log  # type: ignore[method-assign]
+        for signed in UPSTREAM.manifests:
+            assert await node.catch_up.adopt(signed, [UPSTREAM])
+        # With a new seed, a round that is trained twice yields two different updates.
+        plan, trainer = TrainingPlan(num_rounds=NUM_SEALED + NUM_ROUNDS, inner_steps=1), NumpyTrainer(seed)
+        await Volunteer(node=node, trainer=trainer, plan=plan, folder=folder, clock=clock).run()
+        if not ledger.head.removed:
+            assert node.admin is not None
+            await node.admin.apply(Retract((ledger.head.history[-1].id,)))
+        check(ledger, announced)
+        own = [record.body for record in ledger.records if record.body.author == node.id]
+        assert len({body.seq for body in own}) == len({body.round for body in own}) == NUM_ROUNDS
+        assert (ledger.head.manifest.revision, len(ledger.head.sealed)) == (3, NUM_SEALED + NUM_ROUNDS - 1)
+
+
+def check(ledger: Ledger, announced: Sequence[Announcement]) -> None:
+    assert not ledger.load_errors
+    for revision, ids in announced:
+        assert ledger.head.manifest.revision >= revision, "an announced manifest was lost"
+        assert all(record_id in ledger.records for record_id in ids), "an announced record was lost"
+    bodies = ledger.records.visible.values()
+    blobs = (UPSTREAM.blobs.get(body.delta_hash) or ledger.store.blobs.get(body.delta_hash) for body in bodies)
+    deltas = (read_delta(blob, num_coordinates=NUM_COORDINATES) for blob in blobs)
+    terms = zip(deltas, (body.weight for body in bodies), strict=True)
+    assert ledger.replica.accumulator == Accumulator.zero(NUM_COORDINATES).accumulate(terms)
+
+
+def run_without_fault(folder: Path, announced: Sequence[Announcement] = ()) -> None:
+    read_end, write_end = os.pipe()
+    run_in_virtual_time(run_session(folder, 2, write_end, announced))
+    os.close(write_end)
+    os.close(read_end)
+
+
+def run_with_fault(folder: Path, call_index: int, fault: int) -> tuple[list[Announcement], bool]:
+    """Run a session with a fault in a forked process. Return its announcements and whether it finished."""
+    read_end, write_end = os.pipe()
+    if (pid := os.fork()) == 0:
+        LIBRARY.faults_arm(call_index, fault, 0)
+        try:
+            run_in_virtual_time(run_session(folder, 1, write_end))
+        except StoreError:
+            os._exit(FAILED)
+        os._exit(0)
+    os.close(write_end)
+    with os.fdopen(read_end) as lines:
+        announced = [(int(revision), [*map(bytes.fromhex, ids)]) for revision, *ids in map(str.split, lines)]
+    status = os.waitpid(pid, 0)[1]
+    assert status in (0, signal.SIGKILL) or os.WEXITSTATUS(status) == FAILED, f"exit status {status}"
+    return announced, status == 0
+
+
+def sweep(root: Path, fault: int) -> tuple[int, int]:
+    """Return the number of disk calls, and the number of sessions that the injected fault ended."""
+    LIBRARY.faults_arm(0, 0, 0)
+    run_without_fault(root / "no-fault")
+    num_calls, num_ended = int(LIBRARY.faults_calls()), 0
+    for call_index in range(1, num_calls + 1):
+        folder = root / "node"
+        shutil.rmtree(folder, ignore_errors=True)
+        try:
+            announced, survived = run_with_fault(folder, call_index, fault)
+            run_without_fault(folder, announced)
+        except Exception as error:
+            error.add_note(f"The fault was at call {call_index}.")
+            raise
+        num_ended += not survived
+    return num_calls, num_ended
+
+
+if __name__ == "__main__":
+    LIBRARY, UPSTREAM = ctypes.CDLL(None), run_in_virtual_time(make_upstream())
+    print(*sweep(Path(sys.argv[2]), FAULTS[sys.argv[1]]))  # noqa: T201

@@ -1,0 +1,237 @@
+"""A test cluster whose nodes sync either by gossip or through a bucket, so that one scenario covers both."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter, defaultdict
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from typing import Any, TypeVar
+
+import numpy as np
+import pytest
+
+from spikemesh.errors import InvalidData
+from spikemesh.swarm.codec import GetBlob, Refusal, decode_message, encode_message
+from spikemesh.swarm.crdt import Genesis, Record
+from spikemesh.swarm.crdt.moderation import Decision
+from spikemesh.swarm.node import (
+    BucketBackend,
+    BucketClient,
+    BucketConfig,
+    Event,
+    EventBus,
+    Node,
+    TrainingPlan,
+    Volunteer,
+)
+from spikemesh.swarm.node.backends.bucket_client import ObjectStore
+from spikemesh.swarm.node.clock import run_inline
+from spikemesh.swarm.node.rounds import never_pause
+from tests.support.deltas import decode_delta, to_fixed_point
+from tests.support.sim import run_in_virtual_time
+from tests.support.sim.fixtures import GENESIS, make_contribution
+from tests.swarm.node.cluster import Cluster, NumpyTrainer, get_digests
+
+EventType = TypeVar("EventType", bound=Event)
+
+BUCKET_CONFIG = BucketConfig(period_s=1.0, max_period_s=8.0)
+ROUND_S = 5.0
+"""The virtual time that a round takes in `Mesh.make_volunteer`."""
+
+each_backend = pytest.mark.parametrize("backend", ["gossip", "bucket"])
+
+
+def add_bucket(node: Node, objects: ObjectStore, seed: int) -> None:
+    client, rng = BucketClient(objects, run_inline), random.Random(seed)
+    node.add_bucket(BucketBackend(client=client, context=node.context, rng=rng, config=BUCKET_CONFIG))
+
+
+class MemoryBucket:
+    """An `ObjectStore` in memory. It serves a blob only if `serves` returns True for its hash."""
+
+    def __init__(self, serves: Callable[[bytes], bool]) -> None:
+        self.objects, self._serves = dict[str, bytes](), serves
+
+    def list_page(self, folder: str, *, after: str = "", limit: int = 1000) -> list[tuple[str, int]]:
+        paths = ((path.rpartition("/"), len(data)) for path, data in self.objects.items())
+        return sorted((name, size) for (parent, _, name), size in paths if parent == folder and name > after)[:limit]
+
+    def get(self, name: str, *, max_bytes: int) -> bytes | None:
+        data = self.objects.get(name)
+        if data is None or (name.startswith("blobs/") and not self._serves(bytes.fromhex(name.removeprefix("blobs/")))):
+            return None
+        if len(data) > max_bytes:
+            raise InvalidData(f"{name} is too large")
+        return data
+
+    def read_range(self, name: str, offset: int, length: int) -> bytes:
+        return self.objects.get(name, b"")[offset : offset + length]
+
+    def put(self, name: str, data: bytes | memoryview) -> None:
+        self.objects[name] = bytes(data)
+
+    def delete(self, name: str) -> None:
+        self.objects.pop(name, None)
+
+
+class Mesh(Cluster):
+    """A cluster that connects each node to all running nodes ("gossip") or to one bucket ("bucket").
+
+    Attributes:
+        nodes: The running nodes.
+        downloads: How often each blob was downloaded, by hash.
+        is_withheld: Returns whether peers and the bucket pretend not to have the blob with this hash.
+    """
+
+    def __init__(self, backend: str, folder: Path | None, genesis: Genesis) -> None:
+        super().__init__(folder, self._link, genesis=genesis)
+        self._isolated = set[bytes]()
+        self.backend, self.bucket = backend, MemoryBucket(self._serves)
+        self.nodes: dict[int, Node] = {}
+        self.downloads = Counter[bytes]()
+        self.is_withheld: Callable[[bytes], bool] = lambda digest: False
+        self._events, self._last_seqs = defaultdict[int, list[Event]](list), Counter[int]()
+        self._deltas: dict[bytes, bytes] = {}
+
+    async def join(self, number: int, *, is_connected: bool = True, **options: Any) -> Node:
+        """Start or restart a node, and wait until it has tried to catch up. `options` are those of `start`."""
+        contacts = [*self.nodes.values()] if is_connected and self.backend == "gossip" else []
+
+        def prepare(node: Node) -> None:
+            self.nodes[number] = node
+            self._observe(node)
+            self._isolated = self._isolated - {node.id} if is_connected else self._isolated | {node.id}
+            if is_connected and self.backend == "bucket":
+                add_bucket(node, self.bucket, number)
+
+        events = EventBus(self.clock, self._events[number].append)
+        return await self.start(number, *contacts, prepare=prepare, events=events, **options)
+
+    async def connect(self, number: int) -> None:
+        """Let a node that joined with `is_connected=False` sync from now on."""
+        node = self.nodes[number]
+        self._isolated.discard(node.id)
+        if self.backend == "bucket":
+            add_bucket(node, self.bucket, number)
+            polling = asyncio.ensure_future(node.buckets[0].run())
+            self._open[number].callback(polling.cancel)
+        others = [other for other in self.nodes.values() if other is not node and self.backend == "gossip"]
+        await node.bootstrap(tuple(other.transport.address for other in others))
+
+    async def stop(self, number: int) -> None:
+        del self.nodes[number]
+        running = self.running[number]
+        error = running.exception() if running.done() else None
+        await super().stop(number)
+        if error is not None:
+            raise error
+
+    async def leave(self, number: int) -> None:
+        """Let a node upload its news, and then stop it."""
+        for bucket in self.nodes[number].buckets:
+            assert await bucket.sync()
+        await self.stop(number)
+
+    async def publish(self, number: int, count: int = 1, **fields: Any) -> list[Record]:
+        """Publish `count` random updates from a node at once."""
+        node, published = self.nodes[number], []
+        for _ in range(count):
+            self._last_seqs[number] += 1
+            records = node.ledger.records
+            fields |= {"epoch": records.head.manifest.epoch, "clock": records.next_clock, "run_id": self.run_id}
+            record, delta = make_contribution(number, self._last_seqs[number], **fields)
+            assert await node.publish(record, delta)
+            published.append(record)
+        return published
+
+    async def decide(self, decision: Decision, number: int = 0) -> None:
+        """Sign a decision on a node that has the admin key."""
+        admin = self.nodes[number].admin
+        assert admin is not None
+        await admin.apply(decision)
+
+    def make_volunteer(
+        self, number: int, folder: Path, num_rounds: int, get_pause_reason: Callable[[], str] = never_pause
+    ) -> tuple[Volunteer, NumpyTrainer]:
+        """Return a volunteer whose rounds have three steps and take `ROUND_S`."""
+
+        async def offload(work: Callable[..., Any], /, *args: Any) -> Any:
+            await asyncio.sleep(ROUND_S / 2)  # Each round has an evaluation and a call that trains.
+            return work(*args)
+
+        trainer = NumpyTrainer(number)
+        volunteer = Volunteer(
+            node=self.nodes[number],
+            trainer=trainer,
+            plan=TrainingPlan(num_rounds=num_rounds, inner_steps=3),
+            folder=folder / f"node-{number}",
+            clock=self.clock,
+            training_offload=offload,
+            get_pause_reason=get_pause_reason,
+        )
+        return volunteer, trainer
+
+    def find_events(self, number: int, kind: type[EventType]) -> list[EventType]:
+        """Return a node's events of one type, from all its sessions."""
+        return [event for event in self._events[number] if isinstance(event, kind)]
+
+    async def settle(self, num_visible: int | None = None, *, timeout_s: float = 120.0) -> None:
+        """Wait until the running nodes agree, on `num_visible` updates if given. Then verify their sum with NumPy."""
+
+        def is_settled() -> bool:
+            first, *others = self.nodes.values()
+            has_all = num_visible in (None, first.ledger.records.num_visible)
+            return has_all and all(get_digests(first) == get_digests(other) for other in others)
+
+        await self.wait_until(is_settled, timeout_s=timeout_s)
+        replica, size = next(iter(self.nodes.values())).ledger.replica, self.genesis.num_coordinates
+        expected = np.zeros(size, np.int64)
+        for (digest, weight), count in Counter(
+            (b.delta_hash, b.weight) for b in replica.records.visible.values()
+        ).items():
+            delta = to_fixed_point(decode_delta(self._deltas[digest], num_coordinates=size))
+            expected[delta.indices] += delta.values.astype(np.int64) * weight * count
+        np.testing.assert_array_equal(np.concatenate([c.values for c in replica.accumulator.chunks]), expected)
+
+    def _link(self, sender: bytes, receiver: bytes, rng: random.Random) -> float | None:
+        return None if self._isolated & {sender, receiver} else 0.01
+
+    def _serves(self, digest: bytes) -> bool:
+        if self.is_withheld(digest):
+            return False
+        self.downloads[digest] += 1
+        return True
+
+    def _observe(self, node: Node) -> None:
+        serve, publish = node.handler, node.publish
+
+        async def serve_unless_withheld(peer_id: bytes, request: bytes) -> bytes:
+            message = decode_message(request)
+            is_stored = isinstance(message, GetBlob) and node.ledger.store.blobs.has(message.hash)
+            if isinstance(message, GetBlob) and is_stored and not self._serves(message.hash):
+                return encode_message(Refusal(reason="missing", text="withheld"))
+            return await serve(peer_id, request)
+
+        async def remember_and_publish(record: Record, delta: bytes) -> bool:
+            self._deltas[record.body.delta_hash] = delta
+            return await publish(record, delta)
+
+        node.handler = serve_unless_withheld  # type: ignore[assignment]
+        node.publish = remember_and_publish  # type: ignore[method-assign]
+
+
+def run_in_mesh(
+    backend: str,
+    scenario: Callable[[Mesh], Coroutine[Any, Any, None]],
+    folder: Path | None = None,
+    genesis: Genesis = GENESIS,
+) -> None:
+    """Run `scenario` in virtual time. Without a `folder`, the nodes' stores are in memory."""
+
+    async def main() -> None:
+        async with Mesh(backend, folder, genesis) as mesh:
+            await scenario(mesh)
+
+    run_in_virtual_time(main())

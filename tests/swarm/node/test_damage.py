@@ -1,0 +1,177 @@
+"""A damaged file or a flipped bit in memory is repaired or reported, and never spreads to another node."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from spikemesh.errors import ModerationError, StoreCorrupt
+from spikemesh.swarm.crdt import Record, Replica
+from spikemesh.swarm.crdt.manifest import PAGE_RECORDS
+from spikemesh.swarm.crdt.moderation import Retract, Seal
+from spikemesh.swarm.node import Ledger, Node
+from spikemesh.swarm.node.events import DeltaMissing, PeerDiverged, Recomputed
+from spikemesh.swarm.store import Store
+from spikemesh.swarm.store.blobs import get_blob_path
+from tests.support.deltas import Delta
+from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, make_contribution
+from tests.swarm.node.cluster import get_digests
+from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
+
+
+def flip_first_bit(data: bytes) -> bytes:
+    return bytes([data[0] ^ 1]) + data[1:]
+
+
+def damage_file(mesh: Mesh, number: int, digest: bytes) -> None:
+    assert mesh.folder is not None
+    path = get_blob_path(mesh.folder / f"node-{number}" / "blobs", digest)
+    path.write_bytes(flip_first_bit(path.read_bytes()))
+
+
+def damage_memory(node: Node) -> None:
+    replica, error = node.ledger.replica, Delta(NUM_COORDINATES, np.array([7]), np.array([1], np.int32))
+    node.ledger.replica = Replica(replica.records, replica.accumulator.accumulate([(error, 1)]))
+
+
+def find_blob(node: Node, kind: str) -> bytes:
+    head = node.ledger.head
+    return {
+        "chunk": head.manifest.chunks[0].hash,
+        "page": head.manifest.pages[0].hash,
+        "sealed delta": head.history[0].body.delta_hash,
+        "tail delta": next(iter(node.ledger.records.tail.values())).body.delta_hash,
+    }[kind]
+
+
+async def start_two_nodes(mesh: Mesh) -> list[Record]:
+    """Leave two sealed updates and one in the tail on nodes 0 and 1."""
+    await mesh.join(0)
+    await mesh.join(1)
+    records = await mesh.publish(0, 2)
+    await mesh.decide(Seal())
+    records += await mesh.publish(0)
+    await mesh.settle(3)
+    return records
+
+
+@each_backend
+def test_damaged_tail_delta_is_dropped_at_startup_and_downloaded_again(tmp_path: Path, backend: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        await start_two_nodes(mesh)
+        damage_file(mesh, 1, find_blob(mesh.nodes[1], "tail delta"))
+        await mesh.stop(1)
+        assert len((await mesh.join(1, is_connected=False)).ledger.records) == 2
+        assert mesh.find_events(1, DeltaMissing)
+        await mesh.stop(1)
+        await mesh.join(1)
+        await mesh.settle(3)
+
+    run_in_mesh(backend, scenario, tmp_path)
+
+
+@pytest.mark.parametrize("kind", ["chunk", "page"])
+def test_damaged_sealed_state_stops_startup_with_advice(tmp_path: Path, kind: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        await start_two_nodes(mesh)
+        damage_file(mesh, 1, find_blob(mesh.nodes[1], kind))
+
+    run_in_mesh("gossip", scenario, tmp_path)
+    for _ in range(2):  # The first attempt moves the damaged file away.
+        with Store.open(tmp_path / "node-1") as store, pytest.raises(StoreCorrupt, match="Join the run again"):
+            Ledger(store, GENESIS, RUN_ID, THETA0)
+
+
+@pytest.mark.parametrize("kind", ["chunk", "sealed delta", "tail delta"])
+@pytest.mark.parametrize("number", [0, 1], ids=["admin", "member"])
+def test_running_node_survives_a_damaged_file(tmp_path: Path, kind: str, number: int) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        records = await start_two_nodes(mesh)
+        damage_file(mesh, number, find_blob(mesh.nodes[number], kind))
+        if (kind, number) == ("sealed delta", 0):
+            with pytest.raises(ModerationError, match="nothing was changed"):
+                await mesh.decide(Retract((records[0].id,)))
+            records.pop(0)
+        await mesh.decide(Retract((records[0].id,)))
+        await mesh.settle(2)
+        await mesh.stop(number)
+        await mesh.join(number, is_connected=False)
+        await mesh.settle(2, timeout_s=0)
+
+    run_in_mesh("gossip", scenario, tmp_path)
+
+
+def test_next_manifest_repairs_a_damaged_page(tmp_path: Path) -> None:
+    """A full page never changes, so nothing else would replace it, and no node could join through this one."""
+
+    async def scenario(mesh: Mesh) -> None:
+        admin = await mesh.join(0)
+        pairs = [make_contribution(1, seq, delta=delta) for seq in range(1, PAGE_RECORDS + 1)]
+        await admin.admission.insert([record for record, _ in pairs], {record.body.delta_hash: delta})
+        await mesh.decide(Seal())
+        damage_file(mesh, 0, admin.ledger.head.manifest.pages[0].hash)
+        await mesh.decide(Seal())
+        assert get_digests(await mesh.join(1)) == get_digests(admin)
+
+    record, delta = make_contribution(1, 1)
+    run_in_mesh("gossip", scenario, tmp_path)
+
+
+@each_backend
+@pytest.mark.parametrize("kind", ["chunk", "page", "tail delta"])
+def test_joining_node_gets_an_intact_copy_of_a_damaged_blob(tmp_path: Path, backend: str, kind: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        await mesh.join(0)
+        await mesh.publish(0, 50, delta=make_contribution(0, 1)[1])
+        await mesh.decide(Seal())
+        await mesh.publish(0)
+        await mesh.join(1)
+        await mesh.settle(51)
+        digest = find_blob(mesh.nodes[0], kind)
+        if backend == "bucket":
+            name = f"blobs/{digest.hex()}"
+            mesh.bucket.put(name, flip_first_bit(mesh.bucket.objects[name]))
+        else:
+            damage_file(mesh, 0, digest)
+        mesh.is_withheld = lambda digest: digest == find_blob(mesh.nodes[0], "sealed delta")
+        joiner = await mesh.join(2)
+        await mesh.settle(51)
+        assert joiner.ledger.read_blob(digest) and joiner.admission.num_rejected == 0
+
+    run_in_mesh(backend, scenario, None if backend == "bucket" else tmp_path)
+
+
+@pytest.mark.parametrize("has_damaged_disk", [False, True], ids=["peer is intact", "peer has a damaged chunk"])
+def test_flipped_bit_in_memory_is_detected_and_corrected(tmp_path: Path, has_damaged_disk: bool) -> None:
+    """Both nodes recompute, because neither can tell which one is wrong."""
+
+    async def scenario(mesh: Mesh) -> None:
+        await start_two_nodes(mesh)
+        if has_damaged_disk:
+            damage_file(mesh, 0, find_blob(mesh.nodes[0], "chunk"))
+        damage_memory(mesh.nodes[1])
+        await mesh.publish(1)
+        await mesh.settle(4)
+        assert [event.was_corrected for event in mesh.find_events(1, Recomputed)] == [True]
+        assert [event.was_corrected for event in mesh.find_events(0, Recomputed)] == [False]
+        assert [event.peer for event in mesh.find_events(0, PeerDiverged)] == [mesh.nodes[1].id.hex()]
+        await mesh.wait_until(lambda: not mesh.nodes[0].gossip.diverged, timeout_s=30)
+        await mesh.stop(0)
+        await mesh.join(0, is_connected=False)
+        await mesh.settle(4, timeout_s=0)
+
+    run_in_mesh("gossip", scenario, tmp_path)
+
+
+def test_admin_does_not_sign_a_flipped_bit() -> None:
+    async def scenario(mesh: Mesh) -> None:
+        admin = await mesh.join(0)
+        await mesh.publish(0, 50)
+        damage_memory(admin)
+        await mesh.decide(Seal())
+        await mesh.join(1)
+        await mesh.settle(50)
+
+    run_in_mesh("gossip", scenario)

@@ -1,0 +1,64 @@
+"""The event bus counts every event and cannot be flooded."""
+
+from __future__ import annotations
+
+import msgspec
+from hypothesis import given
+from hypothesis import strategies as st
+
+from spikemesh.swarm.node import Event, EventBus
+from spikemesh.swarm.node.events import (
+    MAX_EVENTS_PER_TYPE,
+    MAX_TRACKED_PAIRS,
+    PERIOD_S,
+    PeerConnected,
+    PeerDiverged,
+    RecordRejected,
+)
+
+
+class FakeClock:
+    now_s = 0.0
+
+    def monotonic_s(self) -> float:
+        return self.now_s
+
+
+def make_bus() -> tuple[EventBus, FakeClock, list[Event]]:
+    clock, delivered = FakeClock(), list[Event]()
+    return EventBus(clock, delivered.append), clock, delivered  # type: ignore[arg-type]
+
+
+@given(st.lists(st.tuples(st.integers(0, 60), st.integers(0, 29)), max_size=300))
+def test_every_event_is_delivered_or_counted_within_the_rate_limit(occurrences: list[tuple[int, int]]) -> None:
+    """Each of `occurrences` is (seconds since the previous event, peer)."""
+    events, clock, delivered = make_bus()
+    counts: dict[str, int] = {}
+    for wait_s, peer in occurrences:
+        clock.now_s += wait_s
+        events.emit(PeerDiverged(peer=str(peer)))
+        counts[str(peer)] = counts.get(str(peer), 0) + 1
+    for peer in counts:
+        clock.now_s += PERIOD_S  # In a new period, the next event is delivered with the suppressed count.
+        events.emit(PeerDiverged(peer=peer))
+        assert sum(event.count for event in delivered if event.peer == peer) == counts[peer] + 1
+    assert len(delivered) <= (clock.now_s // PERIOD_S + 1) * MAX_EVENTS_PER_TYPE
+
+
+def test_flood_from_many_peers_is_rate_limited() -> None:
+    events, clock, delivered = make_bus()
+    for peer in range(3 * MAX_TRACKED_PAIRS):
+        events.emit(RecordRejected(peer=str(peer), kind="record", reason="junk"))
+    assert len(delivered) == MAX_EVENTS_PER_TYPE
+    events.emit(PeerConnected(peer="1", name="Ada"))
+    assert len(delivered) == MAX_EVENTS_PER_TYPE + 1  # Each type has its own limit.
+    clock.now_s = PERIOD_S
+    events.emit(RecordRejected(peer="0", kind="record", reason="junk"))
+    assert len(delivered) == MAX_EVENTS_PER_TYPE + 2
+    assert len(events._peer_limits) <= MAX_TRACKED_PAIRS
+
+
+def test_event_has_a_json_form_and_a_log_line() -> None:
+    event = PeerConnected(peer="ab" * 32, name="Ada")
+    assert msgspec.to_builtins(event) == {"event": "peer_connected", "peer": "ab" * 32, "count": 1, "name": "Ada"}
+    assert str(event) == "connected to peer ababababab (Ada)"

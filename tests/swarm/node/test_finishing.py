@@ -1,0 +1,58 @@
+"""Workers that finish at different times all leave with the same updates, whatever the network's delays."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+import pytest
+
+from spikemesh.swarm.codec import Hello, decode_message
+from spikemesh.swarm.node import Node
+from tests.support.sim.fixtures import make_contribution
+from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
+
+EXIT_TIMEOUT_S = 60.0
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_workers_leave_with_equal_digests_before_the_timeout(seed: int) -> None:
+    rng = random.Random(seed)
+
+    async def work(cluster: Cluster, number: int, node: Node) -> object:
+        await cluster.clock.sleep(3 + rng.choice([0.0, 0.1, 5.0]) * rng.random())
+        assert await node.publish(*make_contribution(number, 1))
+        async with asyncio.timeout(EXIT_TIMEOUT_S):
+            await node.finish_training(wait_for_others=True)
+        await cluster.stop(number)
+        assert node.ledger.records.num_visible == 3
+        return get_digests(node)
+
+    async def scenario(cluster: Cluster) -> None:
+        nodes = list[Node]()
+        for number in range(3):
+            nodes.append(await cluster.start(number, *nodes, is_training=True))
+        assert len({*await asyncio.gather(*(work(cluster, *pair) for pair in enumerate(nodes)))}) == 1
+
+    run_in_cluster(None, scenario, link=lambda *_: rng.choice([0.001, 0.02, 0.3]))
+
+
+def test_delayed_greeting_does_not_hide_that_a_peer_has_finished() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        first = await cluster.start(0, is_training=True)
+        second = await cluster.start(1, first, is_training=True)
+        serve = second.handler
+
+        async def delay_welcome(peer_id: bytes, request: bytes) -> bytes:
+            reply = await serve(peer_id, request)
+            await cluster.clock.sleep(3.0 * isinstance(decode_message(request), Hello))
+            return reply
+
+        second.handler = delay_welcome  # type: ignore[assignment]
+        greeting = asyncio.ensure_future(first.gossip.greet(second.transport.address))
+        await cluster.clock.sleep(1.0)
+        await second.finish_training(wait_for_others=False)
+        assert not greeting.done() and await greeting
+        assert not first.peers.get(second.id).is_training
+
+    run_in_cluster(None, scenario)

@@ -1,0 +1,134 @@
+"""Peers cannot make a node's memory grow without bound. docs/design/limits.md lists the limits."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from spikemesh.swarm.codec import Hello, PeerInfo, Refusal, decode_message, encode_message
+from spikemesh.swarm.crdt import make_push
+from spikemesh.swarm.crdt.moderation import Seal
+from spikemesh.swarm.node import Node, admission
+from spikemesh.swarm.node.admission import MAX_OTHER_SOURCES
+from spikemesh.swarm.node.backends.gossip import MAX_ADMISSIONS, MAX_INBOX
+from spikemesh.swarm.node.catch_up import MAX_CANDIDATES, MAX_SOURCES
+from spikemesh.swarm.node.peers import MAX_PEERS
+from spikemesh.swarm.transport import PeerAddress
+from tests.support.sim.fixtures import RUN_ID, make_contribution, make_identity
+from tests.swarm.hostile.attacks import delay_replies
+from tests.swarm.node.cluster import Cluster, run_in_cluster
+
+
+def test_full_inbox_refuses_records_until_it_drains(tmp_path: Path) -> None:
+    withholds = False
+
+    def link(sender: bytes, receiver: bytes, rng: random.Random) -> float | None:
+        return None if withholds and sender == make_identity(2).id else 0.01
+
+    async def scenario(cluster: Cluster) -> None:
+        nonlocal withholds
+        node = await cluster.start(1)
+        sender = await cluster.start(2, node)
+        withholds = True
+
+        async def push(seq: int) -> bool:
+            record, _ = make_contribution(2, seq)
+            message = make_push(sender.ledger.replica, [record])
+            reply = decode_message(await node.handler(sender.id, encode_message(message)))
+            await cluster.clock.sleep(0.001)
+            return not (isinstance(reply, Refusal) and reply.reason == "busy")
+
+        accepted = [await push(seq) for seq in range(1, 80)]
+        # A third of the slots is reserved for contributors, and the sender is not one.
+        inbox_slots, admission_slots = (number - number // 3 for number in (MAX_INBOX, MAX_ADMISSIONS))
+        assert all(accepted[:inbox_slots]) and not any(accepted[inbox_slots + admission_slots + 1 :])
+        await cluster.clock.sleep(600.0)
+        assert await push(100)
+
+    run_in_cluster(tmp_path, scenario, link=link)
+
+
+def test_rejection_cache_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission, "MAX_REJECTED", 4)
+
+    async def count_rejections(node: Node, garbage: list[bytes]) -> int:
+        before = node.admission.num_rejected
+        await node.admission.admit(garbage, node.transport.address)
+        return node.admission.num_rejected - before
+
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        garbage = [bytes([number]) * 50 for number in range(10)]
+        assert await count_rejections(node, garbage) == 10
+        assert await count_rejections(node, garbage[-4:]) == 0
+        assert await count_rejections(node, garbage[:3]) == 3
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_missing_deltas_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission, "MAX_MISSING_DELTAS", 3)
+
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        pairs = [make_contribution(author, 1) for author in range(20, 26)]
+        for record, _ in pairs:
+            await node.admission.admit([record.wire], node.transport.address)
+        assert [*node.admission.missing_deltas.values()] == [record.body.author for record, _ in pairs[-3:]]
+        node.ledger.store.blobs.put(pairs[-1][1])
+        await node.admission.admit([pairs[-1][0].wire], node.transport.address)
+        assert len(node.admission.missing_deltas) == 2
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_slow_peer_set_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A set that is over the limit is cleared before the next download, which adds only a few peers."""
+    monkeypatch.setattr(admission, "MAX_SLOW_PEERS", 1)
+
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        slow_nodes = [await cluster.start(number, node, prepare=delay_replies(5)) for number in range(2, 12)]
+        for peer in slow_nodes:
+            record, delta = make_contribution(20, 1 + slow_nodes.index(peer))
+            for holder in slow_nodes:
+                holder.ledger.store.blobs.put(delta)
+            await node.admission.admit([record.wire], peer.transport.address)
+            assert 0 < len(node.admission.downlink.slow_peers) <= 1 + MAX_OTHER_SOURCES + 1
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_diverged_set_is_bounded_by_the_peer_table(tmp_path: Path) -> None:
+    """Many fake identities report a different accumulator and then leave."""
+
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        for number in range(MAX_PEERS + 20):
+            key = make_identity(100 + number).id
+            forged = replace(make_push(node.ledger.replica), accumulator_digest=bytes(32))
+            for message in (Hello(run_id=RUN_ID, address=PeerInfo(id=key)), forged):
+                await node.handler(key, encode_message(message))
+            assert key in node.gossip.diverged
+            node.peers.record_failure(key)
+        assert len(node.gossip.diverged) <= MAX_PEERS
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_offered_manifests_and_their_sources_are_bounded() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        admin, node = await cluster.start(0), await cluster.start(1)
+        assert admin.admin is not None
+        manifests = [(await admin.admin.apply(Seal())).after.signed for _ in range(2 * MAX_CANDIDATES)]
+        for signed in manifests:
+            for number in range(2 * MAX_SOURCES):
+                node.catch_up.offer(signed, PeerAddress(id=make_identity(100 + number).id))
+        assert [len(sources) for _, sources in node.catch_up._candidates.values()] == [MAX_SOURCES] * MAX_CANDIDATES
+        await node.catch_up.wait_until_idle()
+        assert node.ledger.head.rank == manifests[-1].rank
+
+    run_in_cluster(None, scenario)

@@ -1,0 +1,485 @@
+"""A volunteer publishes its rounds, rebases on updates from peers, and resumes after pauses and crashes."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from blake3 import blake3
+
+from spikemesh.errors import DuplicateKey, UpdateWithheld
+from spikemesh.swarm.codec import LazyTensor
+from spikemesh.swarm.codec.records import MAX_ROUNDS
+from spikemesh.swarm.crdt import Head, RecordSet
+from spikemesh.swarm.crdt.moderation import BanKey
+from spikemesh.swarm.node import Node, TrainingPlan, Volunteer, make_low_priority_offload
+from spikemesh.swarm.node.clock import NICENESS, run_in_thread
+from spikemesh.swarm.node.events import ImportantFailure, OwnUpdateWithheld
+from spikemesh.swarm.node.participation import estimate_completed_rounds, estimate_participation
+from spikemesh.swarm.node.rounds import never_pause
+from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution, make_identity
+from tests.swarm.node.cluster import Cluster, NumpyTrainer, get_digests, run_in_cluster
+from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
+
+
+def make_volunteer(
+    cluster: Cluster, node: Node, number: int, *, num_rounds: int = 4, get_pause_reason: Callable[[], str] = never_pause
+) -> tuple[Volunteer, NumpyTrainer]:
+    trainer = NumpyTrainer(number)
+    folder = cluster.folder / f"node-{number}"
+    plan = TrainingPlan(num_rounds=num_rounds, inner_steps=3)
+    return (
+        Volunteer(
+            node=node,
+            trainer=trainer,
+            plan=plan,
+            folder=folder,
+            clock=cluster.clock,
+            get_pause_reason=get_pause_reason,
+        ),
+        trainer,
+    )
+
+
+def test_rounds_are_published_and_change_the_merged_weights(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        worker, trainer = make_volunteer(cluster, node, 1)
+        await worker.run()
+        assert [contribution.round for contribution in node.ledger.records.visible.values()] == [1, 2, 3, 4]
+        assert worker.statistics().state == "done"
+        assert worker.statistics().num_tokens == 4 * 3 * 2
+        theta = node.ledger.materialize(node.ledger.replica.accumulator)
+        assert not np.array_equal(theta, THETA0)
+        np.testing.assert_array_equal(trainer.rebased_on[0], THETA0)
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_two_volunteers_converge_and_count_each_other_as_authors(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        first = await cluster.start(1)
+        second = await cluster.start(2, first)
+        workers = [make_volunteer(cluster, first, 1), make_volunteer(cluster, second, 2)]
+        await asyncio.gather(*(worker.run() for worker, _ in workers))
+        await cluster.wait_until_equal(first, second)
+        assert {n for _, trainer in workers for n, _ in trainer.updates} <= {1, 2}
+        assert any(n == 2 for _, trainer in workers for n, _ in trainer.updates)
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_regression_lists_the_new_contributions(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        worker, trainer = make_volunteer(cluster, node, 1)
+        bad, delta = make_contribution(5, 1)
+
+        async def spoil() -> None:
+            await node.publish(bad, delta)
+            trainer.loss = 3.0
+
+        trainer.loss, train = 2.0, trainer.train
+
+        def train_and_spoil(*args: Any) -> None:
+            if trainer.step == 3:
+                asyncio.get_running_loop().create_task(spoil())
+            train(*args)
+
+        trainer.train = train_and_spoil  # type: ignore[method-assign]
+        await worker.run()
+        (regression,) = worker.statistics().regressions
+        assert (regression.loss_before_nats, regression.loss_after_nats) == (2.0, 3.0)
+        assert bad.id.hex() in regression.contributions
+        assert regression.num_contributions == len(regression.contributions) == 2
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_rebase_between_steps_preserves_the_local_update(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        worker, trainer = make_volunteer(cluster, node, 1)
+        record, delta = make_contribution(5, 1)
+        seen: list[Any] = []
+        original = trainer.train
+
+        def train(num_steps: int, progress: float, poll: Any, on_step: Any) -> None:
+            original(1, progress, poll, on_step)
+            before, base = trainer.live.copy(), trainer.base.copy()
+            node.ledger.insert([record], {record.body.delta_hash: delta})
+            assert trainer.live is not None
+            theta = poll()
+            trainer.rebase(theta)
+            seen.append((before - base, trainer.live - trainer.base))
+
+        trainer.train = train  # type: ignore[method-assign]
+        await worker._rounds.train(node.offload, worker._train, 0.0)
+        own_before, own_after = seen[0]
+        np.testing.assert_allclose(own_after, own_before, atol=1e-6)
+
+    run_in_cluster(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("lost", ["nothing", "the record of the last round", "the newest state"])
+def test_restart_resumes_after_the_last_published_round(tmp_path: Path, lost: str) -> None:
+    """The crash comes after publishing, between saving the state and publishing, or loses the saved state."""
+
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        worker, trainer = make_volunteer(cluster, node, 1, num_rounds=3)
+        if lost == "the record of the last round":
+            await _fail_to_publish(node, worker, after=2)
+        else:
+            await worker.run()
+        published = node.ledger.records.latest[node.id].seq
+        state = trainer.state()
+        await cluster.stop(1)
+        if lost == "the newest state":
+            (tmp_path / "node-1" / "optimizer" / f"0-{published}.safetensors").unlink()
+        node = await cluster.start(1)
+        worker, restarted = make_volunteer(cluster, node, 1, num_rounds=5)
+        worker._rounds.start()
+        assert restarted.step == {"nothing": 9, "the record of the last round": 6, "the newest state": 0}[lost]
+        if lost == "nothing":
+            np.testing.assert_array_equal(restarted.live, restarted.base + state["local_update"])
+        await worker.run()
+        assert [(record.body.seq, record.body.round) for record in node.ledger.records] == [(n, n) for n in range(1, 6)]
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_folder_holds_two_optimizer_states_during_a_save_and_one_at_rest(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        worker, trainer = make_volunteer(cluster, await cluster.start(1), 1, num_rounds=3)
+        folder, get_state, before_saves = tmp_path / "node-1" / "optimizer", trainer.state, []
+        folder.mkdir()
+        (folder / "7-1.safetensors").write_bytes(b"saved before a rollback")
+
+        def list_files() -> list[np.ndarray]:
+            before_saves.append([path.stem for path in folder.glob("*.safetensors")])
+            return [np.zeros(1, np.uint8)]
+
+        trainer.state = lambda: get_state() | {"probe": LazyTensor(np.dtype(np.uint8), (1,), list_files)}
+        await worker.run()
+        assert before_saves == [[], ["0-1"], ["0-2"]]
+        assert [path.stem for path in folder.iterdir()] == ["0-3"]
+
+    run_in_cluster(tmp_path, scenario)
+
+
+class Died(BaseException):
+    """Simulates a kill. No `except Exception` clause catches it."""
+
+
+async def _fail_to_publish(node: Node, worker: Volunteer, *, after: int) -> None:
+    """Publish `after` rounds, then crash before the next record reaches the disk."""
+    real_publish = node.publish
+
+    async def publish_or_die(record: Any, delta: bytes) -> bool:
+        if record.body.seq > after:
+            raise Died
+        return await real_publish(record, delta)
+
+    node.publish = publish_or_die  # type: ignore[method-assign]
+    try:
+        await worker.run()
+    except Died:
+        return
+    raise AssertionError("expected a simulated crash")
+
+
+def test_diverged_state_does_not_replace_the_last_published_one(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        worker, trainer = make_volunteer(cluster, node, 1, get_pause_reason=lambda: "now" if trainer.step > 3 else "")
+        task = asyncio.ensure_future(worker.run())
+        await cluster.clock.sleep(3600.0)
+        trainer.live[0] = np.nan
+        task.cancel()
+        await asyncio.wait({task})
+        worker, restarted = make_volunteer(cluster, node, 1, num_rounds=1)
+        await worker.run()
+        assert restarted.step == 3 and np.isfinite(restarted.live).all()
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_clean_shutdown_resumes_mid_round(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        node.offload = _yielding  # type: ignore[assignment]
+        worker, trainer = make_volunteer(cluster, node, 1, num_rounds=2)
+        original = trainer.train
+
+        def cancelled_after_two_steps(num_steps: int, progress: float, poll: Any, on_step: Any) -> None:
+            original(2, progress, poll, on_step)
+            task.cancel()
+            worker._rounds._stopping = True  # Cancellation would set this while a real thread is still training.
+            original(1, progress, poll, on_step)
+
+        trainer.train = cancelled_after_two_steps  # type: ignore[method-assign]
+        task = asyncio.ensure_future(worker.run())
+        await asyncio.wait({task})
+        assert task.cancelled()
+        assert len(node.ledger.records) == 0
+        await cluster.stop(1)
+        node = await cluster.start(1)
+        worker, restarted = make_volunteer(cluster, node, 1, num_rounds=1)
+        worker._rounds.start()
+        assert restarted.round_steps == restarted.step == 2
+        np.testing.assert_allclose(restarted.live, trainer.live, atol=1e-8)
+        await worker.run()
+        assert restarted.step == 3  # Only the rest of the round is trained.
+
+    run_in_cluster(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("restart", [False, True], ids=["resumed", "restarted while paused"])
+def test_pause_stops_between_steps_and_resumes_there(tmp_path: Path, restart: bool) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node, reason = await cluster.start(1), ""
+        worker, trainer = make_volunteer(cluster, node, 1, num_rounds=2, get_pause_reason=lambda: reason)
+
+        def pause_after_two_steps(report: Any) -> None:
+            nonlocal reason
+            on_step(report)
+            reason = "since noon" if trainer.step == 2 else ""
+
+        on_step, worker._on_step = worker._on_step, pause_after_two_steps  # type: ignore[method-assign]
+        task = asyncio.ensure_future(worker.run())
+        await cluster.clock.sleep(3600.0)
+        statistics = worker.statistics()
+        assert (trainer.step, statistics.state, statistics.pause_reason) == (2, "paused", "since noon")
+        assert not trainer.updates
+        if restart:
+            task.cancel()
+            await asyncio.wait({task})
+            worker, trainer = make_volunteer(cluster, node, 1, num_rounds=2)
+            task = asyncio.ensure_future(worker.run())
+        reason = ""
+        await task
+        statistics = worker.statistics()
+        assert (trainer.step, len(trainer.updates), statistics.state, statistics.pause_reason) == (6, 2, "done", "")
+        assert trainer.start_progress[-2:] == pytest.approx([2 / 6, 3 / 6])  # The learning rate schedule resumes too.
+
+    run_in_cluster(tmp_path, scenario)
+
+
+async def _yielding(work: Any, *args: Any) -> Any:
+    """Run `work` after yielding once, so that the caller can be canceled as with a real thread."""
+    await asyncio.sleep(0)
+    return work(*args)
+
+
+def test_late_joiner_skips_completed_rounds(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        first = await cluster.start(1)
+        for seq in range(1, 4):
+            await first.publish(*make_contribution(1, seq))
+        late = await cluster.start(2, first)
+        worker, trainer = make_volunteer(cluster, late, 2, num_rounds=5)
+        await worker.run()
+        assert len(trainer.updates) == 2
+        assert worker.statistics().round == 5
+        await cluster.wait_until_equal(first, late)
+        assert get_digests(first) == get_digests(late)
+
+    run_in_cluster(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("seqs", [(MAX_ROUNDS,), (1, MAX_ROUNDS), range(1, 9)])
+def test_attacker_cannot_end_training_early(tmp_path: Path, seqs: Sequence[int]) -> None:
+    """An attacker signs one very high round, a few records up to the last round, or a record for every round."""
+
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        worker, trainer = make_volunteer(cluster, node, 1)
+        train = trainer.train
+
+        def attack_then_train(*step: Any) -> None:
+            for record, delta in [make_contribution(9, seq) for seq in seqs]:
+                node.ledger.insert([record], {blake3(delta).digest(): delta})
+            train(*step)
+
+        trainer.train = attack_then_train  # type: ignore[method-assign]
+        await worker.run()
+        assert len(trainer.updates) == 4
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_completed_rounds_are_the_median_of_reachable_authors(tmp_path: Path) -> None:
+    gone, present, attacker = 1, (2, 3), 4
+    ended = {gone: 40, 2: 8, 3: 9, attacker: MAX_ROUNDS}
+    records = RecordSet(Head.initial(GENESIS, RUN_ID)).insert(
+        make_contribution(author, seq)[0] for author, last in ended.items() for seq in (1, last)
+    )
+    assert estimate_completed_rounds(records, {make_identity(author).id for author in (*present, attacker)}) == 9
+    assert estimate_completed_rounds(records, set()) == estimate_completed_rounds(records, {make_identity(5).id}) == 9
+    assert (
+        estimate_completed_rounds(
+            RecordSet(Head.initial(GENESIS, RUN_ID)).insert([make_contribution(attacker, MAX_ROUNDS)[0]]),
+            {make_identity(attacker).id},
+        )
+        == 0
+    )
+
+
+def make_counts(**num_visible: int) -> dict[bytes, int]:
+    return {name.encode().ljust(32): number for name, number in num_visible.items()}
+
+
+@pytest.mark.parametrize(
+    ("starts", "now", "num_reachable", "expected"),
+    [
+        ([make_counts(), make_counts()], make_counts(), 0, (1, 0.0)),
+        ([make_counts(), make_counts()], make_counts(), 3, (4, 0.0)),
+        ([make_counts(me=1, a=1), make_counts(me=2, a=2)], make_counts(me=2, a=3), 5, (2, 0.0)),
+        ([make_counts(a=1, b=1), make_counts(a=2, b=2)], make_counts(a=3, b=3, c=1), 5, (4, 0.0)),
+        ([make_counts(a=1), make_counts(a=4)], make_counts(a=7), 1, (2, 2.0)),
+        ([make_counts(a=5), make_counts(a=5)], make_counts(a=5), 1, (2, 0.0)),
+        ([make_counts(a=1, b=1), make_counts(a=2, b=2)], make_counts(a=4, b=3), 1, (3, 0.0)),
+    ],
+)
+def test_participation_counts_authors_and_staleness(
+    starts: list[dict[bytes, int]], now: dict[bytes, int], num_reachable: int, expected: tuple[int, float]
+) -> None:
+    assert estimate_participation(starts, now, b"me".ljust(32), num_reachable) == expected
+
+
+def test_training_peers_count_until_a_whole_round_has_shown_who_is_active() -> None:
+    """Otherwise the k-th volunteer to finish the first round would count only k authors, and all would overshoot."""
+    assert estimate_participation([{}, {}], {b"you": 1}, b"me", 7).num_authors == 8
+    assert estimate_participation([{}, {b"me": 1}], {b"me": 1, b"you": 1}, b"me", 7).num_authors == 2
+
+
+def test_only_the_training_thread_has_low_priority() -> None:
+    def niceness() -> int:
+        return os.getpriority(os.PRIO_PROCESS, threading.get_native_id())
+
+    async def scenario() -> None:
+        before = niceness()
+        for requested, training in ((NICENESS, make_low_priority_offload()), (15, make_low_priority_offload(15))):
+            expected = max(before, requested) if sys.platform == "linux" else before
+            assert await training(niceness) == await training(niceness) == expected
+        assert niceness() == await run_in_thread(niceness) == before
+
+    asyncio.run(scenario())
+
+
+def test_canceled_offload_waits_for_its_work() -> None:
+    ended = threading.Event()
+
+    def work() -> None:
+        started.set()
+        ended.wait(10)
+
+    async def scenario() -> None:
+        task = asyncio.ensure_future(make_low_priority_offload()(work))
+        await asyncio.to_thread(started.wait, 10)
+        task.cancel()
+        await asyncio.sleep(0)
+        assert not task.done()
+        ended.set()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    started = threading.Event()
+    asyncio.run(scenario())
+
+
+@each_backend
+def test_withheld_update_changes_no_model_and_resets_the_optimizer(tmp_path: Path, backend: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        admin, _ = await mesh.join(0), await mesh.join(1)
+        volunteer, trainer = mesh.make_volunteer(1, tmp_path, 3)
+        compute_update = trainer.compute_update
+
+        def diverge_in_the_second_round(*participation: Any) -> Any:
+            if trainer.step == 6:
+                trainer.live = trainer.live * np.float32("nan")
+                raise UpdateWithheld("it is not finite")
+            assert np.isfinite(trainer.live).all()
+            return compute_update(*participation)
+
+        trainer.compute_update = diverge_in_the_second_round  # type: ignore[method-assign, assignment]
+        await volunteer.run()
+        await mesh.settle(2)
+        assert [(record.body.seq, record.body.round) for record in admin.ledger.records] == [(1, 1), (2, 3)]
+        statistics = volunteer.statistics()
+        assert (statistics.num_unpublished, statistics.unpublished_reason) == (1, "withheld, because it is not finite")
+        assert [event.reason for event in mesh.find_events(1, OwnUpdateWithheld)] == ["it is not finite"]
+
+    run_in_mesh(backend, scenario)
+
+
+@each_backend
+@pytest.mark.parametrize("has_open_invite", [True, False])
+def test_copied_key_is_detected_and_both_copies_count(tmp_path: Path, backend: str, has_open_invite: bool) -> None:
+    """With an open invite the node asks for a new key. Without one, a new key would be no member, so it only warns."""
+
+    async def scenario(mesh: Mesh) -> None:
+        admin, _ = await mesh.join(0), await mesh.join(1)
+        await mesh.publish(1)
+        if not has_open_invite:
+            await mesh.join(2)
+            await mesh.publish(2)
+            await mesh.settle(2)
+            await mesh.decide(BanKey(make_identity(2).id, retract=True))
+        await mesh.settle(1)
+        task = asyncio.ensure_future(mesh.make_volunteer(1, tmp_path, 8)[0].run())
+        await mesh.wait_until(lambda: mesh.nodes[1].ledger.records.num_visible == 2, timeout_s=2 * ROUND_S)
+        copied, delta = make_contribution(1, 2)
+        await admin.publish(copied, delta)
+        await asyncio.wait([task])
+        assert isinstance(task.exception(), DuplicateKey) == has_open_invite
+        warnings = [event.summary for event in mesh.find_events(1, ImportantFailure)]
+        assert ("another node uses this node's key" in warnings) != has_open_invite
+        await mesh.settle()
+        assert [body.seq for body in admin.ledger.records.visible.values()].count(2) == 2
+
+    run_in_mesh(backend, scenario)
+
+
+@each_backend
+def test_restored_backup_continues_after_its_last_published_round(tmp_path: Path, backend: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        admin, folder, backup = await mesh.join(0), tmp_path / "node-1", tmp_path / "backup"
+        for num_rounds in (2, 4, 6):
+            await mesh.join(1)
+            await mesh.make_volunteer(1, tmp_path, num_rounds)[0].run()
+            await mesh.settle(num_rounds)
+            await mesh.stop(1)
+            if num_rounds == 2:
+                shutil.copytree(folder, backup)
+            elif num_rounds == 4:
+                shutil.rmtree(folder)
+                backup.rename(folder)
+        assert [record.body.seq for record in admin.ledger.records] == [1, 2, 3, 4, 5, 6]
+
+    run_in_mesh(backend, scenario, tmp_path)
+
+
+@each_backend
+def test_banned_volunteer_pauses_and_reports_why(tmp_path: Path, backend: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        _, node = await mesh.join(0), await mesh.join(1)
+        volunteer, _ = mesh.make_volunteer(1, tmp_path, 100)
+        task = asyncio.ensure_future(volunteer.run())
+        await mesh.settle(2)
+        await mesh.decide(BanKey(node.id))
+        await mesh.clock.sleep(10 * ROUND_S)
+        await mesh.settle(2)
+        assert volunteer.statistics().pause_reason.startswith("because the admin has banned this node")
+        task.cancel()
+
+    run_in_mesh(backend, scenario)

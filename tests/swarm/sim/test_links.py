@@ -1,0 +1,112 @@
+"""The simulated network injects the configured faults, and the in-memory store behaves like the real one."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from pathlib import Path
+
+import pytest
+
+from spikemesh.errors import BlobMissing, PeerUnreachable
+from spikemesh.swarm.node import Ledger
+from spikemesh.swarm.store import Store
+from spikemesh.swarm.transport import PeerAddress
+from tests.support.sim import Links, NetworkConditions, run_in_virtual_time
+from tests.support.sim.disk import MemoryStore
+from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution
+from tests.support.sim.links import Network, SimulatedTransport
+
+A, B = bytes([1]) * 32, bytes([2]) * 32
+
+
+def send_requests(links: Links, num_requests: int, timeout_s: float = 1.0) -> tuple[int, int]:
+    """Send `num_requests` requests from A to B. Return how many B received and how many replies A received."""
+    arrived: list[bytes] = []
+
+    async def handler(_peer: bytes, request: bytes) -> bytes:
+        arrived.append(request)
+        return request
+
+    async def scenario() -> int:
+        network, answered = Network(links=links, rng=random.Random(1), observer=lambda *_: None), 0
+        a, b = (SimulatedTransport(network, id=peer) for peer in (A, B))
+        await a.start(handler)
+        await b.start(handler)
+        for number in range(num_requests):
+            with contextlib.suppress(PeerUnreachable):
+                await a.request(PeerAddress(id=B), b"%d" % number, timeout_s=timeout_s, max_reply_bytes=9)
+                answered += 1
+        await asyncio.sleep(10.0)
+        await a.close()
+        await b.close()
+        return answered
+
+    answered = run_in_virtual_time(scenario())
+    return len(arrived), answered
+
+
+def test_duplicated_request_arrives_twice() -> None:
+    assert send_requests(Links(NetworkConditions(duplication=1.0)), 50) == (100, 50)
+
+
+def test_30_percent_loss_fails_half_of_the_requests() -> None:
+    arrived, answered = send_requests(Links(NetworkConditions(loss=0.3)), 1000)
+    assert 650 < arrived < 750 and 440 < answered < 540
+
+
+def test_lost_request_is_retransmitted_until_the_timeout() -> None:
+    arrived, answered = send_requests(Links(NetworkConditions(loss=0.3)), 1000, timeout_s=10.0)
+    assert arrived > 1000 and 830 < answered < 910  # Each of the three attempts fails half of the time.
+
+
+def test_request_to_an_offline_peer_fails_quickly() -> None:
+    async def scenario() -> None:
+        network = Network(links=Links(NetworkConditions()), rng=random.Random(1), observer=lambda *_: None)
+        a = SimulatedTransport(network, id=A)
+        with pytest.raises(PeerUnreachable, match="not open"):
+            await a.request(PeerAddress(id=B), b"x", timeout_s=10.0, max_reply_bytes=9)
+        await a.start(lambda *_: asyncio.sleep(0, b""))
+        with pytest.raises(PeerUnreachable, match="is offline"):
+            await a.request(PeerAddress(id=B), b"x", timeout_s=10.0, max_reply_bytes=9)
+        assert asyncio.get_running_loop().time() < 1.0
+
+    run_in_virtual_time(scenario())
+
+
+def test_partition_drops_both_directions_and_mute_drops_one() -> None:
+    links = Links(NetworkConditions())
+    links.partition([A], [B])
+    assert send_requests(links, 3) == (0, 0)
+    links.heal()
+    links.muted.add(B)
+    assert send_requests(links, 3) == (3, 0)
+    links.heal()
+    assert send_requests(links, 3) == (3, 3)
+
+
+def test_memory_store_matches_the_disk_store(tmp_path: Path) -> None:
+    pairs = [make_contribution(author, seq) for author in (1, 2) for seq in range(1, 12)]
+    with Store.open(tmp_path) as on_disk:
+        stores = (on_disk, MemoryStore())
+        for store in stores:
+            ledger = Ledger(store, GENESIS, RUN_ID, THETA0)
+            for record, delta in pairs:
+                ledger.insert([record], {record.body.delta_hash: delta})
+            kept = store.records()[:2:-1]
+            store.replace_records(kept, {"key": b"value"})
+            store.add_records(record.wire for record, _ in pairs)
+            assert store.records() == [*kept, *(record.wire for record, _ in pairs[:3])]
+            assert (store.get_value("key"), store.get_value("other")) == (b"value", None)
+        first, second = (Ledger(store, GENESIS, RUN_ID, THETA0).replica for store in stores)
+        assert first == second
+        for store in stores:
+            blob = pairs[0][1]
+            assert store.blobs.has(first.records.visible[pairs[0][0].id].delta_hash)
+            assert store.blobs.read_range(pairs[0][0].body.delta_hash, 5, 9) == blob[5:14]
+            assert store.blobs.total_bytes == sum(len(delta) for _, delta in pairs)
+            with pytest.raises(BlobMissing):
+                store.blobs.get(bytes(32))
+            with pytest.raises(ValueError, match="hash"):
+                store.blobs.put_verified(bytes(32), b"x")

@@ -1,0 +1,41 @@
+"""Tests for detecting file systems on which the folder lock is unreliable or unsupported."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from spikemesh.errors import StoreError
+from spikemesh.swarm.store import Store
+from spikemesh.utils.files.lock import parse_unsafe_filesystem
+
+MOUNTS = """\
+22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw
+40 22 0:40 / /home rw - nfs server:/home rw,vers=3,hard,proto=tcp,local_lock=none,addr=10.0.0.1
+41 22 0:41 / /scratch rw shared:7 - nfs server:/scratch rw,vers=3,hard,nolock,local_lock=all,addr=10.0.0.1
+42 22 0:42 / /data rw - nfs4 server:/data rw,vers=4.2,hard,local_lock=none,addr=10.0.0.1
+43 22 0:43 / /share rw - cifs //server/share rw,vers=3.0,nobrl
+44 22 0:44 / /remote\\040disk rw master:2 - fuse.sshfs me@host:/ rw,user_id=0
+"""
+
+
+@pytest.mark.parametrize(
+    ("device", "expected"),
+    [((8, 1), None), ((0, 40), None), ((0, 41), "nfs"), ((0, 42), None), ((0, 43), "cifs"), ((0, 44), "fuse.sshfs")],
+)
+def test_file_systems_with_local_only_locks_are_detected(device: tuple[int, int], expected: str | None) -> None:
+    assert parse_unsafe_filesystem(MOUNTS, *device) == expected
+
+
+def test_file_system_without_locks_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def no_locks(*_: Any) -> None:
+        raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
+
+    monkeypatch.setattr(fcntl, "flock", no_locks)
+    with pytest.raises(StoreError, match="does not support locks"):
+        Store.open(tmp_path)

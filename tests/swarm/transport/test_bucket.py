@@ -1,0 +1,158 @@
+"""Tests that `Bucket` behaves the same on a local folder and on an S3 server."""
+
+from __future__ import annotations
+
+import os
+import random
+import subprocess
+import sys
+from collections.abc import Iterator
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from spikemesh.errors import InvalidData, TransportError
+from spikemesh.swarm.transport.bucket import UPLOAD_PART_BYTES, Bucket
+from tests.hang import HANG_S
+from tests.s3_server import make_bucket, s3_server, use_s3
+
+NUMBERS = count()
+
+
+@pytest.fixture(scope="module")
+def endpoint() -> Iterator[str]:
+    with s3_server() as url:
+        yield url
+
+
+@pytest.fixture(params=["folder", "s3"])
+def url(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, endpoint: str) -> str:
+    if request.param == "folder":
+        return str(tmp_path / "bucket")
+    use_s3(monkeypatch, endpoint)
+    return make_bucket(f"bucket-{next(NUMBERS)}")
+
+
+def test_put_get_list_and_delete(url: str) -> None:
+    bucket = Bucket(url)
+    assert bucket.list_page("records") == [] and bucket.get("records/a", max_bytes=9) is None
+    bucket.put("records/a/1", b"one")
+    bucket.put("records/a/1", b"one")
+    bucket.put("records/b/2", b"")
+    assert bucket.get("records/a/1", max_bytes=3) == b"one"
+    assert bucket.get("records/b/2", max_bytes=3) == b""
+    assert bucket.list_page("records") == [("a", 0), ("b", 0)]
+    assert bucket.list_page("records/a") == [("1", 3)]
+    bucket.delete("records/a/1")
+    bucket.delete("records/a/1")
+    assert bucket.get("records/a/1", max_bytes=3) is None
+    assert Bucket(url).list_page("records/b") == [("2", 0)]  # A second client sees the same objects.
+
+
+def test_large_object_is_written_in_parts_and_read_in_ranges(url: str) -> None:
+    bucket, data = Bucket(url), random.Random(0).randbytes(UPLOAD_PART_BYTES + 1000)
+    bucket.put("blobs/a", memoryview(data))
+    assert bucket.read_range("blobs/a", 0, UPLOAD_PART_BYTES) == data[:UPLOAD_PART_BYTES]
+    assert bucket.read_range("blobs/a", UPLOAD_PART_BYTES, 2000) == data[UPLOAD_PART_BYTES:]
+    assert bucket.read_range("blobs/missing", 0, 10) == b""
+
+
+def test_listing_is_paginated(url: str) -> None:
+    bucket = Bucket(url)
+    names = [f"{n:03d}" for n in range(25)]
+    for name in names:
+        bucket.put(f"x/{name}", name.encode())
+    listed_names: list[str] = []
+    while page := bucket.list_page("x", after=listed_names[-1] if listed_names else "", limit=10):
+        assert len(page) <= 10
+        listed_names += [name for name, _ in page]
+    assert listed_names == names
+    assert bucket.list_page("x", limit=10**9)[-1] == ("024", 3)
+
+
+def test_get_rejects_oversized_object(url: str) -> None:
+    bucket = Bucket(url)
+    bucket.put("x", bytes(1000))
+    assert bucket.get("x", max_bytes=1000) == bytes(1000)
+    with pytest.raises(InvalidData, match="exceeds the limit of 999 bytes"):
+        bucket.get("x", max_bytes=999)
+
+
+def test_get_rejects_pipes_and_folders(tmp_path: Path) -> None:
+    bucket = Bucket(str(tmp_path))
+    os.mkfifo(tmp_path / "pipe")
+    (tmp_path / "folder").mkdir()
+    for name in ("pipe", "folder"):
+        with pytest.raises(InvalidData, match="not a regular file"):
+            bucket.get(name, max_bytes=10)
+
+
+def test_symlinks_are_not_followed(tmp_path: Path) -> None:
+    """Another user of the shared folder has replaced a subfolder and an object with symbolic links."""
+    own, shared = tmp_path / "own", tmp_path / "shared"
+    own.mkdir()
+    (own / "mine").write_bytes(b"precious")
+    shared.mkdir()
+    (shared / "wanted").symlink_to(own)
+    (shared / "object").symlink_to(own / "mine")
+    bucket = Bucket(str(shared))
+    for work in (
+        lambda: bucket.get("wanted/mine", max_bytes=99),
+        lambda: bucket.put("wanted/other", b"x"),
+        lambda: bucket.delete("wanted/mine"),
+        lambda: bucket.get("object", max_bytes=99),
+    ):
+        with pytest.raises((TransportError, InvalidData)):
+            work()
+    assert bucket.list_page("wanted") == []
+    bucket.put("object", b"x")
+    bucket.delete("object")
+    assert [(path.name, path.read_bytes()) for path in own.iterdir()] == [("mine", b"precious")]
+
+
+def test_folder_errors_become_transport_errors(tmp_path: Path) -> None:
+    (tmp_path / "x").write_bytes(b"a file where a folder should be")
+    bucket = Bucket(str(tmp_path))
+    with pytest.raises(TransportError, match=r"could not write x/y to bucket.*Check the URL"):
+        bucket.put("x/y", b"z")
+
+
+def test_s3_errors_become_transport_errors(monkeypatch: pytest.MonkeyPatch, endpoint: str) -> None:
+    use_s3(monkeypatch, endpoint)
+    with pytest.raises(TransportError, match="could not write a to"):
+        Bucket("s3://no-such-bucket/x").put("a", b"b")
+    assert Bucket("s3://no-such-bucket/x").list_page("a") == []
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+    with pytest.raises(TransportError, match="could not read a from"):
+        Bucket("s3://name/x").get("a", max_bytes=3)
+
+
+def test_temporary_files_are_not_listed(tmp_path: Path) -> None:
+    bucket = Bucket(str(tmp_path))
+    bucket.put("x/whole", b"1")
+    (tmp_path / "x" / "other.0011aabb.unfinished").write_bytes(b"half")
+    assert bucket.list_page("x") == [("whole", 1)]
+
+
+@pytest.mark.parametrize("url", ["s3://key:secret@name/x", "zip::s3://a/b.zip", "s3://name/x?key=secret", "x" * 600])
+def test_url_with_credentials_or_chaining_is_rejected(url: str) -> None:
+    with pytest.raises(ValueError, match="Do not put credentials in the URL"):
+        Bucket(url)
+
+
+def test_unknown_scheme_is_reported() -> None:
+    with pytest.raises((TransportError, ValueError), match="nosuch"):
+        Bucket("nosuch://a/b")
+
+
+def test_missing_package_error_gives_install_command() -> None:
+    """This runs in a subprocess because fsspec caches the file systems that it has imported."""
+    code = "import sys; sys.modules['s3fs'] = None; from spikemesh.swarm.transport.bucket import Bucket; Bucket('s3://a/b')"
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S)
+    expected = (
+        "TransportError: bucket s3://a/b: this needs s3fs, which is not installed. In the spikemesh source folder, "
+        'run: pip install ".[s3]"\n'
+    )
+    assert result.stderr.endswith(expected)

@@ -1,0 +1,332 @@
+"""Tests of `P2PTransport` on real sockets: dying processes, connection reuse, wire bytes and ports."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+import threading
+from contextlib import suppress
+from unittest.mock import Mock
+
+import pytest
+
+from spikemesh.errors import PeerUnreachable, TransportError
+from spikemesh.swarm.codec import encode_ticket
+from spikemesh.swarm.node import to_peer_info
+from spikemesh.swarm.transport import Limits
+from spikemesh.swarm.transport.p2p import P2PTransport
+from tests.hang import HANG_S
+
+DIAL_S = 2.0
+
+
+async def echo(_peer, request):
+    return request
+
+
+async def wait_until_reachable(transport, address):
+    """Retry until the peer replies, because a handshake on a busy machine can exceed the dial timeout."""
+    while True:
+        with suppress(PeerUnreachable):
+            return await transport.request(address, b"", timeout_s=HANG_S, max_reply_bytes=0)
+
+
+@pytest.mark.parametrize("same_port", [True, False])
+def test_request_on_dead_connection_is_retried_on_new_one(p2p_world, run, spawn, same_port):
+    """Without closing the dead connection first, iroh tries a known peer's old port for 30 s."""
+
+    async def scenario(world):
+        key = world.make_key()
+        a = await world.start_node()
+        first = await spawn(key)
+        second = None
+        try:
+            assert await a.request(first.address, b"1", timeout_s=HANG_S, max_reply_bytes=9) == b"1"
+            await first.kill()
+            second = await spawn(key, first.port if same_port else 0)
+            assert (second.port == first.port) is same_port
+            open_at_dial = []
+            dial = a._pool.dial
+            a._pool.dial = lambda peer, timeout_s: open_at_dial.append(a._pool.newest(peer.id)) or dial(peer, timeout_s)
+            requests = [a.request(second.address, b"2", timeout_s=HANG_S, max_reply_bytes=9) for _ in range(20)]
+            assert await asyncio.gather(*requests) == [b"2"] * 20
+            assert open_at_dial and set(open_at_dial) == {None}
+            assert a.statistics().num_connections == 1
+        finally:
+            for process in (first, second):
+                if process is not None:
+                    await process.kill()
+
+    run(p2p_world, scenario)
+
+
+def test_connection_from_restarted_peer_is_reused(p2p_world, run):
+    async def scenario(world):
+        key = world.make_key()
+        a, b = await world.start_node(), await world.start_node(key=key)
+        await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
+        await b.close()
+        again = await world.start_node(key=key)
+        await again.request(a.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
+        num_opened = a.statistics().num_connections_opened
+        await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
+        assert a.statistics().num_connections_opened == num_opened  # The peer's connection was reused.
+
+    run(p2p_world, scenario)
+
+
+def test_requests_alternate_between_nodes_with_same_key(p2p_world, run):
+    """Two copies of a folder run with the same key, and each may hold data that the other lacks."""
+
+    async def scenario(world):
+        key, requests = world.make_key(), []
+
+        def named(name):
+            async def answer(_peer, _request):
+                requests.append(name)
+                return b""
+
+            return answer
+
+        a, *copies = (
+            await world.start_node(),
+            await world.start_node(named("one"), key=key),
+            await world.start_node(named("two"), key=key),
+        )
+        for _ in range(3):
+            for copy in copies:
+                await copy.request(a.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
+        for _ in range(4):
+            await a.request(copies[0].address, b"", timeout_s=HANG_S, max_reply_bytes=0)
+        assert sorted(requests) == ["one", "one", "two", "two"]
+
+    run(p2p_world, scenario)
+
+
+def test_stopped_peer_is_detected_before_timeout(p2p_world, run, spawn):
+    async def scenario(world):
+        a = await world.start_node(dial_timeout_s=DIAL_S)
+        process = await spawn(world.make_key())
+        try:
+            await wait_until_reachable(a, process.address)
+            process.process.send_signal(signal.SIGSTOP)
+            os.waitid(os.P_PID, process.process.pid, os.WSTOPPED | os.WNOWAIT)
+            with pytest.raises(PeerUnreachable, match="did not accept a connection within 2 s"):
+                await a.request(process.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
+            process.process.send_signal(signal.SIGCONT)
+            await wait_until_reachable(a, process.address)
+        finally:
+            await process.kill()
+
+    run(p2p_world, scenario)
+
+
+def test_peer_killed_during_request_is_detected_before_timeout(p2p_world, run, spawn):
+    async def scenario(world):
+        a = await world.start_node(dial_timeout_s=DIAL_S)
+        process = await spawn(world.make_key())
+        await wait_until_reachable(a, process.address)
+        requests = asyncio.ensure_future(a.request(process.address, b"hang", timeout_s=HANG_S, max_reply_bytes=9))
+        await asyncio.wait({requests}, timeout=0.05)
+        await process.kill()
+        with pytest.raises(PeerUnreachable) as raised:
+            await requests
+        assert "did not reply within" not in str(raised.value)
+
+    run(p2p_world, scenario)
+
+
+def test_slow_handler_is_not_mistaken_for_dead_peer(p2p_world, run, eventually):
+    """This also holds when all request slots are taken, so that later requests wait before being sent."""
+
+    async def scenario(world):
+        num_calls = 0
+
+        async def slow(_peer, request):
+            nonlocal num_calls
+            num_calls += 1
+            await asyncio.sleep(1.5 if request else 0)
+            return b"done"
+
+        a, b = await world.start_node(), await world.start_node(slow)
+        await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=9)
+        requests = [
+            asyncio.ensure_future(a.request(b.address, b"slow", timeout_s=HANG_S, max_reply_bytes=9)) for _ in range(8)
+        ]
+        await eventually(lambda: num_calls == 9)
+        await asyncio.sleep(0.1)  # Wait for the last acknowledgment. After it, the connection is quiet.
+        requests += [
+            asyncio.ensure_future(a.request(b.address, b"late", timeout_s=HANG_S, max_reply_bytes=9)) for _ in "1234"
+        ]
+        assert await asyncio.gather(*requests) == [b"done"] * 12
+        assert num_calls == 13
+        assert a.statistics().num_connections_opened == 1
+
+    run(p2p_world, scenario)
+
+
+def test_one_connection_serves_both_directions(p2p_world, run):
+    async def scenario(world):
+        a, b = await world.start_node(), await world.start_node()
+        for _ in range(3):
+            await a.request(b.address, b"x", timeout_s=HANG_S, max_reply_bytes=9)
+            await b.request(a.address, b"x", timeout_s=HANG_S, max_reply_bytes=9)
+        assert [x.statistics().num_connections_opened for x in (a, b)] == [1, 1]
+
+    run(p2p_world, scenario)
+
+
+def test_idle_connections_are_closed_and_opened_again(p2p_world, run, eventually):
+    async def scenario(world):
+        a, b = await world.start_node(limits=Limits(idle_timeout_s=1.0)), await world.start_node()
+        await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
+        await eventually(lambda: a.statistics().num_connections == b.statistics().num_connections == 0)
+        await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
+        assert a.statistics().num_connections_opened == 2
+
+    run(p2p_world, scenario)
+
+
+def test_wire_bytes_cover_messages_handshakes_and_closed_connections(p2p_world, run, eventually):
+    async def scenario(world):
+        a, b = await world.start_node(limits=Limits(idle_timeout_s=1.0)), await world.start_node()
+        assert a.statistics().wire_sent_bytes == 0
+        await a.request(b.address, bytes(1_000_000), timeout_s=HANG_S, max_reply_bytes=1_000_000)
+        await eventually(lambda: a.statistics().num_connections == 0)
+        closed = a.statistics()
+        for count in (closed.wire_sent_bytes, closed.wire_received_bytes, *a._pool.wire_bytes()):
+            assert 1_000_000 < count < 1_800_000  # The message is counted once, plus retransmissions.
+        await a.request(b.address, bytes(1_000_000), timeout_s=HANG_S, max_reply_bytes=1_000_000)
+        assert a.statistics().wire_sent_bytes > closed.wire_sent_bytes + 1_000_000
+        other = b.statistics()
+        assert abs(other.wire_received_bytes - a.statistics().wire_sent_bytes) < 100_000
+
+    run(p2p_world, scenario)
+
+
+def test_busy_requested_port_is_an_error(p2p_world, run):
+    async def scenario(world):
+        a = await world.start_node()
+        taken = a.address.addresses[0]
+        with pytest.raises(TransportError, match="a free port instead of"):
+            await P2PTransport(secret_key=world.make_key(), bind=taken).start(echo)
+
+    run(p2p_world, scenario)
+
+
+def test_busy_last_port_falls_back_to_free_port(p2p_world, run):
+    async def scenario(world):
+        a = await world.start_node()
+        taken = a.address.addresses[0]
+        b = P2PTransport(secret_key=world.make_key(), bind="127.0.0.1:0", last_port=int(taken.rpartition(":")[2]))
+        await b.start(echo)
+        try:
+            assert b.address.addresses[0] != taken
+            assert await a.request(b.address, b"hi", timeout_s=HANG_S, max_reply_bytes=9) == b"hi"
+        finally:
+            await b.close()
+
+    run(p2p_world, scenario)
+
+
+@pytest.mark.parametrize("bind", ["0.0.0.0:0", "[::1]:0"])
+def test_advertised_address_is_reachable(p2p_world, run, bind):
+    async def scenario(world):
+        a, b = (P2PTransport(secret_key=world.make_key(), bind=bind) for _ in range(2))
+        await a.start(echo)
+        await b.start(echo)
+        try:
+            assert await a.request(b.address, b"hi", timeout_s=HANG_S, max_reply_bytes=9) == b"hi"
+        finally:
+            await asyncio.gather(a.close(), b.close())
+
+    run(p2p_world, scenario)
+
+
+def test_advertised_addresses_are_capped_and_prefer_public():
+    """Peers would reject a `Hello` message with more addresses."""
+    local, public = [f"172.{n}.0.1:7" for n in range(16, 32)], ["192.0.2.2:7", "8.8.8.8:7"]
+    transport = P2PTransport(secret_key=bytes(32))
+    transport._endpoint = Mock()
+    transport._endpoint.bound_sockets.return_value = ["0.0.0.0:7"]
+    transport._endpoint.addr().direct_addresses.return_value = [*local, *public]
+    transport._endpoint.id().to_bytes.return_value = bytes(32)
+    assert transport.address.addresses == (*local[:15], "8.8.8.8:7")
+    encode_ticket(bytes(32), [to_peer_info(transport.address)])
+
+
+def test_invalid_options_are_reported():
+    with pytest.raises(ValueError, match="32-byte"):
+        P2PTransport(secret_key=b"short")
+    with pytest.raises(ValueError, match="not available before start"):
+        _ = P2PTransport(secret_key=bytes(32)).address
+    with pytest.raises(ValueError, match="ip:port"):
+        asyncio.run(P2PTransport(secret_key=bytes(32), bind="localhost").start(echo))
+    with pytest.raises(TransportError, match="cannot open a socket on 192"):
+        asyncio.run(P2PTransport(secret_key=bytes(32), bind="192.0.2.77:0").start(echo))
+
+
+def test_works_outside_main_thread(p2p_world, run):
+    failures = []
+
+    async def scenario(world):
+        a, b = await world.start_node(), await world.start_node()
+        await a.request(b.address, b"x", timeout_s=HANG_S, max_reply_bytes=9)
+
+    def body():
+        try:
+            run(p2p_world, scenario)
+        except BaseException as error:  # noqa: BLE001 - reported by the main thread
+            failures.append(error)
+
+    thread = threading.Thread(target=body)
+    thread.start()
+    thread.join(HANG_S)
+    assert not thread.is_alive()
+    assert failures == []
+
+
+@pytest.mark.parametrize("ending", ["close", "return", "interrupt"])
+def test_process_exits_promptly_without_warnings(ending):
+    """This must also hold if the program never closes the transport or is interrupted during a request."""
+    code = f"""
+import asyncio, os, signal, sys
+from spikemesh.swarm.transport.p2p import P2PTransport
+signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job inherits an ignored SIGINT.
+async def main():
+    asyncio.get_running_loop().slow_callback_duration = 1e9  # Otherwise -X dev warns on a slow machine.
+    never = asyncio.Event()
+    async def handler(peer, request):
+        if request: await never.wait()
+        return request
+    a, b = (P2PTransport(secret_key=os.urandom(32), bind="127.0.0.1:0") for _ in range(2))
+    await a.start(handler); await b.start(handler)
+    await a.request(b.address, b"", timeout_s=1e9, max_reply_bytes=9)
+    asked = asyncio.ensure_future(a.request(b.address, b"hang", timeout_s=1e9, max_reply_bytes=9))
+    while not b.statistics().num_requests_open: await asyncio.sleep(0.001)
+    print("ready", flush=True)
+    if {ending!r} == "interrupt": await never.wait()
+    if {ending!r} == "close":
+        asked.cancel()
+        await asyncio.gather(a.close(), b.close())
+try:
+    asyncio.run(main())
+except KeyboardInterrupt:
+    pass
+"""
+    process = subprocess.Popen(
+        [sys.executable, "-X", "dev", "-c", code], stdout=subprocess.PIPE, stderr=subprocess.PIPE, env={**os.environ}
+    )
+    try:
+        assert process.stdout.readline() == b"ready\n"
+        if ending == "interrupt":
+            process.send_signal(signal.SIGINT)
+        _, errors = process.communicate(timeout=HANG_S)  # Shorter than the pending request's timeout.
+        assert errors == b""
+        assert process.returncode == 0
+    finally:
+        process.kill()
+        process.wait()

@@ -1,0 +1,119 @@
+"""Tests of `RateLimiter`: the limit holds in every time window, and small messages are not delayed by large ones."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from spikemesh.swarm.node import BucketClient
+from spikemesh.swarm.node.clock import run_inline
+from spikemesh.swarm.transport.base import HEADER, FrameKind
+from spikemesh.swarm.transport.connection import write_frame
+from spikemesh.swarm.transport.rate_limit import BURST_S, MIN_MBIT, STEP_BYTES, RateLimiter, check_max_mbit
+from tests.hang import HANG_S
+from tests.support.sim import run_in_virtual_time
+
+MBIT_BYTES = 125_000
+LONG = bytes(1 << 20)
+
+
+class RecordingStream:
+    """A fake send stream that records the time and size of each write."""
+
+    def __init__(self):
+        self.pieces = []
+        self.data = b""
+
+    async def write_all(self, data):
+        self.pieces.append((asyncio.get_running_loop().time(), len(data)))
+        self.data += data
+
+    async def finish(self):
+        self.finished_s = asyncio.get_running_loop().time()
+
+
+async def send(limiter, stream, body):
+    async with limiter.lock_for(len(body)):
+        await write_frame(stream, FrameKind.REPLY, body, limiter)
+
+
+def test_limit_holds_in_every_time_window():
+    async def scenario():
+        limiter, stream = RateLimiter.from_mbit(1), RecordingStream()
+        await asyncio.sleep(100)  # Idle time must not accumulate as credit.
+        await asyncio.gather(*(send(limiter, stream, bytes(n)) for n in (0, 10, 300_000, 40_000, 1_000_000)))
+        assert sum(size for _, size in stream.pieces) == 5 * HEADER.size + 1_340_010
+        for first, (start_s, _) in enumerate(stream.pieces):
+            sent_bytes = 0
+            for time_s, size in stream.pieces[first:]:
+                sent_bytes += size
+                assert sent_bytes <= MBIT_BYTES * (time_s - start_s + BURST_S) + STEP_BYTES + HEADER.size
+        assert stream.pieces[-1][0] - 100 == pytest.approx(1_340_010 / MBIT_BYTES, abs=BURST_S + 0.1)
+
+    run_in_virtual_time(scenario())
+
+
+def test_large_messages_are_serialized_and_small_ones_interleave():
+    """If large messages shared the bandwidth, all of them could time out."""
+
+    async def scenario():
+        limiter, streams, short = (
+            RateLimiter.from_mbit(MIN_MBIT),
+            [RecordingStream() for _ in range(3)],
+            RecordingStream(),
+        )
+        sending = [asyncio.ensure_future(send(limiter, stream, LONG)) for stream in streams]
+        await asyncio.sleep(5)
+        await send(limiter, short, b"x" * 1000)
+        assert short.finished_s < 6
+        await asyncio.gather(*sending)
+        one_s = len(LONG) / (MIN_MBIT * MBIT_BYTES)
+        assert [stream.finished_s for stream in streams] == pytest.approx([one_s, 2 * one_s, 3 * one_s], abs=1)
+        assert streams[0].data == HEADER.pack(FrameKind.REPLY, len(LONG)) + LONG
+
+    run_in_virtual_time(scenario())
+
+
+def test_unlimited_rate_never_waits():
+    async def scenario():
+        stream = RecordingStream()
+        await send(RateLimiter.from_mbit(0), stream, LONG)
+        assert stream.pieces == [(0, HEADER.size + len(LONG))]
+
+    run_in_virtual_time(scenario())
+
+
+def test_bucket_uploads_are_limited():
+    class Objects:
+        def put(self, name, data):
+            written.append((asyncio.get_running_loop().time(), name))
+
+    async def scenario():
+        client = BucketClient(Objects(), run_inline, RateLimiter.from_mbit(1))
+        await client.put("a", LONG)
+        await client.put("b", b"")
+        assert written == [(pytest.approx(len(LONG) / MBIT_BYTES, abs=2 * BURST_S), name) for name in "ab"]
+
+    written = []
+    run_in_virtual_time(scenario())
+
+
+@pytest.mark.parametrize("mbit", [-1, 0.1, float("nan"), float("inf")])
+def test_invalid_limits_are_rejected(mbit):
+    with pytest.raises(ValueError, match=r"0 \(unlimited\) or at least 0\.5"):
+        check_max_mbit(mbit)
+
+
+def test_rate_limited_peers_stay_connected(p2p_world, run):
+    """The pauses between the pieces of a message must not make the connection look dead."""
+
+    async def scenario(world):
+        a, b = await world.start_node(limiter=RateLimiter(2e6)), await world.start_node(limiter=RateLimiter(2e6))
+        message = world.rng.randbytes(1 << 20)
+        for _ in range(2):
+            reply = await a.request(b.address, message, timeout_s=HANG_S, max_reply_bytes=len(message))
+            assert reply == message
+        assert a.statistics().num_connections_opened == 1
+
+    run(p2p_world, scenario)

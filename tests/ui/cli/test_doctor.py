@@ -1,0 +1,346 @@
+"""Tests that `spikemesh doctor` reports each fault, and fails only for those that prevent joining."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import importlib.util
+import json
+import shutil
+import socket
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from iroh.iroh_ffi import EndpointBuilder, RelayMode
+
+from spikemesh.run.folder import RunFolder
+from spikemesh.swarm.codec import encode_ticket
+from spikemesh.swarm.node import Identity
+from spikemesh.swarm.store import Store
+from spikemesh.swarm.transport import PeerAddress
+from spikemesh.ui.cli.commands.doctor import machine, network
+from spikemesh.ui.demo.processes import LocalSwarm
+from spikemesh.utils.files.lock import folder_lock
+from spikemesh.utils.system import available_memory_bytes
+from tests.hang import HANG_S
+from tests.machine import make_read_only, small_disk
+from tests.volunteers.join import create_fake_run
+from tests.volunteers.processes import ROOT, ControlledVolunteer
+
+Run = Callable[..., tuple[int, str, str]]
+Report = tuple[int, dict[str, dict[str, Any]]]
+
+
+@pytest.fixture
+def doctor(run: Run) -> Callable[..., Report]:
+    """Return a function that runs the doctor and returns its exit code and its findings by name."""
+
+    def call(*arguments: str | Path) -> Report:
+        code, out, _ = run("doctor", *arguments, "--json")
+        report = json.loads(out)
+        assert report["ok"] == (code == 0)
+        for finding in report["findings"]:
+            assert finding["message"] and (finding["state"] == "error") == bool(finding["code"])
+        return code, {finding["name"]: finding for finding in report["findings"]}
+
+    return call
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> RunFolder:
+    return create_fake_run(tmp_path / "node")
+
+
+@pytest.fixture
+def disk(tmp_path: Path) -> Iterator[Path]:
+    folder = tmp_path / "disk"
+    folder.mkdir()
+    with small_disk(folder):
+        yield folder
+
+
+def test_healthy_node_passes(doctor: Callable[..., Report], node: RunFolder) -> None:
+    before = sorted(path.name for path in node.path.iterdir())
+    code, findings = doctor(node.path, "--bind", "127.0.0.1:0")
+    assert code == 0
+    assert {name for name, finding in findings.items() if finding["state"] == "error"} == set()
+    assert set(findings) >= {"version", "kernels", "folder", "memory", "disk", "disk space", "socket", "peers", "clock"}
+    assert findings["folder"]["message"].endswith("is intact and holds 0 records")
+    assert sorted(path.name for path in node.path.iterdir()) == sorted({*before, "lock"})
+
+
+def test_text_output(run: Run, tmp_path: Path) -> None:
+    code, out, _ = run("doctor", "--folder", tmp_path / "new", "--bind", "203.0.113.1:0")
+    assert code == 4
+    assert "error" in out and "cannot bind a UDP socket to 203.0.113.1:0" in out and "Set --bind to an address" in out
+    assert not (tmp_path / "new").exists()
+
+
+def test_doctor_imports_no_torch() -> None:
+    code = (
+        "import sys, spikemesh.ui.cli as cli; sys.argv = ['spikemesh', 'doctor', '--bind', '127.0.0.1:0']\n"
+        "try: cli.main()\n"
+        "except SystemExit as end: assert not end.code\n"
+        "assert 'torch' not in sys.modules"
+    )
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S)
+    assert result.returncode == 0, result.stderr
+
+
+# Local checks
+
+
+def test_missing_torch(monkeypatch: pytest.MonkeyPatch) -> None:
+    find_spec = importlib.util.find_spec
+    monkeypatch.setattr(importlib.util, "find_spec", lambda name: None if name == "torch" else find_spec(name))
+    finding = machine.check_version()
+    assert finding.state == "error" and finding.code and "--no-train" in finding.advice
+    assert finding.message.endswith(
+        'needs torch, which is not installed. In the spikemesh source folder, run: pip install ".[train]"'
+    )
+
+
+def test_too_little_memory(tmp_path: Path) -> None:
+    assert machine.check_memory(300_000_000).state == "error"
+    assert machine.check_memory(2_000_000_000).state == "ok"
+    (tmp_path / "proc").mkdir()
+    (tmp_path / "proc/meminfo").write_text("MemTotal: 9000 kB\nMemAvailable:    8000 kB\n")
+    assert available_memory_bytes(tmp_path) == 8000 * 1024
+    (tmp_path / "sys/fs/cgroup").mkdir(parents=True)
+    (tmp_path / "sys/fs/cgroup/memory.max").write_text("5000000\n")
+    (tmp_path / "sys/fs/cgroup/memory.current").write_text("1000000\n")
+    assert available_memory_bytes(tmp_path) == 4_000_000
+    (tmp_path / "sys/fs/cgroup/memory.stat").write_text("anon 700000\nactive_file 100000\ninactive_file 200000\n")
+    assert available_memory_bytes(tmp_path) == 4_300_000
+    (tmp_path / "sys/fs/cgroup/memory.max").write_text("max\n")
+    assert available_memory_bytes(tmp_path) == 8000 * 1024
+
+
+def test_a_model_that_does_not_fit(
+    doctor: Callable[..., Report], node: RunFolder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("spikemesh.run.capacity.available_memory_bytes", lambda: 1)
+    code, findings = doctor(node.path, "--bind", "127.0.0.1:0")
+    assert code != 0 and "only 1 B" in findings["capacity"]["message"]
+
+
+def test_a_full_disk(doctor: Callable[..., Report], disk: Path) -> None:
+    code, findings = doctor("--folder", disk / "node", "--bind", "127.0.0.1:0")
+    assert (
+        code == 5
+        and findings["disk space"]["state"] == "error"
+        and "Free some space" in findings["disk space"]["advice"]
+    )
+
+
+def test_a_read_only_disk(doctor: Callable[..., Report], disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(machine, "BASE_DISK_BYTES", 1000)
+    folder = create_fake_run(disk / "node").path
+    make_read_only(disk)
+    code, findings = doctor(folder, "--bind", "127.0.0.1:0")
+    assert code == 7 and findings["disk space"]["state"] == "ok"
+    assert (
+        "Fix the permissions" in findings["disk"]["message"]
+        and "Permission denied while locking" in findings["folder"]["message"]
+    )
+
+
+def test_a_slow_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(machine, "_measure_disk", lambda *_: (0.5, 1e9))
+    assert [finding.state for finding in machine.check_disk(tmp_path)] == ["ok", "note"]
+    monkeypatch.setattr(machine, "_measure_disk", lambda *_: (0.01, 1e6))
+    assert [finding.state for finding in machine.check_disk(tmp_path)] == ["ok", "note"]
+
+
+def test_corrupt_folders(doctor: Callable[..., Report], node: RunFolder, tmp_path: Path) -> None:
+    for name, finding, damage in (("genesis.msgpack", "run", b"x"), ("node.sqlite", "folder", b"y" * 5000)):
+        broken = tmp_path / name
+        shutil.copytree(node.path, broken)
+        (broken / name).write_bytes(damage)
+        code, findings = doctor(broken, "--bind", "127.0.0.1:0")
+        assert code == 6 and findings[finding]["state"] == "error" and "damaged" in findings[finding]["message"]
+
+
+def test_unsupported_store_format(doctor: Callable[..., Report], node: RunFolder) -> None:
+    with contextlib.closing(sqlite3.connect(node.path / "node.sqlite")) as database:
+        database.execute("PRAGMA user_version = 9")
+    code, findings = doctor(node.path, "--bind", "127.0.0.1:0")
+    assert (
+        code == 7
+        and "has format 9" in findings["folder"]["message"]
+        and "Install the version" in findings["folder"]["message"]
+    )
+
+
+def test_folder_in_use_is_ok(doctor: Callable[..., Report], node: RunFolder) -> None:
+    with Store.open(node.path):
+        code, findings = doctor(node.path, "--bind", "127.0.0.1:0")
+    assert code == 0 and "in use by a running node" in findings["folder"]["message"]
+
+
+def test_clock_behind_or_jumping(node: RunFolder) -> None:
+    written_s = max(path.stat().st_mtime for path in node.path.iterdir())
+    assert machine.check_clock(node.path, written_s + 1, 0.0).state == "ok"
+    back = machine.check_clock(node.path, written_s - 86_400, 0.0)
+    assert back.state == "note" and "86400 s behind" in back.message
+    jumping = machine.check_clock(node.path, written_s + 1, -3600.0)
+    assert jumping.state == "note" and "-3600 s" in jumping.message
+
+
+def test_missing_initial_weights(doctor: Callable[..., Report], node: RunFolder) -> None:
+    with Store.open(node.path) as store:
+        store.blobs.delete(node.read_genesis().init_hash)
+    code, findings = doctor(node.path, "--bind", "127.0.0.1:0")
+    assert code == 6 and "initial weights are missing" in findings["folder"]["message"]
+
+
+def test_invalid_arguments(run: Run, tmp_path: Path) -> None:
+    code, _, err = run("doctor", "nonsense")
+    assert code == 3 and "there is no folder 'nonsense'" in err
+    assert run("doctor", tmp_path)[0] == 3
+    code, _, err = run("doctor", "--bind", "nowhere")
+    assert code == 2 and "expected ip:port" in err
+
+
+# Network checks
+
+
+def test_a_port_in_use(doctor: Callable[..., Report], tmp_path: Path) -> None:
+    """A busy port is an error if it was requested. If it is only the node's previous port, another is picked."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
+        other.bind(("127.0.0.1", 0))
+        port = other.getsockname()[1]
+        code, findings = doctor("--folder", tmp_path, "--bind", f"127.0.0.1:{port}")
+        assert code == 4 and findings["socket"]["state"] == "error" and "is in use" in findings["socket"]["message"]
+        (tmp_path / "lock").touch()
+        (tmp_path / "port").write_text(str(port))
+        code, findings = doctor("--folder", tmp_path, "--bind", "127.0.0.1:0")
+        assert (
+            code == 0 and findings["socket"]["state"] == "note" and "pick another port" in findings["socket"]["advice"]
+        )
+        with folder_lock(tmp_path):
+            code, findings = doctor("--folder", tmp_path, "--bind", "127.0.0.1:0")
+        assert code == 0 and findings["socket"]["state"] == "ok"
+
+
+def test_nat_detection() -> None:
+    assert network.check_nat(["1.1.1.1", "192.168.1.2"]).state == "ok"
+    assert "behind NAT" in network.check_nat(["192.168.1.2", "10.0.0.1"]).message
+    assert "no address that another machine" in network.check_nat(["127.0.0.1", "[::1]"]).message
+
+
+def make_ticket(run_id: bytes, *addresses: str) -> str:
+    return encode_ticket(run_id, [PeerAddress(id=Identity(bytes(31) + b"\1").id, addresses=addresses)])
+
+
+def test_unreachable_peers(doctor: Callable[..., Report], node: RunFolder, tmp_path: Path) -> None:
+    new = ("--folder", tmp_path / "new", "--bind", "127.0.0.1:0")
+    code, findings = doctor(make_ticket(node.read_run_id(), "127.0.0.1:9"), *new)
+    assert code == 4 and findings["peers"]["state"] == "error" and "fresh ticket" in findings["peers"]["advice"]
+    (peer,) = (finding for name, finding in findings.items() if name.startswith("peer "))
+    assert "only on loopback" in peer["message"]
+    (peer,) = (
+        f
+        for n, f in doctor(make_ticket(node.read_run_id(), "10.255.255.1:9"), *new)[1].items()
+        if n.startswith("peer ")
+    )
+    assert peer["state"] == "note" and peer["message"]
+
+
+def test_unreachable_peers_are_only_a_note_after_joining(doctor: Callable[..., Report], node: RunFolder) -> None:
+    node.write_peers((PeerAddress(id=Identity(bytes(31) + b"\1").id, addresses=("127.0.0.1:9",)),))
+    code, findings = doctor(node.path, "--bind", "127.0.0.1:0")
+    assert (
+        code == 0 and findings["peers"]["state"] == "note" and "can still train alone" in findings["peers"]["message"]
+    )
+
+
+def test_reachable_bucket_is_sufficient(doctor: Callable[..., Report], run: Run, tmp_path: Path) -> None:
+    folder, bucket = tmp_path / "first", tmp_path / "bucket"
+    assert run("init", folder, "--preset", "tiny", "--bucket", bucket)[0] == 0
+    code, findings = doctor(folder, "--bind", "127.0.0.1:0")
+    assert (
+        code == 0
+        and findings["peers"]["message"] == "1 of 1 reachable"
+        and findings[f"bucket {bucket}"]["state"] == "ok"
+    )
+    shutil.rmtree(bucket)
+    code, findings = doctor(folder, "--bind", "127.0.0.1:0")
+    assert code == 0 and "was not found in" in findings[f"bucket {bucket}"]["message"]
+    assert "mounted" in findings["peers"]["advice"] and "reachable" not in findings
+
+
+def test_ticket_without_address_fails_like_join(doctor: Callable[..., Report], run: Run, tmp_path: Path) -> None:
+    arguments = (make_ticket(bytes(32)), "--folder", tmp_path / "new", "--bind", "127.0.0.1:0")
+    code, findings = doctor(*arguments)
+    assert code == run("join", *arguments)[0] == 3 and "join TICKET --bucket" in findings["peers"]["advice"]
+
+
+def test_peer_in_same_or_different_run(doctor: Callable[..., Report], tmp_path: Path) -> None:
+    member = ControlledVolunteer(tmp_path / "volunteer", ["--bind", "127.0.0.1:0"])
+    create_fake_run(member.folder.path)
+    new = ("--folder", tmp_path / "new", "--bind", "127.0.0.1:0")
+    with LocalSwarm([member]):
+        member.start(str(member.folder.path))
+        ticket = member.wait_for_ticket()
+        code, findings = doctor(ticket, *new)
+        assert code == 0 and findings["peers"]["message"] == "1 of 1 reachable"
+        address = member.folder.read_statistics()
+        assert address is not None and address.num_peers == 0  # The doctor did not register as a peer.
+        code, findings = doctor(encode_ticket(bytes(32), [_decode_peer(ticket)]), *new)
+        assert code == 4
+        assert "belongs to run" in findings[f"peer {_decode_peer(ticket).id.hex()[:8]}"]["message"]
+
+
+def _decode_peer(ticket: str) -> PeerAddress:
+    from spikemesh.swarm.codec import decode_ticket
+    from spikemesh.swarm.node import to_peer_address
+
+    return to_peer_address(decode_ticket(ticket).peers[0])
+
+
+def test_silent_peer(doctor: Callable[..., Report], node: RunFolder, tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "tests.network.silent_peer", "127.0.0.1:0", node.read_run_id().hex()]
+    process = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True)
+    assert process.stdout is not None
+    try:
+        ticket = process.stdout.readline().strip()
+        code, findings = doctor(ticket, "--folder", tmp_path / "new", "--bind", "127.0.0.1:0")
+    finally:
+        process.kill()
+        process.communicate()
+    assert code == 4 and findings["peers"]["state"] == "error"
+
+
+def test_peer_with_other_protocol_version(node: RunFolder) -> None:
+    async def scenario() -> list[Any]:
+        builder = EndpointBuilder()
+        builder.apply_minimal()
+        builder.relay_mode(RelayMode.disabled())
+        builder.alpns([b"spikemesh/99"])
+        builder.bind_addr("127.0.0.1:0")
+        other = await builder.bind()
+
+        async def accept() -> None:
+            while (incoming := await other.accept_next()) is not None:
+                await (await incoming.accept()).connect()
+
+        accepting = asyncio.ensure_future(accept())
+        try:
+            peer = PeerAddress(id=other.id().to_bytes(), addresses=tuple(other.bound_sockets()[:1]))
+            return await network.check_network("127.0.0.1:0", network.Contacts(run_id=node.read_run_id(), peers=[peer]))
+        finally:
+            accepting.cancel()
+            await asyncio.gather(accepting, return_exceptions=True)
+            await other.close()
+
+    findings = {finding.name: finding for finding in asyncio.run(scenario())}
+    assert findings["peers"].state == "error" and findings["peers"].code == 4
+    (peer,) = (finding for name, finding in findings.items() if name.startswith("peer "))
+    assert "incompatible version of the spikemesh protocol" in peer.message
+    assert "Install the version" in findings["peers"].advice

@@ -1,0 +1,147 @@
+"""An unusable argument is refused before any real work, on the command line and in Python.
+
+Reading a dataset, reading or hashing a model and starting a node all fail here, so no test depends on timing.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NoReturn
+
+import pytest
+import torch
+
+import spikemesh
+from spikemesh.errors import SpikemeshError
+from spikemesh.swarm.codec import encode_ticket
+from spikemesh.swarm.transport import PeerAddress
+from spikemesh.ui.dashboard import write_report
+from tests.ui.cli.conftest import Run
+
+TICKET = encode_ticket(bytes(32), [PeerAddress(id=bytes(32), addresses=("127.0.0.1:9",))])
+
+REAL_WORK = (
+    "spikemesh.lm.data.discovery._list_readers",
+    "spikemesh.lm.data.corpus._iter_stdlib_documents",
+    "spikemesh.lm.loading._read_run_model",
+    "spikemesh.ui.dashboard.report._sample_current_model",
+    "spikemesh.diloco.attached.worker.describe_model",
+    "spikemesh.run.admin.commands._send",
+    "spikemesh.swarm.store.Store.open",
+)
+
+
+class WorkStarted(BaseException):
+    """No handler in spikemesh catches this."""
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("early")
+    (folder / "text.txt").write_text("some words to train on\n" * 500)
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def forbid_work(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    def start_work(*_: object, **__: object) -> NoReturn:
+        raise WorkStarted
+
+    monkeypatch.chdir(folder)
+    shutil.rmtree("run", ignore_errors=True)
+    spikemesh.create("run", preset="tiny", data="text.txt")
+    for name in REAL_WORK:
+        monkeypatch.setattr(name, start_work)
+    before = set(folder.rglob("*"))
+    yield
+    assert set(folder.rglob("*")) == before
+
+
+COMMANDS = {
+    "join run --data-shard 1/999999999": "at most 1,000,000 data shards",
+    "join run --eval-data text.txt --data missing": "missing does not exist",
+    "join run --eval-data missing": "missing does not exist",
+    "join run --bind 203.0.113.1:0": "an address of this machine",
+    "join run --dashboard-bind nonsense": "expected ip:port",
+    "join run --dashboard-bind 0.0.0.0:8470": "needs a token",
+    "join run --tensorboard text.txt/logs": "Invalid path",
+    "join TICKET --folder text.txt/node": "Invalid path",
+    "init new --preset huge": "unknown preset",
+    "init new --eval-data text.txt --set train.batch_size=999999999": "invalid batch_size",
+    "init new --rounds 999999999999": "invalid num_rounds",
+    "init new --eval-data text.txt --data missing": "missing does not exist",
+    "init new --from run --set train.typo=1": "unknown config key",
+    "init new --from run --preset huge": "unknown preset",
+    "init new --from run --data missing": "missing does not exist",
+    "init text.txt/new": "Invalid path",
+    "demo --no-dashboard --folder text.txt/demo": "Invalid path",
+    "eval missing --data text.txt": "no model file or run folder",
+    "eval run --data missing": "missing does not exist",
+    "export run -o missing/model.safetensors": "missing does not exist",
+    "export run -o hub --format hf --data missing": "missing does not exist",
+    "watch run --length 999999999": "at most 1,000 bytes",
+    "watch run -o missing/spikes.svg": "missing does not exist",
+    "report run -o missing/report.html": "missing does not exist",
+    "retract run not-an-id": "hex digits",
+    "rollback run a": "hex digits",
+}
+
+
+@pytest.mark.parametrize(("command", "message"), COMMANDS.items(), ids=list(COMMANDS))
+def test_command_is_refused_at_once(run: Run, command: str, message: str) -> None:
+    code, _, err = run(*shlex.split(command.replace("TICKET", TICKET)))
+    assert code != 0
+    assert message in " ".join(err.split())
+
+
+def attach(run: str, **options: Any) -> None:
+    model = torch.nn.Linear(2, 2)
+    spikemesh.attach(model, torch.optim.AdamW(model.parameters()), run, **options)
+
+
+CALLS: dict[str, Callable[[], object]] = {
+    "data shards": lambda: spikemesh.join("run", data_shard=(1, 999_999_999)),
+    "expected a seed": lambda: spikemesh.create("new", seed=-1),
+    "unknown preset": lambda: spikemesh.create("new", preset="huge"),
+    "invalid num_rounds": lambda: spikemesh.create("new", rounds=10**12),
+    "missing does not exist": lambda: spikemesh.create("new", eval_data="missing"),
+    "top_p": lambda: spikemesh.generate("run", top_p=2),
+    "stop strings": lambda: spikemesh.generate("run", stop=""),
+    "at most 1,000 bytes": lambda: spikemesh.watch("run", num_bytes=10**9),
+    "temperature": lambda: spikemesh.watch("run", temperature=-1),
+    "Create the folder": lambda: write_report("run", "missing/report.html"),
+    "unknown option": lambda: attach("new", options={"typo": 1}),
+    "applies only to a ticket": lambda: attach("new", folder="other"),
+    "to be a function": lambda: attach("new", evaluate=0.5),
+    "contains other files": lambda: attach("."),
+    "ticket": lambda: attach(TICKET[:-5]),
+}
+
+
+@pytest.mark.parametrize(("message", "call"), CALLS.items(), ids=list(CALLS))
+def test_call_is_refused_at_once(message: str, call: Callable[[], object]) -> None:
+    with pytest.raises((ValueError, SpikemeshError), match=message):
+        call()
+
+
+@pytest.mark.parametrize("command", ["init a/new", "join TICKET --folder a/new", "export run -o new.safetensors"])
+def test_read_only_folder_is_refused_at_once(run: Run, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
+    monkeypatch.setattr(os, "access", lambda _, mode: mode != os.W_OK)  # Permissions would not stop root.
+    assert "Permission denied" in run(*command.replace("TICKET", TICKET).split())[2]
+
+
+def test_model_that_exceeds_the_disk_is_refused_at_once(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("spikemesh.run.capacity._get_usable_bytes", lambda _: 1000)
+    assert "the initial weights need" in run("init", "new")[2]
+    with pytest.raises(SpikemeshError, match="the initial weights need"):
+        spikemesh.create("new")
+
+
+@pytest.mark.parametrize("command", ["join run", "init new", "generate run", "report run", "rollback run abcdef1234"])
+def test_usable_arguments_reach_the_forbidden_work(run: Run, command: str) -> None:
+    with pytest.raises(WorkStarted):
+        run(*command.split())

@@ -1,0 +1,128 @@
+"""Tests for `spikemesh eval` and `spikemesh.evaluate` (case R3)."""
+
+from __future__ import annotations
+
+import argparse
+import gzip
+import json
+import math
+import subprocess
+import sys
+import tracemalloc
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pyarrow as pa
+import pytest
+import torch
+from pyarrow import parquet
+
+import spikemesh
+from spikemesh.lm.data import DocumentStream, documents, extraction
+from spikemesh.lm.inference import EventEngine, score_documents
+from spikemesh.lm.loading import load_model_file, read_model
+from spikemesh.lm.model import ModelConfig, initialize
+from spikemesh.lm.train import evaluate_loss
+from spikemesh.utils.units import nats_to_bits
+from tests.hang import HANG_S
+from tests.ui.cli.conftest import Run
+
+TEXT = Path(argparse.__file__).read_bytes()[:20_000]
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    config = ModelConfig(d_model=32, d_ff=32, ngram_rows=64, ngram_dim=8)
+    module = initialize(config, np.frombuffer(TEXT[:1024], np.uint8).reshape(16, 64).astype(np.int64), seed=1)
+    generator = torch.Generator().manual_seed(0)
+    for parameter in module.parameters():
+        parameter.data += 0.1 * torch.randn(parameter.shape, generator=generator)
+    return module.save_pretrained(tmp_path_factory.mktemp("model"))
+
+
+def write_rows(path: Path, rows: list[str]) -> Path:
+    path.write_text("".join(json.dumps({"body": row}) + "\n" for row in rows))
+    return path
+
+
+def test_loss_equals_that_of_the_torch_model(model: Path, tmp_path: Path) -> None:
+    texts, module, total_nats = [TEXT[:600], TEXT[5000:5300]], load_model_file(model), 0.0
+    for number, text in enumerate(texts):
+        (tmp_path / f"{number}.txt").write_bytes(text)
+        tokens = np.frombuffer(b"\n" + text, np.uint8).astype(np.int64)[None]
+        total_nats += evaluate_loss(module, tokens) * len(text)
+    result, num_words = spikemesh.evaluate(model, tmp_path), sum(len(text.split()) for text in texts)
+    assert (result.num_bytes, result.num_words, result.num_documents) == (900, num_words, 2)
+    assert result.bits_per_byte == pytest.approx(nats_to_bits(total_nats / 900), rel=1e-5)
+    assert math.log(result.word_perplexity) == pytest.approx(total_nats / num_words, rel=1e-5)
+
+
+def test_changing_any_byte_changes_the_loss(model: Path, tmp_path: Path) -> None:
+    losses, positions = set[float](), [0, 1, 127, 128, 129, 500, 940, 960, 999]
+    for position in (*positions, None):
+        text = bytearray(TEXT[:1000])
+        if position is not None:
+            text[position] = ord("~")
+        (tmp_path / "text").write_bytes(text)
+        losses.add(spikemesh.evaluate(model, tmp_path / "text").bits_per_byte)
+    assert len(losses) == len(positions) + 1
+
+
+def test_documents_are_scored_independently(model: Path) -> None:
+    engine = EventEngine(*read_model(model))
+    texts = [TEXT[:3000], *(TEXT[99 * n : 102 * n + 1] for n in range(70))]
+    alone = [score_documents(engine, [text]) for text in texts]
+    together = score_documents(engine, texts)
+    assert together.total_nats == pytest.approx(sum(score.total_nats for score in alone), rel=1e-12)
+    assert (together.num_bytes, together.num_words) == (sum(map(len, texts)), sum(len(t.split()) for t in texts))
+
+
+def test_all_formats_give_the_same_result_and_keep_duplicates(run: Run, model: Path, tmp_path: Path) -> None:
+    rows = ["one two", "é", "one two"]
+    jsonl = write_rows(tmp_path / "a.jsonl", rows)
+    (tmp_path / "a.jsonl.gz").write_bytes(gzip.compress(jsonl.read_bytes()))
+    parquet.write_table(pa.table({"body": rows}), tmp_path / "a.parquet")
+    (output,) = {run("eval", model, "--data", path, "--column", "body", "--json")[1] for path in tmp_path.glob("a.*")}
+    assert json.loads(output)["num_bytes"] == 16 and json.loads(output)["num_documents"] == 3
+    docs = (Path(__file__).parents[3] / "docs/how-to/run-a-model.md").read_text()
+    assert all(f"| `{field}` |" in docs for field in json.loads(output))
+    code, _, err = run("eval", model, "--data", jsonl)
+    assert code == 8 and "--column" in err
+
+
+def test_output_and_skipped_files(run: Run, model: Path, tmp_path: Path) -> None:
+    (tmp_path / "x\udcff.bin").write_bytes(bytes(100))
+    assert run("eval", model, "--data", tmp_path)[0] == run("eval", model, "--data", tmp_path / "nowhere")[0] == 8
+    (tmp_path / "text").write_bytes(b"x" * 1500)
+    code, out, err = run("eval", model, "--data", tmp_path)
+    assert code == 0 and "binary data" in err and "1,500 in 1 document" in out and "perplexity  undefined" in out
+    exact, rounded = (
+        json.loads(run("eval", model, "--data", tmp_path, "--json", "--quantize", q)[1]) for q in ("none", "int8")
+    )
+    assert f"{exact['bits_per_byte']:.4f}" in out and exact["word_perplexity"] is None and len(exact["skipped"]) == 1
+    assert 0 < abs(exact["bits_per_byte"] - rounded["bits_per_byte"]) < 0.5
+
+
+def test_memory_does_not_grow_with_the_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module, name in ((documents, "BLOCK_BYTES"), (extraction, "READ_BYTES")):
+        monkeypatch.setattr(module, name, 256)
+    engine = SimpleNamespace(new_session=lambda: SimpleNamespace(step=lambda _: 0.0))
+    peaks = []
+    for size in (1000, 10_000):
+        write_rows(tmp_path / "rows.jsonl", ["ab"] * size)
+        (tmp_path / "long.txt").write_bytes(b"ab " * size)
+        tracemalloc.start()
+        score = score_documents(engine, (document.text for document in DocumentStream.scan(tmp_path, "body")))
+        peaks.append(tracemalloc.get_traced_memory()[1])
+        tracemalloc.stop()
+        assert score.num_bytes == 5 * size
+    assert peaks[1] < 1.2 * peaks[0]
+
+
+def test_eval_works_without_torch(model: Path, tmp_path: Path) -> None:
+    (tmp_path / "text").write_bytes(TEXT[:200])
+    code = "import sys; sys.modules['torch'] = None; from spikemesh.ui.cli import main; main()"
+    command = [sys.executable, "-c", code, "eval", model, "--data", tmp_path / "text", "--json"]
+    output = subprocess.run(command, capture_output=True, check=True, timeout=HANG_S).stdout
+    assert json.loads(output)["bits_per_byte"] == spikemesh.evaluate(model, tmp_path / "text").bits_per_byte

@@ -1,0 +1,241 @@
+"""Tests of who can join a run and how, and of keeping its secrets. The nodes run in threads of this process."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import shutil
+import stat
+import sys
+from collections.abc import Coroutine, Sequence
+from pathlib import Path
+
+import pytest
+
+import spikemesh
+import spikemesh.run.create
+from spikemesh.errors import SpikemeshError, StoreFull
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.join import JoinPlan, run_node
+from spikemesh.run.keys import ADMIN_KEYS_VARIABLE, get_admin_key_path
+from spikemesh.run.merged_weights import read_merged_weights, read_records
+from spikemesh.swarm.codec import decode_ticket
+from spikemesh.swarm.node import Identity, Listener
+from tests.hang import HANG_S, POLL_S, wait_until
+from tests.run.moderated import LOOPBACK, add_update, assert_no_secrets, create_tiny_run, set_options
+from tests.support.sim.fixtures import make_delta
+from tests.ui.cli.conftest import Run
+from tests.volunteers.join import create_fake_run
+
+
+@pytest.fixture(autouse=True)
+def keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Give each test its own folder of admin keys."""
+    monkeypatch.setenv(ADMIN_KEYS_VARIABLE, str(tmp_path / "keys"))
+    return tmp_path / "keys"
+
+
+def join_elsewhere(ticket: str | Path, folder: Path | None = None, **options: object) -> spikemesh.Run:
+    """Start a node as if on a machine without the admin key."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(ADMIN_KEYS_VARIABLE, "/nonexistent")
+        return spikemesh.join(ticket, folder, **LOOPBACK, **options)  # type: ignore[arg-type]
+
+
+def get_digest(run: spikemesh.Run) -> bytes:
+    return read_merged_weights(run.path).digest
+
+
+def get_role(run: spikemesh.Run) -> str | None:
+    return (statistics := run.statistics()) and statistics.role
+
+
+def get_mode(path: Path) -> int:
+    return stat.S_IMODE(path.stat().st_mode)
+
+
+# Creating a run
+
+
+def test_init_saves_a_private_admin_key_outside_the_folder(tmp_path: Path, keys: Path, text: Path, run: Run) -> None:
+    code, out, _ = run("init", tmp_path / "run", "--preset", "tiny", "--data", text)
+    (key_path,) = keys.iterdir()
+    assert code == 0 and str(key_path) in out and "back it up" in out
+    with spikemesh.join(tmp_path / "run", train=False, **LOOPBACK) as node:
+        assert node.admin_key_path == key_path and get_mode(keys) == 0o700
+        paths = [key_path, *(node.path / name for name in ("identity.key", "invite.key", "ticket"))]
+        assert [get_mode(path) for path in paths] == [0o600] * 4
+    secret = key_path.read_bytes()
+    assert not [path for path in node.path.rglob("*") if path.is_file() and secret in path.read_bytes()]
+
+
+def test_admin_keys_default_to_the_config_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(ADMIN_KEYS_VARIABLE)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    assert get_admin_key_path(bytes(32)).parent == tmp_path / "spikemesh" / "admin-keys"
+
+
+@pytest.mark.parametrize("error", [StoreFull("the disk is full"), KeyboardInterrupt()], ids=["error", "ctrl-c"])
+def test_failed_init_leaves_no_admin_key(
+    tmp_path: Path, keys: Path, text: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException
+) -> None:
+    def fail(*_: object, **__: object) -> None:
+        assert any(keys.iterdir())
+        raise error
+
+    monkeypatch.setattr(spikemesh.run.create, "store_initial_weights", fail)
+    with pytest.raises(type(error)):
+        create_tiny_run(tmp_path / "run", text)
+    assert not any(keys.iterdir()) and not (tmp_path / "run").exists()
+
+
+def test_init_fails_if_it_cannot_save_the_admin_key(tmp_path: Path, keys: Path, text: Path, run: Run) -> None:
+    keys.write_text("a file instead of a folder")
+    code, _, err = run("init", tmp_path / "run", "--preset", "tiny", "--data", text)
+    assert code == 7 and ADMIN_KEYS_VARIABLE in err and not (tmp_path / "run").exists()
+
+
+def test_public_run_needs_text_to_validate_on(tmp_path: Path, keys: Path, text: Path, run: Run) -> None:
+    folder, held_out = tmp_path / "run", tmp_path / "held out.py"
+    command = ("init", folder, "--preset", "tiny", "--data", text, "--public", "--eval-data", held_out)
+    assert run(*command)[0] == 8 and not folder.exists() and not keys.exists()
+    shutil.copy(text / "csv.py", held_out)
+    code, out, _ = run(*command)
+    assert (
+        code == 0 and f"validate guests' updates on {held_out}" in out and RunFolder(folder).read_genesis().guest_slots
+    )
+    moved = held_out.rename(tmp_path / "moved.py")
+    code, _, err = run("join", folder, "--no-train", "--bind", "127.0.0.1:0")
+    assert code == 8 and "this run is public" in err and "--eval-data" in err
+    with spikemesh.join(folder, options={"eval-data": str(moved)}) as node:
+        assert decode_ticket(node.ticket).invite is None, "the ticket of a public run can be posted"
+        assert decode_ticket(node.get_ticket("default")).invite is not None
+
+
+# Joining
+
+
+def test_invited_volunteer_joins_and_trains_while_the_admin_is_offline(tmp_path: Path, text: Path) -> None:
+    admin = create_tiny_run(tmp_path / "admin", text)
+    with spikemesh.join(admin, train=False) as node:
+        member = join_elsewhere(node.ticket, tmp_path / "member", train=False)
+        wait_until(lambda: get_role(member) == "member", member.statistics)
+    with member:
+        ticket = admin.invite("alice")  # This starts the admin's node only for a moment.
+        with join_elsewhere(ticket, tmp_path / "alice", data=text) as alice:
+            alice.wait(HANG_S)
+            wait_until(lambda: get_digest(member) == get_digest(alice), member.statistics)
+        assert get_mode(alice.path / "invite.key") == 0o600
+        assert admin.sync().is_delivered
+    assert [entry.invite for entry in admin.log()] == ["alice"] * 2 and get_digest(admin) == get_digest(alice)
+
+
+def test_ticket_without_an_invite_follows_until_it_gets_one(tmp_path: Path, text: Path) -> None:
+    with spikemesh.join(create_tiny_run(tmp_path / "admin", text)) as admin:
+        admin.wait(HANG_S)
+        with join_elsewhere(admin.get_ticket(False), tmp_path / "follower", data=text) as follower:
+            with pytest.raises(SpikemeshError, match="follows the run and does not train"):
+                follower.wait(HANG_S)
+            assert get_digest(follower) == get_digest(admin) and get_role(follower) == "follower"
+            assert decode_ticket(follower.ticket).invite is None
+        with join_elsewhere(admin.invite("alice"), follower.path) as member:
+            member.wait(HANG_S)
+        assert get_role(member) == "member"
+
+
+def test_ban_reaches_a_running_member(tmp_path: Path, run: Run) -> None:
+    with (
+        spikemesh.join(create_fake_run(tmp_path / "admin").path, train=False, **LOOPBACK) as admin,
+        join_elsewhere(admin.invite("alice"), tmp_path / "alice", train=False) as alice,
+    ):
+        wait_until(lambda: get_role(alice) == "member", alice.statistics)
+        admin.ban(Identity.load_or_create(alice.path).id.hex())
+        wait_until(lambda: get_role(alice) == "banned", alice.statistics)
+    assert "banned by the admin" in run("status", alice.path)[1]
+    assert "has banned this node" in run("doctor", alice.path, "--bind", "127.0.0.1:0")[1]
+
+
+def test_bucket_only_run_is_driven_by_sync(tmp_path: Path, text: Path, run: Run) -> None:
+    """The admin's node never runs for longer than a command, and never while another node can reach it."""
+    bucket = tmp_path / "bucket"
+    admin = create_tiny_run(tmp_path / "admin", text, buckets=[bucket], public=True, rounds=1)
+    options = {"buckets": [bucket], "data": text}
+    with join_elsewhere(admin.ticket, tmp_path / "guest", **options) as guest:
+        wait_until(lambda: any(bucket.glob("*/submissions/updates/*")), guest.statistics)
+        assert get_role(guest) == "guest" and not guest.log()
+        outcome = json.loads(run("sync", admin.path, "--json")[1])
+        assert (outcome["num_updates"], outcome["is_signed"], outcome["is_delivered"]) == (1, True, True)
+        guest.wait(HANG_S)
+    (entry,) = admin.log()
+    assert (entry.is_guest, entry.loss_source, entry.author) == (True, "admin", guest.statistics().id)
+    assert [member.role for member in admin.members().members] == ["guest", "admin"]
+
+    ticket = admin.invite("alice")
+    assert admin.rollback(entry.id).is_delivered
+    with join_elsewhere(ticket, tmp_path / "alice", **options) as alice:
+        alice.wait(HANG_S)
+    assert not alice.sync().is_signed, "this uploads whatever the node had not uploaded when it stopped"
+    assert admin.sync().num_updates == guest.sync().num_updates == 1
+    assert get_digest(admin) == get_digest(alice) == get_digest(guest) and not read_records(guest.path).tail
+    assert not admin.sync().is_signed, "this deletes the updates that the previous sync sealed"
+    assert not any(bucket.glob("*/submissions/*/*")) and not any(bucket.glob("*/updates/*"))
+    logs = [*tmp_path.glob("*/*.json*"), *tmp_path.glob("*/config.toml"), *tmp_path.glob("*/node.sqlite")]
+    assert_no_secrets(RunFolder(admin.path), *logs, *filter(Path.is_file, bucket.rglob("*")))
+
+
+# Secrets
+
+
+@pytest.fixture
+def short_join(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make `spikemesh join` stop once its node has connected to the run and saved its status."""
+
+    async def run_briefly(plan: JoinPlan, *, listeners: Sequence[Listener], **_: object) -> None:
+        async def until_started(work: Coroutine[None, None, None]) -> None:
+            task = asyncio.ensure_future(work)
+            while not (task.done() or plan.folder.status_path.exists()):
+                await asyncio.sleep(POLL_S)
+            task.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await task
+
+        await run_node(plan, until=until_started, listeners=listeners)
+
+    monkeypatch.setattr("spikemesh.ui.cli.commands.join.run_node", run_briefly)
+
+
+@pytest.mark.usefixtures("short_join")
+@pytest.mark.parametrize("options", [(), ("--verbose",), ("--json-lines",)], ids=str)
+def test_piped_output_and_logs_contain_no_secret(tmp_path: Path, run: Run, options: tuple[str, ...]) -> None:
+    admin, member = create_fake_run(tmp_path / "admin"), tmp_path / "member"
+    add_update(admin, 1, make_delta(0))
+    with spikemesh.join(admin.path, train=False, **LOOPBACK) as node:
+        ticket = node.invite("alice")
+        words = ("--folder", member, "--bind", "127.0.0.1:0")
+        results = [run("join", ticket, *words, "--no-train", *options)]
+        assert ("--json-lines" in options) != ("ticket is a secret" in results[0][1])
+        if not options:
+            results += [run("doctor", ticket, *words)]
+            results += [run(name, member, *flag) for name in ("status", "members", "log") for flag in ([], ["--json"])]
+    assert {code for code, _, _ in results} == {0}
+    outputs = [text for _, *texts in results for text in texts]
+    assert_no_secrets(admin, *outputs, *tmp_path.glob("*/*.json*"), *tmp_path.glob("*/config.toml"))
+    with pytest.raises(AssertionError):
+        assert_no_secrets(admin, ticket)
+
+
+@pytest.mark.usefixtures("short_join")
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_only_a_terminal_shows_the_ticket(
+    tmp_path: Path, text: Path, run: Run, monkeypatch: pytest.MonkeyPatch, is_terminal: bool
+) -> None:
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
+    folder = tmp_path / "run"
+    init_output = run("init", folder, "--preset", "tiny", "--data", text, "--bucket", tmp_path / "bucket")[1]
+    set_options(folder, LOOPBACK)
+    for output in (init_output, run("join", folder, "--no-train")[1]):
+        tickets = [word for word in output.split() if word.startswith("spikemesh3")]
+        expected = [(folder / "invite.key").read_bytes()] if is_terminal else []
+        assert [decode_ticket(ticket).invite for ticket in tickets] == expected
+        assert ("Keep it secret" if is_terminal else "spikemesh ticket") in output

@@ -1,0 +1,439 @@
+"""Test the text output, JSON output and exit codes of `spikemesh merge`."""
+
+from __future__ import annotations
+
+import json
+import os
+import pty
+import select
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import typer
+
+import spikemesh
+from spikemesh.checkpoint import merge as merge_files
+from spikemesh.checkpoint.file_index import CACHE_VARIABLE
+from spikemesh.ui.cli.commands.merge import parse_size
+from tests.checkpoint.files import (
+    Raw,
+    f32,
+    i64,
+    read_metadata,
+    read_safetensors,
+    to_torch_tensors,
+    values,
+    write_safetensors,
+    write_shards,
+    write_torch,
+)
+from tests.machine import small_disk
+from tests.ui.cli.conftest import Run
+
+MALICIOUS_NAME = "w\x1b[2J\x9b\u202e\n"
+
+
+@pytest.fixture
+def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv(CACHE_VARIABLE, str(tmp_path / "cache"))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COLUMNS", "200")
+    write_safetensors(tmp_path / "a.safetensors", {"w": f32(1, 0, 3), "ids": i64(1)})
+    write_safetensors(tmp_path / "b.safetensors", {"w": f32(3, 2, 0), "v": f32(1e-9)})
+    return tmp_path
+
+
+def test_text_output(run: Run, files: Path) -> None:
+    code, stdout, stderr = run("merge", "a.safetensors", "b.safetensors", "-o", "out.safetensors")
+    assert (code, stderr) == (0, "")
+    first, *sources, note = stdout.splitlines()
+    assert first.startswith("out.safetensors: 3 tensors, 24 B, 100.0% nonzero; active-mean of 2 checkpoints in ")
+    assert sorted(line.split()[-1] for line in sources) == ["a.safetensors", "b.safetensors"]
+    assert all(line.startswith("  weight 1  hash ") for line in sources)
+    assert note == "Kept 2 of 3 tensors although some inputs lack them: ids, v."
+    assert values(read_safetensors(files / "out.safetensors")["w"]) == [2, 2, 3]
+
+
+def test_json_output(run: Run, files: Path) -> None:
+    code, stdout, stderr = run(
+        *("merge", "a.safetensors", "b.safetensors", "-o", "out", "--weight", "0.7", "--weight", "0.3"),
+        *("--method", "sum", "--dtype", "f16", "--shard-size", "4B", "--json"),
+    )
+    assert (code, stderr) == (0, "")
+    result = json.loads(stdout)
+    assert result["out"] == "out" and result["method"] == "sum" and result["dtype"] == "f16"
+    assert {source["path"]: source["weight"] for source in result["sources"]} == {
+        "a.safetensors": "7/10",
+        "b.safetensors": "3/10",
+    }
+    assert result["partial_tensors"] == {"ids": ["a.safetensors"], "v": ["b.safetensors"]}
+    assert result["underflows"] == {"v": 1}
+    assert (result["num_tensors"], result["bytes_read"], result["bytes_written"]) == (3, 36, 16)
+    assert result["density"] == 0.75 and result["base"] is None
+    assert len(list((files / "out").glob("*.safetensors"))) == 3
+
+
+def test_reports_ignored_values_underflow_and_differing_files(run: Run, files: Path) -> None:
+    for name, text in (("x", "one"), ("y", "two")):
+        (files / name).mkdir()
+        write_torch(files / name / "pytorch_model.bin", {**to_torch_tensors({name: f32(1e-9)}), "epoch": 1, "lr": 0.1})
+        (files / name / "config.json").write_text(text)
+    _, stdout, _ = run("merge", "x", "y", "-o", "out", "--dtype", "f16", "--disjoint")
+    assert "Ignored in x: epoch, lr (not a tensor)." in stdout
+    assert "2 values were too small for f16 and became zero, in x, y." in stdout
+    assert "Another input has different versions of: config.json." in stdout
+
+
+def test_scaling_a_single_input_requires_sum(run: Run, files: Path) -> None:
+    """The user expects the weight to scale the difference from the base, so ignoring it would mislead."""
+    write_safetensors(files / "base.safetensors", {"w": f32(1, 1)})
+    write_safetensors(files / "tuned.safetensors", {"w": f32(3, 1)})
+    inputs = ("tuned.safetensors", "--base", "base.safetensors")
+    arguments = ("merge", *inputs, "--weight", "0.5", "-o", "half.safetensors")
+    code, _, stderr = run(*arguments)
+    assert code == 2 and "--method sum" in stderr and not (files / "half.safetensors").exists()
+    assert run(*arguments, "--method", "sum")[0] == 0
+    assert values(read_safetensors(files / "half.safetensors")["w"]) == [2, 1]
+
+
+def test_reports_auxiliary_files(run: Run, files: Path) -> None:
+    """The report names their source, the changes to the config, and the skipped files."""
+    for name, value in (("x", 1), ("y", 3)):
+        (files / name).mkdir()
+        write_safetensors(files / name / "model.safetensors", {"w": f32(value)})
+        (files / name / "config.json").write_text('{"dtype": "float32"}')
+        (files / name / "README.md").write_text(name)
+    (files / "y" / "vocab.txt").write_text("only y")
+    arguments = ("merge", "x", "y", "--weight", "0.9", "--weight", "0.1", "--dtype", "f16", "-o", "out")
+    _, stdout, _ = run(*arguments)
+    assert stdout.splitlines()[3:] == [
+        "Config and tokenizer files come from x: config.json.",
+        "Changed dtype in config.json from float32 to float16 to match the tensors.",
+        "Not copied from x, y: README.md (describes the input model, not the merged one).",
+        "Not copied from y: vocab.txt (not in x).",
+    ]
+    _, stdout, _ = run(*arguments, "--force", "--json", "--aux-from", "y")
+    assert json.loads(stdout)["aux_files"] == {
+        "source": "y",
+        "files": ["config.json", "vocab.txt"],
+        "config_changes": [{"key": "dtype", "before": "float32", "after": "float16"}],
+        "differing": [],
+        "skipped": {name: {"README.md": "describes the input model, not the merged one"} for name in "xy"},
+    }
+    code, stdout, _ = run(*arguments, "--dry-run")
+    assert code == 0 and stdout.splitlines()[-3:] == [
+        "Config and tokenizer files come from x: config.json.",
+        "Not copied from x, y: README.md (describes the input model, not the merged one).",
+        "Not copied from y: vocab.txt (not in x).",
+    ]
+    _, stdout, _ = run(*arguments, "--dry-run", "--json")
+    assert json.loads(stdout)["aux_files"]["files"] == ["config.json"]
+
+
+def test_different_vocabularies_are_refused(run: Run, files: Path) -> None:
+    for name, tokens in (("p", "ab"), ("q", "ba")):
+        (files / name).mkdir()
+        rows = f32(*map(ord, tokens), shape=(2, 1))
+        write_safetensors(files / name / "model.safetensors", {"embed_tokens.weight": rows})
+        (files / name / "config.json").write_text("{}")
+        (files / name / "vocab.txt").write_text("\n".join(tokens))
+    for options in (("--dry-run", "-o", "out"), ("-o", "out"), ("-o", "out.safetensors")):
+        code, stdout, stderr = run("merge", "p", "q", *options)
+        assert (code, stdout) == (11, "")
+        assert "id 0 is 'a' in p/vocab.txt, but 'b' in q/vocab.txt. Use mergekit" in stderr
+    assert not list(files.glob("out*"))
+
+
+def test_adapter_is_refused(run: Run, files: Path) -> None:
+    (files / "adapter").mkdir()
+    (files / "adapter" / "adapter_config.json").write_text("{}")
+    shutil.copy("b.safetensors", "adapter/adapter_model.safetensors")
+    code, stdout, stderr = run("merge", "adapter", "--base", "a.safetensors", "-o", "out")
+    assert (code, stdout) == (11, "")
+    assert "adapter is an adapter" in stderr and "Use PEFT" in stderr
+    assert not list(files.glob("out*"))
+
+
+def test_small_output_fits_on_a_small_disk(run: Run, files: Path) -> None:
+    (files / "small").mkdir()
+    with small_disk(files / "small", "5m") as disk:
+        assert run("merge", "a.safetensors", "-o", "small/out.safetensors")[0] == 0
+        write_safetensors(files / "large.safetensors", {"w": f32(*range(10**6))})
+        code, _, stderr = run("merge", "large.safetensors", "-o", "small/large.safetensors")
+        assert code == 5 and "needs 4.00 MB plus a margin of 4.00 MB, but the disk of small" in stderr
+        assert [path.name for path in disk.iterdir()] == ["out.safetensors"]
+
+
+def test_output_suffix_of_another_format_is_rejected(run: Run, files: Path) -> None:
+    code, _, stderr = run("merge", "a.safetensors", "-o", "merged.pt")
+    assert code == 11 and "such as merged.safetensors. For a folder, use a name without .pt" in stderr
+    assert not (files / "merged.pt").exists()
+
+
+def test_long_name_lists_are_truncated(run: Run, files: Path) -> None:
+    write_safetensors(files / "c.safetensors", {f"c{i}": f32(i) for i in range(8)})
+    _, stdout, _ = run("merge", "a.safetensors", "c.safetensors", "-o", "out.safetensors", "--disjoint")
+    assert "Kept 10 of 10 tensors although some inputs lack them: c0, c1, c2, c3, c4 and 5 more." in stdout
+
+
+def test_base_mask_from_and_no_expand(run: Run, files: Path) -> None:
+    write_safetensors(files / "base.safetensors", {"w": f32(1, 1, 1)})
+    write_safetensors(files / "mask.safetensors", {"w_mask": f32(1, 1, 1)})
+    arguments = ("merge", "a.safetensors", "b.safetensors", "--base", "base.safetensors", "-o", "out.safetensors")
+    assert run(*arguments)[0] == 0
+    assert values(read_safetensors(files / "out.safetensors")["w"]) == [3, 1, 1.5]
+    assert run(*arguments, "--mask-from", "mask.safetensors", "--force")[0] == 0
+    assert values(read_safetensors(files / "out.safetensors")["w"]) == [2, 1, 1.5]
+    assert run("merge", "out.safetensors", "a.safetensors", "--no-expand", "-o", "flat.safetensors")[0] == 0
+    assert values(read_safetensors(files / "flat.safetensors")["w"]) == [1.5, 1, 2.25]
+
+
+def test_control_characters_in_names_are_escaped(run: Run, files: Path) -> None:
+    write_safetensors(files / "c.safetensors", {MALICIOUS_NAME: f32(1e-9)})
+    write_torch(files / "d.pt", {MALICIOUS_NAME + "no": 1, **to_torch_tensors({"v": f32(1e-9)})})
+    for arguments in (
+        ("merge", "c.safetensors", "d.pt", "-o", "out.safetensors", "--dtype", "f16", "--disjoint"),
+        ("merge", "c.safetensors", "d.pt", "-o", "other.safetensors"),
+        ("inspect", "c.safetensors"),
+        ("merge", "c.safetensors", "e.safetensors", "-o", "other.safetensors"),
+        ("merge", "f.safetensors", "-o", "other.safetensors"),
+        ("inspect", "g.safetensors"),
+    ):
+        write_safetensors(files / "e.safetensors", {MALICIOUS_NAME: f32(1, 2)})
+        write_safetensors(files / "f.safetensors", {"w": f32(1)}, {"spikemesh.merge": f'{{"format": "{MALICIOUS_NAME}'})
+        write_safetensors(files / "g.safetensors", {"w": Raw("F32", (1,), f32(1).data)})
+        data = (files / "g.safetensors").read_bytes().replace(b'"F32"', b'"\\u001b[2J"')
+        (files / "g.safetensors").write_bytes((len(data) - 12).to_bytes(8, "little") + data[8:])
+        code, stdout, stderr = run(*arguments)
+        assert code in (0, 10, 11)
+        for char in "\x1b\x9b\u202e":
+            assert char not in stdout + stderr, arguments
+
+
+def test_non_utf8_file_names(run: Run, files: Path) -> None:
+    non_utf8 = os.fsdecode(b"\xff.safetensors")
+    shutil.copy("a.safetensors", non_utf8)
+    code, stdout, _ = run("merge", non_utf8, "-o", os.fsdecode(b"\xfe.safetensors"))
+    assert code == 0 and "\\udcfe.safetensors: 2 tensors" in stdout and "\\udcff.safetensors" in stdout
+    code, stdout, _ = run("merge", non_utf8, "-o", "out.safetensors", "--json")
+    assert code == 0 and json.loads(stdout)["sources"][0]["path"] == "\ufffd.safetensors"
+    code, stdout, _ = run("verify", os.fsdecode(b"\xfe.safetensors"), non_utf8)
+    assert code == 0 and "\\udcfe.safetensors matches its 1 input" in stdout
+    code, stdout, _ = run("inspect", os.fsdecode(b"\xfe.safetensors"))
+    assert code == 0 and "\n\\udcfe.safetensors: 2 tensors" in stdout
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "message"),
+    [
+        (["gone", "-o", "out.safetensors"], 11, "spikemesh: gone does not exist."),
+        (["a.safetensors", "-o", "b.safetensors"], 11, "b.safetensors already exists. Choose another name"),
+        (["a.safetensors", "-o", "x/out"], 11, "The folder x does not exist"),
+        (["a.safetensors", "c.safetensors", "-o", "out.safetensors"], 11, "incompatible tensors"),
+        (["cut.safetensors", "-o", "out.safetensors"], 10, "is not a valid safetensors file"),
+        (["nan.safetensors", "a.safetensors", "-o", "out.safetensors"], 10, "has NaN or infinity in tensor 'w'"),
+        (["a.safetensors", "-o", "out.safetensors", "--weight", "x"], 2, "expected a weight such as 1, 0.7 or 2/3"),
+        (["a.safetensors", "-o", "out.safetensors", "--weight", "1", "--weight", "1"], 2, "got 2 for 1"),
+        (
+            ["a.safetensors", "-o", "out.safetensors", "--method", "median"],
+            2,
+            "expected method to be one of active-mean",
+        ),
+        (["a.safetensors", "-o", "out.safetensors", "--dtype", "int8"], 2, "expected dtype to be one of keep"),
+        (["a.safetensors", "-o", "out", "--shard-size", "lots"], 2, "expected a size such as 5GB"),
+        (
+            ["a.safetensors", "-o", "out.safetensors", "--shard-size", "5GB"],
+            11,
+            "is a single file, but shards need a folder",
+        ),
+        (["a.safetensors"], 2, "Missing option"),
+        (["-o", "out"], 2, "expected at least one checkpoint"),
+    ],
+)
+def test_errors_and_exit_codes(run: Run, files: Path, arguments: list[str], code: int, message: str) -> None:
+    write_safetensors(files / "c.safetensors", {"w": f32(1)})
+    write_safetensors(files / "nan.safetensors", {"w": f32(float("nan"), 1, 1)})
+    (files / "cut.safetensors").write_bytes((files / "a.safetensors").read_bytes()[:-1])
+    before = {path: path.stat().st_mtime_ns for path in files.glob("*.safetensors")}
+    exit_code, stdout, stderr = run("merge", *arguments)
+    assert (exit_code, stdout) == (code, "")
+    assert message in " ".join(stderr.replace("│", " ").split()) and "Traceback" not in stderr
+    assert {path: path.stat().st_mtime_ns for path in files.glob("*.safetensors")} == before
+
+
+def test_force_replaces(run: Run, files: Path) -> None:
+    shutil.copy("a.safetensors", "old.safetensors")
+    assert run("merge", "a.safetensors", "b.safetensors", "-o", "old.safetensors", "--force")[0] == 0
+    assert values(read_safetensors(files / "old.safetensors")["w"]) == [2, 2, 3]
+    assert "spikemesh.merge" in read_metadata(files / "old.safetensors")
+
+
+def test_single_shards_and_running_statistics_are_reported(run: Run, files: Path) -> None:
+    for name, value in (("A", 1), ("B", 3)):
+        write_shards(files / name, {"bn.running_var": f32(value), "w": f32(value)})
+    command = ("merge", *(f"{name}/model-00001-of-00002.safetensors" for name in "AB"), "-o", "m.safetensors")
+    for flags in (["--dry-run"], ["--json"], ["--force"]):
+        code, stdout, _ = run(*command, *flags)
+        assert code == 0 and "only one of 2 shards" in stdout and "pass the folder B instead" in stdout
+    assert "Running statistics are averaged under every method: bn.running_var." in stdout
+    assert "shard" not in run("merge", "A", "B", "-o", "whole")[1]
+
+
+@pytest.mark.parametrize(
+    ("text", "size"),
+    [
+        ("5GB", 5 * 10**9),
+        ("500 MB", 5 * 10**8),
+        ("1.5gb", 15 * 10**8),
+        ("12", 12),
+        ("7KB", 7000),
+        (" 2TB ", 2 * 10**12),
+        ("3B", 3),
+    ],
+)
+def test_parse_size(text: str, size: int) -> None:
+    assert parse_size(text) == size
+
+
+@pytest.mark.parametrize(
+    "text", ["", "0", "-1GB", "GB", "1e9", "5GiB", "0.1B", "inf", "nan", "9" * 400, "5 5GB", "1_000"]
+)
+def test_parse_size_rejects_invalid_text(text: str) -> None:
+    with pytest.raises(typer.BadParameter, match="expected a size such as 5GB"):
+        parse_size(text)
+
+
+def test_help_lists_options_without_heavy_imports(files: Path) -> None:
+    process = subprocess.run(
+        [sys.executable, "-X", "importtime", "-m", "spikemesh", "merge", "--help"], capture_output=True, text=True
+    )
+    assert process.returncode == 0
+    options = (
+        "--base",
+        "--weight",
+        "--method",
+        "--dtype",
+        "--mask-from",
+        "--shard-size",
+        "--no-expand",
+        "--force",
+        "--json",
+    )
+    assert all(option in process.stdout for option in options)
+    imported = {line.rpartition("|")[2].strip() for line in process.stderr.splitlines()}
+    assert not imported & {"torch", "numpy", "safetensors"}
+
+
+def test_progress_bar_appears_only_on_a_terminal(files: Path) -> None:
+    """The bar goes to stderr, and the final report only to stdout."""
+    command = [
+        sys.executable,
+        "-m",
+        "spikemesh",
+        "merge",
+        "a.safetensors",
+        "b.safetensors",
+        "-o",
+        "out.safetensors",
+        "--force",
+    ]
+    piped = subprocess.run(command, capture_output=True, text=True)
+    assert piped.returncode == 0 and piped.stderr == "" and "3 tensors" in piped.stdout
+    master, slave = pty.openpty()
+    env = os.environ | {"TERM": "xterm-256color", "COLUMNS": "120"}
+    process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=slave, env=env)
+    os.close(slave)
+    terminal_output = b""
+    while process.poll() is None or select.select([master], [], [], 0)[0]:
+        if select.select([master], [], [], 0.05)[0]:
+            try:
+                terminal_output += os.read(master, 4096)
+            except OSError:  # The process closed its terminal.
+                break
+    os.close(master)
+    assert process.wait() == 0
+    assert b"merging" in terminal_output and b"tensors" not in terminal_output
+
+
+def test_python_api_exports_the_same_functions(files: Path) -> None:
+    import spikemesh
+
+    report = spikemesh.merge(["a.safetensors", "b.safetensors"], out="out.safetensors")
+    assert spikemesh.verify("out.safetensors", ["a.safetensors", "b.safetensors"]).differences == ()
+    assert spikemesh.inspect("out.safetensors").checksum == report.checksum
+    assert spikemesh.merge.__wrapped__ is merge_files
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["a.safetensors", "--search-dir", "."], "--search-dir requires --replay"),
+        (
+            ["--replay", "m.safetensors", "--exclude", "v", "--dry-run"],
+            "--exclude, --dry-run: cannot be combined with --replay",
+        ),
+    ],
+)
+def test_inapplicable_options_are_rejected(run: Run, files: Path, arguments: list[str], message: str) -> None:
+    merge_files(["a.safetensors", "b.safetensors"], out="m.safetensors")
+    code, stdout, stderr = run("merge", *arguments, "-o", "out.safetensors")
+    assert (code, stdout) == (2, "") and message in " ".join(stderr.replace("│", " ").split())
+    assert not (files / "out.safetensors").exists()
+
+
+def test_aux_from_must_be_a_folder(run: Run, files: Path) -> None:
+    for name in ("gone", "a.safetensors"):
+        code, _, stderr = run("merge", "a.safetensors", "b.safetensors", "-o", "out", "--aux-from", name)
+        assert code == 11 and f"{name} is not a folder" in stderr and not (files / "out").exists()
+
+
+def test_version(run: Run) -> None:
+    assert run("--version") == (0, f"spikemesh {spikemesh.__version__}\n", "")
+
+
+def test_reports_take(run: Run, files: Path) -> None:
+    options = ["--take", "w=b.safetensors"]
+    code, stdout, _ = run("merge", "a.safetensors", "b.safetensors", "-o", "out.safetensors", *options)
+    assert code == 0 and "\nTaken unchanged from b.safetensors: w.\n" in stdout
+    from_base = ["--take", "v=base"]
+    code, stdout, _ = run("merge", "a.safetensors", "b.safetensors", "-o", "o", "--base", "b.safetensors", *from_base)
+    assert code == 0 and "\nTaken unchanged from the base: v.\n" in stdout
+
+
+def test_reports_duplicate_inputs(run: Run, files: Path) -> None:
+    shutil.copy("a.safetensors", "copy.safetensors")
+    for weights, total in (([], 1), (["--weight", "0.5", "--weight", "1"], 1.5)):
+        arguments = [
+            "a.safetensors",
+            "copy.safetensors",
+            "--method",
+            "sum",
+            *weights,
+            "-o",
+            "out.safetensors",
+            "--force",
+        ]
+        _, stdout, _ = run("merge", *arguments)
+        assert "\ncopy.safetensors is a copy of a.safetensors and counts once (any --weight values add up).\n" in stdout
+        assert values(read_safetensors(files / "out.safetensors")["w"]) == [total, 0, 3 * total]
+
+
+def test_reports_an_input_that_is_the_base(run: Run, files: Path) -> None:
+    _, stdout, _ = run("merge", "a.safetensors", "b.safetensors", "--base", "b.safetensors", "-o", "out.safetensors")
+    assert "\nb.safetensors is identical to the base, so it contributes no change.\n" in stdout
+    assert values(read_safetensors(files / "out.safetensors")["w"]) == [1, 0, 3]
+
+
+def test_counts_of_one_are_singular(run: Run, files: Path) -> None:
+    write_safetensors(files / "one.safetensors", {"w": f32(1)})
+    _, stdout, _ = run("merge", "one.safetensors", "-o", "m.safetensors", "--dry-run")
+    assert "Would write 1 tensor, " in stdout and "of 1 checkpoint. " in stdout
+    _, stdout, _ = run("merge", "one.safetensors", "-o", "m.safetensors")
+    assert ": 1 tensor, " in stdout and "active-mean of 1 checkpoint in" in stdout
+    _, stdout, _ = run("inspect", "m.safetensors")
+    assert ": 1 tensor, 1 element, " in stdout and "from 1 checkpoint:" in stdout
+    _, stdout, _ = run("verify", "m.safetensors")
+    assert "its 1 input bit for bit (active-mean; 1 tensor, " in stdout

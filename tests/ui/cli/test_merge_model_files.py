@@ -1,0 +1,130 @@
+"""Tests that merging compact model files gives the same weights as merging their dense forms."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+import spikemesh
+from spikemesh import checkpoint
+from spikemesh.errors import CheckpointError
+from spikemesh.lm.loading import read_model
+from spikemesh.lm.model import ModelConfig, SpikingLM, read_model_file, write_model_file
+from spikemesh.swarm.codec import read_metadata, read_tensor_file
+from spikemesh.utils.files.safetensors_header import WEIGHT_FORMAT_KEY
+from tests.lm.model.conftest import FULL_CONFIG
+from tests.lm.model.test_file_format import TOKENS, make_weights
+from tests.support.dense_model import to_dense_model
+from tests.ui.cli.conftest import Run
+
+CONFIG = FULL_CONFIG.replace(num_layers=1)
+
+
+@pytest.fixture(autouse=True)
+def _work_in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SPIKEMESH_CACHE", str(tmp_path / "cache"))
+    monkeypatch.chdir(tmp_path)
+
+
+def save(seed: int, config: ModelConfig = CONFIG, weight_format: Any = "float") -> Path:
+    path = Path(f"{seed}.safetensors")
+    write_model_file(path, make_weights(config, seed).quantize(weight_format))
+    return path
+
+
+def expand(path: Path) -> Path:
+    write_model_file(out := Path(f"dense-{path}"), read_model_file(path), dense=True)
+    return out
+
+
+def merge(name: str, *inputs: Path, **options: Any) -> Path:
+    spikemesh.merge(inputs, out=(out := Path(f"{name}.safetensors")), **options)
+    return out
+
+
+def read_bits(path: Path) -> dict[str, bytes]:
+    return {name: values.tobytes() for name, values in read_tensor_file(path.read_bytes()).items()}
+
+
+def test_equal_blocks_give_a_compact_file_that_starts_a_run(run: Run) -> None:
+    inputs = [save(0), save(1, weight_format="int8"), save(2, CONFIG.replace(surrogate_slope=2.0), "int4")]
+    merged = merge("merged", *inputs)
+    assert read_metadata(merged.read_bytes())[WEIGHT_FORMAT_KEY] == "float"
+    assert read_bits(expand(merged)) == read_bits(merge("expected", *map(expand, inputs)))
+    assert run("verify", merged)[0] == 0
+    for source in (merged, inputs[2]):
+        assert run("init", source.stem, "--from", source)[0] == 0
+        np.testing.assert_equal(read_model(Path(source.stem)).to_dense(), read_model(source).to_dense())
+
+
+@pytest.mark.parametrize("changes", [{"shuffle_seed": 1}, {"density": 0.5}, {"density": 1.0}])
+def test_different_blocks_are_merged_by_dense_indices(run: Run, changes: dict[str, Any]) -> None:
+    a, b, c = save(0), save(1, weight_format="int4"), save(2, CONFIG.replace(**changes), "int8")
+    merged, expected = merge("merged", a, b, c), merge("expected", *map(expand, (a, b, c)))
+    assert read_bits(merged) == read_bits(expected) == read_bits(merge("mixed", expand(a), b, c))
+    assert merge("grouped", c, merge("ba", b, a)).read_bytes() == merged.read_bytes()
+    assert merge("regrouped", merge("cb", c, b), a).read_bytes() == merged.read_bytes()
+    assert not spikemesh.verify(merged, []).differences
+    assert run("merge", "--replay", merged, "-o", "again.safetensors")[0] == 0
+    assert Path("again.safetensors").read_bytes() == merged.read_bytes()
+    assert run("generate", merged, "--length", "3")[0] == 0
+    with_base = merge("with-base", a, b, base=c, method="sum")
+    assert read_bits(with_base) == read_bits(merge("dense-base", expand(a), expand(b), base=expand(c), method="sum"))
+
+
+def test_tiles_need_not_end_at_rows() -> None:
+    config = CONFIG.replace(d_model=348, d_ff=1000)  # more than one tile of 2**18 elements
+    inputs = [save(0, config), save(1, config.replace(shuffle_seed=1))]
+    assert read_bits(merge("merged", *inputs)) == read_bits(merge("expected", *map(expand, inputs)))
+
+
+def test_merge_of_different_shuffles_loads_with_density_1(run: Run) -> None:
+    inputs = save(0), save(1, CONFIG.replace(shuffle_seed=1))
+    merged = merge("merged", *inputs)
+    dense = read_tensor_file(merged.read_bytes())
+    for name in CONFIG.graph.projections:
+        first, second = (read_model_file(path).to_dense()[name] != 0 for path in inputs)
+        assert (first != second).any() and np.array_equal(dense[name] != 0, first | second)
+    model = SpikingLM.from_pretrained(merged)
+    assert model.config.density == 1
+    torch.testing.assert_close(model.double()(TOKENS)[0], to_dense_model(CONFIG, dense).double()(TOKENS)[0])
+
+    assert run("verify", merged)[0] == 0
+    assert run("init", "run", "--from", merged)[0] == 0
+    assert run("export", "run", "-o", "out.safetensors")[0] == 0
+    np.testing.assert_equal(read_model_file(Path("out.safetensors")).to_dense(), dense)
+
+
+def test_input_is_not_overwritten(run: Run) -> None:
+    inputs = save(0), save(1, CONFIG.replace(shuffle_seed=1))
+    assert "would destroy the input" in run("merge", *inputs, "-o", inputs[0], "--force")[2]
+
+
+def test_different_architectures_are_rejected() -> None:
+    with pytest.raises(CheckpointError, match=r"0\.safetensors and 1\.safetensors have different architectures"):
+        merge("merged", save(0), save(1, CONFIG.replace(bursts=False)))
+
+
+def test_different_blocks_are_reported() -> None:
+    a, b, c = save(0), save(1), save(2, CONFIG.replace(shuffle_seed=1))
+    assert spikemesh.merge([a, b], out=None).warnings == ()
+    for other in (c, expand(c)):
+        (warning,) = spikemesh.merge([a, other], out=None).warnings
+        assert warning.startswith(f"{a} and {other} connect different neurons")
+
+
+def test_no_entry_point_averages_the_values_of_different_synapses() -> None:
+    inputs = [save(0), save(1, CONFIG.replace(shuffle_seed=1))]
+    with pytest.raises(CheckpointError, match="compact spikemesh model"):
+        checkpoint.merge(inputs, out=None)
+    state_dicts = [SpikingLM.from_pretrained(path).state_dict() for path in inputs]
+    with pytest.raises(CheckpointError, match="different values of 'shuffle_seed'"):
+        spikemesh.merge(state_dicts, out=None, integers="max")
+    with pytest.raises(CheckpointError, match="different values of 'shuffle_seed'"):
+        spikemesh.merge(state_dicts[:1], base=state_dicts[1], out=None)
+    with pytest.raises(CheckpointError, match=r"state dict 2 holds sparse layers.*save_pretrained"):
+        spikemesh.merge([inputs[0], state_dicts[1]], out=None)

@@ -1,0 +1,401 @@
+"""Tests of the commands that inspect and moderate a run, and of their Python equivalents."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import shutil
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+import spikemesh
+from spikemesh.errors import ModerationError
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
+from spikemesh.run.merged_weights import read_merged_weights, read_records
+from spikemesh.swarm.codec import decode_ticket
+from spikemesh.swarm.node import Identity
+from spikemesh.swarm.transport import PeerAddress
+from tests.hang import HANG_S, wait_until
+from tests.run.moderated import BOB, DESKTOP, LAPTOP, LOOPBACK, PoisonedRun, add_update, make_noise, set_options
+from tests.support.sim.fixtures import make_delta, peer_id
+from tests.ui.cli.conftest import Run
+from tests.volunteers.join import create_fake_run
+
+MODERATION_ERROR = 12
+KEYS = {index: peer_id(index).hex() for index in (LAPTOP, DESKTOP, BOB)}
+
+
+@pytest.fixture(scope="module")
+def template(tmp_path_factory: pytest.TempPathFactory, text: Path) -> PoisonedRun:
+    return PoisonedRun.create(tmp_path_factory.mktemp("poisoned") / "run", text)
+
+
+@pytest.fixture
+def stopped(template: PoisonedRun, tmp_path: Path) -> PoisonedRun:
+    return template.copy(tmp_path / "run")
+
+
+@pytest.fixture(params=["stopped", "running"])
+def poisoned(request: pytest.FixtureRequest, stopped: PoisonedRun) -> Iterator[PoisonedRun]:
+    with spikemesh.join(stopped.path, train=False) if request.param == "running" else contextlib.nullcontext():
+        yield stopped
+        assert RunFolder(stopped.path).is_running == (request.param == "running")
+    assert not [*stopped.path.glob("commands/*")]
+
+
+def run_json(run: Run, *arguments: str | Path) -> Any:
+    code, out, err = run(*arguments, "--json")
+    assert code == 0, err
+    return json.loads(out)
+
+
+def to_json(value: object) -> Any:
+    return json.loads(msgspec.json.encode(value))
+
+
+def get_roles(path: Path) -> list[str]:
+    roles = {member.key: member.role for member in spikemesh.open(path).members().members}
+    return [roles[key] for key in KEYS.values()]
+
+
+def get_states(path: Path) -> list[str]:
+    return [entry.state for entry in spikemesh.open(path).log()]
+
+
+class Terminal(io.StringIO):
+    def isatty(self) -> bool:
+        return True
+
+
+# Inspecting
+
+
+def test_members_lists_who_contributes_what(poisoned: PoisonedRun, run: Run) -> None:
+    result = run_json(run, "members", poisoned.path)
+    assert result == to_json(spikemesh.open(poisoned.path).members())
+    assert [(m["name"], m["role"], m["invite"], m["num_updates"], m["num_tokens"]) for m in result["members"]] == [
+        ("founder", "admin", "default", 2, 2 * 4 * 4 * 32),
+        ("laptop", "member", "alice", 1, 100),
+        ("", "member", "alice", 1, 20),
+        ("[/red]bob", "member", "default", 1, 3),
+    ]
+    code, out, _ = run("members", poisoned.path)
+    assert code == 0 and "open invites: default, alice" in out and all(key[:10] in out for key in KEYS.values())
+
+
+def test_log_lists_updates_and_marks_unverified_losses(poisoned: PoisonedRun, run: Run) -> None:
+    entries = run_json(run, "log", poisoned.path)
+    assert entries == to_json(spikemesh.open(poisoned.path).log())
+    assert tuple(entry["id"] for entry in entries) == poisoned.ids
+    assert [entry["author"] for entry in entries[2:]] == [*KEYS.values()]
+    assert entries[0]["loss_change_nats"] < 0 < entries[0]["time_s"] and entries[0]["num_bytes"] > 0
+    assert run_json(run, "log", poisoned.path, "-n", "2") == entries[-2:]
+    code, out, _ = run("log", poisoned.path)
+    row = next(line for line in out.splitlines() if line.startswith(poisoned.poison[:10]))
+    assert code == 0 and "alice" in row and "-0.721*" in row and "* as reported by the author" in out
+
+
+def test_measured_log_exposes_the_lying_update(poisoned: PoisonedRun, run: Run) -> None:
+    before, entries = poisoned.read_state(), run_json(run, "log", poisoned.path, "--measure")
+    changes = [entry["loss_change_nats"] for entry in entries]
+    assert {entry["loss_source"] for entry in entries} == {"this node"}
+    assert changes[3] == max(changes) > 1 and changes[0] < 0 and abs(changes[2]) < 0.05
+    assert entries[3]["loss_nats"] == pytest.approx(entries[2]["loss_nats"] + changes[3])
+    assert to_json(spikemesh.open(poisoned.path).log(1, measure=True)) == entries[-1:]
+    code, out, _ = run("log", poisoned.path, "--measure", "-n", "1")
+    assert code == 0 and "loss (bpb)" in out and "*" not in out and poisoned.read_state() == before
+
+
+def test_new_run_has_an_empty_log_and_one_member(tmp_path: Path, run: Run) -> None:
+    path = create_fake_run(tmp_path).path
+    assert run("log", path)[:2] == (0, "this node has no updates yet\n") and run_json(run, "log", path) == []
+    assert [member["role"] for member in run_json(run, "members", path)["members"]] == ["admin"]
+
+
+# Invites and tickets
+
+
+def test_invite_prints_a_ticket_with_a_new_open_invite(poisoned: PoisonedRun, run: Run) -> None:
+    code, out, err = run("invite", poisoned.path, "carol")
+    assert code == 0 and "no other member has it yet" in err
+    outcome = run_json(run, "invite", poisoned.path, "dave")
+    assert outcome["is_signed"] and not outcome["is_delivered"] and outcome["num_updates"] == 5
+    tickets = {"carol": out, "dave": outcome["ticket"], "erin": spikemesh.open(poisoned.path).invite("erin")}
+    head = read_records(poisoned.path).head
+    for name, ticket in tickets.items():
+        decoded = decode_ticket(ticket)
+        invite = head.invites[Identity(decoded.invite or b"").id]
+        assert (invite.name, invite.is_open, decoded.peers[0].id) == (name, True, head.manifest.admin_node)
+
+
+def test_ticket_carries_the_chosen_invite(stopped: PoisonedRun, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    def get_invite_name(*options: str) -> str | None:
+        secret = decode_ticket(run("ticket", stopped.path, *options)[1]).invite
+        return secret and read_records(stopped.path).head.invites[Identity(secret).id].name
+
+    with spikemesh.join(stopped.path, train=False) as node:
+        options = [(), ("--invite", "alice"), ("--no-invite",)]
+        assert [get_invite_name(*words) for words in options] == ["default", "alice", None]
+        tickets = [node.ticket, node.get_ticket("alice"), node.get_ticket(False)]
+        assert [run("ticket", stopped.path, *words)[1].strip() for words in options] == tickets
+        assert run("ticket", stopped.path, "--invite", "alice", "--no-invite")[0] == 2
+        assert run("ticket", stopped.path, "--invite", "nobody")[:2] == (MODERATION_ERROR, "")
+        with monkeypatch.context() as patch:
+            patch.setenv(ADMIN_KEYS_VARIABLE, str(stopped.path / "nowhere"))
+            assert get_invite_name("--invite", "default") == "default"
+            assert run("ticket", stopped.path, "--invite", "alice")[:2] == (MODERATION_ERROR, "")
+        node.ban(invite="default")
+        code, out, err = run("ticket", stopped.path)
+        assert (code, out) == (MODERATION_ERROR, "") and "has been closed" in err
+
+
+# Bans
+
+
+def test_banning_a_key_keeps_its_work_and_the_invites_other_users(poisoned: PoisonedRun, run: Run) -> None:
+    _, digest = poisoned.read_state()
+    code, out, _ = run("ban", poisoned.path, KEYS[DESKTOP][:6].upper())
+    assert code == 0 and "closed the invite alice" in out and f"stay members: {KEYS[LAPTOP][:10]}" in out
+    assert get_roles(poisoned.path) == ["member", "banned", "member"] and poisoned.read_state()[1] == digest
+    assert spikemesh.open(poisoned.path).members().closed_invites == ("alice",)
+    outcome = run_json(run, "ban", poisoned.path, "--invite", "alice")
+    assert outcome["excluded_keys"] == [KEYS[LAPTOP]] and get_roles(poisoned.path) == ["revoked", "banned", "member"]
+
+
+def test_banning_an_invite_can_retract_its_work(poisoned: PoisonedRun) -> None:
+    handle, before = spikemesh.open(poisoned.path), poisoned.read_state()
+    preview = handle.ban(invite="alice", retract=True, dry_run=True)
+    assert not preview.is_signed and poisoned.read_state() == before
+    outcome = handle.ban(invite="alice", retract=True)
+    assert outcome == msgspec.structs.replace(preview, is_signed=True, revision=preview.revision + 1)
+    assert (outcome.removed_updates, outcome.num_removed_tokens) == (poisoned.ids[2:4], 120)
+    assert set(outcome.excluded_keys) == {KEYS[LAPTOP], KEYS[DESKTOP]} and not outcome.admitted_keys
+    assert get_states(poisoned.path) == ["merged", "merged", "retracted", "retracted", "merged"]
+
+
+def test_banning_the_default_invite_keeps_the_admins_node_and_its_work(stopped: PoisonedRun) -> None:
+    outcome = spikemesh.open(stopped.path).ban(invite="default", retract=True)
+    assert (outcome.excluded_keys, outcome.removed_updates) == ((KEYS[BOB],), stopped.ids[4:])
+    assert spikemesh.open(stopped.path).members().members[0].role == "admin"
+
+
+# Retractions and rollbacks
+
+
+def test_retraction_is_exact(poisoned: PoisonedRun, run: Run) -> None:
+    outcome = run_json(run, "retract", poisoned.path, poisoned.poison[:10], "--yes")
+    assert outcome["is_signed"] and outcome["removed_updates"] == [poisoned.poison]
+    assert outcome["loss_after_nats"] < outcome["loss_before_nats"] - 1
+    assert get_states(poisoned.path) == ["merged", "merged", "merged", "retracted", "merged"]
+    assert spikemesh.open(poisoned.path).retract([poisoned.ids[4]]).num_updates == 3
+    assert poisoned.read_state()[1] == poisoned.digest_before_poison
+
+
+def test_rollback_previews_the_loss_and_restores_the_earlier_state(poisoned: PoisonedRun, run: Run) -> None:
+    handle, before = spikemesh.open(poisoned.path), poisoned.read_state()
+    preview = run_json(run, "rollback", poisoned.path, poisoned.poison, "--dry-run", "--yes")
+    assert poisoned.read_state() == before and not preview["is_signed"]
+    code, out, _ = run("rollback", poisoned.path, poisoned.poison[:4], "--yes")
+    assert code == 0 and "removes 2 updates (23 tokens of training) and keeps 3" in out
+    assert out.index("held-out loss:") < out.index("removed 2 updates")
+    assert poisoned.read_state()[1] == poisoned.digest_before_poison
+    assert get_states(poisoned.path) == ["merged"] * 3 + ["rolled back"] * 2
+    assert handle.log(3, measure=True)[0].loss_nats == pytest.approx(preview["loss_after_nats"], abs=0.01)
+    assert handle.rollback(poisoned.ids[0]).num_updates == 0
+    assert handle.log(measure=True)[0].state == "rolled back"
+
+
+@pytest.mark.parametrize("words", [("retract", "UPDATE"), ("rollback", "UPDATE"), ("ban", "KEY", "--retract")])
+def test_removing_updates_needs_confirmation(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
+) -> None:
+    folder = create_fake_run(tmp_path)
+    set_options(tmp_path, LOOPBACK)
+    values = {"UPDATE": add_update(folder, BOB, make_delta(0)).id.hex(), "KEY": KEYS[BOB]}
+    command = (words[0], tmp_path, *(values.get(word, word) for word in words[1:]))
+    monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
+    code, out, err = run(*command)
+    assert code == MODERATION_ERROR and "this removes 1 update" in out and "--yes" in err
+    assert run(*command, "--json")[:2] == (MODERATION_ERROR, "")
+    assert "nothing was changed" in run(*command, "--dry-run")[1]
+    for answer in ("n\n", "\n", ""):
+        monkeypatch.setattr(sys, "stdin", Terminal(answer))
+        assert "Traceback" not in run(*command)[2]
+    assert read_records(tmp_path).head.manifest.revision == 0
+    monkeypatch.setattr(sys, "stdin", Terminal("y\n"))
+    assert run_json(run, *command)["is_signed"] and read_records(tmp_path).num_visible == 0
+
+
+def test_preview_omits_the_loss_without_an_evaluator(
+    stopped: PoisonedRun, run: Run, caplog: pytest.LogCaptureFixture
+) -> None:
+    set_options(stopped.path, {"data": str(stopped.path.parent / "gone")})
+    code, out, _ = run("rollback", stopped.path, stopped.poison, "--dry-run")
+    assert code == 0 and "removes 2 updates" in out and "bpb" not in out and "cannot measure" in caplog.text
+    assert run("log", stopped.path, "--measure")[0] == 8
+    outcome = spikemesh.open(stopped.path).rollback(stopped.poison)
+    assert outcome.is_signed and outcome.loss_before_nats is outcome.loss_after_nats is None
+
+
+def test_running_volunteer_trains_again_after_a_rollback(stopped: PoisonedRun) -> None:
+    with spikemesh.join(stopped.path) as node:
+        node.wait(HANG_S)
+        node.rollback(stopped.ids[1])
+        wait_until(lambda: len(node.log()) == 6, node.log)
+    new = node.log()[-1]
+    assert (new.name, new.round, new.state) == ("founder", 2, "merged") and new.loss_change_nats < 0
+
+
+# Errors
+
+
+def test_impossible_commands_change_nothing(poisoned: PoisonedRun, run: Run) -> None:
+    handle = spikemesh.open(poisoned.path)
+    handle.ban(KEYS[BOB], retract=True)
+    before, admin_node = poisoned.read_state(), handle.members().members[0].key
+    cases = {
+        ("invite", "alice"): "has been used already",
+        ("invite", "default"): "has been used already",  # The ban has closed it.
+        ("ban", "0123456789"): "no keys start with",
+        ("ban", "alice"): "Pass it with --invite",
+        ("ban", admin_node): "cannot be banned",
+        ("ban", KEYS[BOB]): "already banned",
+        ("ban", "--invite", "nobody"): "no invite named 'nobody'",
+        ("retract", poisoned.poison, "0123456789", "--yes"): "no updates start with",
+        ("retract", poisoned.poison[:3], "--yes"): "at least the first 4 hex digits",
+        ("rollback", poisoned.ids[4], "--yes"): "has already been retracted",
+    }
+    for (name, *words), message in cases.items():
+        code, out, err = run(name, poisoned.path, *words)
+        assert (code, out, err.count("\n")) == (MODERATION_ERROR, "", 1) and message in err, (name, words, err)
+    for name, *words in (("ban",), ("ban", KEYS[BOB], "--invite", "alice"), ("invite", " "), ("invite", "a\nb")):
+        assert run(name, poisoned.path, *words)[0] == 2
+    for call in (
+        handle.ban,
+        lambda: handle.retract([]),
+        lambda: handle.retract(poisoned.poison),
+        lambda: handle.log(0),
+    ):
+        with pytest.raises(ValueError):
+            call()
+    assert poisoned.read_state() == before
+
+
+def test_ambiguous_prefix_is_refused(tmp_path: Path) -> None:
+    create_fake_run(tmp_path)
+    set_options(tmp_path, LOOPBACK)
+    handle = spikemesh.open(tmp_path)
+    for key in ("abcd" + "0" * 60, "abcd" + "1" * 60):  # A complete key can be banned before it has published.
+        handle.ban(key)
+    with pytest.raises(ModerationError, match="2 keys start with 'abcd'"):
+        handle.ban("abcd", retract=True)
+
+
+def test_only_the_admin_can_moderate(poisoned: PoisonedRun, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(ADMIN_KEYS_VARIABLE, str(poisoned.path.parent / "no keys"))
+    before, key_path = poisoned.read_state(), spikemesh.open(poisoned.path).admin_key_path
+    for name, *words in (
+        ("invite", "carol"),
+        ("ban", KEYS[BOB]),
+        ("retract", poisoned.poison, "--yes"),
+        ("rollback", poisoned.poison, "--yes"),
+        ("sync", "--take-over"),
+    ):
+        code, out, err = run(name, poisoned.path, *words)
+        assert (code, out) == (MODERATION_ERROR, "") and f"no admin key at {key_path}" in err
+    assert run("members", poisoned.path)[0] == run("log", poisoned.path)[0] == 0
+    assert poisoned.read_state() == before and not key_path.parent.exists()
+
+
+def test_node_that_started_without_the_admin_key_explains_it(
+    stopped: PoisonedRun, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    key_path, events = spikemesh.open(stopped.path).admin_key_path, list[object]()
+    monkeypatch.setenv(ADMIN_KEYS_VARIABLE, str(stopped.path.parent))
+    with spikemesh.join(stopped.path, train=False, on_event=events.append) as node:
+        assert not node.sync().is_signed
+        assert any(f"no admin key at {node.admin_key_path}" in str(event) for event in events)
+        assert "no admin key" in run("doctor", stopped.path, "--bind", "127.0.0.1:0")[1]
+        node.admin_key_path.write_bytes(bytes(32))
+        assert "not this run's admin key" in run("invite", stopped.path, "carol")[2]
+        shutil.copy(key_path, node.admin_key_path)
+        with pytest.raises(ModerationError, match="Restart it"):
+            node.invite("carol")
+
+
+def test_rollback_reaches_exactly_as_far_as_status_shows(tmp_path: Path, run: Run) -> None:
+    folder = create_fake_run(tmp_path)
+    set_options(tmp_path, {**LOOPBACK, "keep-gb": 0.0})
+    ids = [add_update(folder, BOB, make_noise(folder, 0.01, seed)).id.hex() for seed in range(48)]
+    assert "the model has 48 updates" in run("sync", tmp_path)[1]
+    status, before = run_json(run, "status", tmp_path), read_merged_weights(tmp_path)
+    reach = status["num_reversible"]
+    assert 16 <= reach < 48 and status["unsealed_bytes"] == 0 < status["budget_bytes"]
+    output = " ".join(run("status", tmp_path)[1].split())
+    assert f"undo the last {reach} updates" in output and "disk budget" in output
+    for words in (("retract", ids[-reach - 1]), ("rollback", ids[-reach - 1]), ("ban", KEYS[BOB], "--retract")):
+        code, _, err = run(words[0], tmp_path, *words[1:], "--yes")
+        assert code == MODERATION_ERROR and "--keep-gb" in err
+    assert read_records(tmp_path).digest == before.records.digest
+    assert run_json(run, "rollback", tmp_path, ids[-reach], "--yes")["num_updates"] == 48 - reach
+
+
+# Syncing
+
+
+def test_sync_seals_once(poisoned: PoisonedRun, run: Run) -> None:
+    _, digest = poisoned.read_state()
+    code, out, _ = run("sync", poisoned.path)
+    assert code == 0 and "reached nobody; the model has 5 updates" in out and "signed revision 2" in out
+    assert not read_records(poisoned.path).tail and poisoned.read_state()[1] == digest
+    outcome = run_json(run, "sync", poisoned.path)
+    assert outcome == to_json(spikemesh.open(poisoned.path).sync())
+    assert (outcome["is_signed"], outcome["revision"]) == (False, 2)
+
+
+def test_sync_fails_if_its_bucket_is_unreachable_and_warns_if_it_is_empty(
+    stopped: PoisonedRun, run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    folder, bucket = RunFolder(stopped.path), tmp_path / "bucket"
+    folder.write_config(folder.read_config().with_options({"bucket": [str(bucket)]}))
+    assert run("sync", stopped.path)[0] == 0 and "check that it is mounted" in caplog.text
+    shutil.rmtree(bucket / folder.read_run_id().hex())
+    (bucket / folder.read_run_id().hex()).touch()
+    code, out, err = run("sync", stopped.path)
+    assert code == 4 and "reached nobody" in out and "none of this node's peers and buckets" in err
+
+
+def test_named_invite_lists_other_nodes_even_while_this_one_is_stopped(stopped: PoisonedRun) -> None:
+    peers = tuple(PeerAddress(id=bytes([n]) * 32, addresses=(f"127.0.0.1:{n}",)) for n in (1, 2, 3))
+    RunFolder(stopped.path).write_peers(peers)
+    ticket = decode_ticket(spikemesh.open(stopped.path).get_ticket("alice"))
+    assert [peer.id for peer in ticket.peers] == [peer.id for peer in peers[:2]] and ticket.invite is not None
+
+
+def test_python_commands_expect_ids_and_not_log_entries(stopped: PoisonedRun) -> None:
+    handle = spikemesh.open(stopped.path)
+    for command in (handle.rollback, handle.retract, handle.ban):
+        with pytest.raises(ValueError, match="expected hex digits"):
+            command(handle.log()[-1])  # type: ignore[arg-type]
+
+
+def test_take_over_makes_a_new_key_the_admins_node(stopped: PoisonedRun, run: Run) -> None:
+    assert run("identity", "new", stopped.path)[0] == 0
+    assert not run_json(run, "sync", stopped.path)["is_signed"], "only the admin's node seals"
+    assert run_json(run, "sync", stopped.path, "--take-over")["is_signed"]
+    status = run_json(run, "status", stopped.path)
+    assert (status["role"], status["admin_node"]) == ("admin", Identity.load_or_create(stopped.path).id.hex())
+
+
+def test_command_on_a_stopped_node_keeps_its_options_and_training_status(stopped: PoisonedRun, run: Run) -> None:
+    folder = RunFolder(stopped.path)
+    config = folder.read_config()
+    assert run("sync", stopped.path)[0] == 0 and folder.read_config() == config
+    assert "merged model" in run("status", stopped.path)[1]

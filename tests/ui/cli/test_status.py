@@ -1,0 +1,150 @@
+"""Tests that `spikemesh status` is accurate, fits in 80 columns and starts quickly."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from spikemesh.run.folder import RunFolder
+from spikemesh.swarm.node import DatasetStatistics, NodeStatistics, PeerStatistics
+from spikemesh.swarm.node.statistics import AuthorStatistics, BucketStatistics, LossPoint, Regression
+from spikemesh.ui.cli.commands.status import describe_state
+from spikemesh.utils.files.lock import folder_lock
+from tests.hang import HANG_S
+from tests.ui.cli.conftest import Run
+from tests.ui.demo.statistics import make_statistics
+
+DAY_S = 86_400.0
+AUTHOR = "ab" * 32
+
+
+def make_worst_case_statistics(time_s: float) -> NodeStatistics:
+    """Return statistics with every field filled, using the longest values and terminal control codes."""
+    name = "[/red]" + "W" * 26
+    return msgspec.structs.replace(
+        make_statistics(),
+        time_s=time_s,
+        run_name="\x1b[2J" + "n" * 60,
+        peers=(
+            PeerStatistics(
+                id=AUTHOR, name=name, version="v" * 32, is_reachable=True, since_last_seen_s=3.0, num_records_behind=2
+            ),
+        ),
+        authors=(
+            AuthorStatistics(id=AUTHOR, num_contributions=12),
+            AuthorStatistics(id="0" * 64, num_contributions=36),
+        ),
+        authors_missing_deltas=(AUTHOR,) * 9,
+        excluded_contributions=(AUTHOR,) * 9,
+        role="revoked",
+        invite=name,
+        budget_bytes=4 * 10**9,
+        unsealed_bytes=10**9,
+        num_reversible=7,
+        reversible_since_s=time_s - DAY_S,
+        buckets=(BucketStatistics(url="s3://" + "b" * 90, num_uploaded=7, num_downloaded=8, error="gone"),),
+        volunteer=msgspec.structs.replace(
+            make_statistics().volunteer,
+            num_unpublished=2,
+            unpublished_reason="refused: \x1b[2J" + "r" * 90,
+            regressions=(
+                Regression(loss_before_nats=1.0, loss_after_nats=2.0, num_contributions=1, contributions=(AUTHOR,)),
+            ),
+        ),
+        dataset=DatasetStatistics(
+            path="/home/" + "d" * 90,
+            data_shard="2/4",
+            num_bytes=10**6,
+            num_steps=9,
+            num_tokens=2 * 10**6,
+            coverage=0.86,
+            loss_history_nats=(LossPoint(1, 3.0), LossPoint(2, 1.5)),
+        ),
+    )
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> RunFolder:
+    folder = RunFolder(tmp_path)
+    folder.write_statistics(make_worst_case_statistics(time.time() - 3 * DAY_S - 60))
+    return folder
+
+
+@pytest.mark.parametrize("columns", [80, 120])
+def test_output_wraps_without_truncation(
+    node: RunFolder, run: Run, monkeypatch: pytest.MonkeyPatch, columns: int
+) -> None:
+    """A long bucket URL must wrap without pushing the values out of their column."""
+    monkeypatch.setenv("COLUMNS", str(columns))
+    code, output, _ = run("status", node.path)
+    rows = output.splitlines()[1:]  # The first line holds the folder's path.
+    assert code == 0 and max(map(len, rows)) <= columns and "\x1b" not in output
+    text = "".join(line[15:].replace(" ", "") for line in rows)
+    for expected in (
+        "0" * 64,
+        "b" * 90 + ":7recordsuploaded,8downloaded;gone",
+        "d" * 90 + ",shard2/4:86%seen",
+        "[/red]" + "W" * 26,
+        "3.00GBof4.00GBleft",
+        "undothelast7updates,backto4d00hago",
+    ):
+        assert expected in text, expected
+    assert {"role", "retracted", "waiting", "not merged", "disk budget", "rollback", "regression"} <= {
+        line[:15].strip() for line in rows
+    }
+    assert "was 2 records behind" in " ".join(output.split()) and "you 75 %" in output and "█▁" in output
+
+
+def test_running_state_comes_from_folder_lock(node: RunFolder, run: Run) -> None:
+    """The ticket file that a killed node leaves behind must not make it appear to be running."""
+    node.ticket_path.write_text("left behind")
+    assert "stopped, last seen 3 d 00 h ago" in run("status", node.path)[1]
+    status = json.loads(run("status", node.path, "--json")[1])
+    assert status["is_running"] is False and status["age_s"] == pytest.approx(3 * DAY_S + 60, abs=HANG_S)
+    with folder_lock(node.path):
+        assert "running, but its status was last updated 3 d 00 h ago" in run("status", node.path)[1]
+        node.write_statistics(make_worst_case_statistics(time.time()))
+        assert run("status", node.path)[1].splitlines()[0].endswith(": running")
+        assert json.loads(run("status", node.path, "--json")[1])["is_running"] is True
+
+
+def test_future_timestamp_warns_about_clock() -> None:
+    assert "check this machine's clock" in describe_state(is_running=False, age_s=-5 * DAY_S)
+    assert describe_state(is_running=False, age_s=-0.5) == "stopped, last seen 0 s ago"
+
+
+def test_finished_run_shows_next_steps(node: RunFolder, run: Run) -> None:
+    done = make_worst_case_statistics(time.time())
+    assert "spikemesh generate" not in run("status", node.path)[1]
+    node.write_statistics(
+        msgspec.structs.replace(done, volunteer=msgspec.structs.replace(done.volunteer, state="done"))
+    )
+    output = "".join(run("status", node.path)[1].split())
+    assert f"spikemeshgenerate{node.path}" in output
+
+
+def test_status_imports_neither_torch_nor_numpy(node: RunFolder) -> None:
+    """Importing either one would take as long as the whole command, about 0.3 s."""
+    code = "import sys; from spikemesh.ui.cli import main\ntry: main()\nfinally: print(*sys.modules, file=sys.stderr)"
+    done = subprocess.run(
+        [sys.executable, "-c", code, "status", node.path], capture_output=True, text=True, timeout=HANG_S
+    )
+    assert done.returncode == 0 and "stopped" in done.stdout
+    assert not {"torch", "numpy", "rich", "cryptography", "iroh"} & set(done.stderr.split())
+
+
+def test_ascii_terminal_gets_no_sparkline(node: RunFolder) -> None:
+    done = subprocess.run(
+        [sys.executable, "-m", "spikemesh", "status", node.path],
+        env={**os.environ, "PYTHONIOENCODING": "ascii"},
+        capture_output=True,
+        timeout=HANG_S,
+    )
+    assert done.returncode == 0 and b"2.164 bpb" in done.stdout and b"\\u" not in done.stdout

@@ -1,0 +1,285 @@
+"""End-to-end tests of the command line, with real processes, loopback sockets and signals."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import resource
+import shutil
+import signal
+import subprocess
+import sys
+import urllib.request
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from spikemesh import join
+from spikemesh.errors import StoreBusy
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import read_merged_weights, read_records
+from spikemesh.swarm.node import Identity
+from spikemesh.swarm.node.storage import HEAD_KEY
+from spikemesh.swarm.store import Store
+from spikemesh.ui.demo.processes import LocalSwarm, VolunteerProcess, have_converged
+from tests import hang
+from tests.hang import HANG_S
+from tests.run.moderated import assert_no_secrets, create_tiny_run
+from tests.ui.cli.conftest import Run
+from tests.volunteers.processes import ControlledVolunteer, wait_for
+
+
+def spikemesh(*arguments: str, **options: object) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "spikemesh", *arguments]
+    return subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, **options)  # type: ignore[call-overload, no-any-return]
+
+
+def make_volunteer(root: Path, number: int, text: Path) -> ControlledVolunteer:
+    options = ["--data", str(text), "--data-shard", f"{number % 3}/3", "--bind", "127.0.0.1:0", "--threads", "1"]
+    return ControlledVolunteer(root / f"node-{number}", options, step_s=None)
+
+
+def count_rounds(member: VolunteerProcess) -> int:
+    statistics = member.statistics()
+    return statistics.num_own_contributions if statistics is not None else 0
+
+
+def get_error_line(stderr: str) -> str:
+    lines = stderr.strip().splitlines()
+    assert len(lines) == 1, stderr
+    assert lines[0].startswith("spikemesh: ")
+    return lines[0]
+
+
+@pytest.fixture(scope="module")
+def finished_run(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Iterator[Path]:
+    """Train a run with three volunteers, of which one is killed and restarted, and a fourth that joins late."""
+    root = tmp_path_factory.mktemp("run")
+    create_tiny_run(root / "node-0", text, rounds=16)
+    members = [make_volunteer(root, number, text) for number in range(4)]
+    first, second, third, late = members
+    with LocalSwarm([*members]):
+        for member in (first, second, third):
+            member.hold(after=4)  # Keep the run from finishing before all have started.
+        first.start(str(first.folder.path))
+        second.start(first.wait_for_ticket())
+        third.start(second.wait_for_ticket())
+        wait_for(lambda: all(m.is_held for m in (first, second, third)), members)
+        second.kill()
+        published = count_rounds(second)
+        second.start(str(second.folder.path), reset_status=False)
+        late.start(third.wait_for_ticket())
+        for member in (second, late):
+            member.wait_for_ticket()
+        for member in members:
+            member.release()
+        wait_for(lambda: have_converged([m.statistics() for m in members]), members)
+        statistics = [m.statistics() for m in members]
+        assert len({s.digest for s in statistics if s}) == 1
+        assert count_rounds(second) >= published
+        assert statistics[1] is not None and statistics[1].num_starts == 2
+        assert statistics[3] is not None and statistics[3].role == "member"
+    yield root
+
+
+def test_models_are_identical_after_kill_and_late_join(finished_run: Path) -> None:
+    models = [read_merged_weights(finished_run / f"node-{n}").theta.tobytes() for n in range(4)]
+    assert len(set(models)) == 1
+
+
+def test_honest_volunteers_withhold_nothing(finished_run: Path) -> None:
+    logs = [path.read_text() for path in finished_run.glob("*/events.jsonl")]
+    assert len(logs) == 4 and not any("withheld" in log for log in logs)
+
+
+def test_status_and_generate_print_text_and_json(finished_run: Path, tmp_path: Path, run: Run) -> None:
+    folder, file = finished_run / "node-1", tmp_path / "model.safetensors"
+    status = json.loads(run("status", folder, "--json")[1])
+    assert status["volunteer"]["state"] == "done" and len(status["digest"]) == 64
+    assert status["digest"] in run("status", folder)[1]
+    options = ("--prompt", "def ", "--length", "40")
+    sample = spikemesh("generate", str(folder), *options).stdout
+    assert sample.startswith("def ") and run("generate", folder, *options)[1] == sample
+    assert run("export", folder, "-o", file)[0] == 0
+    assert run("generate", file, *options)[1] == sample
+    assert json.loads(run("generate", folder, "--length", "5", "--json")[1])["prompt"] == "def "
+
+
+def test_ctrl_c_exits_with_code_0_and_join_resumes(finished_run: Path, tmp_path: Path, text: Path) -> None:
+    shutil.copytree(finished_run / "node-2", tmp_path / "node")
+    digest = RunFolder(finished_run / "node-2").read_statistics()
+    command = [sys.executable, "-m", "spikemesh", "join", str(tmp_path / "node"), "--data", str(text)]
+    for _ in range(2):
+        process = subprocess.Popen([*command, "--bind", "127.0.0.1:0"], stdout=subprocess.PIPE, text=True)
+        assert process.stdout is not None
+        line = ""
+        while "still serving" not in line:
+            line = process.stdout.readline()
+            assert line, "the process exited early"
+        process.send_signal(signal.SIGINT)
+        rest = process.communicate(timeout=HANG_S)[0]
+        assert process.returncode == 0
+        assert digest is not None and digest.digest in rest
+
+
+def test_second_process_in_same_folder_is_rejected(finished_run: Path, tmp_path: Path) -> None:
+    shutil.copytree(finished_run / "node-0", tmp_path / "node")
+    with Store.open(tmp_path / "node"):
+        result = spikemesh("join", str(tmp_path / "node"))
+    assert result.returncode == 7
+    assert str(tmp_path / "node") in get_error_line(result.stderr)
+
+
+def test_invalid_ticket_is_reported(tmp_path: Path, run: Run) -> None:
+    for ticket in ("nonsense", "spikemesh1abcdef", tmp_path / "nowhere"):
+        code, _, err = run("join", ticket, "--folder", tmp_path / "node")
+        assert code == 3 and "ticket" in get_error_line(err)
+        assert not (tmp_path / "node").exists()
+    (tmp_path / "empty").mkdir()
+    code, _, err = run("join", tmp_path / "empty")
+    assert code == 3 and "spikemesh init" in get_error_line(err)
+
+
+def test_unreachable_peer_is_reported(finished_run: Path, tmp_path: Path) -> None:
+    from spikemesh.swarm.codec import encode_ticket
+    from spikemesh.swarm.transport import PeerAddress
+
+    gone = PeerAddress(id=Identity(bytes(31) + b"\1").id, addresses=("127.0.0.1:9",))
+    ticket = encode_ticket(RunFolder(finished_run / "node-0").read_run_id(), [gone])
+    result = spikemesh("join", ticket, "--folder", str(tmp_path / "node"), "--bind", "127.0.0.1:0", "--no-train")
+    assert result.returncode == 4
+    assert "fresh ticket" in get_error_line(result.stderr)
+    assert not (tmp_path / "node").exists()
+
+
+@pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs to limit a running process")
+def test_full_disk_is_reported_and_loses_no_records(tmp_path: Path, text: Path) -> None:
+    """A file size limit simulates a full disk. Once it is lifted, the node resumes."""
+    node = create_tiny_run(tmp_path / "node", text, rounds=1 << 20)
+    command = [sys.executable, "-m", "spikemesh", "join", str(node.path), "--exit-on-eof", "--quiet"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        await_progress(process, lambda: bool(node.log()))
+        before = node.log()
+        resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (4096, 4096))
+        assert process.wait(HANG_S) == 5
+        assert process.stderr is not None and "No space left" in get_error_line(process.stderr.read())
+    num_updates = len(node.log())
+    with join(node):
+        hang.wait_until(lambda: len(node.log()) > num_updates, node.statistics)
+    assert node.log()[: len(before)] == before
+
+
+def await_progress(process: subprocess.Popen[str], condition: Callable[[], bool]) -> None:
+    hang.wait_until(lambda: condition() or process.poll() is not None, lambda: "the process to make progress")
+    assert process.poll() is None, process.communicate()
+
+
+def _corrupt_database(folder: Path) -> None:
+    with Store.open(folder, create=False) as store:
+        wire = store.get_value(HEAD_KEY) or store.records()[0]
+    _flip(folder / "node.sqlite", wire)
+
+
+def _corrupt_initial_weights(folder: Path) -> None:
+    name = RunFolder(folder).read_genesis().init_hash.hex()
+    _flip(folder / "blobs" / name[:2] / name)
+
+
+def _corrupt_genesis(folder: Path) -> None:
+    _flip(folder / "genesis.msgpack")
+
+
+def _truncate_key(folder: Path) -> None:
+    (folder / "identity.key").write_bytes((folder / "identity.key").read_bytes()[:-1])
+
+
+def _flip(path: Path, within: bytes | None = None) -> None:
+    """Invert 16 bytes in the middle of a file, or in the middle of the first 64 bytes of `within`."""
+    data = bytearray(path.read_bytes())
+    start, length = (0, len(data)) if within is None else (data.index(within[:64]), 64)
+    middle = start + length // 2
+    data[middle : middle + 16] = bytes(byte ^ 0xFF for byte in data[middle : middle + 16])
+    path.write_bytes(data)
+
+
+@pytest.mark.parametrize("damage", [_corrupt_database, _corrupt_initial_weights, _corrupt_genesis, _truncate_key])
+def test_corrupt_store_is_reported(
+    finished_run: Path, tmp_path: Path, run: Run, damage: Callable[[Path], None]
+) -> None:
+    folder = tmp_path / "node"
+    shutil.copytree(finished_run / "node-1", folder)
+    damage(folder)
+    before = {path: path.read_bytes() for path in folder.rglob("*.safetensors")}
+    code, _, err = run("join", folder, "--bind", "127.0.0.1:0", "--for", "1m")
+    assert code == 6, err
+    get_error_line(err)
+    assert before == {path: path.read_bytes() for path in folder.rglob("*.safetensors")}
+
+
+@pytest.mark.long
+def test_demo_stops_cleanly_resumes_and_compares(tmp_path: Path, text: Path) -> None:
+    preset = tmp_path / "preset.toml"
+    overrides = ("--set", "train.num_rounds=20")
+    preset.write_text(spikemesh("init", "--show", "tiny", *overrides).stdout)
+    command = [sys.executable, "-m", "spikemesh", "demo", "--preset", str(preset), "--data", str(text), "--folder"]
+    process = subprocess.Popen([*command, str(tmp_path / "demo")], stdout=subprocess.PIPE, text=True)
+    first = RunFolder(tmp_path / "demo" / "volunteer-1")
+    await_progress(
+        process, lambda: (statistics := first.read_statistics()) is not None and statistics.num_own_contributions >= 2
+    )
+    assert process.stdout is not None
+    url = next(line for line in process.stdout if "Watch the run live at" in line).split()[-1]
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{url}metrics", timeout=HANG_S) as response:
+        assert b"spikemesh_up 1.0" in response.read()
+    process.send_signal(signal.SIGINT)
+    out = process.communicate(timeout=HANG_S)[0]
+    assert process.returncode == 130
+    assert "Run the same command to resume" in out
+    again = spikemesh(*command[3:], str(tmp_path / "demo"), "--no-dashboard")
+    assert again.returncode == 0, again.stderr
+    assert "http://" not in again.stdout and f"spikemesh dashboard {first.path}" in again.stdout
+    report = json.loads((tmp_path / "demo" / "report.json").read_text())
+    volunteers = report["volunteers"]
+    assert len(volunteers) == 5 and report["baselines"] is None
+    assert {volunteer["digest"] for volunteer in volunteers} == {read_merged_weights(first.path).digest.hex()}
+    assert {record.body.name for record in read_records(first.path)} <= {volunteer["name"] for volunteer in volunteers}
+    assert "Held-out loss" in (tmp_path / "demo" / "report.html").read_text()
+
+    # The baselines need neither the options of the first command nor another start of the volunteers.
+    status = first.status_path.read_bytes()
+    compared = spikemesh("demo", "--folder", str(tmp_path / "demo"), "--compare")
+    assert compared.returncode == 0, compared.stderr
+    after = json.loads((tmp_path / "demo" / "report.json").read_text())
+    assert after | {"baselines": None} == report and first.status_path.read_bytes() == status
+    merged_tokens = sum(record.body.num_tokens for record in read_records(first.path))
+    assert after["baselines"]["centralized"]["num_tokens"] == merged_tokens
+    assert after["baselines"]["single_worker"]["num_tokens"] == max(volunteer["num_tokens"] for volunteer in volunteers)
+    assert "Centralized" in compared.stdout and "Centralized" in (tmp_path / "demo" / "report.html").read_text()
+    assert not [path for path in (tmp_path / "demo").glob("*/events.jsonl") if "withheld" in path.read_text()]
+    files = [path for path in (tmp_path / "demo").rglob("*") if path.is_file() and path.suffix != ".key"]
+    assert_no_secrets(first, out, again.stdout, again.stderr, *files)
+
+
+def test_volunteers_exit_when_demo_is_killed(tmp_path: Path, text: Path) -> None:
+    """After SIGKILL the demo cannot stop its volunteers, so they must exit on their own and release their folders."""
+    command = [sys.executable, "-m", "spikemesh", "demo", "--preset", "tiny", "--data", str(text), "--folder"]
+    process = subprocess.Popen([*command, str(tmp_path / "demo")], stdout=subprocess.DEVNULL)
+    folders = [RunFolder(tmp_path / "demo" / f"volunteer-{number}") for number in (1, 2, 3, 4)]
+    await_progress(process, lambda: None not in [folder.read_statistics() for folder in folders])  # All have started.
+    process.kill()
+    process.wait()
+    locked = {folder.path for folder in folders}
+
+    def all_exited() -> bool:
+        for path in list(locked):
+            with contextlib.suppress(StoreBusy), Store.open(path, create=False):
+                locked.remove(path)
+        return not locked
+
+    hang.wait_until(all_exited, lambda: locked)
+
+
+def test_help_works() -> None:
+    result = spikemesh("--help")
+    assert result.returncode == 0 and "Exit codes" in result.stdout

@@ -1,0 +1,58 @@
+"""Tests that every model-related subcommand works with and without the optional components.
+
+`demo` is covered in test_swarm.py.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from spikemesh.run.folder import RunFolder
+from spikemesh.ui.demo.processes import LocalSwarm, VolunteerProcess, have_converged
+from tests.ui.cli.conftest import Run
+from tests.volunteers.processes import wait_for
+
+PURE_LIF = ["model.bursts=false", "model.ngram_order=1", "model.word_embedding=false", "model.copy_length=0"]
+
+
+@pytest.mark.parametrize("overrides", [[], PURE_LIF], ids=["default", "lif"])
+def test_from_init_to_merging_and_generating(
+    run: Run, text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overrides: list[str]
+) -> None:
+    monkeypatch.setenv("SPIKEMESH_CACHE", str(tmp_path / "cache"))
+
+    def run_ok(*arguments: str | Path) -> str:
+        code, out, err = run(*arguments)
+        assert code == 0, (arguments, err)
+        return out
+
+    folders, models = [tmp_path / name for name in ("one", "two")], []
+    for seed, folder in enumerate(folders):
+        settings = (*(f"--set={override}" for override in overrides), "--rounds", "2", "--seed", str(seed))
+        run_ok("init", folder, "--preset", "tiny", "--data", text, *settings)
+        with LocalSwarm([VolunteerProcess(RunFolder(folder), ["--data", str(text), "--bind", "127.0.0.1:0"])]) as alone:
+            (volunteer,) = alone
+            volunteer.start(str(folder))
+            wait_for(lambda alone=volunteer: have_converged([alone.statistics()]), [volunteer])
+        models.append(folder.with_suffix(".safetensors"))
+        run_ok("export", folder, "-o", models[-1])
+        assert "suffice to train" in run_ok("doctor", folder, "--bind", "127.0.0.1:0")
+        assert json.loads(run_ok("status", folder, "--json"))["volunteer"]["state"] == "done"
+        assert run_ok("generate", folder, "--prompt", "def ", "--length", "9").startswith("def ")
+
+    image = tmp_path / "spikes.svg"
+    assert "generated text starts here" in run_ok("watch", folders[0], "--length", "3")
+    assert str(image) in run_ok("watch", models[1], "--length", "3", "-o", image)
+    assert run("watch", models[1], "-o", image)[0] == 11 and image.read_text().endswith("</svg>\n")
+
+    exported, merged = models[0], tmp_path / "merged.safetensors"
+    assert f"spikemesh export {folders[0]}" in run("merge", *folders, "-o", merged)[2]
+    run_ok("merge", exported, models[1], "-o", merged)
+    run_ok("verify", merged)
+    assert str(exported) in run_ok("inspect", merged)
+    assert len(run_ok("generate", merged, "--length", "40", "--temperature", "0")) > 20
+
+    run_ok("init", tmp_path / "next", "--from", folders[0])

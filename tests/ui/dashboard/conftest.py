@@ -1,0 +1,53 @@
+"""A browser, and a small finished run whose node has a hostile name."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Page, expect, sync_playwright
+
+import spikemesh
+from tests.hang import HANG_S
+from tests.machine import skip_unsupported
+from tests.network.conftest import lab, lab_works
+from tests.ui.cli.conftest import default_signals, run, text
+
+__all__ = ["default_signals", "lab", "lab_works", "run", "text"]
+
+HOSTILE_NAME = "<script>hacked=1</script><img>"
+NUM_ROUNDS = 4
+
+expect.set_options(timeout=1000 * HANG_S)
+
+
+@pytest.fixture
+def page() -> Iterator[Page]:
+    """A page in Chromium. The test fails if the page throws, violates its policy or contacts another machine."""
+    if (chromium := shutil.which("chromium")) is None:
+        skip_unsupported("has no browser: install the package chromium")
+    problems: list[str] = []
+    with sync_playwright() as playwright:
+        page = playwright.chromium.launch(executable_path=chromium, timeout=1000 * HANG_S).new_page()
+        page.set_default_timeout(1000 * HANG_S)
+        page.on("pageerror", lambda error: problems.append(str(error.stack)))
+        page.on("console", lambda line: problems.append(line.text) if "Security Policy" in line.text else None)
+        local = ("file:", "data:", "http://127.0.0.1:")
+        page.on("request", lambda request: None if request.url.startswith(local) else problems.append(request.url))
+        yield page
+        assert page.evaluate("window.hacked") is None
+    assert not problems
+
+
+@pytest.fixture(scope="session")
+def finished_run(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Path:
+    """A stopped node's folder, with TensorBoard logs in `logs` next to it. Every path contains "canary"."""
+    root = tmp_path_factory.mktemp("canary")
+    data = shutil.copytree(text, root / "data")
+    run = spikemesh.create(root / "run", data=data, preset="tiny", rounds=NUM_ROUNDS, buckets=[root / "bucket"])
+    options = {"tensorboard": str(root / "logs")}
+    with spikemesh.join(run, bind="127.0.0.1:0", name=HOSTILE_NAME, options=options) as joined:
+        joined.wait(HANG_S)
+    return run.path

@@ -1,0 +1,183 @@
+"""Drive the dashboard and the report in Chromium."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import torch
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import Locator, Page, expect
+
+import spikemesh
+from spikemesh.ui.dashboard import serve_dashboard, write_report
+from spikemesh.ui.demo.processes import LocalSwarm
+from tests.network.lab import PUBLIC_PORT, Lab, both_ways
+from tests.ui.cli.conftest import Run
+from tests.ui.dashboard.conftest import HOSTILE_NAME, NUM_ROUNDS
+from tests.volunteers.processes import ControlledVolunteer, start_all, train_more_rounds, wait_until_equal
+
+BLUE, ORANGE = re.compile("--blue"), re.compile("--orange")
+
+
+def get_fact(page: Page, label: str) -> Locator:
+    return page.locator("dl > div", has=page.get_by_text(label, exact=True)).locator("dd")
+
+
+def get_spans(page: Page, name: str) -> Locator:
+    """Return the colored spans in the agreement row of the node called `name`."""
+    return page.locator(".replica", has_text=name).locator(".band > i")
+
+
+def count_points(page: Page, chart: str) -> list[int]:
+    """Return the number of values in each line of a chart."""
+    return page.evaluate(f"charts.{chart}.plot.data.slice(1).map(line => line.filter(y => y != null).length)")
+
+
+def check_accessibility(page: Page) -> None:
+    """Run axe-core at desktop and phone width, in light and dark."""
+    for width, scheme in ((390, "dark"), (1280, "light")):
+        page.set_viewport_size({"width": width, "height": 900})
+        page.emulate_media(color_scheme=scheme)  # type: ignore[arg-type]
+        page.wait_for_function("() => document.documentElement.scrollWidth <= innerWidth")
+        results = Axe().run(page)
+        assert not results.violations_count, results.generate_report()
+
+
+def test_report_shows_the_run_offline(page: Page, finished_run: Path, run: Run, tmp_path: Path) -> None:
+    assert run("report", finished_run, "-o", tmp_path / "run.html")[0] == 0
+    page.goto((tmp_path / "run.html").as_uri())
+    assert page.locator("#summary").inner_text().startswith("Training is complete")
+    assert get_fact(page, "Digest").inner_text() == spikemesh.open(finished_run).statistics().digest[:10]
+    cells = page.locator("#members td").all_inner_texts()
+    assert cells[0].startswith(HOSTILE_NAME) and cells[1:5] == ["admin", "100.0 %", str(NUM_ROUNDS), "2.05K"]
+    assert page.locator("#sample").inner_text() and page.locator("#layers canvas").count() > 1
+    assert page.locator("img").count() == 0
+    check_accessibility(page)
+
+
+def test_report_reveals_no_path_and_can_omit_the_sample(finished_run: Path, run: Run, tmp_path: Path) -> None:
+    assert "canary" in (finished_run / "events.jsonl").read_text()
+    assert run("report", finished_run, "-o", tmp_path / "run.html", "--no-sample")[0] == 0
+    html = (tmp_path / "run.html").read_text()
+    assert "canary" not in html and '"model":null' in html
+    code, _, errors = run("report", finished_run, "-o", tmp_path / "run.html")
+    assert code and "--force" in errors and (tmp_path / "run.html").read_text() == html
+
+
+@pytest.mark.parametrize("content", [None, b'\xff{"index": \n[]\n'])
+def test_report_survives_missing_and_damaged_files(
+    page: Page, finished_run: Path, tmp_path: Path, content: bytes | None
+) -> None:
+    folder = Path(shutil.copytree(finished_run, tmp_path / "run"))
+    for name in ("status.json", "history.jsonl", "members.json", "model_sample.json", "events.jsonl"):
+        (folder / name).unlink(missing_ok=True) if content is None else (folder / name).write_bytes(content)
+    write_report(folder, tmp_path / "run.html", [("Label", "<b>text</b>")])
+    page.goto((tmp_path / "run.html").as_uri())
+    assert page.locator("#summary").inner_text() == "This node has not started yet."
+    assert get_fact(page, "Label").inner_text() == "<b>text</b>"
+
+
+def test_attached_model_shows_its_own_loss(page: Page, tmp_path: Path) -> None:
+    model = torch.nn.Linear(4, 1)
+    optimizer = torch.optim.AdamW(model.parameters())
+    options = {"bind": "127.0.0.1:0"}
+    with (
+        serve_dashboard(tmp_path / "run") as url,
+        spikemesh.attach(
+            model, optimizer, tmp_path / "run", sync_every=2, evaluate=lambda: 0.25, options=options
+        ) as swarm,
+    ):
+        for batch in torch.randn(5, 8, 4):
+            model(batch).square().mean().backward()
+            optimizer.step()
+            swarm.log(loss=0.5, num_tokens=8)
+        page.goto(url)
+        expect(get_fact(page, "Held-out batch loss")).to_have_text("0.2500")
+        expect(page.locator("#loss-by-time .u-legend")).to_contain_text("0.5000")
+        assert page.locator("#loss-title").inner_text() == "Loss" and page.locator("#model-section").is_hidden()
+        swarm.close()
+        expect(page.locator("#summary")).to_contain_text("This node was stopped")
+
+
+@contextlib.contextmanager
+def start_dashboard(folder: Path, bind: str) -> Iterator[str]:
+    """Run `spikemesh dashboard`, yield its URL, and then kill it."""
+    command = [sys.executable, "-m", "spikemesh", "dashboard", folder, "--bind", bind]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout is not None
+            yield process.stdout.readline().split()[1]
+        finally:
+            process.kill()
+
+
+@pytest.mark.long
+def test_page_follows_a_partition_a_kill_and_restarts(page: Page, lab: Lab, text: Path, tmp_path: Path) -> None:
+    run = spikemesh.create(tmp_path / "ada", data=text, preset="tiny", rounds=10_000)
+    names, hosts = ("ada", "grace", HOSTILE_NAME), [lab.host(name) for name in ("one", "two", "three")]
+    ada, grace, _ = volunteers = [
+        ControlledVolunteer(
+            tmp_path / folder,
+            ["--data", str(text), "--name", name, "--bind", f"0.0.0.0:{PUBLIC_PORT}"],
+            step_s=None,
+            prefix=host.prefix,
+        )
+        for folder, name, host in zip(("ada", "grace", "mallory"), names, hosts, strict=True)
+    ]
+    note, summary = page.locator("#agreement-note"), page.locator("#summary")
+
+    def expect_agreement() -> None:
+        wait_until_equal(volunteers)
+        digest = run.statistics().digest[:10]
+        expect(page.locator(".replica > code")).to_have_text([digest, digest, digest, "digest"])
+        for name in names:
+            expect(get_spans(page, name).last).to_have_attribute("style", BLUE)
+
+    with LocalSwarm(list(volunteers)), contextlib.ExitStack() as server:
+        page.goto(url := server.enter_context(start_dashboard(run.path, "127.0.0.1:0")))
+        page.evaluate("window.isFirstLoad = true")
+        expect(summary).to_have_text("This node has not started yet.")
+        for volunteer in volunteers:
+            volunteer.hold()
+        start_all(volunteers)
+        train_more_rounds(volunteers)
+        expect_agreement()
+        expect(summary).to_contain_text("training with 2 peers")
+        expect(page.locator("#members tr")).to_have_count(3)
+
+        lab.set_faults(cut=both_ways(hosts[:1], hosts[1:]))
+        train_more_rounds(volunteers)
+        expect(note).to_contain_text("0 of 2 peers in sync")
+        expect(summary).to_contain_text("No peer is reachable")
+        for name, color in zip(names, (BLUE, ORANGE, ORANGE), strict=True):
+            expect(get_spans(page, name).last).to_have_attribute("style", color)
+        lab.set_faults()
+        expect_agreement()
+
+        grace.kill()
+        expect(get_spans(page, "grace").last).to_have_class("hatched")
+        grace.start(str(grace.folder.path))
+        server.close()
+        expect(page.locator("#connection")).to_contain_text("Disconnected")
+        run.retract([next(entry.id for entry in run.log() if entry.name == HOSTILE_NAME)])
+        server.enter_context(start_dashboard(run.path, url.removeprefix("http://").rstrip("/")))
+        expect(page.locator("#connection")).to_have_text("Live")
+        expect(page.locator("#members tr", has_text=HOSTILE_NAME).locator(".problem")).to_have_text("1")
+        expect(page.locator("#layers canvas").first).to_be_visible()
+
+        ada.kill()
+        expect(summary).to_contain_text("This node stopped unexpectedly")
+        expect(page.locator("#advice code")).to_have_text(f"spikemesh join {run.path}")
+        ada.start(str(run.path), reset_status=False)
+        expect(get_spans(page, "ada")).to_have_count(2)
+        expect(summary).to_contain_text("training with 2 peers")
+        assert page.evaluate("window.isFirstLoad") and min(count_points(page, "byTime")) > 1
+        assert page.locator("img").count() == 0
+        check_accessibility(page)

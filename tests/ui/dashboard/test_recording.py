@@ -1,0 +1,150 @@
+"""What a node records for the dashboard: a bounded history, agreement with its peers, and its health."""
+
+from __future__ import annotations
+
+import random
+import shutil
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+import spikemesh
+from spikemesh.run.monitor import history
+from spikemesh.run.monitor.agreement import GRACE_S, AgreementTracker
+from spikemesh.run.monitor.health import assess_health
+from spikemesh.run.monitor.history import NUM_OLDER, NUM_RECENT, HistoryWriter, Sample, read_history, thin_samples
+from spikemesh.swarm.node import Event, Node
+from spikemesh.swarm.node.statistics import BucketStatistics, Regression
+from spikemesh.utils.files import lock
+from tests.hang import HANG_S
+from tests.support.sim.fixtures import make_contribution
+from tests.swarm.node.cluster import Cluster, run_in_cluster
+
+SAMPLE = Sample(index=0, time_s=0, num_starts=1, digest="", num_tokens=0, sent_bytes=0, received_bytes=0)
+
+
+@given(st.lists(st.integers(1, 2000), min_size=1, max_size=6))
+def test_thinning_is_bounded_even_and_independent_of_when_it_ran(batch_sizes: list[int]) -> None:
+    everything = [replace(SAMPLE, index=index) for index in range(sum(batch_sizes))]
+    kept, count = list[Sample](), 0
+    for size in batch_sizes:
+        kept, count = thin_samples([*kept, *everything[count : count + size]]), count + size
+    older = kept[:-NUM_RECENT]
+    assert kept == thin_samples(everything) and kept[0].index == 0 and kept[-NUM_RECENT:] == everything[-NUM_RECENT:]
+    assert min(count - NUM_RECENT, NUM_OLDER // 2) <= len(older) <= NUM_OLDER
+    assert len({b.index - a.index for a, b in pairwise(older)}) <= 1
+
+
+def test_history_stays_bounded_and_recovers_from_half_a_line(finished_run: Path, tmp_path: Path) -> None:
+    stats, writer = spikemesh.open(finished_run).statistics(), HistoryWriter(tmp_path)
+    for _ in range(2 * history.MAX_SAMPLES):
+        writer.append(stats)
+    path = tmp_path / history.FILE_NAME
+    path.write_bytes(path.read_bytes()[:-9])
+    HistoryWriter(tmp_path).append(stats)
+    samples = read_history(tmp_path)
+    assert len(samples) <= history.MAX_SAMPLES and samples[-1].index == 2 * history.MAX_SAMPLES - 1
+
+
+def test_node_keeps_running_if_it_cannot_record(
+    finished_run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = Path(shutil.copytree(finished_run, tmp_path / "run"))
+    (folder / history.FILE_NAME).unlink()
+    (folder / history.FILE_NAME).mkdir()
+    (tmp_path / "file").touch()
+    # The path stands for one that has become unusable since `join` checked it.
+    monkeypatch.setattr("spikemesh.run.join.check_can_make_folder", lambda _: None)
+    events: list[Event] = []
+    options = {"tensorboard": str(tmp_path / "file" / "logs")}
+    with spikemesh.join(folder, options=options, on_event=events.append) as run:
+        run.wait(HANG_S)
+    assert {"cannot save the history", "cannot save the TensorBoard log"} <= {str(e).split(":")[0] for e in events}
+
+
+def test_probing_the_lock_does_not_keep_a_node_from_starting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "lock").touch()
+    with (tmp_path / "lock").open() as probe:
+        lock.lock_file(probe.fileno(), shared=True)
+        monkeypatch.setattr(lock.time, "sleep", lambda _: probe.close())
+        with lock.folder_lock(tmp_path):
+            assert lock.is_locked(tmp_path)
+
+
+def test_busy_swarm_is_in_sync_until_it_splits_or_a_peer_falls_behind() -> None:
+    cut: set[frozenset[bytes]] = set()
+
+    def link(sender: bytes, receiver: bytes, rng: random.Random) -> float | None:
+        return None if frozenset((sender, receiver)) in cut else rng.uniform(0.01, 0.1)
+
+    async def scenario(cluster: Cluster) -> None:
+        nodes: list[Node] = []
+        for number in range(1, 6):
+            nodes.append(await cluster.start(number, *nodes))
+        tracker, seq = AgreementTracker(nodes[0]), 0
+        numbers = {node.id.hex()[:10]: number for number, node in enumerate(nodes, 1)}
+
+        async def train(seconds: int, num_authors: int = 4) -> list[set[int]]:
+            """Publish one update per second, and return the peers that were in sync just after each."""
+            nonlocal seq
+            in_sync = []
+            for _ in range(seconds):
+                seq += 1
+                await nodes[seq % num_authors].publish(*make_contribution(1 + seq % num_authors, seq))
+                in_sync.append({numbers[peer.id] for peer in tracker.sample() if peer.is_in_sync})
+                await cluster.clock.sleep(1)
+            return in_sync
+
+        await train(15)
+        assert await train(40) == [{2, 3, 4, 5}] * 40
+        cut.update(frozenset((a.id, b.id)) for a in nodes[:2] for b in nodes[2:])
+        assert (await train(60))[-1] == {2}
+        cut.clear()
+        assert (await train(60))[-1] == {2, 3, 4, 5}
+        nodes[4].ledger.budget_bytes = 0  # It stays reachable, but accepts no more updates.
+        assert (await train(int(4 * GRACE_S)))[-1] == {2, 3, 4}
+
+    run_in_cluster(None, scenario, link=link)
+
+
+REGRESSION = Regression(loss_before_nats=1, loss_after_nats=2, num_contributions=1, contributions=())
+BROKEN_BUCKET = BucketStatistics(url="s3://canary", num_uploaded=0, num_downloaded=0, error="denied")
+
+
+@pytest.mark.parametrize(
+    ("node", "volunteer", "level", "phrase"),
+    [
+        ({}, {}, "ok", "training with 2 peers"),
+        ({"num_peers": 0}, {}, "ok", "spikemesh ticket RUN"),
+        ({"num_peers": 0, "role": "member"}, {}, "warning", "fresh ticket"),
+        ({"time_s": -60}, {}, "warning", "stuck"),
+        ({"free_bytes": 5, "num_diverged": 1}, {}, "error", "disk is nearly full"),
+        ({"role": "banned"}, {"state": "paused"}, "error", "banned this node"),
+        ({"num_diverged": 1}, {}, "warning", "1 peer computed other weights"),
+        ({"buckets": (BROKEN_BUCKET,)}, {}, "warning", "denied"),
+        ({"unreachable_relay": "https://canary"}, {}, "warning", "--relay"),
+        ({"budget_bytes": 100, "unsealed_bytes": 95}, {}, "warning", "--keep-gb"),
+        ({}, {"has_recent_unpublished": True, "unpublished_reason": "refused: harmful"}, "warning", "refused: harmful"),
+        ({}, {"is_loss_finite": False}, "warning", "not finite"),
+        ({}, {"spike_rate": 0.0}, "warning", "stopped firing"),
+        ({}, {"regressions": (REGRESSION,), "merged_loss_nats": 2.0}, "warning", "spikemesh log RUN"),
+        ({}, {"regressions": (REGRESSION,), "merged_loss_nats": 1.0}, "ok", "training"),
+        ({}, {"state": "paused", "pause_reason": "since 12:00"}, "idle", "spikemesh resume RUN"),
+    ],
+)
+def test_health_names_the_worst_problem_and_its_remedy(
+    finished_run: Path, node: dict[str, Any], volunteer: dict[str, Any], level: str, phrase: str
+) -> None:
+    stats = spikemesh.open(finished_run).statistics()
+    assert stats.volunteer is not None
+    healthy = {"time_s": 0, "num_peers": 2, "buckets": (), "free_bytes": 10**12}
+    stats = replace(stats, volunteer=replace(stats.volunteer, **{"state": "training"} | volunteer), **healthy | node)
+    health = assess_health(stats, is_running=True, now_s=0, folder="RUN")
+    assert health.level == level and phrase in f"{health.summary} {health.advice}"
+    assert level in ("ok", "idle") or health.advice
+    assert "canary" not in health.summary  # Reports include the summary.

@@ -1,0 +1,43 @@
+"""Made-up statistics of a volunteer."""
+
+from __future__ import annotations
+
+from spikemesh.swarm.node import NodeStatistics, VolunteerStatistics
+
+EQUAL, OTHER = "3f9a5b" + "0" * 58, "d41e60" + "0" * 58
+
+
+def make_statistics(digest: str = EQUAL, *, progress: float = 0.5, loss: float | None = 1.9) -> NodeStatistics:
+    return NodeStatistics(
+        time_s=0.0,
+        id="0" * 64,
+        run_id="1" * 64,
+        digest=digest,
+        set_digest=digest,
+        num_parameters=1000,
+        num_records=50,
+        num_contributions=48,
+        num_own_contributions=12,
+        num_authors=4,
+        num_peers=3,
+        num_diverged=0,
+        num_rejected=0,
+        num_deltas_fetched=36,
+        sent_bytes=3_456_789,
+        received_bytes=987_654_321,
+        stored_bytes=1,
+        peak_rss_bytes=7 * 10**8,
+        num_starts=1,
+        started_from_snapshot=False,
+        volunteer=VolunteerStatistics(
+            state="done" if progress >= 1 else "training",
+            round=int(24 * progress),
+            num_rounds=24,
+            step=240,
+            num_tokens=10**6,
+            tokens_per_s=10_432.0,
+            loss_nats=loss,
+            spike_rate=0.093,
+            progress=progress,
+        ),
+    )

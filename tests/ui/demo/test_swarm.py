@@ -1,0 +1,103 @@
+"""Tests of the demo's schedule and saved state, with fake volunteers. tests/ui/cli/test_swarm.py runs the real demo."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from spikemesh.errors import SpikemeshError
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.pause import read_pause
+from spikemesh.swarm.node import NodeStatistics
+from spikemesh.ui.demo import swarm
+from spikemesh.ui.demo.state import DemoState
+from spikemesh.ui.demo.swarm import FOUNDER, KILLED, LATE, NAMES, train_swarm
+from tests.ui.demo.statistics import EQUAL, OTHER, make_statistics
+
+
+class FakeRun:
+    """A run that advances by one percent whenever the founder is polled, unless the founder is paused."""
+
+    def __init__(self) -> None:
+        self.percent, self.late_digest = 0, EQUAL
+        self.interrupt_at: int | None = None
+        self.history: list[tuple[int, str, str]] = []
+
+
+class FakeVolunteer:
+    def __init__(self, run: FakeRun, path: Path) -> None:
+        self._run, self.folder, self.name = run, RunFolder(path), path.name
+        self.pid: int | None = None
+        path.mkdir(exist_ok=True)
+
+    def start(self, _: str) -> None:
+        self.pid = 1
+        self.folder.ticket_path.touch()
+        self._run.history.append((self._run.percent, "start", self.name))
+
+    def kill(self) -> None:
+        self.pid = None
+        self._run.history.append((self._run.percent, "kill", self.name))
+
+    def wait_for_ticket(self) -> str:
+        assert read_pause(self.folder.path.with_name(FOUNDER), 0.0), "the founder must wait for the others"
+        return "ticket"
+
+    def statistics(self) -> NodeStatistics:
+        run = self._run
+        if self.name == FOUNDER:
+            assert not read_pause(self.folder.path, 0.0)
+            run.percent += 1
+            if run.percent == run.interrupt_at:
+                raise KeyboardInterrupt
+        return make_statistics(run.late_digest if self.name == LATE else EQUAL, progress=min(1, run.percent / 100))
+
+    check = request_stop = wait_until_stopped = lambda self: None
+
+
+@pytest.fixture
+def run(monkeypatch: pytest.MonkeyPatch) -> FakeRun:
+    run = FakeRun()
+    monkeypatch.setattr(swarm, "VolunteerProcess", lambda folder, _: FakeVolunteer(run, folder.path))
+    monkeypatch.setattr(swarm, "POLL_S", 0.0)
+    monkeypatch.setattr(swarm, "AGREE_TIMEOUT_S", 0.0)
+    return run
+
+
+def test_killed_volunteer_stays_down_for_a_tenth_of_the_run(run: FakeRun, tmp_path: Path) -> None:
+    train_swarm(tmp_path, DemoState(seed=0))
+    assert run.history[:4] == [(0, "start", name) for name in NAMES[:4]]
+    assert run.history[4:] == [(40, "kill", KILLED), (50, "start", KILLED), (60, "start", LATE)]
+    assert run.percent == 100
+
+
+@pytest.mark.parametrize(("percent", "offline"), [(45, {KILLED, LATE}), (55, {LATE}), (65, set())])
+def test_resuming_repeats_no_event(run: FakeRun, tmp_path: Path, percent: int, offline: set[str]) -> None:
+    run.interrupt_at = percent
+    with pytest.raises(KeyboardInterrupt):
+        train_swarm(tmp_path, DemoState(seed=0))
+    train_swarm(tmp_path, DemoState.load(tmp_path, seed=0, data=None, full=False))
+    assert {name for at, _, name in run.history if at == percent} == set(NAMES) - offline
+    assert [at for at, _, _ in run.history if at not in (0, percent)] == [40, 50, 60]
+
+
+def test_differing_digests_fail_only_after_training(run: FakeRun, tmp_path: Path) -> None:
+    run.late_digest = OTHER
+    with pytest.raises(SpikemeshError, match=f"digests still differ.*{LATE}: {OTHER[:12]}"):
+        train_swarm(tmp_path, DemoState(seed=0))
+    assert run.percent >= 100
+
+
+def test_saved_demo_refuses_contradicting_options(tmp_path: Path) -> None:
+    state = DemoState(seed=1, data="/books", num_rounds=9, full_rounds=48)
+    state.save(tmp_path)
+    for data in (None, Path("/books")):
+        assert DemoState.load(tmp_path, seed=1, data=data, full=False) == state
+    for seed, data, full, reason in [
+        (2, None, False, "seed 1, not 2"),
+        (1, Path("/code"), False, "/books, not on /code"),
+        (1, None, True, "9 of 48 rounds"),
+    ]:
+        with pytest.raises(SpikemeshError, match=f"{reason}.*--fresh"):
+            DemoState.load(tmp_path, seed=seed, data=data, full=full)

@@ -1,0 +1,222 @@
+"""Allocator settings, measured in page faults and huge pages, and the fallbacks for systems other than Linux."""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import re
+import statistics
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from spikemesh.run.folder import RunFolder
+from spikemesh.ui.cli import main
+from spikemesh.ui.cli.shutdown import GracefulShutdown
+from spikemesh.utils import system
+from spikemesh.utils.system import request_huge_pages
+from tests.checkpoint.files import f32, write_safetensors
+from tests.hang import HANG_S
+from tests.machine import skip_unsupported
+
+join_module = import_module("spikemesh.ui.cli.commands.join")
+
+PROGRAM = """
+import json, resource, sys, threading
+from spikemesh.utils.system import keep_freed_memory
+if "keep" in sys.argv and not keep_freed_memory():
+    print("null")
+    sys.exit()
+started = threading.Event()
+other = threading.Thread(target=started.wait, daemon=True)  # Like the network threads during training.
+other.start()
+
+import torch
+torch.set_num_threads(1)
+torch.manual_seed(0)
+ROWS = 272 * 1024  # Times 64 float32 is 68 MiB, more than a thread's arena can hold.
+model = torch.nn.Sequential(torch.nn.Linear(8, 64), torch.nn.ReLU(), torch.nn.Linear(64, 1))
+x, faults = torch.randn(ROWS, 8), []
+
+def train():
+    for _ in range(7):
+        before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+        model.zero_grad()
+        model(x).square().mean().backward()
+        faults.append(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+
+if "thread" in sys.argv:
+    worker = threading.Thread(target=train)
+    worker.start()
+    worker.join()
+else:
+    train()
+started.set()
+print(json.dumps(faults))
+"""
+
+TENSOR_PAGES = 68 * 256
+"""The size of one hidden layer's activations in 4 KiB pages."""
+
+
+def run(program: str, *arguments: str) -> str:
+    """Run `program` in a fresh process, unaffected by allocator settings of earlier tests, and return its output."""
+    environment = {**os.environ}
+    environment.pop("THP_MEM_ALLOC_ENABLE", None)
+    command = [sys.executable, "-c", program, *arguments]
+    return subprocess.run(command, capture_output=True, text=True, check=True, env=environment).stdout
+
+
+def faults_per_step(*arguments: str) -> float:
+    """Return the median number of page faults per step after two warm-up steps."""
+    faults = json.loads(run(PROGRAM, *arguments))
+    if faults is None:
+        skip_unsupported("does not use glibc")
+    return statistics.median(faults[2:])
+
+
+@pytest.mark.parametrize("where", ["main", "thread"])
+def test_training_steps_reuse_memory(where: str) -> None:
+    """A few faults are allowed, because a busy system may reclaim idle pages."""
+    assert faults_per_step("keep", where) < TENSOR_PAGES / 2
+
+
+def test_steps_page_fault_without_keep_freed_memory() -> None:
+    """This is the control for the previous test. If it fails, the setting is no longer needed."""
+    if sys.platform != "linux":
+        skip_unsupported("does not use glibc")
+    assert faults_per_step("thread") > 2 * TENSOR_PAGES
+
+
+PRINT_HUGE_KIB = """
+lines = open("/proc/self/smaps").read().splitlines()
+print(sum(int(line.split()[1]) for line in lines if line.startswith("AnonHugePages:")))
+"""
+
+HUGE = (
+    """
+import sys
+import torch
+from spikemesh.utils.system import keep_freed_memory
+if "keep" in sys.argv:
+    keep_freed_memory()
+tensor = torch.ones(1 << 24)
+"""
+    + PRINT_HUGE_KIB
+)
+
+
+def require_huge_pages() -> None:
+    enabled = Path("/sys/kernel/mm/transparent_hugepage/enabled")
+    if not enabled.exists() or "[madvise]" not in enabled.read_text():
+        skip_unsupported("does not have transparent huge pages in madvise mode")
+
+
+@pytest.mark.parametrize("keep", [True, False])
+def test_large_tensors_use_huge_pages(keep: bool) -> None:
+    require_huge_pages()
+    arguments = ["keep"] if keep else []
+    assert (int(run(HUGE, *arguments)) > 32 << 10) == keep
+
+
+def test_join_configures_the_allocator_before_starting_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    order: list[str] = []
+    joining = SimpleNamespace(folder=RunFolder(tmp_path), training="whatever it is")
+    monkeypatch.setattr(join_module, "prepare_join", lambda *_, **__: joining)
+    monkeypatch.setattr(join_module, "run_node", lambda *_, **__: "network")
+    monkeypatch.setattr(join_module, "keep_freed_memory", lambda: order.append("memory"))
+    monkeypatch.setattr(GracefulShutdown, "run", lambda _, part: order.append(part))
+    monkeypatch.setattr(sys, "argv", ["spikemesh", "join", str(tmp_path)])
+    with pytest.raises(SystemExit):
+        main()
+    assert order == ["memory", "network"]
+
+
+@given(st.integers(0, 1 << 24), st.integers(0, 1 << 24))
+def test_huge_pages_are_requested_only_within_the_buffer(address: int, num_bytes: int) -> None:
+    requested: list[tuple[int, int]] = []
+
+    def madvise(first: ctypes.c_void_p, size: ctypes.c_size_t, _advice: int) -> None:
+        requested.append((first.value or 0, size.value))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(system, "_libc_function", {"madvise": madvise}.get)
+        request_huge_pages(address, num_bytes)
+    page = 2 << 20
+    whole = [start for start in range(0, 1 << 25, page) if address <= start and start + page <= address + num_bytes]
+    assert requested == ([(whole[0], len(whole) * page)] if whole else [])
+
+
+NEURONS = (
+    """
+import torch
+from spikemesh.lm.layers import LIF
+spikes, _ = LIF(1024, beta=0.5, surrogate_slope=2.0)(torch.zeros(8, 1024, 1024))
+"""
+    + PRINT_HUGE_KIB
+)
+
+
+def test_spikes_use_huge_pages_without_allocator_settings() -> None:
+    """Library users do not call `keep_freed_memory`, so each step allocates its large arrays again."""
+    require_huge_pages()
+    assert int(run(NEURONS)) > 16 << 10
+
+
+WITHOUT_LINUX_CALLS = """
+import json, os, sys, time
+import spikemesh
+from spikemesh.utils import system
+from spikemesh.__main__ import main
+
+# Only `system` sees another platform; torch and the standard library really do run on Linux here.
+system.sys = type("sys", (), {"platform": "darwin"})
+system.Path = lambda *parts: __import__("pathlib").Path("/nonexistent")
+for name in ("sched_getaffinity", "sched_setaffinity", "O_DIRECT", "O_TMPFILE", "posix_fallocate", "posix_fadvise",
+             "fdatasync", "setpriority"):
+    delattr(os, name)
+del time.CLOCK_BOOTTIME
+for sys.argv[1:] in json.loads(sys.argv[1]):
+    try:
+        main()
+    except SystemExit as end:
+        assert not end.code, sys.argv
+with spikemesh.join("run", bind="127.0.0.1:0", threads=1) as node:
+    node.wait()
+assert node.statistics().num_contributions == 1
+"""
+
+
+def test_commands_work_without_linux_only_calls(tmp_path: Path) -> None:
+    inputs = [write_safetensors(tmp_path / f"{n}.safetensors", {"w": f32(n, 0, 2)}) for n in (1, 3)]
+    merged, folder = tmp_path / "merged", tmp_path / "run"
+    commands = [
+        ["merge", *inputs, "-o", merged],
+        ["merge", *inputs, "-o", merged, "--force"],  # Replaces a folder without renameat2.
+        ["verify", merged, *inputs],
+        ["inspect", merged],
+        ["init", folder, "--preset", "tiny", "--rounds", "1"],
+    ]
+    command = [sys.executable, "-c", WITHOUT_LINUX_CALLS, json.dumps(commands, default=str)]
+    environment = {**os.environ, "XDG_CACHE_HOME": str(tmp_path / "cache")}
+    result = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, env=environment, cwd=tmp_path)
+    assert result.returncode == 0, result.stderr
+
+
+def test_windows_gets_one_sentence_that_recommends_wsl() -> None:
+    program = "import sys; sys.modules.update(fcntl=None, resource=None); from spikemesh.__main__ import main; main()"
+    result = subprocess.run([sys.executable, "-c", program, "--help"], capture_output=True, text=True, timeout=HANG_S)
+    assert result.returncode == 1 and result.stderr.count("\n") == 1 and "WSL" in result.stderr
+
+
+def test_no_other_module_uses_linux_only_calls() -> None:
+    calls = re.compile(r"os\.(sched_|O_DIRECT\b|posix_f|setpriority|fdatasync)|CDLL|BOOTTIME|import (fcntl|resource)\b")
+    package = Path(system.__file__).parents[1]
+    assert [path.name for path in package.rglob("*.py") if calls.search(path.read_text())] == ["system.py"]
