@@ -1,6 +1,6 @@
 """Load a model from a file or a run's folder.
 
-`models.file_format` reads and writes the files themselves.
+`model.file_format` reads and writes the files themselves.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The merge functions of `checkpoint`, extended to compact model files.
 
 A compact file holds only the trainable parameters, whose positions in the weight matrices follow from its config (see
-`models.weights`). Files that have the same positions are merged as they are stored, after dequantizing. Otherwise, each
+`model.weights`). Files that have the same positions are merged as they are stored, after dequantizing. Otherwise, each
 compact file is expanded to dense matrices while it is read, and the result is a dense file.
 """
 

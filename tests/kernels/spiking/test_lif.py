@@ -1,4 +1,4 @@
-"""Test the compiled LIF kernels against `snn/functional.py`, in both layouts and on every instruction set.
+"""Test the compiled LIF kernels against `lm/layers/functional.py`, in both layouts and on every instruction set.
 
 Tests that compare spikes use small binary fractions as currents and leaks. Nothing is rounded, so fused multiply-add
 makes no difference and the spikes must match exactly.

@@ -29,7 +29,7 @@ def make_tokens(length: int) -> Tensor:
 
 
 def naive_copy_head(head: CopyHead, tokens: Tensor, num_steps: int) -> Tensor:
-    """Evaluate the equations in the docstring of `snn.copy_head`, one position at a time."""
+    """Evaluate the equations in the docstring of `layers.copy_head`, one position at a time."""
     decay, rows = torch.sigmoid(head.decay_logit), []
     for end in range(len(tokens) - num_steps, len(tokens)):
         for text in tokens.T.tolist():

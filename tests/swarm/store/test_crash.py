@@ -21,7 +21,7 @@ from tests.swarm.store.samples import make_record
 from tests.swarm.store.trace import parse_calls
 
 HERE = Path(__file__).parent
-ROOT = HERE.parent.parent
+ROOT = HERE.parents[2]
 
 
 @pytest.fixture(scope="module")

@@ -185,7 +185,7 @@ def test_dataset_is_validated_before_connecting_or_writing(
 
 def test_loading_dataset_imports_no_torch() -> None:
     code = (
-        "import sys; from spikemesh.lm.train import Corpus; Corpus.load(sys.argv[1]); sys.exit('torch' in sys.modules)"
+        "import sys; from spikemesh.lm.data import Corpus; Corpus.load(sys.argv[1]); sys.exit('torch' in sys.modules)"
     )
     assert subprocess.run([sys.executable, "-c", code, __file__], timeout=HANG_S).returncode == 0
 

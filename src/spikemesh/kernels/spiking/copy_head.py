@@ -5,7 +5,7 @@ lies d tokens back has the score `weight[n] * decay[d - 1]`, and it votes for th
 
     logit[x] = gain * (total score of the matches that vote for byte x) / (prior + total score of all matches)
 
-`snn/copy_head.py` has the torch reference implementation.
+`lm/layers/copy_head.py` has the torch reference implementation.
 
 Shapes: T tokens of history, L tokens that get logits (the last L of the history), B batch, K maximum match length,
 D maximum distance of a match.

@@ -93,7 +93,7 @@ class EventNgrams:
 
 @dataclass(frozen=True, eq=False)
 class EventCopyHead:
-    """Parameters of the copy head. The equations are in `snn/copy_head.py`."""
+    """Parameters of the copy head. The equations are in `lm/layers/copy_head.py`."""
 
     weight: Floats
     """Score of a match for each length from 0 to M, shape [M + 1]."""

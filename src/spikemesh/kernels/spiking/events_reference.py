@@ -143,7 +143,7 @@ def _sum_rows(block: npt.NDArray[Any], spikes: Spikes, row_length: int) -> npt.N
 def _step_copy_head(
     copy_head: EventCopyHead, position: int, token: int, num_generated: int, state: EventState, logits: Floats
 ) -> Copies:
-    """Add the copy head's prediction for the next token to `logits` [256]. `snn/copy_head.py` has the equations."""
+    """Add the copy head's prediction for the next token to `logits` [256], as `lm/layers/copy_head.py` does."""
     span = len(copy_head.decay)
     phase = position % span
     if phase == 0:

@@ -6,8 +6,8 @@
 
 Here x is the input current, s is the spike, and u and v are the membrane potential before and after the reset.
 
-`snn/functional.py` has the gradient equations and the torch reference implementation. Spikes and potentials match the
-reference bit for bit, provided that both implementations use the CPU's fused multiply-add instruction.
+`lm/layers/functional.py` has the gradient equations and the torch reference implementation. Spikes and potentials
+match the reference bit for bit, provided that both implementations use the CPU's fused multiply-add instruction.
 
 Arrays are float32 with the shape [L, B, N] or [B, N]. All arrays of a call must have the same memory layout. In the
 *time-major* layout they are C-contiguous. In the *feature-major* layout their shapes are still [L, B, N] and [B, N],

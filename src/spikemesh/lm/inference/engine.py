@@ -41,7 +41,7 @@ class EventEngine:
 
         Args:
             tensors: The tensors by name, as in `ModelWeights`. They may be read-only.
-            weight_format: `int8` and `int4` quantize float tensors as a model file does (see `models.quantization`).
+            weight_format: `int8` and `int4` quantize float tensors as a model file does (see `model.quantization`).
                 Tensors that are already quantized are used as they are.
 
         Raises:

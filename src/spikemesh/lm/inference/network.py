@@ -115,7 +115,7 @@ def _build_population(graph: Graph, name: str, tensors: Mapping[str, Floats]) ->
 
 
 def _build_copy_head(tensors: Mapping[str, Floats]) -> EventCopyHead:
-    """Precompute the copy head's constants from the `recall.*` tensors. `snn.copy_head` has the equations."""
+    """Precompute the copy head's constants from the `recall.*` tensors. `layers.copy_head` has the equations."""
     params = {
         name: tensors[f"recall.{name}"].astype(np.float64) for name in ("agreement", "decay_logit", "prior", "gain")
     }

@@ -4,7 +4,7 @@
 - Feature-major tensors are contiguous as [N, L, B], so each neuron's activity is one block of memory. A shuffle
   then copies whole blocks, and each group of a block-sparse layer reads one contiguous matrix.
 
-The neuron functions in `snn.functional` accept both formats and return their input's format. Elementwise arithmetic
+The neuron functions in `layers.functional` accept both formats and return their input's format. Elementwise arithmetic
 does too. A model therefore chooses a format once, for its input, and never transposes between layers.
 """
 

@@ -1,6 +1,6 @@
 """The expected weight change ("drift") under pair-based spike-timing-dependent plasticity (STDP).
 
-Models are trained by gradient descent. STDP is used only to choose the initial weights (see `models.init`). STDP
+Models are trained by gradient descent. STDP is used only to choose the initial weights (see `model.init`). STDP
 strengthens a synapse when the presynaptic (pre) spike comes before the postsynaptic (post) spike, and weakens the
 synapse when the order is reversed (Song, Miller & Abbott 2000). The weight change dw, as a function of the time lag d,
 is called the STDP *window*:

@@ -78,7 +78,7 @@ class Population:
     fast_weights: bool = False
     """Whether the private current first passes through an associative memory that is updated at every token.
 
-    The memory has one head per 32 neurons. See `snn.fast_weights`.
+    The memory has one head per 32 neurons. See `layers.fast_weights`.
     """
 
     @property
@@ -169,7 +169,7 @@ class NgramTable:
 
 @dataclass(frozen=True, kw_only=True)
 class CopyHeadSpec:
-    """The size of the copy head, which is implemented in `snn.copy_head`.
+    """The size of the copy head, which is implemented in `layers.copy_head`.
 
     A *match* is an earlier occurrence of the most recent bytes. Each match gets a score. The higher the score, the more
     the head raises the logit of the byte that followed the match. In tensor names, the copy head is called `recall`:

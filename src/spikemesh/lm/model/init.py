@@ -10,8 +10,8 @@ Each layer takes three steps:
 2. Rate calibration. Bisection finds the threshold at which each neuron fires at `target_rate` on the sample. A
    *bursting* neuron emits one spike per multiple of its threshold, up to 3 per token. A threshold near zero would make
    the neuron emit 3 spikes at almost every token, so such a threshold is raised, even if the rate then becomes too low.
-3. Balance under spike-timing-dependent plasticity (STDP, see `snn.plasticity`). Each neuron gets one offset, which is
-   added to all of its incoming weights. Bisection finds the offset at which STDP would change the weights least, and
+3. Balance under spike-timing-dependent plasticity (STDP, see `layers.plasticity`). Each neuron gets one offset, which
+   is added to all of its incoming weights. Bisection finds the offset at which STDP would change the weights least, and
    repeats step 2 for every trial offset. STDP serves only as this criterion, and training does not use it.
 
 The same config, sample and seed give bit-identical weights on every machine and with any number of threads.

@@ -9,7 +9,7 @@ construction. The state consists of:
   called `recall`.
 
 Shapes: B batch, L tokens, D model width, N neurons in a population. Internal activations have the axes [L, B, N], but
-their order in memory depends on the kernels in use (see `snn.memory_format`).
+their order in memory depends on the kernels in use (see `layers.memory_format`).
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class ModelState:
     potentials: Mapping[str, Tensor]
     """Membrane potentials [B, N] of each population and of the readout."""
     fast_weights: Mapping[str, Tensor]
-    """The memory of each population with fast weights. See `snn.fast_weights`."""
+    """The memory of each population with fast weights. See `layers.fast_weights`."""
     num_generated: int = 0
     """How many of the latest tokens the model generated itself. The copy head avoids copying from these tokens.
 

@@ -191,7 +191,7 @@ def merge(
         "disjoint": disjoint,
     }
     from spikemesh.checkpoint import check_destination, load_recipe
-    from spikemesh.run import merging
+    from spikemesh.lm import merging
 
     if replay is not None:
         reject_with_replay({**options, "mask_from": mask_from, "dry_run": dry_run, "base": base, "weight": weight})
