@@ -18,7 +18,7 @@ from pathlib import Path
 import numpy as np
 from blake3 import blake3
 
-from spikemesh.run.create import create_run
+from spikemesh.lm.create import create_run
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.swarm.codec import DENSE, QuantizedDelta, encode_delta, sign_proof, sign_record

@@ -12,8 +12,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from spikemesh.errors import require_extras
+from spikemesh.lm.evaluator import make_eval_options
+from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.lm.presets import DEFAULT_PRESET, load_preset, with_rounds
-from spikemesh.run.config.node_config import encode_path, make_dataset_options, make_eval_options
+from spikemesh.run.config.node_config import encode_path, make_dataset_options
 from spikemesh.run.config.parsing import check_run_name, check_seed, normalize_bucket_urls
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
@@ -83,9 +85,9 @@ def create(
         'mine'
     """
     require_extras("node", "train")
+    from spikemesh.lm.create import PretrainedModel, create_run, create_run_from_model, inherit_options
     from spikemesh.lm.data import Corpus, check_dataset_exists
     from spikemesh.run.capacity import check_initial_weights_fit
-    from spikemesh.run.create import PretrainedModel, create_run, create_run_from_model, inherit_options
 
     run_folder, urls, name = RunFolder(Path(folder)), normalize_bucket_urls(buckets), check_run_name(name)
     run_folder.require_new()
@@ -101,7 +103,8 @@ def create(
     else:
         column = column or "text"
         preset = preset or DEFAULT_PRESET
-        check_initial_weights_fit(run_folder.path, load_preset(preset, overrides))
+        graph = load_preset(preset, overrides).model.graph
+        check_initial_weights_fit(run_folder.path, graph.num_parameters)
         corpus = Corpus.load(data, column=column)
         options = {**make_eval_options(_to_path(eval_data), column), **make_dataset_options(_to_path(data), column)}
         create_run(
@@ -114,7 +117,7 @@ def create(
             node_options={**options, "bucket": urls},
             public=public,
         )
-    return Run(run_folder)
+    return Run(run_folder, SPIKING_MODEL)
 
 
 def open(folder: str | Path) -> Run:
@@ -133,7 +136,7 @@ def open(folder: str | Path) -> Run:
         >>> len(spikemesh.open("runs/mine").id)
         64
     """
-    return Run(RunFolder.open_existing(Path(folder)))
+    return Run(RunFolder.open_existing(Path(folder)), SPIKING_MODEL)
 
 
 def join(
@@ -237,7 +240,7 @@ def join(
     if plan.training is not None:
         keep_freed_memory()
     node = NodeThread(plan, on_event)
-    return Run(node.folder, node)
+    return Run(node.folder, SPIKING_MODEL, node)
 
 
 def _to_path(path: str | Path | None) -> Path | None:

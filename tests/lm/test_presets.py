@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import spikemesh
+from spikemesh.lm.create import create_run
 from spikemesh.lm.presets import PRESET_NAMES, load_preset
-from spikemesh.run.create import create_run
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.node import Identity
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process

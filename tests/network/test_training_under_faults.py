@@ -21,7 +21,7 @@ import numpy as np
 import pytest
 
 import spikemesh
-from spikemesh.run.create import create_run
+from spikemesh.lm.create import create_run
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.node.backends.gossip import GossipConfig
 from spikemesh.ui.demo.processes import LocalSwarm

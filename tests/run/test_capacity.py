@@ -10,14 +10,15 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from spikemesh.errors import StoreFull
+from spikemesh.errors import InvalidData, StoreFull
 from spikemesh.lm.presets import load_preset
+from spikemesh.lm.size import estimate_footprint
 from spikemesh.run.capacity import Footprint, check_join
 from spikemesh.run.folder import RunFolder
 from spikemesh.utils.units import format_bytes
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and a small dataset
 
-TINY = Footprint.from_preset(load_preset("tiny"))
+TINY = estimate_footprint(load_preset("tiny"))
 ROUNDS = load_preset("tiny").train.num_rounds
 VOLUNTEER_BYTES = TINY.estimate_folder_bytes(ROUNDS, keep_gb=4)
 FOLLOWER_BYTES = Footprint(TINY.num_parameters, TINY.topk_fraction).estimate_folder_bytes(ROUNDS, keep_gb=4)
@@ -105,3 +106,12 @@ def test_the_disk_of_an_attached_run_is_checked(founder: RunFolder, monkeypatch:
     set_free_bytes(monkeypatch, TINY.initial_bytes)
     with pytest.raises(StoreFull, match=r"a volunteer needs .* another disk\.$"):
         check_join(founder.path, genesis, state_bytes=0, keep_gb=4)
+
+
+@pytest.mark.parametrize(
+    "settings", [{"outer": {"topk_fraction": 2.0}}, {"outer": {"topk_fraction": "all"}}, {"train": {"num_rounds": 0}}]
+)
+def test_invalid_settings_of_a_run_are_refused(founder: RunFolder, settings: dict[str, dict[str, object]]) -> None:
+    genesis = replace(founder.read_genesis(), **settings)
+    with pytest.raises(InvalidData, match="config is invalid"):
+        check_join(founder.path, genesis, state_bytes=None, keep_gb=4)

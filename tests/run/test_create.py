@@ -82,7 +82,7 @@ def test_long_sequences_do_not_multiply_the_calibration_sample(
         shapes.append(sample.shape)
         return store.blobs.put(b"weights")
 
-    monkeypatch.setattr("spikemesh.run.create.store_initial_weights", store_weights)
+    monkeypatch.setattr("spikemesh.lm.create.store_initial_weights", store_weights)
     (tmp_path / "text.txt").write_text("some prose " * 10_000)
     overrides = {"train.seq_len": seq_len}
     spikemesh.create(tmp_path / "run", preset="tiny", data=tmp_path / "text.txt", overrides=overrides)

@@ -15,12 +15,12 @@ from torch import Tensor, nn
 
 from benchmarks.model.wikitext_parts.recipes import Recipe
 from benchmarks.model.wikitext_parts.transformer import AidedTransformer
+from spikemesh.lm.create import CALIBRATION_SEQUENCES
 from spikemesh.lm.data import Text, take_spaced_sequences
 from spikemesh.lm.data.corpus import INTERLEAVE_STEPS, sample_tbptt_batch
 from spikemesh.lm.model import ModelState, SpikingLM, initialize
 from spikemesh.lm.train import AdamW
 from spikemesh.lm.train.step import forward_with_resets
-from spikemesh.run.create import CALIBRATION_SEQUENCES
 from spikemesh.utils.files import write_file_atomic
 
 CHECKPOINT_PERIOD_S = 60.0

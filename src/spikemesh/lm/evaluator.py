@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import cache
+from collections.abc import Mapping
+from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
 from spikemesh.lm.loading import read_model_config
-from spikemesh.run.config.node_config import NodeConfig, decode_path
+from spikemesh.run.config.node_config import NodeConfig, decode_path, encode_path
+from spikemesh.run.model_functions import Evaluator
 from spikemesh.swarm.crdt import Genesis
 
-Evaluator = Callable[[npt.NDArray[np.float32]], float]
-"""Maps a flat parameter vector to its held-out loss in nats per byte."""
-
 SEQUENCE_BYTES = 512
-MIN_SAMPLE_BYTES, MAX_SAMPLE_BYTES = 2048, 16_384
+MIN_SAMPLE_BYTES = 2048
+MAX_SAMPLE_BYTES = 16_384
 MAX_SAMPLE_COST = 1 << 34
 """Within the limits above, the sample has at most this many bytes times trainable parameters."""
 
@@ -50,7 +49,17 @@ def make_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
     return evaluate
 
 
-def make_lazy_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
-    """Return an evaluator that loads its text when it is first called."""
-    load = cache(lambda: make_evaluator(genesis, config))
-    return lambda theta: load()(theta)
+def check_eval_data(path: Path, column: str) -> None:
+    """Raise `DataError` if the dataset at `path` has no usable text."""
+    from spikemesh.lm.data import Corpus, check_dataset_exists
+
+    check_dataset_exists(path)
+    Corpus.load(path, column=column)
+
+
+def make_eval_options(eval_data: Path | None, column: str) -> Mapping[str, object]:
+    """Return the options that make a node judge updates on `eval_data`. Raise `DataError` if it has no usable text."""
+    if eval_data is None:
+        return {}
+    check_eval_data(eval_data, column)
+    return {"eval-data": encode_path(eval_data), "column": column}

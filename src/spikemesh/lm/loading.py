@@ -13,6 +13,7 @@ import numpy.typing as npt
 
 from spikemesh.errors import InvalidData, ModelMismatch, TicketError
 from spikemesh.run.config.parsing import suggest_run_folder
+from spikemesh.run.model_functions import refuse_attached_model
 from spikemesh.swarm.crdt import Genesis
 
 if TYPE_CHECKING:
@@ -33,10 +34,7 @@ def read_model_config(genesis: Genesis) -> ModelConfig:
     from spikemesh.lm.model import parse_model_config
 
     if genesis.is_attached:
-        raise ModelMismatch(
-            "this needs one of spikemesh's own spiking models, but the run trains a PyTorch model through "
-            "`spikemesh.attach`. Save its weights with `spikemesh export`, and load them in your own code."
-        )
+        refuse_attached_model()
     config = parse_model_config(genesis.model)
     if config.graph.tensor_specs() != genesis.tensors:
         raise InvalidData("the run's tensor layout does not match its model config; another version created the run")

@@ -14,9 +14,8 @@ from typing import Literal
 import msgspec
 
 from spikemesh.lm.presets import Preset
-from spikemesh.lm.size import SizeEstimate, estimate_size
-from spikemesh.lm.train.memory import MAX_HOST_BYTES
-from spikemesh.run.capacity import VALUE_BYTES, Footprint
+from spikemesh.lm.size import SizeEstimate, estimate_footprint, estimate_size
+from spikemesh.run.capacity import MAX_HOST_BYTES, VALUE_BYTES, Footprint
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.node.admin import SEAL_DELTAS, SEAL_RECORDS
 
@@ -106,8 +105,11 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
 
 def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     """Estimate the costs of training `preset` with the volunteers of `scenario`."""
-    footprint, config, num_volunteers = Footprint.from_preset(preset), preset.train, scenario.num_volunteers
-    num_parameters, round_tokens = footprint.num_parameters, config.inner_steps * config.batch_size * config.seq_len
+    footprint = estimate_footprint(preset)
+    config = preset.train
+    num_volunteers = scenario.num_volunteers
+    num_parameters = footprint.num_parameters
+    round_tokens = config.inner_steps * config.batch_size * config.seq_len
     tokens_per_s = scenario.tokens_per_s or GPU_FLOPS / (FLOPS_PER_PARAMETER * num_parameters)
     payload_bytes_per_s = scenario.mbit * 1e6 / 8 / (1 + PROTOCOL_OVERHEAD)
 

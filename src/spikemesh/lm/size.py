@@ -1,7 +1,8 @@
 """Estimate a model's parameter count, memory use, compute and network traffic without building it.
 
 Everything is derived from the training config and the model's graph. No weights are allocated, so the estimate is fast
-for any model size.
+for any model size. The memory for training comes from `train/memory.py`, and a node's other needs from
+`run/capacity.py`.
 """
 
 from __future__ import annotations
@@ -17,13 +18,12 @@ from spikemesh.lm.layers.connectivity import COPY_WINDOW
 from spikemesh.lm.model.graph import VOCAB_SIZE
 from spikemesh.lm.model.quantization import WeightFormat, get_stored_shapes
 from spikemesh.lm.train.memory import (
-    FOLLOWER_PROCESS_BYTES,
     PROCESS_BYTES,
     estimate_cpu_volunteer_bytes,
     estimate_device_bytes,
-    estimate_host_bytes,
+    estimate_state_bytes,
 )
-from spikemesh.run.capacity import Footprint
+from spikemesh.run.capacity import FOLLOWER_PROCESS_BYTES, Footprint, estimate_host_bytes
 
 if TYPE_CHECKING:
     from spikemesh.lm.model import Graph
@@ -79,11 +79,21 @@ class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
     """The size of the weight update that a volunteer publishes after each round of training steps."""
 
 
+def estimate_footprint(preset: Preset) -> Footprint:
+    """Estimate what a worker stores and sends when it trains a preset's model."""
+    graph = preset.model.graph
+    return Footprint(graph.num_parameters, preset.outer.topk_fraction, estimate_state_bytes(graph, preset.train))
+
+
 def estimate_size(preset: Preset) -> SizeEstimate:
     """Estimate the size and cost of a preset's model."""
-    graph, config, formats = preset.model.graph, preset.train, get_args(WeightFormat)
+    graph = preset.model.graph
+    config = preset.train
+    formats = get_args(WeightFormat)
     num_synapses = graph.num_synapses
-    num_parameters, operations, footprint = graph.num_parameters, count_operations(graph), Footprint.from_preset(preset)
+    num_parameters = graph.num_parameters
+    operations = count_operations(graph)
+    footprint = estimate_footprint(preset)
     return SizeEstimate(
         num_layers=graph.num_layers,
         num_neurons=sum(population.size for population in graph.populations.values()),

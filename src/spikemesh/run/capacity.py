@@ -1,8 +1,8 @@
-"""Estimate the disk space of a node, and refuse a run that this machine cannot hold.
+"""Estimate the disk space and the memory of a node of any run, and refuse a run that this machine cannot hold.
 
-A node's folder holds the initial weights, the accumulator, recent updates, and a volunteer's saved training state. See
-docs/design/store.md. The coefficients are compared with real processes by `python -m benchmarks ten_billion`. This
-module does not need torch.
+A node's folder holds the initial weights, the accumulator, recent updates, and a worker's saved training state. See
+docs/design/store.md. What training itself needs depends on the model, so the caller passes those sizes. The
+coefficients are compared with real processes by `python -m benchmarks ten_billion`.
 """
 
 from __future__ import annotations
@@ -13,15 +13,13 @@ import shutil
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
+from typing import Annotated
 
+import msgspec
 import numpy as np
+from msgspec import Meta
 
-from spikemesh.diloco.outer import OuterConfig
-from spikemesh.errors import InsufficientMemory, StoreFull
-from spikemesh.lm.model import Graph
-from spikemesh.lm.presets import Preset
-from spikemesh.lm.train import TrainConfig
-from spikemesh.lm.train.memory import estimate_cpu_volunteer_bytes, estimate_host_bytes, estimate_moment_bytes
+from spikemesh.errors import InsufficientMemory, InvalidData, StoreFull
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta, max_delta_bytes
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.node.ledger import MIN_BUDGET_DELTAS
@@ -31,16 +29,24 @@ from spikemesh.utils.system import available_memory_bytes
 from spikemesh.utils.units import format_bytes
 
 WEIGHT_BYTES = 4
-BITMAP_BYTES, VALUE_BYTES = 1 / 8, 5
+BITMAP_BYTES = 1 / 8
+VALUE_BYTES = 5
 """A snapshot has one bit for each parameter, and a value for each parameter that an update has changed."""
 SEALED_COPIES = 2
 """The accumulators of the old and the new manifest are both on disk while a node switches between them."""
-FOLLOWER_LIVE_COPIES, VOLUNTEER_LIVE_COPIES = 2, 3
+FOLLOWER_LIVE_COPIES = 2
+VOLUNTEER_LIVE_COPIES = 3
 """The live accumulator before and after a merge. A volunteer also keeps the one that its weights are based on."""
 STATE_COPIES = 2
 """A volunteer deletes its old training state only after it has saved the new one."""
 DOWNLOAD_COPIES = 3
 """While the initial weights are downloaded, the disk holds their parts, the assembled file and the stored blob."""
+
+FOLLOWER_PROCESS_BYTES = 80_000_000
+"""The memory of a node that does not train, with no model."""
+HOST_BYTES_PER_PARAMETER = 22
+MAX_HOST_BYTES = 220_000_000
+"""The memory for merging and publishing updates stops growing here, because the accumulator is then kept on disk."""
 
 DATA_FOLDERS = "blobs", "pieces", "optimizer"
 """The parts of a node's folder that grow with the model."""
@@ -65,12 +71,6 @@ class Footprint:
     num_parameters: int
     topk_fraction: float
     state_bytes: int | None = None
-
-    @classmethod
-    def from_preset(cls, preset: Preset) -> Footprint:
-        """Describe a volunteer that uses the built-in trainer."""
-        graph = preset.model.graph
-        return cls(graph.num_parameters, preset.outer.topk_fraction, estimate_state_bytes(graph, preset.train))
 
     @property
     def initial_bytes(self) -> int:
@@ -109,43 +109,70 @@ def _measure_update_bytes(size: int, topk_fraction: float) -> int:
     return len(encode_delta(delta))
 
 
-def estimate_state_bytes(graph: Graph, config: TrainConfig) -> int:
-    """Estimate the size of the built-in trainer's saved state: the unpublished changes and Adam's moments."""
-    return WEIGHT_BYTES * graph.num_parameters + estimate_moment_bytes(graph, config.moment_bits)
+def estimate_host_bytes(num_parameters: int, *, has_gpu: bool = False) -> int:
+    """Estimate the main memory that a node needs in addition to its process and the tensors that it trains.
+
+    A worker with a GPU also builds the float32 model in main memory, before moving it to the GPU.
+    """
+    merging_bytes = min(HOST_BYTES_PER_PARAMETER * num_parameters, MAX_HOST_BYTES)
+    model_bytes = WEIGHT_BYTES * num_parameters if has_gpu else 0
+    return merging_bytes + model_bytes
 
 
-def check_initial_weights_fit(folder: Path, preset: Preset) -> None:
+def check_initial_weights_fit(folder: Path, num_parameters: int) -> None:
     """Raise `StoreFull` if the initial weights do not fit on the disk of `folder`."""
-    needed_bytes = Footprint.from_preset(preset).initial_bytes
+    needed_bytes = WEIGHT_BYTES * num_parameters
     usable_bytes = _get_usable_bytes(folder)
     if needed_bytes > usable_bytes:
         raise StoreFull(_describe_shortage("the initial weights need", needed_bytes, folder, usable_bytes))
 
 
-def check_new_run(folder: Path, preset: Preset, *, keep_gb: float) -> None:
+def check_new_run(folder: Path, footprint: Footprint, *, num_rounds: int, training_bytes: int, keep_gb: float) -> None:
     """Check that `folder` can hold the initial weights. Log a warning if this machine could not also train them.
+
+    Args:
+        num_rounds: The number of rounds that each worker trains.
+        training_bytes: All the memory of a worker that trains on a CPU.
+        keep_gb: The node's disk budget for updates.
 
     Raises:
         StoreFull: The initial weights do not fit on the disk.
     """
-    check_initial_weights_fit(folder, preset)
-    footprint = Footprint.from_preset(preset)
+    check_initial_weights_fit(folder, footprint.num_parameters)
     try:
-        _check_disk(folder, footprint, num_rounds=preset.train.num_rounds, keep_gb=keep_gb)
+        _check_disk(folder, footprint, num_rounds=num_rounds, keep_gb=keep_gb)
     except StoreFull as error:
         logger.warning("warning: %s", error)
-    needed_bytes = estimate_cpu_volunteer_bytes(preset.model.graph, preset.train)
-    if needed_bytes > (available_bytes := available_memory_bytes()):
+    available_bytes = available_memory_bytes()
+    if training_bytes > available_bytes:
         logger.warning(
             "warning: training this model on a CPU needs about %s of memory, but only %s is available. Start the node "
             "with a GPU, or with --no-train.",
-            format_bytes(needed_bytes),
+            format_bytes(training_bytes),
             format_bytes(available_bytes),
         )
 
 
+class _UpdateSettings(msgspec.Struct, frozen=True):
+    """The two settings of a run that decide how many updates a node stores, and how large they are.
+
+    A node that does not train needs no other setting. The defaults are assumed for a run that leaves one open, as a run
+    with an attached model does with its number of rounds.
+    """
+
+    num_rounds: Annotated[int, Meta(ge=1, le=1 << 20)] = 48
+    topk_fraction: Annotated[float, Meta(ge=1e-5, le=1)] = 0.25
+
+
+def _read_update_settings(genesis: Genesis) -> _UpdateSettings:
+    try:
+        return msgspec.convert({**genesis.train, **genesis.outer}, _UpdateSettings)
+    except msgspec.ValidationError as error:
+        raise InvalidData(f"the run's config is invalid: {error}") from error
+
+
 def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, keep_gb: float) -> None:
-    """Check that this machine can hold a node of a run. `train.plan_training` checks the memory of a volunteer.
+    """Check that this machine can hold a node of a run. A worker checks the memory for training by itself.
 
     Args:
         state_bytes: The size of one saved training state, or None if the node does not train.
@@ -155,11 +182,11 @@ def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, keep_
         StoreFull: The disk is too small.
         InsufficientMemory: The memory is too small even for a node that does not train.
     """
-    footprint = Footprint(genesis.num_coordinates, OuterConfig.from_dict(genesis.outer).topk_fraction, state_bytes)
-    # An attached run has no fixed number of rounds, so the default is assumed.
-    train_config = TrainConfig() if genesis.is_attached else TrainConfig.from_dict(genesis.train)
-    _check_disk(folder, footprint, num_rounds=train_config.num_rounds, keep_gb=keep_gb)
-    needed_bytes, available_bytes = estimate_host_bytes(genesis.num_coordinates), available_memory_bytes()
+    settings = _read_update_settings(genesis)
+    footprint = Footprint(genesis.num_coordinates, settings.topk_fraction, state_bytes)
+    _check_disk(folder, footprint, num_rounds=settings.num_rounds, keep_gb=keep_gb)
+    needed_bytes = estimate_host_bytes(genesis.num_coordinates)
+    available_bytes = available_memory_bytes()
     if state_bytes is None and needed_bytes > available_bytes:
         raise InsufficientMemory(
             f"in this run, a node that does not train needs about {format_bytes(needed_bytes)} of memory, but only "

@@ -1,225 +1,29 @@
-"""Create a new training run: build its initial weights and write the folder of its first node.
-
-New weights are *calibrated*: each neuron's firing threshold is set so that, on a sample of the dataset, the neuron
-fires at the spike rate that the model config asks for.
-"""
+"""Write the folder of a new run's first node, given a description of the model and its initial weights."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
-from functools import partial
-from pathlib import Path
 from typing import Any
 
-import numpy as np
-import numpy.typing as npt
-
-from spikemesh.diloco.outer import OuterConfig
-from spikemesh.errors import DataError
-from spikemesh.lm.data import Corpus, take_spaced_sequences
-from spikemesh.lm.data.corpus import DEFAULT_COLUMN
-from spikemesh.lm.loading import is_run_folder, read_model, read_model_config
-from spikemesh.lm.model import ModelConfig, ModelWeights, write_initial_weights, write_pretrained_weights
-from spikemesh.lm.presets import Preset, build_preset, find_closest_preset, flatten_sections, load_preset
-from spikemesh.lm.train import TrainConfig
-from spikemesh.run.capacity import check_new_run
 from spikemesh.run.config.node_config import (
     NodeConfig,
-    decode_path,
-    get_changed_options,
-    make_dataset_options,
-    make_eval_options,
 )
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import save_admin_key
 from spikemesh.run.session import open_bucket
-from spikemesh.swarm.codec import TensorFileLayout, compute_run_id
+from spikemesh.swarm.codec import compute_run_id
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis
 from spikemesh.swarm.node import Identity
 from spikemesh.swarm.store import Store
-from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes
-from spikemesh.utils.progress import SILENT, Progress
-from spikemesh.utils.system import usable_cores
 
 GUEST_SLOTS = 4
 """In a public run, all guests together count as at most this many volunteers."""
 
 ADMIN_KEEP_GB = 16.0
 """The disk budget of the founder's node. It exceeds the default, because it limits how far a rollback can reach."""
-
-CALIBRATION_SEQUENCES = 16
-"""The number of training sequences on which the initial weights are calibrated."""
-CALIBRATION_TOKENS = 1 << 14
-"""Fewer sequences are used if they would exceed this many tokens, because calibration needs memory for each token."""
-HUGE_MODEL_PARAMETERS, HUGE_MODEL_SEQ_LEN = 1 << 28, 64
-"""A larger model is calibrated on shorter sequences, because calibration takes time per parameter and token."""
-
-
-def create_run(
-    folder: RunFolder,
-    *,
-    data: Path | Corpus | None,
-    name: str,
-    preset: str | Path,
-    seed: int,
-    overrides: Mapping[str, object] = {},
-    node_options: Mapping[str, object] = {},
-    public: bool = False,
-    progress: Progress = SILENT,
-) -> None:
-    """Create a run with newly initialized weights in `folder`.
-
-    Args:
-        folder: The folder of the founder's node.
-        data: The dataset to calibrate on, or its path. None uses the source code of Python's standard library.
-        name: The run's human-readable name.
-        preset: The name of a built-in preset, or the path of a TOML file.
-        seed: The random seed of the initial weights.
-        overrides: Values that replace the preset's, by keys such as `model.d_model`.
-        node_options: Options to save in the `config.toml` of the founder's node.
-        public: Whether anybody may contribute as a guest, whose updates the founder's node validates.
-        progress: Receives progress updates.
-
-    Raises:
-        ValueError: If the preset or an override is invalid.
-        TicketError: If the folder already holds a run.
-        StoreFull: If the initial weights do not fit on the disk.
-    """
-    folder.require_new()
-    config, train_config, outer_config = configs = load_preset(preset, overrides)
-    _check_capacity(folder, configs, node_options)
-    corpus = data if isinstance(data, Corpus) else Corpus.load(data)
-    is_huge = config.graph.num_parameters > HUGE_MODEL_PARAMETERS
-    seq_len = min(train_config.seq_len, HUGE_MODEL_SEQ_LEN) if is_huge else train_config.seq_len
-    num_sequences = min(CALIBRATION_SEQUENCES, math.ceil(CALIBRATION_TOKENS / seq_len))
-    sample = take_spaced_sequences(corpus.train_text, num_sequences=num_sequences, seq_len=seq_len)
-    store_weights = partial(store_initial_weights, config=config, sample=sample, seed=seed, progress=progress)
-    description = _describe_model(config, train_config, outer_config)
-    write_run_folder(folder, name, description, store_weights, node_options, public=public)
-
-
-@dataclass(frozen=True)
-class PretrainedModel:
-    """The trained weights that a new run starts from, and the configs that the new run will use."""
-
-    weights: ModelWeights
-    train_config: TrainConfig
-    outer_config: OuterConfig
-    preset: str | Path | None
-    """The preset that supplied the training config. None if it comes from the earlier run."""
-
-    @classmethod
-    def read(
-        cls, source: Path, preset: str | Path | None = None, overrides: Mapping[str, object] = {}
-    ) -> PretrainedModel:
-        """Read a trained model and resolve the configs for continuing its training.
-
-        Args:
-            source: A run's folder or a model file.
-            preset: The preset that supplies the training config. If None, the new run takes the training config of the
-                run in `source`, or that of the closest built-in preset if `source` is a model file.
-            overrides: Config values to replace. They must not change the model's tensor layout.
-
-        Raises:
-            ValueError: If the overrides do not fit the weights.
-            TicketError: If `source` has no model.
-            InvalidData: If the file does not contain a spikemesh model.
-        """
-        # Merging a run's weights is slow, so that waits until the preset and the overrides have been checked.
-        file_weights = None if RunFolder(source).has_genesis else read_model(source)
-        config = read_model_config(RunFolder(source).read_genesis()) if file_weights is None else file_weights.config
-        source_values = flatten_sections({"model": config.to_dict()})
-        if preset is None and is_run_folder(source):
-            genesis = RunFolder(source).read_genesis()
-            source_values |= flatten_sections({"train": genesis.train, "outer": genesis.outer})
-        else:
-            preset = preset or find_closest_preset(config)
-            base = load_preset(preset)
-            source_values |= flatten_sections({"train": base.train.to_dict(), "outer": base.outer.to_dict()})
-        new_config, train_config, outer_config = build_preset({**source_values, **overrides})
-        if _get_layout_key(new_config) != _get_layout_key(config):
-            new = {name: value for name, value in overrides.items() if source_values.get(name, value) != value}
-            old = {name: source_values[name] for name in new}
-            raise ValueError(
-                f"the weights of {source} are for {_format_values(old)} and do not fit {_format_values(new)}"
-            )
-        weights = file_weights or read_model(source)
-        return cls(ModelWeights(new_config, weights.tensors), train_config, outer_config, preset)
-
-
-def inherit_options(
-    source: Path, data: Path | None, column: str | None, eval_data: Path | None, progress: Progress = SILENT
-) -> tuple[dict[str, object], Corpus | None]:
-    """Return the options of a node that continues from `source`, and its dataset unless it uses the default one.
-
-    A run's folder passes on its saved options, except for its buckets, which do not hold the new run. The other
-    arguments replace saved options. A new dataset does not inherit the old one's column and shard.
-
-    Raises:
-        DataError: If the dataset cannot be used.
-    """
-    saved = get_changed_options(RunFolder(source).read_config()) if is_run_folder(source) else {}
-    dropped = ("bucket",) if data is None else ("bucket", "data", "column", "data-shard")
-    options = {name: value for name, value in saved.items() if name not in dropped}
-    if column is not None:
-        options["column"] = column
-    column = str(options.get("column", DEFAULT_COLUMN))
-    options |= {**make_eval_options(eval_data, column), **make_dataset_options(data, column)}
-    if "data" not in options:
-        return options, None
-    try:
-        return options, Corpus.load(decode_path(str(options["data"])), column=column, progress=progress)
-    except DataError as error:
-        if data is not None:
-            raise
-        raise DataError(
-            f"{error}\nThat is the dataset of {source}. Restore it, or pass another with --data."
-        ) from error
-
-
-def _format_values(values: Mapping[str, object]) -> str:
-    return ", ".join(f"{name}={value}" for name, value in values.items())
-
-
-def _get_layout_key(config: ModelConfig) -> tuple[object, ...]:
-    """Return the parts of a config that determine the model's tensor shapes and shuffles."""
-    return config.shuffle_seed, config.graph.tensor_specs()
-
-
-def create_run_from_model(
-    folder: RunFolder,
-    model: PretrainedModel,
-    *,
-    name: str,
-    node_options: Mapping[str, object] = {},
-    public: bool = False,
-    progress: Progress = SILENT,
-) -> None:
-    """Create a run in `folder` that starts from the weights of `model`. See `create_run`."""
-    folder.require_new()
-    _check_capacity(folder, Preset(model.weights.config, model.train_config, model.outer_config), node_options)
-    store_weights = partial(_store_pretrained_weights, weights=model.weights, progress=progress)
-    description = _describe_model(model.weights.config, model.train_config, model.outer_config)
-    write_run_folder(folder, name, description, store_weights, node_options, public=public)
-
-
-def _check_capacity(folder: RunFolder, preset: Preset, node_options: Mapping[str, object]) -> None:
-    config = folder.read_config().with_options({"keep-gb": ADMIN_KEEP_GB, **node_options})
-    check_new_run(folder.path, preset, keep_gb=config.keep_gb)
-
-
-def _describe_model(config: ModelConfig, train_config: TrainConfig, outer_config: OuterConfig) -> dict[str, Any]:
-    return {
-        "model": config.to_dict(),
-        "train": train_config.to_dict(),
-        "outer": outer_config.to_dict(),
-        "tensors": config.graph.tensor_specs(),
-    }
 
 
 def write_run_folder(
@@ -264,48 +68,6 @@ def write_run_folder(
         folder.write_config(config)
         folder.write_genesis(genesis)
         undo.pop_all()
-
-
-def store_initial_weights(
-    store: Store,
-    config: ModelConfig,
-    sample: npt.NDArray[np.int64],
-    *,
-    seed: int,
-    progress: Progress = SILENT,
-) -> bytes:
-    """Initialize a model and stream its weights into a blob of the store.
-
-    The result is bit-identical on every machine and for any number of threads.
-
-    Args:
-        store: The store that receives the blob.
-        config: The model config.
-        sample: Calibration tokens of shape [batch, length].
-        seed: The random seed of the weights.
-        progress: Receives progress updates.
-
-    Returns:
-        The hash of the blob.
-    """
-    write = partial(write_initial_weights, config, sample, seed=seed, num_threads=usable_cores(), progress=progress)
-    return _write_weights_blob(store, config, write)
-
-
-def _store_pretrained_weights(store: Store, *, weights: ModelWeights, progress: Progress) -> bytes:
-    return _write_weights_blob(store, weights.config, partial(write_pretrained_weights, weights, progress=progress))
-
-
-def _write_weights_blob(store: Store, config: ModelConfig, write: Callable[..., None]) -> bytes:
-    file = TensorFileLayout.from_shapes(get_initial_shapes(config.graph.tensor_specs()))
-    with store.blobs.writing(file.num_bytes) as blob:
-
-        def sink(start: int, values: npt.NDArray[np.float32]) -> None:
-            blob.write(file.offsets[INITIAL_WEIGHTS_KEY] + start * values.itemsize, values.data)
-
-        blob.write(0, file.header)
-        write(sink=sink)
-    return blob.digest
 
 
 async def _upload_to_buckets(store: Store, genesis: Genesis, urls: Sequence[str]) -> None:

@@ -5,17 +5,15 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Any
 
 from spikemesh.errors import StoreBusy, require_extras
 from spikemesh.run.admin.api import Moderation
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.node_thread import NodeThread, find_node
 from spikemesh.run.pause import Pause
-
-if TYPE_CHECKING:
-    from spikemesh.lm.model import SpikingLM
-    from spikemesh.swarm.node import NodeStatistics
+from spikemesh.swarm.node import NodeStatistics
 
 
 class Run(Moderation):
@@ -32,8 +30,10 @@ class Run(Moderation):
         ('mine', 0)
     """
 
-    def __init__(self, folder: RunFolder, node: NodeThread | None = None) -> None:
-        self._folder, self._node = folder, node
+    def __init__(self, folder: RunFolder, model: ModelFunctions, node: NodeThread | None = None) -> None:
+        self._folder = folder
+        self._model = model
+        self._node = node
 
     def __repr__(self) -> str:
         return f"Run({str(self.path)!r})"
@@ -74,12 +74,10 @@ class Run(Moderation):
         """
         return self._folder.read_statistics()
 
-    def load_model(self) -> SpikingLM:
-        """Return the run's current merged model as a new torch module. This also works while a node is training."""
-        from spikemesh.lm.loading import load_model_file
-
+    def load_model(self) -> Any:
+        """Return the run's current merged model as a new `SpikingLM`. This also works while a node is training."""
         require_extras("train", what="load_model")
-        return load_model_file(self.path)
+        return self._model.load(self.path)
 
     def wait(self, timeout_s: float | None = None, *, on_progress: Callable[[str], None] | None = None) -> None:
         """Block until this node has finished the run's training rounds.

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from spikemesh.errors import DataError
 from spikemesh.lm.loading import read_model_config
-from spikemesh.run.capacity import estimate_state_bytes
+from spikemesh.lm.train.memory import estimate_state_bytes
 from spikemesh.run.config.node_config import NodeConfig, decode_path
 from spikemesh.run.config.parsing import parse_data_shard
 from spikemesh.run.dataset import RESTORE_DATASET_HINT, DatasetFingerprint

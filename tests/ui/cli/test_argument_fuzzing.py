@@ -23,6 +23,7 @@ import typer
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+import spikemesh.lm.create
 import spikemesh.lm.inference
 import spikemesh.run.create
 from spikemesh.errors import InsufficientMemory
@@ -245,7 +246,7 @@ def stub_networking_and_training(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("spikemesh.lm.train.benchmark.measure_device", refuse)
     patch.setattr("spikemesh.ui.demo.runner._create_run", refuse)
     patch.setattr(spikemesh.lm.inference, "sample", sample_one_byte)
-    patch.setattr(spikemesh.run.create, "store_initial_weights", lambda store, *_, **__: store.blobs.put(b"start"))
+    patch.setattr(spikemesh.lm.create, "store_initial_weights", lambda store, *_, **__: store.blobs.put(b"start"))
     patch.setattr(spikemesh.run.create, "_upload_to_buckets", nothing)
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import spikemesh
-import spikemesh.run.create
+import spikemesh.lm.create
 from spikemesh.errors import SpikemeshError, StoreFull
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import JoinPlan, run_node
@@ -84,7 +84,7 @@ def test_failed_init_leaves_no_admin_key(
         assert any(keys.iterdir())
         raise error
 
-    monkeypatch.setattr(spikemesh.run.create, "store_initial_weights", fail)
+    monkeypatch.setattr(spikemesh.lm.create, "store_initial_weights", fail)
     with pytest.raises(type(error)):
         create_tiny_run(tmp_path / "run", text)
     assert not any(keys.iterdir()) and not (tmp_path / "run").exists()

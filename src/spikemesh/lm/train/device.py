@@ -16,8 +16,9 @@ from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.layers.functional import find_fused_lif_problem
 from spikemesh.lm.model import Graph
 from spikemesh.lm.train.config import TrainConfig
-from spikemesh.lm.train.memory import estimate_device_bytes, estimate_host_bytes
+from spikemesh.lm.train.memory import estimate_device_bytes
 from spikemesh.lm.train.quantized_moments import import_kernels
+from spikemesh.run.capacity import estimate_host_bytes
 from spikemesh.utils.system import available_memory_bytes
 from spikemesh.utils.units import format_bytes
 

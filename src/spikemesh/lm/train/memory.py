@@ -1,4 +1,6 @@
-"""Estimate the memory that a node needs, from a model's graph alone. This module does not need torch.
+"""Estimate the memory that training needs, from a model's graph alone. This module does not need torch.
+
+`run/capacity.py` estimates what a node needs apart from training.
 
 The coefficients are checked against live tensors on the `meta` device (tests/lm/train/test_gpu_path.py), and against
 real processes (`python -m benchmarks ten_billion`). They count private memory, and not the files that a process has
@@ -13,14 +15,11 @@ from spikemesh.lm.data.corpus import INTERLEAVE_STEPS
 from spikemesh.lm.layers.connectivity import COPY_WINDOW
 from spikemesh.lm.model.graph import VOCAB_SIZE, Graph
 from spikemesh.lm.train.config import TrainConfig
+from spikemesh.run.capacity import WEIGHT_BYTES, estimate_host_bytes
 from spikemesh.utils.system import keep_freed_memory
 
 PROCESS_BYTES = 330_000_000
 """The memory of a volunteer's process with torch loaded and no model."""
-FOLLOWER_PROCESS_BYTES = 80_000_000
-"""The memory of a node that does not train, with no model."""
-HOST_BYTES_PER_PARAMETER, MAX_HOST_BYTES = 22, 220_000_000
-"""The memory for merging and publishing updates. It stops growing once the accumulator has to be kept on disk."""
 DEVICE_BYTES_PER_PARAMETER = 8
 """The float32 weight and its gradient."""
 FLOAT_MOMENT_BYTES = 8
@@ -37,14 +36,6 @@ def tune_allocator(graph: Graph) -> None:
     Gradients fit badly into the gaps that activations leave, so keeping everything costs such a model up to gigabytes.
     """
     keep_freed_memory(8 << 20 if graph.num_parameters > 1 << 26 else 1 << 30)
-
-
-def estimate_host_bytes(num_parameters: int, *, has_gpu: bool = False) -> int:
-    """Estimate the main memory that a node needs in addition to its process and `estimate_device_bytes`.
-
-    A volunteer with a GPU also builds the float32 model in main memory, before moving it to the GPU.
-    """
-    return min(HOST_BYTES_PER_PARAMETER * num_parameters, MAX_HOST_BYTES) + (4 * num_parameters if has_gpu else 0)
 
 
 def estimate_cpu_volunteer_bytes(graph: Graph, config: TrainConfig) -> int:
@@ -68,6 +59,11 @@ def estimate_moment_bytes(graph: Graph, moment_bits: int) -> int:
     sizes = [math.prod(graph.compact_shapes[name]) for name in select_quantized(graph, moment_bits)]
     num_blocks = sum(math.ceil(size / MOMENT_BLOCK_SIZE) for size in sizes)
     return 2 * sum(sizes) + FLOAT_MOMENT_BYTES * (num_blocks + graph.num_parameters - sum(sizes))
+
+
+def estimate_state_bytes(graph: Graph, config: TrainConfig) -> int:
+    """Estimate the size of the trainer's saved state: the unpublished changes and Adam's moments."""
+    return WEIGHT_BYTES * graph.num_parameters + estimate_moment_bytes(graph, config.moment_bits)
 
 
 def count_carried_state_bytes(graph: Graph, config: TrainConfig) -> int:

@@ -1,4 +1,7 @@
-"""The methods of `spikemesh.Run` for inspecting and moderating a run."""
+"""The methods of `spikemesh.Run` for inspecting and moderating a run.
+
+`commands` and `keys` are imported on first use, because reading a run must work without the `node` extra.
+"""
 
 from __future__ import annotations
 
@@ -6,10 +9,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from spikemesh.run.admin.history import LogEntry, Members, read_log, read_members
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.model_functions import ModelFunctions
+
 if TYPE_CHECKING:
     from spikemesh.run.admin.execution import Outcome
-    from spikemesh.run.admin.history import LogEntry, Members
-    from spikemesh.run.folder import RunFolder
 
 
 class Moderation:
@@ -20,6 +25,7 @@ class Moderation:
     """
 
     _folder: RunFolder
+    _model: ModelFunctions
 
     @property
     def admin_key_path(self) -> Path:
@@ -44,8 +50,6 @@ class Moderation:
 
     def members(self) -> Members:
         """Return who contributes what, and the names of the run's invites."""
-        from spikemesh.run.admin.history import read_members
-
         return read_members(self._folder)
 
     def log(self, limit: int | None = None, *, measure: bool = False) -> list[LogEntry]:
@@ -59,9 +63,7 @@ class Moderation:
         Raises:
             DataError: If `measure` is set and the node's dataset cannot be read.
         """
-        from spikemesh.run.admin.history import read_log
-
-        return read_log(self._folder, limit=limit, measure=measure)
+        return read_log(self._folder, self._model, limit=limit, measure=measure)
 
     def invite(self, name: str) -> str:
         """Create an invite and return its ticket, which makes whoever has it a member until the invite is banned.
@@ -78,7 +80,7 @@ class Moderation:
         """
         from spikemesh.run.admin import commands
 
-        return commands.invite(self._folder, name).ticket or ""
+        return commands.invite(self._folder, self._model, name).ticket or ""
 
     def ban(
         self, key: str | None = None, *, invite: str | None = None, retract: bool = False, dry_run: bool = False
@@ -96,7 +98,7 @@ class Moderation:
         """
         from spikemesh.run.admin import commands
 
-        return commands.ban(self._folder, key, invite, retract=retract, confirm=lambda _: not dry_run)
+        return commands.ban(self._folder, self._model, key, invite, retract=retract, confirm=lambda _: not dry_run)
 
     def retract(self, updates: Sequence[str], *, dry_run: bool = False) -> Outcome:
         """Subtract updates from the model, exactly. Later updates stay, even if they were trained on top of these.
@@ -107,7 +109,7 @@ class Moderation:
         """
         from spikemesh.run.admin import commands
 
-        return commands.retract(self._folder, updates, lambda _: not dry_run)
+        return commands.retract(self._folder, self._model, updates, lambda _: not dry_run)
 
     def rollback(self, update: str, *, dry_run: bool = False) -> Outcome:
         """Return the run to its state before an update. Volunteers continue from there with a fresh optimizer state.
@@ -118,7 +120,7 @@ class Moderation:
         """
         from spikemesh.run.admin import commands
 
-        return commands.rollback(self._folder, update, lambda _: not dry_run)
+        return commands.rollback(self._folder, self._model, update, lambda _: not dry_run)
 
     def sync(self, *, take_over: bool = False) -> Outcome:
         """Exchange updates with the peers and buckets once. On the admin's node, also validate guests and seal.
@@ -128,4 +130,4 @@ class Moderation:
         """
         from spikemesh.run.admin import commands
 
-        return commands.sync(self._folder, take_over=take_over)
+        return commands.sync(self._folder, self._model, take_over=take_over)

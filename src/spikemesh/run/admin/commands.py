@@ -1,7 +1,8 @@
 """The admin's commands: invite, ban, retract, roll back and sync. The methods of `Run` document them.
 
 A command syncs, signs one manifest, and reports whether another node or a bucket has it. It runs inside the node if
-that is running, and otherwise starts the node for a moment, without training.
+that is running, and otherwise starts the node for a moment, without training. That node validates guests
+with the evaluator of `model`, which also measures the loss in a preview.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from spikemesh.run.config.parsing import check_invite_name
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import make_ticket, require_admin_key
 from spikemesh.run.merged_weights import read_merged_weights, read_records
+from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.session import connect_to_run, open_node
 from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.crdt.moderation import (
@@ -42,46 +44,50 @@ Confirm = Callable[[Outcome], bool]
 """Receives the preview of a command, and returns whether to carry the command out."""
 
 
-def invite(folder: RunFolder, name: str) -> Outcome:
+def invite(folder: RunFolder, model: ModelFunctions, name: str) -> Outcome:
     """Create an invite, and return an outcome that includes its ticket."""
     key = require_admin_key(folder.read_genesis()).derive_invite(check_invite_name(name))
-    reply = _send(folder, AddInvite(name, key.id))
+    reply = _send(folder, model, AddInvite(name, key.id))
     return replace(reply.outcome, ticket=make_ticket(folder, reply.peers, key))
 
 
-def ban(folder: RunFolder, key: str | None, invite: str | None, *, retract: bool, confirm: Confirm) -> Outcome:
+def ban(
+    folder: RunFolder, model: ModelFunctions, key: str | None, invite: str | None, *, retract: bool, confirm: Confirm
+) -> Outcome:
     """Ban a key or an invite."""
     if key is not None and invite is None:
         _check_ids([key])
-        return _moderate(folder, lambda records: BanKey(find_key(records, key), retract), confirm)
+        return _moderate(folder, model, lambda records: BanKey(find_key(records, key), retract), confirm)
     if invite is not None and key is None:
-        return _moderate(folder, lambda _: BanInvite(invite, retract), confirm)
+        return _moderate(folder, model, lambda _: BanInvite(invite, retract), confirm)
     raise ValueError("expected either a key or the name of an invite")
 
 
-def retract(folder: RunFolder, updates: Sequence[str], confirm: Confirm) -> Outcome:
+def retract(folder: RunFolder, model: ModelFunctions, updates: Sequence[str], confirm: Confirm) -> Outcome:
     """Remove the updates whose ids start with these hex digits."""
     _check_ids(updates)
     if not updates:
         raise ValueError("expected at least one update id")
     for update in updates:
         check_update_prefix(update)
-    return _moderate(folder, lambda records: Retract(tuple(find_update(records, text) for text in updates)), confirm)
+    return _moderate(
+        folder, model, lambda records: Retract(tuple(find_update(records, text) for text in updates)), confirm
+    )
 
 
-def rollback(folder: RunFolder, update: str, confirm: Confirm) -> Outcome:
+def rollback(folder: RunFolder, model: ModelFunctions, update: str, confirm: Confirm) -> Outcome:
     """Return to the state before the update whose id starts with these hex digits."""
     _check_ids([update])
     check_update_prefix(update)
-    return _moderate(folder, lambda records: Rollback(find_update(records, update)), confirm)
+    return _moderate(folder, model, lambda records: Rollback(find_update(records, update)), confirm)
 
 
-def sync(folder: RunFolder, *, take_over: bool = False) -> Outcome:
+def sync(folder: RunFolder, model: ModelFunctions, *, take_over: bool = False) -> Outcome:
     """Sync once. On the admin's node, also validate guests' updates and seal."""
     if not take_over:
-        return _send(folder, Seal()).outcome
+        return _send(folder, model, Seal()).outcome
     require_admin_key(folder.read_genesis())
-    return _send(folder, TakeOver(Identity.load_or_create(folder.path).id)).outcome
+    return _send(folder, model, TakeOver(Identity.load_or_create(folder.path).id)).outcome
 
 
 def _check_ids(values: object) -> None:
@@ -93,19 +99,21 @@ def _check_ids(values: object) -> None:
             )
 
 
-def _moderate(folder: RunFolder, make_decision: Callable[[RecordSet], Decision], confirm: Confirm) -> Outcome:
+def _moderate(
+    folder: RunFolder, model: ModelFunctions, make_decision: Callable[[RecordSet], Decision], confirm: Confirm
+) -> Outcome:
     require_admin_key(folder.read_genesis())
     if not folder.is_running:
-        _send(folder, None)  # The preview must cover what happened while the node was stopped.
+        _send(folder, model, None)  # The preview must cover what happened while the node was stopped.
     decision = make_decision(records := read_records(folder.path))
-    preview = _preview(folder, records, decision)
+    preview = _preview(folder, model, records, decision)
     if not confirm(preview):
         return preview
-    outcome = _send(folder, decision).outcome
+    outcome = _send(folder, model, decision).outcome
     return replace(outcome, loss_before_nats=preview.loss_before_nats, loss_after_nats=preview.loss_after_nats)
 
 
-def _preview(folder: RunFolder, records: RecordSet, decision: Decision) -> Outcome:
+def _preview(folder: RunFolder, model: ModelFunctions, records: RecordSet, decision: Decision) -> Outcome:
     preview = Outcome.compare(records, decide(records, decision))
     if not preview.removed_updates:
         return preview
@@ -115,17 +123,17 @@ def _preview(folder: RunFolder, records: RecordSet, decision: Decision) -> Outco
     if not all(get_blob_path(folder.path / "blobs", body.delta_hash).exists() for body in bodies):
         raise ModerationError(BEYOND_ARCHIVE)
     try:
-        loss_before, loss_after = measure_removal(folder, merged, bodies)
+        loss_before, loss_after = measure_removal(folder, model, merged, bodies)
     except BlobMissing as error:
         raise ModerationError(BEYOND_ARCHIVE) from error
     return replace(preview, loss_before_nats=loss_before, loss_after_nats=loss_after)
 
 
-def _send(folder: RunFolder, decision: Decision | None) -> Reply:
+def _send(folder: RunFolder, model: ModelFunctions, decision: Decision | None) -> Reply:
     require_extras("node")
     if (reply := send_command(folder, Command(decision))) is not None:
         return reply
-    work = _start_and_execute(folder, Command(decision))
+    work = _start_and_execute(folder, model, Command(decision))
     try:
         try:
             asyncio.get_running_loop()
@@ -139,10 +147,10 @@ def _send(folder: RunFolder, decision: Decision | None) -> Reply:
         raise first_expected_error(errors) or errors from None
 
 
-async def _start_and_execute(folder: RunFolder, command: Command) -> Reply:
+async def _start_and_execute(folder: RunFolder, model: ModelFunctions, command: Command) -> Reply:
     config = replace(folder.read_config(), train=False, duration="")
     async with (
-        open_node(folder, config, contact=None, listeners=[_warn], save_config=False) as session,
+        open_node(folder, config, model=model, contact=None, listeners=[_warn], save_config=False) as session,
         asyncio.TaskGroup() as group,
     ):
         running = group.create_task(session.node.run())

@@ -11,9 +11,9 @@ import msgspec
 import numpy as np
 
 from spikemesh.errors import BlobMissing, DataError, InvalidData, ModerationError
-from spikemesh.lm.evaluator import Evaluator, make_evaluator
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import MergedWeights, read_merged_weights, read_records, read_stored_delta
+from spikemesh.run.model_functions import Evaluator, ModelFunctions
 from spikemesh.swarm.crdt import WEIGHT_ONE, Contribution, Head, Record, RecordSet
 from spikemesh.utils.progress import SILENT, Progress
 
@@ -132,7 +132,12 @@ def _describe_member(head: Head, key: bytes, records: list[Record]) -> Member:
 
 
 def read_log(
-    folder: RunFolder, *, limit: int | None = None, measure: bool = False, progress: Progress = SILENT
+    folder: RunFolder,
+    model: ModelFunctions,
+    *,
+    limit: int | None = None,
+    measure: bool = False,
+    progress: Progress = SILENT,
 ) -> list[LogEntry]:
     """Return the newest `limit` updates, oldest first. See `Run.log`."""
     if limit is not None and limit < 1:
@@ -142,7 +147,7 @@ def read_log(
     listed = [*records][-(limit or len(records)) :]
     entries = {record.id: _describe_update(records.head, record) for record in listed}
     if merged is not None:
-        evaluate = make_evaluator(merged.genesis, folder.read_config())
+        evaluate = model.make_evaluator(merged.genesis, folder.read_config())
         newest_first = [record for record in reversed(listed) if record.id in records.visible]
         progress.begin("measuring the held-out loss", len(newest_first), "updates")
         for record, before, after in _measure_backward(folder, merged, newest_first, evaluate):
@@ -192,7 +197,7 @@ def _measure_backward(
 
 
 def measure_removal(
-    folder: RunFolder, merged: MergedWeights, bodies: Iterable[Contribution]
+    folder: RunFolder, model: ModelFunctions, merged: MergedWeights, bodies: Iterable[Contribution]
 ) -> tuple[float, float] | tuple[None, None]:
     """Return the held-out loss with and without these updates, or None twice without an evaluator.
 
@@ -204,7 +209,7 @@ def measure_removal(
     if merged.genesis.is_attached:
         return None, None
     try:
-        evaluate = make_evaluator(merged.genesis, folder.read_config())
+        evaluate = model.make_evaluator(merged.genesis, folder.read_config())
     except (DataError, InvalidData) as error:
         logging.getLogger(__name__).warning("cannot measure the held-out loss: %s", error)
         return None, None

@@ -190,16 +190,6 @@ def make_dataset_options(data: Path | None, column: str) -> Mapping[str, object]
     return {"data": encode_path(data), "column": column}
 
 
-def make_eval_options(eval_data: Path | None, column: str) -> Mapping[str, object]:
-    """Return the options that make a node judge updates on `eval_data`. Raise `DataError` if it has no usable text."""
-    if eval_data is None:
-        return {}
-    from spikemesh.lm.data import Corpus
-
-    Corpus.load(eval_data, column=column)
-    return {"eval-data": encode_path(eval_data), "column": column}
-
-
 def decode_path(text: str) -> Path:
     """Convert the result of `encode_path` back to a path."""
     if text.startswith("file://"):

@@ -16,6 +16,7 @@ import msgspec
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.run.admin.history import list_members
+from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor import model_sample, roster
 from spikemesh.run.monitor.agreement import AgreementTracker
 from spikemesh.run.monitor.history import HistoryWriter
@@ -37,10 +38,19 @@ class Recorder:
     """Records the node in `folder`, and also logs to TensorBoard if that folder is given."""
 
     def __init__(
-        self, folder: Path, node: Node, get_statistics: Callable[[], NodeStatistics], tensorboard: Path | None = None
+        self,
+        folder: Path,
+        node: Node,
+        model: ModelFunctions,
+        get_statistics: Callable[[], NodeStatistics],
+        tensorboard: Path | None = None,
     ) -> None:
-        self._folder, self._node, self._get_statistics = folder, node, get_statistics
-        self._history, self._agreement = HistoryWriter(folder), AgreementTracker(node)
+        self._folder = folder
+        self._node = node
+        self._model = model
+        self._get_statistics = get_statistics
+        self._history = HistoryWriter(folder)
+        self._agreement = AgreementTracker(node)
         self._tensorboard: TensorBoardWriter | None = None
         if tensorboard is not None:
             with self._logging_errors("the TensorBoard log", ImportantFailure):
@@ -107,7 +117,7 @@ class Recorder:
         ledger, accumulator = self._node.ledger, replica.accumulator
         with self._logging_errors("a sample of the model"):
             theta, num_updates = ledger.materialize(accumulator)[:], replica.records.num_visible
-            sample = model_sample.sample_model(ledger.genesis, theta, accumulator.digest, num_updates)
+            sample = self._model.sample(ledger.genesis, theta, accumulator.digest, num_updates)
             write_file_atomic(self._folder / model_sample.FILE_NAME, msgspec.json.encode(sample))
 
     @contextlib.contextmanager

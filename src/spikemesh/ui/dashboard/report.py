@@ -8,10 +8,11 @@ from pathlib import Path
 
 import msgspec
 
+from spikemesh.lm.model_functions import sample_model
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.monitor.health import Health
-from spikemesh.run.monitor.model_sample import ModelSample, can_sample, sample_model
+from spikemesh.run.monitor.model_sample import ModelSample, can_sample
 from spikemesh.ui.dashboard.page import render_page
 from spikemesh.ui.dashboard.state import StateReader, clean_sample
 from spikemesh.utils.files import write_file_atomic

@@ -18,11 +18,11 @@ from rich.table import Table
 from rich.text import Text
 
 from spikemesh.errors import SpikemeshError, StoreCorrupt
+from spikemesh.lm.create import create_run
 from spikemesh.lm.data import Corpus
 from spikemesh.lm.presets import load_preset
 from spikemesh.run.config.node_config import NodeConfig, encode_path
 from spikemesh.run.config.parsing import quote_path
-from spikemesh.run.create import create_run
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.volunteer import TrainingSetup, load_dataset
 from spikemesh.ui.dashboard import write_report

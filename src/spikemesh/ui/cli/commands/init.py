@@ -10,9 +10,10 @@ from typing import Annotated
 import typer
 
 from spikemesh.errors import require_extras
+from spikemesh.lm.evaluator import make_eval_options
 from spikemesh.lm.loading import read_model_config
 from spikemesh.lm.presets import DEFAULT_PRESET, format_preset, load_preset, parse_overrides, with_rounds
-from spikemesh.run.config.node_config import make_dataset_options, make_eval_options
+from spikemesh.run.config.node_config import make_dataset_options
 from spikemesh.run.config.parsing import MAX_SEED, check_run_name, quote_path
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.events import DatasetLoaded
@@ -143,7 +144,8 @@ def init(
         )
     else:
         preset, column = preset or DEFAULT_PRESET, column or "text"
-        check_initial_weights_fit(folder, parse_option(partial(load_preset, overrides=overrides), preset))
+        configs = parse_option(partial(load_preset, overrides=overrides), preset)
+        check_initial_weights_fit(folder, configs.model.graph.num_parameters)
         _create_from_scratch(
             run,
             data,
@@ -184,7 +186,7 @@ def _create_from_model(
     name: str,
     public: bool,
 ) -> None:
-    from spikemesh.run.create import PretrainedModel, create_run_from_model, inherit_options
+    from spikemesh.lm.create import PretrainedModel, create_run_from_model, inherit_options
 
     model = parse_option(partial(PretrainedModel.read, preset=preset, overrides=overrides), source)
     with show_progress() as progress:
@@ -224,7 +226,7 @@ def _create_from_scratch(
         corpus = Corpus.load(data, column=column, progress=progress)
     if data is not None:
         _print_dataset(DatasetLoaded.from_corpus(corpus))
-    from spikemesh.run.create import create_run
+    from spikemesh.lm.create import create_run
 
     with show_progress() as progress:
         create_run(
