@@ -7,6 +7,7 @@ isolation.
 from __future__ import annotations
 
 import ast
+import pkgutil
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
@@ -15,108 +16,136 @@ from pathlib import Path
 
 import pytest
 
+import spikemesh
 from tests.hang import HANG_S
 
 PACKAGE = Path(__file__).parent.parent / "src" / "spikemesh"
 
 
+ORDER = ("errors", "utils", "kernels", "checkpoint", "swarm", "run", "diloco", "lm", "snn", "api", "ui")
+"""The parts of the package, from the lowest to the highest. None may import a later one."""
+
+
 @dataclass(frozen=True)
 class Layer:
-    """The subpackages and third-party packages that one subpackage may import, and the reason for the restriction."""
+    """The layers and third-party packages that one layer may import, and the reason for the restriction."""
 
     reason: str
-    subpackages: frozenset[str] = frozenset()
+    layers: frozenset[str] = frozenset()
     packages: frozenset[str] = frozenset()
     lazy_packages: frozenset[str] = frozenset()
     """Packages that may be imported only inside a function."""
 
 
-def _layer(reason: str, subpackages: str = "", packages: str = "", lazy_packages: str = "") -> Layer:
-    return Layer(reason, *(frozenset(names.split()) for names in (subpackages, packages, lazy_packages)))
+def _layer(reason: str, layers: str = "", packages: str = "", lazy_packages: str = "") -> Layer:
+    return Layer(reason, *(frozenset(names.split()) for names in (layers, packages, lazy_packages)))
 
 
-UTILITIES = frozenset({"errors", "progress", "system", "units"})
-"""Small modules that need only the standard library. Every subpackage may import them, but `crdt` only `errors`."""
+UTILITIES = frozenset({"errors", "utils.progress", "utils.system", "utils.units"})
+"""Small modules that need only the standard library. Every layer may import them, but `crdt` only `errors`."""
+
+UTILS = "utils.config utils.coordinates utils.files utils.hardware"
+SWARM = "swarm.crdt swarm.codec swarm.store swarm.transport swarm.node"
+LM = "lm lm.layers lm.model lm.inference lm.data lm.train lm.presets"
 
 LAYERS: Mapping[str, Layer] = {
     **{name: _layer("utilities depend on nothing else") for name in UTILITIES},
-    "config": _layer("the base class of all configs depends on no particular one", "", "msgspec"),
-    "coordinates": _layer("parameter indexing is the lowest layer", "", "numpy msgspec blake3"),
-    "kernels": _layer("kernels operate on plain arrays", "coordinates", "numpy"),
-    "crdt": _layer("the CRDT is pure and needs only arrays and hashes", "coordinates", "numpy msgspec blake3"),
-    "codec": _layer(
-        "encoding needs neither a disk nor a network",
-        "coordinates crdt kernels files",
-        "numpy msgspec blake3 cryptography",
-    ),
-    "files": _layer("file utilities are below everything that uses files", "", "msgspec"),
-    "store": _layer("the store does not interpret what it stores", "coordinates files", "blake3"),
-    "transport": _layer("the transport does not interpret what it carries", "", "iroh fsspec"),
-    "snn": _layer("neurons and layers do not depend on any model", "kernels", "numpy torch triton"),
-    "outer": _layer(
-        "the outer optimizer does not depend on any model",
-        "config coordinates crdt codec files",
-        "numpy torch msgspec",
-    ),
-    "models": _layer(
-        "a model needs no network, and no file but its own",
-        "config coordinates kernels codec files outer snn",
-        "numpy torch msgspec",
-    ),
-    "inference": _layer("the event engine runs without torch", "kernels models snn", "numpy"),
-    "train": _layer(
-        "training runs without a network, once its dataset is loaded",
-        "config coordinates snn models outer codec files",
-        "numpy torch msgspec",
-        "pyarrow datasets bitsandbytes",
-    ),
+    **{name: _layer("a new module here needs its own entry in LAYERS") for name in ("utils", "swarm", "ui")},
+    "utils.config": _layer("the base class of all configs depends on no particular one", "", "msgspec"),
+    "utils.coordinates": _layer("parameter indexing is the lowest layer", "", "numpy msgspec blake3"),
+    "utils.files": _layer("file utilities are below everything that uses files", "", "msgspec"),
+    "utils.hardware": _layer("describing the machine needs no other part of spikemesh", "", "msgspec"),
+    "kernels": _layer("kernels operate on plain arrays", "utils.coordinates", "numpy"),
     "checkpoint": _layer(
         "merging needs torch only to read a .pt file",
-        "kernels files",
+        "kernels utils.files",
         "numpy blake3 xxhash msgspec",
         "torch",
     ),
-    "node": _layer(
-        "a node runs without torch and receives its trainer as an argument",
-        "coordinates crdt codec files store transport",
+    "swarm.crdt": _layer(
+        "the CRDT is pure and needs only arrays and hashes", "utils.coordinates", "numpy msgspec blake3"
+    ),
+    "swarm.codec": _layer(
+        "encoding needs neither a disk nor a network",
+        "utils.coordinates utils.files kernels swarm.crdt",
+        "numpy msgspec blake3 cryptography",
+    ),
+    "swarm.store": _layer("the store does not interpret what it stores", "utils.coordinates utils.files", "blake3"),
+    "swarm.transport": _layer("the transport does not interpret what it carries", "", "iroh fsspec"),
+    "swarm.node": _layer(
+        "a node runs without torch and knows nothing about the model",
+        "utils.coordinates utils.files swarm.crdt swarm.codec swarm.store swarm.transport",
         "numpy msgspec blake3 cryptography",
     ),
     "run": _layer(
-        "run composes the lower layers and displays nothing",
-        "config kernels coordinates crdt codec files store transport snn outer models inference train checkpoint node",
+        "a run receives its model as functions and plain data, and displays nothing",
+        f"{UTILS} {SWARM} kernels checkpoint",
         "numpy msgspec blake3 tomli_w",
         "torch tensorboard",
     ),
-    "integrations": _layer(
+    "diloco.outer": _layer(
+        "the outer optimizer does not depend on any model",
+        "utils.config utils.coordinates utils.files swarm.crdt swarm.codec",
+        "numpy torch msgspec",
+    ),
+    "diloco.ranks": _layer("the processes of one worker only exchange tensors", "", "numpy torch"),
+    "diloco": _layer(
         "an attached model needs none of our own models",
-        "config coordinates crdt codec files outer train node run",
+        f"{UTILS} swarm.crdt swarm.codec swarm.node run diloco.outer diloco.ranks",
         "numpy torch msgspec blake3 transformers",
     ),
-    "huggingface": _layer(
+    "lm.layers": _layer("neurons and layers do not depend on any model", "kernels", "numpy torch triton"),
+    "lm.model": _layer(
+        "a model needs no network, and no file but its own",
+        f"{UTILS} kernels swarm.codec diloco.outer lm.layers",
+        "numpy torch msgspec",
+    ),
+    "lm.inference": _layer("the event engine runs without torch", "kernels lm.model lm.layers", "numpy"),
+    "lm.data": _layer("a dataset is bytes for any model", "utils.files", "numpy msgspec", "pyarrow datasets"),
+    "lm.train": _layer(
+        "training runs without a network, once its dataset is loaded",
+        f"{UTILS} swarm.codec run diloco.outer diloco.ranks lm.layers lm.model lm.data",
+        "numpy torch msgspec",
+        "bitsandbytes",
+    ),
+    "lm.presets": _layer("a preset only holds configs", f"{UTILS} diloco.outer lm.model lm.train", "msgspec"),
+    "lm": _layer(
+        "the modules of lm connect the model to runs and checkpoints, and display nothing",
+        f"{UTILS} {SWARM} kernels checkpoint run diloco diloco.outer diloco.ranks {LM}",
+        "numpy msgspec blake3",
+        "torch",
+    ),
+    "lm.export": _layer(
         "an export only reads a model and writes files",
-        "kernels codec files models train run",
+        "utils.files kernels swarm.codec run lm lm.model lm.layers lm.inference lm.data",
         "numpy torch transformers",
     ),
-    "display": _layer("display only formats results", "files inference node run", "msgspec matplotlib rich"),
-    "dashboard": _layer(
+    "snn": _layer("snn only gives the layers their public name", "lm.layers"),
+    "api": _layer("the Python API only connects runs to the model", "swarm.node run lm lm.data lm.presets"),
+    "ui.display": _layer(
+        "display only formats results", "utils.files swarm.node run lm lm.inference", "msgspec matplotlib rich"
+    ),
+    "ui.dashboard": _layer(
         "the dashboard only displays a node's files",
-        "files node run display",
+        "utils.files swarm.node run lm ui.display",
         "msgspec starlette uvicorn prometheus_client",
     ),
-    "demo": _layer(
+    "ui.demo": _layer(
         "the demo orchestrates runs and parses no arguments",
-        "coordinates codec files store models inference train node run display dashboard",
+        f"{UTILS} swarm.codec swarm.store swarm.node run {LM} ui.display ui.dashboard",
         "torch numpy msgspec rich",
     ),
-    "cli": _layer(
+    "ui.cli": _layer(
         "a subcommand only parses and prints",
-        "kernels coordinates crdt codec files store transport snn models inference train checkpoint node run "
-        "huggingface display dashboard demo",
+        f"{UTILS} {SWARM} kernels checkpoint run diloco.ranks {LM} lm.export ui.display ui.dashboard ui.demo",
         "torch numpy msgspec typer rich",
     ),
-    "__init__": _layer("importing the package must be cheap", "checkpoint display huggingface integrations models run"),
-    "__main__": _layer("the entry point only starts the command line", "cli"),
+    "__init__": _layer(
+        "importing the package must be cheap", "checkpoint run diloco lm lm.model lm.export api ui.display"
+    ),
+    "__main__": _layer("the entry point only starts the command line", "ui.cli"),
 }
+"""A module is in the layer with the longest matching name, so `lm/size.py` is in `lm` but `lm/model/` is not."""
 
 PURE_STDLIB = frozenset(
     [
@@ -138,7 +167,7 @@ PURE_STDLIB = frozenset(
 )
 """The standard modules that `crdt` may use. None of them exposes files, sockets, clocks, threads or randomness."""
 
-ASYNC_SUBPACKAGES = frozenset({"node", "transport", "run", "dashboard", "demo", "cli"})
+ASYNC_LAYERS = frozenset({"swarm.node", "swarm.transport", "run", "ui.dashboard", "ui.demo", "ui.cli"})
 
 INJECTED = "a node receives its clock and rng as arguments, so that simulations are reproducible"
 UNSAFE = frozenset(["pickle", "cPickle", "_pickle", "dill", "cloudpickle", "joblib", "shelve", "marshal"])
@@ -167,11 +196,10 @@ class Import:
         return self.module.partition(".")[0]
 
 
-def find_imports(tree: ast.Module, module: str, *, files: bool = False) -> Iterator[Import]:
+def find_imports(tree: ast.Module, module: str) -> Iterator[Import]:
     """Yield the full name of every module that the file imports, including through `import_module("...")`.
 
-    `module` is the file's package. `from spikemesh import crdt` yields `spikemesh.crdt`. With `files`, each imported
-    name is appended to its module, because the name may be a submodule.
+    `module` is the file's package. Each imported name is appended to its module, because it may be a submodule.
     """
     in_functions = {id(node) for function in ast.walk(tree) if _is_function(function) for node in ast.walk(function)}
     for node in ast.walk(tree):
@@ -181,7 +209,7 @@ def find_imports(tree: ast.Module, module: str, *, files: bool = False) -> Itera
             case ast.ImportFrom():
                 parents = module.split(".")[: len(module.split(".")) - node.level + 1] if node.level else []
                 base = ".".join([*parents, *([node.module] if node.module else [])])
-                names = [f"{base}.{alias.name}" for alias in node.names] if files or base == "spikemesh" else [base]
+                names = [f"{base}.{alias.name}" for alias in node.names]
             case ast.Call(func=func, args=[ast.Constant(value=str(name)), *_]) if _dotted(func).endswith(
                 ("import_module", "__import__")
             ):
@@ -207,49 +235,62 @@ def _dotted(node: ast.AST) -> str:
             return ""
 
 
+def find_layer(module: str) -> str | None:
+    """Return the layer of a dotted name within the package, such as `swarm.crdt.records`."""
+    matches = [name for name in LAYERS if f"{module}.".startswith(f"{name}.")]
+    return max(matches, key=len, default=None)
+
+
 def find_violations(source: str, path: str) -> list[str]:
     """Return the rule violations in `source`, treated as the file at `path` within the package."""
     parts = Path(path).with_suffix("").parts
-    subpackage, package = parts[0], ".".join(("spikemesh", *parts[:-1]))
-    if subpackage not in LAYERS:
-        return [f"{path}: unknown subpackage {subpackage!r}; add it to ARCHITECTURE.md and to LAYERS, or move the file"]
+    layer = find_layer(".".join(parts))
+    if layer is None:
+        return [f"{path}: unknown subpackage {parts[0]!r}; add it to ARCHITECTURE.md and to LAYERS, or move the file"]
     tree = ast.parse(source)
-    found = [*_import_violations(tree, path, package), *_call_violations(tree, subpackage, path)]
+    found = [*_import_violations(tree, layer, path), *_call_violations(tree, layer, path)]
     return [f"{path}:{line}: {text}" for line, text in sorted(found)]
 
 
-def _import_violations(tree: ast.Module, path: str, package: str) -> Iterator[tuple[int, str]]:
-    subpackage = Path(path).with_suffix("").parts[0]
-    rule = LAYERS[subpackage]
+def _import_violations(tree: ast.Module, layer: str, path: str) -> Iterator[tuple[int, str]]:
+    rule = LAYERS[layer]
+    package = ".".join(("spikemesh", *Path(path).parts[:-1]))
     for item in find_imports(tree, package):
         if item.top in UNSAFE:
             yield item.line, f"imports {item.module}: it runs code from data, and no bytes from outside are trusted"
         elif item.top == "spikemesh":
-            target = item.module.split(".")[1] if "." in item.module else "__init__"
-            is_own = target in (subpackage, "errors", "__init__") or (target in UTILITIES and subpackage != "crdt")
-            if target in LAYERS and not is_own and target not in rule.subpackages:
-                allowed = ", ".join(sorted(rule.subpackages)) or "no other subpackage"
-                yield item.line, f"{subpackage} imports {item.module}, but may import {allowed}: {rule.reason}"
+            if not _may_import(layer, item.module):
+                allowed = ", ".join(sorted(rule.layers)) or "no other subpackage"
+                yield item.line, f"{layer} imports {item.module}, but may import {allowed}: {rule.reason}"
         elif item.top in sys.stdlib_module_names:
-            yield from _stdlib_violations(item, subpackage, path)
+            yield from _stdlib_violations(item, layer, path)
         elif item.top == "lazy_loader" and path.endswith("__init__.py"):
             continue
         elif item.top not in rule.packages and not (item.is_lazy and item.top in rule.lazy_packages):
             allowed = ", ".join(sorted(rule.packages)) or "no third-party package"
             late = f" (and {', '.join(sorted(rule.lazy_packages))} inside a function)" if rule.lazy_packages else ""
-            yield item.line, f"{subpackage} imports {item.module}, but may import {allowed}{late}: {rule.reason}"
+            yield item.line, f"{layer} imports {item.module}, but may import {allowed}{late}: {rule.reason}"
 
 
-def _stdlib_violations(item: Import, subpackage: str, path: str) -> Iterator[tuple[int, str]]:
-    if subpackage == "crdt" and item.top not in PURE_STDLIB:
+def _may_import(layer: str, module: str) -> bool:
+    """Return whether `layer` may import this part of spikemesh. A public name such as `spikemesh.join` has no layer."""
+    if module == "spikemesh.__version__":
+        return True
+    target = find_layer(module.removeprefix("spikemesh."))
+    utilities = {"errors"} if layer == "swarm.crdt" else UTILITIES
+    return target in {layer, *utilities, *LAYERS[layer].layers}
+
+
+def _stdlib_violations(item: Import, layer: str, path: str) -> Iterator[tuple[int, str]]:
+    if layer == "swarm.crdt" and item.top not in PURE_STDLIB:
         yield item.line, f"crdt imports {item.module}: the CRDT uses no file, socket, clock, thread or randomness"
-    elif subpackage == "node" and item.top in ("time", "datetime", "secrets") and path != "node/clock.py":
+    elif layer == "swarm.node" and item.top in ("time", "datetime", "secrets") and path != "swarm/node/clock.py":
         yield item.line, f"node imports {item.module}: {INJECTED}"
-    elif item.top == "asyncio" and subpackage not in ASYNC_SUBPACKAGES:
-        yield item.line, f"{subpackage} imports asyncio: only node, transport and their callers are async"
+    elif item.top == "asyncio" and layer not in ASYNC_LAYERS:
+        yield item.line, f"{layer} imports asyncio: only node, transport and their callers are async"
 
 
-def _call_violations(tree: ast.Module, subpackage: str, path: str) -> Iterator[tuple[int, str]]:
+def _call_violations(tree: ast.Module, layer: str, path: str) -> Iterator[tuple[int, str]]:
     aliases = _aliases(tree)
     for node in ast.walk(tree):
         if isinstance(node, ast.Attribute | ast.Name):
@@ -257,14 +298,14 @@ def _call_violations(tree: ast.Module, subpackage: str, path: str) -> Iterator[t
             name = f"{aliases.get(head, head)}.{rest}".rstrip(".")
             if name in FORBIDDEN_CALLS and (path, name) not in GUARDED_CALLS:
                 yield node.lineno, f"uses {name}: {FORBIDDEN_CALLS[name]}"
-            if subpackage == "node" and name.startswith("random.") and name != "random.Random":
+            if layer == "swarm.node" and name.startswith("random.") and name != "random.Random":
                 yield node.lineno, f"node uses {name}: {INJECTED}"
-            if subpackage == "crdt" and name.startswith("numpy.random"):
+            if layer == "swarm.crdt" and name.startswith("numpy.random"):
                 yield node.lineno, "crdt uses numpy.random: the CRDT has no randomness"
         if isinstance(node, ast.keyword) and node.arg == "allow_pickle":
             yield node.value.lineno, "passes allow_pickle: no pickle is ever loaded"
         is_call = isinstance(node, ast.Call) and isinstance(node.func, ast.Name)
-        if subpackage == "crdt" and is_call and node.func.id in IMPURE_CALLS and not _inside_hash(tree, node):
+        if layer == "swarm.crdt" and is_call and node.func.id in IMPURE_CALLS and not _inside_hash(tree, node):
             yield node.lineno, f"crdt calls {node.func.id}: the merge is a function of its arguments and nothing else"
 
 
@@ -292,7 +333,7 @@ STUBS = sorted(path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("*
 
 
 def test_source_files_are_found() -> None:
-    assert {"errors.py", "crdt/replica.py"} <= set(FILES)
+    assert {"errors.py", "swarm/crdt/replica.py"} <= set(FILES)
 
 
 @pytest.mark.parametrize("path", [*FILES, *STUBS])
@@ -301,8 +342,28 @@ def test_imports_follow_the_rules(path: str) -> None:
     assert not found, "\n".join(found)
 
 
-def test_subpackages_have_no_import_cycle() -> None:
-    assert not find_cycles({name: set(layer.subpackages) for name, layer in LAYERS.items()})
+def test_layers_have_no_import_cycle() -> None:
+    assert not find_cycles({name: set(layer.layers) - {name} for name, layer in LAYERS.items()})
+
+
+@pytest.mark.parametrize("name", sorted(LAYERS.keys() - {"__init__", "__main__"}))
+def test_no_rule_allows_importing_a_higher_part(name: str) -> None:
+    """In particular, `swarm`, `run` and `diloco` never import `lm`, and `run` never imports `diloco`."""
+    position = ORDER.index(name.partition(".")[0])
+    imported_parts = {layer.partition(".")[0] for layer in LAYERS[name].layers}
+    assert imported_parts <= set(ORDER[: position + 1])
+
+
+def test_rules_name_only_layers_that_exist() -> None:
+    used = {find_layer(path.removesuffix(".py").replace("/", ".")) for path in FILES}
+    allowed = {name for layer in LAYERS.values() for name in layer.layers}
+    assert allowed <= LAYERS.keys() == used
+
+
+def test_no_subpackage_has_the_name_of_a_public_function() -> None:
+    """Importing a subpackage sets the package's attribute of that name, which would replace the function."""
+    submodules = {module.name for module in pkgutil.iter_modules([str(PACKAGE)])}
+    assert submodules & set(spikemesh.__all__) == {"errors"}
 
 
 def find_cycles(graph: Mapping[str, set[str]]) -> set[str]:
@@ -319,7 +380,7 @@ def build_import_graph() -> dict[str, set[str]]:
     graph: dict[str, set[str]] = {}
     for path in FILES:
         package = ".".join(("spikemesh", *Path(path).parts[:-1]))
-        found = find_imports(ast.parse((PACKAGE / path).read_text(encoding="utf-8")), package, files=True)
+        found = find_imports(ast.parse((PACKAGE / path).read_text(encoding="utf-8")), package)
         graph[path] = {file for item in found for file in _defining_file(item.module)} - {path}
     return graph
 
@@ -332,7 +393,7 @@ def _defining_file(module: str) -> Iterator[str]:
 
 
 def test_files_have_no_import_cycle() -> None:
-    assert len(build_import_graph()["node/node.py"]) > 5
+    assert len(build_import_graph()["swarm/node/node.py"]) > 5
     assert not find_cycles(build_import_graph())
 
 
@@ -343,63 +404,75 @@ def test_cycle_detection() -> None:
 # Tests of the checker: each line must be reported, with the given reason, when it appears in the given file.
 
 VIOLATIONS = [
-    ("crdt/x.py", "import os", "no file, socket, clock"),
-    ("crdt/x.py", "import io", "no file, socket, clock"),
-    ("crdt/x.py", "from pathlib import Path", "no file, socket, clock"),
-    ("crdt/x.py", "import socket", "no file, socket, clock"),
-    ("crdt/x.py", "from time import monotonic", "no file, socket, clock"),
-    ("crdt/x.py", "def f():\n    import random", "no file, socket, clock"),
-    ("crdt/x.py", "import secrets", "no file, socket, clock"),
-    ("crdt/x.py", "import threading", "no file, socket, clock"),
-    ("crdt/x.py", "import asyncio", "no file, socket, clock"),
-    ("crdt/x.py", "import numpy as np\nnp.random.default_rng()", "no randomness"),
-    ("crdt/x.py", "from numpy import random\nrandom.random()", "no randomness"),
-    ("crdt/x.py", "open('x')", "function of its arguments"),
-    ("crdt/x.py", "def f(x):\n    return hash(x)", "function of its arguments"),
-    ("crdt/x.py", "from spikemesh.codec import decode_record", "may import coordinates"),
-    ("crdt/x.py", "from ..store import Store", "may import coordinates"),
-    ("crdt/x.py", "from .. import store", "may import coordinates"),
-    ("crdt/x.py", "import torch", "may import blake3, msgspec, numpy"),
-    ("codec/x.py", "from spikemesh import node", "may import coordinates, crdt, files, kernels"),
-    ("codec/x.py", "import spikemesh.transport.base as m", "may import coordinates, crdt, files, kernels"),
-    ("codec/x.py", "import asyncio", "only node, transport and their callers are async"),
-    ("store/x.py", "from spikemesh.crdt import Record", "may import coordinates, files"),
-    ("store/x.py", "if True:\n    import torch.nn", "may import blake3"),
-    ("transport/x.py", "from spikemesh.codec import Message", "does not interpret what it carries"),
-    ("transport/x.py", "import torch", "does not interpret what it carries"),
-    ("snn/x.py", "from spikemesh.train import Trainer", "neurons and layers"),
-    ("train/x.py", "from spikemesh.transport import Transport", "without a network"),
-    ("train/x.py", "from spikemesh.node import Node", "without a network"),
-    ("node/x.py", "def f():\n    import torch", "a node runs without torch"),
-    ("node/x.py", "from spikemesh.train import Trainer", "a node runs without torch"),
-    ("node/x.py", "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    import spikemesh.snn", "without torch"),
-    ("node/x.py", "import importlib\nimportlib.import_module('spikemesh.train')", "a node runs without torch"),
-    ("node/x.py", "from importlib import import_module\nimport_module('torch')", "a node runs without torch"),
-    ("node/x.py", "import time", "receives its clock"),
-    ("node/x.py", "import random\nrandom.shuffle([])", "receives its clock and rng"),
-    ("node/x.py", "from random import choice\nchoice([])", "receives its clock and rng"),
+    ("swarm/crdt/x.py", "import os", "no file, socket, clock"),
+    ("swarm/crdt/x.py", "import io", "no file, socket, clock"),
+    ("swarm/crdt/x.py", "from pathlib import Path", "no file, socket, clock"),
+    ("swarm/crdt/x.py", "import socket", "no file, socket, clock"),
+    ("swarm/crdt/x.py", "from time import monotonic", "no file, socket, clock"),
+    ("swarm/crdt/x.py", "def f():\n    import random", "no file, socket, clock"),
+    ("swarm/crdt/x.py", "import secrets", "no file, socket, clock"),
+    ("swarm/crdt/x.py", "import threading", "no file, socket, clock"),
+    ("swarm/crdt/x.py", "import asyncio", "no file, socket, clock"),
+    ("swarm/crdt/x.py", "import numpy as np\nnp.random.default_rng()", "no randomness"),
+    ("swarm/crdt/x.py", "from numpy import random\nrandom.random()", "no randomness"),
+    ("swarm/crdt/x.py", "open('x')", "function of its arguments"),
+    ("swarm/crdt/x.py", "def f(x):\n    return hash(x)", "function of its arguments"),
+    ("swarm/crdt/x.py", "from spikemesh.swarm.codec import decode_record", "may import utils.coordinates:"),
+    ("swarm/crdt/x.py", "from ..store import Store", "may import utils.coordinates:"),
+    ("swarm/crdt/x.py", "from .. import store", "may import utils.coordinates:"),
+    ("swarm/crdt/x.py", "import torch", "may import blake3, msgspec, numpy"),
+    ("swarm/codec/x.py", "from spikemesh.swarm import node", "may import kernels, swarm.crdt, utils"),
+    ("swarm/codec/x.py", "import spikemesh.swarm.transport.base as m", "may import kernels, swarm.crdt, utils"),
+    ("swarm/codec/x.py", "import asyncio", "only node, transport and their callers are async"),
+    ("swarm/store/x.py", "from spikemesh.swarm.crdt import Record", "may import utils.coordinates, utils.files"),
+    ("swarm/store/x.py", "if True:\n    import torch.nn", "may import blake3"),
+    ("swarm/transport/x.py", "from spikemesh.swarm.codec import Message", "does not interpret what it carries"),
+    ("swarm/transport/x.py", "import torch", "does not interpret what it carries"),
+    ("lm/layers/x.py", "from spikemesh.lm.train import Trainer", "neurons and layers"),
+    ("lm/train/x.py", "from spikemesh.swarm.transport import Transport", "without a network"),
+    ("lm/train/x.py", "from spikemesh.swarm.node import Node", "without a network"),
+    ("swarm/node/x.py", "def f():\n    import torch", "a node runs without torch"),
+    ("swarm/node/x.py", "from spikemesh.lm.train import Trainer", "a node runs without torch"),
+    (
+        "swarm/node/x.py",
+        "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    import spikemesh.lm.layers",
+        "without torch",
+    ),
+    ("swarm/node/x.py", "import importlib\nimportlib.import_module('spikemesh.lm.train')", "a node runs without torch"),
+    ("swarm/node/x.py", "from importlib import import_module\nimport_module('torch')", "a node runs without torch"),
+    ("swarm/node/x.py", "import time", "receives its clock"),
+    ("swarm/node/x.py", "import random\nrandom.shuffle([])", "receives its clock and rng"),
+    ("swarm/node/x.py", "from random import choice\nchoice([])", "receives its clock and rng"),
     ("checkpoint/x.py", "import torch", "torch inside a function"),
     ("checkpoint/x.py", "import torch\ndef f():\n    pass", "only to read a .pt file"),
-    ("outer/x.py", "from spikemesh.models import SpikingLM", "does not depend on any model"),
-    ("crdt/x.py", "from spikemesh import system", "the CRDT is pure"),
-    ("demo/x.py", "import typer", "parses no arguments"),
-    ("train/x.py", "import spikemesh.cli", "without a network"),
-    ("node/x.py", "from spikemesh.cli import main", "receives its trainer"),
-    ("errors.py", "import spikemesh.crdt", "no other subpackage"),
-    ("__init__.py", "from spikemesh.crdt import Record", "must be cheap"),
-    ("__init__.py", "from .train import Trainer", "must be cheap"),
-    ("cli/x.py", "import pickle", "runs code from data"),
-    ("train/x.py", "from pickle import loads", "runs code from data"),
-    ("train/x.py", "import torch\ntorch.load('x')", "torch.load runs pickle"),
-    ("train/x.py", "import torch as t\nload = t.load", "torch.load runs pickle"),
+    ("diloco/outer/x.py", "from spikemesh.lm.model import SpikingLM", "does not depend on any model"),
+    ("swarm/crdt/x.py", "from spikemesh.utils import system", "the CRDT is pure"),
+    ("ui/demo/x.py", "import typer", "parses no arguments"),
+    ("lm/train/x.py", "import spikemesh.ui.cli", "without a network"),
+    ("swarm/node/x.py", "from spikemesh.ui.cli import main", "knows nothing about the model"),
+    ("errors.py", "import spikemesh.swarm.crdt", "no other subpackage"),
+    ("__init__.py", "from spikemesh.swarm.crdt import Record", "must be cheap"),
+    ("__init__.py", "from .lm.train import Trainer", "must be cheap"),
+    ("ui/cli/x.py", "import pickle", "runs code from data"),
+    ("lm/train/x.py", "from pickle import loads", "runs code from data"),
+    ("lm/train/x.py", "import torch\ntorch.load('x')", "torch.load runs pickle"),
+    ("lm/train/x.py", "import torch as t\nload = t.load", "torch.load runs pickle"),
     ("checkpoint/x.py", "def f():\n    import torch\n    torch.load('x', weights_only=True)", "torch.load runs pickle"),
-    ("train/x.py", "from torch import load as read\nread('x')", "torch.load runs pickle"),
-    ("train/x.py", "import torch\ntorch.save({}, 'x')", "torch.save writes pickle"),
-    ("train/x.py", "import numpy as np\nnp.load('x')", "numpy.load can run pickle"),
-    ("codec/x.py", "f('x', allow_pickle=True)", "no pickle is ever loaded"),
-    ("cli/x.py", "import torchvision", "parses and prints"),
+    ("lm/train/x.py", "from torch import load as read\nread('x')", "torch.load runs pickle"),
+    ("lm/train/x.py", "import torch\ntorch.save({}, 'x')", "torch.save writes pickle"),
+    ("lm/train/x.py", "import numpy as np\nnp.load('x')", "numpy.load can run pickle"),
+    ("swarm/codec/x.py", "f('x', allow_pickle=True)", "no pickle is ever loaded"),
+    ("ui/cli/x.py", "import torchvision", "parses and prints"),
     ("helpers/x.py", "import math", "unknown subpackage 'helpers'"),
-    ("utils.py", "import math", "unknown subpackage 'utils'"),
+    ("misc.py", "import math", "unknown subpackage 'misc'"),
+    ("swarm/x.py", "import numpy", "needs its own entry"),
+    ("run/x.py", "def f():\n    from spikemesh.lm.data import Corpus", "receives its model"),
+    ("run/x.py", "from spikemesh.diloco.outer import OuterConfig", "receives its model"),
+    ("run/x.py", "from spikemesh import SpikingLM", "receives its model"),
+    ("run/x.py", "import spikemesh", "receives its model"),
+    ("diloco/x.py", "from spikemesh import lm", "none of our own models"),
+    ("diloco/x.py", "from spikemesh.snn import LIF", "none of our own models"),
+    ("lm/x.py", "from spikemesh.api import join", "display nothing"),
 ]
 
 
@@ -410,17 +483,20 @@ def test_checker_reports_violation(path: str, source: str, reason: str) -> None:
 
 
 ALLOWED = [
-    ("crdt/x.py", "import numpy as np\nfrom spikemesh.crdt.records import Record\nfrom . import orset\nimport math"),
-    ("crdt/x.py", "class A:\n    def __hash__(self):\n        return hash(self.digest)"),
-    ("crdt/x.py", "from spikemesh.errors import InvalidData\nfrom spikemesh import errors, coordinates"),
+    (
+        "swarm/crdt/x.py",
+        "import numpy as np\nfrom spikemesh.swarm.crdt.records import Record\nfrom . import orset\nimport math",
+    ),
+    ("swarm/crdt/x.py", "class A:\n    def __hash__(self):\n        return hash(self.digest)"),
+    ("swarm/crdt/x.py", "from spikemesh.errors import InvalidData\nfrom spikemesh.utils import coordinates"),
     ("checkpoint/x.py", "def f():\n    import torch"),
     ("checkpoint/io/torch_file.py", "def f():\n    import torch\n    torch.load('x', weights_only=True)"),
-    ("node/x.py", "import asyncio\nimport random\nfrom spikemesh import __version__, transport"),
-    ("cli/x.py", "import asyncio, torch, rich\nfrom ..train import data\nfrom spikemesh.cli.run import f"),
-    ("__main__.py", "from spikemesh.cli import main"),
-    ("train/x.py", "import torch\ntorch.nn.Module.load_state_dict"),
-    ("node/clock.py", "import time\ntime.monotonic()"),
-    ("node/x.py", "import random\ndef f(rng: random.Random): rng.random()"),
+    ("swarm/node/x.py", "import asyncio\nimport random\nfrom spikemesh import __version__\nfrom .. import transport"),
+    ("ui/cli/x.py", "import asyncio, torch, rich\nfrom ...lm import data\nfrom spikemesh.ui.cli.run import f"),
+    ("__main__.py", "from spikemesh.ui.cli import main"),
+    ("lm/train/x.py", "import torch\ntorch.nn.Module.load_state_dict"),
+    ("swarm/node/clock.py", "import time\ntime.monotonic()"),
+    ("swarm/node/x.py", "import random\ndef f(rng: random.Random): rng.random()"),
 ]
 
 
@@ -431,11 +507,7 @@ def test_checker_accepts_valid_code(path: str, source: str) -> None:
 
 # A syntax tree cannot show indirect imports, so these tests check what a fresh process loads.
 
-TORCH_FREE = [
-    subpackage
-    for subpackage in ("kernels", "crdt", "codec", "store", "transport", "checkpoint", "node")
-    if (PACKAGE / subpackage / "__init__.py").exists()
-]
+TORCH_FREE = ["kernels", "checkpoint", *SWARM.split(), "swarm.node.node", "run.join", "run.admin.commands", "api"]
 
 
 def test_no_torch_below_training() -> None:
@@ -463,10 +535,23 @@ def test_crdt_loads_no_network_or_event_loop() -> None:
     code = (
         "import sys, numpy, msgspec, blake3\n"
         "before = set(sys.modules)\n"
-        "import spikemesh.crdt\n"
+        "import spikemesh.swarm.crdt\n"
         "new = {name.partition('.')[0] for name in set(sys.modules) - before}\n"
         "bad = new & {'asyncio', 'socket', 'ssl', 'sqlite3', 'threading', 'random', 'secrets', 'subprocess'}\n"
         "assert not bad, f'importing crdt loads {sorted(bad)}'\n"
+    )
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S, check=False)
+    assert result.returncode == 0, result.stderr
+
+
+def test_a_run_loads_no_model_code() -> None:
+    modules = [path.removesuffix(".py").replace("/", ".") for path in FILES if path.startswith(("swarm/", "run/"))]
+    code = (
+        "import importlib, sys\n"
+        f"for name in {modules!r}:\n"
+        "    importlib.import_module('spikemesh.' + name.removesuffix('.__init__'))\n"
+        "    bad = {'torch', 'spikemesh.diloco', 'spikemesh.lm'} & set(sys.modules)\n"
+        "    assert not bad, f'spikemesh.{name} loads {sorted(bad)}'\n"
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S, check=False)
     assert result.returncode == 0, result.stderr

@@ -13,7 +13,6 @@ import numpy.typing as npt
 
 from spikemesh.errors import InvalidData, ModelMismatch, TicketError
 from spikemesh.run.config.parsing import suggest_run_folder
-from spikemesh.run.model_functions import refuse_attached_model
 from spikemesh.swarm.crdt import Genesis
 
 if TYPE_CHECKING:
@@ -32,6 +31,7 @@ def read_model_config(genesis: Genesis) -> ModelConfig:
         InvalidData: If this version of spikemesh cannot build the model.
     """
     from spikemesh.lm.model import parse_model_config
+    from spikemesh.run.model_functions import refuse_attached_model  # This is slow to import.
 
     if genesis.is_attached:
         refuse_attached_model()
