@@ -16,8 +16,8 @@ from spikemesh.run.monitor.alerts import AlertMonitor, TrainingPaused, TrainingR
 from spikemesh.run.pause import Pause, PausePolicy, read_pause, write_pause
 from spikemesh.utils.files.lock import folder_lock
 from tests import hang
-from tests.run.test_alerts import make_statistics
-from tests.run.test_parsing import HOUR_S, MIDNIGHT_S, utc  # noqa: F401  this machine's time zone
+from tests.run.config.test_parsing import HOUR_S, MIDNIGHT_S, utc  # noqa: F401  this machine's time zone
+from tests.run.monitor.test_alerts import make_statistics
 from tests.support.sim import VirtualClock, run_in_virtual_time
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
 from tests.volunteers.join import create_fake_run
