@@ -1,1 +1,22 @@
-"""The spiking language model: its layers, training, datasets, inference and exports."""
+"""The spiking language model. It is a client of `run` and `diloco`, which never import it.
+
+The model:
+    layers: Neurons and block-sparse layers. Their public name is `spikemesh.snn`.
+    model: The config, the graph, the torch module and model files.
+    presets: Named configs of the model and its training.
+    data: Datasets as bytes.
+    train: The inner training loop.
+    inference: The event-driven engine, which needs no torch.
+
+Training it in a run:
+    create: Creates a run from new or pretrained weights.
+    model_functions: What a node needs from the model, even if it does not train.
+    evaluator: Measures the held-out loss by which the admin judges updates.
+    size, planner: Estimate the cost of a model and of a whole run, without building either.
+
+Using a trained model:
+    loading: Reads a model from a file or a run's folder.
+    generation, evaluation: Sample text, and score a dataset.
+    merging: Lets `checkpoint` merge compact model files.
+    export: Writes a folder for Hugging Face transformers.
+"""

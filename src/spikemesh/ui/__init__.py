@@ -1,1 +1,8 @@
-"""What users see: the command line, the dashboard and the demo."""
+"""What users see. These subpackages parse arguments and display results, and leave the work to the others.
+
+Subpackages:
+    cli: The `spikemesh` command line.
+    dashboard: A web page about one node.
+    demo: Five nodes that train together on this machine.
+    display: Progress bars and spike plots.
+"""

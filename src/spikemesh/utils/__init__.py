@@ -1,1 +1,11 @@
-"""Small helpers that know nothing about runs or models."""
+"""Small helpers that know nothing about runs or models.
+
+Modules:
+    config: The base class of validated configs.
+    coordinates: The layout of a model's parameters in one flat vector.
+    files: Atomic writes, locks and readable I/O errors.
+    hardware: Describes the machine that a result was measured on.
+    progress: The interface through which long tasks report their progress.
+    system: The calls that only some operating systems have.
+    units: Formats sizes and durations.
+"""

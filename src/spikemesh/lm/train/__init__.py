@@ -1,6 +1,6 @@
-"""Local training: datasets, the inner training loop and evaluation.
+"""Local training: the inner training loop and evaluation.
 
-Nothing here uses the network. Exports load lazily, so a dataset can be inspected before PyTorch is imported.
+Nothing here uses the network. Exports load lazily, so a config can be read before PyTorch is imported.
 """
 
 import lazy_loader

@@ -1,1 +1,1 @@
-"""Configuration: model and training presets, a node's saved options, and parsers for option values."""
+"""A node's saved options, and parsers for option values."""
