@@ -20,6 +20,7 @@ from spikemesh.run.config.parsing import check_run_name, check_seed, normalize_b
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
 from spikemesh.run.node_thread import NodeThread
+from spikemesh.utils.files.hub import check_dataset_exists
 
 if TYPE_CHECKING:
     from spikemesh.swarm.node import Event
@@ -86,7 +87,7 @@ def create(
     """
     require_extras("node", "train")
     from spikemesh.lm.create import PretrainedModel, create_run, create_run_from_model, inherit_options
-    from spikemesh.lm.data import Corpus, check_dataset_exists
+    from spikemesh.lm.data import Corpus
     from spikemesh.run.capacity import check_initial_weights_fit
 
     run_folder, urls, name = RunFolder(Path(folder)), normalize_bucket_urls(buckets), check_run_name(name)
@@ -236,7 +237,7 @@ def join(
         "keep-gb": keep_bytes and keep_bytes / 1e9,
     }
     options = {name: value for name, value in arguments.items() if value is not None} | dict(options)
-    plan = prepare_join(run.path if isinstance(run, Run) else run, _to_path(folder), options)
+    plan = prepare_join(run.path if isinstance(run, Run) else run, _to_path(folder), options, model=SPIKING_MODEL)
     if plan.training is not None:
         keep_freed_memory()
     node = NodeThread(plan, on_event)

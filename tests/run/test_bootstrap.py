@@ -11,6 +11,7 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.errors import PeerUnreachable
+from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import Contact, open_node
@@ -84,7 +85,9 @@ class FakePeer:
 
 async def join(folder: Path, contact: PeerAddress) -> None:
     run_contact = Contact(compute_run_id(GENESIS), (contact,))
-    async with open_node(RunFolder(folder), NodeConfig(bind="127.0.0.1:0"), contact=run_contact) as session:
+    async with open_node(
+        RunFolder(folder), NodeConfig(bind="127.0.0.1:0"), model=SPIKING_MODEL, contact=run_contact
+    ) as session:
         assert session.initial_weights["theta0"][:].tobytes() == THETA0.tobytes()
 
 

@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from spikemesh.lm.data import DocumentStream, check_dataset_exists
+from spikemesh.lm.data import DocumentStream
 from spikemesh.lm.inference import EventEngine, score_documents
 from spikemesh.lm.loading import read_model
+from spikemesh.utils.files.hub import check_dataset_exists
 from spikemesh.utils.progress import SILENT, Progress
 from spikemesh.utils.units import nats_to_bits
 

@@ -51,9 +51,8 @@ def make_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
 
 def check_eval_data(path: Path, column: str) -> None:
     """Raise `DataError` if the dataset at `path` has no usable text."""
-    from spikemesh.lm.data import Corpus, check_dataset_exists
+    from spikemesh.lm.data import Corpus
 
-    check_dataset_exists(path)
     Corpus.load(path, column=column)
 
 

@@ -30,8 +30,8 @@ def read_model_config(genesis: Genesis) -> ModelConfig:
         ModelMismatch: If the run trains an attached model, which has no config.
         InvalidData: If this version of spikemesh cannot build the model.
     """
+    from spikemesh.diloco.model_functions import refuse_attached_model  # This is slow to import.
     from spikemesh.lm.model import parse_model_config
-    from spikemesh.run.model_functions import refuse_attached_model  # This is slow to import.
 
     if genesis.is_attached:
         refuse_attached_model()

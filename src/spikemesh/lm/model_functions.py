@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 
+from spikemesh.diloco.model_functions import make_weight_rule
 from spikemesh.lm.evaluator import check_eval_data, make_evaluator
 from spikemesh.lm.loading import load_model_file, read_model_config
 from spikemesh.run.model_functions import ModelFunctions
@@ -58,5 +59,9 @@ def _spread(size: int, limit: int) -> list[int]:
 
 
 SPIKING_MODEL = ModelFunctions(
-    check_eval_data=check_eval_data, make_evaluator=make_evaluator, sample=sample_model, load=load_model_file
+    check_eval_data=check_eval_data,
+    make_evaluator=make_evaluator,
+    make_weight_rule=make_weight_rule,
+    sample=sample_model,
+    load=load_model_file,
 )

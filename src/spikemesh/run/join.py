@@ -9,19 +9,19 @@ import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from spikemesh.errors import DuplicateKey, TicketError, TransportError, missing_packages, require_extras
-from spikemesh.lm.data import check_dataset_exists
-from spikemesh.lm.evaluator import Evaluator
 from spikemesh.run.admin.execution import serve_commands
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.capacity import check_join
-from spikemesh.run.config.node_config import NodeConfig, decode_path, make_eval_options
+from spikemesh.run.config.node_config import NodeConfig, decode_path
 from spikemesh.run.config.parsing import check_relay, check_separate_folders, check_ticket_prefix, find_folder
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import renew_identity
+from spikemesh.run.model_functions import Evaluator, ModelFunctions
 from spikemesh.run.monitor.events import (
     IdentityRenewed,
     NeedsTrainingScript,
@@ -39,6 +39,7 @@ from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.moderation import TakeOver
 from spikemesh.swarm.node import Identity, Listener, Node, Volunteer, to_peer_address
 from spikemesh.swarm.node.events import ImportantFailure
+from spikemesh.utils.files.hub import check_dataset_exists
 from spikemesh.utils.files.os_errors import check_can_make_folder
 from spikemesh.utils.progress import SILENT, Progress
 
@@ -73,6 +74,7 @@ class JoinPlan:
 
     folder: RunFolder
     config: NodeConfig
+    model: ModelFunctions
     contact: Contact | None
     """The content of the ticket. None when resuming from an existing folder."""
     training: Training | None
@@ -86,6 +88,7 @@ def prepare_join(
     folder: Path | None,
     options: Mapping[str, object],
     *,
+    model: ModelFunctions,
     training: Training | None = None,
     ranks: Ranks | None = None,
     progress: Progress = SILENT,
@@ -97,6 +100,7 @@ def prepare_join(
         folder: The node's folder when `run` is a ticket. None means `runs/` plus the start of the run's ID.
         options: Values by their name in `config.toml`. They override the options saved in the folder. A ticket can
             name a relay server, which overrides the saved relay but not a relay in `options`.
+        model: The functions through which the node judges updates and samples the model.
         training: Replaces the built-in trainer.
         ranks: The processes of `torchrun` between which the built-in trainer splits each batch.
         progress: Receives the progress of loading the dataset.
@@ -145,10 +149,12 @@ def prepare_join(
         fingerprint = run_folder.read_fingerprint()
         setup = TrainingSetup(config=config, ranks=ranks, fingerprint=fingerprint, is_data_explicit="data" in options)
         training = load_dataset(setup, progress)
-    make_eval_options(eval_data, config.column)
+    if eval_data is not None:
+        model.check_eval_data(eval_data, config.column)
     return JoinPlan(
         folder=run_folder,
         config=config,
+        model=model,
         contact=contact,
         training=training,
         cleanup=cleanup,
@@ -194,6 +200,7 @@ async def run_node(
         async with open_node(
             plan.folder,
             plan.config,
+            model=plan.model,
             contact=contact,
             listeners=listeners,
             cleanup=plan.cleanup,
@@ -245,7 +252,8 @@ async def _enforce_time_limit(session: NodeSession) -> None:
 
 async def _record(session: NodeSession, volunteer: Volunteer | None) -> None:
     tensorboard = decode_path(session.config.tensorboard) if session.config.tensorboard else None
-    await Recorder(session.folder.path, session.node, lambda: session.statistics(volunteer), tensorboard).run()
+    get_statistics = partial(session.statistics, volunteer)
+    await Recorder(session.folder.path, session.node, session.model, get_statistics, tensorboard).run()
 
 
 async def _run_tasks(

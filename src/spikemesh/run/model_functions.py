@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.errors import ModelMismatch
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.monitor.model_sample import ModelSample
 from spikemesh.swarm.crdt import Genesis
@@ -21,33 +20,20 @@ Evaluator = Callable[[npt.NDArray[np.float32]], float]
 
 @dataclass(frozen=True, kw_only=True)
 class ModelFunctions:
-    """What a node can do with the merged weights, even if it does not train. `lm` has those of the spiking model.
+    """What a node can do with the merged weights, even if it does not train.
+
+    `lm` has the functions of the spiking model, and `diloco` those of an attached model.
 
     Attributes:
         check_eval_data: Takes a dataset's path and text column, and raises `DataError` if it has no usable text.
         make_evaluator: Returns the evaluator with which a node with these options judges updates.
+        make_weight_rule: Returns the function that gives a guest's update its weight, from the number of workers.
         sample: Generates text for the dashboard from the weights, their digest and their number of updates.
         load: Returns the merged weights in a node's folder as a torch module.
     """
 
     check_eval_data: Callable[[Path, str], None]
     make_evaluator: Callable[[Genesis, NodeConfig], Evaluator]
+    make_weight_rule: Callable[[Genesis], Callable[[int], int]]
     sample: Callable[[Genesis, npt.NDArray[np.float32], bytes, int], ModelSample]
     load: Callable[[Path], Any]
-
-
-def refuse_attached_model(*_: object) -> NoReturn:
-    """Raise the error for an operation that needs a model's code, which only the user's training script has."""
-    raise ModelMismatch(
-        "this needs one of spikemesh's own spiking models, but the run trains a PyTorch model through "
-        "`spikemesh.attach`. Save its weights with `spikemesh export`, and load them in your own code."
-    )
-
-
-ATTACHED_MODEL = ModelFunctions(
-    check_eval_data=refuse_attached_model,
-    make_evaluator=refuse_attached_model,
-    sample=refuse_attached_model,
-    load=refuse_attached_model,
-)
-"""The functions of a model that only the user's training script can build."""

@@ -13,13 +13,14 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import msgspec
+import numpy as np
+import numpy.typing as npt
 
 from spikemesh.errors import DataError, PeerUnreachable, StoreCorrupt
-from spikemesh.lm.evaluator import Evaluator, make_lazy_evaluator
 from spikemesh.run.bootstrap import Contact, Tensors, load_or_fetch_genesis, load_or_fetch_initial_weights
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_duration
@@ -31,6 +32,7 @@ from spikemesh.run.keys import (
     load_admin_key,
     make_ticket,
 )
+from spikemesh.run.model_functions import Evaluator, ModelFunctions
 from spikemesh.run.monitor.alerts import AlertMonitor
 from spikemesh.run.monitor.events import (
     AdminKeyMissing,
@@ -87,6 +89,7 @@ class NodeSession:
 
     folder: RunFolder
     config: NodeConfig
+    model: ModelFunctions
     node: Node
     initial_weights: Tensors
     totals: LifetimeTotals
@@ -147,6 +150,7 @@ async def open_node(
     folder: RunFolder,
     config: NodeConfig,
     *,
+    model: ModelFunctions,
     contact: Contact | None,
     listeners: Sequence[Listener] = (),
     save_config: bool = True,
@@ -159,6 +163,7 @@ async def open_node(
     Args:
         folder: The node's folder, which is locked while the node is open.
         config: The node's options.
+        model: The functions through which the node validates guests.
         contact: The content of the ticket, or None if the node is restarted without one. If the folder lacks the
             genesis or the initial weights, they are downloaded from a bucket or from the ticket's peers.
         listeners: Callbacks that receive the node's events, in addition to the folder's event log.
@@ -216,7 +221,10 @@ async def open_node(
             admin_key = load_admin_key(genesis)
             if admin_key is not None and genesis.guest_slots and not genesis.is_attached:
                 is_needed = ledger.head.manifest.admin_node == identity.id
-                evaluator = await asyncio.to_thread(_make_evaluator, genesis, config, theta0, check=is_needed)
+                evaluator = await asyncio.to_thread(_make_evaluator, model, genesis, config, theta0, check=is_needed)
+            validation = None
+            if evaluator is not None and genesis.guest_slots:
+                validation = Validation(evaluate=evaluator, compute_weight=model.make_weight_rule(genesis))
             node = Node(
                 identity=identity,
                 ledger=ledger,
@@ -225,7 +233,7 @@ async def open_node(
                 rng=random.Random(identity.id),
                 invite=Identity.load(folder.invite_path),
                 admin_key=admin_key,
-                validation=_make_validation(genesis, evaluator) if evaluator and genesis.guest_slots else None,
+                validation=validation,
                 name=config.name,
                 is_training=config.train,
                 events=events,
@@ -239,6 +247,7 @@ async def open_node(
             session = NodeSession(
                 folder=folder,
                 config=config,
+                model=model,
                 node=node,
                 initial_weights=initial_weights,
                 totals=LifetimeTotals.from_statistics(last_stats),
@@ -274,9 +283,18 @@ def load_ledger(store: Store, genesis: Genesis, theta0: Vector, config: NodeConf
         return Ledger(store, genesis, compute_run_id(genesis), theta0, round(config.keep_gb * 1e9))
 
 
-def _make_evaluator(genesis: Genesis, config: NodeConfig, theta: Vector, *, check: bool) -> Evaluator:
-    """Return the evaluator for the guests of a public run. With `check`, first try it on the weights `theta`."""
-    evaluate = make_lazy_evaluator(genesis, config)
+def _make_evaluator(
+    model: ModelFunctions, genesis: Genesis, config: NodeConfig, theta: Vector, *, check: bool
+) -> Evaluator:
+    """Return the evaluator for the guests of a public run. It loads its text when it is first called.
+
+    With `check`, first try it on the weights `theta`.
+    """
+    load = cache(partial(model.make_evaluator, genesis, config))
+
+    def evaluate(weights: npt.NDArray[np.float32]) -> float:
+        return load()(weights)
+
     if check:
         try:
             evaluate(theta[:])
@@ -286,14 +304,6 @@ def _make_evaluator(genesis: Genesis, config: NodeConfig, theta: Vector, *, chec
                 "such text with --eval-data."
             ) from error
     return evaluate
-
-
-def _make_validation(genesis: Genesis, evaluate: Evaluator) -> Validation:
-    from spikemesh.diloco.outer import OuterConfig
-    from spikemesh.diloco.outer.step import compute_contribution_weight
-
-    topk_fraction = OuterConfig.from_dict(genesis.outer).topk_fraction
-    return Validation(evaluate=evaluate, compute_weight=lambda count: compute_contribution_weight(topk_fraction, count))
 
 
 async def connect_to_run(session: NodeSession, contact: Contact | None) -> int:

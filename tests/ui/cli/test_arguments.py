@@ -15,6 +15,7 @@ import pytest
 
 import spikemesh
 from spikemesh.errors import InsufficientMemory, StoreError, TicketError
+from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare_join
@@ -197,7 +198,7 @@ def test_founder_trains_on_calibration_dataset(tmp_path: Path, run: Run) -> None
     code, out, _ = run("init", tmp_path / "of mine", "--preset", "tiny", "--data", text)
     assert code == 0 and f"spikemesh join '{tmp_path / 'of mine'}'" in out
     for name in ("library", "of mine"):
-        setup = prepare_join(tmp_path / name, None, {})
+        setup = prepare_join(tmp_path / name, None, {}, model=SPIKING_MODEL)
         assert setup.training is not None and setup.training.config.data == str(text)
 
 
@@ -208,7 +209,7 @@ def test_node_folder_cannot_be_dataset_folder(run: Run, tmp_path: Path, monkeypa
     code, _, err = run("init", ".", "--preset", "tiny", "--data", ".")
     assert code == 3 and "contains other files" in err and [*tmp_path.iterdir()] == [tmp_path / "words.txt"]
     assert run("init", "run", "--preset", "tiny", "--data", ".")[0] == 0
-    assert prepare_join("run", None, {}).training is not None
+    assert prepare_join("run", None, {}, model=SPIKING_MODEL).training is not None
     code, _, err = run("join", "run", "--data", "run")
     assert code == 8 and "is the dataset's folder" in err
 
@@ -251,7 +252,7 @@ def test_folder_with_other_files_is_refused(run: Run, text: Path, tmp_path: Path
 
 def test_folder_option_is_not_ignored(new_run: RunFolder, tmp_path: Path) -> None:
     with pytest.raises(TicketError, match="applies only to a ticket"):
-        prepare_join(new_run.path, tmp_path / "other", {"train": False})
+        prepare_join(new_run.path, tmp_path / "other", {"train": False}, model=SPIKING_MODEL)
 
 
 def test_error_names_invalid_preset_file(run: Run, tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from spikemesh import errors
 from spikemesh.diloco.attached.hooks import Hooks, is_attached
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.worker import Settings, Worker
+from spikemesh.diloco.model_functions import ATTACHED_MODEL
 from spikemesh.run.config.parsing import normalize_bucket_urls
 from spikemesh.run.handle import Run
 
@@ -189,7 +190,7 @@ class Swarm:
         """A handle to the node's folder, for statistics and moderation. With several ranks, only rank 0 has one."""
         if self._worker is None:
             raise ValueError("only rank 0 has a node. Use swarm.run on that rank")
-        return Run(self._worker.folder)
+        return Run(self._worker.folder, ATTACHED_MODEL)
 
     def log(self, *, loss: float | Tensor | None = None, num_tokens: int = 0) -> None:
         """Report progress for `spikemesh status`. This does not wait for the GPU.

@@ -19,6 +19,7 @@ from spikemesh.diloco.attached.description import create_attached_run, describe_
 from spikemesh.diloco.attached.loop_thread import LoopThread
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.trainer import AttachedTrainer
+from spikemesh.diloco.model_functions import ATTACHED_MODEL
 from spikemesh.diloco.outer import OuterConfig
 from spikemesh.diloco.outer.optimizer import Floats
 from spikemesh.errors import ModerationError, SpikemeshError, StoreBusy, TicketError
@@ -136,7 +137,7 @@ class Worker:
                     raise
 
     def _start_node(self, run: str | Path, folder: Path | None) -> NodeThread:
-        plan = prepare_join(run, folder, self._settings.node_options, training=self)
+        plan = prepare_join(run, folder, self._settings.node_options, training=self, model=ATTACHED_MODEL)
         node = NodeThread(plan, _log_event, is_attached=True)
         self.folder = node.folder
         return node

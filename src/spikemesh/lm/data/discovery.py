@@ -30,7 +30,7 @@ from spikemesh.lm.data.tables import (
     iter_columnar_rows,
     read_column,
 )
-from spikemesh.utils.files.hub import DATASET_PREFIX, is_hub_dataset, is_repo_id
+from spikemesh.utils.files.hub import check_dataset_exists, is_hub_dataset
 from spikemesh.utils.progress import SILENT, Progress
 
 T = TypeVar("T")
@@ -63,18 +63,6 @@ class ScanResult:
     validation: list[Document]
     """The dataset's own validation split, if it has one. These documents are not in `documents`."""
     skipped: dict[str, str]
-
-
-def check_dataset_exists(location: str | os.PathLike[str] | None) -> None:
-    """Raise `DataError` if a local dataset is missing, without reading it. None stands for the default dataset."""
-    if location is None:
-        return
-    if location == "":
-        raise DataError("the dataset path is empty. Specify a text file or a folder.")
-    path = Path(location)
-    if not is_hub_dataset(path) and not path.exists():
-        hint = f" For a dataset on the Hugging Face Hub, use {DATASET_PREFIX}{path}." if is_repo_id(path) else ""
-        raise DataError(f"the dataset {path} does not exist. Specify a text file or a folder.{hint}")
 
 
 def find_documents(path: str | os.PathLike[str], column: str, progress: Progress = SILENT) -> ScanResult:

@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from spikemesh.errors import CheckpointError
 from spikemesh.kernels.spiking import ngrams
-from spikemesh.lm.data import DocumentStream, check_dataset_exists
+from spikemesh.lm.data import DocumentStream
 from spikemesh.lm.evaluation import Evaluation, evaluate_weights
 from spikemesh.lm.export.card import Measurement, render_card
 from spikemesh.lm.export.tokenizer import SPECIAL_IDS, build_tokenizer, build_tokenizer_config
@@ -22,7 +22,7 @@ from spikemesh.lm.model.graph import VOCAB_SIZE
 from spikemesh.swarm.codec import iter_tensor_file_parts
 from spikemesh.utils.files.atomic import Data, write_folder_atomic
 from spikemesh.utils.files.capacity import check_space
-from spikemesh.utils.files.hub import is_hub_dataset
+from spikemesh.utils.files.hub import check_dataset_exists, is_hub_dataset
 from spikemesh.utils.files.os_errors import check_writable, os_errors
 from spikemesh.utils.progress import SILENT, Progress
 

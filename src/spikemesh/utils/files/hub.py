@@ -1,6 +1,7 @@
 """Find models in the local Hugging Face Hub cache by repository id, such as `distilbert/distilgpt2`.
 
 The cache keeps the files of each downloaded commit in a *snapshot* folder, `models--OWNER--NAME/snapshots/COMMIT`.
+This module also tells the name of a Hub dataset from a local path.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import os
 import re
 from pathlib import Path
 
+from spikemesh.errors import DataError
 from spikemesh.utils.files.os_errors import os_errors
 
 REPO_ID = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)
@@ -58,3 +60,15 @@ def _cache_dir() -> Path:
         return cache.expanduser()
     except RuntimeError:  # The user has no home folder, as in some containers.
         return cache
+
+
+def check_dataset_exists(location: str | os.PathLike[str] | None) -> None:
+    """Raise `DataError` if a local dataset is missing, without reading it. None stands for the default dataset."""
+    if location is None:
+        return
+    if location == "":
+        raise DataError("the dataset path is empty. Specify a text file or a folder.")
+    path = Path(location)
+    if not is_hub_dataset(path) and not path.exists():
+        hint = f" For a dataset on the Hugging Face Hub, use {DATASET_PREFIX}{path}." if is_repo_id(path) else ""
+        raise DataError(f"the dataset {path} does not exist. Specify a text file or a folder.{hint}")

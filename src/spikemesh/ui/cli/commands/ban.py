@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION, PREVIEW_OPTION, YES_OPTION
 from spikemesh.ui.cli.render.moderation import make_confirm, print_outcome
@@ -42,4 +43,6 @@ def ban(
     from spikemesh.run.admin import commands
 
     run, confirm = RunFolder.open_existing(folder), make_confirm(dry_run=dry_run, yes=yes, as_json=as_json)
-    print_outcome(commands.ban(run, key, invite, retract=retract, confirm=confirm), folder, as_json=as_json)
+    print_outcome(
+        commands.ban(run, SPIKING_MODEL, key, invite, retract=retract, confirm=confirm), folder, as_json=as_json
+    )

@@ -124,8 +124,8 @@ def init(
     require_extras("node", "train")
     run, buckets = RunFolder(folder), parse_bucket_urls(bucket)
     run.require_new()
-    from spikemesh.lm.data import check_dataset_exists
     from spikemesh.run.capacity import check_initial_weights_fit
+    from spikemesh.utils.files.hub import check_dataset_exists
 
     check_dataset_exists(data)
     check_dataset_exists(eval_data)

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.config.parsing import check_invite_name
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION, parse_option
@@ -30,7 +31,7 @@ def invite(
     name, run = parse_option(check_invite_name, name, "NAME"), RunFolder.open_existing(folder)
     from spikemesh.run.admin import commands
 
-    outcome = commands.invite(run, name)
+    outcome = commands.invite(run, SPIKING_MODEL, name)
     if as_json:
         print_json(outcome)
         return

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.config.node_config import MAX_KEEP_GB, MAX_NICENESS, encode_path
 from spikemesh.run.config.parsing import (
     MAX_SEED,
@@ -237,7 +238,7 @@ def join(
         return _follow_rank_0(ranks)
     shutdown = context.with_resource(graceful_shutdown(on_eof=exit_on_eof))
     with show_progress(hidden=json_lines) as progress:
-        setup = prepare_join(run, folder, options, ranks=ranks, progress=progress)
+        setup = prepare_join(run, folder, options, model=SPIKING_MODEL, ranks=ranks, progress=progress)
     if setup.training is not None:
         keep_freed_memory()  # This tunes malloc for training, which must be done before the network threads start.
     if dashboard or dashboard_bind:

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.admin.history import LogEntry, read_log
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.pause import YEAR_3000_S
@@ -48,7 +49,7 @@ def log(
     """
     run = RunFolder.open_existing(folder)
     with show_progress(hidden=as_json) as progress:
-        entries = read_log(run, limit=limit or None, measure=measure, progress=progress)
+        entries = read_log(run, SPIKING_MODEL, limit=limit or None, measure=measure, progress=progress)
     if as_json:
         print_json(entries)
     elif not entries:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from spikemesh.errors import PeerUnreachable
+from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
@@ -42,7 +43,7 @@ def sync(
     from spikemesh.run.admin import commands
 
     run = RunFolder.open_existing(folder)
-    outcome = commands.sync(run, take_over=take_over)
+    outcome = commands.sync(run, SPIKING_MODEL, take_over=take_over)
     if as_json:
         print_json(outcome)
     else:

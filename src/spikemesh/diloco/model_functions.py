@@ -1,0 +1,36 @@
+"""What a run can do with an attached model, whose code only the user's training script has. This needs no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import NoReturn
+
+from spikemesh.diloco.outer.config import OuterConfig
+from spikemesh.diloco.outer.step import compute_contribution_weight
+from spikemesh.errors import ModelMismatch
+from spikemesh.run.model_functions import ModelFunctions
+from spikemesh.swarm.crdt import Genesis
+
+
+def make_weight_rule(genesis: Genesis) -> Callable[[int], int]:
+    """Return the function that maps the number of workers to the weight of an update in this run."""
+    topk_fraction = OuterConfig.from_dict(genesis.outer).topk_fraction
+    return partial(compute_contribution_weight, topk_fraction)
+
+
+def refuse_attached_model(*_: object) -> NoReturn:
+    """Raise the error for an operation that needs the model's code."""
+    raise ModelMismatch(
+        "this needs one of spikemesh's own spiking models, but the run trains a PyTorch model through "
+        "`spikemesh.attach`. Save its weights with `spikemesh export`, and load them in your own code."
+    )
+
+
+ATTACHED_MODEL = ModelFunctions(
+    check_eval_data=lambda path, column: None,  # The user's `evaluate` function brings its own data.
+    make_evaluator=refuse_attached_model,
+    make_weight_rule=make_weight_rule,
+    sample=refuse_attached_model,
+    load=refuse_attached_model,
+)
