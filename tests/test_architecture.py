@@ -55,7 +55,7 @@ LAYERS: Mapping[str, Layer] = {
     "utils.config": _layer("the base class of all configs depends on no particular one", "", "msgspec"),
     "utils.coordinates": _layer("parameter indexing is the lowest layer", "", "numpy msgspec blake3"),
     "utils.files": _layer("file utilities are below everything that uses files", "", "msgspec"),
-    "utils.hardware": _layer("describing the machine needs no other part of spikemesh", "", "msgspec"),
+    "utils.hardware": _layer("describing the machine needs no other part of spikemesh", "", "msgspec", "torch"),
     "kernels": _layer("kernels operate on plain arrays", "utils.coordinates", "numpy"),
     "checkpoint": _layer(
         "merging needs torch only to read a .pt file",
@@ -89,7 +89,7 @@ LAYERS: Mapping[str, Layer] = {
         "utils.config utils.coordinates utils.files swarm.crdt swarm.codec",
         "numpy torch msgspec",
     ),
-    "diloco.ranks": _layer("the processes of one worker only exchange tensors", "", "numpy torch"),
+    "diloco.ranks": _layer("the processes of one worker only exchange tensors", "", "numpy torch msgspec"),
     "diloco": _layer(
         "an attached model needs none of our own models",
         f"{UTILS} swarm.crdt swarm.codec swarm.node run diloco.outer diloco.ranks",
