@@ -65,8 +65,16 @@ def render_cli() -> Iterator[str]:
     for section, names in SECTIONS.items():
         yield f"## {section}"
         for name in names:
-            command = group.commands[name]
-            yield f"### {name}\n\n```text\n{command.get_help(typer.Context(command, root, name))}\n```"
+            yield from _render_help(group.commands[name], name, root)
+
+
+def _render_help(command: Any, name: str, parent: typer.Context) -> Iterator[str]:
+    """Yield the help of a subcommand, and then that of its own subcommands."""
+    context = typer.Context(command, parent, name)
+    title = context.command_path.removeprefix("spikemesh ")
+    yield f"### {title}\n\n```text\n{command.get_help(context)}\n```"
+    for child_name, child in getattr(command, "commands", {}).items():
+        yield from _render_help(child, child_name, context)
 
 
 def render_config() -> Iterator[str]:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import pytest
 import typer
@@ -23,13 +24,19 @@ MAKE_TARGETS = set(re.findall(r"^([a-z][a-z0-9-]*):", (ROOT / "Makefile").read_t
 
 
 @cache
+def get_commands() -> dict[str, Any]:
+    """Return each command by its words, such as "join" or "admin ban". The key "" is `spikemesh` itself."""
+    app: Any = typer.main.get_command(build_app())
+    admin_commands = {f"admin {name}": command for name, command in app.commands["admin"].commands.items()}
+    return {"": app, **app.commands, **admin_commands}
+
+
+@cache
 def get_flags() -> dict[str, set[str]]:
-    """Return the flags of each subcommand. The key "" holds those of `spikemesh` itself."""
-    app = typer.main.get_command(build_app())
-    commands = {"": app, **app.commands}  # type: ignore[attr-defined]
+    """Return the flags of each command in `get_commands`."""
     return {
         name: {"--help", *(flag for param in command.params for flag in (*param.opts, *param.secondary_opts))}
-        for name, command in commands.items()
+        for name, command in get_commands().items()
     }
 
 
@@ -46,6 +53,8 @@ def iter_commands(page: str, program: str) -> Iterator[list[str]]:
 
 def check_spikemesh_call(arguments: list[str]) -> Iterator[str]:
     subcommand = "" if arguments[0].startswith("-") else arguments[0]
+    if subcommand == "admin":
+        subcommand = " ".join(arguments[:2]).removesuffix(" --help")
     if subcommand not in get_flags():
         yield f"unknown subcommand {subcommand}"
         return
@@ -77,6 +86,8 @@ def test_documented_commands_exist(path: Path) -> None:
     ("command", "problem"),
     [
         ("spikemesh settings run", "unknown subcommand settings"),
+        ("spikemesh admin kick run", "unknown subcommand admin kick"),
+        ("spikemesh admin ban run --measure", "admin ban has no flag --measure"),
         (".venv/bin/spikemesh status run --force  # A comment.", "status has no flag --force"),
         ('spikemesh join "$(spikemesh ticket run --short)"', "ticket has no flag --short"),
         ('spikemesh generate run --prompt "a\n#b" \\\n    --recall notes', "generate has no flag --recall"),

@@ -142,10 +142,10 @@ def test_merging_inference_and_help_need_no_other_packages(inputs: list[Path], t
         ["verify", out, *inputs],
         ["inspect", out],
         ["init", "--show", "nano"],
-        ["inspect", "--preset", "nano"],
+        ["plan", "--preset", "nano"],
         ["generate", model, "--length", "2", "--quantize", "int8"],
         ["eval", model, "--data", __file__],
-        ["watch", model, "--length", "2", "--quantize", "int8"],
+        ["generate", model, "--watch", "--length", "2", "--quantize", "int8"],
         ["export", model, "-o", tmp_path / "dense.safetensors", "--dense"],
     ]
     visible = {

@@ -91,14 +91,14 @@ def measure_poison(report: Report, runs: Runs) -> None:
         run.wait_until(lambda: bool(poisoner.read_measurements("weight")))
         noticed_round = min(run.honest[0].round + ROUNDS_UNNOTICED, run.num_rounds)
         run.wait_until(lambda: run.honest[0].round >= noticed_round)
-        found = find_poison(run.command("log", "--measure", "--limit", 0))
+        found = find_poison(run.command("admin log", "--measure", "--limit", 0))
         if found["name"] != poisoner.name:
             raise RuntimeError(f"the log points to an honest volunteer: {found}")
-        run.command("ban", found["author"], "--yes")
-        outcome = run.command("rollback", found["id"], "--yes")
+        run.command("admin ban", found["author"], "--yes")
+        outcome = run.command("admin rollback", found["id"], "--yes")
         run.volunteers.remove(poisoner)  # It keeps running, but it can no longer finish its rounds.
         run.wait_until(lambda: all(node.statistics().revision >= outcome["revision"] for node in run.honest))
-    note = f"measured by `log --measure`; the poisoner reported {CLAIMED_LOSS_CHANGE}"
+    note = f"measured by `admin log --measure`; the poisoner reported {CLAIMED_LOSS_CHANGE}"
     report.record("found.loss_change", found["loss_change_nats"], NATS, note=note)
     report.record("loss.poisoned", outcome["loss_before_nats"], NATS, note="before the rollback, from its preview")
     report.record("rolled_back", len(outcome["removed_updates"]), "updates", note="including the poisoner's")

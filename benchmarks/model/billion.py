@@ -7,7 +7,8 @@ The benchmark has three parts, and saves each as its own result file:
     swarm       Two volunteers, one of them killed, and a late peer that does not train. 45 minutes of training.
 
 `swarm` needs 20 GB of memory, 25 GB of disk and the Debian package `anarchism`. No part runs on a GPU: use
-`spikemesh bench` for that. With `--preset` and `--minutes`, a smaller model can check that the benchmark works.
+`spikemesh doctor --bench` for that. With `--preset` and `--minutes`, a smaller model can check that the benchmark
+works.
 `ten_billion` measures the memory, the folder and the model files of one volunteer.
 """
 

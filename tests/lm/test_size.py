@@ -63,12 +63,11 @@ def test_documented_table_matches_the_estimates() -> None:
         assert f"| {row} |" in text, row
 
 
-def test_inspect_preset_prints_text_and_json(run: Run) -> None:  # noqa: F811
-    num_parameters = load_preset("tiny").model.graph.num_parameters
-    code, out, _ = run("inspect", "--preset", "tiny")
-    assert code == 0 and out.startswith("tiny: 1 layer, 128 neurons\n")
-    assert f"trainable parameters {num_parameters:,}" in " ".join(out.split())
-    assert json.loads(run("inspect", "--preset", "tiny", "--json")[1])["num_parameters"] == num_parameters
-    for args in (["inspect"], ["inspect", "x", "--preset", "tiny"]):
-        code, _, err = run(*args)
-        assert code == 2 and "expected either a checkpoint or --preset" in err
+def test_plan_prints_the_model_size_as_text_and_json(run: Run) -> None:  # noqa: F811
+    size = estimate_size(load_preset("tiny"))
+    code, out, _ = run("plan", "--preset", "tiny")
+    words = " ".join(out.split())
+    assert code == 0 and "shape 1 layer, 128 neurons" in words
+    assert f"trainable parameters {size.num_parameters:,}" in words
+    assert f"without updates {format_bytes(size.folder_bytes)}" in words
+    assert json.loads(run("plan", "--preset", "tiny", "--json")[1])["size"]["num_parameters"] == size.num_parameters

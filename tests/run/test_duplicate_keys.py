@@ -131,8 +131,8 @@ def test_identity_new_command(tmp_path: Path, run: Run) -> None:  # noqa: F811
     folder = create_fake_run(tmp_path / "node")
     old = get_key(folder)
     with Store.open(folder.path):
-        assert run("identity", "new", folder.path)[0] == 7 and get_key(folder) == old
-    code, out, _ = run("identity", "new", folder.path)
+        assert run("config", folder.path, "--new-identity")[0] == 7 and get_key(folder) == old
+    code, out, _ = run("config", folder.path, "--new-identity")
     assert code == 0 and get_key(folder) != old and get_key(folder).id.hex() in out and "--take-over" in out
     assert (folder.path / f"identity-{old.short_id}.key").read_bytes() == old.secret
-    assert "--take-over" not in run("identity", "new", folder.path)[1], "it is no longer the admin's node"
+    assert "--take-over" not in run("config", folder.path, "--new-identity")[1], "it is no longer the admin's node"

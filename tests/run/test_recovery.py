@@ -108,7 +108,7 @@ def test_lost_identity_is_reported(folder: Path, doctor: Any) -> None:
 
 
 def test_renewed_identity_is_not_reported(folder: Path, run: Run) -> None:  # noqa: F811
-    assert run("identity", "new", folder)[0] == 0 and "identity.key" not in read_log(folder)
+    assert run("config", folder, "--new-identity")[0] == 0 and "identity.key" not in read_log(folder)
 
 
 def test_ticket_is_valid_or_names_the_damaged_file(folder: Path) -> None:
@@ -137,7 +137,7 @@ def test_changed_genesis_is_named_and_can_be_restored(
         code, _, err = run(command, folder)
         assert code == 3 and f"{path} is missing" in err
     peer = shutil.copytree(trained, folder.with_name("peer"))
-    assert run("identity", "new", peer)[0] == 0
+    assert run("config", peer, "--new-identity")[0] == 0
     with spikemesh.join(peer, train=False) as node:
         with pytest.raises(TicketError, match="different run"):
             RunFolder(folder).require_joinable(bytes(32))

@@ -74,7 +74,7 @@ class LocalRun:
         return self.volunteers[:NUM_HONEST]
 
     def _execute(self, subcommand: str, *arguments: object) -> str:
-        command = [*self.admin.python, "-m", "spikemesh", subcommand, self.admin.folder.path, *arguments]
+        command = [*self.admin.python, "-m", "spikemesh", *subcommand.split(), self.admin.folder.path, *arguments]
         return subprocess.check_output([*map(str, command)], text=True)
 
     def command(self, subcommand: str, *arguments: object) -> Any:
@@ -82,7 +82,7 @@ class LocalRun:
         return json.loads(self._execute(subcommand, *arguments, "--json"))
 
     def read_merged_updates(self) -> list[dict[str, Any]]:
-        return [entry for entry in self.command("log", "--limit", 0) if entry["state"] == "merged"]
+        return [entry for entry in self.command("admin log", "--limit", 0) if entry["state"] == "merged"]
 
     def add_volunteers(self, **behaviors: str) -> None:
         """Start volunteers with these names and behaviors. Nobody trains until all are ready."""
@@ -101,7 +101,7 @@ class LocalRun:
         node.folder.path.mkdir()
         (node.folder.path / "lock").touch()  # Otherwise `join` refuses a folder that contains files.
         write_pause(node.folder.path, Pause(time.time()))
-        node.start(self.admin.wait_for_ticket() if self._is_public else self.command("invite", name)["ticket"])
+        node.start(self.admin.wait_for_ticket() if self._is_public else self.command("admin invite", name)["ticket"])
         self.volunteers.append(node)
         self._swarm.volunteers.append(node)
 

@@ -15,7 +15,7 @@ peers.json          The last known addresses of other nodes.
 port                The port that the node last listened on.
 pause.json          Exists while the user has paused training.
 ticket              The secret string with which others join the run through this node. Exists while the node runs.
-commands/           Requests from commands such as `spikemesh ban` to the running node, and its replies.
+commands/           Requests from commands such as `spikemesh admin ban` to the running node, and its replies.
 status.json         The node's statistics, updated twice a second.
 events.jsonl        The event log, rotated to events.older.jsonl at 8 MiB.
 history.jsonl       Samples of the statistics over time. This file and the next two are only for the dashboard.

@@ -80,7 +80,9 @@ def describe_lost_identity(folder: RunFolder) -> str | None:
         return None
     if (folder.path / f"identity-{stats.id[:NAME_DIGITS]}.key").exists():
         return None
-    take_over = f", or run `spikemesh sync {quote_path(folder.path)} --take-over`" if stats.role == "admin" else ""
+    take_over = (
+        f", or run `spikemesh admin sync {quote_path(folder.path)} --take-over`" if stats.role == "admin" else ""
+    )
     return (
         f"{path} was deleted or changed, so peers will treat this node as a new one. Restore the file from a "
         f"backup{take_over}."
@@ -133,7 +135,7 @@ def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
     invites, own = read_records(folder.path).head.invites, Identity.load(folder.invite_path)
     if isinstance(name, str):
         if (invite := next((item for item in invites.values() if item.name == name), None)) is None:
-            raise ModerationError(f"there is no invite named {name!r}. `spikemesh invite` creates one.")
+            raise ModerationError(f"there is no invite named {name!r}. `spikemesh admin invite` creates one.")
         is_own = own is not None and own.id == invite.key
         key = own if is_own else require_admin_key(folder.read_genesis()).derive_invite(name)
     else:
@@ -144,6 +146,6 @@ def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
     if key is not None and key.id in invites and not invites[key.id].is_open:
         raise ModerationError(
             f"the invite {invites[key.id].name!r} has been closed, so its ticket would admit nobody. The admin can "
-            "create another with `spikemesh invite`. For a ticket that only follows the run, pass --no-invite."
+            "create another with `spikemesh admin invite`. For a ticket that only follows the run, pass --no-invite."
         )
     return key

@@ -191,13 +191,13 @@ def test_commands_use_the_unit_of_the_loss_or_say_what_they_need(tmp_path: Path,
     with loop.attach(folder, evaluate=lambda: 0.75) as swarm:
         swarm.log(loss=0.25)
         loop.train(4)
-    status, log = run("status", folder)[1], run("log", folder)[1]
+    status, log = run("status", folder)[1], run("admin", "log", folder)[1]
     assert "round 2, loss 0.25" in status and "held-out loss 0.75" in status and "bpb" not in status + log
-    assert run("rollback", folder, swarm.run.log()[1].id[:10], "--yes")[0] == 0
+    assert run("admin", "rollback", folder, swarm.run.log()[1].id[:10], "--yes")[0] == 0
     for command in (
         ["generate", folder],
         ["eval", folder, "--data", __file__],
-        ["log", folder, "--measure"],
+        ["admin", "log", folder, "--measure"],
         ["init", tmp_path / "new", "--from", folder],
     ):
         code, _, err = run(*command)

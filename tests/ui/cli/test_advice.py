@@ -13,16 +13,17 @@ import pytest
 import spikemesh
 from spikemesh.lm.model import ModelConfig, SpikingLM
 from spikemesh.run.folder import RunFolder
-from spikemesh.ui.cli import SUBCOMMANDS
 from tests.checkpoint.files import f32, write_safetensors
 from tests.test_docs_examples import ROOT, get_flags
 from tests.ui.cli.conftest import Run
 from tests.volunteers.join import create_fake_run
 
 PACKAGE = ROOT / "src" / "spikemesh"
+COMMANDS = PACKAGE / "ui" / "cli" / "commands"
 EXTRAS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
 FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*")
-COMMAND = re.compile(r"`(spikemesh )?([a-z]+)\b([^`]*)`|(?:: |^ {6,}|(?<=X\n))(spikemesh )([a-z]+)\b(.*)", re.MULTILINE)
+NAME = r"((?:admin )?[a-z]+)\b"
+COMMAND = re.compile(rf"`(spikemesh )?{NAME}([^`]*)`|(?:: |^ {{6,}}|(?<=X\n))(spikemesh ){NAME}(.*)", re.MULTILINE)
 """A command in backticks, after a colon, or on a line of its own. In backticks, the program's name is optional."""
 OTHER_PROGRAMS = re.compile(r"(systemctl|journalctl|torchrun) .*|var\(--|--[\w-]+: |--series-")
 """Text with flags that are not ours, including CSS variables."""
@@ -42,7 +43,7 @@ def iter_strings(node: ast.AST) -> Iterator[str]:
 def find_bad_advice(source: str, subcommand: str) -> Iterator[str]:
     """Yield each name in `source` that does not exist. If it implements a subcommand, lone flags must belong to it."""
     flags = get_flags()
-    own_flags = flags[subcommand] if subcommand in SUBCOMMANDS else set().union(*flags.values())
+    own_flags = flags[subcommand] if subcommand else set().union(*flags.values())
     for text in iter_strings(ast.parse(source)):
         for match in COMMAND.finditer(text):
             program, name, arguments = match.groups()[:3] if match[2] else match.groups()[3:]
@@ -60,11 +61,18 @@ def find_bad_advice(source: str, subcommand: str) -> Iterator[str]:
     yield from (f"[{extra}]" for extra in re.findall(r"\w+", str(extras)) if extra not in EXTRAS)
 
 
+def get_subcommand(path: Path) -> str:
+    """Return the subcommand that the module at `path` implements, or "" if there is none."""
+    if not path.is_relative_to(COMMANDS) or path.stem == "__init__":
+        return ""
+    parts = path.relative_to(COMMANDS).with_suffix("").parts
+    return " ".join(parts) if parts[0] == "admin" else parts[0]
+
+
 def test_recommended_names_exist() -> None:
     problems = {}
     for path in PACKAGE.rglob("*.py"):
-        subcommand = path.relative_to(PACKAGE).with_suffix("").parts[2] if "commands" in path.parent.parts[-2:] else ""
-        if found := sorted(set(find_bad_advice(path.read_text(), subcommand))):
+        if found := sorted(set(find_bad_advice(path.read_text(), get_subcommand(path)))):
             problems[str(path.relative_to(PACKAGE))] = found
     assert problems == {}
 
@@ -73,7 +81,8 @@ def test_recommended_names_exist() -> None:
     ("source", "problem"),
     [
         ('f"Run `spikemesh settings {folder}`."', "spikemesh settings"),
-        ('f"start it with: spikemesh sync {folder} " "--bucket URL"', "sync --bucket"),
+        ('f"start it with: spikemesh admin sync {folder} " "--bucket URL"', "admin sync --bucket"),
+        ('"Run `spikemesh ban`."', "spikemesh ban"),
         ('"See `export --data-shard`."', "export --data-shard"),
         ('"Pass --bucket."', "--bucket"),
         ('"See docs/how-to/nothing.md."', "docs/how-to/nothing.md"),

@@ -19,7 +19,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
-import typer
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -36,18 +35,25 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.merged_weights import read_records
 from spikemesh.swarm.codec import encode_ticket
 from spikemesh.swarm.transport import PeerAddress
-from spikemesh.ui.cli import build_app, main
+from spikemesh.ui.cli import main
 from spikemesh.ui.cli.arguments import PATH_TYPES
 from spikemesh.ui.cli.exit_codes import EXIT_CODES
 from tests.checkpoint.files import f32, write_safetensors
 from tests.run.moderated import add_update
 from tests.support.sim.fixtures import make_delta, peer_id
+from tests.test_docs_examples import get_commands
 from tests.volunteers.join import create_fake_run
 
 CODES = {0, *(code for code, _, _ in EXIT_CODES)}
 HANG_S = 60
 
-SUBCOMMANDS: Mapping[str, Any] = typer.main.get_command(build_app()).commands  # type: ignore[attr-defined]
+SUBCOMMANDS: Mapping[str, Any] = {
+    name: command for name, command in get_commands().items() if name not in ("", "admin")
+}
+ADMIN_SUBCOMMANDS = [name for name in SUBCOMMANDS if name.startswith("admin ")]
+
+MODES = {"dashboard": "--report=new.html", "doctor": "--bench", "generate": "--watch"}
+"""Options without which some others are refused. Half of the command lines of these subcommands start with them."""
 
 NUMBERS = ["", "9" * 30, *"0 1 2 -1 -0.0 0.7 1e9 1e-320 1e999 nan -inf x 0x10 1_0 ٣".split()]  # noqa: SIM905
 
@@ -144,7 +150,10 @@ def command_lines(
     draw: Callable[..., Any], subcommands: Collection[str] = SUBCOMMANDS, paths: Sequence[str] = PATHS
 ) -> CommandLine:
     subcommand = draw(st.sampled_from(sorted(subcommands)))
-    words, has_invalid_value = [subcommand], False
+    words = subcommand.split()
+    has_invalid_value = False
+    if subcommand in MODES and draw(st.booleans()):
+        words.append(MODES[subcommand])
     parameters = SUBCOMMANDS[subcommand].params
     chosen = draw(st.lists(st.sampled_from(parameters), max_size=5, unique_by=id))
     needed = [one for one in parameters if one.required and one not in chosen]
@@ -291,7 +300,7 @@ def check(workdir: Workdir, line: CommandLine) -> None:
 
 
 @settings(max_examples=80)
-@given(command_lines(("invite", "members", "log", "ban", "retract", "rollback", "sync", "ticket"), ["run"]))
+@given(command_lines((*ADMIN_SUBCOMMANDS, "ticket"), ["run"]))
 def test_generated_arguments_for_an_existing_run_exit_cleanly(workdir: Workdir, line: CommandLine) -> None:
     """Few of the other test's paths are a run's folder, so it rarely gets past the first argument of these commands."""
     check(workdir, line)

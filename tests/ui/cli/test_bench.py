@@ -1,4 +1,4 @@
-"""Tests of `spikemesh bench`, and of refusing a model that does not fit before anything is downloaded."""
+"""Tests of `spikemesh doctor --bench`, and of refusing a model that does not fit before anything is downloaded."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ def preset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 def test_bench_reports_speed_memory_and_agreement(preset: str, run: Run) -> None:
-    args = "bench", "--preset", preset, "--device", "cpu", "--precision", "fp16", "--micro-batch", "2", "--steps", "2"
+    options = "--device", "cpu", "--precision", "fp16", "--micro-batch", "2", "--steps", "2"
+    args = "doctor", "--bench", "--preset", preset, *options
     code, out, _ = run(*args)
     assert code == 0 and "cpu, fp16, micro-batch 2" in out and "bytes/s" in out and "are trainable" in out
     report = json.loads(run(*args, "--json")[1])
@@ -52,7 +53,9 @@ def test_bench_fails_if_the_device_computes_a_wrong_gradient(
         return y.detach() + 0 * y if is_faulty else y
 
     monkeypatch.setattr(BlockSparseLinear, "forward", faulty)
-    code, _, err = run("bench", "--preset", preset, "--device", "cpu", "--precision", "fp16", "--steps", "1")
+    code, _, err = run(
+        "doctor", "--bench", "--preset", preset, "--device", "cpu", "--precision", "fp16", "--steps", "1"
+    )
     assert code == 1 and "in fp16 disagrees with the CPU in fp32. Train with --precision fp32" in err
 
 

@@ -32,12 +32,14 @@ def make_request(shell: str, line: str) -> dict[str, str]:
     ("line", "expected"),
     [
         ("", SUBCOMMANDS),
-        ("in", ["init", "invite", "inspect"]),
+        ("in", ["init", "inspect"]),
+        ("admin r", ["retract", "rollback"]),
+        ("admin ban run --re", ["--retract"]),
         ("--version jo", ["join"]),
         ("join run --data-", ["--data-shard"]),
         ("join run --device c", ["cpu", "cuda"]),
         ("join run --threads 9999 --data /dev/null --precision b", ["bf16"]),
-        *((f"{command} --preset ", PRESET_NAMES) for command in ("init", "plan", "bench", "demo", "inspect")),
+        *((f"{command} --preset ", PRESET_NAMES) for command in ("init", "plan", "doctor --bench", "demo")),
         ("init --show ti", ["tiny"]),
         # Without candidates, each shell completes a file name.
         ("init --preset ./", []),
@@ -62,7 +64,7 @@ def test_completion_imports_only_what_it_needs(shell: str, line: str, expected: 
     environment = os.environ | make_request(shell, f"spikemesh {line}") | {"PYTHONVERBOSE": "1"}
     result = subprocess.run([SCRIPT], env=environment, capture_output=True, text=True, timeout=HANG_S, check=True)
     assert not re.findall(r"import '(torch|matplotlib|iroh)'", result.stderr)
-    assert set(re.findall(r"import 'spikemesh\.cli\.commands\.(\w+)'", result.stderr)) == set(expected)
+    assert set(re.findall(r"import 'spikemesh\.ui\.cli\.commands\.(\w+)'", result.stderr)) == set(expected)
 
 
 def test_tab_completes_in_bash(tmp_path: Path) -> None:

@@ -83,11 +83,11 @@ COMMANDS = {
     "eval run --data missing": "missing does not exist",
     "export run -o missing/model.safetensors": "missing does not exist",
     "export run -o hub --format hf --data missing": "missing does not exist",
-    "watch run --length 999999999": "at most 1,000 bytes",
-    "watch run -o missing/spikes.svg": "missing does not exist",
-    "report run -o missing/report.html": "missing does not exist",
-    "retract run not-an-id": "hex digits",
-    "rollback run a": "hex digits",
+    "generate run --watch --length 999999999": "at most 1,000 bytes",
+    "generate run --watch -o missing/spikes.svg": "missing does not exist",
+    "dashboard run --report missing/report.html": "missing does not exist",
+    "admin retract run not-an-id": "hex digits",
+    "admin rollback run a": "hex digits",
 }
 
 
@@ -141,7 +141,10 @@ def test_model_that_exceeds_the_disk_is_refused_at_once(run: Run, monkeypatch: p
         spikemesh.create("new")
 
 
-@pytest.mark.parametrize("command", ["join run", "init new", "generate run", "report run", "rollback run abcdef1234"])
+@pytest.mark.parametrize(
+    "command",
+    ["join run", "init new", "generate run", "dashboard run --report report.html", "admin rollback run abcdef1234"],
+)
 def test_usable_arguments_reach_the_forbidden_work(run: Run, command: str) -> None:
     with pytest.raises(WorkStarted):
         run(*command.split())

@@ -59,7 +59,12 @@ def test_quantized_file_is_not_quantized_again(run: Run, source: Path, tmp_path:
     expected = run("generate", source, "--length", "30", "--quantize", "int4")
     assert run("generate", out, "--length", "30") == expected
     assert run("generate", out, "--length", "30", "--quantize", "int4") == expected
-    for command in (("generate", out), ("watch", out), ("eval", out, "--data", __file__), ("export", out, "-o", other)):
+    for command in (
+        ("generate", out),
+        ("generate", out, "--watch"),
+        ("eval", out, "--data", __file__),
+        ("export", out, "-o", other),
+    ):
         code, _, err = run(*command, "--quantize", "int8")
         assert code == 11 and "already quantized to int4" in err
     assert run("export", source, "-o", other, "--quantize", "int8", "--dense")[0] == 2

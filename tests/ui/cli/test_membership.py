@@ -164,7 +164,7 @@ def test_bucket_only_run_is_driven_by_sync(tmp_path: Path, text: Path, run: Run)
     with join_elsewhere(admin.ticket, tmp_path / "guest", **options) as guest:
         wait_until(lambda: any(bucket.glob("*/submissions/updates/*")), guest.statistics)
         assert get_role(guest) == "guest" and not guest.log()
-        outcome = json.loads(run("sync", admin.path, "--json")[1])
+        outcome = json.loads(run("admin", "sync", admin.path, "--json")[1])
         assert (outcome["num_updates"], outcome["is_signed"], outcome["is_delivered"]) == (1, True, True)
         guest.wait(HANG_S)
     (entry,) = admin.log()
@@ -217,7 +217,8 @@ def test_piped_output_and_logs_contain_no_secret(tmp_path: Path, run: Run, optio
         assert ("--json-lines" in options) != ("ticket is a secret" in results[0][1])
         if not options:
             results += [run("doctor", ticket, *words)]
-            results += [run(name, member, *flag) for name in ("status", "members", "log") for flag in ([], ["--json"])]
+            for command in (["status"], ["admin", "members"], ["admin", "log"]):
+                results += [run(*command, member), run(*command, member, "--json")]
     assert {code for code, _, _ in results} == {0}
     outputs = [text for _, *texts in results for text in texts]
     assert_no_secrets(admin, *outputs, *tmp_path.glob("*/*.json*"), *tmp_path.glob("*/config.toml"))

@@ -78,7 +78,7 @@ class Terminal(io.StringIO):
 
 
 def test_members_lists_who_contributes_what(poisoned: PoisonedRun, run: Run) -> None:
-    result = run_json(run, "members", poisoned.path)
+    result = run_json(run, "admin", "members", poisoned.path)
     assert result == to_json(spikemesh.open(poisoned.path).members())
     assert [(m["name"], m["role"], m["invite"], m["num_updates"], m["num_tokens"]) for m in result["members"]] == [
         ("founder", "admin", "default", 2, 2 * 4 * 4 * 32),
@@ -86,46 +86,49 @@ def test_members_lists_who_contributes_what(poisoned: PoisonedRun, run: Run) -> 
         ("", "member", "alice", 1, 20),
         ("[/red]bob", "member", "default", 1, 3),
     ]
-    code, out, _ = run("members", poisoned.path)
+    code, out, _ = run("admin", "members", poisoned.path)
     assert code == 0 and "open invites: default, alice" in out and all(key[:10] in out for key in KEYS.values())
 
 
 def test_log_lists_updates_and_marks_unverified_losses(poisoned: PoisonedRun, run: Run) -> None:
-    entries = run_json(run, "log", poisoned.path)
+    entries = run_json(run, "admin", "log", poisoned.path)
     assert entries == to_json(spikemesh.open(poisoned.path).log())
     assert tuple(entry["id"] for entry in entries) == poisoned.ids
     assert [entry["author"] for entry in entries[2:]] == [*KEYS.values()]
     assert entries[0]["loss_change_nats"] < 0 < entries[0]["time_s"] and entries[0]["num_bytes"] > 0
-    assert run_json(run, "log", poisoned.path, "-n", "2") == entries[-2:]
-    code, out, _ = run("log", poisoned.path)
+    assert run_json(run, "admin", "log", poisoned.path, "-n", "2") == entries[-2:]
+    code, out, _ = run("admin", "log", poisoned.path)
     row = next(line for line in out.splitlines() if line.startswith(poisoned.poison[:10]))
     assert code == 0 and "alice" in row and "-0.721*" in row and "* as reported by the author" in out
 
 
 def test_measured_log_exposes_the_lying_update(poisoned: PoisonedRun, run: Run) -> None:
-    before, entries = poisoned.read_state(), run_json(run, "log", poisoned.path, "--measure")
+    before, entries = poisoned.read_state(), run_json(run, "admin", "log", poisoned.path, "--measure")
     changes = [entry["loss_change_nats"] for entry in entries]
     assert {entry["loss_source"] for entry in entries} == {"this node"}
     assert changes[3] == max(changes) > 1 and changes[0] < 0 and abs(changes[2]) < 0.05
     assert entries[3]["loss_nats"] == pytest.approx(entries[2]["loss_nats"] + changes[3])
     assert to_json(spikemesh.open(poisoned.path).log(1, measure=True)) == entries[-1:]
-    code, out, _ = run("log", poisoned.path, "--measure", "-n", "1")
+    code, out, _ = run("admin", "log", poisoned.path, "--measure", "-n", "1")
     assert code == 0 and "loss (bpb)" in out and "*" not in out and poisoned.read_state() == before
 
 
 def test_new_run_has_an_empty_log_and_one_member(tmp_path: Path, run: Run) -> None:
     path = create_fake_run(tmp_path).path
-    assert run("log", path)[:2] == (0, "this node has no updates yet\n") and run_json(run, "log", path) == []
-    assert [member["role"] for member in run_json(run, "members", path)["members"]] == ["admin"]
+    assert (
+        run("admin", "log", path)[:2] == (0, "this node has no updates yet\n")
+        and run_json(run, "admin", "log", path) == []
+    )
+    assert [member["role"] for member in run_json(run, "admin", "members", path)["members"]] == ["admin"]
 
 
 # Invites and tickets
 
 
 def test_invite_prints_a_ticket_with_a_new_open_invite(poisoned: PoisonedRun, run: Run) -> None:
-    code, out, err = run("invite", poisoned.path, "carol")
+    code, out, err = run("admin", "invite", poisoned.path, "carol")
     assert code == 0 and "no other member has it yet" in err
-    outcome = run_json(run, "invite", poisoned.path, "dave")
+    outcome = run_json(run, "admin", "invite", poisoned.path, "dave")
     assert outcome["is_signed"] and not outcome["is_delivered"] and outcome["num_updates"] == 5
     tickets = {"carol": out, "dave": outcome["ticket"], "erin": spikemesh.open(poisoned.path).invite("erin")}
     head = read_records(poisoned.path).head
@@ -161,11 +164,11 @@ def test_ticket_carries_the_chosen_invite(stopped: PoisonedRun, run: Run, monkey
 
 def test_banning_a_key_keeps_its_work_and_the_invites_other_users(poisoned: PoisonedRun, run: Run) -> None:
     _, digest = poisoned.read_state()
-    code, out, _ = run("ban", poisoned.path, KEYS[DESKTOP][:6].upper())
+    code, out, _ = run("admin", "ban", poisoned.path, KEYS[DESKTOP][:6].upper())
     assert code == 0 and "closed the invite alice" in out and f"stay members: {KEYS[LAPTOP][:10]}" in out
     assert get_roles(poisoned.path) == ["member", "banned", "member"] and poisoned.read_state()[1] == digest
     assert spikemesh.open(poisoned.path).members().closed_invites == ("alice",)
-    outcome = run_json(run, "ban", poisoned.path, "--invite", "alice")
+    outcome = run_json(run, "admin", "ban", poisoned.path, "--invite", "alice")
     assert outcome["excluded_keys"] == [KEYS[LAPTOP]] and get_roles(poisoned.path) == ["revoked", "banned", "member"]
 
 
@@ -190,7 +193,7 @@ def test_banning_the_default_invite_keeps_the_admins_node_and_its_work(stopped: 
 
 
 def test_retraction_is_exact(poisoned: PoisonedRun, run: Run) -> None:
-    outcome = run_json(run, "retract", poisoned.path, poisoned.poison[:10], "--yes")
+    outcome = run_json(run, "admin", "retract", poisoned.path, poisoned.poison[:10], "--yes")
     assert outcome["is_signed"] and outcome["removed_updates"] == [poisoned.poison]
     assert outcome["loss_after_nats"] < outcome["loss_before_nats"] - 1
     assert get_states(poisoned.path) == ["merged", "merged", "merged", "retracted", "merged"]
@@ -200,9 +203,9 @@ def test_retraction_is_exact(poisoned: PoisonedRun, run: Run) -> None:
 
 def test_rollback_previews_the_loss_and_restores_the_earlier_state(poisoned: PoisonedRun, run: Run) -> None:
     handle, before = spikemesh.open(poisoned.path), poisoned.read_state()
-    preview = run_json(run, "rollback", poisoned.path, poisoned.poison, "--dry-run", "--yes")
+    preview = run_json(run, "admin", "rollback", poisoned.path, poisoned.poison, "--dry-run", "--yes")
     assert poisoned.read_state() == before and not preview["is_signed"]
-    code, out, _ = run("rollback", poisoned.path, poisoned.poison[:4], "--yes")
+    code, out, _ = run("admin", "rollback", poisoned.path, poisoned.poison[:4], "--yes")
     assert code == 0 and "removes 2 updates (23 tokens of training) and keeps 3" in out
     assert out.index("held-out loss:") < out.index("removed 2 updates")
     assert poisoned.read_state()[1] == poisoned.digest_before_poison
@@ -219,7 +222,7 @@ def test_removing_updates_needs_confirmation(
     folder = create_fake_run(tmp_path)
     set_options(tmp_path, LOOPBACK)
     values = {"UPDATE": add_update(folder, BOB, make_delta(0)).id.hex(), "KEY": KEYS[BOB]}
-    command = (words[0], tmp_path, *(values.get(word, word) for word in words[1:]))
+    command = ("admin", words[0], tmp_path, *(values.get(word, word) for word in words[1:]))
     monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
     code, out, err = run(*command)
     assert code == MODERATION_ERROR and "this removes 1 update" in out and "--yes" in err
@@ -237,9 +240,9 @@ def test_preview_omits_the_loss_without_an_evaluator(
     stopped: PoisonedRun, run: Run, caplog: pytest.LogCaptureFixture
 ) -> None:
     set_options(stopped.path, {"data": str(stopped.path.parent / "gone")})
-    code, out, _ = run("rollback", stopped.path, stopped.poison, "--dry-run")
+    code, out, _ = run("admin", "rollback", stopped.path, stopped.poison, "--dry-run")
     assert code == 0 and "removes 2 updates" in out and "bpb" not in out and "cannot measure" in caplog.text
-    assert run("log", stopped.path, "--measure")[0] == 8
+    assert run("admin", "log", stopped.path, "--measure")[0] == 8
     outcome = spikemesh.open(stopped.path).rollback(stopped.poison)
     assert outcome.is_signed and outcome.loss_before_nats is outcome.loss_after_nats is None
 
@@ -273,10 +276,10 @@ def test_impossible_commands_change_nothing(poisoned: PoisonedRun, run: Run) -> 
         ("rollback", poisoned.ids[4], "--yes"): "has already been retracted",
     }
     for (name, *words), message in cases.items():
-        code, out, err = run(name, poisoned.path, *words)
+        code, out, err = run("admin", name, poisoned.path, *words)
         assert (code, out, err.count("\n")) == (MODERATION_ERROR, "", 1) and message in err, (name, words, err)
     for name, *words in (("ban",), ("ban", KEYS[BOB], "--invite", "alice"), ("invite", " "), ("invite", "a\nb")):
-        assert run(name, poisoned.path, *words)[0] == 2
+        assert run("admin", name, poisoned.path, *words)[0] == 2
     for call in (
         handle.ban,
         lambda: handle.retract([]),
@@ -308,9 +311,9 @@ def test_only_the_admin_can_moderate(poisoned: PoisonedRun, run: Run, monkeypatc
         ("rollback", poisoned.poison, "--yes"),
         ("sync", "--take-over"),
     ):
-        code, out, err = run(name, poisoned.path, *words)
+        code, out, err = run("admin", name, poisoned.path, *words)
         assert (code, out) == (MODERATION_ERROR, "") and f"no admin key at {key_path}" in err
-    assert run("members", poisoned.path)[0] == run("log", poisoned.path)[0] == 0
+    assert run("admin", "members", poisoned.path)[0] == run("admin", "log", poisoned.path)[0] == 0
     assert poisoned.read_state() == before and not key_path.parent.exists()
 
 
@@ -324,7 +327,7 @@ def test_node_that_started_without_the_admin_key_explains_it(
         assert any(f"no admin key at {node.admin_key_path}" in str(event) for event in events)
         assert "no admin key" in run("doctor", stopped.path, "--bind", "127.0.0.1:0")[1]
         node.admin_key_path.write_bytes(bytes(32))
-        assert "not this run's admin key" in run("invite", stopped.path, "carol")[2]
+        assert "not this run's admin key" in run("admin", "invite", stopped.path, "carol")[2]
         shutil.copy(key_path, node.admin_key_path)
         with pytest.raises(ModerationError, match="Restart it"):
             node.invite("carol")
@@ -334,17 +337,17 @@ def test_rollback_reaches_exactly_as_far_as_status_shows(tmp_path: Path, run: Ru
     folder = create_fake_run(tmp_path)
     set_options(tmp_path, {**LOOPBACK, "keep-gb": 0.0})
     ids = [add_update(folder, BOB, make_noise(folder, 0.01, seed)).id.hex() for seed in range(48)]
-    assert "the model has 48 updates" in run("sync", tmp_path)[1]
+    assert "the model has 48 updates" in run("admin", "sync", tmp_path)[1]
     status, before = run_json(run, "status", tmp_path), read_merged_weights(tmp_path)
     reach = status["num_reversible"]
     assert 16 <= reach < 48 and status["unsealed_bytes"] == 0 < status["budget_bytes"]
     output = " ".join(run("status", tmp_path)[1].split())
     assert f"undo the last {reach} updates" in output and "disk budget" in output
     for words in (("retract", ids[-reach - 1]), ("rollback", ids[-reach - 1]), ("ban", KEYS[BOB], "--retract")):
-        code, _, err = run(words[0], tmp_path, *words[1:], "--yes")
+        code, _, err = run("admin", words[0], tmp_path, *words[1:], "--yes")
         assert code == MODERATION_ERROR and "--keep-gb" in err
     assert read_records(tmp_path).digest == before.records.digest
-    assert run_json(run, "rollback", tmp_path, ids[-reach], "--yes")["num_updates"] == 48 - reach
+    assert run_json(run, "admin", "rollback", tmp_path, ids[-reach], "--yes")["num_updates"] == 48 - reach
 
 
 # Syncing
@@ -352,10 +355,10 @@ def test_rollback_reaches_exactly_as_far_as_status_shows(tmp_path: Path, run: Ru
 
 def test_sync_seals_once(poisoned: PoisonedRun, run: Run) -> None:
     _, digest = poisoned.read_state()
-    code, out, _ = run("sync", poisoned.path)
+    code, out, _ = run("admin", "sync", poisoned.path)
     assert code == 0 and "reached nobody; the model has 5 updates" in out and "signed revision 2" in out
     assert not read_records(poisoned.path).tail and poisoned.read_state()[1] == digest
-    outcome = run_json(run, "sync", poisoned.path)
+    outcome = run_json(run, "admin", "sync", poisoned.path)
     assert outcome == to_json(spikemesh.open(poisoned.path).sync())
     assert (outcome["is_signed"], outcome["revision"]) == (False, 2)
 
@@ -365,10 +368,10 @@ def test_sync_fails_if_its_bucket_is_unreachable_and_warns_if_it_is_empty(
 ) -> None:
     folder, bucket = RunFolder(stopped.path), tmp_path / "bucket"
     folder.write_config(folder.read_config().with_options({"bucket": [str(bucket)]}))
-    assert run("sync", stopped.path)[0] == 0 and "check that it is mounted" in caplog.text
+    assert run("admin", "sync", stopped.path)[0] == 0 and "check that it is mounted" in caplog.text
     shutil.rmtree(bucket / folder.read_run_id().hex())
     (bucket / folder.read_run_id().hex()).touch()
-    code, out, err = run("sync", stopped.path)
+    code, out, err = run("admin", "sync", stopped.path)
     assert code == 4 and "reached nobody" in out and "none of this node's peers and buckets" in err
 
 
@@ -387,9 +390,9 @@ def test_python_commands_expect_ids_and_not_log_entries(stopped: PoisonedRun) ->
 
 
 def test_take_over_makes_a_new_key_the_admins_node(stopped: PoisonedRun, run: Run) -> None:
-    assert run("identity", "new", stopped.path)[0] == 0
-    assert not run_json(run, "sync", stopped.path)["is_signed"], "only the admin's node seals"
-    assert run_json(run, "sync", stopped.path, "--take-over")["is_signed"]
+    assert run("config", stopped.path, "--new-identity")[0] == 0
+    assert not run_json(run, "admin", "sync", stopped.path)["is_signed"], "only the admin's node seals"
+    assert run_json(run, "admin", "sync", stopped.path, "--take-over")["is_signed"]
     status = run_json(run, "status", stopped.path)
     assert (status["role"], status["admin_node"]) == ("admin", Identity.load_or_create(stopped.path).id.hex())
 
@@ -397,5 +400,5 @@ def test_take_over_makes_a_new_key_the_admins_node(stopped: PoisonedRun, run: Ru
 def test_command_on_a_stopped_node_keeps_its_options_and_training_status(stopped: PoisonedRun, run: Run) -> None:
     folder = RunFolder(stopped.path)
     config = folder.read_config()
-    assert run("sync", stopped.path)[0] == 0 and folder.read_config() == config
+    assert run("admin", "sync", stopped.path)[0] == 0 and folder.read_config() == config
     assert "merged model" in run("status", stopped.path)[1]

@@ -1,29 +1,40 @@
-"""Tests that `spikemesh service` prints a valid systemd unit for any folder name."""
+"""Tests of the systemd unit in the volunteer's guide."""
 
 from __future__ import annotations
 
+import configparser
+import re
+import shlex
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
+from spikemesh.errors import StoreFull, TransportError
+from spikemesh.ui.cli.exit_codes import EXIT_CODES
 from tests.hang import HANG_S
-from tests.ui.cli.conftest import Run
-from tests.volunteers.join import create_fake_run
+from tests.test_docs_examples import ROOT, check_spikemesh_call
+
+GUIDE = (ROOT / "docs" / "how-to" / "volunteer.md").read_text()
+(UNIT,) = re.findall(r"^```ini\n(.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
 
 
-@pytest.mark.parametrize(
-    ("name", "written"), [("node", "node"), ('a b%c$d"é\n', r"a b%%c$$d\x22é\x0a")], ids=["plain", "odd"]
-)
-def test_unit_is_valid_and_quotes_folder(run: Run, tmp_path: Path, name: str, written: str) -> None:
-    folder = create_fake_run(tmp_path / name).path
-    code, unit, _ = run("service", folder)
-    assert code == 0
-    assert f'ExecStart="{sys.executable}" -m spikemesh join "{tmp_path}/{written}"\n' in unit
+def read_setting(name: str) -> list[str]:
+    parser = configparser.ConfigParser(interpolation=None)
+    parser.read_string(UNIT)
+    return shlex.split(parser["Service"][name])
+
+
+def test_unit_restarts_only_after_errors_that_may_go_away() -> None:
+    permanent_codes = {str(code) for code, kind, _ in EXIT_CODES if kind not in (StoreFull, TransportError)}
+    assert set(read_setting("RestartPreventExitStatus")) == permanent_codes
+
+
+def test_unit_is_valid(tmp_path: Path) -> None:
+    program, *arguments = read_setting("ExecStart")
+    assert arguments[0] == "join" and not [*check_spikemesh_call(arguments)]
     if verify := shutil.which("systemd-analyze"):
-        (tmp_path / "spikemesh.service").write_text(unit, encoding="utf-8")
+        (tmp_path / "spikemesh.service").write_text(UNIT.replace(program, sys.executable), encoding="utf-8")
         command = [verify, "--user", "--recursive-errors=no", "verify", tmp_path / "spikemesh.service"]
         result = subprocess.run(
             command, capture_output=True, text=True, timeout=HANG_S, env={"XDG_RUNTIME_DIR": str(tmp_path)}

@@ -1,4 +1,4 @@
-"""Tests that `spikemesh watch` rejects bad arguments before it loads a model."""
+"""Tests that `spikemesh generate --watch` rejects bad arguments before it loads a model."""
 
 from __future__ import annotations
 
@@ -22,6 +22,6 @@ def test_invalid_arguments_are_rejected(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "there.svg").touch()
-    actual_code, _, err = run("watch", "gone", *options)
+    actual_code, _, err = run("generate", "--watch", "gone", *options)
     assert actual_code == code and reason in err
     assert [path.name for path in tmp_path.iterdir()] == ["there.svg"]

@@ -44,9 +44,9 @@ def test_from_init_to_merging_and_generating(
         assert run_ok("generate", folder, "--prompt", "def ", "--length", "9").startswith("def ")
 
     image = tmp_path / "spikes.svg"
-    assert "generated text starts here" in run_ok("watch", folders[0], "--length", "3")
-    assert str(image) in run_ok("watch", models[1], "--length", "3", "-o", image)
-    assert run("watch", models[1], "-o", image)[0] == 11 and image.read_text().endswith("</svg>\n")
+    assert "generated text starts here" in run_ok("generate", "--watch", folders[0], "--length", "3")
+    assert str(image) in run_ok("generate", "--watch", models[1], "--length", "3", "-o", image)
+    assert run("generate", "--watch", models[1], "-o", image)[0] == 11 and image.read_text().endswith("</svg>\n")
 
     exported, merged = models[0], tmp_path / "merged.safetensors"
     assert f"spikemesh export {folders[0]}" in run("merge", *folders, "-o", merged)[2]

@@ -51,7 +51,7 @@ def check_accessibility(page: Page) -> None:
 
 
 def test_report_shows_the_run_offline(page: Page, finished_run: Path, run: Run, tmp_path: Path) -> None:
-    assert run("report", finished_run, "-o", tmp_path / "run.html")[0] == 0
+    assert run("dashboard", finished_run, "--report", tmp_path / "run.html")[0] == 0
     page.goto((tmp_path / "run.html").as_uri())
     assert page.locator("#summary").inner_text().startswith("Training is complete")
     assert get_fact(page, "Digest").inner_text() == spikemesh.open(finished_run).statistics().digest[:10]
@@ -64,10 +64,10 @@ def test_report_shows_the_run_offline(page: Page, finished_run: Path, run: Run, 
 
 def test_report_reveals_no_path_and_can_omit_the_sample(finished_run: Path, run: Run, tmp_path: Path) -> None:
     assert "canary" in (finished_run / "events.jsonl").read_text()
-    assert run("report", finished_run, "-o", tmp_path / "run.html", "--no-sample")[0] == 0
+    assert run("dashboard", finished_run, "--report", tmp_path / "run.html", "--no-sample")[0] == 0
     html = (tmp_path / "run.html").read_text()
     assert "canary" not in html and '"model":null' in html
-    code, _, errors = run("report", finished_run, "-o", tmp_path / "run.html")
+    code, _, errors = run("dashboard", finished_run, "--report", tmp_path / "run.html")
     assert code and "--force" in errors and (tmp_path / "run.html").read_text() == html
 
 

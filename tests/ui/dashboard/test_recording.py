@@ -132,7 +132,7 @@ BROKEN_BUCKET = BucketStatistics(url="s3://canary", num_uploaded=0, num_download
         ({}, {"has_recent_unpublished": True, "unpublished_reason": "refused: harmful"}, "warning", "refused: harmful"),
         ({}, {"is_loss_finite": False}, "warning", "not finite"),
         ({}, {"spike_rate": 0.0}, "warning", "stopped firing"),
-        ({}, {"regressions": (REGRESSION,), "merged_loss_nats": 2.0}, "warning", "spikemesh log RUN"),
+        ({}, {"regressions": (REGRESSION,), "merged_loss_nats": 2.0}, "warning", "spikemesh admin log RUN"),
         ({}, {"regressions": (REGRESSION,), "merged_loss_nats": 1.0}, "ok", "training"),
         ({}, {"state": "paused", "pause_reason": "since 12:00"}, "idle", "spikemesh resume RUN"),
     ],

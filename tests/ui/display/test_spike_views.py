@@ -1,4 +1,4 @@
-"""Tests for the terminal raster and the figure of `spikemesh watch`."""
+"""Tests for the terminal raster and the figure of `spikemesh generate --watch`."""
 
 from __future__ import annotations
 

@@ -145,7 +145,7 @@ class Worker:
     def _explain_failed_start(self) -> BaseException:
         if self._node.ended.done() and (error := self._node.ended.exception()):
             return error
-        return TicketError("the ticket has no invite. Ask the run's admin for a ticket from `spikemesh invite`.")
+        return TicketError("the ticket has no invite. Ask the run's admin for a ticket from `spikemesh admin invite`.")
 
     def _wait_for_workers(self) -> None:
         def is_incomplete() -> bool:
@@ -213,7 +213,7 @@ class Worker:
         if delivery.cancel():
             logger.warning(
                 "spikemesh: stopped waiting for the other workers after %g s. To exchange the remaining updates, run "
-                "`spikemesh sync %s` while one of them is running",
+                "`spikemesh admin sync %s` while one of them is running",
                 timeout_s,
                 quote_path(self.folder.path),
             )

@@ -217,8 +217,8 @@ def send_command(folder: RunFolder, command: Command) -> Reply | None:
             if request.exists():
                 return None
             raise ModerationError(
-                "the node stopped while it was executing the command. `spikemesh log` and `spikemesh members` show "
-                "whether the command took effect."
+                "the node stopped while it was executing the command. `spikemesh admin log` and "
+                "`spikemesh admin members` show whether the command took effect."
             )
         finally:
             for path in (request, running, reply):

@@ -21,7 +21,7 @@ MIN_PREFIX_DIGITS = 4
 
 
 class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """One update of a run. `spikemesh log --json` prints the same fields.
+    """One update of a run. `spikemesh admin log --json` prints the same fields.
 
     Attributes:
         id: The update's id as 64 hex digits. Commands accept the first few digits.
@@ -236,7 +236,7 @@ def check_update_prefix(prefix: str) -> None:
     if len(prefix) < MIN_PREFIX_DIGITS or prefix.lower().strip("0123456789abcdef"):
         raise ModerationError(
             f"expected at least the first {MIN_PREFIX_DIGITS} hex digits of the update, got {prefix!r:.80}. "
-            "`spikemesh log` lists the updates."
+            "`spikemesh admin log` lists the updates."
         )
 
 
@@ -271,4 +271,4 @@ def _find_by_prefix(values: Collection[bytes], prefix: str, noun: str, command: 
         problem = f"{len(matches) or 'no'} {noun}s start with {prefix!r:.80}"
     else:
         return matches[0]
-    raise ModerationError(f"{problem}. `spikemesh {command}` lists the {noun}s.")
+    raise ModerationError(f"{problem}. `spikemesh admin {command}` lists the {noun}s.")

@@ -79,7 +79,7 @@ class UpdatesRemoved(Event, frozen=True):
     """The number of all updates that have been removed from the run so far."""
 
     def __str__(self) -> str:
-        return f"the admin has removed updates from the model; {self.num_removed} in all (see `spikemesh log`)"
+        return f"the admin has removed updates from the model; {self.num_removed} in all (see `spikemesh admin log`)"
 
 
 class MembershipEnded(Event, frozen=True):

@@ -84,7 +84,7 @@ class NotAdmitted(Event, frozen=True):
     def __str__(self) -> str:
         return (
             "the ticket has no invite, so this node follows the run and does not train. To train, ask the run's admin "
-            "for a ticket from `spikemesh invite`, and join with it using the same --folder"
+            "for a ticket from `spikemesh admin invite`, and join with it using the same --folder"
         )
 
 

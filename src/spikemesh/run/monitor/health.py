@@ -90,7 +90,7 @@ def _find_training_problems(volunteer: VolunteerStatistics, folder: str) -> Iter
         yield Health("warning", "The neurons have almost stopped firing, so the model cannot learn.", advice)
     loss = volunteer.merged_loss_nats
     if volunteer.regressions and loss is not None and loss >= volunteer.regressions[-1].loss_after_nats:
-        advice = f"Run `spikemesh log {folder}` to find the update that caused it, and tell the admin."
+        advice = f"Run `spikemesh admin log {folder}` to find the update that caused it, and tell the admin."
         yield Health("warning", "The merged model's held-out loss has risen sharply.", advice)
 
 

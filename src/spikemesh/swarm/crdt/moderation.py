@@ -192,7 +192,9 @@ def _ban_key(head: Head, decision: BanKey) -> Manifest:
 def _ban_invite(head: Head, decision: BanInvite) -> Manifest:
     invite = next((invite for invite in head.manifest.invites if invite.name == decision.name), None)
     if invite is None:
-        raise ModerationError(f"there is no invite named {decision.name!r}. `spikemesh members` lists the invites.")
+        raise ModerationError(
+            f"there is no invite named {decision.name!r}. `spikemesh admin members` lists the invites."
+        )
     keys = find_invite_users(head.history).get(invite.key, set()) - {head.manifest.admin_node}
     return replace(
         _retract_work(head, keys if decision.retract else set()),
@@ -221,7 +223,7 @@ def _retract_work(head: Head, keys: set[bytes]) -> Manifest:
 def _find_position(head: Head, record_id: bytes) -> int:
     if record_id not in head.sealed:
         state = f"has already been {head.removed[record_id]}" if record_id in head.removed else "is not in the model"
-        raise ModerationError(f"update {record_id.hex()[:10]} {state}. `spikemesh log` lists the updates.")
+        raise ModerationError(f"update {record_id.hex()[:10]} {state}. `spikemesh admin log` lists the updates.")
     return head.positions[record_id]
 
 

@@ -123,7 +123,7 @@ class LossRegressed(Event, frozen=True):
         after = format_loss(self.loss_after_nats, is_attached=self.is_attached)
         return (
             f"the merged model's held-out loss rose from {before} to {after} after {self.num_contributions} new "
-            f"contributions; run `spikemesh log{'' if self.is_attached else ' --measure'}` to find the cause"
+            f"contributions; run `spikemesh admin log{'' if self.is_attached else ' --measure'}` to find the cause"
         )
 
 

@@ -58,10 +58,11 @@ QUIET_WAIT_S = 30.0
 """A guest reports waiting for a verdict as a pause only after this long."""
 
 ROLE_PAUSES: Mapping[Role, str] = {
-    "follower": "because this node's ticket has no invite. Ask the run's admin for a ticket from `spikemesh invite`",
+    "follower": "because this node's ticket has no invite. Ask the admin for a ticket from `spikemesh admin invite`",
     "invited": "until this node receives the admin's confirmation of its invite",
     "revoked": "because the admin has closed this node's invite. Ask the run's admin for a new ticket",
-    "banned": "because the admin has banned this node. A new ticket works only after `spikemesh identity new`",
+    "banned": "because the admin has banned this node. A new ticket works only after "
+    "`spikemesh config FOLDER --new-identity`",
 }
 
 FULL_PAUSE = (
@@ -391,7 +392,7 @@ class RoundManager:
         if any(record.body.seq >= first_seq and record.id not in self._published for record in own):
             if self._node.can_replace_key:
                 raise DuplicateKey(f"another node also publishes updates with the key {self._node.id.hex()[:10]}")
-            reason = "stop one of the two, or ask the run's admin for a new ticket and run `spikemesh identity new`"
+            reason = "stop one of the two, or get a new ticket and run `spikemesh config FOLDER --new-identity`"
             self._node.events.emit(ImportantFailure(summary="another node uses this node's key", reason=reason))
 
     def _save_progress(self) -> None:

@@ -13,36 +13,45 @@ import gc
 import os
 import sys
 from importlib import import_module
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperGroup
 
 from spikemesh import __version__
 from spikemesh.errors import first_expected_error
-from spikemesh.ui.cli.arguments import SectionedGroup, Subcommand
+from spikemesh.ui.cli.arguments import Subcommand
 from spikemesh.ui.cli.exit_codes import EXIT_CODES_HELP, get_exit_code
 from spikemesh.ui.cli.render.text import escape_name
 from spikemesh.ui.cli.streams import prepare_streams, translate_os_error
 
 SECTIONS = {
-    "Train together": ("demo", "plan", "init", "join", "ticket"),
-    "Moderate a run": ("invite", "members", "log", "ban", "retract", "rollback", "sync"),
-    "Watch a run": ("status", "dashboard", "report"),
-    "Manage a node": ("pause", "resume", "config", "identity", "service"),
-    "Use a model": ("generate", "eval", "watch", "export"),
+    "Train together": ("demo", "plan", "init", "join", "ticket", "admin"),
+    "Manage a node": ("status", "dashboard", "pause", "resume", "config"),
+    "Use a model": ("generate", "eval", "export"),
     "Merge checkpoints": ("merge", "verify", "inspect"),
-    "Diagnose": ("doctor", "bench"),
+    "Diagnose": ("doctor",),
 }
 """The subcommands under each heading of `--help`. For example, `join` is the function `join` in `commands/join.py`."""
 
-SUBCOMMANDS = {name: section for section, names in SECTIONS.items() for name in names}
-"""The help section of each subcommand."""
+SUBCOMMANDS = tuple(name for names in SECTIONS.values() for name in names)
 
 NO_BLAS_SUBCOMMANDS = (*SECTIONS["Use a model"], *SECTIONS["Merge checkpoints"])
 """Subcommands that do not use NumPy's matrix multiplication library (BLAS).
 
 `main` limits BLAS to one thread for these subcommands, because idle BLAS threads spin and waste CPU time.
 """
+
+
+class SectionedGroup(TyperGroup):
+    """The top-level command. Its help lists the subcommands under the headings of `SECTIONS`."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        width = max(map(len, SUBCOMMANDS))
+        for heading, names in SECTIONS.items():
+            rows = [(name.ljust(width), self.commands[name].get_short_help_str(limit=200)) for name in names]
+            with formatter.section(heading):
+                formatter.write_dl(rows)
 
 
 def build_app(subcommand: str | None = None) -> typer.Typer:
@@ -61,9 +70,14 @@ def build_app(subcommand: str | None = None) -> typer.Typer:
         rich_markup_mode=None,  # Plain help prints four times as fast and can be piped.
     )
     app.callback()(_global_options)
-    for name in (subcommand,) if subcommand in SUBCOMMANDS else SUBCOMMANDS:
-        function = getattr(import_module(f"spikemesh.ui.cli.commands.{name}"), name)
-        app.command(cls=Subcommand, rich_help_panel=SUBCOMMANDS[name])(function)
+    names = (subcommand,) if subcommand in SUBCOMMANDS else SUBCOMMANDS
+    for name in names:
+        module = import_module(f"spikemesh.ui.cli.commands.{name}")
+        command = getattr(module, name)
+        if isinstance(command, typer.Typer):  # It has subcommands of its own.
+            app.add_typer(command, name=name)
+        else:
+            app.command(cls=Subcommand)(command)
     return app
 
 

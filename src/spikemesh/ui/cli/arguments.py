@@ -1,4 +1,4 @@
-"""Click command classes that group the help into sections and validate arguments before a subcommand starts."""
+"""Group a subcommand's help into sections, and validate its arguments before it starts."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import os
 import re
 import stat
 import textwrap
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import typer
-from typer.core import TyperCommand, TyperGroup
+from typer.core import TyperCommand
 
 from spikemesh.errors import DataError
 from spikemesh.ui.cli.render.text import escape_name
@@ -38,19 +38,6 @@ SPECIAL_FILE_TYPES = {
     stat.S_IFCHR: "a device",
     stat.S_IFBLK: "a device",
 }
-
-
-class SectionedGroup(TyperGroup):
-    """The top-level command. Its plain-text help lists each subcommand under its `rich_help_panel` heading."""
-
-    def format_commands(self, ctx: Any, formatter: Any) -> None:
-        commands: dict[str, Any] = dict(self.commands)
-        width = max(map(len, commands))
-        rows = [
-            (command.rich_help_panel, (name.ljust(width), command.get_short_help_str(limit=200)))
-            for name, command in commands.items()
-        ]
-        _write_sections(formatter, rows)
 
 
 class Subcommand(TyperCommand):
@@ -91,6 +78,25 @@ class Subcommand(TyperCommand):
                 if problem := find_problem(value, is_path=parameter.type.name in PATH_TYPES):
                     raise typer.BadParameter(problem, ctx=ctx, param=parameter)
         return remaining
+
+
+def refuse_options(context: typer.Context, names: Collection[str], reason: str) -> None:
+    """Raise a usage error if the user has passed one of these parameters, even with its default value.
+
+    Args:
+        context: The context of the running subcommand.
+        names: The parameters' names in the subcommand's function.
+        reason: The rest of a sentence that starts with the option, such as "applies only with --watch".
+    """
+    parameters = {parameter.name: parameter for parameter in context.command.params}
+    for name in names:
+        source = context.get_parameter_source(name)
+        if source is None or source.name != "COMMANDLINE":
+            continue
+        parameter = parameters[name]
+        is_option = parameter.param_type_name == "option"
+        label = "/".join([*parameter.opts, *parameter.secondary_opts]) if is_option else parameter.human_readable_name
+        context.fail(f"{label} {reason}.")
 
 
 @contextlib.contextmanager

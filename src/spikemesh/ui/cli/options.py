@@ -13,7 +13,6 @@ import typer
 from spikemesh.errors import CheckpointError, require_extras
 from spikemesh.lm.presets import PRESET_NAMES
 from spikemesh.run.config import parsing
-from spikemesh.run.config.parsing import MAX_SEED
 from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.utils.files.os_errors import check_writable
 
@@ -55,12 +54,9 @@ JSON_OPTION = typer.Option("--json", help="Print the result as JSON.")
 YES_OPTION = typer.Option("--yes", "-y", help="Do not ask for confirmation.")
 PREVIEW_OPTION = typer.Option("--dry-run", help="Show what would happen, and change nothing.")
 EVAL_DATA_HELP = (
-    "Private text on which the admin's node validates guests' updates, and on which `log --measure`, `retract` and "
-    "`rollback` measure the loss. Default: the held-out part of the dataset."
+    "Private text on which the admin's node validates guests' updates, and on which `spikemesh admin` measures the "
+    "loss. Default: the held-out part of the dataset."
 )
-PROMPT_OPTION = typer.Option(help='Text for the model to continue. Default: "def ".', show_default=False)
-TEMPERATURE_OPTION = typer.Option(min=0.0, help="Sampling temperature. 0 always picks the most likely byte.")
-SEED_OPTION = typer.Option(min=0, max=MAX_SEED, help="Sampling seed. The same seed gives the same text.")
 
 
 class Quantization(StrEnum):
@@ -118,7 +114,7 @@ PRESET_HELP = (
     "A preset sets the model size and the training hyperparameters. Give the path of a TOML file or one of these "
     f"names: {', '.join(PRESET_NAMES)}. `tiny` trains in seconds and is meant for testing. `nano` and `base` have "
     "about 0.25 and 10 million trainable parameters. `1b` and `10b` are named after their dense weight counts, and "
-    "have 83 and 683 million trainable parameters. `spikemesh inspect --preset NAME` shows what a preset needs."
+    "have 83 and 683 million trainable parameters. `spikemesh plan --preset NAME` shows what a preset needs."
 )
 
 

@@ -1,4 +1,4 @@
-"""Freeze the dashboard into one HTML file. This is `spikemesh report`."""
+"""Freeze the dashboard into one HTML file. This is `spikemesh dashboard --report`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Draw a spike raster in the terminal for `spikemesh watch`.
+"""Draw a spike raster in the terminal for `spikemesh generate --watch`.
 
 Each line of the raster shows one byte of text, and the spikes that each population fired for that byte. If the model
 has a copy head, the line also shows the *copy source*, which is the earlier byte that got the most attention.

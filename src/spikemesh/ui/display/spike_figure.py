@@ -1,4 +1,4 @@
-"""Draw the figure of `spikemesh watch` as SVG or PNG.
+"""Draw the figure of `spikemesh generate --watch` as SVG or PNG.
 
 The figure shows a language model's spikes on a piece of text, which runs from left to right. Below the text is a spike
 raster for each population. If the model has a copy head, an arc above the text links each byte to its *source*, which

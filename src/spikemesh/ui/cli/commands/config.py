@@ -1,4 +1,4 @@
-"""`spikemesh config`: show or reset a node's saved options."""
+"""`spikemesh config`: show or reset a node's saved options, or replace its signing key."""
 
 from __future__ import annotations
 
@@ -7,13 +7,17 @@ from typing import Annotated
 
 import typer
 
+from spikemesh.errors import require_extras
 from spikemesh.run.config.node_config import to_toml
+from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
+from spikemesh.ui.cli.arguments import refuse_options
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, parse_option
 from spikemesh.ui.cli.render.text import escape_name
 
 
 def config(
+    context: typer.Context,
     folder: Annotated[Path, FOLDER_ARGUMENT],
     unset: Annotated[
         list[str] | None,
@@ -23,8 +27,17 @@ def config(
             "pass bucket=URL. Can be repeated.",
         ),
     ] = None,
+    new_identity: Annotated[
+        bool,
+        typer.Option(
+            "--new-identity",
+            help="Give the node a new signing key. Use this after copying a node's folder, or to join again with a new "
+            "ticket after a ban. Peers then see a new node. Its earlier updates stay in the model, and the old key is "
+            "kept in the folder.",
+        ),
+    ] = False,
 ) -> None:
-    """Show or reset a node's saved options.
+    """Show or reset a node's saved options, or replace its key.
 
     `spikemesh join` saves its options in the node's folder and reuses them on later starts. To change an option, pass
     it to `spikemesh join` again.
@@ -33,13 +46,35 @@ def config(
     Examples:
       spikemesh config my-run
       spikemesh config my-run --unset relay
+      spikemesh config my-run --new-identity
     """
+    if new_identity:
+        refuse_options(context, ["unset"], "cannot be combined with --new-identity")
+        _replace_key(folder)
+        return
     run = RunFolder.open_existing(folder)
     node_config = run.read_config()
     for name in unset or ():
         node_config = parse_option(node_config.without_option, name, "--unset")
     if unset:
         run.write_config(node_config)
-    print("\n".join(map(escape_name, to_toml(node_config).splitlines())))
+    for line in to_toml(node_config).splitlines():
+        print(escape_name(line))
     if unset and run.is_running:
         print("# The node is running. The change takes effect at its next start.")
+
+
+def _replace_key(folder: Path) -> None:
+    require_extras("node")
+    from spikemesh.run.keys import renew_identity
+    from spikemesh.run.merged_weights import read_records
+    from spikemesh.swarm.node import Identity
+
+    run = RunFolder.open_existing(folder)
+    admin_node = read_records(folder).head.manifest.admin_node
+    old_identity = Identity.load_or_create(folder)
+    old_key_path, new_identity = renew_identity(run)
+    print(f"{folder} now has the identity {new_identity.id.hex()}. Its old key is saved as {old_key_path.name}")
+    if old_identity.id == admin_node:
+        print(f"unless a copy remains the admin's node, run: spikemesh admin sync {quote_path(folder)} --take-over")
+    print(f"start it with: spikemesh join {quote_path(folder)}")

@@ -1,38 +1,72 @@
-"""`spikemesh dashboard`: serve a live web page about a node."""
+"""`spikemesh dashboard`: serve a live web page about a node, or save it as one HTML file."""
 
 from __future__ import annotations
 
 import contextlib
 import signal
 import threading
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from spikemesh.run.folder import RunFolder
-from spikemesh.ui.cli.options import DASHBOARD_BIND_HELP, FOLDER_ARGUMENT, start_dashboard
+from spikemesh.ui.cli.arguments import refuse_options
+from spikemesh.ui.cli.options import DASHBOARD_BIND_HELP, FOLDER_ARGUMENT, require_new_file, start_dashboard
+from spikemesh.ui.cli.render.text import escape_name
+
+_report_option = partial(typer.Option, rich_help_panel="Save a report")
 
 
 def dashboard(
     context: typer.Context,
     folder: Annotated[Path, FOLDER_ARGUMENT],
     bind: Annotated[str | None, typer.Option(help=DASHBOARD_BIND_HELP, metavar="IP:PORT")] = None,
+    report: Annotated[
+        Path | None, _report_option(metavar="FILE", help="Save the page as this HTML file instead of serving it.")
+    ] = None,
+    sample: Annotated[bool, _report_option(help="Include text from the model, which may repeat its dataset.")] = True,
+    force: Annotated[bool, _report_option("--force", help="Overwrite the file if it exists.")] = False,
 ) -> None:
-    """Show a node live in a web page.
+    """Show a node live in a web page, or save that page.
 
     The page shows the node's health, the loss, whether the replicas agree, the members' contributions and samples from
     the model. It is read-only and needs no internet access. The node may be stopped, and the page follows it when it
     starts again. Prometheus metrics are at /metrics.
 
+    A report is the same page as one file, which opens without a server. It has no tickets, paths or network addresses,
+    so you can share it.
+
     \b
     Examples:
       spikemesh dashboard my-run
       spikemesh dashboard my-run --bind 127.0.0.1:9000
+      spikemesh dashboard my-run --report my-run.html
     """
+    if report is None:
+        refuse_options(context, ["sample", "force"], "applies only with --report")
+        _serve(context, folder, bind)
+    else:
+        refuse_options(context, ["bind"], "cannot be combined with --report")
+        _save_report(folder, report, with_sample=sample, force=force)
+
+
+def _serve(context: typer.Context, folder: Path, bind: str | None) -> None:
     RunFolder.open_existing(folder)
-    print(f"dashboard {start_dashboard(context, folder, bind)}\nPress Ctrl-C to stop.", flush=True)
+    url = start_dashboard(context, folder, bind)
+    print(f"dashboard {url}\nPress Ctrl-C to stop.", flush=True)
     _wait_for_stop_signal()
+
+
+def _save_report(folder: Path, out: Path, *, with_sample: bool, force: bool) -> None:
+    from spikemesh.ui.dashboard import write_report
+
+    if out.suffix.lower() not in (".html", ".htm"):
+        raise typer.BadParameter(f"expected a name that ends in .html, got {escape_name(out)}", param_hint="--report")
+    require_new_file(out, force=force)
+    write_report(folder, out, with_sample=with_sample)
+    print(f"wrote {escape_name(out)}")
 
 
 def _wait_for_stop_signal() -> None:

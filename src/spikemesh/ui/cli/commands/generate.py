@@ -1,4 +1,4 @@
-"""`spikemesh generate`: sample text from a model file, or from the latest model in a node's folder."""
+"""`spikemesh generate`: sample text from a model file or a node's folder, and optionally show the spikes."""
 
 from __future__ import annotations
 
@@ -9,23 +9,28 @@ from collections.abc import Iterator
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
-import msgspec
 import typer
 
+from spikemesh.errors import require_extras
 from spikemesh.lm.generation import DEFAULT_TEMPERATURE
 from spikemesh.lm.loading import read_model
-from spikemesh.ui.cli.options import (
-    MODEL_ARGUMENT,
-    PROMPT_OPTION,
-    QUANTIZE_OPTION,
-    SEED_OPTION,
-    TEMPERATURE_OPTION,
-    Quantization,
-)
+from spikemesh.run.config.parsing import MAX_SEED
+from spikemesh.ui.cli.arguments import refuse_options, usage_errors
+from spikemesh.ui.cli.options import MODEL_ARGUMENT, QUANTIZE_OPTION, Quantization, require_new_file
+from spikemesh.ui.cli.render.text import print_json
 from spikemesh.ui.display.formatting import sanitize_text
 from spikemesh.utils.files.os_errors import os_errors
+
+if TYPE_CHECKING:
+    from spikemesh.lm.inference.watch import SpikeTrace
+
+DEFAULT_LENGTH = 200
+DEFAULT_WATCH_LENGTH = 40
+IMAGE_SUFFIXES = (".svg", ".png")
+
+_watch_option = partial(typer.Option, rich_help_panel="Watch the spikes")
 
 
 def _check_stop_strings(stop: list[str] | None) -> list[str] | None:
@@ -34,9 +39,18 @@ def _check_stop_strings(stop: list[str] | None) -> list[str] | None:
     return stop
 
 
+def _check_image_suffix(out: Path | None) -> Path | None:
+    if out is not None and out.suffix not in IMAGE_SUFFIXES:
+        raise typer.BadParameter(f"expected a file name that ends in {' or '.join(IMAGE_SUFFIXES)}, got {out.name}")
+    return out
+
+
 def generate(
+    context: typer.Context,
     source: Annotated[Path, MODEL_ARGUMENT],
-    prompt: Annotated[str, PROMPT_OPTION] = "def ",
+    prompt: Annotated[
+        str, typer.Option(help='Text for the model to continue. Default: "def ".', show_default=False)
+    ] = "def ",
     prompts: Annotated[
         Path | None,
         typer.Option(
@@ -47,46 +61,114 @@ def generate(
             help="Read one prompt per line from this file instead of --prompt. Use - for standard input.",
         ),
     ] = None,
-    length: Annotated[int, typer.Option(min=1, help="Maximum number of bytes to generate.")] = 200,
+    length: Annotated[
+        int | None,
+        typer.Option(
+            min=0,
+            help=f"Maximum number of bytes to generate. Default: {DEFAULT_LENGTH}. With --watch, the default is "
+            f"{DEFAULT_WATCH_LENGTH}, and 0 shows just the prompt.",
+        ),
+    ] = None,
     stop: Annotated[
         list[str] | None,
         typer.Option(callback=_check_stop_strings, help="Stop just before this string is generated. Can be repeated."),
     ] = None,
-    temperature: Annotated[float, TEMPERATURE_OPTION] = DEFAULT_TEMPERATURE,
+    temperature: Annotated[
+        float, typer.Option(min=0.0, help="Sampling temperature. 0 always picks the most likely byte.")
+    ] = DEFAULT_TEMPERATURE,
     top_k: Annotated[int, typer.Option(min=0, help="Sample only from the k most likely bytes. 0 allows all.")] = 0,
     top_p: Annotated[
         float,
         typer.Option(min=1e-9, max=1.0, help="Sample only from the most likely bytes, up to this total probability."),
     ] = 1.0,
-    seed: Annotated[int, SEED_OPTION] = 0,
+    seed: Annotated[
+        int, typer.Option(min=0, max=MAX_SEED, help="Sampling seed. The same seed gives the same text.")
+    ] = 0,
     quantize: Annotated[Quantization, QUANTIZE_OPTION] = Quantization.NONE,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per prompt.")] = False,
+    watch: Annotated[bool, _watch_option("--watch", help="Show the spikes that each byte causes.")] = False,
+    out: Annotated[
+        Path | None,
+        _watch_option("--out", "-o", callback=_check_image_suffix, help="Save an .svg or .png instead of printing."),
+    ] = None,
+    force: Annotated[bool, _watch_option("--force", help="Overwrite the image if it exists.")] = False,
 ) -> None:
-    """Generate text with a trained model.
+    """Generate text with a trained model, or watch its spikes.
 
     The model generates one byte at a time. It is recurrent, so memory use does not grow with the length of the text.
+
+    With --watch, each line shows one byte of the text and the spikes that it caused in each layer of neurons. If the
+    model has a copy head, the line also shows the earlier byte that got the most attention, along with that byte's
+    share of the attention, its position and the text around it.
 
     \b
     Examples:
       spikemesh generate my-run --prompt "import " --length 400
       spikemesh generate model.safetensors --quantize int4
+      spikemesh generate my-run --watch -o spikes.svg
     """
+    if watch:
+        refuse_options(context, ["prompts", "stop", "top_k", "top_p", "as_json"], "cannot be combined with --watch")
+        from spikemesh.ui.cli.render.spikes import print_spikes, save_spikes
+
+        if out is not None:
+            require_new_file(out, force=force)
+            require_extras("plot", what="saving an image")
+        num_bytes = DEFAULT_WATCH_LENGTH if length is None else length
+        trace = _record_spikes(source, prompt.encode(), num_bytes, quantize, temperature=temperature, seed=seed)
+        if out is None:
+            print_spikes(trace)
+        else:
+            save_spikes(trace, out)
+        return
+
+    refuse_options(context, ["out", "force"], "applies only with --watch")
+    if length == 0:
+        context.fail("--length 0 applies only with --watch.")
     from spikemesh.lm.inference import EventEngine, sample
 
     config, tensors = read_model(source, quantize.weight_format)
     engine = EventEngine(config, tensors, weight_format=quantize.weight_format)
     stops = [text.encode() for text in stop or ()]
-    sampler = partial(sample, temperature=temperature, top_k=top_k, top_p=top_p, seed=seed)
-    complete = partial(sampler, engine, num_bytes=length, stop=stops)
-    all_prompts = _read_lines(prompts) if prompts is not None else iter([prompt.encode()])
-    if as_json:
-        for prompt_bytes in all_prompts:
-            completion = bytes(complete(prompt_bytes)).decode(errors="replace")
-            result = {"prompt": prompt_bytes.decode(errors="replace"), "text": completion}
-            print(msgspec.json.encode(result).decode(), flush=True)
-        return
+    all_prompts = [prompt.encode()] if prompts is None else _read_lines(prompts)
     for prompt_bytes in all_prompts:
-        _stream_text(prompt_bytes, complete(prompt_bytes))
+        completion = sample(
+            engine,
+            prompt_bytes,
+            num_bytes=length or DEFAULT_LENGTH,
+            stop=stops,
+            temperature=temperature,
+            top_k=top_k,
+            top_p=top_p,
+            seed=seed,
+        )
+        if as_json:
+            text = bytes(completion).decode(errors="replace")
+            print_json({"prompt": prompt_bytes.decode(errors="replace"), "text": text})
+        else:
+            _stream_text(prompt_bytes, completion)
+
+
+def _record_spikes(
+    source: Path, prompt: bytes, num_bytes: int, quantize: Quantization, *, temperature: float, seed: int
+) -> SpikeTrace:
+    from spikemesh.lm.inference.watch import check_length, watch
+    from spikemesh.ui.display.progress import show_progress
+
+    with usage_errors():
+        check_length(prompt, num_bytes)
+    config, tensors = read_model(source, quantize.weight_format)
+    with show_progress() as progress, usage_errors():
+        return watch(
+            config,
+            tensors,
+            prompt,
+            num_bytes=num_bytes,
+            temperature=temperature,
+            seed=seed,
+            weight_format=quantize.weight_format,
+            progress=progress,
+        )
 
 
 def _read_lines(path: Path) -> Iterator[bytes]:

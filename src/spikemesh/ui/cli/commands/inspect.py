@@ -1,32 +1,28 @@
-"""`spikemesh inspect`: describe a checkpoint, or estimate the size of a preset's model."""
+"""`spikemesh inspect`: describe a checkpoint."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-import msgspec
 import typer
 
 from spikemesh.errors import InvalidData
-from spikemesh.lm.presets import PRESET_NAMES, load_preset
 from spikemesh.ui.cli.render.text import (
     describe_ignored,
-    encode_json_value,
     escape_name,
     format_count,
     format_model_size,
+    print_json,
     select_fields,
 )
-from spikemesh.ui.display.formatting import format_percent
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import format_bytes
 
 if TYPE_CHECKING:
     from spikemesh.checkpoint import InspectReport, TensorReport
-    from spikemesh.lm.size import SizeEstimate
 
 HEADINGS = ("tensor", "dtype", "shape", "nonzero", "min", "max", "NaN", "infinite")
 NUM_LEFT_ALIGNED = 3
@@ -34,38 +30,25 @@ NUM_LEFT_ALIGNED = 3
 
 def inspect(
     path: Annotated[
-        Path | None,
+        Path,
         typer.Argument(
             metavar="PATH", help="A checkpoint: a .safetensors, .pt or .bin file, an .index.json file or a folder."
         ),
-    ] = None,
-    preset: Annotated[
-        str | None,
-        typer.Option(
-            help="Instead of reading a checkpoint, estimate the model size and memory use of this `spikemesh init` "
-            f"preset: {', '.join(PRESET_NAMES)}, or a TOML file.",
-            autocompletion=lambda: PRESET_NAMES,
-        ),
-    ] = None,
+    ],
     as_json: Annotated[bool, typer.Option("--json", help="Print the report as JSON.")] = False,
 ) -> None:
-    """Describe a checkpoint, or estimate a preset's size.
+    """Describe a checkpoint.
 
     This lists each tensor's dtype, shape, fraction of nonzero values, range, and number of NaN and infinite values. For
     the output of `spikemesh merge`, it also lists the checkpoints that were merged.
     """
-    if (path is None) == (preset is None):
-        raise typer.BadParameter("expected either a checkpoint or --preset.")
-    if path is None:
-        _inspect_preset(str(preset), as_json=as_json)
-        return
     from spikemesh.checkpoint import inspect as run
 
     with show_progress(hidden=as_json) as progress:
         report = run(path, progress=progress)
     model = _describe_model(report.path)
     if as_json:
-        print(msgspec.json.encode({**_build_json(report), "model": model}, enc_hook=encode_json_value).decode())
+        print_json({**_build_json(report), "model": model})
         return
     _print_report(report)
     if model is not None:
@@ -90,38 +73,6 @@ def _describe_model(path: Path) -> dict[str, Any] | None:
         "num_parameters": weights.config.graph.num_parameters,
         "weight_format": weights.weight_format,
     }
-
-
-def _inspect_preset(preset: str, *, as_json: bool) -> None:
-    from spikemesh.lm.size import estimate_size
-    from spikemesh.ui.cli.options import parse_option  # Imported late, so that inspecting a file starts faster.
-
-    size = estimate_size(parse_option(load_preset, preset))
-    if as_json:
-        print(msgspec.json.encode({"preset": preset, **msgspec.to_builtins(size)}).decode())
-        return
-    layers = format_count(size.num_layers, "layer")
-    print(f"{escape_name(preset)}: {layers}, {size.num_neurons:,} neurons")
-    for name, text in _iter_size_rows(size):
-        print(f"  {name:<22}{text}")
-
-
-def _iter_size_rows(size: SizeEstimate) -> Iterator[tuple[str, str]]:
-    def by_format(sizes: Mapping[str, int]) -> str:
-        return ", ".join(f"{format_bytes(size)} in {kind.replace('float', 'fp32')}" for kind, size in sizes.items())
-
-    zeros = format_percent(1 - size.num_parameters / size.num_weights)
-    yield "dense weights", f"{size.num_weights:,} ({zeros} are always zero)"
-    yield "trainable parameters", f"{size.num_parameters:,}"
-    yield "  synapses", f"{size.num_synapses:,}"
-    yield "  others", f"{size.num_other_parameters:,} (embedding tables, thresholds, leaks)"
-    yield "training on a CPU", f"{format_bytes(size.train_bytes)} of memory, one sequence at a time"
-    yield "training on a GPU", f"{format_bytes(size.gpu_bytes)} of GPU memory, one sequence at a time in half precision"
-    yield "volunteer's folder", f"{format_bytes(size.folder_bytes)}, plus recent updates"
-    yield "model file", by_format(size.file_bytes)
-    yield "generation memory", by_format(size.inference_bytes)
-    yield "operations per byte", f"{size.operations:,} ({size.synaptic_events:,} synaptic events)"
-    yield "update size", f"{format_bytes(size.contribution_bytes)} per round"
 
 
 def _build_json(report: InspectReport) -> dict[str, object]:

@@ -50,9 +50,14 @@ from spikemesh.utils.system import keep_freed_memory
 if TYPE_CHECKING:
     from spikemesh.diloco.ranks import Ranks
 
-DATA, COMPUTE, SCHEDULE, NETWORK = "Data", "Compute", "Schedule", "Network"
-NODE, OUTPUT = "Node", "Output"
-"""Section headings in the help."""
+# The headings in the help, which appear in the order of their first option.
+COMMON = "Common options"
+DATA = "Data"
+COMPUTE = "Compute"
+SCHEDULE = "Schedule"
+NETWORK = "Network"
+NODE = "Node"
+OUTPUT = "Output"
 
 
 def _check_stdin_pollable(requested: bool) -> bool:
@@ -104,7 +109,16 @@ def join(
             "`spikemesh ticket`. To start a node that already exists, give its folder.",
         ),
     ],
-    data: Annotated[Path | None, _option(DATA, f"Dataset to train on. {DATA_HELP}")] = None,
+    data: Annotated[Path | None, _option(COMMON, f"Dataset to train on. {DATA_HELP}")] = None,
+    folder: Annotated[
+        Path | None, _option(COMMON, "Folder for a node that joins by ticket. Default: runs/RUN_ID.", file_okay=False)
+    ] = None,
+    name: Annotated[str | None, _option(COMMON, "Display name that peers see.")] = None,
+    device: Annotated[Device | None, _option(COMMON, f"{DEVICE_HELP} Default: auto.")] = None,
+    hours: Annotated[
+        str | None, _option(COMMON, "Train only in these local hours, such as 22-7 or 12-13,18:30-24. Default: all.")
+    ] = None,
+    dashboard: Annotated[bool, _option(COMMON, "Show this node in a web page while it runs.", "--dashboard")] = False,
     column: Annotated[str | None, _option(DATA, f"{COLUMN_HELP} Default: text.")] = None,
     data_shard: Annotated[
         str | None,
@@ -116,7 +130,6 @@ def join(
     ] = None,
     eval_data: Annotated[Path | None, _option(DATA, EVAL_DATA_HELP)] = None,
     seed: Annotated[int | None, _option(DATA, "Seed for the batch order. Default: 0.", min=0, max=MAX_SEED)] = None,
-    device: Annotated[Device | None, _option(COMPUTE, f"{DEVICE_HELP} Default: auto.")] = None,
     precision: Annotated[Precision | None, _option(COMPUTE, f"{PRECISION_HELP} Default: auto.")] = None,
     micro_batch: Annotated[int | None, _option(COMPUTE, f"{MICRO_BATCH_HELP} Default: 0.", min=0, max=1 << 16)] = None,
     threads: Annotated[
@@ -130,9 +143,6 @@ def join(
     ] = None,
     train: Annotated[
         bool | None, _option(COMPUTE, "With --no-train, the node only stores and forwards updates. Default: --train.")
-    ] = None,
-    hours: Annotated[
-        str | None, _option(SCHEDULE, "Train only in these local hours, such as 22-7 or 12-13,18:30-24. Default: all.")
     ] = None,
     only_idle: Annotated[
         bool | None, _option(SCHEDULE, "Train only while other programs are not using the CPU. Requires Linux.")
@@ -155,10 +165,6 @@ def join(
     ] = None,
     bucket: Annotated[list[str] | None, _option(NETWORK, BUCKET_HELP, metavar="URL")] = None,
     max_mbit: Annotated[float | None, _option(NETWORK, "Upload limit in Mbit/s. Default: 0 (no limit).", min=0)] = None,
-    folder: Annotated[
-        Path | None, _option(NODE, "Folder for a node that joins by ticket. Default: runs/RUN_ID.", file_okay=False)
-    ] = None,
-    name: Annotated[str | None, _option(NODE, "Display name that peers see.")] = None,
     keep_gb: Annotated[
         float | None,
         _option(
@@ -176,7 +182,6 @@ def join(
             NODE, "Exit when stdin closes. Useful for subprocesses.", "--exit-on-eof", callback=_check_stdin_pollable
         ),
     ] = False,
-    dashboard: Annotated[bool, _option(OUTPUT, "Show this node in a web page while it runs.", "--dashboard")] = False,
     dashboard_bind: Annotated[
         str | None, _option(OUTPUT, f"{DASHBOARD_BIND_HELP} Implies --dashboard.", metavar="IP:PORT")
     ] = None,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
@@ -13,7 +13,8 @@ import typer
 from spikemesh.lm.presets import DEFAULT_PRESET, load_preset, parse_overrides
 from spikemesh.run.config.node_config import MAX_KEEP_GB, NodeConfig
 from spikemesh.ui.cli.options import JSON_OPTION, PRESET_HELP, SET_OPTION, complete_preset, parse_option
-from spikemesh.ui.cli.render.text import escape_name, format_count, format_model_size
+from spikemesh.ui.cli.render.text import escape_name, format_count, format_model_size, print_json
+from spikemesh.ui.display.formatting import format_percent
 from spikemesh.utils.units import format_bytes, format_duration
 
 if TYPE_CHECKING:
@@ -44,7 +45,7 @@ def plan(
     tokens_per_s: Annotated[
         float | None,
         _number_option(
-            help="A volunteer's speed in bytes/s, as `spikemesh bench` prints it. Default: a guess for a T4."
+            help="A volunteer's speed in bytes/s, as `spikemesh doctor --bench` prints it. Default: a guess for a T4."
         ),
     ] = None,
     keep_gb: Annotated[
@@ -53,12 +54,13 @@ def plan(
     ] = NodeConfig().keep_gb,
     as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
-    """Estimate a run's memory, disk, traffic and duration.
+    """Estimate a run's model size, memory, disk, traffic and duration.
 
     The command builds no model. It names the run's bottleneck, and marks each input as measured or assumed.
 
     \b
     Examples:
+      spikemesh plan --preset base
       spikemesh plan --preset 10b --volunteers 200 --mbit 50 --data-gb 100
       spikemesh plan --preset 1b --set train.inner_steps=512 --tokens-per-s 4000 --json
     """
@@ -71,15 +73,20 @@ def plan(
     )
     result = plan_run(configs, scenario)
     if as_json:
-        print(msgspec.json.encode({"preset": preset, **msgspec.to_builtins(result)}).decode())
+        print_json({"preset": preset, **msgspec.to_builtins(result)})
         return
     size = format_model_size(result.size.num_weights, result.size.num_parameters)
     print(f"{escape_name(preset)}: {size}, {format_count(volunteers, 'volunteer')} at {mbit:g} Mbit/s")
-    sections = {"Each node": _iter_node_rows, "The run": _iter_run_rows, "Inputs": _iter_input_rows}
+    sections = {
+        "The model": _iter_model_rows,
+        "Each node": _iter_node_rows,
+        "The run": _iter_run_rows,
+        "Inputs": _iter_input_rows,
+    }
     for title, iter_rows in sections.items():
         print(f"\n{title}")
         for label, text in iter_rows(result):
-            print(f"  {label:<21}{text}")
+            print(f"  {label:<22}{text}")
     if result.bottleneck != "training":
         factor = result.round_s / result.busy_s["training"]
         print(
@@ -88,17 +95,39 @@ def plan(
         )
 
 
+def _iter_model_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
+    size = plan.size
+    yield "shape", f"{format_count(size.num_layers, 'layer')}, {size.num_neurons:,} neurons"
+    zeros = format_percent(1 - size.num_parameters / size.num_weights)
+    yield "dense weights", f"{size.num_weights:,} ({zeros} are always zero)"
+    yield "trainable parameters", f"{size.num_parameters:,}"
+    yield "  synapses", f"{size.num_synapses:,}"
+    yield "  others", f"{size.num_other_parameters:,} (embedding tables, thresholds, leaks)"
+    yield "model file", _format_by_weight_format(size.file_bytes)
+    yield "generation memory", _format_by_weight_format(size.inference_bytes)
+    yield "operations per byte", f"{size.operations:,} ({size.synaptic_events:,} synaptic events)"
+
+
+def _format_by_weight_format(sizes: Mapping[str, int]) -> str:
+    phrases = []
+    for weight_format, num_bytes in sizes.items():
+        name = "fp32" if weight_format == "float" else weight_format
+        phrases.append(f"{format_bytes(num_bytes)} in {name}")
+    return ", ".join(phrases)
+
+
 def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     size = plan.size
-    yield "device memory", f"{format_bytes(size.gpu_bytes)} on a GPU, one sequence at a time"
-    with_gpu, on_cpu, following = map(format_bytes, (size.gpu_host_bytes, size.train_bytes, size.follower_bytes))
+    yield "device memory", f"{format_bytes(size.gpu_bytes)} on a GPU, one sequence at a time in half precision"
+    with_gpu = format_bytes(size.gpu_host_bytes)
+    on_cpu = format_bytes(size.train_bytes)
+    following = format_bytes(size.follower_bytes)
     yield "host memory", f"{with_gpu} with a GPU, {on_cpu} on a CPU, {following} without training"
     yield "disk", f"{format_bytes(plan.disk_bytes)}, or {format_bytes(plan.follower_disk_bytes)} without training"
+    yield "  without updates", format_bytes(size.folder_bytes)
+    traffic = format_bytes(plan.traffic_bytes)
     update = format_bytes(size.contribution_bytes)
-    yield (
-        "traffic per round",
-        f"{format_bytes(plan.traffic_bytes)} down and on average as much up ({update} per update)",
-    )
+    yield "traffic per round", f"{traffic} down and on average as much up ({update} per update)"
     duration = format_duration(plan.join_s) if math.isfinite(plan.join_s) else "never catches up"
     yield "time to join", f"{duration} ({format_bytes(plan.join_bytes)} at the end of the run)"
 

@@ -7,12 +7,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import msgspec
 import typer
 
 from spikemesh.errors import ModerationError
 from spikemesh.run.config.parsing import quote_path
-from spikemesh.ui.cli.render.text import escape_name, format_count, format_names
+from spikemesh.ui.cli.render.text import escape_name, format_count, format_names, print_json
 from spikemesh.utils.units import nats_to_bits
 
 if TYPE_CHECKING:
@@ -21,10 +20,6 @@ if TYPE_CHECKING:
 
 ID_DIGITS = 10
 """Number of hex digits with which keys and updates are shown."""
-
-
-def print_json(value: object) -> None:
-    print(msgspec.json.encode(value).decode())
 
 
 def print_table(headings: Sequence[str], rows: Iterable[Sequence[object]], *, right: Sequence[str] = ()) -> None:
@@ -95,7 +90,7 @@ def _describe_result(outcome: Outcome, folder: Path) -> Iterator[str]:
         yield f"closed the invite {format_names(outcome.closed_invites)}, so its ticket admits nobody else"
     if outcome.admitted_keys:
         yield f"the invite's other users stay members: {_format_keys(outcome.admitted_keys)}"
-        command = f"spikemesh ban {quote_path(folder)} --invite {quote_path(outcome.closed_invites[0])}"
+        command = f"spikemesh admin ban {quote_path(folder)} --invite {quote_path(outcome.closed_invites[0])}"
         yield f"if those keys belong to the same person, also run: {command}"
     if outcome.removed_updates:
         yield f"removed {format_count(len(outcome.removed_updates), 'update')}; the model now has {outcome.num_updates}"

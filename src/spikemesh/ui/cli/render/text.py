@@ -7,6 +7,8 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from spikemesh.utils.files.hub import shorten_cache_paths
 
 if TYPE_CHECKING:
@@ -59,6 +61,11 @@ def select_fields(report: object, *names: str) -> dict[str, object]:
 def encode_json_value(value: object) -> str:
     """Convert a path or fraction to a JSON string. Bytes that are not valid UTF-8 become U+FFFD."""
     return str(value).encode(errors="surrogateescape").decode(errors="replace")
+
+
+def print_json(value: object) -> None:
+    """Print `value` as one line of JSON."""
+    print(msgspec.json.encode(value, enc_hook=encode_json_value).decode(), flush=True)
 
 
 def format_model_size(num_weights: int, num_parameters: int) -> str:

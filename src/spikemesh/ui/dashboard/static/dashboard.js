@@ -207,7 +207,7 @@ function showModel() {
   if (!model) {
     const isLarge = node.num_parameters > node.max_sampled_parameters;
     const note = isLarge
-      ? "This model is too large to sample here. Use spikemesh generate and spikemesh watch."
+      ? "This model is too large to sample here. Use spikemesh generate, with --watch for its spikes."
       : "No sample yet.";
     return setText("model-note", note);
   }

@@ -1,6 +1,7 @@
 """`spikemesh doctor`: check whether this machine can take part in a run.
 
 `command` runs the checks in `machine` and `network` and prints their results. Each check returns a `Finding`.
+`bench` measures the training speed instead.
 """
 
 from spikemesh.ui.cli.commands.doctor.command import doctor

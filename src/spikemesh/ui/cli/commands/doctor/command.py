@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-import msgspec
 import typer
 from rich.console import Console
 from rich.table import Table
@@ -17,11 +17,23 @@ from rich.text import Text
 from spikemesh.run.config.parsing import check_bind, check_relay, check_ticket_prefix, find_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.crdt import Genesis
+from spikemesh.ui.cli.arguments import refuse_options
 from spikemesh.ui.cli.commands.doctor import machine
+from spikemesh.ui.cli.commands.doctor.bench import run_benchmark
 from spikemesh.ui.cli.commands.doctor.finding import Finding, ok
 from spikemesh.ui.cli.commands.doctor.folder import check_folder, load_genesis
-from spikemesh.ui.cli.options import JSON_OPTION, parse_option
-from spikemesh.ui.cli.render.text import escape_name
+from spikemesh.ui.cli.options import (
+    DEVICE_HELP,
+    JSON_OPTION,
+    MICRO_BATCH_HELP,
+    PRECISION_HELP,
+    PRESET_HELP,
+    Device,
+    Precision,
+    complete_preset,
+    parse_option,
+)
+from spikemesh.ui.cli.render.text import escape_name, print_json
 from spikemesh.utils.system import available_memory_bytes
 
 if TYPE_CHECKING:
@@ -29,8 +41,11 @@ if TYPE_CHECKING:
 
 STATE_COLORS = {"ok": "green", "note": "yellow", "error": "red"}
 
+_bench_option = partial(typer.Option, rich_help_panel="Measure training speed")
+
 
 def doctor(
+    context: typer.Context,
     run: Annotated[
         str | None,
         typer.Argument(
@@ -47,21 +62,41 @@ def doctor(
         str | None, typer.Option(metavar="IP:PORT", help="UDP address to test. Default: the node's saved address.")
     ] = None,
     as_json: Annotated[bool, JSON_OPTION] = False,
+    bench: Annotated[bool, _bench_option("--bench", help="Measure speed and memory instead of checking.")] = False,
+    preset: Annotated[str, _bench_option(help=PRESET_HELP, autocompletion=complete_preset)] = "base",
+    device: Annotated[Device, _bench_option(help=DEVICE_HELP)] = Device.AUTO,
+    precision: Annotated[Precision, _bench_option(help=PRECISION_HELP)] = Precision.AUTO,
+    micro_batch: Annotated[int, _bench_option(min=0, max=1 << 16, help=MICRO_BATCH_HELP)] = 0,
+    steps: Annotated[int, _bench_option(min=1, max=1 << 20, help="Training steps to time.")] = 5,
 ) -> None:
-    """Check whether this machine can join a run.
+    """Check whether this machine can join a run, or measure its speed.
 
     This checks the installation, memory, disk, network and clock, and suggests a fix for each problem. If a problem
     would prevent joining, the exit code is the one that `spikemesh join` would fail with.
+
+    With --bench, it trains a new model for a few steps on Python's standard library, and writes no files. Unless it
+    runs on the CPU in fp32, it also compares a one-layer model's gradient with that setting, and fails if they
+    disagree.
 
     \b
     Examples:
       spikemesh doctor
       spikemesh doctor TICKET
+      spikemesh doctor --bench --preset 1b --device cuda
     """
-    findings = list(_run_checks(run, folder, bind and parse_option(check_bind, bind, "--bind")))
+    if bench:
+        refuse_options(context, ["run", "folder", "bind"], "cannot be combined with --bench")
+        run_benchmark(
+            preset, device=device, precision=precision, micro_batch=micro_batch, num_steps=steps, as_json=as_json
+        )
+        return
+    refuse_options(context, ["preset", "device", "precision", "micro_batch", "steps"], "applies only with --bench")
+    if bind:
+        bind = parse_option(check_bind, bind, "--bind")
+    findings = list(_run_checks(run, folder, bind))
     problems = [finding for finding in findings if finding.state == "error"]
     if as_json:
-        print(msgspec.json.encode({"ok": not problems, "findings": findings}).decode())
+        print_json({"ok": not problems, "findings": findings})
     else:
         _print_findings(findings)
     raise typer.Exit(problems[0].code if problems else 0)

@@ -51,7 +51,9 @@ def check_membership(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
         message = f"this is the admin's node, but there is no admin key at {path}"
         yield note("membership", message, "Copy the key there from your backup, and restart the node.")
     if statistics.role == "banned":
-        advice = f"If the admin gives you a new ticket, run `spikemesh identity new {run.path}` before you use it."
+        advice = (
+            f"If the admin gives you a new ticket, run `spikemesh config {run.path} --new-identity` before you use it."
+        )
         yield note("membership", "the run's admin has banned this node", advice)
     elif statistics.role in ("follower", "revoked") and run.read_config().train:
         advice = f"Ask the run's admin for a ticket, and run `spikemesh join TICKET --folder {run.path}`."

@@ -1,4 +1,4 @@
-"""`spikemesh sync`: exchange updates once, sign if this is the admin's node, and exit."""
+"""`spikemesh admin sync`: exchange updates once, sign if this is the admin's node, and exit."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
-from spikemesh.ui.cli.render.moderation import describe_delivery, print_json
-from spikemesh.ui.cli.render.text import format_count
+from spikemesh.ui.cli.render.moderation import describe_delivery
+from spikemesh.ui.cli.render.text import format_count, print_json
 
 if TYPE_CHECKING:
     from spikemesh.run.admin.execution import Outcome
@@ -38,7 +38,7 @@ def sync(
 
     \b
     Example:
-      spikemesh sync my-run
+      spikemesh admin sync my-run
     """
     from spikemesh.run.admin import commands
 

@@ -1,4 +1,4 @@
-"""`spikemesh ban`: remove a key or an invite from a run."""
+"""`spikemesh admin ban`: remove a key or an invite from a run."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from spikemesh.ui.cli.render.moderation import make_confirm, print_outcome
 def ban(
     folder: Annotated[Path, FOLDER_ARGUMENT],
     key: Annotated[
-        str | None, typer.Argument(metavar="KEY", help="The first digits of a key from `spikemesh members`.")
+        str | None, typer.Argument(metavar="KEY", help="The first digits of a key from `spikemesh admin members`.")
     ] = None,
     invite: Annotated[
         str | None, typer.Option(metavar="NAME", help="Ban this invite, and with it every key that has used it.")
@@ -31,15 +31,15 @@ def ban(
     Banning a key also closes its invite, because the banned person could otherwise return with a new key. The other
     keys that have published under that invite stay members. If the invite belongs to one person, ban the invite.
 
-    To undo the damage that an update has done, also use `spikemesh rollback`. Only the run's admin can ban.
+    To undo the damage that an update has done, also use `spikemesh admin rollback`. Only the run's admin can ban.
 
     \b
     Examples:
-      spikemesh ban my-run 3fa85c01d2
-      spikemesh ban my-run --invite alice
+      spikemesh admin ban my-run 3fa85c01d2
+      spikemesh admin ban my-run --invite alice
     """
     if (key is None) == (invite is None):
-        raise typer.BadParameter("expected either a KEY or --invite NAME. `spikemesh members` lists both.")
+        raise typer.BadParameter("expected either a KEY or --invite NAME. `spikemesh admin members` lists both.")
     from spikemesh.run.admin import commands
 
     run, confirm = RunFolder.open_existing(folder), make_confirm(dry_run=dry_run, yes=yes, as_json=as_json)

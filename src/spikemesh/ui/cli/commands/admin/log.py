@@ -1,4 +1,4 @@
-"""`spikemesh log`: list a run's updates."""
+"""`spikemesh admin log`: list a run's updates."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from spikemesh.run.admin.history import LogEntry, read_log
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.pause import YEAR_3000_S
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
-from spikemesh.ui.cli.render.moderation import ID_DIGITS, print_json, print_table
+from spikemesh.ui.cli.render.moderation import ID_DIGITS, print_table
+from spikemesh.ui.cli.render.text import print_json
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import format_bytes, nats_to_bits
 
@@ -41,11 +42,11 @@ def log(
     """List a run's updates, oldest first.
 
     Each row shows who published an update, when, its size, and how it changed the held-out loss in bits per byte (bpb).
-    Pass an update's ID to `spikemesh retract` or `spikemesh rollback`.
+    Pass an update's ID to `spikemesh admin retract` or `spikemesh admin rollback`.
 
     \b
     Example:
-      spikemesh log my-run --measure -n 50
+      spikemesh admin log my-run --measure -n 50
     """
     run = RunFolder.open_existing(folder)
     with show_progress(hidden=as_json) as progress:

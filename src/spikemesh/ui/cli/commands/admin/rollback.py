@@ -1,4 +1,4 @@
-"""`spikemesh retract`: subtract updates from a run's model."""
+"""`spikemesh admin rollback`: return a run to its state before an update."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION, PREVIEW_OPTIO
 from spikemesh.ui.cli.render.moderation import make_confirm, print_outcome
 
 
-def retract(
+def rollback(
     folder: Annotated[Path, FOLDER_ARGUMENT],
-    updates: Annotated[
-        list[str], typer.Argument(metavar="UPDATE...", help="The first digits of each ID from `spikemesh log`.")
+    update: Annotated[
+        str, typer.Argument(metavar="UPDATE", help="The first update to remove, as an ID from `spikemesh admin log`.")
     ],
     dry_run: Annotated[bool, PREVIEW_OPTION] = False,
     yes: Annotated[bool, YES_OPTION] = False,
     as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
-    """Remove updates from the model, exactly.
+    """Return the run to its state before an update.
 
-    The command first shows how much work would be lost, and the held-out loss with and without the updates. Later
-    updates stay. If others have already trained on top of a harmful update, `spikemesh rollback` usually gives a
-    better model. Only the run's admin can retract.
+    This removes the update and all later ones. The command first shows how much work would be lost, and the held-out
+    loss either way. Volunteers continue from the earlier state on their own. If someone did harm on purpose, ban them
+    first. Only the run's admin can roll back, and `spikemesh status` shows how far.
 
     \b
     Example:
-      spikemesh retract my-run 9b1de4a07c
+      spikemesh admin rollback my-run 9b1de4a07c
     """
     from spikemesh.run.admin import commands
 
     run, confirm = RunFolder.open_existing(folder), make_confirm(dry_run=dry_run, yes=yes, as_json=as_json)
-    print_outcome(commands.retract(run, SPIKING_MODEL, updates, confirm), folder, as_json=as_json)
+    print_outcome(commands.rollback(run, SPIKING_MODEL, update, confirm), folder, as_json=as_json)

@@ -1,4 +1,4 @@
-"""`spikemesh invite`: create a named ticket that the admin can revoke."""
+"""`spikemesh admin invite`: create a named ticket that the admin can revoke."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.config.parsing import check_invite_name
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION, parse_option
-from spikemesh.ui.cli.render.moderation import describe_delivery, print_json
+from spikemesh.ui.cli.render.moderation import describe_delivery
+from spikemesh.ui.cli.render.text import print_json
 
 
 def invite(
@@ -22,11 +23,11 @@ def invite(
     """Create a ticket for one person, which you can revoke later.
 
     Whoever has the ticket is a member and can change the model, so send it privately. It works on any number of
-    machines until you run `spikemesh ban FOLDER --invite NAME`. Only the run's admin can create invites.
+    machines until you run `spikemesh admin ban FOLDER --invite NAME`. Only the run's admin can create invites.
 
     \b
     Example:
-      spikemesh invite my-run alice
+      spikemesh admin invite my-run alice
     """
     name, run = parse_option(check_invite_name, name, "NAME"), RunFolder.open_existing(folder)
     from spikemesh.run.admin import commands

@@ -1,4 +1,4 @@
-"""`spikemesh members`: list who contributes what."""
+"""`spikemesh admin members`: list who contributes what."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Annotated
 from spikemesh.run.admin.history import read_members
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
-from spikemesh.ui.cli.render.moderation import ID_DIGITS, print_json, print_table
-from spikemesh.ui.cli.render.text import escape_name
+from spikemesh.ui.cli.render.moderation import ID_DIGITS, print_table
+from spikemesh.ui.cli.render.text import escape_name, print_json
 from spikemesh.utils.units import format_duration
 
 
