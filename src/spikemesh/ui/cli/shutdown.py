@@ -40,14 +40,16 @@ class GracefulShutdown:
     """Runs a node and cancels it when a shutdown signal arrives. Create one with `graceful_shutdown`."""
 
     def __init__(self) -> None:
-        self.is_requested, self._requested_s = False, 0.0
+        self.is_requested = False
+        self._requested_s = 0.0
         self._stop: Callable[[], object] = _exit_now
         self._terminals = [fd for fd in (1, 2) if os.isatty(fd)]
 
     def handle_signal(self, signal_number: int, _frame: FrameType | None) -> None:
         """Start the shutdown on the first signal, and exit immediately on a repeated one."""
         if not self.is_requested:
-            self.is_requested, self._requested_s = True, time.monotonic()
+            self.is_requested = True
+            self._requested_s = time.monotonic()
             _redirect_to_devnull([fd for fd in self._terminals if not os.isatty(fd)])
             clear_line = "\r\x1b[K" if 2 in self._terminals else ""  # Erase the status line.
             message = f"{clear_line}shutting down… (press Ctrl-C again to exit immediately)\n"
@@ -74,7 +76,8 @@ class GracefulShutdown:
 
     async def run_until_signal(self, work: Coroutine[None, None, None]) -> None:
         """Await `work`. A shutdown signal cancels only `work`, so the caller can go on to clean up."""
-        loop, task = asyncio.get_running_loop(), asyncio.ensure_future(work)
+        loop = asyncio.get_running_loop()
+        task = asyncio.ensure_future(work)
         self._stop = lambda: loop.call_soon_threadsafe(task.cancel)
         if self.is_requested:
             task.cancel()

@@ -56,7 +56,9 @@ def prepare_streams() -> None:
             setattr(sys, name, Path(os.devnull).open(mode))  # noqa: SIM115  It stays open until the process exits.
     stdout = sys.stdout
     if isinstance(stdout, io.TextIOWrapper) and stdout is sys.__stdout__:  # False if other code replaced sys.stdout.
-        encoding, line_buffering, write_through = stdout.encoding, stdout.line_buffering, stdout.write_through
+        encoding = stdout.encoding
+        line_buffering = stdout.line_buffering
+        write_through = stdout.write_through
         raw = stdout.detach()
         sys.stdout = _Stdout(
             raw, encoding, "backslashreplace", line_buffering=line_buffering, write_through=write_through

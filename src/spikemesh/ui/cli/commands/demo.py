@@ -67,7 +67,8 @@ def demo(
     from spikemesh.ui.demo.runner import run_demo
     from spikemesh.ui.demo.swarm import FOUNDER
 
-    folder, url = folder or Path("runs") / ("demo" if seed == 0 else f"demo-{seed}"), None
+    folder = folder or Path("runs") / ("demo" if seed == 0 else f"demo-{seed}")
+    url = None
     if fresh or not (folder / "report.json").exists():  # Reject bad options before anything is deleted or written.
         parse_option(load_preset, preset, "--preset")
         url = start_dashboard(context, folder / FOUNDER, dashboard_bind) if dashboard else None

@@ -18,7 +18,7 @@ from spikemesh.ui.cli.options import (
     QUANTIZE_OPTION,
     Quantization,
 )
-from spikemesh.ui.cli.render.text import escape_name, format_count
+from spikemesh.ui.cli.render.text import escape_name, format_count, print_json
 from spikemesh.ui.display.progress import show_progress
 
 MAX_LISTED = 10
@@ -52,7 +52,7 @@ def eval(
         )
     if as_json:
         skipped = {escape_name(name): escape_name(reason) for name, reason in result.skipped.items()}
-        print(msgspec.json.encode(msgspec.structs.replace(result, skipped=skipped)).decode())
+        print_json(msgspec.structs.replace(result, skipped=skipped))
         return
     for name, reason in islice(result.skipped.items(), MAX_LISTED):
         print(escape_name(f"skipped {name}: {reason}"), file=sys.stderr)

@@ -75,7 +75,8 @@ def export(
     if (source / "genesis.msgpack").exists():
         from spikemesh.run.folder import RunFolder
 
-        if (folder := RunFolder.open_existing(source)).read_genesis().is_attached:
+        folder = RunFolder.open_existing(source)
+        if folder.read_genesis().is_attached:
             if file_format is not Format.SAFETENSORS or quantize is not Quantization.NONE:
                 raise typer.BadParameter(
                     f"{source} is trained with `spikemesh.attach`, so it can be exported only as float32 safetensors. "
@@ -137,11 +138,13 @@ def _export_attached(folder: RunFolder, out: Path, *, force: bool) -> None:
         if out.exists():
             require_new_file(out / ADAPTER_WEIGHTS, force=force)
         check_can_make_folder(out)
-        export_adapter(folder, merged := read_merged_weights(folder.path), out)
+        merged = read_merged_weights(folder.path)
+        export_adapter(folder, merged, out)
         print(f"{out}: a LoRA adapter for PeftModel.from_pretrained.")
     else:
         _check_suffix(out)
         require_new_file(out, force=force)
-        export_state_dict(folder, merged := read_merged_weights(folder.path), out)
+        merged = read_merged_weights(folder.path)
+        export_state_dict(folder, merged, out)
         print(f"{out}: the state dict in float32, {format_bytes(out.stat().st_size)}.")
     _print_updates(folder.path, merged.records.num_visible)

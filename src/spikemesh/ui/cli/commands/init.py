@@ -122,7 +122,8 @@ def init(
         raise typer.BadParameter("expected the name of a new folder for the run", param_hint="FOLDER")
     name = parse_option(check_run_name, name, "--name")
     require_extras("node", "train")
-    run, buckets = RunFolder(folder), parse_bucket_urls(bucket)
+    run = RunFolder(folder)
+    buckets = parse_bucket_urls(bucket)
     run.require_new()
     from spikemesh.run.capacity import check_initial_weights_fit
     from spikemesh.utils.files.hub import check_dataset_exists
@@ -143,7 +144,8 @@ def init(
             public=public,
         )
     else:
-        preset, column = preset or DEFAULT_PRESET, column or "text"
+        preset = preset or DEFAULT_PRESET
+        column = column or "text"
         configs = parse_option(partial(load_preset, overrides=overrides), preset)
         check_initial_weights_fit(folder, configs.model.graph.num_parameters)
         _create_from_scratch(

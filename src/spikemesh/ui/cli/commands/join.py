@@ -210,8 +210,13 @@ def join(
       spikemesh join TICKET --hours 22-7 --max-mbit 5
       torchrun --nproc-per-node 2 -m spikemesh join my-run
     """
+    # These options are saved as text, so parsing only checks them.
     if data_shard is not None:
         parse_option(parse_data_shard, data_shard, "--data-shard")
+    if hours:
+        parse_option(parse_hours, hours, "--hours")
+    if duration:
+        parse_option(parse_duration, duration, "--for")
     options = {
         "data": data and encode_path(data),
         "column": column,
@@ -219,10 +224,10 @@ def join(
         "eval-data": eval_data and encode_path(eval_data),
         "seed": seed,
         "train": train,
-        "hours": hours and parse_option(parse_hours, hours, "--hours") and hours,
+        "hours": hours,
         "only-idle": only_idle and parse_option(check_idle_supported, only_idle, "--only-idle"),
         "nice": nice,
-        "for": duration and parse_option(parse_duration, duration, "--for") and duration,
+        "for": duration,
         "threads": threads,
         "device": device,
         "precision": precision,

@@ -24,13 +24,19 @@ if TYPE_CHECKING:
 UNITS = {"": 1, "B": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
 
 # Section headings in `--help`.
-OUTPUT, METHOD, TENSORS, REPLAY = "Output", "Merge method", "Individual tensors", "Previous merges"
+OUTPUT = "Output"
+METHOD = "Merge method"
+TENSORS = "Individual tensors"
+REPLAY = "Previous merges"
 
 
 def parse_size(text: str) -> int:
     """Parse a size with a decimal unit, such as "5GB", into bytes."""
     match = re.fullmatch(r"(\d{1,15}(?:\.\d{1,15})?)\s*([KMGT]?B)?", text.strip().upper())
-    size = int(float(match[1]) * UNITS[match[2] or ""]) if match else 0
+    size = 0
+    if match is not None:
+        number, unit = match.groups(default="")
+        size = int(float(number) * UNITS[unit])
     if size <= 0:
         raise typer.BadParameter(f"expected a size such as 5GB or 500MB, got {text!r}")
     return size

@@ -33,7 +33,8 @@ def pause(
       spikemesh pause my-run --for 2h
     """
     for_s = None if duration is None else parse_option(parse_duration, duration, "--for")
-    run, now_s = RunFolder.open_existing(folder), time.time()
+    run = RunFolder.open_existing(folder)
+    now_s = time.time()
     request = Pause(since_s=now_s, for_s=for_s)
     run.write_pause(request)
     prefix = "" if run.is_running else "the node is not running. Once it starts, "

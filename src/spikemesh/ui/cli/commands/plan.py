@@ -138,16 +138,13 @@ def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     yield "bottleneck", f"{plan.bottleneck} (busy: {shares})"
     for name, count in plan.max_volunteers.items():
         yield f"{name} saturates", f"above {count:,} volunteers"
-    yield (
-        "admin may be away",
-        f"{format_duration(plan.admin_away_s)} (more if every node's --keep-gb is above {plan.budget_bytes / 1e9:.3g})",
-    )
+    away = format_duration(plan.admin_away_s)
+    budget_gb = plan.budget_bytes / 1e9
+    yield "admin may be away", f"{away} (more if every node's --keep-gb is above {budget_gb:.3g})"
     days = plan.duration_s / 86_400
     duration = f"{days:,.1f} days" if days >= 1 else format_duration(plan.duration_s)
-    yield (
-        "time to finish",
-        f"{duration} for {format_bytes(plan.text_bytes)} of text (`init --rounds {plan.num_rounds}`)",
-    )
+    text_size = format_bytes(plan.text_bytes)
+    yield "time to finish", f"{duration} for {text_size} of text (`init --rounds {plan.num_rounds}`)"
 
 
 def _iter_input_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:

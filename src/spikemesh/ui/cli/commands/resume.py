@@ -29,8 +29,12 @@ def resume(folder: Annotated[Path, FOLDER_ARGUMENT]) -> None:
 def _describe_training(run: RunFolder) -> str:
     """Describe what a running node does now that the requested pause has ended."""
     stats = run.read_statistics()
-    if reason := (stats and ROLE_PAUSES.get(stats.role)) or PausePolicy(run.path, run.read_config().hours).get_reason():
+    config = run.read_config()
+    role_reason = None if stats is None else ROLE_PAUSES.get(stats.role)
+    reason = role_reason or PausePolicy(run.path, config.hours).get_reason()
+    if reason:
         return f"your pause has ended, but training stays paused {reason}"
-    if not run.read_config().train or (stats and stats.volunteer and stats.volunteer.state == "done"):
+    is_done = stats is not None and stats.volunteer is not None and stats.volunteer.state == "done"
+    if is_done or not config.train:
         return "your pause has ended, but this node has nothing to train"
     return "training resumed"

@@ -5,11 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
-import msgspec
 import typer
 
 from spikemesh.errors import Divergence
-from spikemesh.ui.cli.render.text import MAX_LISTED, escape_name, format_count
+from spikemesh.ui.cli.render.text import MAX_LISTED, escape_name, format_count, print_json
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import format_bytes
 
@@ -40,7 +39,7 @@ def verify(
         report = run(out, inputs or [], base=base, mask_from=mask_from, progress=progress)
     differences = report.differences
     if as_json:
-        print(msgspec.json.encode({"equal": not differences, "differences": differences}).decode())
+        print_json({"equal": not differences, "differences": differences})
     elif not differences:
         print(
             f"{escape_name(out)} matches its {format_count(len(report.recipe.sources), 'input')} bit for bit "

@@ -8,16 +8,14 @@ from dataclasses import fields
 from fractions import Fraction
 from typing import TYPE_CHECKING
 
-import msgspec
-
 from spikemesh.ui.cli.render.auxiliary_files import build_aux_json, print_aux_files
 from spikemesh.ui.cli.render.text import (
     describe_ignored,
     describe_renaming,
-    encode_json_value,
     escape_name,
     format_count,
     format_names,
+    print_json,
     print_warnings,
 )
 from spikemesh.utils.units import format_bytes
@@ -30,7 +28,7 @@ def print_dry_run(plan: Preview, *, as_json: bool) -> None:
     """Print what a merge would do."""
     if as_json:
         result = {field.name: getattr(plan, field.name) for field in fields(plan)} | build_aux_json(plan.aux_files)
-        print(msgspec.json.encode(result, enc_hook=encode_json_value).decode())
+        print_json(result)
     else:
         _print_plan(plan)
 

@@ -5,17 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-import msgspec
-
 from spikemesh.ui.cli.render.auxiliary_files import build_aux_json, print_aux_files
 from spikemesh.ui.cli.render.text import (
     describe_copy,
     describe_ignored,
     describe_renaming,
-    encode_json_value,
     escape_name,
     format_count,
     format_names,
+    print_json,
     print_warnings,
     select_fields,
 )
@@ -28,7 +26,7 @@ if TYPE_CHECKING:
 def print_merge_report(report: MergeReport, *, as_json: bool) -> None:
     """Print a merge report as text or JSON."""
     if as_json:
-        print(msgspec.json.encode(_build_json(report), enc_hook=encode_json_value).decode())
+        print_json(_build_json(report))
     else:
         _print_summary(report)
 

@@ -27,8 +27,10 @@ def print_table(headings: Sequence[str], rows: Iterable[Sequence[object]], *, ri
     cells = [[escape_name(str(cell)) for cell in row] for row in (headings, *rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     for row in cells:
-        columns = zip(row, widths, headings, strict=True)
-        print("  ".join(cell.rjust(n) if name in right else cell.ljust(n) for cell, n, name in columns).rstrip())
+        aligned = []
+        for cell, width, heading in zip(row, widths, headings, strict=True):
+            aligned.append(cell.rjust(width) if heading in right else cell.ljust(width))
+        print("  ".join(aligned).rstrip())
 
 
 def make_confirm(*, dry_run: bool, yes: bool, as_json: bool) -> Confirm:
@@ -58,7 +60,9 @@ def print_outcome(outcome: Outcome, folder: Path, *, as_json: bool) -> None:
     elif not outcome.is_signed:
         print("nothing was changed")
     else:
-        print("\n".join(map(escape_name, (*_describe_result(outcome, folder), describe_delivery(outcome, folder)))))
+        for line in _describe_result(outcome, folder):
+            print(escape_name(line))
+        print(escape_name(describe_delivery(outcome, folder)))
 
 
 def describe_delivery(outcome: Outcome, folder: Path) -> str:
@@ -79,7 +83,8 @@ def _describe_preview(preview: Outcome) -> Iterator[str]:
     removed = format_count(len(preview.removed_updates), "update")
     yield f"this removes {removed} ({preview.num_removed_tokens:,} tokens of training) and keeps {preview.num_updates}"
     if preview.loss_before_nats is not None and preview.loss_after_nats is not None:
-        before, after = nats_to_bits(preview.loss_before_nats), nats_to_bits(preview.loss_after_nats)
+        before = nats_to_bits(preview.loss_before_nats)
+        after = nats_to_bits(preview.loss_after_nats)
         yield f"held-out loss: {before:.4g} bpb now, {after:.4g} bpb afterward"
 
 

@@ -27,8 +27,10 @@ class StatusLine:
     """A status line that stays below all other output. It is thread-safe."""
 
     def __init__(self, write: Callable[[str], None], num_columns: Callable[[], int]) -> None:
-        self._write, self._num_columns = write, num_columns
-        self._lock, self._text = threading.Lock(), ""
+        self._write = write
+        self._num_columns = num_columns
+        self._lock = threading.Lock()
+        self._text = ""
 
     def show(self, parts: Sequence[str]) -> None:
         """Replace the status line with `parts`, separated by commas. Omit parts that do not fit the terminal."""
@@ -73,7 +75,8 @@ def print_events(folder: RunFolder, *, json_lines: bool, verbose: bool, quiet: b
 @contextlib.contextmanager
 def _print_with_status_line(folder: RunFolder) -> Iterator[Listener]:
     line = StatusLine(_write, lambda: shutil.get_terminal_size().columns)
-    started, stopped = threading.Event(), threading.Event()
+    started = threading.Event()
+    stopped = threading.Event()
 
     def refresh() -> None:
         started.wait()

@@ -42,7 +42,7 @@ def ban(
         raise typer.BadParameter("expected either a KEY or --invite NAME. `spikemesh admin members` lists both.")
     from spikemesh.run.admin import commands
 
-    run, confirm = RunFolder.open_existing(folder), make_confirm(dry_run=dry_run, yes=yes, as_json=as_json)
-    print_outcome(
-        commands.ban(run, SPIKING_MODEL, key, invite, retract=retract, confirm=confirm), folder, as_json=as_json
-    )
+    run = RunFolder.open_existing(folder)
+    confirm = make_confirm(dry_run=dry_run, yes=yes, as_json=as_json)
+    outcome = commands.ban(run, SPIKING_MODEL, key, invite, retract=retract, confirm=confirm)
+    print_outcome(outcome, folder, as_json=as_json)

@@ -29,7 +29,8 @@ def invite(
     Example:
       spikemesh admin invite my-run alice
     """
-    name, run = parse_option(check_invite_name, name, "NAME"), RunFolder.open_existing(folder)
+    name = parse_option(check_invite_name, name, "NAME")
+    run = RunFolder.open_existing(folder)
     from spikemesh.run.admin import commands
 
     outcome = commands.invite(run, SPIKING_MODEL, name)

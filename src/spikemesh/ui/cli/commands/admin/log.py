@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -18,10 +18,6 @@ from spikemesh.ui.cli.render.moderation import ID_DIGITS, print_table
 from spikemesh.ui.cli.render.text import print_json
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import format_bytes, nats_to_bits
-
-NUMBERS = ("round", "size", "change (bpb)", "loss (bpb)")
-ATTACHED_NUMBERS = ("round", "size", "loss change")
-"""An attached model's loss has the user's unit, and this command cannot measure it."""
 
 
 def log(
@@ -56,12 +52,20 @@ def log(
     elif not entries:
         print("this node has no updates yet")
     else:
-        is_attached = run.read_genesis().is_attached
-        numbers = ATTACHED_NUMBERS if is_attached else NUMBERS[: None if measure else -1]
-        rows = (_format_row(entry, float if is_attached else nats_to_bits, measure=measure) for entry in entries)
-        print_table(("update", "time", "author", "name", "invite", *numbers, ""), rows, right=numbers)
-        if any(entry.loss_source == "author" for entry in entries):
-            print("\n* as reported by the author" + ("" if measure or is_attached else "; --measure checks it"))
+        _print_entries(entries, is_attached=run.read_genesis().is_attached, measure=measure)
+
+
+def _print_entries(entries: Sequence[LogEntry], *, is_attached: bool, measure: bool) -> None:
+    # An attached model's loss has the user's unit, and this command cannot measure it.
+    numbers = ["round", "size", "loss change" if is_attached else "change (bpb)"]
+    if measure:
+        numbers.append("loss (bpb)")
+    convert = float if is_attached else nats_to_bits
+    rows = [_format_row(entry, convert, measure=measure) for entry in entries]
+    print_table(("update", "time", "author", "name", "invite", *numbers, ""), rows, right=numbers)
+    if any(entry.loss_source == "author" for entry in entries):
+        hint = "" if measure or is_attached else "; --measure checks it"
+        print(f"\n* as reported by the author{hint}")
 
 
 def _format_row(entry: LogEntry, convert: Callable[[float], float], *, measure: bool) -> tuple[object, ...]:

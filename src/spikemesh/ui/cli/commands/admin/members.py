@@ -33,7 +33,7 @@ def members(folder: Annotated[Path, FOLDER_ARGUMENT], as_json: Annotated[bool, J
             member.num_updates,
             member.num_removed,
             f"{member.num_tokens:,}",
-            "" if member.last_time_s is None else f"{format_duration(max(0.0, time.time() - member.last_time_s))} ago",
+            _format_age(member.last_time_s),
         )
         for member in result.members
     ]
@@ -42,3 +42,10 @@ def members(folder: Annotated[Path, FOLDER_ARGUMENT], as_json: Annotated[bool, J
     print(f"\nopen invites: {escape_name(', '.join(result.open_invites)) or 'none'}")
     if result.closed_invites:
         print(f"closed invites: {escape_name(', '.join(result.closed_invites))}")
+
+
+def _format_age(time_s: float | None) -> str:
+    if time_s is None:
+        return ""
+    age_s = max(0.0, time.time() - time_s)
+    return f"{format_duration(age_s)} ago"

@@ -34,5 +34,7 @@ def retract(
     """
     from spikemesh.run.admin import commands
 
-    run, confirm = RunFolder.open_existing(folder), make_confirm(dry_run=dry_run, yes=yes, as_json=as_json)
-    print_outcome(commands.retract(run, SPIKING_MODEL, updates, confirm), folder, as_json=as_json)
+    run = RunFolder.open_existing(folder)
+    confirm = make_confirm(dry_run=dry_run, yes=yes, as_json=as_json)
+    outcome = commands.retract(run, SPIKING_MODEL, updates, confirm)
+    print_outcome(outcome, folder, as_json=as_json)

@@ -34,5 +34,7 @@ def rollback(
     """
     from spikemesh.run.admin import commands
 
-    run, confirm = RunFolder.open_existing(folder), make_confirm(dry_run=dry_run, yes=yes, as_json=as_json)
-    print_outcome(commands.rollback(run, SPIKING_MODEL, update, confirm), folder, as_json=as_json)
+    run = RunFolder.open_existing(folder)
+    confirm = make_confirm(dry_run=dry_run, yes=yes, as_json=as_json)
+    outcome = commands.rollback(run, SPIKING_MODEL, update, confirm)
+    print_outcome(outcome, folder, as_json=as_json)

@@ -106,7 +106,8 @@ def _run_checks(run: str | None, folder: Path | None, bind: str | None) -> Itera
     from spikemesh.kernels import instruction_set
     from spikemesh.ui.cli.commands.doctor.network import check_network
 
-    wall_s, monotonic_s = time.time(), time.monotonic()
+    wall_s = time.time()
+    monotonic_s = time.monotonic()
     run_folder, contacts = _resolve_target(run, folder)
     yield machine.check_version()
     yield ok("kernels", f"compiled for {instruction_set}")
@@ -118,7 +119,8 @@ def _run_checks(run: str | None, folder: Path | None, bind: str | None) -> Itera
             yield genesis
     yield machine.check_memory(available_memory_bytes())
     yield from machine.check_disk(run_folder.path)
-    bind, last_port = bind or run_folder.read_config().bind, run_folder.read_port()
+    bind = bind or run_folder.read_config().bind
+    last_port = run_folder.read_port()
     yield from asyncio.run(check_network(bind, contacts, last_port=last_port, is_running=run_folder.is_running))
     jumped_s = (time.time() - wall_s) - (time.monotonic() - monotonic_s)
     yield machine.check_clock(run_folder.path, time.time(), jumped_s)
@@ -143,7 +145,8 @@ def _resolve_target(run: str | None, folder: Path | None) -> tuple[RunFolder, Co
             has_run=True,
         )
     ticket = decode_ticket(str(check_ticket_prefix(run)))
-    run_id, peers = ticket.run_id, tuple(map(to_peer_address, ticket.peers))
+    run_id = ticket.run_id
+    peers = tuple(map(to_peer_address, ticket.peers))
     run_folder = RunFolder(folder or Path("runs") / run_id.hex()[:12])
     run_folder.require_joinable(run_id)
     node_config = run_folder.read_config()

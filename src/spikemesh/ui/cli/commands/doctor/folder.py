@@ -114,7 +114,8 @@ def check_capacity(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
     if run.is_running:  # Its own memory would count as unavailable.
         return
-    config, training = run.read_config(), None
+    config = run.read_config()
+    training = None
     if config.train and not missing_packages("train"):
         with contextlib.suppress(InvalidData):  # The built-in trainer does not know this model.
             training = TrainingSetup(config=config).accept_run(genesis)

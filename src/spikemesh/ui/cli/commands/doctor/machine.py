@@ -23,12 +23,14 @@ from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok, problem
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.units import format_bytes
 
-BASE_MEMORY_BYTES, BASE_DISK_BYTES = 500_000_000, 64 << 20
+BASE_MEMORY_BYTES = 500_000_000
+BASE_DISK_BYTES = 64 << 20
 """What a volunteer needs for the smallest model. `folder.check_capacity` checks the needs of a particular run."""
 
 SLOW_SYNC_S = 0.1
 SLOW_DISK_BYTES_PER_S = 5e6
-SAMPLE_BYTES, NUM_SYNCS = 8 << 20, 5
+SAMPLE_BYTES = 8 << 20
+NUM_SYNCS = 5
 CLOCK_SLACK_S = 60.0
 
 

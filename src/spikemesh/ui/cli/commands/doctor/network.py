@@ -96,7 +96,8 @@ async def check_network(
 def check_socket(bind: str, last_port: int = 0, *, is_running: bool = False) -> Finding:
     """Check that a UDP socket can be bound to the node's address."""
     host, _, requested_port = bind.rpartition(":")
-    host, port = host.strip("[]"), int(requested_port) or last_port
+    host = host.strip("[]")
+    port = int(requested_port) or last_port
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         try:
