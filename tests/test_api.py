@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 import spikemesh
+from spikemesh.lm.train import Trainer
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import decode_ticket
@@ -57,13 +58,34 @@ def test_three_processes_train_one_model(tmp_path: Path) -> None:
     assert len({spikemesh.generate(tmp_path / str(number), temperature=0) for number in range(3)}) == 1
 
 
+def test_one_thread_builds_and_uses_the_trainer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = {"__init__", "rebase", "evaluate", "train_step", "compute_update", "state"}
+    threads: dict[str, set[int]] = {name: set() for name in names}
+
+    def record_thread(name: str) -> None:
+        method = getattr(Trainer, name)
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            threads[name].add(threading.get_ident())
+            return method(*args, **kwargs)
+
+        monkeypatch.setattr(Trainer, name, call)
+
+    for name in names:
+        record_thread(name)
+    spikemesh.create(tmp_path / "run", preset="tiny", rounds=2, overrides={"train.inner_steps": 2})
+    with spikemesh.join(tmp_path / "run", **OPTIONS) as run:
+        run.wait()
+    assert all(used == threads["__init__"] for used in threads.values())
+
+
 def test_wait_raises_the_error_that_stopped_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     spikemesh.create(tmp_path / "run", preset="tiny")
 
     def fail(*_: object) -> None:
         raise spikemesh.errors.DataError("no more text")
 
-    monkeypatch.setattr("spikemesh.lm.train.Trainer.train", fail)
+    monkeypatch.setattr("spikemesh.lm.train.Trainer.train_step", fail)
     run = spikemesh.join(tmp_path / "run", **OPTIONS)
     with pytest.raises(spikemesh.errors.DataError, match="no more text"):
         run.wait()

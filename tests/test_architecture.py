@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ast
 import pkgutil
-import re
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
@@ -147,9 +146,6 @@ LAYERS: Mapping[str, Layer] = {
     "__main__": _layer("the entry point only starts the command line", "ui.cli"),
 }
 """A module is in the layer with the longest matching name, so `lm/size.py` is in `lm` but `lm/model/` is not."""
-
-KNOWN_EXCEPTIONS = frozenset({"run/dataset.py", "run/join.py", "run/monitor/events.py", "run/volunteer.py"})
-"""Files that still import `lm` or `diloco` to set up the built-in trainer. Remove each once it no longer does."""
 
 PURE_STDLIB = frozenset(
     [
@@ -337,16 +333,12 @@ STUBS = sorted(path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("*
 
 
 def test_source_files_are_found() -> None:
-    assert {"errors.py", "swarm/crdt/replica.py", *KNOWN_EXCEPTIONS} <= set(FILES)
+    assert {"errors.py", "swarm/crdt/replica.py"} <= set(FILES)
 
 
 @pytest.mark.parametrize("path", [*FILES, *STUBS])
 def test_imports_follow_the_rules(path: str) -> None:
     found = find_violations((PACKAGE / path).read_text(encoding="utf-8"), path)
-    if path in KNOWN_EXCEPTIONS:
-        tolerated = [text for text in found if re.search(r"imports spikemesh\.(lm|diloco)\.", text)]
-        assert tolerated, f"{path} follows the rules now; remove it from KNOWN_EXCEPTIONS"
-        found = [text for text in found if text not in tolerated]
     assert not found, "\n".join(found)
 
 

@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -217,6 +218,7 @@ def join(
         >>> with spikemesh.join(ticket, "runs/theirs", data="books/", data_shard=(1, 2)) as run:  # doctest: +SKIP
         ...     run.wait()
     """
+    from spikemesh.lm.volunteer import prepare_training
     from spikemesh.run.join import prepare_join
     from spikemesh.utils.system import keep_freed_memory
 
@@ -237,7 +239,10 @@ def join(
         "keep-gb": keep_bytes and keep_bytes / 1e9,
     }
     options = {name: value for name, value in arguments.items() if value is not None} | dict(options)
-    plan = prepare_join(run.path if isinstance(run, Run) else run, _to_path(folder), options, model=SPIKING_MODEL)
+    prepare = partial(prepare_training, is_data_explicit="data" in options)
+    plan = prepare_join(
+        run.path if isinstance(run, Run) else run, _to_path(folder), options, prepare, model=SPIKING_MODEL
+    )
     if plan.training is not None:
         keep_freed_memory()
     node = NodeThread(plan, on_event)

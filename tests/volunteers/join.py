@@ -12,24 +12,26 @@ files in the node's folder:
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from blake3 import blake3
 
-from spikemesh.run import volunteer as training_side
+from spikemesh.diloco.hook import StepHook
+from spikemesh.lm import volunteer as training_side
+from spikemesh.lm.volunteer import TrainingSetup
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import save_admin_key
 from spikemesh.run.session import NodeSession
-from spikemesh.run.volunteer import TrainingSetup
 from spikemesh.swarm.codec import write_tensors
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis, Record
-from spikemesh.swarm.node import Identity, SystemClock, TrainingPlan, Volunteer, admin
+from spikemesh.swarm.node import Identity, TrainingPlan, Volunteer, admin
 from spikemesh.swarm.store import Store
 from spikemesh.ui.cli import main
 from spikemesh.utils.coordinates import TensorSpec
@@ -41,23 +43,24 @@ POLL_S = 0.02
 NUM_ROUNDS = 1 << 20
 
 
-class GatedTrainer:
-    """Wraps a trainer so that it waits at the gate before each round, unless the node is shutting down."""
+class Gate:
+    """Holds the training loop before each round, unless the node is shutting down."""
 
-    def __init__(self, inner: Any, folder: Path, is_leaving: Callable[[], bool]) -> None:
-        self._inner, self._gate, self._waiting = inner, folder / GATE, folder / WAITING
-        self._num_rounds, self._parent, self._is_leaving = 0, os.getppid(), is_leaving
+    def __init__(self, folder: Path, volunteer: Volunteer) -> None:
+        self._gate = folder / GATE
+        self._waiting = folder / WAITING
+        self._num_rounds = 0
+        self._parent = os.getppid()
+        self._rounds = volunteer.rounds
+        self._start_round = volunteer.start_round
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._inner, name)
-
-    def train(self, num_steps: int, progress: float, poll: Any, on_step: Any) -> None:
-        while self._is_held() and not self._is_leaving():
+    def start_round(self, evaluate: Callable[[], float | None]) -> None:
+        self._start_round(evaluate)
+        while self._is_held() and not self._rounds.is_stopping:
             self._waiting.touch()
             time.sleep(POLL_S)
         self._waiting.unlink(missing_ok=True)
         self._num_rounds += 1
-        self._inner.train(num_steps, progress, poll, on_step)
 
     def _is_held(self) -> bool:
         """Return whether the gate is closed. It opens when the test process exits, to avoid waiting forever."""
@@ -71,12 +74,11 @@ class FakeTrainer(NumpyTrainer):
 
     step_s = 0.005
 
-    def train(self, num_steps: int, progress: float, poll: Any, on_step: Any) -> None:
-        def paced(report: Any) -> None:
+    def run(self, hook: StepHook) -> None:
+        hook.start()
+        while not hook.is_done:
             time.sleep(self.step_s)
-            on_step(report)
-
-        super().train(num_steps, progress, poll, paced)
+            hook.after_step(self.train_step(hook.progress))
 
 
 def create_fake_run(path: Path) -> RunFolder:
@@ -106,23 +108,23 @@ def create_fake_run(path: Path) -> RunFolder:
     return folder
 
 
-def _make_fake_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
+async def _make_fake_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
+    trainer = FakeTrainer(training.config.seed)
     return Volunteer(
         node=session.node,
-        trainer=FakeTrainer(training.config.seed),
-        plan=TrainingPlan(num_rounds=NUM_ROUNDS, inner_steps=3),
+        loop=lambda volunteer: asyncio.to_thread(trainer.run, StepHook(trainer, volunteer)),
+        plan=TrainingPlan(num_rounds=NUM_ROUNDS, inner_steps=trainer.inner_steps),
         folder=session.folder.path,
-        clock=SystemClock(),
     )
 
 
-VolunteerFactory = Callable[[NodeSession, TrainingSetup], Volunteer]
+VolunteerFactory = Callable[[NodeSession, TrainingSetup], Awaitable[Volunteer]]
 
 
 def _add_hooks(make: VolunteerFactory) -> VolunteerFactory:
-    def volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
-        instance = make(session, training)
-        instance._trainer = GatedTrainer(instance._trainer, session.folder.path, lambda: instance._rounds._stopping)
+    async def volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
+        instance = await make(session, training)
+        instance.start_round = Gate(session.folder.path, instance).start_round  # type: ignore[method-assign]
         publish = session.node.publish
         log = os.open(session.folder.path / ACKNOWLEDGED, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         os.ftruncate(log, os.fstat(log).st_size // 32 * 32)  # A kill may have truncated the last id.

@@ -15,16 +15,16 @@ from unittest import mock
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.lm.volunteer import TrainingSetup
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import JoinPlan, run_node
 from spikemesh.run.session import NodeSession
-from spikemesh.run.volunteer import TrainingSetup
-from spikemesh.swarm.node import Identity, TrainingPlan, Volunteer
+from spikemesh.swarm.node import Identity, Volunteer
 from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim.clock import VirtualClock, VirtualTimeLoop
-from tests.swarm.node.cluster import NumpyTrainer
+from tests.swarm.node.cluster import NumpyTrainer, make_virtual_volunteer
 from tests.swarm.transport.memory import MemoryNetwork, MemoryTransport
 
 NUM_ROUNDS = 1 << 20
@@ -57,27 +57,22 @@ def in_virtual_time(rng: random.Random, watch: Callable[[NodeSession], None] | N
         address = get_address(Identity(secret_key))
         return MemoryTransport(network, id=address.id, addresses=address.addresses)
 
-    async def train(work: Callable[..., Any], *args: Any) -> Any:
-        await asyncio.sleep(rng.uniform(0, MAX_ROUND_S))
-        return work(*args)
+    async def spend_round() -> None:
+        for _ in ("evaluating", "training"):
+            await asyncio.sleep(rng.uniform(0, MAX_ROUND_S))
 
-    def volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
+    async def volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
         if watch is not None:
             watch(session)
-        return Volunteer(
-            node=session.node,
-            trainer=NumpyTrainer(rng.getrandbits(32)),  # A new seed makes a round that is signed again differ.
-            plan=TrainingPlan(num_rounds=NUM_ROUNDS, inner_steps=1),
-            folder=session.folder.path,
-            clock=VirtualClock(),
-            training_offload=train,
-        )
+        # A new seed makes a round that is signed again differ.
+        trainer = NumpyTrainer(rng.getrandbits(32), inner_steps=1)
+        return make_virtual_volunteer(session.node, trainer, session.folder.path, NUM_ROUNDS, spend_round=spend_round)
 
     with (
         mock.patch("spikemesh.swarm.transport.p2p.P2PTransport", transport),
         mock.patch("spikemesh.run.session.SystemClock", VirtualClock),
-        mock.patch("spikemesh.run.volunteer.plan_device", lambda training, _: training),
-        mock.patch("spikemesh.run.volunteer.make_volunteer", volunteer),
+        mock.patch("spikemesh.lm.volunteer.plan_device", lambda training, _: training),
+        mock.patch("spikemesh.lm.volunteer.make_volunteer", volunteer),
         mock.patch.object(
             Ed25519PrivateKey, "generate", lambda: Ed25519PrivateKey.from_private_bytes(rng.randbytes(32))
         ),

@@ -54,7 +54,17 @@ def measure_validation(emit: Emit) -> None:
 def measure_training(emit: Emit) -> None:
     """Record each round's CPU time, and how close each update comes to the limits of the self-check."""
     from spikemesh.diloco.outer.optimizer import OuterOptimizer
-    from spikemesh.lm.train import Trainer
+    from spikemesh.swarm.node import Volunteer
+
+    round_starts_s: list[float] = []
+
+    def start_round(original: Callable[..., None], *args: Any) -> None:
+        original(*args)
+        round_starts_s.append(time.thread_time())
+
+    def end_round(original: Callable[..., None], *args: Any) -> None:
+        emit("round_s", time.thread_time() - round_starts_s[-1])
+        original(*args)
 
     def check_scale(original: Callable[..., None], self: OuterOptimizer, change: float) -> None:
         emit("scale_ratio", change / self.max_change)
@@ -70,7 +80,8 @@ def measure_training(emit: Emit) -> None:
             if losses:
                 emit("loss_ratio", losses[1] / losses[0])
 
-    measure_cpu_time(emit, Trainer, "train", "round_s")
+    wrap(Volunteer, "start_round", start_round)
+    wrap(Volunteer, "end_round", end_round)
     wrap(OuterOptimizer, "_check_scale", check_scale)
     wrap(OuterOptimizer, "compute_update", compute_update)
 

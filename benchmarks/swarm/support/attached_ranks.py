@@ -22,7 +22,7 @@ from torch.distributed.tensor import DTensor
 
 import spikemesh
 from benchmarks.swarm.support.attached_scripts import ROOT
-from spikemesh.diloco.outer import OuterOptimizer, ParameterVector
+from spikemesh.diloco.outer import OuterOptimizer
 
 Mode = Literal["single", "ddp", "fsdp2"]
 
@@ -70,7 +70,7 @@ def _train_rank(mode: Mode, folder: Path, rank: int) -> None:
     weights, local_updates, compute_update = [], [], OuterOptimizer.compute_update
 
     def record_update(outer: OuterOptimizer, *args: float) -> object:
-        local_updates.append(torch.from_numpy(ParameterVector(outer.model)[:] - outer.base[:]))
+        local_updates.append(torch.from_numpy(outer.live[:] - outer.base[:]))
         return compute_update(outer, *args)
 
     def compute_loss(batch: Tensor) -> Tensor:

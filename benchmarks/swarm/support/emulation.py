@@ -21,7 +21,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from benchmarks.model.support.baselines import Shape, Transformer
-from spikemesh.diloco.outer import OuterConfig, OuterOptimizer, ParameterVector, Update
+from spikemesh.diloco.outer import OuterConfig, OuterOptimizer, ParameterVector
 from spikemesh.diloco.outer.step import compress
 from spikemesh.lm.data import Corpus, Text, sample_batch, take_eval_sequences
 from spikemesh.lm.model import SpikingLM
@@ -29,6 +29,7 @@ from spikemesh.lm.train import TrainConfig, Trainer, held_out_loss
 from spikemesh.lm.train.device import DevicePlan
 from spikemesh.lm.train.evaluation import EVAL_BYTES
 from spikemesh.swarm.codec import WEIGHT_ONE, encode_delta
+from spikemesh.swarm.codec.update import Update
 from spikemesh.swarm.node.participation import Activity, estimate_participation
 from tests.support.deltas import decode_delta, select_top_k
 
@@ -46,7 +47,7 @@ class Worker(Protocol):
     model: nn.Module
     outer_optimizer: OuterOptimizer
 
-    def train(self, num_steps: int, progress: float) -> None: ...
+    def train(self, num_steps: int, progress: float) -> object: ...
     def compute_update(self, num_authors: int, staleness: float = 0.0) -> Update: ...
 
 
@@ -54,7 +55,7 @@ class TransformerWorker:
     """Trains a plain transformer with `torch.optim.AdamW`, as a user's own training loop would."""
 
     def __init__(self, model: Transformer, config: TrainConfig, outer: OuterConfig, text: Text, seed: int) -> None:
-        self.outer_optimizer = OuterOptimizer(model, outer)
+        self.outer_optimizer = OuterOptimizer(ParameterVector(model), outer)
         self.compute_update = self.outer_optimizer.compute_update
         self.model = model
         groups = [

@@ -23,7 +23,7 @@ Membership:
 A node's files and state:
     folder: Reads and writes the files in a node's folder.
     config: The node's saved options.
-    dataset: Recognizes a dataset across restarts.
+    dataset: The fingerprint by which a node recognizes its dataset after a restart.
     pause: Decides when training is paused.
     idle: Detects whether other programs are using the CPU.
     monitor: Events, alerts and statistics of a running node.

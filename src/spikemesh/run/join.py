@@ -11,14 +11,14 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from spikemesh.errors import DuplicateKey, TicketError, TransportError, missing_packages, require_extras
 from spikemesh.run.admin.execution import serve_commands
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.capacity import check_join
 from spikemesh.run.config.node_config import NodeConfig, decode_path
-from spikemesh.run.config.parsing import check_relay, check_separate_folders, check_ticket_prefix, find_folder
+from spikemesh.run.config.parsing import check_relay, check_ticket_prefix, find_folder
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import renew_identity
 from spikemesh.run.model_functions import Evaluator, ModelFunctions
@@ -33,7 +33,6 @@ from spikemesh.run.monitor.events import (
 )
 from spikemesh.run.monitor.recorder import Recorder
 from spikemesh.run.session import NodeSession, connect_to_run, open_node
-from spikemesh.run.volunteer import TrainingSetup, load_dataset
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.moderation import TakeOver
@@ -41,10 +40,6 @@ from spikemesh.swarm.node import Identity, Listener, Node, Volunteer, to_peer_ad
 from spikemesh.swarm.node.events import ImportantFailure
 from spikemesh.utils.files.hub import check_dataset_exists
 from spikemesh.utils.files.os_errors import check_can_make_folder
-from spikemesh.utils.progress import SILENT, Progress
-
-if TYPE_CHECKING:
-    from spikemesh.diloco.ranks import Ranks
 
 LAST_UPLOAD_TIMEOUT_S = 10.0
 """How long a stopping node keeps uploading its updates to its buckets."""
@@ -64,8 +59,8 @@ class Training(Protocol):
     def accept_run(self, genesis: Genesis) -> Training | None:
         """Adapt to the run before its weights are downloaded. Return None to only follow it, or raise to refuse it."""
 
-    def make_volunteer(self, session: NodeSession) -> Volunteer:
-        """Return the training loop of a node that has caught up with its peers. This runs in a worker thread."""
+    async def make_volunteer(self, session: NodeSession) -> Volunteer:
+        """Return the volunteer that serves the training loop. The node has caught up with its peers by then."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,11 +82,9 @@ def prepare_join(
     run: str | Path,
     folder: Path | None,
     options: Mapping[str, object],
+    prepare_training: Callable[[RunFolder, NodeConfig], Training],
     *,
     model: ModelFunctions,
-    training: Training | None = None,
-    ranks: Ranks | None = None,
-    progress: Progress = SILENT,
 ) -> JoinPlan:
     """Resolve the node's folder and options and load its dataset, without writing files or using the network.
 
@@ -100,10 +93,8 @@ def prepare_join(
         folder: The node's folder when `run` is a ticket. None means `runs/` plus the start of the run's ID.
         options: Values by their name in `config.toml`. They override the options saved in the folder. A ticket can
             name a relay server, which overrides the saved relay but not a relay in `options`.
+        prepare_training: Called with the node's folder and options, unless these say that the node does not train.
         model: The functions through which the node judges updates and samples the model.
-        training: Replaces the built-in trainer.
-        ranks: The processes of `torchrun` between which the built-in trainer splits each batch.
-        progress: Receives the progress of loading the dataset.
 
     Raises:
         TicketError: If `run` is neither a usable ticket nor a run's folder.
@@ -142,13 +133,7 @@ def prepare_join(
         )
     eval_data = decode_path(config.eval_data) if config.eval_data and "eval-data" in options else None
     check_dataset_exists(eval_data)
-    if config.train and training is None:
-        require_extras("train")
-        if config.data:
-            check_separate_folders(run_folder.path, decode_path(config.data))
-        fingerprint = run_folder.read_fingerprint()
-        setup = TrainingSetup(config=config, ranks=ranks, fingerprint=fingerprint, is_data_explicit="data" in options)
-        training = load_dataset(setup, progress)
+    training = prepare_training(run_folder, config) if config.train else None
     if eval_data is not None:
         model.check_eval_data(eval_data, config.column)
     return JoinPlan(
@@ -275,7 +260,7 @@ async def _run_tasks(
             if training is not None and node.role == "follower":
                 node.events.emit(NotAdmitted())
             elif training is not None:
-                volunteer = await asyncio.to_thread(training.make_volunteer, session)
+                volunteer = await training.make_volunteer(session)
             group.create_task(session.write_status_forever(volunteer))
             group.create_task(_record(session, volunteer))
             while volunteer is not None:

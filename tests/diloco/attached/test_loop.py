@@ -6,6 +6,7 @@ import copy
 import io
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +17,10 @@ from safetensors.torch import load_file
 from torch import nn
 
 import spikemesh
+from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.errors import StoreBusy, StoreFull, TicketError
 from spikemesh.swarm.node.ledger import Ledger
+from tests import hang
 from tests.diloco.attached.support import INPUTS, Loop, get_relative_error, make_model
 from tests.hang import HANG_S
 from tests.swarm.codec.test_messages import TICKET
@@ -257,6 +260,23 @@ def test_interrupt_publishes_the_partial_round(tmp_path: Path) -> None:
         loop.train(2)
         raise KeyboardInterrupt
     assert len(spikemesh.open(tmp_path).log()) == 1
+
+
+def test_round_is_published_in_the_background(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The loop takes a step while the update is being compressed, and publishing then needs no further step."""
+    has_stepped = threading.Event()
+    compute_update = OuterOptimizer.compute_update
+
+    def wait_and_compute(*args: Any) -> Any:
+        assert has_stepped.wait(HANG_S)
+        return compute_update(*args)
+
+    monkeypatch.setattr(OuterOptimizer, "compute_update", wait_and_compute)
+    loop = Loop()
+    with loop.attach(tmp_path, sync_every=8) as swarm:
+        loop.train(9)
+        has_stepped.set()
+        hang.wait_until(lambda: bool(swarm.run.log()), lambda: "no update")
 
 
 def test_pause_does_not_stop_the_loop(tmp_path: Path) -> None:

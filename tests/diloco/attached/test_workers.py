@@ -235,6 +235,19 @@ def test_banned_worker_keeps_its_own_weights(tmp_path: Path, caplog: pytest.LogC
     assert torch.equal(loop.weights, plain.weights) and "keeps this worker's own weights" in caplog.text
 
 
+def test_worker_that_is_banned_in_its_last_round_keeps_its_own_weights(tmp_path: Path) -> None:
+    loop = Loop()
+    with (
+        Loop().attach(tmp_path / "admin") as swarm,
+        loop.attach(swarm.invite("eve"), folder=tmp_path / "eve", exit_timeout_s=0) as other,
+    ):
+        loop.train(5)
+        trained = loop.weights
+        swarm.run.ban(invite="eve")
+        hang.wait_until(lambda: other.run.statistics().role in ("revoked", "banned"), other.run.statistics)
+    torch.testing.assert_close(loop.weights, trained, rtol=0, atol=1e-6)
+
+
 def test_workers_exchange_through_a_bucket_without_meeting(tmp_path: Path) -> None:
     first, second, buckets = Loop(), Loop(make_model(seed=1)), [tmp_path / "bucket"]
     with first.attach(tmp_path / "first", buckets=buckets) as swarm:

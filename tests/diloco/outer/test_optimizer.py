@@ -1,4 +1,4 @@
-"""Tests for `OuterOptimizer` on a plain torch module, with inner optimizers whose effect is known exactly."""
+"""Tests for `OuterOptimizer` on a plain array, with inner optimizers whose effect is known exactly."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from spikemesh.diloco.outer import OuterConfig, OuterOptimizer, ParameterVector, Update
+from spikemesh.diloco.outer import LrMultiplier, OuterConfig, OuterOptimizer, ParameterVector
 from spikemesh.diloco.outer.step import UNSENT_DECAY, compute_momentum
 from spikemesh.errors import UpdateWithheld
 from spikemesh.swarm.codec import WEIGHT_ONE, iter_tensor_file_parts, read_tensor_file, write_tensors
+from spikemesh.swarm.codec.update import Update
 from spikemesh.swarm.node.saved_state import open_state
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, vector
 from spikemesh.utils.files import scratch, write_file_atomic
@@ -27,17 +28,22 @@ from tests.support.deltas import decode_delta
 SIZE = 512
 
 
-def make_optimizer(topk_fraction: float = 0.25, size: int = SIZE, **options: Any) -> OuterOptimizer:
-    model = nn.ParameterDict({name: torch.zeros(size // 2) for name in "ab"})
-    return OuterOptimizer(model, OuterConfig(topk_fraction=topk_fraction), **options)
+def make_optimizer(
+    topk_fraction: float = 0.25, size: int = SIZE, lr_factors: tuple[float, float] = (1.0, 1.0), **options: Any
+) -> OuterOptimizer:
+    """`lr_factors` are the learning-rate multipliers of the two halves of the vector."""
+    halves = slice(0, size // 2), slice(size // 2, size)
+    multipliers = [*map(LrMultiplier, halves, lr_factors)]
+    config = OuterConfig(topk_fraction=topk_fraction)
+    return OuterOptimizer(np.zeros(size, np.float32), config, lr_multipliers=multipliers, **options)
 
 
 def get_live(optimizer: OuterOptimizer) -> np.ndarray:
-    return ParameterVector(optimizer.model)[:]
+    return optimizer.live[:].copy()
 
 
 def move(optimizer: OuterOptimizer, change: np.ndarray | float) -> None:
-    ParameterVector(optimizer.model).copy_((get_live(optimizer) + change).astype(np.float32))
+    optimizer.live[:] = (get_live(optimizer) + change).astype(np.float32)
 
 
 def make_noise(seed: int, scale: float = 0.05) -> np.ndarray:
@@ -119,8 +125,8 @@ def test_oversized_change_is_sent_over_several_rounds() -> None:
 
 def test_top_k_is_relative_to_the_learning_rate() -> None:
     change = make_noise(3)[: SIZE // 2]
-    scaled, unscaled = make_optimizer(lr_multipliers={"a": 2.0, "b": 0.25}), make_optimizer()
-    frozen = make_optimizer(lr_multipliers={"a": 1.0, "b": 0.0})
+    scaled, unscaled = make_optimizer(lr_factors=(2.0, 0.25)), make_optimizer()
+    frozen = make_optimizer(lr_factors=(1.0, 0.0))
     for optimizer, factor in ((scaled, 1 / 8), (unscaled, 1 / 8), (frozen, 0)):
         move(optimizer, np.concatenate([change, change * factor]))
     first, second = to_dense(scaled.compute_update(1)).reshape(2, -1) != 0
@@ -180,7 +186,7 @@ def test_tiles_select_like_one_global_top_k(monkeypatch: pytest.MonkeyPatch, top
     change = np.random.default_rng(0).standard_normal(size) * np.linspace(0.01, 0.02, size)
     for tile_size in (size, CHUNK_COORDINATES):
         monkeypatch.setattr(vector, "TILE_COORDINATES", tile_size)
-        optimizer = make_optimizer(topk_fraction, size, lr_multipliers={"b": 1.5})
+        optimizer = make_optimizer(topk_fraction, size, lr_factors=(1.0, 1.5))
         move(optimizer, change)
         update = optimizer.compute_update(4)
         results.append((decode_delta(update.delta, num_coordinates=size), get_live(optimizer)))
@@ -208,7 +214,9 @@ def test_memory_does_not_grow_with_the_model(monkeypatch: pytest.MonkeyPatch, tm
     monkeypatch.setattr(scratch, "MAX_HEAP_BYTES", 1024)
 
     def measure_peak_bytes(size: int) -> int:
-        optimizer = make_optimizer(1.0, size, base=Zeros(size), evaluate=lambda: 1.0, scratch_folder=tmp_path)
+        live = ParameterVector(nn.ParameterDict({name: torch.zeros(size // 2) for name in "ab"}))
+        config = OuterConfig(topk_fraction=1.0)
+        optimizer = OuterOptimizer(live, config, base=Zeros(size), evaluate=lambda: 1.0, scratch_folder=tmp_path)
         move(optimizer, 0.01)
         tracemalloc.start()  # It traces NumPy's arrays, but not the model's tensors.
         try:

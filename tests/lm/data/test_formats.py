@@ -16,8 +16,8 @@ from pyarrow import ipc, parquet
 from spikemesh.errors import DataError, MissingPackage
 from spikemesh.lm.data import Corpus, DocumentStream, hub
 from spikemesh.lm.data.discovery import Document
+from spikemesh.lm.dataset import describe_dataset
 from spikemesh.run.config.node_config import NodeConfig, decode_path, make_dataset_options
-from spikemesh.run.monitor.events import DatasetLoaded
 
 GERMAN = "Über den Wolken muß die Freiheit wohl grenzenlos sein.\n" * 700
 CHINESE = "春眠不觉晓，处处闻啼鸟。" * 1001
@@ -147,7 +147,7 @@ def test_own_splits_are_respected(tmp_path: Path, names: tuple[str, str, str]) -
     corpus = Corpus.load(tmp_path)
     assert (get_texts(corpus.train), get_texts(corpus.held_out)) == (["learn " * 99], ["tune"])
     assert corpus.skipped.keys() == {"README.md", "load.py", names[2]}
-    assert "validation split" in str(DatasetLoaded.from_corpus(corpus))
+    assert "validation split" in str(describe_dataset(corpus))
     assert read(tmp_path) == ["score"] and read(tmp_path / names[0]) == ["learn " * 99]
     (tmp_path / names[1]).unlink()
     corpus = Corpus.load(tmp_path)

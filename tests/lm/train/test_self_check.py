@@ -10,7 +10,6 @@ import pytest
 import torch
 
 from spikemesh.diloco.outer import ParameterVector
-from spikemesh.diloco.outer.optimizer import Update
 from spikemesh.errors import UpdateWithheld
 from spikemesh.lm.data import sample_batch
 from spikemesh.lm.data.documents import Bytes
@@ -19,6 +18,7 @@ from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import TrainConfig, Trainer
 from spikemesh.lm.train.adamw import AdamW
 from spikemesh.swarm.codec import WEIGHT_ONE
+from spikemesh.swarm.codec.update import Update
 from tests.lm.train.test_trainer import get_live_weights, make_remote_update, round_trip_state
 from tests.support.deltas import decode_delta
 
@@ -167,7 +167,7 @@ def test_reset_leaves_no_trace_of_earlier_training(make_trainer: MakeTrainer, tr
         assert trainer.round_steps == 0 and np.array_equal(get_live_weights(trainer), theta)
     steps: list[Any] = []
     for trainer in trainers:
-        trainer.train(3, 0.5, None, steps.append)
+        steps += trainer.train(3, 0.5)
     first, second = (trainer.compute_update(1) for trainer in trainers)
     assert first == second and first.num_tokens == 3 * config.batch_size * config.seq_len
     assert (steps[0].step, steps[0].learning_rate) == (6, 0.0), "it reads new batches, and warms up again"

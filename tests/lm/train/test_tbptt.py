@@ -16,7 +16,6 @@ from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
 from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, Trainer, train_step
 from spikemesh.lm.train.memory import count_carried_state_bytes
 from spikemesh.lm.train.step import forward_with_resets
-from spikemesh.lm.train.trainer import StepStatistics
 from tests.lm.model.conftest import CONFIGS
 
 SPAN_OPTIONS = {"batch_size": 4, "seq_len": 16, "span_sequences": 5}
@@ -115,8 +114,7 @@ def test_short_text_gives_shorter_spans(text: Bytes) -> None:
 
 def test_training_without_tbptt_matches_train_step(make_trainer: Callable[..., Trainer], text: Bytes) -> None:
     trainer, plain = make_trainer(seed=5), make_trainer()
-    losses: list[StepStatistics] = []
-    trainer.train(3, 0.1, None, losses.append)
+    losses = trainer.train(3, 0.1)
     train_config, optimizer = plain.train_config, AdamW(plain.model, plain.train_config)
     for step, statistics in enumerate(losses):
         batch = sample_batch(text, seed=5, step=step, batch_size=train_config.batch_size, seq_len=train_config.seq_len)

@@ -13,7 +13,6 @@ from spikemesh.errors import InvalidData
 from spikemesh.lm.data import take_eval_sequences
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.train import TrainConfig, Trainer, evaluate_loss
-from spikemesh.lm.train.trainer import StepStatistics
 from spikemesh.swarm.codec import read_tensor_file, write_tensors
 from tests.support.deltas import decode_delta
 
@@ -45,14 +44,13 @@ def test_rebase_preserves_local_update(make_trainer: MakeTrainer) -> None:
     np.testing.assert_allclose(get_live_weights(trainer) - merged, local_update, atol=1e-6)
 
 
-def test_polled_weights_apply_to_the_next_step(make_trainer: MakeTrainer) -> None:
+def test_merged_weights_apply_to_the_next_step(make_trainer: MakeTrainer) -> None:
     trainer, isolated = make_trainer(), make_trainer()
     merged = trainer.outer_optimizer.base + make_remote_update(trainer, 2)
-    polled_weights = iter([None, merged, None])
-    losses: list[StepStatistics] = []
-    trainer.train(3, 0.1, lambda: next(polled_weights), losses.append)
-    isolated_losses: list[StepStatistics] = []
-    isolated.train(3, 0.1, None, isolated_losses.append)
+    losses = trainer.train(1, 0.1)
+    trainer.rebase(merged)
+    losses += trainer.train(2, 0.1)
+    isolated_losses = isolated.train(1, 0.1) + isolated.train(2, 0.1)
     assert losses[0].loss == isolated_losses[0].loss and losses[1].loss != isolated_losses[1].loss
     assert [s.step for s in losses] == [1, 2, 3]
     assert all(0 < s.spike_rate < 1 and s.num_tokens == 4 * 32 for s in losses)
@@ -61,8 +59,7 @@ def test_polled_weights_apply_to_the_next_step(make_trainer: MakeTrainer) -> Non
 
 def test_compute_update_sends_top_k(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
     trainer = make_trainer()
-    losses: list[StepStatistics] = []
-    trainer.train(3, 0.1, None, losses.append)
+    trainer.train(3, 0.1)
     base, local_update = trainer.outer_optimizer.base.copy(), get_live_weights(trainer) - trainer.outer_optimizer.base
     update = trainer.compute_update(num_authors=4)
     assert (update.num_tokens, update.weight) == (3 * 4 * 32, compute_contribution_weight(0.25, 4))
@@ -153,6 +150,5 @@ def test_load_state_rejects_invalid_state(make_trainer: MakeTrainer) -> None:
 
 def test_training_lowers_the_loss(make_trainer: MakeTrainer) -> None:
     trainer = make_trainer()
-    losses: list[StepStatistics] = []
-    trainer.train(64, 0.1, None, losses.append)
+    losses = trainer.train(64, 0.1)
     assert np.mean([s.loss for s in losses[-5:]]) < losses[0].loss - 1.5

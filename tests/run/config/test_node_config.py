@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 import spikemesh
 from spikemesh.errors import DataError, StoreError
 from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.lm.volunteer import prepare_training
 from spikemesh.run.config.node_config import (
     NodeConfig,
     decode_path,
@@ -168,8 +169,8 @@ def test_duplicate_data_shard_is_reported(
 def test_no_train_option_persists(tmp_path: Path) -> None:
     """Otherwise a restarted node would begin to train, on the standard library."""
     folder = create_fake_run(tmp_path)
-    folder.write_config(prepare_join(tmp_path, None, {"train": False}, model=SPIKING_MODEL).config)
-    assert prepare_join(tmp_path, None, {}, model=SPIKING_MODEL).training is None
+    folder.write_config(prepare_join(tmp_path, None, {"train": False}, prepare_training, model=SPIKING_MODEL).config)
+    assert prepare_join(tmp_path, None, {}, prepare_training, model=SPIKING_MODEL).training is None
 
 
 def test_config_command_rejects_folder_without_a_run(tmp_path: Path, run: Run) -> None:  # noqa: F811

@@ -6,17 +6,18 @@ import asyncio
 import contextlib
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from dataclasses import replace
 from itertools import accumulate
 from pathlib import Path
-from typing import Any
 
 import pytest
 from blake3 import blake3
 
 from spikemesh.swarm.codec.records import MAX_ROUNDS
+from spikemesh.swarm.codec.update import Update
 from spikemesh.swarm.crdt import WEIGHT_ONE
 from spikemesh.swarm.crdt.moderation import BanKey, Retract, Rollback
-from spikemesh.swarm.node import BucketConfig, TrainingPlan, Volunteer
+from spikemesh.swarm.node import BucketConfig
 from spikemesh.swarm.node.guests import MAX_QUEUED, TOLERANCE_NATS
 from spikemesh.swarm.node.rounds import QUIET_WAIT_S
 from tests.support.sim.fixtures import peer_id
@@ -32,7 +33,7 @@ from tests.swarm.hostile.runs import (
     make_step,
     run_scenario,
 )
-from tests.swarm.node.cluster import FakeUpdate, NumpyTrainer
+from tests.swarm.node.cluster import NumpyTrainer, make_virtual_volunteer
 
 GUEST = 20
 HELPFUL = make_step(-0.05, seed=999)
@@ -45,12 +46,12 @@ class ScriptedTrainer(NumpyTrainer):
     """A trainer whose updates are the given deltas, in order."""
 
     def __init__(self, deltas: Sequence[bytes]) -> None:
-        super().__init__(seed=0)
+        super().__init__(seed=0, inner_steps=1)
         self._deltas = iter(deltas)
 
-    def compute_update(self, num_authors: int, staleness: float) -> FakeUpdate:
-        super().compute_update(num_authors, staleness)
-        return FakeUpdate(delta=next(self._deltas), weight=WEIGHT)
+    def compute_update(self, num_authors: int, staleness: float) -> Update:
+        update = super().compute_update(num_authors, staleness)
+        return replace(update, delta=next(self._deltas), weight=WEIGHT)
 
 
 class Guest:
@@ -59,18 +60,13 @@ class Guest:
     def __init__(self, run: Run, folder: Path, deltas: Sequence[bytes], num_rounds: int | None = None) -> None:
         self._run, self.trainer = run, ScriptedTrainer(deltas)
         run.deltas |= {blake3(delta).digest(): delta for delta in deltas}
-        self.volunteer = Volunteer(
-            node=run.nodes[GUEST],
-            trainer=self.trainer,
-            plan=TrainingPlan(num_rounds=num_rounds or len(deltas), inner_steps=1),
-            folder=folder,
-            clock=run.cluster.clock,
-            training_offload=self._work_slowly,
+        self.volunteer = make_virtual_volunteer(
+            run.nodes[GUEST],
+            self.trainer,
+            folder,
+            num_rounds or len(deltas),
+            spend_round=lambda: run.cluster.clock.sleep(ROUND_S),
         )
-
-    async def _work_slowly(self, work: Callable[..., Any], *args: Any) -> Any:
-        await self._run.cluster.clock.sleep(ROUND_S / 2)  # A round evaluates and then trains.
-        return work(*args)
 
     async def train(self, timeout_s: float = 120.0) -> None:
         async with asyncio.timeout(timeout_s):

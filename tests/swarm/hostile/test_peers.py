@@ -11,7 +11,7 @@ from spikemesh.swarm.node import EventBus, RoundManager, SystemClock, peers
 from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim.fixtures import make_contribution, make_identity
 from tests.swarm.hostile.attacks import ATTACKER, assert_still_syncing, connect_sybils, forge_addresses
-from tests.swarm.node.cluster import Cluster, NumpyTrainer, run_in_cluster
+from tests.swarm.node.cluster import Cluster, run_in_cluster
 
 ID = (1).to_bytes(32, "big")
 ORIGINAL, MOVED, FORGED = (PeerAddress(id=ID, addresses=(f"127.0.0.1:{port}",)) for port in (1, 2, 3))
@@ -82,14 +82,13 @@ def test_connected_outsiders_do_not_change_the_weighting(
     monkeypatch.setattr(peers, "MAX_PEERS", 32)
 
     async def scenario(cluster: Cluster) -> None:
-        node, trainer = await cluster.start(1), NumpyTrainer(0)
+        node = await cluster.start(1)
         for number in (2, 3):
             await cluster.start(number, node)
         await cluster.start(ATTACKER, node, invite=make_identity(ATTACKER))
-        rounds = RoundManager(node=node, optimizer=trainer, num_rounds=1, folder=tmp_path)
+        rounds = RoundManager(node=node, num_rounds=1, folder=tmp_path)
         rounds.start()
         await connect_sybils(cluster, node, num_sybils)
-        await rounds.publish()
-        assert trainer.updates == [(3, 0.0)]
+        assert await rounds.measure_participation() == (3, 0.0)
 
     run_in_cluster(None, scenario)

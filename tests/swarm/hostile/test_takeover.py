@@ -24,7 +24,7 @@ from spikemesh.swarm.node import Identity, Node, RoundManager
 from tests.support.sim.fixtures import ADMIN_KEY, make_identity
 from tests.swarm.hostile.attacks import forge_replica
 from tests.swarm.hostile.runs import BACKENDS, FIRST_KEY, GUEST_SLOTS, NEWCOMER, Attacker, Backend, Run, run_scenario
-from tests.swarm.node.cluster import NumpyTrainer, get_digests
+from tests.swarm.node.cluster import get_digests
 
 NON_MEMBERS = ("outsider", "guest", "banned")
 ATTACKER_INVITE = ADMIN_KEY.derive_invite("attacker")
@@ -90,10 +90,10 @@ def run_attack(scenario: Callable[[Attack], Awaitable[None]], backend: Backend, 
     run_scenario(lambda run: scenario(Attack(run, role)), backend, is_public=role == "guest")
 
 
-def start_rounds(node: Node, folder: Path) -> tuple[RoundManager, NumpyTrainer]:
-    rounds = RoundManager(node=node, optimizer=(trainer := NumpyTrainer(0)), num_rounds=100, folder=folder)
+def start_rounds(node: Node, folder: Path) -> RoundManager:
+    rounds = RoundManager(node=node, num_rounds=100, folder=folder)
     rounds.start()
-    return rounds, trainer
+    return rounds
 
 
 @pytest.mark.parametrize("role", [*NON_MEMBERS, "member"])
@@ -177,13 +177,12 @@ def test_a5_many_keys_dilute_no_more_than_the_guest_slots(backend: Backend, role
     async def scenario(attack: Attack) -> None:
         run = attack.run
         await attack.start()
-        rounds, trainer = start_rounds(await run.start(NEWCOMER), tmp_path)
+        rounds = start_rounds(await run.start(NEWCOMER), tmp_path)
         await attack.send([attack.attacker.sign(key, 2, round=MAX_ROUNDS) for key in range(200)])
         await attack.assert_unharmed()
         assert len(run.list_guest_updates()) == (200 if role == "guest" else 0)
-        assert start_rounds(run.nodes[NEWCOMER], tmp_path)[0].num_completed == 3
-        await rounds.publish()
-        assert trainer.updates == [(4 + GUEST_SLOTS * (role == "guest"), 0.0)]
+        assert start_rounds(run.nodes[NEWCOMER], tmp_path).num_completed == 3
+        assert await rounds.measure_participation() == (4 + GUEST_SLOTS * (role == "guest"), 0.0)
 
     run_attack(scenario, backend, role)
 
@@ -208,6 +207,6 @@ def test_a7_false_rounds_do_not_move_a_newcomer(backend: Backend, role: str, tmp
         await attack.start()
         await attack.send([attack.attacker.sign(key, seq, round=MAX_ROUNDS) for key in range(5) for seq in (2, 3)])
         await attack.assert_unharmed()
-        assert start_rounds(await attack.run.start(NEWCOMER), tmp_path)[0].num_completed == 3
+        assert start_rounds(await attack.run.start(NEWCOMER), tmp_path).num_completed == 3
 
     run_attack(scenario, backend, role)

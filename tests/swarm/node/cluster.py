@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,10 +13,13 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from spikemesh.diloco.hook import StepHook
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta
+from spikemesh.swarm.codec.update import Update
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.node import BUDGET_BYTES, Identity, Ledger, Node
+from spikemesh.swarm.node import BUDGET_BYTES, Identity, Ledger, Node, TrainingPlan, Volunteer
 from spikemesh.swarm.node.clock import Offload, run_inline
+from spikemesh.swarm.node.rounds import never_pause
 from spikemesh.swarm.node.storage import NodeStorage
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import Vector
@@ -124,14 +127,6 @@ async def _cancel_and_wait(task: asyncio.Task[None]) -> None:
 
 
 @dataclass(frozen=True, kw_only=True)
-class FakeUpdate:
-    delta: bytes
-    weight: int
-    num_tokens: int = 8
-    loss_change: float | None = None
-
-
-@dataclass(frozen=True, kw_only=True)
 class FakeStepReport:
     loss: float
     num_tokens: int = 2
@@ -139,17 +134,18 @@ class FakeStepReport:
 
 
 class NumpyTrainer:
-    """A fake trainer that adds seeded noise to its weights and records the calls that it receives."""
+    """A fake `Learner` that adds seeded noise to its weights and records the calls that it receives."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, inner_steps: int = 3) -> None:
         self.seed = seed
+        self.inner_steps = inner_steps
         self.base = THETA0.copy()
         self.live = THETA0.copy()
         self.step = 0
         self.round_steps = self.num_resets = 0
         self.rebased_on: list[npt.NDArray[np.float32]] = []
         self.updates: list[tuple[int, float]] = []
-        self.start_progress: list[float] = []
+        self.progress: list[float] = []
         self.loss: float | None = None
 
     def evaluate(self) -> float | None:
@@ -163,18 +159,23 @@ class NumpyTrainer:
         self.live, self.base, self.round_steps = theta[:], theta[:], 0
         self.num_resets += 1
 
-    def train(self, num_steps: int, progress: float, poll: Any, on_step: Any) -> None:
-        self.start_progress.append(progress)
-        for _ in range(num_steps):
-            if (theta := poll()) is not None:
-                self.rebase(theta)
-            noise = np.random.default_rng([self.seed, self.step]).standard_normal(NUM_COORDINATES)
-            self.live = self.live + noise.astype(np.float32) * np.float32(0.01)
-            self.step += 1
-            self.round_steps += 1
-            on_step(FakeStepReport(loss=1.0 / self.step))
+    def train_step(self, progress: float) -> FakeStepReport:
+        self.progress.append(progress)
+        noise = np.random.default_rng([self.seed, self.step]).standard_normal(NUM_COORDINATES)
+        self.live = self.live + noise.astype(np.float32) * np.float32(0.01)
+        self.step += 1
+        self.round_steps += 1
+        return FakeStepReport(loss=1.0 / self.step)
 
-    def compute_update(self, num_authors: int, staleness: float) -> FakeUpdate:
+    @property
+    def is_round_over(self) -> bool:
+        return self.round_steps >= self.inner_steps
+
+    def end_round(self) -> None: ...
+
+    def update_model(self) -> None: ...
+
+    def compute_update(self, num_authors: int, staleness: float) -> Update:
         self.updates.append((num_authors, staleness))
         update = self.live - self.base
         indices = select_top_k(update, 0.25)
@@ -182,7 +183,9 @@ class NumpyTrainer:
             update[indices], indices, NUM_COORDINATES, TOP_K, GENESIS.fixed_point_exponent
         )
         self.live, self.round_steps = self.base.copy(), 0
-        return FakeUpdate(delta=encode_delta(delta), weight=max(1, 4096 // num_authors))
+        return Update(
+            delta=encode_delta(delta), weight=max(1, 4096 // num_authors), num_tokens=8, num_sent=len(indices)
+        )
 
     def state(self) -> dict[str, npt.NDArray[Any]]:
         return {"local_update": self.live - self.base, "steps": np.array([self.step, self.round_steps])}
@@ -190,6 +193,42 @@ class NumpyTrainer:
     def load_state(self, state: Mapping[str, Vector], /) -> None:
         self.live = self.base + state["local_update"][:]
         self.step, self.round_steps = (int(number) for number in state["steps"][:])
+
+
+def make_virtual_volunteer(
+    node: Node,
+    trainer: NumpyTrainer,
+    folder: Path,
+    num_rounds: int,
+    *,
+    spend_round: Callable[[], Awaitable[None]] | None = None,
+    get_pause_reason: Callable[[], str] = never_pause,
+) -> Volunteer:
+    """Return a volunteer whose loop uses the real step hook, but runs in the node's event loop instead of a thread.
+
+    Steps take no time. Instead, the loop awaits `spend_round` before the first step of each round.
+    """
+
+    async def wait_for_jobs(hook: StepHook) -> None:
+        while hook.job is not None:
+            await hook.job
+            hook.sync()
+
+    async def run_loop(volunteer: Volunteer) -> None:
+        hook = StepHook(trainer, volunteer, asyncio.ensure_future)
+        hook.start()
+        await wait_for_jobs(hook)
+        while not hook.is_done:
+            if spend_round is not None and trainer.round_steps == 0:
+                await spend_round()
+                hook.sync()
+                await wait_for_jobs(hook)
+            if not hook.is_done:
+                hook.after_step(trainer.train_step(hook.progress))
+                await wait_for_jobs(hook)
+
+    plan = TrainingPlan(num_rounds=num_rounds, inner_steps=trainer.inner_steps)
+    return Volunteer(node=node, loop=run_loop, plan=plan, folder=folder, get_pause_reason=get_pause_reason)
 
 
 def run_in_cluster(

@@ -23,12 +23,12 @@ from spikemesh.errors import StoreError
 from spikemesh.swarm.codec import read_delta
 from spikemesh.swarm.crdt import Accumulator, Record, SignedManifest
 from spikemesh.swarm.crdt.moderation import Retract, Seal
-from spikemesh.swarm.node import Ledger, Node, TrainingPlan, Volunteer
+from spikemesh.swarm.node import Ledger, Node
 from spikemesh.swarm.node.clock import run_inline
 from spikemesh.swarm.store import Store
 from tests.support.sim import Swarm, VirtualClock, run_in_virtual_time
 from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, RUN_ID, THETA0, make_identity
-from tests.swarm.node.cluster import NumpyTrainer
+from tests.swarm.node.cluster import NumpyTrainer, make_virtual_volunteer
 from tests.swarm.transport.memory import MemoryNetwork, MemoryTransport
 
 NUM_SEALED, NUM_ROUNDS = 12, 2
@@ -88,8 +88,8 @@ async def run_session(folder: Path, seed: int, log_fd: int, announced: Sequence[
         for signed in UPSTREAM.manifests:
             assert await node.catch_up.adopt(signed, [UPSTREAM])
         # With a new seed, a round that is trained twice yields two different updates.
-        plan, trainer = TrainingPlan(num_rounds=NUM_SEALED + NUM_ROUNDS, inner_steps=1), NumpyTrainer(seed)
-        await Volunteer(node=node, trainer=trainer, plan=plan, folder=folder, clock=clock).run()
+        trainer = NumpyTrainer(seed, inner_steps=1)
+        await make_virtual_volunteer(node, trainer, folder, NUM_SEALED + NUM_ROUNDS).run()
         if not ledger.head.removed:
             assert node.admin is not None
             await node.admin.apply(Retract((ledger.head.history[-1].id,)))

@@ -23,7 +23,6 @@ from spikemesh.swarm.node import (
     Event,
     EventBus,
     Node,
-    TrainingPlan,
     Volunteer,
 )
 from spikemesh.swarm.node.backends.bucket_client import ObjectStore
@@ -32,7 +31,7 @@ from spikemesh.swarm.node.rounds import never_pause
 from tests.support.deltas import decode_delta, to_fixed_point
 from tests.support.sim import run_in_virtual_time
 from tests.support.sim.fixtures import GENESIS, make_contribution
-from tests.swarm.node.cluster import Cluster, NumpyTrainer, get_digests
+from tests.swarm.node.cluster import Cluster, NumpyTrainer, get_digests, make_virtual_volunteer
 
 EventType = TypeVar("EventType", bound=Event)
 
@@ -156,19 +155,13 @@ class Mesh(Cluster):
         self, number: int, folder: Path, num_rounds: int, get_pause_reason: Callable[[], str] = never_pause
     ) -> tuple[Volunteer, NumpyTrainer]:
         """Return a volunteer whose rounds have three steps and take `ROUND_S`."""
-
-        async def offload(work: Callable[..., Any], /, *args: Any) -> Any:
-            await asyncio.sleep(ROUND_S / 2)  # Each round has an evaluation and a call that trains.
-            return work(*args)
-
         trainer = NumpyTrainer(number)
-        volunteer = Volunteer(
-            node=self.nodes[number],
-            trainer=trainer,
-            plan=TrainingPlan(num_rounds=num_rounds, inner_steps=3),
-            folder=folder / f"node-{number}",
-            clock=self.clock,
-            training_offload=offload,
+        volunteer = make_virtual_volunteer(
+            self.nodes[number],
+            trainer,
+            folder / f"node-{number}",
+            num_rounds,
+            spend_round=lambda: asyncio.sleep(ROUND_S),
             get_pause_reason=get_pause_reason,
         )
         return volunteer, trainer

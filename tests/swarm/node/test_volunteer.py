@@ -20,13 +20,13 @@ from spikemesh.swarm.codec import LazyTensor
 from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.crdt import Head, RecordSet
 from spikemesh.swarm.crdt.moderation import BanKey
-from spikemesh.swarm.node import Node, TrainingPlan, Volunteer, make_low_priority_offload
+from spikemesh.swarm.node import Node, Volunteer, make_low_priority_thread
 from spikemesh.swarm.node.clock import NICENESS, run_in_thread
 from spikemesh.swarm.node.events import ImportantFailure, OwnUpdateWithheld
 from spikemesh.swarm.node.participation import estimate_completed_rounds, estimate_participation
 from spikemesh.swarm.node.rounds import never_pause
 from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution, make_identity
-from tests.swarm.node.cluster import Cluster, NumpyTrainer, get_digests, run_in_cluster
+from tests.swarm.node.cluster import Cluster, NumpyTrainer, get_digests, make_virtual_volunteer, run_in_cluster
 from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
 
 
@@ -35,18 +35,27 @@ def make_volunteer(
 ) -> tuple[Volunteer, NumpyTrainer]:
     trainer = NumpyTrainer(number)
     folder = cluster.folder / f"node-{number}"
-    plan = TrainingPlan(num_rounds=num_rounds, inner_steps=3)
-    return (
-        Volunteer(
-            node=node,
-            trainer=trainer,
-            plan=plan,
-            folder=folder,
-            clock=cluster.clock,
-            get_pause_reason=get_pause_reason,
-        ),
-        trainer,
-    )
+    return make_virtual_volunteer(node, trainer, folder, num_rounds, get_pause_reason=get_pause_reason), trainer
+
+
+def after_each_step(trainer: NumpyTrainer, action: Callable[[], None]) -> None:
+    train_step = trainer.train_step
+
+    def step_and_act(progress: float) -> Any:
+        report = train_step(progress)
+        action()
+        return report
+
+    trainer.train_step = step_and_act  # type: ignore[method-assign]
+
+
+async def resume(node: Node, trainer: NumpyTrainer, folder: Path) -> None:
+    """Let `trainer` load the saved state, without training."""
+    paused = make_virtual_volunteer(node, trainer, folder, 100, get_pause_reason=lambda: "by a test")
+    task = asyncio.ensure_future(paused.run())
+    await asyncio.sleep(1.0)
+    task.cancel()
+    await asyncio.wait({task})
 
 
 def test_rounds_are_published_and_change_the_merged_weights(tmp_path: Path) -> None:
@@ -83,18 +92,13 @@ def test_regression_lists_the_new_contributions(tmp_path: Path) -> None:
         worker, trainer = make_volunteer(cluster, node, 1)
         bad, delta = make_contribution(5, 1)
 
-        async def spoil() -> None:
-            await node.publish(bad, delta)
-            trainer.loss = 3.0
+        def spoil_in_the_second_round() -> None:
+            if trainer.step == 6:
+                node.ledger.insert([bad], {bad.body.delta_hash: delta})
+                trainer.loss = 3.0
 
-        trainer.loss, train = 2.0, trainer.train
-
-        def train_and_spoil(*args: Any) -> None:
-            if trainer.step == 3:
-                asyncio.get_running_loop().create_task(spoil())
-            train(*args)
-
-        trainer.train = train_and_spoil  # type: ignore[method-assign]
+        trainer.loss = 2.0
+        after_each_step(trainer, spoil_in_the_second_round)
         await worker.run()
         (regression,) = worker.statistics().regressions
         assert (regression.loss_before_nats, regression.loss_after_nats) == (2.0, 3.0)
@@ -109,22 +113,60 @@ def test_rebase_between_steps_preserves_the_local_update(tmp_path: Path) -> None
         node = await cluster.start(1)
         worker, trainer = make_volunteer(cluster, node, 1)
         record, delta = make_contribution(5, 1)
-        seen: list[Any] = []
-        original = trainer.train
+        local_updates = []
 
-        def train(num_steps: int, progress: float, poll: Any, on_step: Any) -> None:
-            original(1, progress, poll, on_step)
-            before, base = trainer.live.copy(), trainer.base.copy()
+        def receive_in_the_first_step() -> None:
+            local_updates.append(trainer.live - trainer.base)
+            if trainer.step == 1:
+                node.ledger.insert([record], {record.body.delta_hash: delta})
+            elif trainer.step == 2:
+                np.testing.assert_array_equal(trainer.base, node.ledger.materialize(node.ledger.replica.accumulator)[:])
+                assert not np.array_equal(trainer.base, THETA0)
+
+        after_each_step(trainer, receive_in_the_first_step)
+        await worker.run()
+        alone = NumpyTrainer(1)
+        for local_update in local_updates[:3]:
+            alone.train_step(0.0)
+            np.testing.assert_allclose(local_update, alone.live - alone.base, atol=1e-6)
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_constant_stream_of_updates_leaves_time_for_steps(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        worker, trainer = make_volunteer(cluster, node, 1, num_rounds=1)
+        rebase = trainer.rebase
+
+        def rebase_and_receive(theta: Any) -> None:
+            rebase(theta)
+            assert len(trainer.rebased_on) <= 3 + trainer.step
+            record, delta = make_contribution(5, len(trainer.rebased_on))
             node.ledger.insert([record], {record.body.delta_hash: delta})
-            assert trainer.live is not None
-            theta = poll()
-            trainer.rebase(theta)
-            seen.append((before - base, trainer.live - trainer.base))
 
-        trainer.train = train  # type: ignore[method-assign]
-        await worker._rounds.train(node.offload, worker._train, 0.0)
-        own_before, own_after = seen[0]
-        np.testing.assert_allclose(own_after, own_before, atol=1e-6)
+        trainer.rebase = rebase_and_receive  # type: ignore[method-assign]
+        await worker.run()
+        assert len(trainer.updates) == 1
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_stop_during_compression_still_publishes_the_round(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        worker, trainer = make_volunteer(cluster, node, 1)
+        compute_update = trainer.compute_update
+
+        def stop_and_compute(*participation: Any) -> Any:
+            task.cancel()
+            return compute_update(*participation)
+
+        trainer.compute_update = stop_and_compute  # type: ignore[method-assign, assignment]
+        task = asyncio.ensure_future(worker.run())
+        await asyncio.wait({task})
+        assert task.cancelled()
+        assert (len(node.ledger.records), trainer.step) == (1, 3)
 
     run_in_cluster(tmp_path, scenario)
 
@@ -147,7 +189,7 @@ def test_restart_resumes_after_the_last_published_round(tmp_path: Path, lost: st
             (tmp_path / "node-1" / "optimizer" / f"0-{published}.safetensors").unlink()
         node = await cluster.start(1)
         worker, restarted = make_volunteer(cluster, node, 1, num_rounds=5)
-        worker._rounds.start()
+        await resume(node, restarted, tmp_path / "node-1")
         assert restarted.step == {"nothing": 9, "the record of the last round": 6, "the newest state": 0}[lost]
         if lost == "nothing":
             np.testing.assert_array_equal(restarted.live, restarted.base + state["local_update"])
@@ -216,17 +258,14 @@ def test_diverged_state_does_not_replace_the_last_published_one(tmp_path: Path) 
 def test_clean_shutdown_resumes_mid_round(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
-        node.offload = _yielding  # type: ignore[assignment]
         worker, trainer = make_volunteer(cluster, node, 1, num_rounds=2)
-        original = trainer.train
 
-        def cancelled_after_two_steps(num_steps: int, progress: float, poll: Any, on_step: Any) -> None:
-            original(2, progress, poll, on_step)
-            task.cancel()
-            worker._rounds._stopping = True  # Cancellation would set this while a real thread is still training.
-            original(1, progress, poll, on_step)
+        def cancel_after_two_steps() -> None:
+            if trainer.step == 2:
+                task.cancel()
+                worker.rounds.stop()  # Cancellation would do this while a real thread is still training.
 
-        trainer.train = cancelled_after_two_steps  # type: ignore[method-assign]
+        after_each_step(trainer, cancel_after_two_steps)
         task = asyncio.ensure_future(worker.run())
         await asyncio.wait({task})
         assert task.cancelled()
@@ -234,7 +273,7 @@ def test_clean_shutdown_resumes_mid_round(tmp_path: Path) -> None:
         await cluster.stop(1)
         node = await cluster.start(1)
         worker, restarted = make_volunteer(cluster, node, 1, num_rounds=1)
-        worker._rounds.start()
+        await resume(node, restarted, tmp_path / "node-1")
         assert restarted.round_steps == restarted.step == 2
         np.testing.assert_allclose(restarted.live, trainer.live, atol=1e-8)
         await worker.run()
@@ -249,12 +288,11 @@ def test_pause_stops_between_steps_and_resumes_there(tmp_path: Path, restart: bo
         node, reason = await cluster.start(1), ""
         worker, trainer = make_volunteer(cluster, node, 1, num_rounds=2, get_pause_reason=lambda: reason)
 
-        def pause_after_two_steps(report: Any) -> None:
+        def pause_after_two_steps() -> None:
             nonlocal reason
-            on_step(report)
             reason = "since noon" if trainer.step == 2 else ""
 
-        on_step, worker._on_step = worker._on_step, pause_after_two_steps  # type: ignore[method-assign]
+        after_each_step(trainer, pause_after_two_steps)
         task = asyncio.ensure_future(worker.run())
         await cluster.clock.sleep(3600.0)
         statistics = worker.statistics()
@@ -269,15 +307,9 @@ def test_pause_stops_between_steps_and_resumes_there(tmp_path: Path, restart: bo
         await task
         statistics = worker.statistics()
         assert (trainer.step, len(trainer.updates), statistics.state, statistics.pause_reason) == (6, 2, "done", "")
-        assert trainer.start_progress[-2:] == pytest.approx([2 / 6, 3 / 6])  # The learning rate schedule resumes too.
+        assert trainer.progress[-4:] == pytest.approx([2 / 6, 3 / 6, 4 / 6, 5 / 6])  # The schedule resumes too.
 
     run_in_cluster(tmp_path, scenario)
-
-
-async def _yielding(work: Any, *args: Any) -> Any:
-    """Run `work` after yielding once, so that the caller can be canceled as with a real thread."""
-    await asyncio.sleep(0)
-    return work(*args)
 
 
 def test_late_joiner_skips_completed_rounds(tmp_path: Path) -> None:
@@ -303,14 +335,12 @@ def test_attacker_cannot_end_training_early(tmp_path: Path, seqs: Sequence[int])
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
         worker, trainer = make_volunteer(cluster, node, 1)
-        train = trainer.train
 
-        def attack_then_train(*step: Any) -> None:
+        def attack() -> None:
             for record, delta in [make_contribution(9, seq) for seq in seqs]:
                 node.ledger.insert([record], {blake3(delta).digest(): delta})
-            train(*step)
 
-        trainer.train = attack_then_train  # type: ignore[method-assign]
+        after_each_step(trainer, attack)
         await worker.run()
         assert len(trainer.updates) == 4
 
@@ -368,9 +398,9 @@ def test_only_the_training_thread_has_low_priority() -> None:
 
     async def scenario() -> None:
         before = niceness()
-        for requested, training in ((NICENESS, make_low_priority_offload()), (15, make_low_priority_offload(15))):
+        for requested, training in ((NICENESS, make_low_priority_thread()), (15, make_low_priority_thread(15))):
             expected = max(before, requested) if sys.platform == "linux" else before
-            assert await training(niceness) == await training(niceness) == expected
+            assert training.submit(niceness).result() == training.submit(niceness).result() == expected
         assert niceness() == await run_in_thread(niceness) == before
 
     asyncio.run(scenario())
@@ -384,7 +414,7 @@ def test_canceled_offload_waits_for_its_work() -> None:
         ended.wait(10)
 
     async def scenario() -> None:
-        task = asyncio.ensure_future(make_low_priority_offload()(work))
+        task = asyncio.ensure_future(run_in_thread(work))
         await asyncio.to_thread(started.wait, 10)
         task.cancel()
         await asyncio.sleep(0)

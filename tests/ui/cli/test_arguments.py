@@ -16,6 +16,7 @@ import pytest
 import spikemesh
 from spikemesh.errors import InsufficientMemory, StoreError, TicketError
 from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.lm.volunteer import prepare_training
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare_join
@@ -198,7 +199,7 @@ def test_founder_trains_on_calibration_dataset(tmp_path: Path, run: Run) -> None
     code, out, _ = run("init", tmp_path / "of mine", "--preset", "tiny", "--data", text)
     assert code == 0 and f"spikemesh join '{tmp_path / 'of mine'}'" in out
     for name in ("library", "of mine"):
-        setup = prepare_join(tmp_path / name, None, {}, model=SPIKING_MODEL)
+        setup = prepare_join(tmp_path / name, None, {}, prepare_training, model=SPIKING_MODEL)
         assert setup.training is not None and setup.training.config.data == str(text)
 
 
@@ -209,7 +210,7 @@ def test_node_folder_cannot_be_dataset_folder(run: Run, tmp_path: Path, monkeypa
     code, _, err = run("init", ".", "--preset", "tiny", "--data", ".")
     assert code == 3 and "contains other files" in err and [*tmp_path.iterdir()] == [tmp_path / "words.txt"]
     assert run("init", "run", "--preset", "tiny", "--data", ".")[0] == 0
-    assert prepare_join("run", None, {}, model=SPIKING_MODEL).training is not None
+    assert prepare_join("run", None, {}, prepare_training, model=SPIKING_MODEL).training is not None
     code, _, err = run("join", "run", "--data", "run")
     assert code == 8 and "is the dataset's folder" in err
 
@@ -252,7 +253,7 @@ def test_folder_with_other_files_is_refused(run: Run, text: Path, tmp_path: Path
 
 def test_folder_option_is_not_ignored(new_run: RunFolder, tmp_path: Path) -> None:
     with pytest.raises(TicketError, match="applies only to a ticket"):
-        prepare_join(new_run.path, tmp_path / "other", {"train": False}, model=SPIKING_MODEL)
+        prepare_join(new_run.path, tmp_path / "other", {"train": False}, prepare_training, model=SPIKING_MODEL)
 
 
 def test_error_names_invalid_preset_file(run: Run, tmp_path: Path) -> None:
@@ -264,7 +265,7 @@ def test_error_names_invalid_preset_file(run: Run, tmp_path: Path) -> None:
 def test_options_are_not_saved_if_the_run_does_not_fit(
     run: Run, new_run: RunFolder, text: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("spikemesh.run.volunteer.plan_device", Mock(side_effect=InsufficientMemory("too large")))
+    monkeypatch.setattr("spikemesh.lm.volunteer.plan_device", Mock(side_effect=InsufficientMemory("too large")))
     before = new_run.read_config()
     assert "too large" in run("join", new_run.path, "--data", text, "--micro-batch", 999, "--bind", "127.0.0.1:0")[2]
     assert new_run.read_config() == before

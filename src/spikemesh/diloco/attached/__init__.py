@@ -1,17 +1,19 @@
 """Train any PyTorch model in the user's own loop. Start with `swarm.attach`.
 
-The node and the outer optimizer run in background threads, on a float32 copy of the weights. The user's model is
-touched only by the user's thread, inside a hook that runs after `optimizer.step()`. Decision 042 has the reasons.
+The step hook (`spikemesh.diloco.hook`) runs after `optimizer.step()`. Its jobs run in a background thread, on a float32
+copy of the weights. Only the user's thread touches the model. Decisions 042 and 050 have the reasons.
 
 Modules:
     swarm: `attach` and the `Swarm` that it returns.
     transformers: `SwarmCallback` for the Hugging Face `Trainer`.
-    worker: Starts and stops the node.
+    worker: Starts and stops the node, and calls the step hook.
     description: Describes a model for a new run, and chooses the run's numeric ranges.
     tensors: Lists a model's trainable parameters, frozen parameters and buffers.
     model: Reads, writes and evaluates the model, on all ranks of `torch.distributed`.
     mirror: The float32 copy of the trainable parameters.
-    trainer: Presents the user's loop to the node's round loop.
-    loop_thread: Runs functions in the user's thread on behalf of the node's threads.
+    learner: Connects the model, its copy and the outer optimizer for the step hook.
+    local_state: Saves the buffers and the frozen parameters.
+    background: Runs the hook's jobs, and queues the weights that the user's thread must evaluate.
+    step_log: Collects the metrics of `Swarm.log`.
     hooks: Observes `optimizer.step()` and `load_state_dict()`.
 """

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.outer.optimizer import Floats
@@ -30,31 +30,38 @@ class Mirror:
 
     Attributes:
         values: The flat parameter vector [A].
-        module: A module whose parameters are views of `values`, one per trainable parameter and in the same order.
+        spans: The coordinates of each trainable parameter, by name.
     """
 
     def __init__(self, model: AttachedModel, masks: Mapping[str, Tensor], theta: Vector) -> None:
-        self._model, self._masks = model, masks
+        self._model = model
+        self._masks = masks
         self.values: Floats = np.empty(theta.shape, np.float32)
         for span in iter_tiles(len(self.values)):
             self.values[span] = theta[span]
-        self._sizes = count_weights(model, masks)
-        self._parts = dict(
-            zip(self._sizes, torch.split(torch.from_numpy(self.values), [*self._sizes.values()]), strict=True)
-        )
-        self._last_seen = {  # The model's values after the last exchange.
-            name: torch.empty(size, dtype=model.tensors.trainable[name].dtype) for name, size in self._sizes.items()
-        }
-        self.module = nn.ParameterDict(
-            {f"{index:05}": nn.Parameter(part, requires_grad=False) for index, part in enumerate(self._parts.values())}
-        )
+        self.spans: dict[str, slice] = {}
+        self._last_seen: dict[str, Tensor] = {}  # The model's values after the last exchange.
+        start = 0
+        for name, size in count_weights(model, masks).items():
+            self.spans[name] = slice(start, start + size)
+            self._last_seen[name] = torch.empty(size, dtype=model.tensors.trainable[name].dtype)
+            start += size
+        self._parts = {name: torch.from_numpy(self.values[span]) for name, span in self.spans.items()}
+
+    def write_masks(self) -> None:
+        """Replace the model's pruning masks by those of the run."""
+        for name, mask in self._masks.items():
+            self._model.write_mask(name, mask)
 
     def exchange(self) -> None:
         """Add the model's changes since the last exchange to the copy, and load the result into the model."""
         for name, part in self._parts.items():
+            last_seen = self._last_seen[name]
             # In this order, a weight that only the user's optimizer has changed keeps its value exactly.
-            part.sub_(self._last_seen[name]).add_(read_flat(self._model, name, self._masks))
-            self._write(name, self._last_seen[name].copy_(part))
+            part.sub_(last_seen)
+            part.add_(read_flat(self._model, name, self._masks))
+            last_seen.copy_(part)
+            self._write(name, last_seen)
 
     def has_model_changed(self) -> bool:
         """Return whether the model has changed since the last exchange."""
@@ -71,9 +78,8 @@ class Mirror:
         """Load the weights `theta` [A] into the model for the duration of a `with` block. The copy is not used."""
         self._model.stash()
         try:
-            start = 0
-            for name, size in self._sizes.items():
-                self._write(name, torch.tensor(theta[start : (start := start + size)]))
+            for name, span in self.spans.items():
+                self._write(name, torch.tensor(theta[span]))
             yield
         finally:
             self._model.unstash()

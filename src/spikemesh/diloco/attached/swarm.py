@@ -168,7 +168,7 @@ class Swarm:
         else:
             try:
                 worker = work()
-                status = _Status(worker.trainer.step, worker.data_seed, worker.digest, worker.ticket)
+                status = _Status(worker.learner.step, worker.data_seed, worker.digest, worker.ticket)
             except BaseException as error:
                 status = _Status(error=f"{type(error).__name__}: {error}")
                 raise
@@ -204,9 +204,7 @@ class Swarm:
         if num_tokens < 0:
             raise ValueError(f"num_tokens must not be negative, got {num_tokens}")
         if self._worker is not None:
-            self._worker.trainer.num_tokens += int(num_tokens)
-            if loss is not None:
-                self._worker.trainer.loss = loss.detach() if isinstance(loss, Tensor) else float(loss)
+            self._worker.log(loss, int(num_tokens))
 
     def invite(self, name: str | None = None) -> str:
         """Return a ticket that others can pass to `attach`. Keep it secret, because it grants write access.

@@ -8,17 +8,19 @@ import logging
 import re
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
 from pathlib import Path
 from typing import Annotated, Any
 
 from blake3 import blake3
 from msgspec import Meta
+from torch import Tensor
 
+from spikemesh.diloco.attached.background import JobThread, LossRequests, make_loop_error
 from spikemesh.diloco.attached.description import create_attached_run, describe_model
-from spikemesh.diloco.attached.loop_thread import LoopThread
+from spikemesh.diloco.attached.learner import AttachedLearner
 from spikemesh.diloco.attached.model import AttachedModel
-from spikemesh.diloco.attached.trainer import AttachedTrainer
+from spikemesh.diloco.attached.step_log import StepLog
+from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.model_functions import ATTACHED_MODEL
 from spikemesh.diloco.outer import OuterConfig
 from spikemesh.diloco.outer.optimizer import Floats
@@ -31,14 +33,30 @@ from spikemesh.run.join import prepare_join
 from spikemesh.run.keys import get_current_ticket
 from spikemesh.run.monitor import alerts, events
 from spikemesh.run.node_thread import NodeThread
+from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.node import Event, Volunteer
+from spikemesh.swarm.node import Event, StepReport, TrainingPlan, Volunteer
 from spikemesh.swarm.node import events as node_events
 from spikemesh.utils.config import BaseConfig
 
 logger = logging.getLogger("spikemesh")
+
+MAX_LAG = 0.25
+"""The fraction of a round that the loop may train while the previous round is being published.
+
+The outer step's momentum assumes that training corrects it before the next update, so it must not arrive later.
+"""
+
+MAX_WAIT_S = 30.0
+"""The longest that one step waits for a job. It waits only for computation and the disk, never for the network."""
+
+POLL_S = 0.002
+"""How often a step that waits checks on the job."""
+
+IDLE_POLL_S = 0.02
+"""How often the user's thread checks on the node while it waits for other workers."""
 
 QUIET_EXIT_S = 5.0
 """A longer wait for other nodes on exit is logged."""
@@ -70,13 +88,13 @@ class Settings(BaseConfig, frozen=True, kw_only=True):
 
 
 class Worker:
-    """A running node whose trainer is the user's loop. Use it from the user's thread.
+    """A running node that serves the user's loop. Use it from the user's thread.
 
     The constructor creates or joins the run, and loads the run's weights into the model. The worker is also the node's
     `run.join.Training`, whose methods the node's threads call.
     """
 
-    trainer: AttachedTrainer
+    learner: AttachedLearner
 
     def __init__(self, model: AttachedModel, run: str | Path, folder: Path | None, settings: Settings) -> None:
         with _translate_advice():
@@ -84,14 +102,16 @@ class Worker:
         self._model = model
         self._settings = settings
         self._description = describe_model(model)
-        self._loop, self._is_ready, self._has_reported_failure = LoopThread(), Future[None](), False
+        self._losses = LossRequests()
+        self._step_log = StepLog()
+        self._latest_jobs: JobThread | None = None  # The node sets this whenever it starts to serve a loop.
+        self._is_ready = False
+        self._has_reported_failure = False
         with _translate_advice(), contextlib.ExitStack() as undo:
-            undo.callback(self._loop.close)
+            undo.callback(self._losses.close)
             self._node = self._join(run, folder) if _is_ticket(run) else self._create_or_resume(Path(run))
             undo.callback(self.abort)
-            self._serve(lambda: not (self._is_ready.done() or self._node.done.done()))
-            if not self._is_ready.done():
-                raise self._explain_failed_start()
+            self._start_training()
             logger.warning("spikemesh: %s", self._summary)  # Otherwise a mistyped folder would go unnoticed.
             try:
                 self.ticket = get_current_ticket(self.folder)
@@ -99,7 +119,7 @@ class Worker:
                 self.ticket = get_current_ticket(self.folder, invite=False)
             self._wait_for_workers()
             undo.pop_all()
-        seed = blake3(self._session.node.id + self.trainer.step.to_bytes(8)).digest(4)
+        seed = blake3(self._session.node.id + self.learner.step.to_bytes(8)).digest(4)
         self.data_seed = int.from_bytes(seed) >> 2  # 30 bits, so that adding an epoch or a rank cannot overflow int32.
 
     def _create_or_resume(self, path: Path) -> NodeThread:
@@ -137,10 +157,31 @@ class Worker:
                     raise
 
     def _start_node(self, run: str | Path, folder: Path | None) -> NodeThread:
-        plan = prepare_join(run, folder, self._settings.node_options, training=self, model=ATTACHED_MODEL)
+        plan = prepare_join(run, folder, self._settings.node_options, lambda *_: self, model=ATTACHED_MODEL)
         node = NodeThread(plan, _log_event, is_attached=True)
         self.folder = node.folder
         return node
+
+    def _start_training(self) -> None:
+        """Wait until the node has caught up with the run, and load the merged weights into the model."""
+        while self._latest_jobs is None:
+            if self._node.done.done():
+                raise self._explain_failed_start()
+            time.sleep(POLL_S)
+        jobs = self._latest_jobs
+        ledger = self._session.node.ledger
+        accumulator = ledger.replica.accumulator
+        self.digest = accumulator.digest.hex()
+        sync_every = jobs.volunteer.plan.inner_steps
+        theta = ledger.materialize(accumulator)
+        self.learner = AttachedLearner(self._model, self._session, theta, sync_every, self._losses.ask)
+        self._is_ready = True
+        self._start_hook(jobs)
+
+    def _start_hook(self, jobs: JobThread) -> None:
+        self._jobs = jobs
+        self._hook = StepHook(self.learner, jobs.volunteer, jobs.start)
+        self._hook.start()
 
     def _explain_failed_start(self) -> BaseException:
         if self._node.ended.done() and (error := self._node.ended.exception()):
@@ -159,16 +200,48 @@ class Worker:
                 self._settings.workers,
                 quote_path(self.folder.path),
             )
-        self._serve(is_incomplete)
-
-    def _serve(self, should_wait: Callable[[], bool]) -> None:
-        self._loop.serve(lambda: self._is_running() and should_wait())
+        self._wait_while(is_incomplete)
 
     def _is_running(self) -> bool:
         return not self._node.ended.done()
 
+    def _wait_while(self, should_wait: Callable[[], bool], poll_s: float = IDLE_POLL_S) -> None:
+        """Keep the hook going without taking steps, while the node runs and `should_wait()` is true."""
+        while self._is_running() and should_wait():
+            time.sleep(poll_s)
+            self._sync()
+
+    def _sync(self, report: StepReport | None = None) -> None:
+        """Measure the losses that other threads are waiting for, and call the hook. `report` describes a new step."""
+        self._losses.answer(self.learner.compute_loss)
+        if not self.learner.is_mirror_intact:
+            self._jobs.fail(make_loop_error())
+        elif self._latest_jobs is not None and self._latest_jobs is not self._jobs:  # The node has taken a new key.
+            self._start_hook(self._latest_jobs)
+        if not self._jobs.is_open:
+            return
+        if report is None:
+            self._hook.sync()
+        else:
+            self._hook.after_step(report)
+
+    def _is_too_far_ahead(self) -> bool:
+        """Return whether the loop must wait for a job before it takes another step."""
+        learner = self.learner
+        max_steps = int(MAX_LAG * learner.sync_every) if self._hook.is_publishing else learner.sync_every
+        return learner.round_steps >= max_steps and not self._jobs.volunteer.rounds.is_blocked
+
+    def log(self, loss: float | Tensor | None, num_tokens: int) -> None:
+        self.learner.num_tokens += num_tokens
+        self._step_log.num_tokens += num_tokens
+        if loss is not None:
+            self._step_log.loss = loss.detach() if isinstance(loss, Tensor) else float(loss)
+
     def after_step(self) -> None:
-        self.trainer.after_step(self._is_running)
+        self.learner.step += 1
+        self._sync(self._step_log.take_report())
+        end_s = time.monotonic() + MAX_WAIT_S
+        self._wait_while(lambda: self._is_too_far_ahead() and time.monotonic() < end_s, POLL_S)
         if not self._is_running() and not self._has_reported_failure:
             self._has_reported_failure = True
             reason = self._node.ended.exception() or "it has reached its time limit"
@@ -176,40 +249,55 @@ class Worker:
 
     def close(self) -> Worker:
         """Publish the last round, stop the node and load the merged weights. See `Swarm.close`."""
-        trainer, timeout_s = self.trainer, self._settings.exit_timeout_s
+        learner = self.learner
+        timeout_s = self._settings.exit_timeout_s
         try:
-            if not trainer.has_stepped and trainer.mirror.has_model_changed():
+            if not learner.has_stepped and learner.mirror.has_model_changed():
                 logger.warning(
                     "spikemesh: the weights have changed, but the optimizer that was passed to `attach` took no step. "
                     "Nothing was published, and the model keeps its weights"
                 )
                 return self
-            trainer.finish()
-            end_s = time.monotonic() + timeout_s
-            self._serve(lambda: not (trainer.is_flushed or (trainer.is_blocked and time.monotonic() > end_s)))
-            if trainer.is_flushed and self._is_running():
+            is_flushed = self._publish_last_round(timeout_s)
+            if is_flushed and self._is_running():
                 self._wait_for_delivery(timeout_s)
             self._node.request_stop()
-            self._serve(lambda: True)
+            self._wait_while(lambda: True)
         finally:
             self.abort()
         self._node.ended.result()
-        if trainer.is_flushed:
+        if is_flushed:
             ledger = self._session.node.ledger
-            trainer.reset(ledger.materialize(ledger.replica.accumulator))
-            trainer.mirror.overwrite_model()
+            learner.reset(ledger.materialize(ledger.replica.accumulator))
+            learner.mirror.overwrite_model()
             self.digest = ledger.replica.accumulator.digest.hex()
         else:
             logger.warning("spikemesh: the last round was not published, so the model keeps this worker's own weights")
         return self
 
+    def _publish_last_round(self, timeout_s: float) -> bool:
+        """Return whether all training has been published, or was discarded by a rollback or the self-check."""
+        self.learner.is_finishing = True
+        end_s = time.monotonic() + timeout_s
+
+        def is_flushed() -> bool:
+            return self._hook.job is None and not self._hook.is_done and not self.learner.is_round_over
+
+        def has_timed_out() -> bool:
+            return self._jobs.volunteer.rounds.is_blocked and time.monotonic() > end_s
+
+        self._sync()
+        self._wait_while(lambda: not (is_flushed() or has_timed_out()))
+        return is_flushed()
+
     def _wait_for_delivery(self, timeout_s: float) -> None:
         work = self._session.node.finish_training(wait_for_others=self._settings.workers > 1)
-        delivery, end_s = self._node.submit(work), time.monotonic() + timeout_s
-        self._serve(lambda: not delivery.done() and time.monotonic() < min(end_s, end_s - timeout_s + QUIET_EXIT_S))
+        delivery = self._node.submit(work)
+        start_s = time.monotonic()
+        self._wait_while(lambda: not delivery.done() and time.monotonic() < start_s + min(timeout_s, QUIET_EXIT_S))
         if not delivery.done() and timeout_s > QUIET_EXIT_S:
             logger.warning("spikemesh: waiting up to %g s for workers that are still training or offline", timeout_s)
-        self._serve(lambda: not delivery.done() and time.monotonic() < end_s)
+        self._wait_while(lambda: not delivery.done() and time.monotonic() < start_s + timeout_s)
         if delivery.cancel():
             logger.warning(
                 "spikemesh: stopped waiting for the other workers after %g s. To exchange the remaining updates, run "
@@ -221,7 +309,7 @@ class Worker:
     def abort(self) -> None:
         """Stop the node without touching the model."""
         self._node.request_stop()
-        self._loop.close()
+        self._losses.close()
         self._node.ended.exception()
 
     # --- In the node's threads
@@ -231,8 +319,9 @@ class Worker:
         return self._evaluate if self._model.can_evaluate else None
 
     def _evaluate(self, theta: Floats) -> float:
-        self._is_ready.result(timeout=0)  # After a `TimeoutError`, a guest submits its update again.
-        return self.trainer.compute_loss(theta)
+        if not self._is_ready:
+            raise TimeoutError  # The guest then submits its update again.
+        return self._losses.ask(theta)
 
     state_bytes = 0
     """An attached model saves no training state."""
@@ -241,21 +330,21 @@ class Worker:
         self._description.check_matches(genesis)
         return self
 
-    def make_volunteer(self, session: NodeSession) -> Volunteer:
+    async def make_volunteer(self, session: NodeSession) -> Volunteer:
         self._session = session
-        if self._is_ready.done():
-            return self.trainer.make_volunteer(session)
-        replica = session.node.ledger.replica
-        self.digest = replica.accumulator.digest.hex()
-        theta = session.node.ledger.materialize(replica.accumulator)
-        self.trainer = AttachedTrainer(self._model, self._loop, session, theta, self._settings.sync_every)
-        volunteer = self.trainer.make_volunteer(session)
-        self._loop.call(self._load)
-        return volunteer
+        pauses = PausePolicy(session.folder.path)
+        run_config = AttachConfig.from_dict(session.node.ledger.genesis.train)
+        return Volunteer(
+            node=session.node,
+            loop=self._serve_loop,
+            plan=TrainingPlan(num_rounds=None, inner_steps=self._settings.sync_every or run_config.sync_every),
+            folder=session.folder.path,
+            get_pause_reason=lambda: "" if self.learner.is_finishing else pauses.get_reason(),
+        )
 
-    def _load(self) -> None:
-        self.trainer.load(self._session.node.ledger.genesis)
-        self._is_ready.set_result(None)
+    async def _serve_loop(self, volunteer: Volunteer) -> None:
+        self._latest_jobs = JobThread(volunteer)
+        await self._latest_jobs.serve()
 
 
 def _check_arguments(run: str | Path, folder: Path | None, settings: Settings) -> None:

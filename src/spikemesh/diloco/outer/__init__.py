@@ -1,6 +1,6 @@
 """The outer optimizer, which turns the weight changes from a worker's local training into compressed updates.
 
-Any inner optimizer and any `torch.nn.Module` can be used. Start with `OuterOptimizer`.
+Start with `OuterOptimizer`. It works on a flat vector, such as the `ParameterVector` of a `torch.nn.Module`.
 """
 
 import lazy_loader

@@ -1,5 +1,5 @@
 from .config import OuterConfig
 from .layout import ParameterVector
-from .optimizer import OuterOptimizer, Update
+from .optimizer import LrMultiplier, OuterOptimizer
 
-__all__ = ["OuterConfig", "OuterOptimizer", "ParameterVector", "Update"]
+__all__ = ["LrMultiplier", "OuterConfig", "OuterOptimizer", "ParameterVector"]

@@ -35,7 +35,7 @@ class ParameterVector:
 
     def __init__(self, model: nn.Module) -> None:
         parameters = dict(sorted(model.named_parameters()))
-        self._tensors = [parameter.detach() for parameter in parameters.values()]
+        self._tensors = list(parameters.values())
         self._starts = [*accumulate((tensor.numel() for tensor in self._tensors), initial=0)]
         self.spans = {name: slice(*bounds) for name, bounds in zip(parameters, pairwise(self._starts), strict=True)}
         self.shape = (self._starts[-1],)
@@ -65,6 +65,6 @@ class ParameterVector:
         """Yield each tensor that `span` overlaps, and the overlap as a slice of the flattened tensor."""
         start, stop, _ = span.indices(self.shape[0])
         for index in range(bisect_right(self._starts, start) - 1, bisect_left(self._starts, stop)):
-            tensor = self._tensors[index]
+            tensor = self._tensors[index].detach()
             offset = self._starts[index]
             yield tensor, slice(max(start - offset, 0), min(stop - offset, tensor.numel()))

@@ -15,18 +15,15 @@ Shape letters: A is the number of trainable parameters.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import numpy.typing as npt
-from torch import nn
 
 from spikemesh.diloco.outer.config import OuterConfig
-from spikemesh.diloco.outer.layout import ParameterVector
 from spikemesh.diloco.outer.step import (
     MAX_SENT_VALUE,
     compress,
@@ -45,8 +42,9 @@ from spikemesh.swarm.codec import (
     encode_tiles,
     open_delta,
 )
+from spikemesh.swarm.codec.update import Update
 from spikemesh.utils.coordinates import Vector, is_finite, iter_tiles
-from spikemesh.utils.files.scratch import Blob, Scratch
+from spikemesh.utils.files.scratch import Scratch
 
 Floats = npt.NDArray[np.float32]
 State = Mapping[str, Vector]
@@ -64,45 +62,38 @@ ROUNDING_TOLERANCE = 1e-6
 """By how much rounding to float32 can change the weights, even if the learning rate is 0."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class Update:
-    """The compressed result of one round, ready to be published."""
+class MutableVector(Vector, Protocol):
+    """A `Vector` whose slices can be assigned, such as a NumPy array or a `ParameterVector`."""
 
-    delta: Blob
-    """The sparse, quantized weight change, encoded as bytes (see `spikemesh.swarm.codec.delta`)."""
-    weight: int
-    """The factor by which every machine multiplies `delta` when merging it. The integer `WEIGHT_ONE` means 1.0."""
-    num_tokens: int
-    """The number of tokens trained on in this round."""
-    num_sent: int
-    """The number of parameters that the delta changes."""
-    is_clipped: bool = False
-    """Whether some changes exceeded the range of the fixed-point values, and were sent only in part."""
-    loss_change: float | None = None
-    """The held-out loss with the weighted delta minus the loss without it, or None without an evaluator."""
+    def __setitem__(self, span: slice, values: Floats, /) -> None: ...
+
+
+class LrMultiplier(NamedTuple):
+    """The relative learning rate of the coordinates `span`."""
+
+    span: slice
+    factor: float
 
 
 class OuterOptimizer:
     """Asynchronous DiLoCo (Douillard et al. 2023) with top-k sparsification and error reset, for one worker.
 
-    The caller owns the model and trains it with any inner optimizer. This class is not thread-safe, so call it only
-    from the training thread.
+    The caller owns the live weights and trains them with any inner optimizer. They must not change during a call.
 
     Args:
-        model: The model being trained. Its parameters must have the names and shapes that the run lists.
+        live: The float32 weights [A] that are being trained. They are changed in place.
         config: The fraction of the parameters that each update sends.
         fixed_point_exponent: Every value in an update is an integer multiple of `2 ** fixed_point_exponent`.
-        lr_multipliers: The relative learning rate of each parameter tensor, by name. By default all are equal. Top-k
-            selection ranks each change divided by this multiplier. Without that division, the changes to a tensor with
-            a small learning rate would rarely be sent.
+        lr_multipliers: The relative learning rates. By default all are 1. Top-k selection ranks each change divided by
+            its multiplier. Otherwise the changes to a tensor with a small learning rate would rarely be sent.
         max_change: The largest plausible root-mean-square change of the parameters in one round, after dividing each
             by its learning-rate multiplier. A larger update is withheld.
-        evaluate: Returns the model's current held-out loss. If given, a clearly harmful update is withheld.
-        base: The merged weights [A], as for `rebase`. By default, a copy of the model's current weights.
+        evaluate: Returns the held-out loss of the live weights. If given, a clearly harmful update is withheld.
+        base: The merged weights [A], as for `rebase`. By default, a copy of the live weights.
         scratch_folder: Where large temporary files go (see `Scratch`).
 
     Example:
-        outer = OuterOptimizer(model, OuterConfig())
+        outer = OuterOptimizer(ParameterVector(model), OuterConfig())
         train_one_round(model)
         update = outer.compute_update(num_authors=4)  # Publish this.
         outer.rebase(merged_weights)  # Repeat whenever new merged weights are available.
@@ -110,28 +101,27 @@ class OuterOptimizer:
 
     def __init__(
         self,
-        model: nn.Module,
+        live: MutableVector,
         config: OuterConfig,
         *,
         fixed_point_exponent: int = -26,
-        lr_multipliers: Mapping[str, float] | None = None,
+        lr_multipliers: Sequence[LrMultiplier] = (),
         max_change: float = math.inf,
         evaluate: Callable[[], float] | None = None,
         base: Vector | None = None,
         scratch_folder: Path | None = None,
     ) -> None:
-        self.model = model
+        self.live = live
         self.config = config
-        live = ParameterVector(model)
         self.num_coordinates = live.shape[0]
-        # A multiplier of 0 means a frozen tensor, which has no changes to rescale.
-        self._lr_multipliers = [
-            ((span.start, span.stop), (lr_multipliers or {}).get(name) or 1.0) for name, span in live.spans.items()
-        ]
-        self._exponent, self._evaluate, self._scratch_folder = fixed_point_exponent, evaluate, scratch_folder
+        # A factor of 0 means a frozen tensor, which has no changes to rescale.
+        self._lr_multipliers = [multiplier for multiplier in lr_multipliers if multiplier.factor]
+        self._exponent = fixed_point_exponent
+        self._evaluate = evaluate
+        self._scratch_folder = scratch_folder
         self.max_change = max_change
         """The limit of the scale check. Set it before `compute_update` to make it follow a learning-rate schedule."""
-        self._base: Vector = live[:] if base is None else _keep(base)
+        self._base: Vector = _keep(live[:] if base is None else base)
         self._num_rounds = 0  # Since the last reset.
         self._kept_change = 0.0  # The size of the local update at the start of this round, in units of `max_change`.
         self.num_tokens = 0
@@ -147,34 +137,42 @@ class OuterOptimizer:
 
         A NumPy array is copied. Any other `Vector` is read again later, and so must never change.
         """
-        live = ParameterVector(self.model)
         for span, local_update in self._iter_local_update():
-            live[span] = theta[span] + local_update
+            self.live[span] = theta[span] + local_update
         self._base = _keep(theta)
 
     def reset(self, theta: Vector) -> None:
         """Make `theta` [A] both the base and the live weights, like a worker that has just joined."""
-        ParameterVector(self.model).copy_(theta)
-        self._base, self.num_tokens, self._num_rounds, self._kept_change = _keep(theta), 0, 0, 0.0
+        self._overwrite_live(theta)
+        self._base = _keep(theta)
+        self.num_tokens = 0
+        self._num_rounds = 0
+        self._kept_change = 0.0
+
+    def _overwrite_live(self, theta: Vector) -> None:
+        if theta.shape != self.live.shape:
+            raise ValueError(f"expected {self.num_coordinates} coordinates, got shape {theta.shape}")
+        for span in iter_tiles(self.num_coordinates):
+            self.live[span] = theta[span]
 
     @contextmanager
     def use_merged_weights(self) -> Iterator[None]:
-        """Load the merged weights into the model for the duration of a `with` block, to evaluate or save them."""
-        live, size = ParameterVector(self.model), self.num_coordinates
-        stash = Scratch(live.dtype.itemsize * size, self._scratch_folder)
-        for span in iter_tiles(size):
-            stash.write(live.dtype.itemsize * span.start, live[span].data)
+        """Replace the live weights by the merged weights for the duration of a `with` block, to evaluate them."""
+        dtype = self.live.dtype
+        stash = Scratch(dtype.itemsize * self.num_coordinates, self._scratch_folder)
+        for span in iter_tiles(self.num_coordinates):
+            stash.write(dtype.itemsize * span.start, self.live[span].data)
         try:
-            live.copy_(self._base)
+            self._overwrite_live(self._base)
             yield
         finally:
-            live.copy_(StoredVector(stash.read, 0, live.dtype, (size,)))
+            self._overwrite_live(StoredVector(stash.read, 0, dtype, (self.num_coordinates,)))
 
     def compute_update(self, num_authors: int, staleness: float = 0.0) -> Update:
-        """End the round: move the largest changes out of the model and into an update for publishing.
+        """End the round: move the largest changes out of the live weights and into an update for publishing.
 
-        Once published, the update becomes part of the merged weights, and the next `rebase` brings it back into the
-        model. The changes that were not sent stay in the model.
+        Once published, the update becomes part of the merged weights, and the next `rebase` brings it back. The
+        changes that were not sent stay in the live weights.
 
         Args:
             num_authors: The number of active workers, including this one. The more workers there are, the smaller the
@@ -185,11 +183,15 @@ class OuterOptimizer:
         Raises:
             UpdateWithheld: If the update is not finite, far out of scale or clearly harmful. Call `reset` afterward.
         """
-        fraction, size = self.config.topk_fraction, self.num_coordinates
+        fraction = self.config.topk_fraction
+        size = self.num_coordinates
         weight = compute_contribution_weight(fraction, num_authors, staleness)
-        top_k, sum_of_squares, largest = TiledTopK(fraction), 0.0, 0.0
+        top_k = TiledTopK(fraction)
+        sum_of_squares = 0.0
+        largest = 0.0
         for span, local_update in self._iter_local_update():
-            top_k.count(scores := self._divide_by_lr(local_update, span))
+            scores = self._divide_by_lr(local_update, span)
+            top_k.count(scores)
             sum_of_squares += _sum_squares(scores)
             largest = max(largest, local_update.max(), -local_update.min())
         self._check_scale(math.sqrt(sum_of_squares / size) - self._kept_change)
@@ -198,7 +200,8 @@ class OuterOptimizer:
         encoded = encode_tiles(self._extract_tiles(top_k, momentum), size, self._scratch_folder)
         delta = open_delta(encoded, num_coordinates=size)
         loss_change = self._check_loss(delta, weight)
-        num_tokens, self.num_tokens = self.num_tokens, 0
+        num_tokens = self.num_tokens
+        self.num_tokens = 0
         return Update(
             delta=encoded,
             weight=weight,
@@ -210,27 +213,29 @@ class OuterOptimizer:
 
     def _iter_local_update(self) -> Iterator[tuple[slice, Floats]]:
         """Yield each tile's slice, and a new array with `live - base` for it."""
-        live = ParameterVector(self.model)
-        return ((span, live[span] - self._base[span]) for span in iter_tiles(self.num_coordinates))
+        for span in iter_tiles(self.num_coordinates):
+            yield span, self.live[span] - self._base[span]
 
     def _extract_tiles(self, top_k: TiledTopK, momentum: float) -> Iterator[QuantizedDelta]:
-        """Yield what each tile sends, and leave the rest of its local update in the model."""
-        live, sum_of_squares = ParameterVector(self.model), 0.0
+        """Yield what each tile sends, and leave the rest of its local update in the live weights."""
+        sum_of_squares = 0.0
         for span, local_update in self._iter_local_update():
             indices = top_k.select(self._divide_by_lr(local_update, span))
             sent = compress(local_update, indices, self.config.topk_fraction, self._exponent)
             keep_remainder_(local_update, sent.indices, sent.dequantize(self._exponent), momentum)
             sum_of_squares += _sum_squares(self._divide_by_lr(local_update, span))
-            live[span] = self._base[span] + local_update
+            self.live[span] = self._base[span] + local_update
             yield sent
         self._kept_change = math.sqrt(sum_of_squares / self.num_coordinates)
 
     def _divide_by_lr(self, changes: Floats, span: slice) -> Floats:
         """Return a copy of the `changes` at the coordinates `span`, divided by their learning-rate multipliers."""
         result = changes.copy()
-        for (start, stop), multiplier in self._lr_multipliers:
-            if start < span.stop and span.start < stop:
-                result[max(start - span.start, 0) : stop - span.start] /= np.float32(multiplier)
+        for multiplier in self._lr_multipliers:
+            start = max(multiplier.span.start - span.start, 0)
+            stop = multiplier.span.stop - span.start
+            if stop > 0 and start < len(result):
+                result[start:stop] /= np.float32(multiplier.factor)
         return result
 
     def _check_scale(self, change: float) -> None:
@@ -251,11 +256,12 @@ class OuterOptimizer:
         if self._evaluate is None:
             return None
         with self.use_merged_weights():
-            before, live = self._evaluate(), ParameterVector(self.model)
+            before = self._evaluate()
             for span in iter_tiles(self.num_coordinates):
-                sent, updated = delta.get_tile(span).unpack(), live[span]
+                sent = delta.get_tile(span).unpack()
+                updated = self.live[span]
                 updated[sent.indices] += sent.dequantize(self._exponent) * np.float32(weight / WEIGHT_ONE)
-                live[span] = updated
+                self.live[span] = updated
             after = self._evaluate()
         if not math.isfinite(before):
             return None  # The merged model is broken already, so there is nothing to compare with.
@@ -272,7 +278,8 @@ class OuterOptimizer:
 
         The arrays are not copies, so the caller must save them before the next training step.
         """
-        dtype, shape = np.dtype(np.float32), (self.num_coordinates,)
+        dtype = np.dtype(np.float32)
+        shape = (self.num_coordinates,)
         return {
             "local_update": LazyTensor(dtype, shape, lambda: (tile for _, tile in self._iter_local_update())),
             "counters": np.array([self.num_tokens, self._num_rounds], np.int64),
@@ -287,15 +294,14 @@ class OuterOptimizer:
         Raises:
             InvalidData: If the state is damaged or belongs to a different model.
         """
-        live = ParameterVector(self.model)
         spec: StateSpec = {
-            "local_update": (live.shape, np.float32),
+            "local_update": (self.live.shape, np.float32),
             "counters": ((2,), np.int64),
             "kept_change": ((1,), np.float64),
         }
         check_state(state, spec)
         for span in iter_tiles(self.num_coordinates):
-            live[span] = self._base[span] + state["local_update"][span]
+            self.live[span] = self._base[span] + state["local_update"][span]
         self.num_tokens, self._num_rounds = state["counters"][:].tolist()
         self._kept_change = state["kept_change"][:].item()
 

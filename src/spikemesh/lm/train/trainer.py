@@ -1,8 +1,7 @@
 """The built-in trainer, which trains one worker's copy of the model as in DiLoCo.
 
-Training proceeds in rounds. `train` takes inner steps with AdamW on this worker's part of the dataset. `compute_update`
-ends the round and returns the weight update to publish to the other workers. The caller passes the merged weights to
-`rebase` whenever they change.
+`Trainer.run` is an ordinary training loop. It takes steps with AdamW on this worker's part of the dataset, and calls
+the step hook after each. The hook ends the rounds and applies the updates of other workers.
 
 Shape letters: A is the number of trainable parameters.
 """
@@ -19,8 +18,10 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.outer.config import OuterConfig
-from spikemesh.diloco.outer.optimizer import OuterOptimizer, State, Update, check_state
+from spikemesh.diloco.outer.layout import ParameterVector
+from spikemesh.diloco.outer.optimizer import LrMultiplier, OuterOptimizer, State, check_state
 from spikemesh.diloco.ranks import Ranks
 from spikemesh.lm.data.corpus import take_eval_sequences
 from spikemesh.lm.data.documents import Text
@@ -34,10 +35,8 @@ from spikemesh.lm.train.evaluation import evaluate_loss
 from spikemesh.lm.train.memory import tune_allocator
 from spikemesh.lm.train.tbptt import TBPTTRunner
 from spikemesh.swarm.codec import LazyTensor
+from spikemesh.swarm.codec.update import Update
 from spikemesh.utils.coordinates import Vector
-
-Poll = Callable[[], Vector | None]
-"""Returns new merged weights [A], or None if they have not changed."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,7 +61,7 @@ class StepStatistics:
 class Trainer:
     """Trains one worker's copy of a run's model.
 
-    All methods are synchronous and not thread-safe. The worker process calls them from a single background thread.
+    It is a `Learner` whose outer optimizer works on the model itself. Use it only in the thread that has created it.
 
     Args:
         config: The model's architecture.
@@ -102,16 +101,19 @@ class Trainer:
     ) -> None:
         tune_allocator(config.graph)
         plan = plan or DevicePlan(micro_batch=train_config.batch_size)
-        self.train_config, self._accumulator = train_config, GradientAccumulator(plan, on_shrink)
+        self.train_config = train_config
+        self._accumulator = GradientAccumulator(plan, on_shrink)
         with explain_out_of_memory():
             self.model = SpikingLM.from_flat(config, initial_weights).to(plan.device)
             self._optimizer = AdamW(self.model, train_config)
         self._held_out = held_out
+        live = ParameterVector(self.model)
+        multipliers = self._optimizer.lr_multipliers
         self.outer_optimizer = OuterOptimizer(
-            self.model,
+            live,
             outer_config,
             fixed_point_exponent=fixed_point_exponent,
-            lr_multipliers=self._optimizer.lr_multipliers,
+            lr_multipliers=[LrMultiplier(live.spans[name], factor) for name, factor in multipliers.items()],
             evaluate=None if held_out is None else partial(self._compute_loss, held_out),
             base=initial_weights,
             scratch_folder=scratch_folder,
@@ -120,7 +122,8 @@ class Trainer:
             send_setup(ranks, config, train_config, plan)
         make_runner = TBPTTRunner if ranks is None else partial(DataParallelRunner, ranks)
         self._runner = make_runner(text, train_config, seed=seed, accumulator=self._accumulator)
-        self._step = self._round_steps = 0
+        self._step = 0
+        self._round_steps = 0
         self._round_lr = 0.0  # The sum of the learning rates of this round's steps.
         # AdamW can use a different beta1 when other workers train too (`in_swarm`), which matters most in the first
         # round. We learn only after that round whether other workers exist, so assume that they do.
@@ -141,6 +144,17 @@ class Trainer:
         """The number of inner steps since the last `compute_update`."""
         return self._round_steps
 
+    @property
+    def is_round_over(self) -> bool:
+        return self._round_steps >= self.train_config.inner_steps
+
+    def run(self, hook: StepHook) -> None:
+        """Train as a worker of a run, until the run is complete or the node stops."""
+        hook.start()
+        while not hook.is_done:
+            report = self.train_step(hook.progress)
+            hook.after_step(report)
+
     def evaluate(self) -> float | None:
         """Return the merged weights' loss on one held-out batch in nats per byte, or None if it is not finite."""
         if self._held_out is None:
@@ -150,7 +164,8 @@ class Trainer:
         return loss if math.isfinite(loss) else None
 
     def _compute_loss(self, text: Text) -> float:
-        seq_len, num_bytes = self.train_config.seq_len, self.train_config.seq_len * self.train_config.batch_size
+        seq_len = self.train_config.seq_len
+        num_bytes = seq_len * self.train_config.batch_size
         sequences = take_eval_sequences(text, num_bytes=num_bytes, seq_len=seq_len)
 
         def compute_loss(plan: DevicePlan) -> float:
@@ -164,38 +179,19 @@ class Trainer:
         self.outer_optimizer.reset(theta)
         self._optimizer.reset()
         self._runner.reset()
-        self._round_steps, self._round_lr = 0, 0.0
+        self._round_steps = 0
+        self._round_lr = 0.0
 
     def rebase(self, theta: Vector) -> None:
         """Switch to the merged weights `theta` [A], and keep this worker's unpublished changes on top of them."""
         self.outer_optimizer.rebase(theta)
 
-    def train(
-        self,
-        num_steps: int,
-        progress: float,
-        poll: Poll | None = None,
-        on_step: Callable[[StepStatistics], None] | None = None,
-    ) -> None:
-        """Take `num_steps` inner steps.
+    def train(self, num_steps: int, progress: float) -> list[StepStatistics]:
+        """Take `num_steps` steps without a node. `progress` is that of the first step."""
+        return [self.train_step(progress + index / self.train_config.num_steps) for index in range(num_steps)]
 
-        If a callback raises an exception, the trainer stops between two steps and loses no work.
-
-        Args:
-            num_steps: The number of steps to take.
-            progress: The fraction of the run, in [0, 1], that has passed at the first step. It sets the learning rate.
-            poll: Called before each step. If it returns merged weights, the trainer rebases onto them.
-            on_step: Called with the metrics of each step.
-        """
-        for index in range(num_steps):
-            merged_weights = poll() if poll is not None else None
-            if merged_weights is not None:
-                self.rebase(merged_weights)
-            statistics = self._train_step(progress + index / self.train_config.num_steps)
-            if on_step is not None:
-                on_step(statistics)
-
-    def _train_step(self, progress: float) -> StepStatistics:
+    def train_step(self, progress: float) -> StepStatistics:
+        """Take one step. `progress` is the completed fraction of the run, from 0 to 1, and sets the learning rate."""
         train_config = self.train_config
         lr = train_config.lr_at(progress, self._optimizer.num_steps / train_config.num_steps)
         with SpikeMeter(self.model) as meter:
@@ -211,6 +207,12 @@ class Trainer:
             learning_rate=lr,
             num_tokens=result.num_tokens,
         )
+
+    def end_round(self) -> None:
+        """Do nothing. The loop waits for `compute_update`, which reads the model itself."""
+
+    def update_model(self) -> None:
+        """Do nothing, because the outer optimizer works on the model itself."""
 
     def compute_update(self, num_authors: int, staleness: float = 0.0) -> Update:
         """End the round and return the update to publish.
@@ -228,7 +230,9 @@ class Trainer:
         if self._round_steps == 0:
             raise ValueError("there is no update to publish: call train() first")
         self.outer_optimizer.max_change = self.train_config.compute_max_change(self._round_lr)
-        self._round_steps, self._round_lr, self._optimizer.in_swarm = 0, 0.0, num_authors > 1
+        self._round_steps = 0
+        self._round_lr = 0.0
+        self._optimizer.in_swarm = num_authors > 1
         return self.outer_optimizer.compute_update(num_authors, staleness)
 
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:

@@ -8,20 +8,15 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Mapping, Sequence
-from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 import msgspec
 
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import quote_path
-from spikemesh.run.dataset import DatasetFingerprint, count_bytes, sanitize_name
 from spikemesh.swarm.node import Event
 from spikemesh.utils.units import format_bytes, format_duration
-
-if TYPE_CHECKING:
-    from spikemesh.lm.data import Corpus
 
 SMALL_DATASET_BYTES = 100_000
 MAX_LISTED = 5
@@ -157,20 +152,6 @@ class DatasetLoaded(Event, frozen=True):
     """Maps each reason for skipping files to the file names. The reasons, and each list, are cut to `MAX_LISTED`."""
     has_validation_split: bool = False
 
-    @classmethod
-    def from_corpus(cls, corpus: Corpus) -> DatasetLoaded:
-        reasons: dict[str, list[str]] = {}
-        for name, reason in corpus.skipped.items():
-            reasons.setdefault(reason, []).append(sanitize_name(name))
-        return cls(
-            num_bytes=sum(len(document.text) for document in corpus.train),
-            num_held_out_bytes=sum(len(document.text) for document in corpus.held_out),
-            num_documents=len({document.name for document in (*corpus.train, *corpus.held_out)}),
-            num_skipped=len(corpus.skipped),
-            skipped={reason: names[:MAX_LISTED] for reason, names in islice(reasons.items(), MAX_LISTED)},
-            has_validation_split=corpus.has_validation_split,
-        )
-
     def __str__(self) -> str:
         total, held_out = format_bytes(self.num_bytes + self.num_held_out_bytes), format_bytes(self.num_held_out_bytes)
         lines = [f"data   {total}, of which {held_out} held out; documents: {self.num_documents}"]
@@ -222,21 +203,6 @@ class TrainingStarted(Event, frozen=True):
     """The growth of the dataset since the node last trained on it."""
     changed_documents: Sequence[str]
     """Examples of documents that were removed, or whose beginning changed, since the node last trained."""
-
-    @classmethod
-    def from_corpus(
-        cls, config: NodeConfig, num_bytes: int, corpus: Corpus, previous: DatasetFingerprint | None
-    ) -> TrainingStarted:
-        """Build the event for a shard of `num_bytes`. `previous` describes the dataset as it was at the last start."""
-        num_dataset_bytes = count_bytes(corpus)
-        return cls(
-            data=config.data,
-            data_shard=config.data_shard,
-            num_bytes=num_bytes,
-            num_dataset_bytes=num_dataset_bytes,
-            num_new_bytes=0 if previous is None else max(0, num_dataset_bytes - previous.num_bytes),
-            changed_documents=() if previous is None else previous.find_changed(corpus)[:MAX_LISTED],
-        )
 
     def __str__(self) -> str:
         size = f"{format_bytes(self.num_bytes)} of {format_bytes(self.num_dataset_bytes)}"

@@ -1,7 +1,7 @@
 from .backends.bucket import BucketBackend, BucketConfig
 from .backends.bucket_client import BucketClient
 from .backends.gossip import GossipConfig
-from .clock import Clock, SystemClock, make_low_priority_offload
+from .clock import Clock, SystemClock, make_low_priority_thread
 from .events import Event, EventBus, Listener
 from .guests import Validation
 from .identity import Identity
@@ -11,7 +11,7 @@ from .peers import to_peer_address, to_peer_info
 from .rounds import RoundManager
 from .rpc import call_peer
 from .statistics import DatasetStatistics, NodeStatistics, PeerStatistics, VolunteerStatistics
-from .volunteer import TrainingPlan, Volunteer
+from .volunteer import StepReport, TrainingPlan, Volunteer
 
 __all__ = [
     "BUDGET_BYTES",
@@ -30,13 +30,14 @@ __all__ = [
     "NodeStatistics",
     "PeerStatistics",
     "RoundManager",
+    "StepReport",
     "SystemClock",
     "TrainingPlan",
     "Validation",
     "Volunteer",
     "VolunteerStatistics",
     "call_peer",
-    "make_low_priority_offload",
+    "make_low_priority_thread",
     "to_peer_address",
     "to_peer_info",
 ]

@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from spikemesh.utils.system import lower_thread_priority, uptime_s
@@ -74,22 +73,15 @@ async def run_in_thread(work: Callable[..., Result], /, *args: Any) -> Result:
     return await await_uninterrupted(asyncio.ensure_future(asyncio.to_thread(work, *args)))
 
 
-def make_low_priority_offload(niceness: int = NICENESS) -> Offload:
-    """Return an `Offload` that runs CPU-heavy work, such as training, in one low-priority thread.
+def make_low_priority_thread(niceness: int = NICENESS) -> ThreadPoolExecutor:
+    """Return an executor that runs CPU-heavy work, such as training, in one low-priority thread.
 
     The low priority keeps networking responsive. Sending a weight update to a peer takes about a dozen short network
     and disk operations. If training had normal priority, each operation would have to wait for a free core.
 
     Only Linux has per-thread priorities, so on other systems the thread has normal priority.
     """
-    thread = ThreadPoolExecutor(
-        1, thread_name_prefix="training", initializer=lower_thread_priority, initargs=(niceness,)
-    )
-
-    async def offload(work: Callable[..., Result], /, *args: Any) -> Result:
-        return await await_uninterrupted(asyncio.get_running_loop().run_in_executor(thread, partial(work, *args)))
-
-    return offload
+    return ThreadPoolExecutor(1, thread_name_prefix="training", initializer=lower_thread_priority, initargs=(niceness,))
 
 
 async def await_uninterrupted(task: asyncio.Future[Result]) -> Result:

@@ -1,6 +1,6 @@
 """The `Node` class, which keeps one machine's copy of a run in sync with other nodes.
 
-A node does not train. `Volunteer` adds training on top of it. The ledger, transport, clock and random generator are
+A node does not train. `Volunteer` serves a training loop with it. The ledger, transport, clock and random generator are
 passed in, so the same code runs in the simulator. A node consists of these parts:
 
 - Sync backends exchange data with buckets and, by gossip, with random peers.

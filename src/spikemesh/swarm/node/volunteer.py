@@ -1,22 +1,24 @@
-"""The training loop of a node: train for a round, publish the update, and repeat until the run is complete.
+"""The service that a node offers to a training loop, and the statistics of that loop.
 
-The same loop drives the built-in trainer (`spikemesh.lm.train.Trainer`) and the user's own training loop
-(`spikemesh.attach`).
+The loop runs in a thread of its own, and uses this service through `spikemesh.diloco.hook.StepHook`. The node never
+touches the model. It hands out merged weights, and receives updates, saved states and metrics.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import Any, NamedTuple, Protocol, TypeVar
 
+from spikemesh.errors import DuplicateKey
 from spikemesh.swarm.codec.records import MAX_ROUNDS
-from spikemesh.swarm.node.clock import Clock, Offload
 from spikemesh.swarm.node.node import Node
 from spikemesh.swarm.node.regressions import RegressionDetector
-from spikemesh.swarm.node.rounds import OuterOptimizer, RoundManager, never_pause
+from spikemesh.swarm.node.rounds import RoundManager, never_pause
 from spikemesh.swarm.node.statistics import (
     DatasetStatistics,
     LossPoint,
@@ -24,30 +26,8 @@ from spikemesh.swarm.node.statistics import (
     VolunteerStatistics,
     downsample_losses,
 )
-from spikemesh.utils.coordinates import Vector
 
-
-class Trainer(OuterOptimizer, Protocol):
-    """An outer optimizer that also owns a dataset and an inner optimizer. One thread uses it at a time."""
-
-    @property
-    def round_steps(self) -> int:
-        """Number of inner steps since the last `compute_update`."""
-
-    def evaluate(self) -> float | None:
-        """Return the held-out loss in nats per byte, or None without held-out data. This is called between rounds."""
-
-    def train(
-        self, num_steps: int, progress: float, poll: Callable[[], Vector | None], on_step: Callable[[StepReport], None]
-    ) -> None:
-        """Run `num_steps` inner steps. The round is complete when this method returns.
-
-        Args:
-            num_steps: The steps that remain in this round.
-            progress: Completed fraction of the run at the first step, from 0 to 1.
-            poll: Call this between steps. If it returns new merged weights instead of None, pass them to `rebase`.
-            on_step: Call this with the metrics of each step.
-        """
+Result = TypeVar("Result")
 
 
 class StepReport(Protocol):
@@ -69,12 +49,41 @@ class TrainingPlan:
     inner_steps: int
 
 
+@dataclass
+class _StepTotals:
+    """The metrics of this session's steps. `loss` is a moving average."""
+
+    num_steps: int = 0
+    num_tokens: int = 0
+    loss: float | None = None
+    is_loss_finite: bool = True
+    spike_rate: float | None = None
+
+    def add(self, report: StepReport) -> None:
+        self.num_steps += 1
+        self.num_tokens += report.num_tokens
+        self.spike_rate = report.spike_rate
+        self.is_loss_finite = math.isfinite(report.loss)
+        if self.is_loss_finite:  # The trainer discards such a step, and one NaN would stay in the average.
+            self.loss = report.loss if self.loss is None else 0.9 * self.loss + 0.1 * report.loss
+
+
+class _RoundStart(NamedTuple):
+    """The moment at which training started a round or continued it."""
+
+    epoch: int = -1
+    round: int = 0
+    num_steps: int = 0
+    num_tokens: int = 0
+    time_s: float = 0.0
+
+
 class Volunteer:
-    """Runs the training loop of one node, and collects training statistics.
+    """Serves one training loop.
 
     Args:
+        loop: Runs the training loop with this volunteer. It returns once `rounds` is finished or stopping.
         folder: The node's folder, where the optimizer state is saved.
-        training_offload: Runs the inner steps outside the event loop. The default is `node.offload`.
         dataset: The dataset statistics from the node's previous sessions.
         get_pause_reason: Returns a human-readable reason while training should pause, and "" otherwise.
     """
@@ -83,107 +92,107 @@ class Volunteer:
         self,
         *,
         node: Node,
-        trainer: Trainer,
+        loop: Callable[[Volunteer], Awaitable[None]],
         plan: TrainingPlan,
         folder: Path,
-        clock: Clock,
-        training_offload: Offload | None = None,
         dataset: DatasetStatistics | None = None,
         get_pause_reason: Callable[[], str] = never_pause,
     ) -> None:
-        self._node, self._trainer, self._plan, self._clock = node, trainer, plan, clock
-        self._rounds = RoundManager(
-            node=node,
-            optimizer=trainer,
-            num_rounds=plan.num_rounds or MAX_ROUNDS,
-            folder=folder,
-            get_pause_reason=get_pause_reason,
-        )
-        self._training_offload = training_offload or node.offload
-        self._state, self._step, self._num_tokens = "starting", 0, 0
+        self._node = node
+        self._loop = loop
+        self.plan = plan
+        num_rounds = plan.num_rounds or MAX_ROUNDS
+        self.rounds = RoundManager(node=node, num_rounds=num_rounds, folder=folder, get_pause_reason=get_pause_reason)
+        self._state = "starting"
+        self._totals = _StepTotals()
+        self._round_start = _RoundStart()
         self._throughput = ThroughputMeter()
-        self._loss: float | None = None
-        self._is_loss_finite = True
-        self._spike_rate: float | None = None
-        self._evaluated_round: tuple[int, int] | None = None  # An epoch, and the number of rounds completed in it.
         self._detector = RegressionDetector(node.events, is_attached=node.ledger.genesis.is_attached)
-        self._dataset, self._losses = dataset, tuple[LossPoint, ...]()
+        self._dataset = dataset
+        self._losses: tuple[LossPoint, ...] = ()
+
+    # --- In the node's event loop
 
     async def run(self) -> None:
-        """Train until the run is complete. Call this again after `wait_for_rollback`.
+        """Serve the loop until the run is complete. Call this again after `wait_for_rollback`.
 
-        If canceled, finish the current inner step and save the optimizer state.
+        If canceled, ask the loop to stop, and serve it until it has published its update or saved its state.
         """
-        rounds = self._rounds
-        if self._state == "starting":
-            await self._node.offload(rounds.start)
-        while await rounds.wait_until_ready():
-            self._state = "training"
-            await rounds.train(self._node.offload, rounds.rebase)
-            if rounds.is_finished:  # A rollback has left all of this node's updates in place.
-                break
-            await self._evaluate()
-            if await rounds.train(self._training_offload, self._train, rounds.progress):
-                await rounds.publish()
+        self._event_loop = asyncio.get_running_loop()
+        training = asyncio.ensure_future(self._loop(self))
+        try:
+            await asyncio.shield(training)
+        except asyncio.CancelledError:
+            self.rounds.stop()
+            with contextlib.suppress(DuplicateKey):  # It would restart the node.
+                await training
+            raise
         self._state = "done"
 
     async def wait_for_rollback(self) -> None:
         """Wait until the admin rolls the run back, which may leave rounds to train again."""
-        await self._node.admission.wait_for(lambda: self._rounds.is_rolled_back)
-
-    @property
-    def is_blocked(self) -> bool:
-        """Whether the loop is finished, paused or waiting for another node, instead of doing local work."""
-        rounds = self._rounds
-        return rounds.is_finished or self._node.ledger.submission is not None or bool(rounds.get_pause_reason())
+        await self._node.admission.wait_for(lambda: self.rounds.is_rolled_back)
 
     def statistics(self) -> VolunteerStatistics:
-        remaining_steps = (self._rounds.num_rounds - self._rounds.num_completed) * self._plan.inner_steps
+        rounds = self.rounds
+        totals = self._totals
+        remaining_steps = (rounds.num_rounds - rounds.num_completed) * self.plan.inner_steps
         return VolunteerStatistics(
-            state="paused" if self._rounds.pause_reason else self._state,
-            pause_reason=self._rounds.pause_reason,
-            round=self._rounds.num_completed,
-            num_rounds=self._plan.num_rounds,
-            step=self._step,
-            num_tokens=self._num_tokens,
+            state="paused" if rounds.pause_reason else self._state,
+            pause_reason=rounds.pause_reason,
+            round=rounds.num_completed,
+            num_rounds=self.plan.num_rounds,
+            step=totals.num_steps,
+            num_tokens=totals.num_tokens,
             tokens_per_s=self._throughput.tokens_per_s,
-            loss_nats=self._loss,
+            loss_nats=totals.loss,
             merged_loss_nats=self._losses[-1].loss_nats if self._losses else None,
-            eta_s=self._throughput.estimate_remaining_s(remaining_steps) if self._plan.num_rounds else None,
-            spike_rate=self._spike_rate,
-            progress=self._rounds.progress,
+            eta_s=self._throughput.estimate_remaining_s(remaining_steps) if self.plan.num_rounds else None,
+            spike_rate=totals.spike_rate,
+            progress=rounds.progress,
             regressions=tuple(self._detector.regressions),
-            num_unpublished=self._rounds.num_unpublished,
-            unpublished_reason=self._rounds.unpublished_reason,
-            has_recent_unpublished=self._rounds.unpublished_round >= max(1, self._rounds.num_completed - 1),
-            is_loss_finite=self._is_loss_finite,
+            num_unpublished=rounds.unpublished.num_updates,
+            unpublished_reason=rounds.unpublished.reason,
+            has_recent_unpublished=rounds.unpublished.round >= max(1, rounds.num_completed - 1),
+            is_loss_finite=totals.is_loss_finite,
         )
 
     @property
     def dataset(self) -> DatasetStatistics | None:
         """The constructor's `dataset` statistics plus this session's progress, or None if `dataset` was None."""
-        return self._dataset and self._dataset.add_progress(self._step, self._num_tokens, self._losses)
+        totals = self._totals
+        return self._dataset and self._dataset.add_progress(totals.num_steps, totals.num_tokens, self._losses)
 
-    async def _evaluate(self) -> None:
-        """At the start of a round, measure the merged model's held-out loss. Emit an event if the loss has risen."""
-        if (start := (self._rounds.records.head.manifest.epoch, self._rounds.num_completed)) != self._evaluated_round:
-            records, self._evaluated_round = self._rounds.records, start
-            if (loss := await self._training_offload(self._trainer.evaluate)) is not None:
-                self._detector.record_loss(loss, records)
-                self._losses = downsample_losses((*self._losses, LossPoint(records.num_visible, loss)))
+    # --- In the loop's threads
 
-    def _train(self, progress: float) -> None:
-        start_s, tokens_before = self._clock.monotonic_s(), self._num_tokens
-        num_steps = self._plan.inner_steps - self._trainer.round_steps
-        # After a pause, the round is already partly complete.
-        progress += self._trainer.round_steps / (self._plan.inner_steps * self._rounds.num_rounds)
-        self._trainer.train(num_steps, progress, self._rounds.poll, self._on_step)
-        self._throughput.record_round(num_steps, self._num_tokens - tokens_before, self._clock.monotonic_s() - start_s)
+    async def call(self, request: Coroutine[Any, Any, Result]) -> Result:
+        """Run a coroutine of `rounds` in the node's event loop, and return its result."""
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(request, self._event_loop))
 
-    def _on_step(self, report: StepReport) -> None:
-        self._step += 1
-        self._num_tokens += report.num_tokens
-        self._spike_rate = report.spike_rate
-        self._is_loss_finite = math.isfinite(report.loss)
-        if self._is_loss_finite:  # The trainer discards such a step, and one NaN would stay in the average.
-            self._loss = report.loss if self._loss is None else 0.9 * self._loss + 0.1 * report.loss
+    def start_round(self, evaluate: Callable[[], float | None]) -> None:
+        """Note that training starts a round or continues it. Once per round, record the merged model's loss."""
+        self._state = "training"
+        records = self.rounds.records
+        epoch = records.head.manifest.epoch
+        is_new_round = epoch != self._round_start.epoch or self.rounds.num_completed != self._round_start.round
+        loss = evaluate() if is_new_round else None
+        if loss is not None:
+            self._detector.record_loss(loss, records)
+            self._losses = downsample_losses((*self._losses, LossPoint(records.num_visible, loss)))
+        self._round_start = _RoundStart(
+            epoch=epoch,
+            round=self.rounds.num_completed,
+            num_steps=self._totals.num_steps,
+            num_tokens=self._totals.num_tokens,
+            time_s=self._node.clock.monotonic_s(),
+        )
+
+    def record_step(self, report: StepReport) -> None:
+        self._totals.add(report)
+
+    def end_round(self) -> None:
+        """Record the speed of training since `start_round`."""
+        start = self._round_start
+        num_steps = self._totals.num_steps - start.num_steps
+        num_tokens = self._totals.num_tokens - start.num_tokens
+        self._throughput.record_round(num_steps, num_tokens, self._node.clock.monotonic_s() - start.time_s)

@@ -21,10 +21,10 @@ from spikemesh.errors import SpikemeshError, StoreCorrupt
 from spikemesh.lm.create import create_run
 from spikemesh.lm.data import Corpus
 from spikemesh.lm.presets import load_preset
+from spikemesh.lm.volunteer import TrainingSetup, load_dataset
 from spikemesh.run.config.node_config import NodeConfig, encode_path
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.volunteer import TrainingSetup, load_dataset
 from spikemesh.ui.dashboard import write_report
 from spikemesh.ui.demo.baselines import load_initial_model, train_baselines
 from spikemesh.ui.demo.duration import Workload, measure_step_s

@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from spikemesh.errors import require_extras
+from spikemesh.lm.dataset import describe_dataset
 from spikemesh.lm.evaluator import make_eval_options
 from spikemesh.lm.loading import read_model_config
 from spikemesh.lm.presets import DEFAULT_PRESET, format_preset, load_preset, parse_overrides, with_rounds
@@ -197,7 +198,7 @@ def _create_from_model(
             run, model, name=name, node_options={**options, "bucket": buckets}, public=public, progress=progress
         )
     if corpus is not None:
-        _print_dataset(DatasetLoaded.from_corpus(corpus))
+        _print_dataset(describe_dataset(corpus))
     dataset = options.get("data", "Python's standard library, unless you pass --data to `spikemesh join`")
     print(escape_name(f"the node will train on {dataset}"))
     if others := [option for option in options if option not in ("data", "column", "keep-gb")]:
@@ -227,7 +228,7 @@ def _create_from_scratch(
     with show_progress() as progress:
         corpus = Corpus.load(data, column=column, progress=progress)
     if data is not None:
-        _print_dataset(DatasetLoaded.from_corpus(corpus))
+        _print_dataset(describe_dataset(corpus))
     from spikemesh.lm.create import create_run
 
     with show_progress() as progress:

@@ -6,12 +6,14 @@ import os
 import selectors
 import signal
 import sys
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.lm.volunteer import prepare_training
 from spikemesh.run.config.node_config import MAX_KEEP_GB, MAX_NICENESS, encode_path
 from spikemesh.run.config.parsing import (
     MAX_SEED,
@@ -248,7 +250,8 @@ def join(
         return _follow_rank_0(ranks)
     shutdown = context.with_resource(graceful_shutdown(on_eof=exit_on_eof))
     with show_progress(hidden=json_lines) as progress:
-        setup = prepare_join(run, folder, options, model=SPIKING_MODEL, ranks=ranks, progress=progress)
+        prepare = partial(prepare_training, is_data_explicit="data" in options, ranks=ranks, progress=progress)
+        setup = prepare_join(run, folder, options, prepare, model=SPIKING_MODEL)
     if setup.training is not None:
         keep_freed_memory()  # This tunes malloc for training, which must be done before the network threads start.
     if dashboard or dashboard_bind:

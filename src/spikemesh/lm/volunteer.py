@@ -1,45 +1,51 @@
-"""Set up the training side of a node: load the dataset and build the trainer.
+"""Connect the built-in trainer to a node: load the dataset, build the trainer, and run its loop in a thread.
 
 Importing this module does not import torch.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from spikemesh.errors import DataError
+from spikemesh.diloco.hook import StepHook
+from spikemesh.errors import DataError, require_extras
+from spikemesh.lm.dataset import describe_dataset, describe_shard, is_same_dataset, make_fingerprint
 from spikemesh.lm.loading import read_model_config
 from spikemesh.lm.train.memory import estimate_state_bytes
 from spikemesh.run.config.node_config import NodeConfig, decode_path
-from spikemesh.run.config.parsing import parse_data_shard
-from spikemesh.run.dataset import RESTORE_DATASET_HINT, DatasetFingerprint
+from spikemesh.run.config.parsing import check_separate_folders, parse_data_shard
+from spikemesh.run.dataset import DatasetFingerprint
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.idle import IdleDetector
 from spikemesh.run.monitor.events import (
-    DatasetLoaded,
     DeviceChosen,
     DuplicateDataShard,
     RanOutOfMemory,
-    TrainingStarted,
 )
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.node import DatasetStatistics, SystemClock, TrainingPlan, Volunteer, make_low_priority_offload
+from spikemesh.swarm.node import DatasetStatistics, SystemClock, TrainingPlan, Volunteer, make_low_priority_thread
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
 from spikemesh.utils.progress import SILENT, Progress
 
 if TYPE_CHECKING:
     from spikemesh.diloco.ranks import Ranks
     from spikemesh.lm.data import Corpus
-    from spikemesh.lm.train import DevicePlan
+    from spikemesh.lm.data.documents import Text
+    from spikemesh.lm.train import DevicePlan, Trainer
 
 MIN_SHARD_BYTES = 1000
 """The size of the smallest usable data shard, enough for a few training sequences."""
+
+RESTORE_DATASET_HINT = (
+    "This node is set to train on that dataset and will not use another. Restore the dataset, or pass a new --data."
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,14 +74,36 @@ class TrainingSetup:
     def data(self) -> Path | None:
         return decode_path(self.config.data) if self.config.data else None
 
+    def get_shard(self) -> Text:
+        """Return this node's part of the training text."""
+        assert self.corpus is not None, "load_dataset must be called first"
+        return self.corpus.get_shard(*parse_data_shard(self.config.data_shard))
+
     evaluator = None
     """The node builds its own evaluator for a spiking model, so that it works without training too."""
 
     def accept_run(self, genesis: Genesis) -> TrainingSetup | None:
         return None if genesis.is_attached else plan_device(self, genesis)
 
-    def make_volunteer(self, session: NodeSession) -> Volunteer:
-        return make_volunteer(session, self)
+    async def make_volunteer(self, session: NodeSession) -> Volunteer:
+        return await make_volunteer(session, self)
+
+
+def prepare_training(
+    folder: RunFolder,
+    config: NodeConfig,
+    *,
+    is_data_explicit: bool = False,
+    ranks: Ranks | None = None,
+    progress: Progress = SILENT,
+) -> TrainingSetup:
+    """Load the dataset of the node in `folder`. Pass this function to `prepare_join`. See `TrainingSetup`."""
+    require_extras("train")
+    if config.data:
+        check_separate_folders(folder.path, decode_path(config.data))
+    fingerprint = folder.read_fingerprint()
+    setup = TrainingSetup(config=config, ranks=ranks, fingerprint=fingerprint, is_data_explicit=is_data_explicit)
+    return load_dataset(setup, progress)
 
 
 def load_dataset(training: TrainingSetup, progress: Progress = SILENT) -> TrainingSetup:
@@ -92,7 +120,8 @@ def load_dataset(training: TrainingSetup, progress: Progress = SILENT) -> Traini
         select_device(training.config.device)
     from spikemesh.lm.data import Corpus
 
-    config, fingerprint = training.config, training.fingerprint
+    config = training.config
+    fingerprint = training.fingerprint
     try:
         corpus = Corpus.load(training.data, column=config.column, progress=progress)
     except DataError as error:
@@ -106,7 +135,7 @@ def load_dataset(training: TrainingSetup, progress: Progress = SILENT) -> Traini
         raise DataError(f"expected at least {MIN_SHARD_BYTES} bytes of text to train on, got {num_bytes}; {advice}")
     if fingerprint is None or training.data is None or fingerprint.data != config.data:
         return replace(training, corpus=corpus, fingerprint=None)
-    if fingerprint.matches(corpus):
+    if is_same_dataset(fingerprint, corpus):
         return replace(training, corpus=corpus)
     if not training.is_data_explicit:
         raise DataError(f"{training.data} now holds a different dataset than before. {RESTORE_DATASET_HINT}")
@@ -121,7 +150,8 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     """
     from spikemesh.lm.train import TrainConfig, plan_training
 
-    config, graph = training.config, read_model_config(genesis).graph
+    config = training.config
+    graph = read_model_config(genesis).graph
     train_config = TrainConfig.from_dict(genesis.train)
     plan = plan_training(
         graph,
@@ -133,8 +163,31 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     return replace(training, plan=plan, state_bytes=estimate_state_bytes(graph, train_config))
 
 
-def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
-    """Build the model from the run's initial weights, and return the volunteer that trains it."""
+async def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
+    """Build the trainer in a thread of its own, and return the volunteer that runs its loop in that thread."""
+    config = training.config
+    thread = make_low_priority_thread(config.nice)
+    trainer = await asyncio.wrap_future(thread.submit(build_trainer, session, training))
+
+    async def run_loop(volunteer: Volunteer) -> None:
+        hook = StepHook(trainer, volunteer)
+        await asyncio.wrap_future(thread.submit(trainer.run, hook))
+
+    idle = IdleDetector(SystemClock()) if config.only_idle else None
+    pauses = PausePolicy(session.folder.path, config.hours, idle)
+    train_config = trainer.train_config
+    return Volunteer(
+        node=session.node,
+        loop=run_loop,
+        plan=TrainingPlan(num_rounds=train_config.num_rounds, inner_steps=train_config.inner_steps),
+        folder=session.folder.path,
+        dataset=_resume_dataset_statistics(session.totals.dataset, config, len(training.get_shard())),
+        get_pause_reason=pauses.get_reason,
+    )
+
+
+def build_trainer(session: NodeSession, training: TrainingSetup) -> Trainer:
+    """Build the model from the run's initial weights, and return its trainer."""
     import torch
 
     from spikemesh.diloco.outer import OuterConfig
@@ -143,22 +196,22 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
     config = training.config
     if config.threads:
         torch.set_num_threads(min(config.threads, os.cpu_count() or 1))
-    clock = SystemClock()
-    pauses = PausePolicy(session.folder.path, config.hours, IdleDetector(clock) if config.only_idle else None)
-    genesis, corpus = session.node.ledger.genesis, training.corpus
+    corpus = training.corpus
     assert corpus is not None, "load_dataset must be called first"
-    train_config, text = TrainConfig.from_dict(genesis.train), corpus.get_shard(*parse_data_shard(config.data_shard))
-    session.node.events.emit(DatasetLoaded.from_corpus(corpus))
-    session.node.events.emit(TrainingStarted.from_corpus(training.config, len(text), corpus, training.fingerprint))
-    fingerprint = DatasetFingerprint.from_corpus(config.data, corpus)
+    text = training.get_shard()
+    events = session.node.events
+    events.emit(describe_dataset(corpus))
+    events.emit(describe_shard(config, len(text), corpus, training.fingerprint))
+    fingerprint = make_fingerprint(config.data, corpus)
     session.folder.write_fingerprint(fingerprint)
     for folder in _find_duplicate_shards(session, fingerprint, config.data_shard):
-        session.node.events.emit(DuplicateDataShard(folder=str(folder)))
+        events.emit(DuplicateDataShard(folder=str(folder)))
+    genesis = session.node.ledger.genesis
     model_config = read_model_config(genesis)
-    session.node.events.emit(DeviceChosen(size=model_config.graph.describe_size(), plan=str(training.plan)))
-    trainer = Trainer(
+    events.emit(DeviceChosen(size=model_config.graph.describe_size(), plan=str(training.plan)))
+    return Trainer(
         model_config,
-        train_config,
+        TrainConfig.from_dict(genesis.train),
         OuterConfig.from_dict(genesis.outer),
         session.initial_weights[INITIAL_WEIGHTS_KEY],
         text,
@@ -168,23 +221,14 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
         plan=training.plan,
         ranks=training.ranks,
         scratch_folder=session.folder.path,
-        on_shrink=lambda plan: session.node.events.emit(RanOutOfMemory(plan=str(plan))),
-    )
-    return Volunteer(
-        node=session.node,
-        trainer=trainer,
-        plan=TrainingPlan(num_rounds=train_config.num_rounds, inner_steps=train_config.inner_steps),
-        folder=session.folder.path,
-        clock=clock,
-        training_offload=make_low_priority_offload(config.nice),
-        dataset=_resume_dataset_statistics(session.totals.dataset, config, len(text)),
-        get_pause_reason=pauses.get_reason,
+        on_shrink=lambda plan: events.emit(RanOutOfMemory(plan=str(plan))),
     )
 
 
 def _find_duplicate_shards(session: NodeSession, fingerprint: DatasetFingerprint, data_shard: str) -> Iterator[Path]:
     """Yield the sibling folders in which a running node trains on the same data shard of the same run."""
-    here, run_id = session.folder.path.absolute(), session.node.ledger.run_id.hex()
+    here = session.folder.path.absolute()
+    run_id = session.node.ledger.run_id.hex()
     for path in here.parent.glob("*/dataset.json"):
         other = RunFolder(path.parent)
         if path.parent == here or not other.is_running or not fingerprint.has_same_content(other.read_fingerprint()):

@@ -1,0 +1,181 @@
+"""The user's model as a `Learner` of the step hook. Its outer optimizer works on the mirror, in the background.
+
+The model and the mirror exchange their changes only between jobs. The model is therefore left alone while an update is
+computed and published, and never lacks the changes that are on their way into the merged weights.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from spikemesh.diloco.attached.description import find_lr_multipliers, find_peak_lr
+from spikemesh.diloco.attached.local_state import LocalState
+from spikemesh.diloco.attached.mirror import Mirror
+from spikemesh.diloco.attached.model import AttachedModel
+from spikemesh.diloco.outer import LrMultiplier, OuterConfig, OuterOptimizer
+from spikemesh.errors import UpdateOutOfScale
+from spikemesh.run.attached_model import AttachConfig, unpack_masks
+from spikemesh.run.session import NodeSession
+from spikemesh.swarm.codec import Tensors
+from spikemesh.swarm.codec.update import Update
+from spikemesh.utils.coordinates import Vector
+
+logger = logging.getLogger("spikemesh")
+
+
+@dataclass(frozen=True, kw_only=True)
+class _RoundEnd:
+    """The state of the user's loop at the end of a round, for the job that publishes the round."""
+
+    step: int
+    is_last: bool = False
+    buffers: Mapping[str, Tensor] = field(default_factory=dict)
+
+
+class AttachedLearner:
+    """See `Learner`. The constructor loads the merged weights `theta` and this worker's saved buffers into the model.
+
+    Args:
+        sync_every: The number of steps per round.
+        ask_for_loss: Lets a job wait until the user's thread has called `compute_loss`.
+
+    Attributes:
+        step: The number of steps, including those of earlier sessions. The user's thread increments it.
+        num_tokens: The number of tokens in this round. The user's thread increments it.
+        is_finishing: Set this to make the current round the last.
+        is_mirror_intact: False if an exception has interrupted an exchange. Nothing may then be published.
+    """
+
+    def __init__(
+        self,
+        model: AttachedModel,
+        session: NodeSession,
+        theta: Vector,
+        sync_every: int,
+        ask_for_loss: Callable[[Vector], float],
+    ) -> None:
+        genesis = session.node.ledger.genesis
+        self._model = model
+        self._config = AttachConfig.from_dict(genesis.train)
+        self.sync_every = sync_every
+        self._ask_for_loss = ask_for_loss
+        self._initial_lr = find_peak_lr(model.optimizers)
+        self._peak_lr = self._initial_lr  # The highest learning rate that the schedule has reached.
+
+        masks = unpack_masks(genesis, session.initial_weights)
+        self.mirror = Mirror(model, {name: torch.from_numpy(mask) for name, mask in masks.items()}, theta)
+        multipliers = zip(self.mirror.spans.values(), find_lr_multipliers(model), strict=True)
+        self._outer = OuterOptimizer(
+            self.mirror.values,
+            OuterConfig.from_dict(genesis.outer),
+            fixed_point_exponent=genesis.fixed_point_exponent,
+            lr_multipliers=[LrMultiplier(span, factor) for span, factor in multipliers],
+            evaluate=partial(ask_for_loss, self.mirror.values) if model.can_evaluate else None,
+            base=theta,
+            scratch_folder=session.folder.path,
+        )
+        self.mirror.write_masks()
+        self.mirror.overwrite_model()
+
+        self._local = LocalState(model, session.folder, genesis)
+        self.step = self._local.load_buffers()
+        is_founder = session.node.id == genesis.founder
+        self._local.save_missing_files(is_new_run=is_founder and not session.node.ledger.records.num_visible)
+
+        self._first_step = self.step
+        self._round_start = self.step
+        self._last_round = _RoundEnd(step=self.step)
+        self.num_tokens = 0
+        self.is_finishing = False
+        self.is_mirror_intact = True
+        self._is_reset = False
+        self._has_clipped = False
+
+    # --- In the user's thread
+
+    @property
+    def has_stepped(self) -> bool:
+        return self.step > self._first_step
+
+    @property
+    def round_steps(self) -> int:
+        return self.step - self._round_start
+
+    @property
+    def is_round_over(self) -> bool:
+        if self.is_finishing:
+            return self.has_stepped and not self._last_round.is_last
+        return self.round_steps >= self.sync_every
+
+    def update_model(self) -> None:
+        self.is_mirror_intact = False
+        if self._is_reset:
+            self.mirror.overwrite_model()
+            self._model.reset_training_state()
+            self._round_start = self.step
+            self.num_tokens = 0
+            self._is_reset = False
+        else:
+            self.mirror.exchange()
+        self.is_mirror_intact = True
+        self._peak_lr = max(self._peak_lr, find_peak_lr(self._model.optimizers))
+
+    def end_round(self) -> None:
+        self.update_model()
+        num_rounds = max(self.round_steps, self.sync_every) / self._config.sync_every
+        self._outer.max_change = self._config.max_change * num_rounds * self._peak_lr / self._initial_lr
+        self._local.check_frozen()
+        self._last_round = _RoundEnd(step=self.step, is_last=self.is_finishing, buffers=self._model.read_buffers())
+        self._outer.num_tokens = self.num_tokens
+        self.num_tokens = 0
+        self._round_start = self.step
+
+    def compute_loss(self, theta: Vector) -> float:
+        """Return the held-out loss of the weights `theta`."""
+        with self.mirror.lend(theta):
+            return self._model.evaluate()
+
+    # --- In jobs
+
+    def rebase(self, theta: Vector) -> None:
+        self._outer.rebase(theta)
+
+    def reset(self, theta: Vector) -> None:
+        self._outer.reset(theta)
+        self._is_reset = True
+
+    def evaluate(self) -> float | None:
+        if not self._model.can_evaluate:
+            return None
+        loss = self._ask_for_loss(self._outer.base)
+        return loss if math.isfinite(loss) else None
+
+    def compute_update(self, num_authors: int, staleness: float) -> Update:
+        if self._last_round.is_last:  # There is no later round in which to send the rest.
+            self._outer.config = OuterConfig(topk_fraction=1.0)
+        try:
+            update = self._outer.compute_update(num_authors, staleness)
+        except UpdateOutOfScale as error:
+            raise UpdateOutOfScale(f"{error}. To allow it, start a new run with a larger `max_change`") from error
+        if update.is_clipped and not self._has_clipped:
+            self._has_clipped = True
+            logger.warning(
+                "spikemesh: some weights changed by more than this run's updates can hold, so the merged model will "
+                "lag behind. Start a new run with `max_change` above %.2g",
+                self._config.max_change,
+            )
+        self._local.save_buffers(self._last_round.buffers, self._last_round.step)
+        return update
+
+    def state(self) -> Tensors:
+        """Return nothing. Saving the unsent changes in every round would take longer than publishing the rest."""
+        return {}
+
+    def load_state(self, state: Mapping[str, Vector], /) -> None: ...

@@ -1,0 +1,40 @@
+"""Collect what the user passes to `Swarm.log` between two steps."""
+
+from __future__ import annotations
+
+import math
+import time
+from typing import NamedTuple
+
+from torch import Tensor
+
+DEVICE_READ_PERIOD_S = 1.0
+"""Reading a loss from a GPU waits for that GPU, so it is done at most this often."""
+
+
+class LoggedStep(NamedTuple):
+    loss: float
+    num_tokens: int
+    spike_rate: None = None
+
+
+class StepLog:
+    """The latest loss, and the number of tokens since the last step."""
+
+    def __init__(self) -> None:
+        self.loss: float | Tensor = math.nan
+        self.num_tokens = 0
+        self._host_loss = math.nan
+        self._next_read_s = -math.inf
+
+    def take_report(self) -> LoggedStep:
+        """Return the report of the step that has just been taken."""
+        is_on_device = isinstance(self.loss, Tensor) and not self.loss.is_cpu
+        if not is_on_device:
+            self._host_loss = float(self.loss)
+        elif time.monotonic() >= self._next_read_s:
+            self._host_loss = float(self.loss)
+            self._next_read_s = time.monotonic() + DEVICE_READ_PERIOD_S
+        report = LoggedStep(loss=self._host_loss, num_tokens=self.num_tokens)
+        self.num_tokens = 0
+        return report

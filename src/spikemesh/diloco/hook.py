@@ -1,0 +1,208 @@
+"""The step hook, which connects a training loop to a node. Start with `StepHook.sync`.
+
+The loop calls the hook after each optimizer step. Usually there is nothing to do. Otherwise the hook starts a *job*,
+which rebases the weights, ends the round, or waits until training may continue. Only one job exists at a time.
+
+The loop decides where jobs run. The built-in trainer runs them in its own thread, and so waits for them. `attach` runs
+them in the background on a copy of the weights, and trains on. Decision 050 has the reasons.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Mapping
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, Any, Protocol
+
+from spikemesh.errors import UpdateWithheld
+
+if TYPE_CHECKING:
+    from spikemesh.swarm.codec import Tensors
+    from spikemesh.swarm.codec.update import Update
+    from spikemesh.swarm.node import StepReport, Volunteer
+    from spikemesh.utils.coordinates import Vector
+
+Job = Coroutine[Any, Any, bool]
+"""Work of the hook that can take long. It returns whether training continues."""
+
+StartJob = Callable[[Job], "Future[bool] | asyncio.Future[bool]"]
+
+
+class Learner(Protocol):
+    """A model with its inner and outer optimizers.
+
+    The hook calls the first four members in the loop's thread, and never during a job. Jobs call the others.
+    """
+
+    @property
+    def round_steps(self) -> int:
+        """The number of steps taken in this round."""
+
+    @property
+    def is_round_over(self) -> bool: ...
+
+    def end_round(self) -> None:
+        """Copy what `compute_update` needs from the model, if the loop trains on while that runs."""
+
+    def update_model(self) -> None:
+        """Bring the changes of the last job into the model, unless the outer optimizer works on the model itself."""
+
+    def rebase(self, theta: Vector) -> None:
+        """Switch to the merged weights `theta`, and keep the unpublished changes on top of them."""
+
+    def reset(self, theta: Vector) -> None:
+        """Switch to the merged weights `theta`, and forget the unpublished changes and the inner optimizer's state."""
+
+    def compute_update(self, num_authors: int, staleness: float) -> Update:
+        """Remove the update to publish from the weights, and return it. See `OuterOptimizer.compute_update`."""
+
+    def evaluate(self) -> float | None:
+        """Return the held-out loss of the merged weights, or None if there is none."""
+
+    def state(self) -> Tensors:
+        """Return the 1-D tensors that `load_state` needs. They are saved at once, and so need not be copies."""
+
+    def load_state(self, state: Mapping[str, Vector], /) -> None:
+        """Restore `state()` on top of the current merged weights. The vectors are valid only during this call."""
+
+
+def run_now(job: Job) -> Future[bool]:
+    """Run a job to its end in the calling thread."""
+    result: Future[bool] = Future()
+    result.set_result(asyncio.run(job))
+    return result
+
+
+class StepHook:
+    """Rebases a learner and ends its rounds, between the steps of a training loop.
+
+    Args:
+        start_job: Starts a job and returns its future.
+
+    Attributes:
+        job: The running job, if any.
+        is_publishing: Whether a round has ended, and the model does not have the result yet.
+        is_done: Whether all rounds are complete or the node is stopping.
+
+    Example:
+        hook = StepHook(learner, volunteer)
+        hook.start()
+        while not hook.is_done:
+            hook.after_step(train_one_step(hook.progress))
+    """
+
+    def __init__(self, learner: Learner, volunteer: Volunteer, start_job: StartJob = run_now) -> None:
+        self._learner = learner
+        self._volunteer = volunteer
+        self._rounds = volunteer.rounds
+        self._start_job = start_job
+        self._may_rebase = True  # It allows one rebase per step, so that a busy swarm cannot starve the loop.
+        self.job: Future[bool] | asyncio.Future[bool] | None = None
+        self.is_publishing = False
+        self.is_done = False
+
+    @property
+    def progress(self) -> float:
+        """The completed fraction of the run, from 0 to 1."""
+        num_steps = self._volunteer.plan.inner_steps * self._rounds.num_rounds
+        return self._rounds.progress + self._learner.round_steps / num_steps
+
+    # --- In the loop's thread
+
+    def start(self) -> None:
+        """Resume from the saved state and the merged weights. Call this before the first step."""
+        self.job = self._start_job(self._resume())
+        self.sync()
+
+    def after_step(self, report: StepReport) -> None:
+        """Count a step, and do what is due."""
+        self._volunteer.record_step(report)
+        self._may_rebase = True
+        self.sync()
+
+    def sync(self) -> None:
+        """Start the jobs that are due. Return when none is due, when one is still running, or when training is over."""
+        learner = self._learner
+        rounds = self._rounds
+        while not self.is_done:
+            if self.job is not None:
+                if not self.job.done():
+                    return
+                self._finish_job(should_continue=self.job.result())
+            elif learner.is_round_over and rounds.may_publish:
+                learner.end_round()
+                self.is_publishing = True
+                self.job = self._start_job(self._end_round())
+            elif rounds.is_interrupted:
+                self.job = self._start_job(self._start_round())
+            elif self._may_rebase and rounds.is_rebase_due:
+                self._may_rebase = False
+                self.job = self._start_job(self._rebase())
+            else:
+                return
+
+    def _finish_job(self, *, should_continue: bool) -> None:
+        if should_continue:  # Otherwise the outer optimizer may lack the last update, which the model must keep.
+            self._learner.update_model()
+            self.is_publishing = False
+        self.is_done = not should_continue
+        self.job = None
+
+    # --- Jobs
+
+    async def _resume(self) -> bool:
+        if not self._rounds.is_started:
+            theta = self._rounds.start()
+            self._learner.rebase(theta)
+            if not self._rounds.restore_state(self._learner.load_state):
+                self._learner.reset(theta)
+            del theta  # Otherwise these weights would be kept for as long as training is paused.
+        return await self._start_round()
+
+    async def _start_round(self) -> bool:
+        """Wait until training may start a round or continue it, and take the merged weights."""
+        rounds = self._rounds
+        await self._volunteer.call(rounds.wait_until_ready())
+        if rounds.is_stopping:
+            rounds.save_progress(self._learner.state())
+            return False
+        if not rounds.is_finished:
+            self._take_merged_weights()
+        if rounds.is_finished:  # A rollback may have left all of this node's updates in place.
+            return False
+        self._volunteer.start_round(self._learner.evaluate)
+        return True
+
+    async def _rebase(self) -> bool:
+        self._take_merged_weights()
+        return not self._rounds.is_finished
+
+    async def _end_round(self) -> bool:
+        self._volunteer.end_round()
+        await self._publish()
+        await self._volunteer.call(self._rounds.check_for_copy())
+        if self._rounds.is_stopping:  # The state has just been saved.
+            return False
+        return await self._start_round()
+
+    async def _publish(self) -> None:
+        """Compute the update and publish it, even if the node begins to stop. The round would otherwise be lost."""
+        rounds = self._rounds
+        participation = await self._volunteer.call(rounds.measure_participation())
+        try:
+            update = self._learner.compute_update(participation.num_authors, participation.staleness)
+        except UpdateWithheld as error:
+            await self._volunteer.call(rounds.withhold(str(error)))
+            self._take_merged_weights(discard_changes=True)
+        else:
+            rounds.save_next_state(self._learner.state())
+            await self._volunteer.call(rounds.publish(update))
+
+    def _take_merged_weights(self, *, discard_changes: bool = False) -> None:
+        if not (discard_changes or self._rounds.has_new_weights):
+            return
+        merged = self._rounds.take_weights()
+        if discard_changes or merged.is_rolled_back:
+            self._learner.reset(merged.theta)
+        else:
+            self._learner.rebase(merged.theta)

@@ -1,0 +1,100 @@
+"""Describe a node's dataset, and recognize it after a restart even if it was edited meanwhile.
+
+A fingerprint stores hashes of the first bytes of some of the dataset's documents. People append to their files and
+correct them, and the edited files should still count as the same dataset. A document therefore counts as unchanged as
+long as its first bytes are unchanged.
+"""
+
+from __future__ import annotations
+
+import math
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from blake3 import blake3
+
+from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.dataset import DatasetFingerprint
+from spikemesh.run.monitor.events import MAX_LISTED, DatasetLoaded, TrainingStarted
+
+if TYPE_CHECKING:
+    from spikemesh.lm.data import Corpus
+    from spikemesh.lm.data.documents import Source
+
+MAX_SAMPLED_DOCUMENTS = 256
+"""The maximum number of documents in a fingerprint. They are sampled evenly across the dataset."""
+
+PREFIX_BYTES = 4096
+
+
+def make_fingerprint(data: str, corpus: Corpus) -> DatasetFingerprint:
+    """Compute the fingerprint of `corpus`, which was loaded from the path `data`."""
+    documents = _index_documents(corpus)
+    stride = math.ceil(len(documents) / MAX_SAMPLED_DOCUMENTS)
+    sampled = islice(documents.items(), 0, None, stride)
+    prefixes = {name: bytes(text[:PREFIX_BYTES]) for name, text in sampled}
+    hashes = {name: (len(prefix), _hash_prefix(prefix)) for name, prefix in prefixes.items()}
+    return DatasetFingerprint(data, _count_bytes(corpus), hashes)
+
+
+def is_same_dataset(fingerprint: DatasetFingerprint, corpus: Corpus) -> bool:
+    """Return whether at least half of the sampled documents are unchanged in `corpus`."""
+    return 2 * len(_find_changed(fingerprint, corpus)) <= len(fingerprint.prefix_hashes)
+
+
+def describe_dataset(corpus: Corpus) -> DatasetLoaded:
+    reasons: dict[str, list[str]] = {}
+    for name, reason in corpus.skipped.items():
+        reasons.setdefault(reason, []).append(_sanitize_name(name))
+    return DatasetLoaded(
+        num_bytes=sum(len(document.text) for document in corpus.train),
+        num_held_out_bytes=sum(len(document.text) for document in corpus.held_out),
+        num_documents=len({document.name for document in (*corpus.train, *corpus.held_out)}),
+        num_skipped=len(corpus.skipped),
+        skipped={reason: names[:MAX_LISTED] for reason, names in islice(reasons.items(), MAX_LISTED)},
+        has_validation_split=corpus.has_validation_split,
+    )
+
+
+def describe_shard(
+    config: NodeConfig, num_bytes: int, corpus: Corpus, previous: DatasetFingerprint | None
+) -> TrainingStarted:
+    """Describe a shard of `num_bytes`. `previous` is the fingerprint of the dataset as it was at the last start."""
+    num_dataset_bytes = _count_bytes(corpus)
+    return TrainingStarted(
+        data=config.data,
+        data_shard=config.data_shard,
+        num_bytes=num_bytes,
+        num_dataset_bytes=num_dataset_bytes,
+        num_new_bytes=0 if previous is None else max(0, num_dataset_bytes - previous.num_bytes),
+        changed_documents=() if previous is None else _find_changed(previous, corpus)[:MAX_LISTED],
+    )
+
+
+def _find_changed(fingerprint: DatasetFingerprint, corpus: Corpus) -> list[str]:
+    """Return the sampled documents that are missing from `corpus` or begin differently."""
+    documents = _index_documents(corpus)
+    return [
+        name
+        for name, (num_bytes, digest) in fingerprint.prefix_hashes.items()
+        if name not in documents or _hash_prefix(bytes(documents[name][:num_bytes])) != digest
+    ]
+
+
+def _index_documents(corpus: Corpus) -> dict[str, Source]:
+    """Map document names to their text. If part of a document is held out for validation, use only the rest."""
+    return {_sanitize_name(document.name): document.text for document in (*corpus.held_out, *corpus.train)}
+
+
+def _hash_prefix(text: bytes) -> str:
+    return blake3(text).hexdigest(length=16)
+
+
+def _count_bytes(corpus: Corpus) -> int:
+    """Return the size of the whole dataset, including its held-out part."""
+    return sum(len(document.text) for document in (*corpus.train, *corpus.held_out))
+
+
+def _sanitize_name(name: str) -> str:
+    """Replace the bytes of a document's name that are not valid UTF-8."""
+    return name.encode(errors="surrogateescape").decode(errors="replace")
