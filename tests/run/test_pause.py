@@ -106,10 +106,9 @@ def test_only_idle_is_rejected_without_proc_stat(
 def test_pause_and_resume_emit_events(tmp_path: Path) -> None:
     def paused(reason: str) -> Any:
         observed = make_statistics(time_s=MIDNIGHT_S)
-        observed.volunteer = msgspec.structs.replace(
-            observed.volunteer, state="paused" if reason else "training", pause_reason=reason
-        )
-        return observed
+        state = "paused" if reason else "training"
+        volunteer = msgspec.structs.replace(observed.volunteer, state=state, pause_reason=reason)
+        return msgspec.structs.replace(observed, volunteer=volunteer)
 
     monitor = AlertMonitor(tmp_path)
     write_pause(tmp_path, Pause(MIDNIGHT_S))

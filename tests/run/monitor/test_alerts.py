@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
+
+from msgspec.structs import replace
 
 from spikemesh.run.monitor.alerts import (
     POLLS_PER_PROGRESS_UPDATE,
@@ -21,12 +22,13 @@ from spikemesh.run.monitor.relay import PERIOD_S, RelayMonitor
 from spikemesh.swarm.node import EventBus, VolunteerStatistics
 from spikemesh.ui.cli.render.node import CLEAR_LINE, StatusLine
 from tests.support.sim import VirtualClock, run_in_virtual_time
+from tests.ui.demo import statistics
 
 MISSING_FOLDER = Path("/nonexistent")
 
 
 def make_statistics(*, spike_rate: float = 0.2, **changes: object) -> Any:
-    """Return fake statistics of a training node, with the fields that `AlertMonitor` reads."""
+    """Return made-up statistics of a training node."""
     volunteer = VolunteerStatistics(
         state="training",
         round=11,
@@ -39,17 +41,15 @@ def make_statistics(*, spike_rate: float = 0.2, **changes: object) -> Any:
         eta_s=720.0,
         spike_rate=spike_rate,
     )
-    traffic = {"exit_in_s": None, "num_peers": 3, "num_contributions": 120, "sent_bytes": 2e6, "received_bytes": 1e6}
-    fields = {"volunteer": volunteer, "excluded_contributions": (), "is_attached": False, "free_bytes": 10**12}
-    fields |= {"num_records": 120, "role": "member"}
-    return SimpleNamespace(**fields | traffic | changes)
+    fields = {"volunteer": volunteer, "num_records": 120, "num_contributions": 120, "role": "member"}
+    return replace(statistics.make_statistics(), **fields | changes)
 
 
 def test_alerts_fire_once_and_again_on_recurrence() -> None:
     healthy, monitor = make_statistics(), AlertMonitor(MISSING_FOLDER)
     unhealthy = make_statistics(spike_rate=0.001, excluded_contributions=("ab" * 32,), free_bytes=10)
     emitted = [[type(event) for event in monitor.poll(stats)] for stats in (healthy, unhealthy, unhealthy)]
-    assert emitted == [[], [ContributionExcluded, LowSpikeRate, LowDiskSpace], []]
+    assert emitted == [[], [ContributionExcluded, LowDiskSpace, LowSpikeRate], []]
     assert not [*monitor.poll(healthy)] and len([*monitor.poll(unhealthy)]) == 3
 
 

@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.monitor.health import diagnose
 from spikemesh.swarm.node import DatasetStatistics, NodeStatistics, PeerStatistics
 from spikemesh.swarm.node.statistics import AuthorStatistics, BucketStatistics, LossPoint, Regression
 from spikemesh.ui.cli.commands.status import describe_state
@@ -116,8 +117,21 @@ def test_running_state_comes_from_folder_lock(node: RunFolder, run: Run) -> None
 
 
 def test_future_timestamp_warns_about_clock() -> None:
-    assert "check this machine's clock" in describe_state(is_running=False, age_s=-5 * DAY_S)
-    assert describe_state(is_running=False, age_s=-0.5) == "stopped, last seen 0 s ago"
+    def describe(now_s: float, *, is_running: bool) -> str:
+        return describe_state(diagnose(make_statistics(), is_running=is_running, now_s=now_s))
+
+    assert "check this machine's clock" in describe(-5 * DAY_S, is_running=False)
+    assert "check this machine's clock" in describe(-5 * DAY_S, is_running=True)
+    assert describe(-0.5, is_running=False) == "stopped, last seen 0 s ago"
+
+
+def test_running_node_shows_each_problem_with_its_advice(node: RunFolder, run: Run) -> None:
+    node.write_statistics(msgspec.structs.replace(make_statistics(), free_bytes=5, unreachable_relay="http://down/"))
+    assert "nearly full" not in run("status", node.path)[1]
+    with folder_lock(node.path):
+        output = " ".join(run("status", node.path)[1].split())
+    assert "error The disk is nearly full" in output and "--keep-gb" in output
+    assert "warning The relay is unreachable" in output and "http://down/" in output
 
 
 def test_finished_run_shows_next_steps(node: RunFolder, run: Run) -> None:

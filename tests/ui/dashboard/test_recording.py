@@ -16,10 +16,12 @@ from msgspec.structs import replace
 import spikemesh
 from spikemesh.run.monitor import history
 from spikemesh.run.monitor.agreement import GRACE_S, AgreementTracker
-from spikemesh.run.monitor.health import assess_health
+from spikemesh.run.monitor.health import diagnose
 from spikemesh.run.monitor.history import NUM_OLDER, NUM_RECENT, HistoryWriter, Sample, read_history, thin_samples
+from spikemesh.run.pause import Pause
 from spikemesh.swarm.node import Event, Node
 from spikemesh.swarm.node.statistics import BucketStatistics, Regression
+from spikemesh.ui.display.health import describe_health
 from spikemesh.utils.files import lock
 from tests.hang import HANG_S
 from tests.support.sim.fixtures import make_contribution
@@ -144,7 +146,7 @@ def test_health_names_the_worst_problem_and_its_remedy(
     assert stats.volunteer is not None
     healthy = {"time_s": 0, "num_peers": 2, "buckets": (), "free_bytes": 10**12}
     stats = replace(stats, volunteer=replace(stats.volunteer, **{"state": "training"} | volunteer), **healthy | node)
-    health = assess_health(stats, is_running=True, now_s=0, folder="RUN")
+    health = describe_health(diagnose(stats, is_running=True, now_s=0, requested_pause=Pause(0)), "RUN")
     assert health.level == level and phrase in f"{health.summary} {health.advice}"
     assert level in ("ok", "idle") or health.advice
     assert "canary" not in health.summary  # Reports include the summary.

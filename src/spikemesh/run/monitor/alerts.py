@@ -11,14 +11,10 @@ from pathlib import Path
 from typing import ClassVar
 
 from spikemesh.run.config.parsing import quote_path
+from spikemesh.run.monitor import health
 from spikemesh.run.pause import read_pause
 from spikemesh.swarm.node import Event, NodeStatistics
 from spikemesh.utils.units import format_bytes, format_duration, format_loss
-
-MIN_SPIKE_RATE = 0.01
-"""Warn below this many spikes per neuron per token, because silent neurons do not learn. New models start at 0.2."""
-
-MIN_FREE_BYTES = 1_000_000_000
 
 POLLS_PER_PROGRESS_UPDATE = 120
 """The node calls `AlertMonitor.poll` twice a second, so this gives one progress line per minute."""
@@ -120,43 +116,54 @@ class AlertMonitor:
     """Compares successive statistics of the node in `folder`, and reports each new condition once."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder, self._pause_reason = folder, ""
+        self._folder = folder
+        self._was_paused = False
+        self._problem_types: set[type[health.Problem]] = set()
         self._excluded = frozenset[str]()
-        self._has_low_spike_rate = self._has_low_disk_space = False
-        self._num_polls, self._role = 0, ""
         self._num_removed: int | None = None
+        self._num_polls = 0
 
     def poll(self, stats: NodeStatistics) -> Iterator[Event]:
         """Yield an event for each change since the previous call."""
-        yield from self._poll_moderation(stats)
-        reason, previous_reason = stats.volunteer.pause_reason if stats.volunteer else "", self._pause_reason
-        self._pause_reason = reason
-        if reason and not previous_reason:
-            is_manual = read_pause(self._folder, stats.time_s) is not None
-            yield TrainingPaused(reason=reason, folder=str(self._folder) if is_manual else "")
-        elif previous_reason and not reason:
-            yield TrainingResumed()
-        rate = stats.volunteer.spike_rate if stats.volunteer else None
-        had_low_spike_rate = self._has_low_spike_rate
-        self._has_low_spike_rate = rate is not None and rate < MIN_SPIKE_RATE
-        if rate is not None and self._has_low_spike_rate and not had_low_spike_rate:
-            yield LowSpikeRate(rate=rate)
-        free_bytes = MIN_FREE_BYTES if stats.free_bytes is None else stats.free_bytes
-        had_low_disk_space, self._has_low_disk_space = self._has_low_disk_space, free_bytes < MIN_FREE_BYTES
-        if self._has_low_disk_space and not had_low_disk_space:
-            yield LowDiskSpace(free_bytes=free_bytes)
+        yield from self._poll_removals(stats)
+        yield from self._poll_problems(stats)
+        yield from self._poll_pause(stats)
         self._num_polls += 1
         if self._num_polls % POLLS_PER_PROGRESS_UPDATE == 0:
             yield ProgressUpdate.from_statistics(stats)
 
-    def _poll_moderation(self, stats: NodeStatistics) -> Iterator[Event]:
-        yield from (ContributionExcluded(id=id) for id in stats.excluded_contributions if id not in self._excluded)
+    def _poll_removals(self, stats: NodeStatistics) -> Iterator[Event]:
+        for update_id in stats.excluded_contributions:
+            if update_id not in self._excluded:
+                yield ContributionExcluded(id=update_id)
+        self._excluded = frozenset(stats.excluded_contributions)
         num_removed = stats.num_records - stats.num_contributions
         if self._num_removed is not None and num_removed > self._num_removed:
             yield UpdatesRemoved(num_removed=num_removed)
-        if stats.role in ("banned", "revoked") and stats.role != self._role:
-            yield MembershipEnded(role=stats.role)
-        self._excluded, self._num_removed, self._role = frozenset(stats.excluded_contributions), num_removed, stats.role
+        self._num_removed = num_removed
+
+    def _poll_problems(self, stats: NodeStatistics) -> Iterator[Event]:
+        """Announce the new problems for which the node emits no event of its own."""
+        problems = health.find_problems(stats)
+        new_problems = [problem for problem in problems if type(problem) not in self._problem_types]
+        self._problem_types = {type(problem) for problem in problems}
+        for problem in new_problems:
+            match problem:
+                case health.DiskNearlyFull():
+                    yield LowDiskSpace(free_bytes=problem.free_bytes)
+                case health.NoLongerMember():
+                    yield MembershipEnded(role=problem.role)
+                case health.NeuronsSilent():
+                    yield LowSpikeRate(rate=problem.spike_rate)
+
+    def _poll_pause(self, stats: NodeStatistics) -> Iterator[Event]:
+        activity = health.find_activity(stats, read_pause(self._folder, stats.time_s))
+        was_paused = self._was_paused
+        self._was_paused = isinstance(activity, health.Paused)
+        if isinstance(activity, health.Paused) and not was_paused:
+            yield TrainingPaused(reason=activity.reason, folder=str(self._folder) if activity.is_requested else "")
+        elif was_paused and not self._was_paused:
+            yield TrainingResumed()
 
 
 def _describe_progress(stats: NodeStatistics) -> Iterator[str]:
@@ -170,7 +177,8 @@ def _describe_progress(stats: NodeStatistics) -> Iterator[str]:
         yield f"stopping in {format_duration(stats.exit_in_s)}"
     if volunteer is not None:
         if volunteer.loss_nats is not None:
-            show, merged_nats = partial(format_loss, is_attached=stats.is_attached), volunteer.merged_loss_nats
+            show = partial(format_loss, is_attached=stats.is_attached)
+            merged_nats = volunteer.merged_loss_nats
             merged = "" if merged_nats is None else f" (merged {show(merged_nats).removesuffix(' bpb')})"
             yield f"loss {show(volunteer.loss_nats)}{merged}"
         if volunteer.state == "training" and volunteer.tokens_per_s:

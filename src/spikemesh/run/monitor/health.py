@@ -1,123 +1,242 @@
-"""Summarize a node's health in one sentence, with advice if the user should act."""
+"""Diagnose a node's health from its statistics.
+
+The dashboard, `spikemesh status` and the alerts of a running node all use this diagnosis. It consists of data only.
+`ui/display/health.py` puts it into words.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Literal
 
 import msgspec
 
-from spikemesh.run.monitor.alerts import MIN_FREE_BYTES, MIN_SPIKE_RATE
-from spikemesh.swarm.node.statistics import NodeStatistics, VolunteerStatistics
-from spikemesh.utils.units import format_bytes, format_duration
+from spikemesh.run.pause import Pause
+from spikemesh.swarm.node.statistics import NodeStatistics, Role, VolunteerStatistics
 
-STALE_AFTER_S = 15.0
-"""A running node saves its statistics twice per second, except while it starts."""
+STALE_AFTER_S = 60.0
+"""The age at which statistics are stale. A running node saves them twice per second, except while it starts."""
 
+MIN_SPIKE_RATE = 0.01
+"""Warn below this many spikes per neuron per token, because silent neurons do not learn. New models start at 0.2."""
+
+MIN_FREE_BYTES = 1_000_000_000
 FULL_BUDGET_FRACTION = 0.9
 
 
-class Health(msgspec.Struct, frozen=True):
-    """A node's most important condition.
-
-    `advice` says what to do, with commands in backticks. Unlike `summary`, it may contain paths and URLs.
-    """
-
-    level: Literal["ok", "idle", "warning", "error"]
-    summary: str
-    advice: str = ""
+class _State(msgspec.Struct, frozen=True):
+    """The base of the states below."""
 
 
-def assess_health(
-    stats: NodeStatistics | None, *, is_running: bool, now_s: float, folder: str, has_stopped_cleanly: bool = False
+# States of a node that does not report
+
+
+class NeverStarted(_State, frozen=True):
+    """The node is not running, and has never saved statistics."""
+
+
+class Starting(_State, frozen=True):
+    """The node is running for the first time, and has not saved statistics yet."""
+
+
+class Stopped(_State, frozen=True):
+    """The node is not running. It last reported `age_s` seconds ago."""
+
+    age_s: float
+    is_clean: bool
+    """Whether it shut down properly."""
+    is_done: bool
+    """Whether it had finished training."""
+    is_attached: bool
+    """Whether the run trains its users' own model."""
+    was_training: bool
+
+
+class Unresponsive(_State, frozen=True):
+    """The node is running, but last reported `age_s` seconds ago. A negative age means that the clock was set back."""
+
+    age_s: float
+
+
+# Problems of a running node
+
+
+class DiskNearlyFull(_State, frozen=True):
+    free_bytes: int
+
+
+class NoLongerMember(_State, frozen=True):
+    role: Role
+    """Either "banned" or "revoked"."""
+
+
+class PeersDiverged(_State, frozen=True):
+    num_peers: int
+
+
+class BucketUnreachable(_State, frozen=True):
+    url: str
+    error: str
+
+
+class NoPeerReachable(_State, frozen=True):
+    """The node has no bucket, and reaches none of the peers that it should have."""
+
+
+class BudgetNearlyFull(_State, frozen=True):
+    """Updates that are not sealed yet fill most of the disk budget."""
+
+
+class RelayDown(_State, frozen=True):
+    url: str
+
+
+class LossNotFinite(_State, frozen=True):
+    """The latest training step had a loss of NaN or infinity."""
+
+
+class UpdateNotMerged(_State, frozen=True):
+    reason: str
+
+
+class NeuronsSilent(_State, frozen=True):
+    spike_rate: float
+
+
+class LossRisen(_State, frozen=True):
+    """The merged model's held-out loss has risen sharply, and has not recovered."""
+
+
+# What a node without problems is doing
+
+
+class Following(_State, frozen=True):
+    """The node exchanges updates and does not train."""
+
+    num_peers: int
+    has_bucket: bool
+
+
+class AboutToTrain(_State, frozen=True):
+    """The node is preparing its first training step."""
+
+
+class Training(_State, frozen=True):
+    num_peers: int
+    has_bucket: bool
+    num_updates: int
+    num_own_updates: int
+
+
+class Paused(_State, frozen=True):
+    reason: str
+    """A phrase that follows the word "paused", for display only."""
+    is_requested: bool
+    """Whether the user has asked for a pause, and can therefore end it."""
+
+
+class Finished(_State, frozen=True):
+    """The node has finished training, and keeps serving its peers."""
+
+    is_attached: bool
+
+
+Problem = (
+    DiskNearlyFull
+    | NoLongerMember
+    | PeersDiverged
+    | BucketUnreachable
+    | NoPeerReachable
+    | BudgetNearlyFull
+    | RelayDown
+    | LossNotFinite
+    | UpdateNotMerged
+    | NeuronsSilent
+    | LossRisen
+)
+Activity = Following | AboutToTrain | Training | Paused | Finished
+Health = NeverStarted | Starting | Stopped | Unresponsive | Problem | Activity
+
+
+def diagnose(
+    stats: NodeStatistics | None,
+    *,
+    is_running: bool,
+    now_s: float,
+    requested_pause: Pause | None = None,
+    has_stopped_cleanly: bool = False,
 ) -> Health:
-    """Return the most serious problem, or else what the node is doing. `folder` is quoted for use in commands."""
-    start = f"Run `spikemesh join {folder}`"
+    """Return the node's most serious problem, or else what it is doing."""
     if stats is None:
-        if is_running:
-            return Health("idle", "This node is starting.")
-        return Health("idle", "This node has not started yet.", f"{start} to start it.")
-    volunteer, age = stats.volunteer, format_duration(now_s - stats.time_s)
+        return Starting() if is_running else NeverStarted()
+    age_s = now_s - stats.time_s
     if not is_running:
-        if volunteer is not None and volunteer.state == "done":
-            return Health("idle", "Training is complete, and this node has stopped.", _suggest_model_use(stats, folder))
-        resume = "Start your training script again" if stats.is_attached and volunteer else start
-        if has_stopped_cleanly:
-            return Health("idle", f"This node was stopped {age} ago.", f"{resume} to continue.")
-        return Health("error", f"This node stopped unexpectedly {age} ago.", f"{resume} to continue.")
-    if now_s - stats.time_s > STALE_AFTER_S:
-        advice = "If this lasts, check its terminal for errors, and restart it."
-        return Health("warning", f"This node is starting or stuck: it last reported {age} ago.", advice)
-    return next(_find_problems(stats, folder), None) or _describe_activity(stats, folder)
+        return Stopped(
+            age_s=age_s,
+            is_clean=has_stopped_cleanly,
+            is_done=stats.volunteer is not None and stats.volunteer.state == "done",
+            is_attached=stats.is_attached,
+            was_training=stats.volunteer is not None,
+        )
+    if abs(age_s) >= STALE_AFTER_S:
+        return Unresponsive(age_s)
+    problems = find_problems(stats)
+    return problems[0] if problems else find_activity(stats, requested_pause)
 
 
-def _find_problems(stats: NodeStatistics, folder: str) -> Iterator[Health]:
-    """Yield the problems, most serious first."""
-    if stats.free_bytes is not None and stats.free_bytes < MIN_FREE_BYTES:
-        summary = f"The disk is nearly full, with {format_bytes(stats.free_bytes)} left."
-        yield Health("error", summary, "Free some space, or restart the node with a lower `--keep-gb`.")
-    if stats.role in ("banned", "revoked"):
-        cause = "banned this node" if stats.role == "banned" else "closed this node's invite"
-        yield Health("error", f"The admin has {cause}, so its updates do not count.", "Ask the admin for a new ticket.")
-    if stats.num_diverged:
-        summary = f"{_count(stats.num_diverged, 'peer')} computed other weights from the same updates."
-        advice = "If most peers disagree, test this machine's memory. Otherwise tell the admin."
-        yield Health("warning", summary, advice)
-    for bucket in (bucket for bucket in stats.buckets if bucket.error):
-        advice = f"Check the connection and your credentials for {bucket.url}. The error was: {bucket.error}"
-        yield Health("warning", "A bucket is unreachable.", advice)
-    if not stats.num_peers and not stats.buckets and (stats.peers or stats.role != "admin"):
-        advice = "Check your network. If the peers have new addresses, join again with a fresh ticket."
-        yield Health("warning", "No peer is reachable, so updates will be exchanged later.", advice)
-    if stats.budget_bytes and stats.unsealed_bytes > FULL_BUDGET_FRACTION * stats.budget_bytes:
-        advice = "Ask the admin to start their node, or restart this node with a higher `--keep-gb`."
-        yield Health("warning", "The disk budget is almost used up by updates that the admin has not sealed.", advice)
-    if stats.unreachable_relay:
-        advice = f"Check the URL {stats.unreachable_relay}, or restart the node with another `--relay`."
-        yield Health("warning", "The relay is unreachable, so only peers with a direct route can connect.", advice)
+def find_problems(stats: NodeStatistics) -> list[Problem]:
+    """Return the problems of a running node, most serious first."""
+    problems = list(_iter_node_problems(stats))
     if stats.volunteer is not None:
-        yield from _find_training_problems(stats.volunteer, folder)
+        problems.extend(_iter_training_problems(stats.volunteer))
+    return problems
 
 
-def _find_training_problems(volunteer: VolunteerStatistics, folder: str) -> Iterator[Health]:
+def _iter_node_problems(stats: NodeStatistics) -> Iterator[Problem]:
+    if stats.free_bytes is not None and stats.free_bytes < MIN_FREE_BYTES:
+        yield DiskNearlyFull(stats.free_bytes)
+    if stats.role in ("banned", "revoked"):
+        yield NoLongerMember(stats.role)
+    if stats.num_diverged:
+        yield PeersDiverged(stats.num_diverged)
+    for bucket in stats.buckets:
+        if bucket.error:
+            yield BucketUnreachable(bucket.url, bucket.error)
+    expects_peers = bool(stats.peers) or stats.role != "admin"
+    if expects_peers and not stats.num_peers and not stats.buckets:
+        yield NoPeerReachable()
+    if stats.budget_bytes and stats.unsealed_bytes > FULL_BUDGET_FRACTION * stats.budget_bytes:
+        yield BudgetNearlyFull()
+    if stats.unreachable_relay:
+        yield RelayDown(stats.unreachable_relay)
+
+
+def _iter_training_problems(volunteer: VolunteerStatistics) -> Iterator[Problem]:
     if not volunteer.is_loss_finite:
-        yield Health("warning", "The training loss is not finite.", "Check your dataset and lower the learning rate.")
+        yield LossNotFinite()
     if volunteer.has_recent_unpublished:
-        advice = f"It was {volunteer.unpublished_reason}. If this repeats, check your dataset and hardware."
-        yield Health("warning", "One of your latest updates was not merged.", advice)
+        yield UpdateNotMerged(volunteer.unpublished_reason)
     if volunteer.spike_rate is not None and volunteer.spike_rate < MIN_SPIKE_RATE:
-        advice = f"Continue with a lower learning rate in a new run: `spikemesh init NEW --from {folder}`."
-        yield Health("warning", "The neurons have almost stopped firing, so the model cannot learn.", advice)
-    loss = volunteer.merged_loss_nats
-    if volunteer.regressions and loss is not None and loss >= volunteer.regressions[-1].loss_after_nats:
-        advice = f"Run `spikemesh admin log {folder}` to find the update that caused it, and tell the admin."
-        yield Health("warning", "The merged model's held-out loss has risen sharply.", advice)
+        yield NeuronsSilent(volunteer.spike_rate)
+    if volunteer.regressions and volunteer.merged_loss_nats is not None:
+        latest = volunteer.regressions[-1]
+        if volunteer.merged_loss_nats >= latest.loss_after_nats:
+            yield LossRisen()
 
 
-def _describe_activity(stats: NodeStatistics, folder: str) -> Health:
-    links = [_count(stats.num_peers, "peer")] * bool(stats.num_peers) + ["a bucket"] * bool(stats.buckets)
-    company = f"with {' and '.join(links)}" if links else "alone"
-    invite = "" if links else f"To invite others, send them the output of `spikemesh ticket {folder}`."
-    if (volunteer := stats.volunteer) is None:
-        return Health("ok", f"This node is following the run {company}, without training.", invite)
+def find_activity(stats: NodeStatistics, requested_pause: Pause | None) -> Activity:
+    """Return what a running node is doing, whether or not it has problems."""
+    volunteer = stats.volunteer
+    if volunteer is None:
+        return Following(num_peers=stats.num_peers, has_bucket=bool(stats.buckets))
     if volunteer.state == "done":
-        summary = "Training is complete, and this node keeps serving its peers."
-        return Health("ok", summary, _suggest_model_use(stats, folder))
+        return Finished(is_attached=stats.is_attached)
     if volunteer.state == "paused":
-        is_manual = volunteer.pause_reason.startswith("since")
-        advice = f"Run `spikemesh resume {folder}` to continue." if is_manual else ""
-        return Health("idle", f"Training is paused {volunteer.pause_reason}.", advice)
+        return Paused(reason=volunteer.pause_reason, is_requested=requested_pause is not None)
     if volunteer.state == "starting":
-        return Health("idle", "This node is about to start training.")
-    merged = f"{stats.num_own_contributions:,} of the model's {_count(stats.num_contributions, 'update')}"
-    return Health("ok", f"This node is training {company}, and has contributed {merged}.", invite)
-
-
-def _suggest_model_use(stats: NodeStatistics, folder: str) -> str:
-    if stats.is_attached:
-        return f"To save the model, run `spikemesh export {folder} -o model.safetensors`."
-    return f"To try the model, run `spikemesh generate {folder}`."
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+        return AboutToTrain()
+    return Training(
+        num_peers=stats.num_peers,
+        has_bucket=bool(stats.buckets),
+        num_updates=stats.num_contributions,
+        num_own_updates=stats.num_own_contributions,
+    )

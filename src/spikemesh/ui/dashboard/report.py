@@ -11,10 +11,10 @@ import msgspec
 from spikemesh.lm.model_functions import sample_model
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
-from spikemesh.run.monitor.health import Health
 from spikemesh.run.monitor.model_sample import ModelSample, can_sample
 from spikemesh.ui.dashboard.page import render_page
 from spikemesh.ui.dashboard.state import StateReader, clean_sample
+from spikemesh.ui.display.health import HealthText
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import check_writable
 
@@ -63,7 +63,7 @@ def write_report(
     state = StateReader(run.path).read()
     health = state["node"].health
     state |= {
-        "node": msgspec.structs.replace(state["node"], health=Health(health.level, health.summary)),
+        "node": msgspec.structs.replace(state["node"], health=HealthText(health.level, health.summary)),
         "events": [event for event in state["events"] if event.event in SHAREABLE_EVENTS],
         "model": _sample_current_model(run) if with_sample else None,
         "results": results,

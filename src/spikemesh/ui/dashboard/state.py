@@ -19,13 +19,15 @@ import msgspec
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.monitor import history, model_sample, roster
 from spikemesh.run.monitor.events import LOG_NAME, ROTATED_LOG_NAME
-from spikemesh.run.monitor.health import Health, assess_health
+from spikemesh.run.monitor.health import diagnose
 from spikemesh.run.monitor.history import ID_DIGITS, Sample, decode_lines, read_history
 from spikemesh.run.monitor.model_sample import ModelSample
 from spikemesh.run.monitor.roster import Roster, read_json
 from spikemesh.run.monitor.status import FILE_NAME as STATUS_NAME
+from spikemesh.run.pause import read_pause
 from spikemesh.swarm.node.statistics import NodeStatistics
 from spikemesh.ui.display.formatting import sanitize_line, sanitize_text
+from spikemesh.ui.display.health import HealthText, describe_health
 from spikemesh.utils.files.lock import is_locked
 from spikemesh.utils.units import nats_to_bits
 
@@ -51,7 +53,7 @@ class LoggedEvent(msgspec.Struct, frozen=True):
 class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     """The node's health and its latest statistics. Multiplying a loss by `loss_scale` gives it in `loss_unit`."""
 
-    health: Health
+    health: HealthText
     is_running: bool = False
     id: str = ""
     name: str = ""
@@ -108,16 +110,19 @@ class StateReader:
         }
 
     def read(self) -> State:
-        stats, is_running = self.read_statistics(), is_locked(self.folder)
+        stats = self.read_statistics()
+        is_running = is_locked(self.folder)
         sections: State = {name: read() for name, read in self._sections.items()}
-        health = assess_health(
+        now_s = time.time()
+        diagnosis = diagnose(
             stats,
             is_running=is_running,
-            now_s=time.time(),
-            folder=quote_path(self.folder),
+            now_s=now_s,
+            requested_pause=read_pause(self.folder, now_s),
             has_stopped_cleanly=any(event.event == "node_stopped" for event in sections["events"][:1]),
         )
-        health = Health(health.level, _clean_message(health.summary), _clean_message(health.advice))
+        text = describe_health(diagnosis, quote_path(self.folder))
+        health = HealthText(text.level, _clean_message(text.summary), _clean_message(text.advice))
         node = NodeSection(health=health) if stats is None else _describe_node(stats, health, is_running=is_running)
         return {"node": node, **sections}
 
@@ -151,7 +156,7 @@ class _Cached(Generic[Value]):
         return self._entry[1]
 
 
-def _describe_node(stats: NodeStatistics, health: Health, *, is_running: bool) -> NodeSection:
+def _describe_node(stats: NodeStatistics, health: HealthText, *, is_running: bool) -> NodeSection:
     volunteer = stats.volunteer
     training = volunteer if is_running and volunteer and volunteer.state == "training" else None
     return NodeSection(

@@ -15,23 +15,23 @@ import msgspec
 
 from spikemesh.errors import TicketError
 from spikemesh.run.config.parsing import quote_path
+from spikemesh.run.monitor import health
 from spikemesh.run.monitor.status import read_statistics
 from spikemesh.run.pause import read_pause
 from spikemesh.swarm.node.statistics import DatasetStatistics, NodeStatistics, PeerStatistics, Regression
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
-from spikemesh.ui.cli.render.text import escape_name, format_count, format_names
+from spikemesh.ui.cli.render.text import escape_name, format_count, format_names, print_json
 from spikemesh.ui.cli.streams import can_print
 from spikemesh.ui.display.formatting import draw_sparkline, format_percent
+from spikemesh.ui.display.health import describe_health, format_age
 from spikemesh.utils.files.lock import is_locked
 from spikemesh.utils.units import format_bytes, format_duration, format_loss, nats_to_bits
 
 NAME_COLUMNS = 15
 """The width of the label column. A 64-digit hash still fits next to a label on an 80-column terminal."""
 
-STALE_AFTER_S = 60.0
-"""The age at which statistics count as stale. A running node saves its statistics twice per second."""
-
-MAX_AUTHORS, MAX_PEERS = 5, 8
+MAX_AUTHORS = 5
+MAX_PEERS = 8
 """The text output lists at most `MAX_AUTHORS` authors and `MAX_PEERS` peers. `--json` lists more."""
 
 ROLES = {
@@ -54,7 +54,8 @@ def status(
     This reads the statistics that the node saves in its folder, so it also works while the node is stopped. Losses are
     in bits per byte (bpb), except for a model that is trained with `spikemesh.attach`.
     """
-    statistics, is_running = read_statistics(folder), is_locked(folder)
+    statistics = read_statistics(folder)
+    is_running = is_locked(folder)
     if statistics is None:
         from spikemesh.run.folder import RunFolder  # Slow to import, so it is loaded only to explain the error.
 
@@ -62,25 +63,24 @@ def status(
         if is_running:
             raise TicketError(f"the node in {folder} is starting for the first time and has no status yet. Try again.")
         raise TicketError(f"{folder} has no status yet. Start its node with `spikemesh join {quote_path(folder)}`.")
-    age_s = time.time() - statistics.time_s
+    now_s = time.time()
+    age_s = now_s - statistics.time_s
     if as_json:
-        output = {"is_running": is_running, "age_s": round(age_s, 1), **msgspec.to_builtins(statistics)}
-        print(msgspec.json.encode(output).decode())
+        print_json({"is_running": is_running, "age_s": round(age_s, 1), **msgspec.to_builtins(statistics)})
         return
-    print(f"{escape_name(folder)}: {describe_state(is_running=is_running, age_s=age_s)}")
+    state = health.diagnose(statistics, is_running=is_running, now_s=now_s)
+    print(f"{escape_name(folder)}: {describe_state(state)}")
     for name, text in _build_rows(folder, statistics, is_running=is_running, age_s=age_s):
         print(_format_row(name, text))
 
 
-def describe_state(*, is_running: bool, age_s: float) -> str:
-    """Describe whether the node is running. `age_s` is the time since the node last saved its statistics."""
-    if age_s < -STALE_AFTER_S:
-        when = f"{format_duration(-age_s)} in the future (check this machine's clock)"
-    else:
-        when = f"{format_duration(age_s)} ago"
-    if not is_running:
-        return f"stopped, last seen {when}"
-    return "running" if abs(age_s) < STALE_AFTER_S else f"running, but its status was last updated {when}"
+def describe_state(state: health.Health) -> str:
+    """Describe whether the node is running."""
+    if isinstance(state, health.Stopped):
+        return f"stopped, last seen {format_age(state.age_s)}"
+    if isinstance(state, health.Unresponsive):
+        return f"running, but its status was last updated {format_age(state.age_s)}"
+    return "running"
 
 
 def _format_row(name: str, text: str) -> str:
@@ -106,9 +106,11 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     yield "peers", f"{stats.num_peers} reachable, {stats.num_diverged} diverged, {stats.num_rejected} records rejected"
     for peer in stats.peers[:MAX_PEERS]:
         yield "", _describe_peer(peer, names[peer.id], age_s)
-    yield from _build_problem_rows(stats)
-    if is_running and stats.unreachable_relay:
-        yield "relay", f"{stats.unreachable_relay} is unreachable, so only peers with a direct route can reach you"
+    yield from _build_unmerged_rows(stats)
+    if is_running:
+        for problem in health.find_problems(stats):
+            text = describe_health(problem, quote_path(folder))
+            yield text.level, f"{text.summary} {text.advice}"
     limit = f" (at most {stats.max_mbit:g} Mbit/s)" if stats.max_mbit else ""
     yield "traffic", f"{format_bytes(stats.sent_bytes)} sent{limit}, {format_bytes(stats.received_bytes)} received"
     yield "disk, memory", f"{format_bytes(stats.stored_bytes)} stored, {format_bytes(stats.peak_rss_bytes)} peak RSS"
@@ -133,10 +135,13 @@ def _describe_peer(peer: PeerStatistics, name: str, age_s: float) -> str:
 
 def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: bool) -> Iterator[tuple[str, str]]:
     show = partial(format_loss, is_attached=stats.is_attached)
-    if (pause := read_pause(folder, time.time())) is not None:
-        yield "paused", f"{pause.describe(time.time())}. To continue, run spikemesh resume {quote_path(folder)}"
-    elif is_running and stats.volunteer and stats.volunteer.pause_reason:
-        yield "paused", stats.volunteer.pause_reason
+    now_s = time.time()
+    request = read_pause(folder, now_s)
+    activity = health.find_activity(stats, request)
+    if request is not None:  # It also holds while the node is stopped.
+        yield "paused", f"{request.describe(now_s)}. To continue, run spikemesh resume {quote_path(folder)}"
+    elif is_running and isinstance(activity, health.Paused):
+        yield "paused", activity.reason
     if (volunteer := stats.volunteer) is not None:
         has_speed = is_running and volunteer.state == "training" and volunteer.tokens_per_s
         speed = f", {volunteer.tokens_per_s:.0f} tokens/s" if has_speed else ""
@@ -154,7 +159,7 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
     if volunteer is not None:
         for regression in volunteer.regressions:
             yield "regression", _describe_regression(regression, show)
-    if volunteer is not None and volunteer.state == "done":
+    if isinstance(activity, health.Finished):
         export = f"spikemesh export {folder} -o model.safetensors"
         yield "next steps", f"spikemesh generate {folder}\n{export}\nspikemesh init NEW --from {folder}"
 
@@ -162,12 +167,14 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
 def _describe_dataset(dataset: DatasetStatistics) -> str:
     shard = "" if dataset.data_shard == "0/1" else f", shard {dataset.data_shard}"
     source = f"{format_bytes(dataset.num_bytes)} of {dataset.path or 'the standard library'}{shard}"
-    coverage, epochs = format_percent(dataset.coverage, 0), dataset.num_tokens / dataset.num_bytes
+    coverage = format_percent(dataset.coverage, 0)
+    epochs = dataset.num_tokens / dataset.num_bytes
     return f"{source}: {coverage} seen in {format_count(dataset.num_steps, 'step')}, {epochs:.1f} epochs"
 
 
 def _build_budget_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
-    free, total = format_bytes(max(0, stats.budget_bytes - stats.unsealed_bytes)), format_bytes(stats.budget_bytes)
+    free = format_bytes(max(0, stats.budget_bytes - stats.unsealed_bytes))
+    total = format_bytes(stats.budget_bytes)
     yield "disk budget", f"{free} of {total} left for updates that the admin's node has not sealed (`join --keep-gb`)"
     if stats.reversible_since_s is not None:
         age = format_duration(max(0.0, time.time() - stats.reversible_since_s))
@@ -176,8 +183,8 @@ def _build_budget_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
         yield "rollback", f"this node has the data to undo {reach}, back to {age} ago"
 
 
-def _build_problem_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
-    """Yield a row for each problem that keeps contributions from being merged."""
+def _build_unmerged_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
+    """Yield a row for each kind of update that is not in the merged model."""
     if stats.excluded_contributions:
         yield "retracted", f"your updates {_format_ids(stats.excluded_contributions)}"
     if stats.authors_missing_deltas:
@@ -191,7 +198,8 @@ def _describe_regression(regression: Regression, show: Callable[[float], str]) -
     """Describe a rise in the held-out loss, and name the contributions that were merged just before it."""
     names = _format_ids(regression.contributions)
     count = format_count(regression.num_contributions, "new contribution")
-    before, after = show(regression.loss_before_nats), show(regression.loss_after_nats)
+    before = show(regression.loss_before_nats)
+    after = show(regression.loss_after_nats)
     return f"held-out loss rose from {before} to {after} after {count}: {names}"
 
 

@@ -1,0 +1,137 @@
+"""Put a node's health into words, for the dashboard and `spikemesh status`."""
+
+from __future__ import annotations
+
+from typing import Literal, assert_never
+
+import msgspec
+
+from spikemesh.run.monitor import health
+from spikemesh.utils.units import format_bytes, format_duration
+
+
+class HealthText(msgspec.Struct, frozen=True):
+    """A node's health in one sentence, with advice if the user should act.
+
+    `advice` has commands in backticks. Unlike `summary`, it may contain paths and URLs.
+    """
+
+    level: Literal["ok", "idle", "warning", "error"]
+    summary: str
+    advice: str = ""
+
+
+def describe_health(state: health.Health, folder: str) -> HealthText:
+    """Describe `state`. `folder` is the node's folder, quoted for use in commands."""
+    match state:
+        case health.NeverStarted():
+            return HealthText("idle", "This node has not started yet.", f"Run `spikemesh join {folder}` to start it.")
+        case health.Starting():
+            return HealthText("idle", "This node is starting.")
+        case health.Stopped():
+            return _describe_stopped(state, folder)
+        case health.Unresponsive():
+            summary = f"This node is starting or stuck: it last reported {format_age(state.age_s)}."
+            return HealthText("warning", summary, "If this lasts, check its terminal for errors, and restart it.")
+        case health.Following():
+            summary = f"This node is following the run {_describe_company(state)}, without training."
+            return HealthText("ok", summary, _suggest_inviting(state, folder))
+        case health.AboutToTrain():
+            return HealthText("idle", "This node is about to start training.")
+        case health.Training():
+            merged = f"{state.num_own_updates:,} of the model's {_count(state.num_updates, 'update')}"
+            summary = f"This node is training {_describe_company(state)}, and has contributed {merged}."
+            return HealthText("ok", summary, _suggest_inviting(state, folder))
+        case health.Paused():
+            advice = f"Run `spikemesh resume {folder}` to continue." if state.is_requested else ""
+            return HealthText("idle", f"Training is paused {state.reason}.", advice)
+        case health.Finished():
+            summary = "Training is complete, and this node keeps serving its peers."
+            return HealthText("ok", summary, _suggest_model_use(state, folder))
+        case _:
+            return _describe_problem(state, folder)
+
+
+def format_age(age_s: float) -> str:
+    """Say when a node reported, as in `5 s ago`."""
+    if age_s <= -health.STALE_AFTER_S:
+        return f"{format_duration(-age_s)} in the future (check this machine's clock)"
+    return f"{format_duration(age_s)} ago"
+
+
+def _describe_stopped(state: health.Stopped, folder: str) -> HealthText:
+    if state.is_done:
+        return HealthText("idle", "Training is complete, and this node has stopped.", _suggest_model_use(state, folder))
+    if state.is_attached and state.was_training:
+        advice = "Start your training script again to continue."
+    else:
+        advice = f"Run `spikemesh join {folder}` to continue."
+    if state.is_clean:
+        return HealthText("idle", f"This node was stopped {format_age(state.age_s)}.", advice)
+    return HealthText("error", f"This node stopped unexpectedly {format_age(state.age_s)}.", advice)
+
+
+def _describe_problem(problem: health.Problem, folder: str) -> HealthText:
+    match problem:
+        case health.DiskNearlyFull():
+            summary = f"The disk is nearly full, with {format_bytes(problem.free_bytes)} left."
+            return HealthText("error", summary, "Free some space, or restart the node with a lower `--keep-gb`.")
+        case health.NoLongerMember():
+            cause = "banned this node" if problem.role == "banned" else "closed this node's invite"
+            summary = f"The admin has {cause}, so its updates do not count."
+            return HealthText("error", summary, "Ask the admin for a new ticket.")
+        case health.PeersDiverged():
+            summary = f"{_count(problem.num_peers, 'peer')} computed other weights from the same updates."
+            advice = "If most peers disagree, test this machine's memory. Otherwise tell the admin."
+        case health.BucketUnreachable():
+            summary = "A bucket is unreachable."
+            advice = f"Check the connection and your credentials for {problem.url}. The error was: {problem.error}"
+        case health.NoPeerReachable():
+            summary = "No peer is reachable, so updates will be exchanged later."
+            advice = "Check your network. If the peers have new addresses, join again with a fresh ticket."
+        case health.BudgetNearlyFull():
+            summary = "The disk budget is almost used up by updates that the admin has not sealed."
+            advice = "Ask the admin to start their node, or restart this node with a higher `--keep-gb`."
+        case health.RelayDown():
+            summary = "The relay is unreachable, so only peers with a direct route can connect."
+            advice = f"Check the URL {problem.url}, or restart the node with another `--relay`."
+        case health.LossNotFinite():
+            summary = "The training loss is not finite."
+            advice = "Check your dataset and lower the learning rate."
+        case health.UpdateNotMerged():
+            summary = "One of your latest updates was not merged."
+            advice = f"It was {problem.reason}. If this repeats, check your dataset and hardware."
+        case health.NeuronsSilent():
+            summary = "The neurons have almost stopped firing, so the model cannot learn."
+            advice = f"Continue with a lower learning rate in a new run: `spikemesh init NEW --from {folder}`."
+        case health.LossRisen():
+            summary = "The merged model's held-out loss has risen sharply."
+            advice = f"Run `spikemesh admin log {folder}` to find the update that caused it, and tell the admin."
+        case _:
+            assert_never(problem)
+    return HealthText("warning", summary, advice)
+
+
+def _describe_company(state: health.Following | health.Training) -> str:
+    links = []
+    if state.num_peers:
+        links.append(_count(state.num_peers, "peer"))
+    if state.has_bucket:
+        links.append("a bucket")
+    return f"with {' and '.join(links)}" if links else "alone"
+
+
+def _suggest_inviting(state: health.Following | health.Training, folder: str) -> str:
+    if state.num_peers or state.has_bucket:
+        return ""
+    return f"To invite others, send them the output of `spikemesh ticket {folder}`."
+
+
+def _suggest_model_use(state: health.Stopped | health.Finished, folder: str) -> str:
+    if state.is_attached:
+        return f"To save the model, run `spikemesh export {folder} -o model.safetensors`."
+    return f"To try the model, run `spikemesh generate {folder}`."
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"

@@ -1,0 +1,28 @@
+"""Tests of the typed diagnosis of a node. `tests/ui/dashboard/test_recording.py` tests each problem's wording."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from spikemesh.run.monitor import health
+from spikemesh.run.pause import Pause
+from tests.ui.demo.statistics import make_statistics
+
+
+def test_all_problems_are_found_and_the_most_serious_one_is_the_diagnosis() -> None:
+    stats = replace(make_statistics(), free_bytes=5, role="banned", unreachable_relay="http://down/")
+    expected = [health.DiskNearlyFull(5), health.NoLongerMember("banned"), health.RelayDown("http://down/")]
+    assert health.find_problems(stats) == expected
+    assert health.diagnose(stats, is_running=True, now_s=0) == expected[0]
+    assert health.diagnose(stats, is_running=True, now_s=600) == health.Unresponsive(600)
+    assert isinstance(health.diagnose(stats, is_running=False, now_s=0), health.Stopped)
+
+
+@pytest.mark.parametrize("reason", ["since 12:00", "until 22:00"])
+@pytest.mark.parametrize("requested_pause", [None, Pause(0)])
+def test_requested_pause_is_not_inferred_from_the_wording(reason: str, requested_pause: Pause | None) -> None:
+    stats = make_statistics()
+    stats = replace(stats, volunteer=replace(stats.volunteer, state="paused", pause_reason=reason))
+    state = health.diagnose(stats, is_running=True, now_s=0, requested_pause=requested_pause)
+    assert state == health.Paused(reason, is_requested=requested_pause is not None)
