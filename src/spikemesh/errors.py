@@ -2,6 +2,9 @@
 
 An error has its own class only if some caller handles it separately. Misuse of the Python API raises `ValueError`.
 
+An error's `remedies` are the ways to fix it, with the options that do so. Its message words them for Python. The list
+is empty if the message has the advice in plain text.
+
     SpikemeshError
     ├── InvalidData            untrusted bytes failed validation
     │   └── UnsupportedFormat  the data was written by another version of spikemesh
@@ -31,8 +34,28 @@ import re
 from collections.abc import Mapping
 from os import PathLike
 
+from spikemesh.advice import Interface, Remedy, describe_remedies
 
-class SpikemeshError(Exception):
+
+class AdvisedError(Exception):
+    """An error whose advice can be worded for Python or for the command line.
+
+    Attributes:
+        problem: What is wrong. If there are remedies, this ends with a complete sentence.
+        remedies: Alternative ways to fix it.
+    """
+
+    def __init__(self, problem: str = "", *remedies: Remedy) -> None:
+        self.problem = problem
+        self.remedies = remedies
+        super().__init__(describe_error(self, Interface.PYTHON))
+
+
+class InvalidOption(AdvisedError, ValueError):
+    """A `ValueError` that has remedies."""
+
+
+class SpikemeshError(AdvisedError):
     """Base class of all spikemesh errors. The message states what is wrong and what to do next."""
 
 
@@ -140,6 +163,15 @@ class PeerRefused(PeerUnreachable):
     def __init__(self, message: str, reason: str) -> None:
         super().__init__(message)
         self.reason = reason
+
+
+def describe_error(error: BaseException, interface: Interface) -> str:
+    """Return the error's message, with its remedies worded for `interface`."""
+    if not isinstance(error, AdvisedError):
+        return str(error)
+    if not error.remedies:
+        return error.problem
+    return f"{error.problem} {describe_remedies(error.remedies, interface)}"
 
 
 def check_is_list(value: object, what: str) -> None:

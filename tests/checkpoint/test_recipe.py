@@ -84,7 +84,7 @@ def test_join_rejects_different_settings(field: str, other: str) -> None:
     two = dataclasses.replace(one, **{field: other})
     for x, y in ((one, two), (two, one)):
         with pytest.raises(
-            CheckpointError, match=f"{field} .*{other}.* original files with the same {field}.*--no-expand"
+            CheckpointError, match=f"{field} .*{other}.* original files with the same {field}.*no_expand=True"
         ):
             x.join(y)
 
@@ -334,7 +334,7 @@ def test_base_and_mask_are_found_in_file_index(three_inputs: list[Path], folder:
     grouped = merge([folder / "ab.safetensors", three_inputs[2]], out=folder / "grouped.safetensors")
     assert grouped.out.read_bytes() == flat.out.read_bytes()
     base.write_bytes(base.read_bytes())  # same content, but the file index entry is now outdated
-    with pytest.raises(CheckpointError, match=rf"the base .*content hash {flat.recipe.base}\)\. Pass it with --base"):
+    with pytest.raises(CheckpointError, match=rf"the base .*content hash {flat.recipe.base}\)\. Pass .*\(base="):
         merge([folder / "ab.safetensors", three_inputs[2]], out=folder / "grouped.safetensors", force=True)
     merge([folder / "ab.safetensors", three_inputs[2]], out=folder / "grouped.safetensors", force=True, base=base)
     assert grouped.out.read_bytes() == flat.out.read_bytes()
@@ -348,7 +348,8 @@ def test_missing_sources_are_reported(three_inputs: list[Path], folder: Path) ->
     moved = a.rename(folder / "moved.safetensors")
     content = next(content for content, path in original.sources.items() if path == a)
     with pytest.raises(
-        CheckpointError, match=f"cannot find 1 of 3 source .*{content}.*additional inputs. When merging, .*--no-expand"
+        CheckpointError,
+        match=f"cannot find 1 of 3 source .*{content}.*additional inputs.*in a new merge.*no_expand=True",
     ):
         merge([original.out, c], out=folder / "out.safetensors")
     found = merge([original.out, c, moved], out=folder / "out.safetensors")
@@ -373,7 +374,7 @@ def test_modified_merge_is_not_expanded(three_inputs: list[Path], folder: Path) 
     data = bytearray(original.out.read_bytes())
     data[-1] ^= 1
     original.out.write_bytes(data)
-    with pytest.raises(CheckpointError, match=r"ab\.safetensors was modified after .* from 2 files.*--no-expand"):
+    with pytest.raises(CheckpointError, match=r"ab\.safetensors was modified after .* from 2 files.*no_expand=True"):
         merge([original.out, three_inputs[2]], out=folder / "out.safetensors")
     report = merge([original.out, three_inputs[2]], out=folder / "out.safetensors", no_expand=True)
     assert len(report.sources) == 2

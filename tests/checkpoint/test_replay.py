@@ -105,7 +105,7 @@ def test_replay_rejects_extra_inputs_and_reports_missing_ones(
     with pytest.raises(CheckpointError, match=r"2\.safetensors is not part of the recipe"):
         replay(recipe, inputs, out=folder / "out.safetensors")
     monkeypatch.setenv(CACHE_VARIABLE, str(folder / "empty"))
-    with pytest.raises(CheckpointError, match=r"cannot find 1 of the 2 files in the recipe .* --search-dir"):
+    with pytest.raises(CheckpointError, match=r"cannot find 1 of the 2 files in the recipe .*search_dirs="):
         replay(recipe, inputs[:1], out=folder / "out.safetensors")
     assert not (folder / "out.safetensors").exists()
 

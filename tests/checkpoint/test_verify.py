@@ -222,12 +222,10 @@ def test_verify_finds_omitted_files_in_file_index(
         verify(merge_report.out, [], mask_from=base)
     monkeypatch.setenv(CACHE_VARIABLE, str(folder / "empty"))
     with pytest.raises(
-        CheckpointError, match=rf"the base .*content hash {merge_report.recipe.base}\)\. Pass it with --base"
+        CheckpointError, match=rf"the base .*content hash {merge_report.recipe.base}\)\. Pass .*\(base="
     ):
         verify(merge_report.out, inputs)
-    with pytest.raises(
-        CheckpointError, match=rf"the mask .*hash {merge_report.recipe.mask}\)\. Pass it with --mask-from"
-    ):
+    with pytest.raises(CheckpointError, match=rf"the mask .*hash {merge_report.recipe.mask}\)\. Pass .*\(mask_from="):
         verify(merge_report.out, inputs, base=base)
     monkeypatch.setenv(CACHE_VARIABLE, str(folder / "another"))
     with pytest.raises(CheckpointError, match="cannot find 1 of 2 source checkpoints"):

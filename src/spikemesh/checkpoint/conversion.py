@@ -7,7 +7,6 @@ matrices follow from its config. This subpackage does not depend on any model, s
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -40,8 +39,7 @@ def refuse_compact_files(models: Sequence[Checkpoint], mask: Checkpoint | None =
     for checkpoint in checkpoints:
         if WEIGHT_FORMAT_KEY in checkpoint.metadata:
             raise CheckpointError(
-                f"{checkpoint.path} is a compact spikemesh model, but this merge needs full weight matrices. Write "
-                f"them with `spikemesh export {shlex.quote(str(checkpoint.path))} --dense -o dense.safetensors`, and "
-                "pass that file instead."
+                f"{checkpoint.path} is a compact spikemesh model, but this merge needs full weight matrices. Use "
+                "`spikemesh.merge` and `spikemesh.verify`, which convert such files."
             )
     return Conversion(checkpoints)

@@ -23,6 +23,7 @@ from typing import Protocol
 import numpy as np
 import numpy.typing as npt
 
+from spikemesh.advice import Remedy, Task
 from spikemesh.checkpoint.elements import (
     Terms,
     compute_maximum,
@@ -248,8 +249,11 @@ class Engine:
         path = next(p for p, v in zip(paths, values, strict=True) if is_not_finite(v[byte_range], tensor.dtype)[0])
         raise InvalidData(
             f"{path} has NaN or infinity in tensor {tensor.name[:200]!r} at element {tile.start + offset}, and the "
-            f"inputs differ there. Run `spikemesh inspect {path}` to count such values. Exclude the tensor "
-            "(--exclude), take it from one input (--take), or propagate the values (--allow-non-finite)."
+            "inputs differ there.",
+            Remedy("count such values", Task.INSPECT, path=path),
+            Remedy("exclude the tensor", exclude=...),
+            Remedy("take it from one input", take=...),
+            Remedy("propagate the values", allow_non_finite=True),
         )
 
     def _require_in_range(self, tensor: MergedTensor, tile: Tile, counts: CombineStats) -> None:
@@ -259,7 +263,8 @@ class Engine:
     def _raise_overflow(self, tensor: MergedTensor, element_index: int) -> None:
         raise CheckpointError(
             f"the result overflows {tensor.result.dtype.name} in tensor {tensor.name[:200]!r} at element "
-            f"{element_index}. Choose a wider dtype, such as --dtype f32."
+            f"{element_index}.",
+            Remedy("choose a wider dtype", dtype="f32"),
         )
 
     def _merge_integers(self, tensor: MergedTensor, tile: Tile, values: Sequence[Bytes]) -> Bytes:
@@ -284,15 +289,21 @@ class Engine:
         indices = [index for index, _ in tensor.sources]
         position = next(i for i, other in enumerate(values) if not np.array_equal(values[0], other))
         offset = int(np.flatnonzero(values[0] != values[position])[0]) // tensor.dtype.size_bytes
-        advice = (
-            "It holds quantized weights, which cannot be averaged. Merge the unquantized models and quantize the result"
-            if tensor.integers == "quantized"
-            else "Integers cannot be averaged. Choose a policy (--integers max or first), take the tensor from one "
-            "input (--take), or exclude it (--exclude)"
-        )
-        raise CheckpointError(
+        problem = (
             f"the {tensor.dtype.name} tensor {tensor.name[:200]!r} differs between {inputs[indices[0]].path} and "
-            f"{inputs[indices[position]].path}, first at element {tile.start + offset}. {advice}."
+            f"{inputs[indices[position]].path}, first at element {tile.start + offset}."
+        )
+        if tensor.integers == "quantized":
+            raise CheckpointError(
+                f"{problem} It holds quantized weights, which cannot be averaged.",
+                Remedy("merge the unquantized models and quantize the result"),
+            )
+        raise CheckpointError(
+            f"{problem} Integers cannot be averaged.",
+            Remedy("keep the maximum", integers="max"),
+            Remedy("keep one input's values", integers="first"),
+            Remedy("take the tensor from an input of your choice", take=...),
+            Remedy("exclude it", exclude=...),
         )
 
 

@@ -19,6 +19,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from spikemesh.advice import Remedy
 from spikemesh.checkpoint.io.filenames import STANDARD_STEM, is_index, parse_stem
 from spikemesh.checkpoint.io.hashing import CONTENT, HashKind
 from spikemesh.checkpoint.io.loader import open_checkpoint
@@ -141,8 +142,9 @@ def locate_files(
     if missing:
         raise CheckpointError(
             f"cannot find {len(missing)} of the {len(content_hashes)} files in the recipe (missing content hash "
-            f"{', '.join(missing[:MAX_LISTED])}). They are neither among the inputs nor at their last known paths. "
-            "Pass their paths, or use --search-dir with a folder that contains them."
+            f"{', '.join(missing[:MAX_LISTED])}). They are neither among the inputs nor at their last known paths.",
+            Remedy("pass their paths"),
+            Remedy("search a folder that contains them", search_dirs=[...]),
         )
     return paths
 

@@ -19,7 +19,8 @@ from pathlib import Path
 
 import msgspec
 
-from spikemesh.errors import CheckpointError, InvalidData
+from spikemesh.advice import Remedy
+from spikemesh.errors import CheckpointError, InvalidData, InvalidOption
 from spikemesh.kernels import MAX_WEIGHT, Method
 
 METADATA_KEY = "spikemesh.merge"
@@ -82,7 +83,7 @@ class MergeRecipe:
     base: str | None = None
     """Content hash of the base model, if any."""
     mask: str | None = None
-    """Content hash of the mask file (`--mask-from`), if any.
+    """Content hash of the mask file, if any.
 
     The default method skips a source's value if the value is zero. With a base, it instead skips values that equal the
     base's value. The mask file marks the elements at which no value is skipped.
@@ -103,8 +104,9 @@ class MergeRecipe:
             if value_a != value_b:
                 raise CheckpointError(
                     f"cannot combine these merges: one uses {name} {_format_value(value_a)} and the other uses "
-                    f"{_format_value(value_b)}. Merge the original files with the same {name}, or use --no-expand to "
-                    "treat merged inputs as plain checkpoints."
+                    f"{_format_value(value_b)}.",
+                    Remedy(f"merge the original files with the same {name}"),
+                    Remedy("treat merged inputs as plain checkpoints", no_expand=True),
                 )
         return replace(
             self,
@@ -256,8 +258,9 @@ def parse_weight(text: str | float | Fraction, *, signed: bool = False) -> Fract
     if not (abs(weight) < MAX_WEIGHT and weight.denominator <= MAX_WEIGHT):
         raise ValueError(f"expected a weight with fewer digits, got {str(text)[:50]!r}")
     if weight == 0 or (weight < 0 and not signed):
-        raise ValueError(
-            f"expected a weight above 0, got {str(text)[:50]!r}. To give a checkpoint no weight, remove it from the "
-            "inputs. Negative weights require --method sum."
+        raise InvalidOption(
+            f"expected a weight above 0, got {str(text)[:50]!r}.",
+            Remedy("remove a checkpoint from the inputs to give it no weight"),
+            Remedy("use a sum for negative weights", method="sum"),
         )
     return weight

@@ -411,7 +411,7 @@ def test_head_in_only_base_or_only_inputs_is_rejected(folder: Path) -> None:
     with_head = [write_lm(folder / name, True, head=3) for name in ("base+head", "ft1+head", "ft2+head")]
     without = [write_lm(folder / name, True) for name in ("base", "ft1", "ft2")]
     for (base, *_), (_, *tuned) in ((with_head, without), (without, with_head)):
-        with pytest.raises(CheckpointError, match=r"lm_head\.weight.*tied.*--exclude.*--take"):
+        with pytest.raises(CheckpointError, match=r"lm_head\.weight.*tied.*exclude=.*take="):
             merge(tuned, base=base, out=folder / "never")
         out = merge(tuned, base=base, out=folder / "out", exclude=["lm_head.weight"], force=True).out
         assert out is not None and json.loads((out / "config.json").read_text())["tie_word_embeddings"]
@@ -446,7 +446,7 @@ def test_force_replaces_previous_output_and_its_aux_files(folder: Path) -> None:
     assert set(read_folder(out)) == {"model.safetensors", *texts} and not list_leftovers(folder)
     c = write_model(folder / "C", {"config.json": "{}"}, value=9)
     before = read_folder(out)
-    with pytest.raises(CheckpointError, match=r"such as 1_Pooling/config\.json, and --force would delete"):
+    with pytest.raises(CheckpointError, match=r"such as 1_Pooling/config\.json, and replacing it would delete"):
         merge([c], out=out, force=True)  # The new output has no such file, so it could be the user's.
     assert read_folder(out) == before and not list_leftovers(folder)
 
@@ -456,7 +456,7 @@ def test_force_never_deletes_unrelated_files(folder: Path, name: str) -> None:
     a = write_model(folder / "A", {"config.json": "{}"})
     out = write_model(folder / "M", {"config.json": "{}", name: "precious"})
     before = read_folder(out)
-    with pytest.raises(CheckpointError, match=f"such as {name}, and --force would delete"):
+    with pytest.raises(CheckpointError, match=f"such as {name}, and replacing it would delete"):
         merge([a], out=out, force=True)
     assert read_folder(out) == before
 
@@ -494,7 +494,7 @@ def test_single_file_is_not_written_next_to_shards(folder: Path) -> None:
     out = merge([folder / "a.safetensors"], out=folder / "M", shard_bytes=4).out
     before = read_folder(out)
     for _ in range(2):
-        with pytest.raises(CheckpointError, match=r"would be next to model.*loaders would mix up.*--force"):
+        with pytest.raises(CheckpointError, match=r"would be next to model.*loaders would mix up.*force=True"):
             merge([folder / "a.safetensors"], out=out / "model.safetensors", force=True)
         assert read_folder(out) == before
         (out / "model.safetensors.index.json").unlink(missing_ok=True)

@@ -1,6 +1,6 @@
 """Check that writing a merged checkpoint will not destroy other files or fill the disk.
 
-`--force` is the command-line option that allows a merge to replace an existing output. The *stem* of a weight file is
+`force` is the option that allows a merge to replace an existing output. The *stem* of a weight file is
 its name without the suffix and the shard number, such as `model`. An *index* is the JSON file that lists the shards of
 a checkpoint.
 """
@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from pathlib import Path
 
+from spikemesh.advice import Remedy
 from spikemesh.checkpoint.hf import adapters
 from spikemesh.checkpoint.hf.auxiliary_files import LICENSES, MAX_ENTRIES, TRAINING_STATE, is_aux_file
 from spikemesh.checkpoint.io.filenames import (
@@ -29,13 +30,13 @@ from spikemesh.errors import CheckpointError
 from spikemesh.utils.files.os_errors import os_errors
 
 REPLACEABLE_WEIGHT_SUFFIXES = frozenset((".safetensors", ".bin", ".pt", ".pth"))
-"""Suffixes of the weight files that `--force` may delete."""
+"""Suffixes of the weight files that `force` may delete."""
 REPLACEABLE_TEXT_FILES = re.compile(
     r".*\.(model|jinja)|(.*[._-])?(vocab|merges|dict|tokens|labels|requirements)\.txt"
     r"|(.*(config|token|vocab|template|processor).*|params|modules|tekken|normalizer|model_index)\.json",
     re.DOTALL | re.IGNORECASE,
 )
-"""Matches the config and tokenizer files that `--force` may delete.
+"""Matches the config and tokenizer files that `force` may delete.
 
 Other text files could be the user's notes. Such a file may be deleted only if the output has one of the same name.
 """
@@ -65,7 +66,9 @@ def check_destination(out: Path, *, force: bool, shard_bytes: int | None = None)
     check_output_suffix(out)
     if shard_bytes is not None and is_single_file(out):
         raise CheckpointError(
-            f"{out} is a single file, but shards need a folder. Remove {SUFFIX} from the name, or omit --shard-size."
+            f"{out} is a single file, but shards need a folder.",
+            Remedy(f"remove {SUFFIX} from the name"),
+            Remedy("write no shards", shard_bytes=None),
         )
     with os_errors("writing", out):
         if not out.parent.is_dir():
@@ -73,7 +76,9 @@ def check_destination(out: Path, *, force: bool, shard_bytes: int | None = None)
         if not os.access(out.parent, os.W_OK | os.X_OK):
             raise CheckpointError(f"{out.parent} is not writable. Choose another output path.")
         if path_exists(out) and not force:
-            raise CheckpointError(f"{out} already exists. Choose another name, or replace it with --force.")
+            raise CheckpointError(
+                f"{out} already exists.", Remedy("choose another name"), Remedy("replace it", force=True)
+            )
         if is_single_file(out):
             _require_no_conflicts(out)
     check_replaceable(out, None)
@@ -87,7 +92,7 @@ def _would_replace(out: Path, checkpoint: Checkpoint) -> bool:
 
 
 def require_inputs_kept(out: Path, inputs: Iterable[Checkpoint]) -> None:
-    """Refuse to overwrite an original, even with `--force`. It is needed to verify, repeat or extend the merge."""
+    """Refuse to overwrite an original, even with `force`. It is needed to verify, repeat or extend the merge."""
     for checkpoint in inputs:
         if _would_replace(out, checkpoint):
             raise CheckpointError(
@@ -99,7 +104,7 @@ def require_inputs_kept(out: Path, inputs: Iterable[Checkpoint]) -> None:
 def check_replaceable(out: Path, new_names: Collection[str] | None) -> None:
     """Check that replacing the folder `out` would delete nothing but a single checkpoint.
 
-    With `--force`, a mistyped output path could delete an unrelated folder. A file may therefore be deleted only if it
+    With `force`, a mistyped output path could delete an unrelated folder. A file may therefore be deleted only if it
     is a top-level weight, index, config, tokenizer or license file, or if the output has a file of the same name.
 
     Args:
@@ -116,17 +121,17 @@ def check_replaceable(out: Path, new_names: Collection[str] | None) -> None:
     if checkpoints := _find_distinct_checkpoints(names):
         raise CheckpointError(
             f"{out} contains {len(checkpoints)} checkpoints, such as {checkpoints[0]} and {checkpoints[1]}, and "
-            "--force would delete them all. Choose another name."
+            "replacing it would delete them all. Choose another name."
         )
     protected = [name for name in names if not _can_remove(name, new_names)]
     has_weights = any(map(_has_weight_suffix, names))
     if protected or len(names) == MAX_ENTRIES or (names and not has_weights):
         raise CheckpointError(
             f"{out} contains files that are not part of a checkpoint, such as {(protected or names)[0]}, and "
-            "--force would delete them. Choose another name, or delete the folder yourself."
+            "replacing it would delete them. Choose another name, or delete the folder yourself."
         )
     if adapter := next(filter(_is_adapter_file, names), None):
-        raise CheckpointError(f"--force would replace the adapter {out / adapter} with a model. Choose another name.")
+        raise CheckpointError(f"the merge would replace the adapter {out / adapter} with a model. Choose another name.")
 
 
 def _walk_names(folder: Path, prefix: str = "") -> Iterator[str]:
@@ -156,7 +161,7 @@ def _find_distinct_checkpoints(names: Collection[str]) -> list[str]:
 
 
 def _can_remove(name: str, new_names: Collection[str] | None) -> bool:
-    """Return whether `--force` may delete the existing file `name`.
+    """Return whether `force` may delete the existing file `name`.
 
     If `new_names` is None, the output's files are not known yet. In that case, also return True for every type of file
     that a merge can copy, because the output might replace that file. The writer checks again once it knows the names.
@@ -196,8 +201,10 @@ def _require_no_conflicts(out: Path) -> None:
     if conflicts:
         raise CheckpointError(
             f"{out} would be next to {' and '.join(conflicts)} from another checkpoint of the same name, and loaders "
-            "would mix up the two checkpoints. Delete the other checkpoint, choose another name, or replace the whole "
-            f"folder by passing -o {out.parent} --force."
+            "would mix up the two checkpoints.",
+            Remedy("delete the other checkpoint"),
+            Remedy("choose another name"),
+            Remedy("replace the whole folder", out=str(out.parent), force=True),
         )
 
 

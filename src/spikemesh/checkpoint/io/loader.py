@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
@@ -10,6 +9,7 @@ from pathlib import Path
 
 import msgspec
 
+from spikemesh.advice import Remedy, Task
 from spikemesh.checkpoint.io.filenames import (
     SHARD,
     SHARD_NUMBER,
@@ -145,8 +145,8 @@ def _open_folder(folder: Path) -> Checkpoint:
         names = {path.name for path in folder.iterdir() if path.is_file()}
     if "genesis.msgpack" in names:
         raise CheckpointError(
-            f"{folder} is a node's folder, not a checkpoint. Save its current model first: "
-            f"spikemesh export {shlex.quote(str(folder))} -o model.safetensors"
+            f"{folder} is a node's folder, not a checkpoint.",
+            Remedy("first save its current model", Task.EXPORT, path=folder),
         )
     single = next((folder / name for name in PREFERRED_NAMES if name in names), None)
     indexes = sorted(filter(is_index, names), key=rank_index)

@@ -24,6 +24,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from spikemesh.advice import Remedy
 from spikemesh.checkpoint.hf.auxiliary_files import AuxFile
 from spikemesh.checkpoint.io.destination import check_replaceable, is_single_file, path_exists
 from spikemesh.checkpoint.io.filenames import DEFAULT_STEM, make_file_names, make_index_name
@@ -211,7 +212,11 @@ class CheckpointWriter:
         with os_errors("writing", self.out):
             is_replacing = path_exists(self.out)
             if is_replacing and not self._force:
-                raise CheckpointError(f"{self.out} was created during the merge. Choose another name, or use --force.")
+                raise CheckpointError(
+                    f"{self.out} was created during the merge.",
+                    Remedy("choose another name"),
+                    Remedy("replace it", force=True),
+                )
             check_replaceable(self.out, self._new_names)
             durable = self._direct or is_replacing
             for file, entries in self._files:

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from fractions import Fraction
 from pathlib import Path
 
+from spikemesh.advice import Remedy
 from spikemesh.checkpoint.hf.auxiliary_files import (
     AuxFolder,
     AuxSelection,
@@ -59,10 +60,12 @@ def choose_aux_files(
 
 def _scan_chosen_folder(folder: Path) -> AuxFolder:
     if not folder.is_dir():
-        raise CheckpointError(f"{folder} is not a folder. --aux-from needs the folder with the config and tokenizer.")
+        raise CheckpointError(
+            f"{folder} is not a folder.", Remedy("pass the folder with the config and tokenizer", aux_from=...)
+        )
     chosen = scan_folder(folder)
     if not chosen.files:
-        raise CheckpointError(f"{folder} has no config files to copy. --aux-from needs a model folder.")
+        raise CheckpointError(f"{folder} has no config files to copy.", Remedy("pass a model folder", aux_from=...))
     return chosen
 
 
@@ -72,8 +75,8 @@ def _require_matching_labels(prepared: PreparedMerge, chosen: AuxFolder) -> None
     inputs = [(source.checkpoint.path, read_labels(source.checkpoint)) for source in prepared.sources]
     for tensor in prepared.plan.tensors:
         operands = [inputs[index] for index, _ in tensor.sources if index != BASE_INDEX]
-        advice = "Copy the config from the model that supplies the classifier (--aux-from FOLDER)."
-        require_same_labels(tensor.result, [*operands, (chosen.folder, labels)], advice)
+        remedy = Remedy("copy the config from the model that supplies the classifier", aux_from="FOLDER")
+        require_same_labels(tensor.result, [*operands, (chosen.folder, labels)], remedy)
 
 
 def _require_matching_tokenizer(prepared: PreparedMerge, chosen: AuxFolder) -> None:
@@ -86,7 +89,8 @@ def _require_matching_tokenizer(prepared: PreparedMerge, chosen: AuxFolder) -> N
     if actual is not None and actual.digest != expected.digest:
         raise CheckpointError(
             f"the tokenizer of {chosen.folder} does not fit the rows of {tensor.name[:200]!r}: "
-            f"{expected.describe_difference(actual)}. Pass --aux-from {expected.path.parent}."
+            f"{expected.describe_difference(actual)}.",
+            Remedy("copy the one that fits", aux_from=str(expected.path.parent)),
         )
 
 

@@ -10,6 +10,7 @@ import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence, Set
 
+from spikemesh.advice import Remedy
 from spikemesh.checkpoint.hf.adapters import ADAPTER_ADVICE, LORA_FACTOR
 from spikemesh.checkpoint.hf.model_config import load_config
 from spikemesh.checkpoint.hf.quantization import find_scales
@@ -61,13 +62,16 @@ def _require_shared_names(plan: Plan) -> None:
     isolated = _find_isolated_input(plan.inputs, frozenset(plan.excluded))
     if isolated is not None:
         others = {name for table in plan.inputs if table is not isolated for name in table.tensors}
-        raise CheckpointError(
-            _describe_disjoint(isolated, others, "the other inputs", "use --disjoint to keep the tensors of all inputs")
-        )
+        remedy = Remedy("keep the tensors of all inputs", disjoint=True)
+        raise _make_disjoint_error(isolated, others, "the other inputs", remedy)
     input_names = {name for table in plan.inputs for name in table.tensors}
-    for extra, option, suffixes in ((plan.base, "--base", ("",)), (plan.mask, "--mask-from", ("", *MASK_SUFFIXES))):
+    extras = (
+        (plan.base, ("",), Remedy("merge without a base", base=None)),
+        (plan.mask, ("", *MASK_SUFFIXES), Remedy("merge without a mask", mask_from=None)),
+    )
+    for extra, suffixes, remedy in extras:
         if extra is not None and not any(name + suffix in extra.tensors for name in input_names for suffix in suffixes):
-            raise CheckpointError(_describe_disjoint(extra, input_names, "the inputs", f"omit {option}"))
+            raise _make_disjoint_error(extra, input_names, "the inputs", remedy)
 
 
 def _find_isolated_input(tables: Sequence[TensorTable], excluded: Set[str]) -> TensorTable | None:
@@ -88,15 +92,18 @@ def _get_mergeable_names(table: TensorTable) -> Set[str]:
     return floats or table.tensors.keys()
 
 
-def _describe_disjoint(table: TensorTable, others: Collection[str], others_label: str, advice: str) -> str:
+def _make_disjoint_error(
+    table: TensorTable, others: Collection[str], others_label: str, remedy: Remedy
+) -> CheckpointError:
     prefix = guess_prefix(table.tensors, others)
     guess = f" One set of names seems to have the extra prefix {prefix[:100]!r}." if prefix else ""
     if any(map(LORA_FACTOR.fullmatch, [*table.tensors, *others])):
         guess = f" Some of these are the factors of a LoRA adapter. {ADAPTER_ADVICE}"
-    return (
+    return CheckpointError(
         f"{table.checkpoint.path} shares no tensor names with {others_label}: it has "
-        f"{_format_first_names(table.tensors)}; they have {_format_first_names(others)}.{guess} Pass checkpoints of "
-        f"the same model, or {advice}."
+        f"{_format_first_names(table.tensors)}; they have {_format_first_names(others)}.{guess}",
+        Remedy("pass checkpoints of the same model"),
+        remedy,
     )
 
 
@@ -157,8 +164,9 @@ def _reject_lora_factors(plan: Plan) -> None:
         if side != match["side"]:
             raise CheckpointError(
                 f"{first[:200]!r} and {tensor.name[:200]!r} are LoRA factors, and averaging LoRA factors does not "
-                f"average the adapters. {ADAPTER_ADVICE} Or take these tensors from one input (--take "
-                "PATTERN=INPUT), or exclude them (--exclude)."
+                f"average the adapters. {ADAPTER_ADVICE}",
+                Remedy("otherwise, take these tensors from one input", take=["PATTERN=INPUT"]),
+                Remedy("exclude them", exclude=["PATTERN"]),
             )
 
 
@@ -176,8 +184,10 @@ def _require_equal_scales(plan: Plan) -> None:
         more = f" and {len(differing) - MAX_LISTED} more" if len(differing) > MAX_LISTED else ""
         raise CheckpointError(
             "these FP8 tensors have different scales in different inputs, so they cannot be averaged: "
-            f"{', '.join(differing[:MAX_LISTED])}{more}. Merge the unquantized models, take these tensors from one "
-            "input (--take PATTERN=INPUT), or exclude them (--exclude)."
+            f"{', '.join(differing[:MAX_LISTED])}{more}.",
+            Remedy("merge the unquantized models"),
+            Remedy("take these tensors from one input", take=["PATTERN=INPUT"]),
+            Remedy("exclude them", exclude=["PATTERN"]),
         )
 
 
@@ -227,11 +237,13 @@ def _require_consistent_tying(plan: Plan, base: TensorTable | None) -> None:
             # In all other cases, the head counts as tied only if the config implies that (`is_tied`).
             may_be_tied = in_inputs and table is not base and not _is_declared_untied(table.checkpoint)
             if embedding is not None and (may_be_tied or is_tied(table.checkpoint)):
+                source = "INPUT" if in_inputs else "base"
                 raise CheckpointError(
                     f"{tensor.name[:200]!r} is missing from {table.checkpoint.path}, whose head seems to be tied to "
-                    f"{embedding[:200]!r} (tie_word_embeddings), but other models have a separate head. Exclude the "
-                    f"head to get a tied model (--exclude '{tensor.name[:200]}'), take it from one model "
-                    f"(--take '{tensor.name[:200]}={'INPUT' if in_inputs else 'base'}'), or untie the tied model."
+                    f"{embedding[:200]!r} (tie_word_embeddings), but other models have a separate head.",
+                    Remedy("exclude the head to get a tied model", exclude=[tensor.name[:200]]),
+                    Remedy("take it from one model", take=[f"{tensor.name[:200]}={source}"]),
+                    Remedy("untie the tied model"),
                 )
 
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import combinations, zip_longest
 from pathlib import Path
 
+from spikemesh.advice import Remedy
 from spikemesh.checkpoint.hf.model_config import load_config
 from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS
 from spikemesh.checkpoint.hf.vocabulary import Vocabulary, hash_sentencepiece_model, read_differing_vocabularies
@@ -54,7 +55,7 @@ def has_class_rows(tensor: TensorInfo, labels: Sequence[str]) -> bool:
     return tensor.shape[0] - len(labels) in (0, 1) or tensor.shape[1:] == (len(labels),)
 
 
-def require_same_labels(tensor: TensorInfo, models: Iterable[tuple[Path, Sequence[str]]], advice: str) -> None:
+def require_same_labels(tensor: TensorInfo, models: Iterable[tuple[Path, Sequence[str]]], remedy: Remedy) -> None:
     """Raise `CheckpointError` if a row of `tensor` stands for different classes in the (path, labels) pairs."""
     labeled = [(path, labels) for path, labels in models if has_class_rows(tensor, labels)]
     for (path, labels), (other_path, other_labels) in combinations(labeled, 2):
@@ -63,8 +64,12 @@ def require_same_labels(tensor: TensorInfo, models: Iterable[tuple[Path, Sequenc
             if label.casefold() != other.casefold() or (label != other and other in labels):
                 raise CheckpointError(
                     f"row {row} of {tensor.name[:200]!r} is the class {label[:50]!r} in {path}, but {other[:50]!r} in "
-                    f"{other_path} (id2label in config.json). {advice} If the classes differ only in name, or if this "
-                    "tensor is not a classifier but has the size of one, edit id2label to match."
+                    f"{other_path} (id2label in config.json).",
+                    remedy,
+                    Remedy(
+                        "edit id2label to match if the classes differ only in name, or if this tensor is not a "
+                        "classifier but has the size of one"
+                    ),
                 )
 
 
@@ -79,7 +84,8 @@ def check_labels(plan: Plan) -> None:
         # Fine-tuning often reuses the base's classifier for new classes, so only a reordering counts for the base.
         if tensor.base is not None and any(sorted(labels) == sorted(models[BASE_INDEX][1]) for _, labels in operands):
             operands.append(models[BASE_INDEX])
-        require_same_labels(tensor.result, operands, f"Take the classifier from one input (--take '{pattern}=INPUT').")
+        remedy = Remedy("take the classifier from one input", take=[f"{pattern}=INPUT"])
+        require_same_labels(tensor.result, operands, remedy)
 
 
 def check_vocabularies(plan: Plan) -> None:
@@ -139,8 +145,13 @@ def _check_sentencepiece_models(plan: Plan) -> None:
 def _make_vocabulary_error(tensor: TensorInfo, difference: str) -> CheckpointError:
     return CheckpointError(
         f"the models have different vocabularies, so the rows of {tensor.name[:200]!r} stand for different tokens: "
-        f"{difference}. Use mergekit, which matches rows by token. Or take the embedding and the output head from one "
-        "input (--take PATTERN=INPUT), along with its tokenizer (--aux-from FOLDER)."
+        f"{difference}.",
+        Remedy("use mergekit, which matches rows by token"),
+        Remedy(
+            "take the embedding, the output head and the tokenizer from one input",
+            take=["PATTERN=INPUT"],
+            aux_from="FOLDER",
+        ),
     )
 
 
@@ -155,8 +166,9 @@ def check_settings(plan: Plan) -> None:
             if value != expected:
                 raise CheckpointError(
                     f"{key[:200]} is {expected!r:.50} in the config of {first.path}, but {value!r:.50} in that of "
-                    f"{model.path}, so the same weights compute different things. Merge models with the same "
-                    "settings. To merge these anyway, choose the config of the result with --aux-from FOLDER."
+                    f"{model.path}, so the same weights compute different things.",
+                    Remedy("merge models with the same settings"),
+                    Remedy("choose the config of the result to merge these anyway", aux_from="FOLDER"),
                 )
 
 

@@ -19,6 +19,7 @@ from dataclasses import replace
 from fractions import Fraction
 from pathlib import Path
 
+from spikemesh.advice import Remedy
 from spikemesh.checkpoint.context import JobContext
 from spikemesh.checkpoint.conversion import Conversion, Converter
 from spikemesh.checkpoint.hf.adapters import reject_adapter
@@ -48,10 +49,13 @@ from spikemesh.checkpoint.plan.sources import (
 from spikemesh.checkpoint.plan.tensors import Plan, plan_merge
 from spikemesh.checkpoint.plan.weights import fit_weights
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY, TASK_ARITHMETIC, MergeRecipe, Source, read_recipe
-from spikemesh.errors import CheckpointError
+from spikemesh.errors import CheckpointError, InvalidOption
 
-EXTRA_FLAGS = {"base": "--base", "mask": "--mask-from"}
-"""The command-line flags of the *extras*, which are the optional files that a merge reads besides its inputs.
+PASS_EXTRA = {
+    "base": Remedy("pass the base of that merge", base=...),
+    "mask": Remedy("pass the mask of that merge", mask_from=...),
+}
+"""How to pass the *extras*, which are the optional files that a merge reads besides its inputs.
 
 The base is the model that the inputs were fine-tuned from. The default merge method skips some values, such as zeros.
 The mask file marks the elements at which no value is skipped.
@@ -93,10 +97,17 @@ class InputResolver:
         }
         has_base = extras["base"] is not None
         if options.method == TASK_ARITHMETIC and not has_base:
-            raise ValueError("task-arithmetic needs a base model: pass --base, or use --method sum")
+            raise InvalidOption(
+                "task-arithmetic needs a base model.",
+                Remedy("pass one", base=...),
+                Remedy("add up the inputs", method="sum"),
+            )
         new_recipe = resolve_recipe(options, input_recipes)
         if weights is not None and new_recipe.method != "sum" and any(weight < 0 for weight in weights):
-            raise ValueError("negative weights require --method sum, because the other methods compute averages")
+            raise InvalidOption(
+                "negative weights require a sum, but this method computes an average.",
+                Remedy("add up the inputs", method="sum"),
+            )
         paths = [checkpoint.path for checkpoint in opened]
         take = [parse_take(text, paths, has_base=has_base) for text in options.take]
 
@@ -141,8 +152,10 @@ class InputResolver:
             expected = getattr(recipe, name)
             if (None if extra is None else self._context.compute_hash(extra)) != expected:
                 expectation = f"content hash {expected}" if expected else f"no {name}"
+                remedy = PASS_EXTRA[name] if expected else Remedy(f"pass no {name}")
                 raise CheckpointError(
-                    f"the {name} differs from the one in the recipe: expected {expectation}. Check {EXTRA_FLAGS[name]}."
+                    f"the {name} differs from the one in the recipe: expected {expectation}.",
+                    remedy,
                 )
         content_hashes = {source.content_hash for source in recipe.sources}
         copies: dict[str, list[tuple[int, Checkpoint]]] = {}
@@ -168,8 +181,7 @@ class InputResolver:
             path = self._context.file_index.find(content_hash)
             if path is None:
                 raise CheckpointError(
-                    f"cannot find the {name} of the recipe (content hash {content_hash}). Pass it with "
-                    f"{EXTRA_FLAGS[name]}."
+                    f"cannot find the {name} of the recipe (content hash {content_hash}).", PASS_EXTRA[name]
                 )
         return None if path is None else self._open(path)
 
@@ -256,7 +268,8 @@ class InputResolver:
         if self._context.compute_hash(checkpoint, CHECKSUM) != recorded:
             raise CheckpointError(
                 f"{checkpoint.path} was modified after it was merged from {len(recipe.sources)} files, so those files "
-                "cannot replace it in this merge. Use --no-expand to treat it as a plain checkpoint."
+                "cannot replace it in this merge.",
+                Remedy("treat it as a plain checkpoint", no_expand=True),
             )
 
     def _open_sources(
@@ -286,8 +299,9 @@ class InputResolver:
         if missing:
             raise CheckpointError(
                 f"cannot find {len(missing)} of {len(recipe.sources)} source checkpoints at their last known paths "
-                f"(content hash {', '.join(missing[:3])}). Pass them as additional inputs. When merging, you can also "
-                "use --no-expand to treat merged inputs as plain checkpoints."
+                f"(content hash {', '.join(missing[:3])}).",
+                Remedy("pass them as additional inputs"),
+                Remedy("in a new merge, treat merged inputs as plain checkpoints", no_expand=True),
             )
         return list(sources.values())
 

@@ -1,4 +1,4 @@
-"""The options of a merge, and the parser for `--take` rules.
+"""The options of a merge, and the parser for take rules.
 
 The *base* is the model that the inputs were fine-tuned from. A *merged input* is an input that is itself the output of
 an earlier merge. By default it is replaced by its *sources*, the original checkpoints that it was merged from.

@@ -5,7 +5,7 @@ distinct original checkpoint. It is identified by its *index* in the list of sou
 *content hash*). A plain input is one source, and duplicate inputs share one source. A *merged input* is the output of
 an earlier merge. It stands for the sources in its *recipe*, the stored description of that merge.
 
-A *take rule* (`--take`) says that the tensors whose names match a pattern come only from certain sources, or from the
+A *take rule* says that the tensors whose names match a pattern come only from certain sources, or from the
 *base* (the model that the sources were fine-tuned from).
 """
 
@@ -16,6 +16,7 @@ from dataclasses import replace
 from fractions import Fraction
 from typing import Any
 
+from spikemesh.advice import Remedy
 from spikemesh.checkpoint.hf.tensor_names import compile_patterns
 from spikemesh.checkpoint.plan.options import MergeOptions, ResolvedOptions, TakeOption, TakeRules
 from spikemesh.checkpoint.plan.sources import PreparedMerge, SourceCheckpoint
@@ -158,6 +159,7 @@ def require_reproducible_take(
     if is_reweighted or is_taken_twice:
         raise CheckpointError(
             f"input {position + 1} is a merged file, and merging its sources again would not reproduce its values "
-            f"for {rule.pattern[:200]!r}. Take these tensors from one of its sources, or use --no-expand to use the "
-            "input's own tensors."
+            f"for {rule.pattern[:200]!r}.",
+            Remedy("take these tensors from one of its sources"),
+            Remedy("use the input's own tensors", no_expand=True),
         )

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
+from spikemesh.advice import Remedy
 from spikemesh.checkpoint.conversion import Conversion
 from spikemesh.checkpoint.io.loader import describe_single_shards
 from spikemesh.checkpoint.io.source import Checkpoint, TensorView
@@ -98,7 +99,7 @@ class PreparedMerge:
         return (*describe_single_shards(files), *self.conversion.warnings, *describe_spectral_norm(self.plan))
 
     def build_recipe(self, content_hashes: Sequence[str], base: str | None, mask: str | None) -> MergeRecipe:
-        """Build the recipe from the content hashes of the sources, the base and the `--mask-from` file."""
+        """Build the recipe from the content hashes of the sources, the base and the mask file."""
         options = self.options
         return MergeRecipe(
             method=options.method,
@@ -126,8 +127,9 @@ def require_same_weight(first: SourceCheckpoint, second: SourceCheckpoint) -> No
         )
         raise CheckpointError(
             f"{subject}, directly or within a merged input, with conflicting weights {first.weight} and "
-            f"{second.weight}. To add these weights up, pass a weight for every input. Or use --no-expand to treat "
-            "merged inputs as plain checkpoints."
+            f"{second.weight}.",
+            Remedy("pass a weight for every input to add these weights up"),
+            Remedy("treat merged inputs as plain checkpoints", no_expand=True),
         )
 
 
@@ -135,7 +137,7 @@ def drop_canceled(sources: Sequence[SourceCheckpoint], *, has_take_rules: bool) 
     """Remove each source whose total weight is 0, as when the method "sum" adds a checkpoint and subtracts it again.
 
     Raises:
-        CheckpointError: If no source remains. Also raised if the merge has `--take` rules and a source's total weight
+        CheckpointError: If no source remains. Also raised if the merge has take rules and a source's total weight
             is 0, because a rule might still need that source for some tensors.
     """
     remaining = [source for source in sources if source.weight]

@@ -6,7 +6,7 @@ were fine-tuned from. The default merge method skips some values, such as zeros.
 which no value is skipped.
 
 A *table* holds one checkpoint's tensors, renamed so that corresponding tensors have the same name in all tables. A
-*take rule* (`--take`) says that the tensors whose names match a pattern come only from certain inputs. A *weight* is
+*take rule* says that the tensors whose names match a pattern come only from certain inputs. A *weight* is
 always a merge coefficient here, never a model parameter.
 """
 
@@ -16,6 +16,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from spikemesh.advice import Remedy
 from spikemesh.checkpoint.hf.quantization import find_integer_scale
 from spikemesh.checkpoint.hf.tensor_names import (
     Renaming,
@@ -228,7 +229,7 @@ class _Planner:
         self._raise_conflicts()
         if not planned:
             raise CheckpointError(
-                "there are no tensors to merge. The inputs are empty, or --exclude matches everything."
+                "there are no tensors to merge. The inputs are empty, or all of their tensors are excluded."
             )
         return planned
 
@@ -331,14 +332,19 @@ class _Planner:
         if not self._conflicts:
             return
         more = f" And {len(self._conflicts) - MAX_LISTED} more." if len(self._conflicts) > MAX_LISTED else ""
-        advice = "Merge checkpoints of the same model"
         if self._has_shape_conflict:
-            advice += " (for models with different vocabularies, use mergekit)"
+            remedy = Remedy(
+                "merge checkpoints of the same model (for models with different vocabularies, use mergekit)"
+            )
         elif self._needs_dtype:
-            advice = "Set the output dtype (--dtype f32)"
+            remedy = Remedy("set the output dtype", dtype="f32")
+        else:
+            remedy = Remedy("merge checkpoints of the same model")
         raise CheckpointError(
-            f"incompatible tensors: {'; '.join(self._conflicts[:MAX_LISTED])}.{more} {advice}, exclude these tensors "
-            "(--exclude PATTERN), or take them from one input (--take PATTERN=INPUT)."
+            f"incompatible tensors: {'; '.join(self._conflicts[:MAX_LISTED])}.{more}",
+            remedy,
+            Remedy("exclude these tensors", exclude=["PATTERN"]),
+            Remedy("take them from one input", take=["PATTERN=INPUT"]),
         )
 
 

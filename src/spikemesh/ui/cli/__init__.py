@@ -22,7 +22,7 @@ from spikemesh import __version__
 from spikemesh.errors import first_expected_error
 from spikemesh.ui.cli.arguments import Subcommand
 from spikemesh.ui.cli.exit_codes import EXIT_CODES_HELP, get_exit_code
-from spikemesh.ui.cli.render.text import escape_name
+from spikemesh.ui.cli.render.text import escape_name, format_error
 from spikemesh.ui.cli.streams import prepare_streams, translate_os_error
 
 SECTIONS = {
@@ -116,9 +116,9 @@ def main() -> None:
         expected = first_expected_error(error) or translate_os_error(error)
         if expected is None:
             raise
-        if str(expected):
+        if message := format_error(expected):
             # Escape control characters, because the message may quote untrusted files.
-            text = "\n".join(map(escape_name, str(expected).split("\n")))
+            text = "\n".join(map(escape_name, message.split("\n")))
             with contextlib.suppress(OSError):  # If stderr cannot be written, the exit code still reports the error.
                 print(f"spikemesh: {text}", file=sys.stderr)
         sys.exit(get_exit_code(expected))

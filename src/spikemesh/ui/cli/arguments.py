@@ -17,7 +17,7 @@ import typer
 from typer.core import TyperCommand
 
 from spikemesh.errors import DataError
-from spikemesh.ui.cli.render.text import escape_name
+from spikemesh.ui.cli.render.text import escape_name, format_error
 
 PATH_TYPES = ("path", "file", "directory")
 """Click's names for the parameter types that hold a path."""
@@ -105,7 +105,7 @@ def usage_errors(option: str | None = None) -> Iterator[None]:
     try:
         yield
     except ValueError as error:
-        raise typer.BadParameter(str(error), param_hint=option) from error
+        raise typer.BadParameter(format_error(error), param_hint=option) from error
 
 
 @contextlib.contextmanager

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from spikemesh.advice import Interface
+from spikemesh.errors import describe_error
 from spikemesh.utils.files.hub import shorten_cache_paths
 
 if TYPE_CHECKING:
@@ -20,6 +22,11 @@ MAX_LISTED = 5
 def escape_name(name: str | Path) -> str:
     """Escape control characters and other unprintable ones, and shorten Hugging Face cache paths to model names."""
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in shorten_cache_paths(str(name)))
+
+
+def format_error(error: BaseException) -> str:
+    """Return the error's message, with flags and subcommands in its advice."""
+    return describe_error(error, Interface.COMMAND_LINE)
 
 
 def format_names(names: Collection[str]) -> str:

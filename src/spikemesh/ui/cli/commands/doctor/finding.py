@@ -7,6 +7,7 @@ from typing import Literal
 import msgspec
 
 from spikemesh.ui.cli.exit_codes import get_exit_code
+from spikemesh.ui.cli.render.text import format_error
 
 State = Literal["ok", "note", "error"]
 
@@ -39,4 +40,4 @@ def note(name: str, message: str, advice: str) -> Finding:
 
 def problem(name: str, error: Exception, advice: str = "") -> Finding:
     """Build an error finding. Pass `advice` if the error's own message does not suggest a fix."""
-    return Finding(name=name, state="error", message=str(error), advice=advice, code=get_exit_code(error))
+    return Finding(name=name, state="error", message=format_error(error), advice=advice, code=get_exit_code(error))
