@@ -25,6 +25,7 @@ is empty if the message has the advice in plain text.
     │   └── BlobMissing        this node does not have the blob
     └── TransportError         communication with a peer failed
         └── PeerUnreachable    the peer is unavailable for now
+            ├── OtherProtocol  the peer uses another version of the protocol
             └── PeerRefused    the peer declined the request
 """
 
@@ -155,6 +156,10 @@ class TransportError(SpikemeshError):
 
 class PeerUnreachable(TransportError):
     """The peer is not answering. Try another peer, or retry later."""
+
+
+class OtherProtocol(PeerUnreachable):
+    """The peer uses an incompatible version of the spikemesh protocol."""
 
 
 class PeerRefused(PeerUnreachable):

@@ -25,8 +25,6 @@ MAX_FRAME_BYTES = 2**32 - 1
 SMALL_MESSAGE_BYTES = 64 << 10
 """Messages up to this size count as small. They never wait in line behind large messages to be sent or read."""
 
-VERSION_MISMATCH = "uses an incompatible version of the spikemesh protocol"
-"""Part of the `PeerUnreachable` message when a peer responds but shares no protocol version with this node."""
 
 Handler = Callable[[bytes, bytes], Awaitable[bytes]]
 """`await handler(peer_id, request)` returns the reply. Its exceptions are logged locally and not sent to the peer."""

@@ -9,8 +9,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from spikemesh.errors import PeerUnreachable
-from spikemesh.swarm.transport.base import VERSION_MISMATCH, ContributorCheck, Limits, PeerAddress
+from spikemesh.errors import OtherProtocol, PeerUnreachable
+from spikemesh.swarm.transport.base import ContributorCheck, Limits, PeerAddress
 from spikemesh.swarm.transport.binding import IROH_ERRORS
 from spikemesh.swarm.transport.connection import Connection, to_iroh_address
 from spikemesh.swarm.transport.inflight import retrieve_exception
@@ -165,8 +165,9 @@ class ConnectionPool:
             raise PeerUnreachable(f"peer {peer} did not accept a connection within {timeout_s:g} s") from None
         except IROH_ERRORS as error:
             if NO_COMMON_PROTOCOL in repr(error):
-                raise PeerUnreachable(
-                    f"peer {peer} {VERSION_MISMATCH}. Install the version that the run uses."
+                raise OtherProtocol(
+                    f"peer {peer} uses an incompatible version of the spikemesh protocol. Install the version that the "
+                    "run uses."
                 ) from error
             raise PeerUnreachable(f"cannot connect to peer {peer}. Check its ID and address.") from error
 

@@ -14,11 +14,18 @@ import socket
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable, TicketError, TransportError, missing_packages
+from spikemesh.errors import (
+    InvalidData,
+    OtherProtocol,
+    PeerRefused,
+    PeerUnreachable,
+    TicketError,
+    TransportError,
+    missing_packages,
+)
 from spikemesh.swarm.codec import GenesisReply, GetGenesis
 from spikemesh.swarm.node.rpc import call_peer
 from spikemesh.swarm.transport import PeerAddress, Transport
-from spikemesh.swarm.transport.base import VERSION_MISMATCH
 from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok, problem
 
 PROBE_TIMEOUT_S = 8.0
@@ -53,6 +60,7 @@ class ProbeResult:
 
     name: str
     problem: str | None
+    has_other_protocol: bool = False
 
 
 async def check_network(
@@ -163,11 +171,11 @@ async def _probe_peer(transport: Transport, peer: PeerAddress, run_id: bytes) ->
         return ProbeResult(name=name, problem=None if error.reason == "starting" else str(error))
     except InvalidData as error:
         return ProbeResult(name=name, problem=f"it uses an incompatible version: {error}")
-    except PeerUnreachable as error:
-        other_version = VERSION_MISMATCH in str(error)
-        return ProbeResult(
-            name=name, problem=f"it {VERSION_MISMATCH}" if other_version else _explain_no_reply(peer, transport)
-        )
+    except OtherProtocol:
+        reason = "it uses an incompatible version of the spikemesh protocol"
+        return ProbeResult(name=name, problem=reason, has_other_protocol=True)
+    except PeerUnreachable:
+        return ProbeResult(name=name, problem=_explain_no_reply(peer, transport))
     return ProbeResult(name=name, problem=None)
 
 
@@ -232,7 +240,7 @@ def report_peers(results: Sequence[ProbeResult], contacts: Contacts) -> list[Fin
     advice = "Ask a participant for a fresh ticket from a running node, and allow UDP in your firewall."
     if not contacts.peers:
         advice = "Check the bucket's path or URL, and that its disk is mounted or its credentials are set."
-    if any(VERSION_MISMATCH in str(result.problem) for result in results):
+    if any(result.has_other_protocol for result in results):
         advice = "Install the version of spikemesh that the run uses."
     summary = f"none of {len(results)} known peers and buckets is reachable"
     if contacts.has_run:
