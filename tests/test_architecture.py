@@ -22,7 +22,7 @@ from tests.hang import HANG_S
 PACKAGE = Path(__file__).parent.parent / "src" / "spikemesh"
 
 
-ORDER = ("errors", "utils", "kernels", "checkpoint", "swarm", "run", "diloco", "lm", "snn", "api", "ui")
+ORDER = ("advice", "errors", "utils", "kernels", "checkpoint", "swarm", "run", "diloco", "lm", "snn", "api", "ui")
 """The parts of the package, from the lowest to the highest. None may import a later one."""
 
 
@@ -41,7 +41,7 @@ def _layer(reason: str, layers: str = "", packages: str = "", lazy_packages: str
     return Layer(reason, *(frozenset(names.split()) for names in (layers, packages, lazy_packages)))
 
 
-UTILITIES = frozenset({"errors", "utils.progress", "utils.system", "utils.units"})
+UTILITIES = frozenset({"advice", "errors", "utils.progress", "utils.system", "utils.units"})
 """Small modules that need only the standard library. Every layer may import them, but `crdt` only `errors`."""
 
 UTILS = "utils.config utils.coordinates utils.files utils.hardware"
