@@ -27,8 +27,13 @@ except ImportError:
 NO_SPACE_ERRNOS = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 
 # Constants from <malloc.h>, <sys/mman.h>, <fcntl.h> and <stdio.h> on Linux.
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_MMAP_MAX, _M_ARENA_MAX = -1, -3, -4, -8
-_MADV_HUGEPAGE, _AT_FDCWD, _RENAME_EXCHANGE = 14, -100, 2
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
+_M_MMAP_MAX = -4
+_M_ARENA_MAX = -8
+_MADV_HUGEPAGE = 14
+_AT_FDCWD = -100
+_RENAME_EXCHANGE = 2
 _HUGE_PAGE_BYTES = 2 << 20
 
 

@@ -5,9 +5,11 @@ import math
 
 def format_bytes(num_bytes: float) -> str:
     """Format a size with three significant digits and a decimal unit: `999 B`, `1.23 kB`, `45.6 MB`."""
-    value, units = float(num_bytes), ["B", "kB", "MB", "GB", "TB"]
+    value = float(num_bytes)
+    units = ["B", "kB", "MB", "GB", "TB"]
     while value >= 999.5 and len(units) > 1:
-        value, units = value / 1000, units[1:]
+        value = value / 1000
+        units = units[1:]
     decimals = 0 if units[0] == "B" or value >= 100 else 1 if value >= 10 else 2
     return f"{value:.{decimals}f} {units[0]}"
 

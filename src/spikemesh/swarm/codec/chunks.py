@@ -40,7 +40,8 @@ def decode_chunk(data: Blob, size: int) -> ChunkValues:
     """
     if not data:
         return np.zeros(size, np.int64)
-    width, body_offset = data[0], 1 + -(-size // 8)
+    width = data[0]
+    body_offset = 1 + -(-size // 8)
     if not 1 <= width <= MAX_WIDTH or len(data) < body_offset:
         raise InvalidData(f"{len(data)} bytes with a width of {width} are not a chunk of {size} values")
     is_nonzero = np.unpackbits(np.frombuffer(data[1:body_offset], np.uint8), count=size, bitorder="little").view(bool)

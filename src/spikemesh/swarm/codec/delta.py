@@ -175,7 +175,9 @@ class PackedDelta:
     def unpack(self) -> QuantizedDelta:
         """Unpack the indices, codes and scales into separate arrays."""
         position_offset = offset = 0
-        indices, codes, scales = [np.empty(0, np.int64)], [np.empty(0, np.uint8)], [np.empty(0, np.uint8)]
+        indices = [np.empty(0, np.int64)]
+        codes = [np.empty(0, np.uint8)]
+        scales = [np.empty(0, np.uint8)]
         groups_per_chunk = num_groups(self.num_sent)
         for chunk, (count, size) in enumerate(
             zip(self.num_sent, compute_chunk_sizes(self.num_coordinates), strict=True)
@@ -218,7 +220,8 @@ def encode_tiles(tiles: Iterable[QuantizedDelta], num_coordinates: int, folder: 
         num_coordinates: The total length of the tiles.
         folder: Where a large delta is buffered (see `Scratch`).
     """
-    buffer, table = Scratch(max_delta_bytes(num_coordinates), folder), bytearray()
+    buffer = Scratch(max_delta_bytes(num_coordinates), folder)
+    table = bytearray()
     # The header and the chunk table come first, but depend on the sections. Reserve their maximum size.
     start = end = HEADER_LENGTH.size + MAX_HEADER_BYTES + count_chunks(num_coordinates) * CHUNK_ENTRY.itemsize
     for tile in tiles:
@@ -237,7 +240,10 @@ def _encode_body(delta: QuantizedDelta) -> tuple[bytes, bytes]:
     chunks = np.empty(len(encoded.forms), CHUNK_ENTRY)
     chunks["form_and_count"] = encoded.forms.astype(np.uint32) << 24 | encoded.num_sent.astype(np.uint32)
     chunks["num_bytes"] = encoded.num_bytes
-    sections, code_offset, position_offset, scale_offset = list[Bytes](), 0, 0, 0
+    sections = list[Bytes]()
+    code_offset = 0
+    position_offset = 0
+    scale_offset = 0
     counts = zip(
         encoded.num_sent.tolist(), encoded.num_bytes.tolist(), num_groups(encoded.num_sent).tolist(), strict=True
     )
@@ -327,7 +333,8 @@ def _read_chunk_table(data: Blob, body_offset: int, num_coordinates: int) -> tup
     if len(data) - body_offset < num_chunks * CHUNK_ENTRY.itemsize:
         raise InvalidData(f"the delta's {len(data) - body_offset}-byte body cannot hold a table of {num_chunks} chunks")
     chunks = np.frombuffer(data, CHUNK_ENTRY, num_chunks, body_offset)
-    forms, counts = chunks["form_and_count"] >> 24, chunks["form_and_count"] & 0xFFFFFF
+    forms = chunks["form_and_count"] >> 24
+    counts = chunks["form_and_count"] & 0xFFFFFF
     if (forms >= NUM_FORMS).any() or (counts > compute_chunk_sizes(num_coordinates)).any():
         raise InvalidData("a chunk of the delta has an unknown form, or more sent values than it has coordinates")
     return forms.astype(np.uint8), counts.astype(np.int64), chunks["num_bytes"].astype(np.int64)

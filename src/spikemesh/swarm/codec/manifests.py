@@ -84,7 +84,8 @@ def decode_page(data: Blob, manifest: Manifest, index: int) -> tuple[Record, ...
     Raises:
         InvalidData: If a record is malformed, or if the page has the wrong number of records.
     """
-    records, start = list[Record](), 0
+    records = list[Record]()
+    start = 0
     while start < len(data):
         end = start + 2 + int.from_bytes(data[start : start + 2], "little")
         if end > len(data):

@@ -90,7 +90,9 @@ class TiledTopK:
     """
 
     def __init__(self, density: float) -> None:
-        self._density, self._histogram, self._num_tied_so_far = density, np.zeros(1 << 15, np.int64), 0
+        self._density = density
+        self._histogram = np.zeros(1 << 15, np.int64)
+        self._num_tied_so_far = 0
 
     def count(self, values: npt.NDArray[np.float32]) -> None:
         self._histogram += np.bincount(_find_bins(values), minlength=len(self._histogram))
@@ -98,7 +100,8 @@ class TiledTopK:
     def select(self, values: npt.NDArray[np.float32]) -> npt.NDArray[np.int64]:
         """Return the ascending indices of this tile's selected values. Raise `ValueError` if one is not finite."""
         threshold, tied_share = self._threshold
-        bins, num_taken = _find_bins(values), math.floor(tied_share * self._num_tied_so_far)
+        bins = _find_bins(values)
+        num_taken = math.floor(tied_share * self._num_tied_so_far)
         self._num_tied_so_far += int(np.count_nonzero(bins == threshold))
         num_tied = math.floor(tied_share * self._num_tied_so_far) - num_taken
         indices = kernels.select_largest(values, int(np.count_nonzero(bins > threshold)) + num_tied)

@@ -104,7 +104,8 @@ def decode_record(wire: bytes, *, run_id: bytes) -> Record:
             signature.
     """
     record = decode_stored_record(wire, run_id=run_id)
-    author, proof = record.body.author, record.body.proof
+    author = record.body.author
+    proof = record.body.proof
     if not is_valid_signature(wire[:SIGNATURE_BYTES], DOMAIN + wire[SIGNATURE_BYTES:], author=author):
         raise InvalidData(f"the record has no valid signature from its author {author.hex()[:8]}")
     if proof is not None and not is_valid_proof(proof, run_id, author):

@@ -121,7 +121,8 @@ def decode_ticket(text: str) -> Ticket:
             "`spikemesh ticket FOLDER` prints one."
         )
     data = _decode_base32(compact.removeprefix(PREFIX))
-    checksum, payload = data[:CHECKSUM_BYTES], data[CHECKSUM_BYTES:]
+    checksum = data[:CHECKSUM_BYTES]
+    payload = data[CHECKSUM_BYTES:]
     if checksum != _compute_checksum(payload) or len(checksum) < CHECKSUM_BYTES:
         raise TicketError("the ticket is mistyped or incomplete (checksum mismatch). Copy the whole ticket again.")
     try:

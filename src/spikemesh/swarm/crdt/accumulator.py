@@ -129,7 +129,8 @@ class Accumulator:
         Raises:
             ValueError: If an addend's length differs from the accumulator's, or `abs(weight)` is not in 1..WEIGHT_ONE.
         """
-        chunks, remaining = [*self.chunks], iter(terms)
+        chunks = [*self.chunks]
+        remaining = iter(terms)
         while batch := [*map(self._check_term, islice(remaining, TERMS_PER_PASS))]:
             for span in iter_tiles(self.num_coordinates):
                 first = span.start // CHUNK_COORDINATES
@@ -163,11 +164,13 @@ class Accumulator:
         """
         if initial_weights.shape != (self.num_coordinates,):
             raise ValueError(f"initial_weights needs {self.num_coordinates} elements, got {initial_weights.shape}")
-        scale, (start, stop, _) = 2.0**fixed_point_exponent / WEIGHT_ONE, span.indices(self.num_coordinates)
+        scale = 2.0**fixed_point_exponent / WEIGHT_ONE
+        (start, stop, _) = span.indices(self.num_coordinates)
         weights = np.empty(stop - start, np.float32)
         for index in range(start // CHUNK_COORDINATES, count_chunks(stop)):
             offset = index * CHUNK_COORDINATES
-            low, high = max(start, offset), min(stop, offset + CHUNK_COORDINATES)
+            low = max(start, offset)
+            high = min(stop, offset + CHUNK_COORDINATES)
             change = self.chunks[index].values[low - offset : high - offset].astype(np.float64) * scale
             weights[low - start : high - start] = initial_weights[low:high] + change
         return weights

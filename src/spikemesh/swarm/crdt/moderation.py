@@ -88,7 +88,8 @@ def decide(records: RecordSet, decision: Decision) -> Head:
         ModerationError: If the decision names an unknown invite or update, reuses the name of an invite, repeats the
             ban of a key or the removal of an update, or bans the admin's node.
     """
-    old, history = records.head.manifest, tuple(records)
+    old = records.head.manifest
+    history = tuple(records)
     num_full = old.num_updates // PAGE_RECORDS
     starts = range(num_full * PAGE_RECORDS, len(history), PAGE_RECORDS)
     manifest = replace(
@@ -102,7 +103,8 @@ def decide(records: RecordSet, decision: Decision) -> Head:
         case Seal():
             pass
         case TakeOver(node):
-            admitted, banned = sealed.admitted | {node}, sealed.banned - {node}
+            admitted = sealed.admitted | {node}
+            banned = sealed.banned - {node}
             manifest = replace(
                 manifest, admin_node=node, admitted=tuple(sorted(admitted)), banned=tuple(sorted(banned))
             )
@@ -174,7 +176,8 @@ def _add_invite(manifest: Manifest, decision: AddInvite) -> Manifest:
 
 
 def _ban_key(head: Head, decision: BanKey) -> Manifest:
-    key, users = decision.key, find_invite_users(head.history)
+    key = decision.key
+    users = find_invite_users(head.history)
     if key == head.manifest.admin_node:
         raise ModerationError(f"{key.hex()[:10]} is the admin's node, which cannot be banned.")
     if key in head.banned and not decision.retract:

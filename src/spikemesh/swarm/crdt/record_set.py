@@ -53,7 +53,8 @@ class RecordSet:
         """
         if head.rank <= self.head.rank:
             return self
-        known, removed = head.positions, self.head.removed
+        known = head.positions
+        removed = self.head.removed
         return RecordSet(head).insert(record for record in self if record.id not in known and record.id not in removed)
 
     def __iter__(self) -> Iterator[Record]:
@@ -99,7 +100,8 @@ class RecordSet:
     def latest(self) -> Mapping[bytes, Contribution]:
         """The visible update with the highest sequence number that each key has trained."""
         # Each insert makes a new set, so this must not take time or memory for each key in the history.
-        sealed, new = self.head.latest, [record.body for record in self.tail.values()]
+        sealed = self.head.latest
+        new = [record.body for record in self.tail.values()]
         return ChainMap(find_latest(chain(filter(None, (sealed.get(body.credited) for body in new)), new)), sealed)
 
     @cached_property

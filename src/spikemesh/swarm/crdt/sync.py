@@ -102,7 +102,8 @@ def respond(replica: Replica, message: SyncMessage, *, is_full: bool = False) ->
     if message.rank != records.head.rank or message.set_digest == records.digest:
         manifest = records.head.signed.wire if message.rank < records.head.rank else b""
         return msgspec.structs.replace(make_push(replica, is_full=is_full), manifest=manifest)
-    fingerprints, id_lists = dict[str, bytes](), dict[str, tuple[bytes, ...]]()
+    fingerprints = dict[str, bytes]()
+    id_lists = dict[str, tuple[bytes, ...]]()
     for prefix, fingerprint in message.fingerprints.items():
         ids = records.find_tail_ids(prefix)
         if _compute_fingerprint(ids) == fingerprint:

@@ -29,7 +29,8 @@ POLL_S = 1.0
 MIN_INTERVAL_S = 10.0
 """Shortest time between two automatic manifests. Each one makes every node rewrite its sealed accumulator."""
 
-BACKLOG_RECORDS, MAX_BACKLOG_WAIT_S = 16, 600.0
+BACKLOG_RECORDS = 16
+MAX_BACKLOG_WAIT_S = 600.0
 """Sealing waits while this many records are being downloaded, but at most this long.
 
 After an absence, the admin's node receives updates in no particular order. Sealing them together puts them in the order
@@ -54,7 +55,9 @@ class Admin:
     """Signs manifests with `key`, which must be the run's admin key."""
 
     def __init__(self, context: NodeContext, key: Identity) -> None:
-        self._context, self._ledger, self._key = context, context.ledger, key
+        self._context = context
+        self._ledger = context.ledger
+        self._key = key
         context.admission.head_listeners.append(self._report_lost_decisions)
 
     @property
@@ -88,11 +91,13 @@ class Admin:
 
     async def run(self) -> None:
         """Seal the tail whenever it has grown large. Run until canceled."""
-        context, ledger = self._context, self._ledger
+        context = self._context
+        ledger = self._ledger
         await context.has_started.wait()  # A restored backup must first learn of the newer manifests.
         while True:
             await context.admission.wait_for(self._is_seal_due)
-            waited_s, num_quiet_polls = 0.0, 0
+            waited_s = 0.0
+            num_quiet_polls = 0
             while num_quiet_polls < 2 and waited_s < MAX_BACKLOG_WAIT_S and not ledger.is_full:
                 await context.clock.sleep(POLL_S)
                 waited_s += POLL_S

@@ -83,7 +83,8 @@ class OverdueFetches:
     """Overdue downloads that are still running. The oldest is canceled when their total size exceeds `max_bytes`."""
 
     def __init__(self, max_bytes: int) -> None:
-        self._max_bytes, self._num_bytes = max_bytes, dict[asyncio.Future[Blob | None], int]()
+        self._max_bytes = max_bytes
+        self._num_bytes = dict[asyncio.Future[Blob | None], int]()
 
     async def wait_for(self, fetch: asyncio.Future[Blob | None], num_bytes: int) -> Blob | None:
         """Return the result of `fetch`. Raise `PeerUnreachable` if it is canceled to make room for a newer download."""
@@ -107,7 +108,8 @@ class _Claims:
     """The record ids that one task is processing. A claim stops other tasks from repeating the same work."""
 
     def __init__(self, all_claimed: set[bytes]) -> None:
-        self._all, self.own = all_claimed, set[bytes]()
+        self._all = all_claimed
+        self.own = set[bytes]()
 
     def try_claim(self, record_id: bytes) -> bool:
         """Claim a record id. Return False if it is already claimed."""
@@ -140,13 +142,18 @@ class Admission:
         events: EventBus,
         on_change: Callable[[Sequence[Record]], None],
     ) -> None:
-        self._ledger, self._transport, self._peers = ledger, transport, peers
-        self._offload, self._events, self._on_change = offload, events, on_change
+        self._ledger = ledger
+        self._transport = transport
+        self._peers = peers
+        self._offload = offload
+        self._events = events
+        self._on_change = on_change
         self._changed = asyncio.Condition()
         self._fetch_slots = FairSlots(MAX_FETCHES)
         self._sender_limits: WeakValueDictionary[tuple[bytes, bool], asyncio.Semaphore] = WeakValueDictionary()
         self._overdue = OverdueFetches(MAX_OVERDUE_BYTES)
-        self._claimed, self._downloaded = set[bytes](), deque[tuple[Record, Blob]]()
+        self._claimed = set[bytes]()
+        self._downloaded = deque[tuple[Record, Blob]]()
         self._rejected: OrderedDict[bytes, None] = OrderedDict()
         self._part_cache = MemoryPartCache()
         self.head_listeners: list[Callable[[Head, Head], None]] = []
@@ -165,7 +172,8 @@ class Admission:
         Records that are invalid or do not count are dropped. A record whose delta is unavailable or does not fit in the
         disk budget is skipped, and is tried again when it next arrives.
         """
-        remaining, timed_out = iter(wires), set[bytes]()
+        remaining = iter(wires)
+        timed_out = set[bytes]()
         while (batch := [*islice(remaining, MAX_BATCH_RECORDS)]) and not self._ledger.is_full:
             records = await self._decode_new(batch, source)
             self.num_waiting += len(records)
@@ -197,7 +205,8 @@ class Admission:
         """Switch to the head that `make_head` returns, with no other change in between. See `Ledger.adopt`."""
 
         def switch() -> tuple[Head, Head] | None:
-            old, new = self._ledger.head, make_head()
+            old = self._ledger.head
+            new = make_head()
             return (old, new) if self._ledger.adopt(new) else None
 
         if (heads := await self.change(switch)) is not None:
@@ -256,7 +265,8 @@ class Admission:
 
     async def _decode_new(self, wires: Sequence[bytes], source: Source) -> list[Record]:
         """Return the valid records that are new to this node and count. They are decoded off the event loop."""
-        by_id, known = {blake3(wire).digest(): wire for wire in wires}, self._ledger.records
+        by_id = {blake3(wire).digest(): wire for wire in wires}
+        known = self._ledger.records
         new = {key: wire for key, wire in by_id.items() if key not in known and key not in self._rejected}
         results = await self._offload(lambda: [*map(self._decode, new.values())]) if new else []
         for record_id, result in zip(new, results, strict=True):
@@ -320,7 +330,8 @@ class Admission:
         To avoid blocking other downloads, an overdue download releases its slot and continues without one. A download
         from a slow sender releases its slot immediately.
         """
-        record_id, contribution = record.id, record.body
+        record_id = record.id
+        contribution = record.body
         sender = self._choose_sender(contribution, source)
         was_slow = sender in self.downlink.slow_peers
         sender_limit = self._sender_limits.setdefault(
@@ -361,12 +372,14 @@ class Admission:
         The sender is the announcer, unless the announcer is slow and the author is a known peer that is not slow.
         """
         announcer = source.id if isinstance(source, PeerAddress) else b"bucket"
-        author, slow = contribution.author, self.downlink.slow_peers
+        author = contribution.author
+        slow = self.downlink.slow_peers
         return author if announcer in slow and author not in slow and self._peers.get(author) else announcer
 
     async def _load_checked_delta(self, record: Record, source: Source) -> Blob | None:
         """Read or download a record's delta. If the delta is invalid, reject the record and return None."""
-        body, author = record.body, self._peers.get(record.body.author)
+        body = record.body
+        author = self._peers.get(record.body.author)
         stored = await self._offload(self._ledger.read_blob, body.delta_hash)
         # For a record from a bucket, no peer is asked, so that a peer that stalls cannot hold up the poll.
         is_peer = isinstance(source, PeerAddress)

@@ -52,10 +52,16 @@ class CatchUp:
     def __init__(
         self, ledger: Ledger, admission: Admission, peers: PeerTable, clock: Clock, events: EventBus, offload: Offload
     ) -> None:
-        self._ledger, self._admission, self._peers = ledger, admission, peers
-        self._clock, self._events, self._offload = clock, events, offload
+        self._ledger = ledger
+        self._admission = admission
+        self._peers = peers
+        self._clock = clock
+        self._events = events
+        self._offload = offload
         self._candidates: dict[bytes, tuple[SignedManifest, list[Source]]] = {}
-        self._has_candidates, self._is_idle, self._has_mismatch = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._has_candidates = asyncio.Event()
+        self._is_idle = asyncio.Event()
+        self._has_mismatch = asyncio.Event()
         self._is_idle.set()
         self._lock = asyncio.Lock()
         self.started_from_snapshot = False
@@ -156,7 +162,8 @@ class CatchUp:
     async def _get_chunks(self, head: Head, sources: Sequence[Source]) -> None:
         """Store every chunk of the head's sealed accumulator."""
         ledger = self._ledger
-        interrupted, current = ledger.staged, ledger.head
+        interrupted = ledger.staged
+        current = ledger.head
         can_resume = interrupted is not None and await self._offload(self._are_deltas_cheaper, interrupted, head)
         if interrupted is not None and can_resume and not await self._try_deltas(interrupted, head, sources):
             # Staging `head` gives up the chunks downloaded so far. A pruned delta justifies that, but an outage does
@@ -180,7 +187,8 @@ class CatchUp:
     def _are_deltas_cheaper(self, base: Head, head: Head) -> bool:
         """Return whether the deltas from `base` to `head` cost less to download than the chunks that they yield."""
         ledger = self._ledger
-        needed, lacking = ledger.find_missing_chunks(head), ledger.find_missing_chunks(base)
+        needed = ledger.find_missing_chunks(head)
+        lacking = ledger.find_missing_chunks(base)
         pairs = zip(head.manifest.chunks, base.manifest.chunks, strict=True)
         chunk_bytes = sum(needed.get(new.hash, 0) for new, old in pairs if old.hash not in lacking)
         bodies = (body for body, _ in find_terms(base.sealed, head.sealed))
@@ -188,7 +196,9 @@ class CatchUp:
 
     async def _try_deltas(self, base: Head, head: Head, sources: Sequence[Source]) -> bool:
         """Compute the chunks of `head` from those of `base`. Return False if a delta is unavailable."""
-        ledger, terms, batch = self._ledger, find_terms(base.sealed, head.sealed), list[tuple[PackedDelta, int]]()
+        ledger = self._ledger
+        terms = find_terms(base.sealed, head.sealed)
+        batch = list[tuple[PackedDelta, int]]()
         total = await self._offload(ledger.start_sum, base)
 
         async def load(term: Term) -> None:

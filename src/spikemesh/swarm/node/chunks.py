@@ -47,7 +47,8 @@ class ChunkPool:
     def __init__(self, folder: Path | None) -> None:
         self._folder = folder
         self._resident = weakref.WeakSet[ArrayChunk]()
-        self._free_slots, self._new_slots = list[int](), itertools.count()
+        self._free_slots = list[int]()
+        self._new_slots = itertools.count()
 
     @cached_property
     def _file(self) -> Scratch:
@@ -63,7 +64,8 @@ class ChunkPool:
             slot = self._free_slots.pop()
         except IndexError:
             slot = next(self._new_slots)
-        data, file = encode_chunk(values), self._file
+        data = encode_chunk(values)
+        file = self._file
         spilled = _SpilledChunk(file, slot * SLOT_BYTES, BlobRef.describe(data), len(values), chunk.digest)
         weakref.finalize(spilled, self._free_slots.append, slot).atexit = False
         file.write(spilled.offset, data)

@@ -225,13 +225,15 @@ class EventBus:
     """Delivers a node's events to listeners, which must return quickly and must not raise."""
 
     def __init__(self, clock: Clock, *listeners: Listener) -> None:
-        self._clock, self._listeners = clock, listeners
+        self._clock = clock
+        self._listeners = listeners
         self._type_limits: dict[type[Event], _RateLimit] = {}
         self._peer_limits: OrderedDict[tuple[type[Event], str], _RateLimit] = OrderedDict()
 
     def emit(self, event: Event) -> None:
         """Deliver `event` to all listeners, unless it exceeds a rate limit. Any thread may call this."""
-        event_type, now_s = type(event), self._clock.monotonic_s()
+        event_type = type(event)
+        now_s = self._clock.monotonic_s()
         peer_limit = self._peer_limits.setdefault((event_type, event.peer), _RateLimit(1))
         self._peer_limits.move_to_end((event_type, event.peer))
         if len(self._peer_limits) > MAX_TRACKED_PAIRS:
@@ -252,7 +254,9 @@ class _RateLimit:
     """Allows `max_events` events per period."""
 
     def __init__(self, max_events: int) -> None:
-        self._max_events, self._period_start_s, self._num_emitted = max_events, -math.inf, 0
+        self._max_events = max_events
+        self._period_start_s = -math.inf
+        self._num_emitted = 0
         self.num_suppressed = 0
 
     def has_capacity(self, now_s: float) -> bool:
@@ -262,6 +266,7 @@ class _RateLimit:
         if not self.has_capacity(now_s):
             return False
         if now_s - self._period_start_s >= PERIOD_S:
-            self._period_start_s, self._num_emitted = now_s, 0
+            self._period_start_s = now_s
+            self._num_emitted = 0
         self._num_emitted += 1
         return True

@@ -58,10 +58,13 @@ class GuestValidator:
     """Queues submissions and validates them one at a time."""
 
     def __init__(self, context: NodeContext, validation: Validation) -> None:
-        self._context, self._ledger, self._validation = context, context.ledger, validation
+        self._context = context
+        self._ledger = context.ledger
+        self._validation = validation
         self._queue: asyncio.Queue[tuple[Record, Source, bool]] = asyncio.Queue()
         self._queued_guests: set[bytes] = set()
-        self._queue_slots, self._download_slots = FairSlots(MAX_QUEUED), FairSlots(MAX_DOWNLOADS)
+        self._queue_slots = FairSlots(MAX_QUEUED)
+        self._download_slots = FairSlots(MAX_DOWNLOADS)
         self._lock = asyncio.Lock()
         self._verdicts: OrderedDict[bytes, Verdict] = OrderedDict()
         self._helpful_guests = _find_helpful_guests(self._ledger.records)
@@ -87,7 +90,8 @@ class GuestValidator:
             return _refuse(str(error))
         if (verdict := self._verdicts.get(record.id)) is not None:
             return verdict
-        guest, is_helpful = record.body.author, record.body.author in self._helpful_guests
+        guest = record.body.author
+        is_helpful = record.body.author in self._helpful_guests
         if guest in self._queued_guests:
             return PENDING
         if not self._queue_slots.is_available(is_contributor=is_helpful):
@@ -172,8 +176,10 @@ class GuestValidator:
 
     def _measure(self, body: Contribution, delta: PackedDelta) -> Contribution:
         """Return the update that this node would publish for a submission. It is not known to be acceptable yet."""
-        ledger, evaluate = self._ledger, self._validation.evaluate
-        records, before = (replica := ledger.replica).records, replica.accumulator
+        ledger = self._ledger
+        evaluate = self._validation.evaluate
+        records = (replica := ledger.replica).records
+        before = replica.accumulator
         bodies = [record.body for record in records if record.id in records.visible]
         slot = choose_slot(bodies, body.author, ledger.genesis.guest_slots)
         weight = min(body.weight, self._validation.compute_weight(_count_active(bodies, slot)))

@@ -90,7 +90,10 @@ class Ledger:
         theta0: Vector,
         budget_bytes: int = BUDGET_BYTES,
     ) -> None:
-        self.store, self.genesis, self.run_id, self.theta0 = store, genesis, run_id, theta0
+        self.store = store
+        self.genesis = genesis
+        self.run_id = run_id
+        self.theta0 = theta0
         self.num_coordinates = genesis.num_coordinates
         self.max_delta_bytes = max_delta_bytes(self.num_coordinates)
         self.budget_bytes = max(budget_bytes, MIN_BUDGET_DELTAS * self.max_delta_bytes)
@@ -181,7 +184,8 @@ class Ledger:
         if record is not None:
             self.store.blobs.put_verified(record.body.delta_hash, delta)
         self.store.set_value(SUBMISSION_KEY, b"" if record is None else record.wire)
-        old, self.submission = self.submission, record
+        old = self.submission
+        self.submission = record
         if old is not None and self.records.find_by_delta(old.body.delta_hash) is None:
             self.store.blobs.delete(old.body.delta_hash)
 
@@ -257,7 +261,8 @@ class Ledger:
         Raises:
             BlobMissing: A chunk is not stored. Nothing is changed.
         """
-        old, records = self.replica, self.records.with_head(head)
+        old = self.replica
+        records = self.records.with_head(head)
         if records is old.records:
             return False
         if missing := self.find_missing_chunks(head):
@@ -354,7 +359,8 @@ class Ledger:
         required = self._find_required_deltas()
         while self._archive and excess_bytes > 0:
             digest, num_bytes = self._archive.popitem(last=False)
-            self._archive_bytes, excess_bytes = self._archive_bytes - num_bytes, excess_bytes - num_bytes
+            self._archive_bytes = self._archive_bytes - num_bytes
+            excess_bytes = excess_bytes - num_bytes
             if digest not in required:
                 self.store.blobs.delete(digest)
         self._count_reversible()

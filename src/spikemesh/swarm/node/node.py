@@ -89,8 +89,13 @@ class Node:
         gossip: GossipConfig | None = None,
         offload: Offload = run_in_thread,
     ) -> None:
-        self.ledger, self.transport, self.clock, self.offload = ledger, transport, clock, offload
-        self.id, self.name, self.is_training = identity.id, name, is_training
+        self.ledger = ledger
+        self.transport = transport
+        self.clock = clock
+        self.offload = offload
+        self.id = identity.id
+        self.name = name
+        self.is_training = is_training
         self.events = events or EventBus(clock)
         for reason in ledger.load_errors:
             self.events.emit(DeltaMissing(reason=reason))
@@ -133,7 +138,8 @@ class Node:
     @property
     def role(self) -> Role:
         """What this node may do under its current head."""
-        head, proof = self.ledger.head, self.context.proof
+        head = self.ledger.head
+        proof = self.context.proof
         if self.id in head.banned:
             return "banned"
         if self.context.is_member:
@@ -153,7 +159,8 @@ class Node:
 
     def find_members(self) -> list[Peer]:
         """Return the reachable peers that are members, the most recently seen first."""
-        peers, head = sorted(self.peers.reachable(), key=lambda peer: -peer.last_seen_s), self.ledger.head
+        peers = sorted(self.peers.reachable(), key=lambda peer: -peer.last_seen_s)
+        head = self.ledger.head
         return [peer for peer in peers if head.is_member(peer.address.id, peer.proof)]
 
     def _is_member(self, peer_id: bytes) -> bool:
@@ -210,7 +217,8 @@ class Node:
     async def sync_with(self, addresses: Sequence[PeerAddress]) -> None:
         """Adopt the newest manifest of these peers, and then exchange records with them."""
         for _ in range(MAX_CATCH_UP_PASSES):
-            peers, rank = [*filter(None, (self.peers.get(address.id) for address in addresses))], self.ledger.head.rank
+            peers = [*filter(None, (self.peers.get(address.id) for address in addresses))]
+            rank = self.ledger.head.rank
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
                     for peer in peers:
@@ -261,7 +269,8 @@ class Node:
     async def _greet(self, contacts: tuple[PeerAddress, ...]) -> list[PeerAddress]:
         """Return the contacts that respond. Some are usually offline, so wait only briefly after the first reply."""
         tasks = {asyncio.ensure_future(self.gossip.greet(address)): address for address in contacts}
-        pending, end_s = set(tasks), math.inf
+        pending = set(tasks)
+        end_s = math.inf
         try:
             while pending and (remaining_s := end_s - self.clock.monotonic_s()) > 0:
                 timeout_s = None if remaining_s == math.inf else remaining_s

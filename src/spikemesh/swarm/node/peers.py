@@ -82,7 +82,10 @@ class PeerTable:
         events: EventBus,
         is_member: Callable[[bytes], bool] = lambda peer_id: False,
     ) -> None:
-        self._own_id, self._clock, self._rng, self._events = own_id, clock, rng, events
+        self._own_id = own_id
+        self._clock = clock
+        self._rng = rng
+        self._events = events
         self._is_member = is_member
         self._reachable: dict[bytes, Peer] = {}
         self._unreachable: dict[bytes, Peer] = {}
@@ -102,7 +105,8 @@ class PeerTable:
             if secondhand and peer.confirmed_address is not None:
                 address = _merge_addresses(peer.confirmed_address, address)
             if peer.address != address:
-                peer.address, peer.retry_at_s = address, 0.0
+                peer.address = address
+                peer.retry_at_s = 0.0
             return
         if len(self._reachable) + len(self._unreachable) < MAX_PEERS or self._evict(secondhand):
             self._unreachable[address.id] = Peer(address)
@@ -200,7 +204,10 @@ class PeerTable:
         after its greeting, because this node sends requests over the connection that the peer opened.
         """
         if (peer := self.get(peer_id)) is not None:
-            peer.failures, peer.retry_at_s, peer.is_reachable, peer.confirmed_address = 0, 0.0, True, peer.address
+            peer.failures = 0
+            peer.retry_at_s = 0.0
+            peer.is_reachable = True
+            peer.confirmed_address = peer.address
             peer.last_seen_s = self._clock.monotonic_s()
             self._unreachable.pop(peer_id, None)
             self._reachable[peer_id] = peer
@@ -210,8 +217,11 @@ class PeerTable:
         is_new = peer_id not in self._reachable
         self.record_success(peer_id)
         if (peer := self.get(peer_id)) is not None:
-            peer.name, peer.version, peer.num_greetings = greeting.name, greeting.software, peer.num_greetings + 1
-            peer.is_training, proof = greeting.is_training, greeting.proof
+            peer.name = greeting.name
+            peer.version = greeting.software
+            peer.num_greetings = peer.num_greetings + 1
+            peer.is_training = greeting.is_training
+            proof = greeting.proof
             peer.proof = proof if proof is not None and is_valid_proof(proof, run_id, peer_id) else None
             if is_new:
                 self._events.emit(PeerConnected(peer=peer_id.hex(), name=peer.name))
@@ -229,7 +239,8 @@ class PeerTable:
         """Mark a peer as unreachable, and schedule a retry with exponential backoff and jitter."""
         if (peer := self.get(peer_id)) is not None:
             wait_s = min(MAX_RETRY_S, FIRST_RETRY_S * 2.0 ** min(peer.failures, 10)) * self._rng.uniform(0.5, 1.0)
-            peer.failures, peer.is_reachable = peer.failures + 1, False
+            peer.failures = peer.failures + 1
+            peer.is_reachable = False
             peer.retry_at_s = self._clock.monotonic_s() + wait_s
             if self._reachable.pop(peer_id, None) is not None:
                 self._events.emit(PeerLost(peer=peer_id.hex()))

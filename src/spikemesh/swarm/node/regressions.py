@@ -21,12 +21,15 @@ class RegressionDetector:
     """Compares the merged model's held-out loss at the start of each round with that of the previous round."""
 
     def __init__(self, events: EventBus, *, is_attached: bool = False) -> None:
-        self._events, self._is_attached, self._last = events, is_attached, (float("inf"), frozenset[bytes]())
+        self._events = events
+        self._is_attached = is_attached
+        self._last = (float("inf"), frozenset[bytes]())
         self.regressions: deque[Regression] = deque(maxlen=MAX_REGRESSIONS)
 
     def record_loss(self, loss: float, records: RecordSet) -> None:
         """Log the loss, in nats per byte, of the model merged from `records`. Emit an event if it is a regression."""
-        (previous_loss, previous_ids), self._last = self._last, (loss, frozenset(records.visible))
+        (previous_loss, previous_ids) = self._last
+        self._last = (loss, frozenset(records.visible))
         if loss <= previous_loss + THRESHOLD_NATS:
             return
         new = [record.id.hex() for record in records if record.id in records.visible and record.id not in previous_ids]

@@ -18,7 +18,8 @@ class SavedStates:
     """The states of one epoch, by sequence number. A state from before a rollback is therefore never loaded."""
 
     def __init__(self, folder: Path, epoch: int) -> None:
-        self._folder, self._epoch = folder, epoch
+        self._folder = folder
+        self._epoch = epoch
 
     def get_path(self, seq: int | str) -> Path:
         return self._folder / f"{self._epoch:x}-{seq}.safetensors"

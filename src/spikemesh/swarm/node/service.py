@@ -56,7 +56,8 @@ class DeferredHandler:
 
         `is_contributor` returns whether a peer has contributed to the model. The transport gives such peers priority.
         """
-        self._handler, self.is_contributor = handler, is_contributor
+        self._handler = handler
+        self.is_contributor = is_contributor
 
     async def __call__(self, peer_id: bytes, request: bytes) -> bytes:
         if self._handler is None:
@@ -68,8 +69,11 @@ class Service:
     """The request handler of a running node."""
 
     def __init__(self, context: NodeContext, gossip: GossipBackend, peers: PeerTable) -> None:
-        self._context, self._ledger, self._offload = context, context.ledger, context.offload
-        self._gossip, self._peers = gossip, peers
+        self._context = context
+        self._ledger = context.ledger
+        self._offload = context.offload
+        self._gossip = gossip
+        self._peers = peers
         self._part_lists: dict[bytes, PartHashes] = {}
         self._initial_weights_lock = asyncio.Lock()
         self._initial_weights_parts: Message | None = None
@@ -108,7 +112,8 @@ class Service:
                 return Refusal(reason="kind", text=f"a {type(message).__name__} is not a request")
 
     def _submit(self, peer_id: bytes, submission: Submission) -> Message:
-        validator, peer = self._context.validator, self._peers.get(peer_id)
+        validator = self._context.validator
+        peer = self._peers.get(peer_id)
         if validator is None or not validator.is_active:
             return Refusal(reason="not admin", text="this node does not validate the updates of guests")
         if peer is None:

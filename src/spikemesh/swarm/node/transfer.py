@@ -70,7 +70,8 @@ class MemoryPartCache:
     """A `PartCache` in memory. It evicts the oldest parts when it exceeds `max_bytes`."""
 
     def __init__(self, max_bytes: int = MAX_CACHE_BYTES) -> None:
-        self._max_bytes, self._num_bytes = max_bytes, 0
+        self._max_bytes = max_bytes
+        self._num_bytes = 0
         self._parts: OrderedDict[bytes, bytes] = OrderedDict()
 
     async def get(self, digest: bytes) -> bytes | None:
@@ -98,7 +99,9 @@ class DiskPartCache:
     """
 
     def __init__(self, pieces: BlobStorage, offload: Offload, max_bytes: int) -> None:
-        self._pieces, self._offload, self._max_bytes = pieces, offload, max_bytes
+        self._pieces = pieces
+        self._offload = offload
+        self._max_bytes = max_bytes
 
     async def get(self, digest: bytes) -> bytes | None:
         try:
@@ -132,7 +135,8 @@ class Downlink:
     def __init__(self) -> None:
         self.slow_peers = set[bytes]()
         """Ids of the peers that missed the deadline of this node's latest blob request to them."""
-        self._in_flight_bytes, self._bytes_per_s = 0, float(MIN_BYTES_PER_S)
+        self._in_flight_bytes = 0
+        self._bytes_per_s = float(MIN_BYTES_PER_S)
 
     def deadline_s(self, num_bytes: int) -> float:
         """Return how long a download may take, assuming that all current downloads share the link equally."""
@@ -147,7 +151,8 @@ class Downlink:
         in the meantime, because they share the link.
         """
         now_s = asyncio.get_running_loop().time
-        start_s, done = now_s(), set[asyncio.Task[Result]]()
+        start_s = now_s()
+        done = set[asyncio.Task[Result]]()
         while not done and (remaining_s := start_s + self.deadline_s(num_bytes) - now_s()) > MIN_WAIT_S:
             done, _ = await asyncio.wait(fetches, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
         return done
@@ -156,7 +161,8 @@ class Downlink:
     def track(self, num_bytes: int) -> Iterator[None]:
         """Count `num_bytes` as in flight during the `with` block. When the block ends, update the speed estimate."""
         now_s = asyncio.get_running_loop().time
-        start_s, self._in_flight_bytes = now_s(), self._in_flight_bytes + num_bytes
+        start_s = now_s()
+        self._in_flight_bytes = self._in_flight_bytes + num_bytes
         try:
             yield
             self._update_rate(num_bytes, now_s() - start_s)
@@ -235,7 +241,8 @@ async def _fetch_small(
         return None
 
     untried = sorted(sources, key=lambda peer: peer.id in downlink.slow_peers)
-    in_flight, overdue = dict[asyncio.Task[bytes | None], bytes](), set[bytes]()
+    in_flight = dict[asyncio.Task[bytes | None], bytes]()
+    overdue = set[bytes]()
     try:
         while untried or in_flight:
             if untried:
@@ -294,8 +301,12 @@ class _MultipartDownload:
         errors: list[SpikemeshError],
         folder: Path | None,
     ) -> None:
-        self._transport, self._digest, self._num_bytes = transport, digest, num_bytes
-        self._cache, self._errors, self._buffer = cache, errors, Scratch(num_bytes, folder)
+        self._transport = transport
+        self._digest = digest
+        self._num_bytes = num_bytes
+        self._cache = cache
+        self._errors = errors
+        self._buffer = Scratch(num_bytes, folder)
 
     async def fetch(self, sources: Sequence[PeerAddress]) -> Blob | None:
         """Return the blob, or return None after appending the reasons for the failure to `errors`.
@@ -396,7 +407,8 @@ class _MultipartDownload:
         while peer.id in active and (candidates := [n for n, peers in requested_from.items() if peer.id not in peers]):
             index = min(candidates, key=lambda n: (len(requested_from[n]), n))
             requested_from[index].add(peer.id)
-            offset, length = index * PART_BYTES, self._get_part_bytes(index)
+            offset = index * PART_BYTES
+            length = self._get_part_bytes(index)
             try:
                 data = await _fetch_part(self._transport, peer, self._digest, offset, length, self._num_bytes)
                 if blake3(data).digest() != hashes[index]:

@@ -34,7 +34,8 @@ class BlobStore:
             folder: The blobs' folder. The caller must ensure that no other process uses it.
             corrupt_folder: Where damaged blobs are moved.
         """
-        self._folder, self._corrupt_folder = folder, corrupt_folder
+        self._folder = folder
+        self._corrupt_folder = corrupt_folder
         self._lock = threading.Lock()
         self._total_bytes = 0
         with os_errors("opening", folder):

@@ -34,8 +34,11 @@ class Store:
     def __init__(
         self, folder: Path, blobs: BlobStore, pieces: BlobStore, database: Database, resources: contextlib.ExitStack
     ) -> None:
-        self.folder, self.blobs, self.pieces = folder, blobs, pieces
-        self._database, self._resources = database, resources
+        self.folder = folder
+        self.blobs = blobs
+        self.pieces = pieces
+        self._database = database
+        self._resources = resources
 
     @classmethod
     def open(cls, folder: Path, *, create: bool = True) -> Store:

@@ -21,15 +21,19 @@ from spikemesh.utils.files.os_errors import os_errors, sqlite_errors
 from spikemesh.utils.files.scratch import get_temp_folder
 
 # See "The Write-Ahead Log" in https://www.sqlite.org/fileformat2.html.
-WAL_HEADER_BYTES, FRAME_HEADER_BYTES = 32, 24
-WAL_PAGE_SIZE, WAL_SALT, FRAME_SALT = slice(8, 12), slice(16, 24), slice(8, 16)
+WAL_HEADER_BYTES = 32
+FRAME_HEADER_BYTES = 24
+WAL_PAGE_SIZE = slice(8, 12)
+WAL_SALT = slice(16, 24)
+FRAME_SALT = slice(8, 16)
 
 
 class StoreView:
     """The database as of one commit. Create it with `open_store_view`. See `Store` for the methods."""
 
     def __init__(self, path: Path, connection: sqlite3.Connection) -> None:
-        self.path, self._connection = path, connection
+        self.path = path
+        self._connection = connection
         check_format(path, connection.execute("PRAGMA user_version").fetchone()[0])
 
     def records(self) -> list[bytes]:

@@ -19,7 +19,9 @@ class BlobWriter:
     """Writes the pieces of one fixed-size blob in any order. Unwritten ranges read as zeros."""
 
     def __init__(self, path: Path, fd: int, num_bytes: int) -> None:
-        self._path, self._fd, self._num_bytes = path, fd, num_bytes
+        self._path = path
+        self._fd = fd
+        self._num_bytes = num_bytes
         self.digest = b""
         """The blob's hash. It is set once the blob has been stored."""
 
@@ -31,11 +33,13 @@ class BlobWriter:
         with os_errors("writing", self._path):
             while rest:
                 written = os.pwrite(self._fd, rest, offset)
-                rest, offset = rest[written:], offset + written
+                rest = rest[written:]
+                offset = offset + written
 
     def compute_digest(self) -> bytes:
         """Hash the blob by reading it back, because its pieces may have been written out of order."""
-        digest, offset = blake3(), 0
+        digest = blake3()
+        offset = 0
         with os_errors("reading", self._path):
             while piece := os.pread(self._fd, READ_BYTES, offset):
                 digest.update(piece)

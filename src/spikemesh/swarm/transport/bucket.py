@@ -121,7 +121,8 @@ class _FsspecStore:
     """An object store on any fsspec file system. It has the same methods as `FolderStore`."""
 
     def __init__(self, file_system: Any, root: str) -> None:
-        self._fs, self._root = file_system, root
+        self._fs = file_system
+        self._root = root
 
     def list_page(self, folder: str, after: str, limit: int) -> Iterator[tuple[str, int]]:
         if hasattr(self._fs, "call_s3"):

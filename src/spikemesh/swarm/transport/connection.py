@@ -44,12 +44,14 @@ async def write_frame(
 ) -> None:
     """Write one frame at the permitted rate and finish the stream. `on_send` is called before each piece is sent."""
     piece_bytes = STEP_BYTES if limiter.is_limited else MAX_IO_BYTES
-    piece, end = HEADER.pack(kind, len(body)) + body[:piece_bytes], piece_bytes
+    piece = HEADER.pack(kind, len(body)) + body[:piece_bytes]
+    end = piece_bytes
     while piece:
         await limiter.acquire(len(piece))
         on_send()
         await stream.write_all(piece)
-        piece, end = body[end : end + piece_bytes], end + piece_bytes
+        piece = body[end : end + piece_bytes]
+        end = end + piece_bytes
     await stream.finish()
 
 
@@ -74,7 +76,8 @@ class Connection:
     def __init__(self, quic: Any, limits: Limits, limiter: RateLimiter) -> None:
         self._quic = quic
         self.peer_id: bytes = quic.remote_id().to_bytes()
-        self._limits, self._limiter = limits, limiter
+        self._limits = limits
+        self._limiter = limiter
         self._handler_tasks: set[asyncio.Task[None]] = set()
         self._reset_tasks: set[asyncio.Task[None]] = set()
         self._request_slots = asyncio.Semaphore(limits.max_requests_per_peer)

@@ -79,10 +79,13 @@ class P2PTransport:
         if len(secret_key) != 32:
             raise ValueError(f"secret_key must be a 32-byte Ed25519 seed, got {len(secret_key)} bytes")
         self._secret_key = secret_key
-        self._bind, self._last_port = bind, last_port
+        self._bind = bind
+        self._last_port = last_port
         self._relay_mode, self._relay_url = _parse_relay(relay_url)
         self._dial_timeout_s = dial_timeout_s
-        self._limits, self._is_contributor, self._limiter = limits or Limits(), is_contributor, limiter or RateLimiter()
+        self._limits = limits or Limits()
+        self._is_contributor = is_contributor
+        self._limiter = limiter or RateLimiter()
         self._pool = ConnectionPool(self._limits, self._register, limiter=self._limiter, relay_url=self._relay_url)
         self._requests = InFlightRequests()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -266,7 +269,8 @@ class P2PTransport:
         if self._closed or self._endpoint is None:
             self._closed = True
             return
-        self._closed, self._final_address = True, self.address
+        self._closed = True
+        self._final_address = self.address
         await self._requests.close()
         self._pool.close()
         # `endpoint.close()` notifies connected peers at once, and then waits for pending connection attempts to end.
@@ -337,7 +341,8 @@ def _list_bind_candidates(bind: str, last_port: int) -> list[list[str]]:
     """
     host, _, port = bind.rpartition(":")
     try:
-        ip, port_number = _parse_host(bind), int(port)
+        ip = _parse_host(bind)
+        port_number = int(port)
     except ValueError:
         raise ValueError(f"bind must be ip:port, such as 127.0.0.1:0, got {bind!r}") from None
     primaries = [f"{host}:{port}" for port in dict.fromkeys([port_number or last_port, port_number])]

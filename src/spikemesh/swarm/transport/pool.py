@@ -58,7 +58,8 @@ class ConnectionPool:
     ) -> None:
         self.endpoint: Any = None
         self._relay_url = relay_url
-        self._limits, self._limiter = limits, limiter
+        self._limits = limits
+        self._limiter = limiter
         self._on_connect = on_connect
         self._connections: dict[bytes, list[Connection]] = {}
         self._dials: dict[bytes, SharedDial] = {}

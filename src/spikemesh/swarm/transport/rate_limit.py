@@ -32,7 +32,8 @@ class RateLimiter:
     """Limits the rate of message bytes. QUIC overhead and retransmissions add a few percent to the actual traffic."""
 
     def __init__(self, bytes_per_s: float = math.inf) -> None:
-        self._bytes_per_s, self._ready_at_s = bytes_per_s, -math.inf
+        self._bytes_per_s = bytes_per_s
+        self._ready_at_s = -math.inf
         self._large_message_lock = asyncio.Lock()
 
     @classmethod

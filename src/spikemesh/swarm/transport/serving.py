@@ -22,7 +22,9 @@ class PeerSlots:
     """
 
     def __init__(self, max_total: int, max_per_peer: int, is_contributor: ContributorCheck) -> None:
-        self._slots, self._max_per_peer, self._is_contributor = FairSlots(max_total), max_per_peer, is_contributor
+        self._slots = FairSlots(max_total)
+        self._max_per_peer = max_per_peer
+        self._is_contributor = is_contributor
         self._per_peer: dict[bytes, asyncio.Semaphore] = {}
         self._num_users: Counter[bytes] = Counter()
         self.num_taken = 0
@@ -58,7 +60,8 @@ class Dispatcher:
     """
 
     def __init__(self, handler: Handler, limits: Limits, is_contributor: ContributorCheck = no_contributors) -> None:
-        self._handler, self._limits = handler, limits
+        self._handler = handler
+        self._limits = limits
         self.read_slots, self.handler_slots = (
             PeerSlots(limits.max_requests, limits.max_requests_per_peer, is_contributor) for _ in range(2)
         )

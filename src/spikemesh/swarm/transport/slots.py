@@ -17,7 +17,8 @@ class FairSlots:
     """
 
     def __init__(self, num_slots: int) -> None:
-        self._num_slots, self._num_reserved = num_slots, num_slots // 3
+        self._num_slots = num_slots
+        self._num_reserved = num_slots // 3
         self._num_taken = {True: 0, False: 0}  # This and `_waiting` are keyed by `is_contributor`.
         self._waiting: dict[bool, deque[asyncio.Future[None]]] = {True: deque(), False: deque()}
 

@@ -48,7 +48,8 @@ def write_folder_atomic(path: Path, files: Mapping[str, Data]) -> None:
         StoreError: The write failed (`StoreFull` if the disk is full). The old folder is left in place.
     """
     remove_abandoned(path)
-    temp, old = temp_path(path), temp_path(path)
+    temp = temp_path(path)
+    old = temp_path(path)
     with os_errors("writing", path):
         temp.mkdir()
         try:

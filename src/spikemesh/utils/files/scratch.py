@@ -59,7 +59,8 @@ class Scratch:
         with os_errors("writing a temporary file in", self._folder):
             while rest:
                 written = os.pwrite(self._fd, rest, offset)
-                rest, offset = rest[written:], offset + written
+                rest = rest[written:]
+                offset = offset + written
 
     def read(self, offset: int, length: int) -> bytes:
         """Copy a range that has been written."""

@@ -85,7 +85,10 @@ class BucketBackend:
     def __init__(
         self, *, context: NodeContext, client: BucketClient, rng: random.Random, config: BucketConfig | None = None
     ) -> None:
-        self._context, self._client, self._ledger, self._rng = context, client, context.ledger, rng
+        self._context = context
+        self._client = client
+        self._ledger = context.ledger
+        self._rng = rng
         self._config = config or BucketConfig()
         self._inbox = BucketInbox(context, client, rng)
         self._has_news = asyncio.Event()
@@ -207,7 +210,8 @@ class BucketBackend:
 
     async def _find_newest(self, folder: str) -> SignedManifest | None:
         """Return the highest-ranking valid manifest in `folder`."""
-        known, num_reads = self._newest[folder], 0
+        known = self._newest[folder]
+        num_reads = 0
         async for name, num_bytes in self._client.iter_folder(folder):
             if known is not None and (name, num_bytes) == (format_rank(known.rank), len(known.wire)):
                 return known
@@ -236,7 +240,8 @@ class BucketBackend:
             return
         self._rng.shuffle(new)
         new.sort(key=lambda key: self._retries.get(f"updates/{key.hex()}", (0, 0)))  # Unread objects come first.
-        new, wires = new[:MAX_DOWNLOADS_PER_POLL], []
+        new = new[:MAX_DOWNLOADS_PER_POLL]
+        wires = []
         for start in range(0, len(new), MAX_CONCURRENT_READS):
             wires += await asyncio.gather(*map(self._read_record, new[start : start + MAX_CONCURRENT_READS]))
         await self._context.admission.admit([wire for wire in wires if wire is not None], self)
@@ -279,14 +284,16 @@ class BucketBackend:
     # --- Uploading
 
     async def _upload_own(self) -> None:
-        own_id, head = self._context.identity.id, self._ledger.head
+        own_id = self._context.identity.id
+        head = self._ledger.head
         await self._upload_records(record for record in self._find_absent() if record.body.author == own_id)
         if head.manifest.admin_node == own_id:
             await self._upload_manifest(head)
 
     async def _upload_absent(self, upload_all: bool) -> None:
         await self._upload_own()
-        absent, head = self._find_absent(), self._ledger.head
+        absent = self._find_absent()
+        head = self._ledger.head
         await self._upload_records(record for record in absent if upload_all or record.id in self._absent_last_poll)
         if upload_all or head.signed.id in self._absent_last_poll:
             await self._upload_manifest(head)

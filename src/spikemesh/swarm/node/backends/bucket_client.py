@@ -25,7 +25,8 @@ from spikemesh.utils.files.scratch import MAX_HEAP_BYTES, Blob, Scratch
 
 Result = TypeVar("Result")
 
-PAGE_NAMES, MAX_PAGES = 1000, 256
+PAGE_NAMES = 1000
+MAX_PAGES = 256
 """A listing stops after `MAX_PAGES` pages, so that a folder full of junk cannot keep a poll from ending."""
 
 RANGE_BYTES = 16 << 20
@@ -62,7 +63,9 @@ class BucketClient:
         scratch_folder: Path | None = None,
     ) -> None:
         self._scratch_folder = scratch_folder
-        self._objects, self._offload, self._rate_limiter = objects, offload, rate_limiter or RateLimiter()
+        self._objects = objects
+        self._offload = offload
+        self._rate_limiter = rate_limiter or RateLimiter()
 
     def __str__(self) -> str:
         return str(self._objects)

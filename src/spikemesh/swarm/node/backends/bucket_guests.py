@@ -22,7 +22,8 @@ from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.backends.bucket_client import BucketClient
 from spikemesh.utils.files.scratch import Blob
 
-UPDATES, DELTAS = "submissions/updates", "submissions/deltas"
+UPDATES = "submissions/updates"
+DELTAS = "submissions/deltas"
 MAX_VERDICT_BYTES = 8192
 MAX_READS_PER_POLL = 64
 """Number of randomly chosen submissions that the admin's node reads per poll."""
@@ -35,8 +36,12 @@ class BucketInbox:
     """Both sides of guest validation in one bucket."""
 
     def __init__(self, context: NodeContext, client: BucketClient, rng: random.Random) -> None:
-        self._context, self._client, self._rng = context, client, rng
-        self._submitted_id, self._num_checks, self._next_check_s = b"", 0, 0.0
+        self._context = context
+        self._client = client
+        self._rng = rng
+        self._submitted_id = b""
+        self._num_checks = 0
+        self._next_check_s = 0.0
         self._missing_deltas: set[bytes] = set()  # Their submissions are deleted, or they would crowd out others.
         self.num_seen = 0
         """How often `serve` has found a submission."""
@@ -46,9 +51,11 @@ class BucketInbox:
 
     async def submit(self, record: Record, period_s: float) -> Verdict:
         """Upload this guest's update if necessary, and look for the verdict at most once per `period_s`."""
-        context, pending = self._context, Verdict(state="pending")
+        context = self._context
+        pending = Verdict(state="pending")
         if record.id != self._submitted_id:
-            self._submitted_id, self._num_checks = record.id, 0
+            self._submitted_id = record.id
+            self._num_checks = 0
         elif context.clock.monotonic_s() < self._next_check_s:
             return pending
         self._next_check_s = context.clock.monotonic_s() + period_s
@@ -70,9 +77,11 @@ class BucketInbox:
             return
         ids = [*await self._client.list_hashes(UPDATES)]
         self.num_seen += len(ids)
-        missing, self._missing_deltas = self._missing_deltas, set()
+        missing = self._missing_deltas
+        self._missing_deltas = set()
         for record_id in self._rng.sample(ids, min(len(ids), MAX_READS_PER_POLL)):
-            name, wire = f"{UPDATES}/{record_id.hex()}", b""
+            name = f"{UPDATES}/{record_id.hex()}"
+            wire = b""
             with contextlib.suppress(InvalidData):
                 wire = await self._client.get(name, MAX_RECORD_BYTES) or b""
             delta_hash = self._find_delta_hash(wire)

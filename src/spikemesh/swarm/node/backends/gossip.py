@@ -93,16 +93,25 @@ class GossipBackend:
         transport: Transport,
         rng: random.Random,
     ) -> None:
-        self._ledger, self._admission, self._clock = context.ledger, context.admission, context.clock
-        self._own_id, self._offload, self._catch_up = context.identity.id, context.offload, context.catch_up
-        self._config, self.make_hello, self._peers = config, make_hello, peers
-        self._transport, self._rng, self._events = transport, rng, context.events
+        self._ledger = context.ledger
+        self._admission = context.admission
+        self._clock = context.clock
+        self._own_id = context.identity.id
+        self._offload = context.offload
+        self._catch_up = context.catch_up
+        self._config = config
+        self.make_hello = make_hello
+        self._peers = peers
+        self._transport = transport
+        self._rng = rng
+        self._events = context.events
         self._has_news = asyncio.Event()
         self._new_records: list[Record] = []
         self._has_new_head = False
         self._comparing: dict[bytes, asyncio.Event] = {}  # Each event is set when the comparison with that peer ends.
         self._inbound: asyncio.Queue[tuple[Peer, tuple[bytes, ...], bool]] = asyncio.Queue()
-        self._inbox_slots, self._admission_slots = FairSlots(MAX_INBOX), FairSlots(MAX_ADMISSIONS)
+        self._inbox_slots = FairSlots(MAX_INBOX)
+        self._admission_slots = FairSlots(MAX_ADMISSIONS)
         self.diverged: set[bytes] = set()
 
     def announce(self, records: Sequence[Record]) -> None:
@@ -145,7 +154,8 @@ class GossipBackend:
                 self._has_news.clear()
                 # With a new head, records that did not count before may count, so the tails are compared as well.
                 records = () if self._has_new_head else self._new_records[:MAX_PUSHED_RECORDS]
-                self._new_records, self._has_new_head = [], False
+                self._new_records = []
+                self._has_new_head = False
                 for peer in self._pick_peers(self._config.fanout, MIN_CONTRIBUTORS):
                     exchanges.create_task(self.exchange(peer, records))
 
@@ -264,7 +274,8 @@ class GossipBackend:
                 reply = await call_peer(self._transport, peer.address, message, SyncMessage, timeout_s, self._offload)
                 await self._read_state(peer, reply)
                 await self._admission.admit(reply.records, peer.address)
-                has_sent_head, message = bool(message.manifest), self._respond(drop_unasked(reply, message))
+                has_sent_head = bool(message.manifest)
+                message = self._respond(drop_unasked(reply, message))
                 if message.is_empty or has_sent_head:  # The peer needs time to adopt the head.
                     break
         except (PeerUnreachable, InvalidData) as error:
@@ -295,8 +306,10 @@ class GossipBackend:
 
     async def _read_state(self, peer: Peer, message: SyncMessage) -> None:
         """Note the state that a peer reports. If the message has a newer manifest, schedule its adoption."""
-        peer.last_seen_s, peer.rank = self._clock.monotonic_s(), message.rank
-        peer.set_digest, peer.digest = message.set_digest, message.accumulator_digest
+        peer.last_seen_s = self._clock.monotonic_s()
+        peer.rank = message.rank
+        peer.set_digest = message.set_digest
+        peer.digest = message.accumulator_digest
         self._compare_digests(peer, message)
         if message.manifest and message.rank > self._ledger.head.rank:
             try:
