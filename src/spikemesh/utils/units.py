@@ -8,9 +8,14 @@ def format_bytes(num_bytes: float) -> str:
     value = float(num_bytes)
     units = ["B", "kB", "MB", "GB", "TB"]
     while value >= 999.5 and len(units) > 1:
-        value = value / 1000
+        value /= 1000
         units = units[1:]
-    decimals = 0 if units[0] == "B" or value >= 100 else 1 if value >= 10 else 2
+    if units[0] == "B" or value >= 100:
+        decimals = 0
+    elif value >= 10:
+        decimals = 1
+    else:
+        decimals = 2
     return f"{value:.{decimals}f} {units[0]}"
 
 

@@ -27,9 +27,12 @@ def encode_chunk(values: ChunkValues) -> bytes:
     nonzero = values if is_nonzero.all() else values.compress(is_nonzero)
     if not len(nonzero):
         return b""
-    width = max(int(nonzero.max()), ~int(nonzero.min())).bit_length() // 8 + 1
-    low_bytes = np.ndarray(len(nonzero), f"V{width}", np.ascontiguousarray(nonzero, "<i8"), strides=(MAX_WIDTH,))
-    return b"".join((bytes([width]), np.packbits(is_nonzero, bitorder="little").data, low_bytes.copy().tobytes()))
+    magnitude = max(int(nonzero.max()), ~int(nonzero.min()))
+    width = magnitude.bit_length() // 8 + 1  # This leaves room for the sign bit.
+    little_endian = np.ascontiguousarray(nonzero, "<i8")
+    low_bytes = np.ndarray(len(nonzero), f"V{width}", little_endian, strides=(MAX_WIDTH,))
+    bitmap = np.packbits(is_nonzero, bitorder="little")
+    return b"".join((bytes([width]), bitmap.data, low_bytes.copy().tobytes()))
 
 
 def decode_chunk(data: Blob, size: int) -> ChunkValues:
@@ -41,16 +44,20 @@ def decode_chunk(data: Blob, size: int) -> ChunkValues:
     if not data:
         return np.zeros(size, np.int64)
     width = data[0]
-    body_offset = 1 + -(-size // 8)
+    bitmap_bytes = (size + 7) // 8
+    body_offset = 1 + bitmap_bytes
     if not 1 <= width <= MAX_WIDTH or len(data) < body_offset:
         raise InvalidData(f"{len(data)} bytes with a width of {width} are not a chunk of {size} values")
-    is_nonzero = np.unpackbits(np.frombuffer(data[1:body_offset], np.uint8), count=size, bitorder="little").view(bool)
+    bitmap = np.frombuffer(data[1:body_offset], np.uint8)
+    is_nonzero = np.unpackbits(bitmap, count=size, bitorder="little").view(bool)
     count = np.count_nonzero(is_nonzero)
     if len(data) != body_offset + count * width:
         raise InvalidData(f"a chunk with {count} values of {width} bytes cannot have {len(data)} bytes")
     # Read each value as the upper bytes of an int64, so that shifting it down extends its sign.
-    padded = bytes(MAX_WIDTH - width) + data[body_offset:]
-    nonzero: ChunkValues = np.ndarray(count, "<i8", padded, strides=(width,)) >> 8 * (MAX_WIDTH - width)
+    padding_bytes = MAX_WIDTH - width
+    padded = bytes(padding_bytes) + data[body_offset:]
+    overlapping = np.ndarray(count, "<i8", padded, strides=(width,))
+    nonzero: ChunkValues = overlapping >> (8 * padding_bytes)
     if count == size:
         return nonzero
     values = np.zeros(size, np.int64)

@@ -89,7 +89,8 @@ class QuantizedDelta:
     ) -> QuantizedDelta:
         """Quantize `values` [K] at the coordinates `indices` [K]. `quantize` documents the arguments and errors."""
         num_sent = np.diff(find_chunk_bounds(indices, num_coordinates))
-        return cls(num_coordinates, indices, *quantize(values, num_sent, codebook, fixed_point_exponent), codebook)
+        codes, scales = quantize(values, num_sent, codebook, fixed_point_exponent)
+        return cls(num_coordinates, indices, codes, scales, codebook)
 
     def __post_init__(self) -> None:
         if not 1 <= self.num_coordinates <= MAX_COORDINATES:
@@ -100,8 +101,9 @@ class QuantizedDelta:
             raise ValueError("indices must be strictly ascending")
         if len(self.indices) and (self.indices[0] < 0 or self.indices[-1] >= self.num_coordinates):
             raise ValueError(f"indices must lie in 0..{self.num_coordinates - 1}")
-        shapes = self.codes.shape, self.scales.shape
-        if shapes != (self.indices.shape, (int(num_groups(self.num_sent).sum()),)):
+        num_scales = int(num_groups(self.num_sent).sum())
+        if self.codes.shape != self.indices.shape or self.scales.shape != (num_scales,):
+            shapes = (self.codes.shape, self.scales.shape)
             raise ValueError(f"expected a code per index and a scale per group of {GROUP_VALUES}, got shapes {shapes}")
         if len(self.indices) and (self.codes.max() >= NUM_CODES or self.scales.max() > MAX_SCALE):
             raise ValueError(f"expected codes below {NUM_CODES} and scales of at most {MAX_SCALE}")
@@ -157,39 +159,57 @@ class PackedDelta:
 
     def get_tile(self, span: slice) -> PackedDelta:
         """Return the coordinates `span`, which must consist of whole chunks, as a delta of their own."""
-        if (size := span.stop - span.start) == self.num_coordinates:
+        size = span.stop - span.start
+        if size == self.num_coordinates:
             return self
         chunks = slice(span.start // CHUNK_COORDINATES, count_chunks(span.stop))
-        sections = self.sections[self._section_offsets[chunks.start] : self._section_offsets[chunks.stop]]
-        table = self.forms[chunks], self.num_sent[chunks], self.num_bytes[chunks]
-        return PackedDelta(size, *table, sections, self.codebook)
+        start = self._section_offsets[chunks.start]
+        stop = self._section_offsets[chunks.stop]
+        return PackedDelta(
+            num_coordinates=size,
+            forms=self.forms[chunks],
+            num_sent=self.num_sent[chunks],
+            num_bytes=self.num_bytes[chunks],
+            sections=self.sections[start:stop],
+            codebook=self.codebook,
+        )
 
     def touched_chunks(self) -> list[int]:
         return [int(chunk) for chunk in np.flatnonzero(self.num_sent)]
 
     def add_to(self, weight: int, before: Sequence[Integers], after: Sequence[Integers]) -> None:
         """Write `before + weight * delta` to `after`, as described in `Addend.add_to`."""
-        encoded = self.num_sent, self.num_bytes, self.num_coordinates, self.positions, self.sections
-        accumulate(*encoded, self.codebook.level_array, weight, before, after)
+        accumulate(
+            self.num_sent,
+            self.num_bytes,
+            self.num_coordinates,
+            self.positions,
+            self.sections,
+            self.codebook.level_array,
+            weight,
+            before,
+            after,
+        )
 
     def unpack(self) -> QuantizedDelta:
         """Unpack the indices, codes and scales into separate arrays."""
-        position_offset = offset = 0
+        position_offset = 0
+        offset = 0
         indices = [np.empty(0, np.int64)]
         codes = [np.empty(0, np.uint8)]
         scales = [np.empty(0, np.uint8)]
         groups_per_chunk = num_groups(self.num_sent)
-        for chunk, (count, size) in enumerate(
-            zip(self.num_sent, compute_chunk_sizes(self.num_coordinates), strict=True)
-        ):
+        sizes = compute_chunk_sizes(self.num_coordinates)
+        for chunk, (count, size) in enumerate(zip(self.num_sent, sizes, strict=True)):
             if count == size:
                 local_indices = np.arange(size)
             else:
                 local_indices = self.positions[position_offset : position_offset + count].astype(np.int64)
                 position_offset += count
             indices.append(local_indices + chunk * CHUNK_COORDINATES)
-            codes.append(unpack_codes(self.sections[offset : offset + -(-count // 2)], count))
-            offset += -(-count // 2) + self.num_bytes[chunk]
+            code_bytes = (count + 1) // 2
+            codes.append(unpack_codes(self.sections[offset : offset + code_bytes], count))
+            offset += code_bytes + self.num_bytes[chunk]
             scales.append(self.sections[offset : offset + groups_per_chunk[chunk]])
             offset += groups_per_chunk[chunk]
         return QuantizedDelta(
@@ -199,17 +219,22 @@ class PackedDelta:
 
 def max_delta_bytes(num_coordinates: int) -> int:
     """Return an upper bound on the size of an encoded delta. Positions need at most one bit per coordinate."""
-    header_bytes = HEADER_LENGTH.size + MAX_HEADER_BYTES + count_chunks(num_coordinates) * CHUNK_ENTRY.itemsize
-    code_bytes, position_bytes, scale_bytes = (-(-num_coordinates // per_byte) for per_byte in (2, 8, GROUP_VALUES))
-    return header_bytes + code_bytes + position_bytes + scale_bytes
+    code_bytes = (num_coordinates + 1) // 2
+    position_bytes = (num_coordinates + 7) // 8
+    scale_bytes = (num_coordinates + GROUP_VALUES - 1) // GROUP_VALUES
+    return _max_prefix_bytes(num_coordinates) + code_bytes + position_bytes + scale_bytes
+
+
+def _max_prefix_bytes(num_coordinates: int) -> int:
+    """Return an upper bound on the size of what precedes the sections: the header and the chunk table."""
+    return HEADER_LENGTH.size + MAX_HEADER_BYTES + count_chunks(num_coordinates) * CHUNK_ENTRY.itemsize
 
 
 def encode_delta(delta: QuantizedDelta) -> bytes:
     """Return the only valid encoding of `delta`. Nodes identify the delta by the BLAKE3 hash of these bytes."""
     table, sections = _encode_body(delta)
-    return b"".join(
-        (_encode_header(delta.num_coordinates, delta.codebook, [len(table), len(sections)]), table, sections)
-    )
+    header = _encode_header(delta.num_coordinates, delta.codebook, [len(table), len(sections)])
+    return b"".join((header, table, sections))
 
 
 def encode_tiles(tiles: Iterable[QuantizedDelta], num_coordinates: int, folder: Path | None = None) -> Blob:
@@ -223,14 +248,16 @@ def encode_tiles(tiles: Iterable[QuantizedDelta], num_coordinates: int, folder: 
     buffer = Scratch(max_delta_bytes(num_coordinates), folder)
     table = bytearray()
     # The header and the chunk table come first, but depend on the sections. Reserve their maximum size.
-    start = end = HEADER_LENGTH.size + MAX_HEADER_BYTES + count_chunks(num_coordinates) * CHUNK_ENTRY.itemsize
+    sections_start = _max_prefix_bytes(num_coordinates)
+    end = sections_start
     for tile in tiles:
         entries, sections = _encode_body(tile)
         buffer.write(end, sections)
         table += entries
         end += len(sections)
-    prefix = _encode_header(num_coordinates, tile.codebook, [len(table), end - start]) + table
-    buffer.write(start := start - len(prefix), prefix)
+    header = _encode_header(num_coordinates, tile.codebook, [len(table), end - sections_start])
+    start = sections_start - len(header) - len(table)
+    buffer.write(start, header + table)
     return buffer.view(start, end - start)
 
 
@@ -238,7 +265,7 @@ def _encode_body(delta: QuantizedDelta) -> tuple[bytes, bytes]:
     """Return the chunk table and the sections."""
     encoded = encode_positions(delta.indices, delta.num_coordinates)
     chunks = np.empty(len(encoded.forms), CHUNK_ENTRY)
-    chunks["form_and_count"] = encoded.forms.astype(np.uint32) << 24 | encoded.num_sent.astype(np.uint32)
+    chunks["form_and_count"] = (encoded.forms.astype(np.uint32) << 24) | encoded.num_sent.astype(np.uint32)
     chunks["num_bytes"] = encoded.num_bytes
     sections = list[Bytes]()
     code_offset = 0
@@ -289,18 +316,23 @@ def open_delta(data: Blob, *, num_coordinates: int) -> PackedDelta:
             f"a delta with {num_sent.sum()} sent values needs {sections_bytes} bytes of sections, "
             f"got {len(data) - sections_offset}"
         )
-    header = bytes(data[:body_offset])
-    codebook = next((book for book in CODEBOOKS.values() if _encode_codebook_field(book) in header), None)
-    if codebook is None or header != _encode_header(
-        num_coordinates, codebook, [sections_offset - body_offset, sections_bytes]
-    ):
-        raise InvalidData(f"not a {FORMAT} header for {num_coordinates} coordinates: {header[8:]!r:.200}")
+    lengths = [sections_offset - body_offset, sections_bytes]
+    codebook = _read_codebook(bytes(data[:body_offset]), num_coordinates, lengths)
     sections = np.frombuffer(data, np.uint8, offset=sections_offset)
     return PackedDelta(num_coordinates, forms, num_sent, num_bytes, sections, codebook)
 
 
+def _read_codebook(header: bytes, num_coordinates: int, lengths: list[int]) -> Codebook:
+    """Return the codebook that `header` names. Raise `InvalidData` unless the header is exactly the expected one."""
+    codebook = next((book for book in CODEBOOKS.values() if _encode_codebook_field(book) in header), None)
+    if codebook is None or header != _encode_header(num_coordinates, codebook, lengths):
+        raise InvalidData(f"not a {FORMAT} header for {num_coordinates} coordinates: {header[8:]!r:.200}")
+    return codebook
+
+
 def _count_section_bytes(num_sent: Integers, num_bytes: Integers) -> Integers:
-    return -(-num_sent // 2) + num_bytes + num_groups(num_sent)
+    code_bytes = (num_sent + 1) // 2
+    return code_bytes + num_bytes + num_groups(num_sent)
 
 
 def _encode_codebook_field(codebook: Codebook) -> bytes:
@@ -309,9 +341,9 @@ def _encode_codebook_field(codebook: Codebook) -> bytes:
 
 def _encode_header(num_coordinates: int, codebook: Codebook, lengths: list[int]) -> bytes:
     metadata = {"coordinates": str(num_coordinates), "format": FORMAT, "codebook": codebook.name}
-    return pack_header(
-        [(name, "U8", (n,), n) for name, n in zip(("chunks", "sections"), lengths, strict=True)], metadata
-    )
+    table_bytes, sections_bytes = lengths
+    entries = [("chunks", "U8", (table_bytes,), table_bytes), ("sections", "U8", (sections_bytes,), sections_bytes)]
+    return pack_header(entries, metadata)
 
 
 def _read_body_offset(data: Blob) -> int:

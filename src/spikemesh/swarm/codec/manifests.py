@@ -61,7 +61,9 @@ def decode_manifest(wire: bytes, genesis: Genesis, *, run_id: bytes) -> SignedMa
     """
     if not SIGNATURE_BYTES < len(wire) <= MAX_MANIFEST_BYTES:
         raise InvalidData(f"a manifest must have {SIGNATURE_BYTES + 1}..{MAX_MANIFEST_BYTES} bytes, got {len(wire)}")
-    if not is_valid_signature(wire[:SIGNATURE_BYTES], DOMAIN + wire[SIGNATURE_BYTES:], author=genesis.admin):
+    signature = wire[:SIGNATURE_BYTES]
+    data = wire[SIGNATURE_BYTES:]
+    if not is_valid_signature(signature, DOMAIN + data, author=genesis.admin):
         raise InvalidData("the manifest has no valid signature from the run's admin")
     return _decode_body(wire, genesis, run_id)
 
@@ -74,8 +76,10 @@ def decode_stored_head(wire: bytes, genesis: Genesis, run_id: bytes, read_blob: 
     if not wire:
         return Head.initial(genesis, run_id)
     signed = _decode_body(wire, genesis, run_id)
-    pages = (decode_page(read_blob(page.hash), signed.body, index) for index, page in enumerate(signed.body.pages))
-    return Head(signed, tuple(record for page in pages for record in page))
+    history: list[Record] = []
+    for index, page in enumerate(signed.body.pages):
+        history += decode_page(read_blob(page.hash), signed.body, index)
+    return Head(signed, tuple(history))
 
 
 def decode_page(data: Blob, manifest: Manifest, index: int) -> tuple[Record, ...]:
@@ -87,12 +91,14 @@ def decode_page(data: Blob, manifest: Manifest, index: int) -> tuple[Record, ...
     records = list[Record]()
     start = 0
     while start < len(data):
-        end = start + 2 + int.from_bytes(data[start : start + 2], "little")
+        record_bytes = int.from_bytes(data[start : start + 2], "little")
+        end = start + 2 + record_bytes
         if end > len(data):
             raise InvalidData(f"the record at byte {start} of page {index} is truncated")
         records.append(decode_stored_record(bytes(data[start + 2 : end]), run_id=manifest.run_id))
         start = end
-    if len(records) != (expected := min(PAGE_RECORDS, manifest.num_updates - index * PAGE_RECORDS)):
+    expected = min(PAGE_RECORDS, manifest.num_updates - index * PAGE_RECORDS)
+    if len(records) != expected:
         raise InvalidData(f"page {index} of the history must have {expected} records, got {len(records)}")
     return tuple(records)
 
@@ -120,12 +126,17 @@ def _find_problems(body: Manifest, genesis: Genesis) -> Iterator[str]:
         yield from check_range("length of an invite's name", len(invite.name), 1, MAX_LABEL_CHARS)
     for page in body.pages:
         yield from check_range("size of a page", page.num_bytes, 1, MAX_PAGE_BYTES)
-    if len(body.pages) != -(-body.num_updates // PAGE_RECORDS):
+    if len(body.pages) != (body.num_updates + PAGE_RECORDS - 1) // PAGE_RECORDS:
         yield f"a history of {body.num_updates} updates cannot have {len(body.pages)} pages"
-    if len(body.chunks) != (num_chunks := count_chunks(genesis.num_coordinates)):
+    num_chunks = count_chunks(genesis.num_coordinates)
+    if len(body.chunks) != num_chunks:
         yield f"the run's accumulator has {num_chunks} chunks, but the manifest lists {len(body.chunks)}"
     for chunk in body.chunks:
         yield from check_range("size of a chunk", chunk.num_bytes, 0, MAX_CHUNK_BYTES)
+    yield from _find_removal_problems(body)
+
+
+def _find_removal_problems(body: Manifest) -> Iterator[str]:
     previous_stop = 0
     for removal in body.removals:
         if not previous_stop <= removal.start < removal.stop <= body.num_updates:

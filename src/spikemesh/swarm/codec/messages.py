@@ -217,7 +217,9 @@ def decode_message(data: bytes) -> Message:
     message = parse(_DECODER, data, "message")
     match message:
         case _BoundedSyncMessage():
-            return SyncMessage(**msgspec.structs.asdict(message) | {"rank": Rank(*message.rank)})
+            fields = msgspec.structs.asdict(message)
+            fields["rank"] = Rank(*message.rank)
+            return SyncMessage(**fields)
         case Hello():
             check_peer(message.address)
             if message.version < PROTOCOL_VERSION:
@@ -248,16 +250,21 @@ def _check_greeting(message: Greeting) -> Greeting:
 def check_peer(peer: PeerInfo) -> None:
     """Raise `InvalidData` unless each address is a canonical `ip:port` and the relay is an HTTP(S) URL."""
     for text in peer.addresses:
-        host, _, port = text.rpartition(":")
-        try:
-            address = ipaddress.ip_address(host.removeprefix("[").removesuffix("]"))
-        except ValueError as error:
-            raise InvalidData(f"an address must be ip:port, got {text!r}") from error
-        canonical_host = f"[{address}]" if address.version == 6 else str(address)
-        # The networking library (iroh) accepts only a numeric IPv6 scope id, and not an interface name such as "eth0".
-        interface = host.removesuffix("]").partition("%")[2]
-        if host != canonical_host or port not in PORTS or not set(interface) <= DIGITS or len(interface) > 9:
-            raise InvalidData(f"an address must be ip:port, got {text!r}")
+        _check_address(text)
     relay = peer.relay_url
     if relay is not None and not (relay.startswith(("https://", "http://")) and set(relay) <= URL_CHARS):
         raise InvalidData(f"a relay must be an http(s) URL, got {relay!r}")
+
+
+def _check_address(text: str) -> None:
+    host, _, port = text.rpartition(":")
+    try:
+        address = ipaddress.ip_address(host.removeprefix("[").removesuffix("]"))
+    except ValueError as error:
+        raise InvalidData(f"an address must be ip:port, got {text!r}") from error
+    canonical_host = f"[{address}]" if address.version == 6 else str(address)
+    # The networking library (iroh) accepts only a numeric IPv6 scope id, and not an interface name such as "eth0".
+    _, _, scope_id = host.removesuffix("]").partition("%")
+    is_valid_scope = set(scope_id) <= DIGITS and len(scope_id) <= 9
+    if host != canonical_host or port not in PORTS or not is_valid_scope:
+        raise InvalidData(f"an address must be ip:port, got {text!r}")

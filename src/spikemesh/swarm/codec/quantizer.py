@@ -64,7 +64,8 @@ class Codebook:
         multiple of 0.5, so all numbers inside one interval have the same nearest level.
         """
         interval_centers = (np.arange(512) - 255.5) / 2
-        codes: npt.NDArray[np.uint8] = np.abs(interval_centers[:, None] - self.level_array).argmin(1).astype(np.uint8)
+        distances = np.abs(interval_centers[:, None] - self.level_array)
+        codes: npt.NDArray[np.uint8] = distances.argmin(1).astype(np.uint8)
         return codes
 
 
@@ -104,7 +105,8 @@ class TiledTopK:
         num_taken = math.floor(tied_share * self._num_tied_so_far)
         self._num_tied_so_far += int(np.count_nonzero(bins == threshold))
         num_tied = math.floor(tied_share * self._num_tied_so_far) - num_taken
-        indices = kernels.select_largest(values, int(np.count_nonzero(bins > threshold)) + num_tied)
+        num_above = int(np.count_nonzero(bins > threshold))
+        indices = kernels.select_largest(values, num_above + num_tied)
         if indices is None:
             raise ValueError(NOT_FINITE)
         return indices
@@ -115,7 +117,9 @@ class TiledTopK:
         num_at_least = np.cumsum(self._histogram[::-1])[::-1]
         num_selected = math.ceil(self._density * int(num_at_least[0]))
         threshold = int(np.count_nonzero(num_at_least >= num_selected)) - 1
-        return threshold, 1 - Fraction(int(num_at_least[threshold]) - num_selected, int(self._histogram[threshold]))
+        num_excess = int(num_at_least[threshold]) - num_selected
+        num_tied = int(self._histogram[threshold])
+        return threshold, 1 - Fraction(num_excess, num_tied)
 
 
 def _find_bins(values: npt.NDArray[np.float32]) -> npt.NDArray[np.int32]:
@@ -149,7 +153,8 @@ def quantize(
         raise ValueError(NOT_FINITE)
     encoded = kernels.quantize(values, num_sent, codebook.level_array, codebook.nearest_codes, -fixed_point_exponent)
     if encoded is None:
-        largest = math.ldexp(min(-codebook.levels[0], codebook.levels[-1]) * int(SCALE_UNITS[-1]), fixed_point_exponent)
+        largest_level = min(-codebook.levels[0], codebook.levels[-1])
+        largest = math.ldexp(largest_level * int(SCALE_UNITS[-1]), fixed_point_exponent)
         raise ValueError(
             f"the update contains {np.abs(values).max():g}, but a fixed-point step of 2**{fixed_point_exponent} can "
             f"represent at most {largest:g}. Send smaller updates, or create a run with a larger fixed_point_exponent."

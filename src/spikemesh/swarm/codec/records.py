@@ -30,6 +30,7 @@ from spikemesh.swarm.codec.delta import MAX_COORDINATES, max_delta_bytes
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
 from spikemesh.swarm.crdt import WEIGHT_ONE, Contribution, Genesis, Proof, Record
 from spikemesh.swarm.crdt.records import FORMAT, MAX_COUNTER, Scalar
+from spikemesh.utils.coordinates import TensorSpec
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -106,7 +107,9 @@ def decode_record(wire: bytes, *, run_id: bytes) -> Record:
     record = decode_stored_record(wire, run_id=run_id)
     author = record.body.author
     proof = record.body.proof
-    if not is_valid_signature(wire[:SIGNATURE_BYTES], DOMAIN + wire[SIGNATURE_BYTES:], author=author):
+    signature = wire[:SIGNATURE_BYTES]
+    data = wire[SIGNATURE_BYTES:]
+    if not is_valid_signature(signature, DOMAIN + data, author=author):
         raise InvalidData(f"the record has no valid signature from its author {author.hex()[:8]}")
     if proof is not None and not is_valid_proof(proof, run_id, author):
         raise InvalidData(f"the record's invite has not signed the key of its author {author.hex()[:8]}")
@@ -188,14 +191,15 @@ def compute_run_id(genesis: Genesis) -> bytes:
 
 
 def _find_body_problems(body: Contribution) -> Iterator[str]:
-    yield from check_lengths({"run_id": (body.run_id, HASH_BYTES), "author": (body.author, ID_BYTES)})
+    yield from _check_length("run_id", body.run_id, HASH_BYTES)
+    yield from _check_length("author", body.author, ID_BYTES)
     yield from check_proof(body.proof)
     if body.guest is not None:
-        yield from check_lengths({"guest": (body.guest.key, ID_BYTES)})
+        yield from _check_length("guest", body.guest.key, ID_BYTES)
         yield from check_range("slot", body.guest.slot, 0, MAX_GUEST_SLOTS - 1)
     yield from check_range("epoch", body.epoch, 0, MAX_COUNTER)
     yield from check_range("weight", body.weight, 1, WEIGHT_ONE)
-    yield from check_lengths({"delta_hash": (body.delta_hash, HASH_BYTES)})
+    yield from _check_length("delta_hash", body.delta_hash, HASH_BYTES)
     yield from check_range("delta_bytes", body.delta_bytes, 1, max_delta_bytes(MAX_COORDINATES))
     yield from check_range("seq", body.seq, 1, MAX_COUNTER)
     yield from check_range("round", body.round, 1, MAX_ROUNDS)
@@ -210,8 +214,10 @@ def _find_body_problems(body: Contribution) -> Iterator[str]:
 def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
     yield from _find_compatibility_problems(genesis.format, genesis.rules)
     yield from check_range("length of the run's name", len(genesis.name), 1, MAX_NAME_CHARS)
-    keys = {name: (getattr(genesis, name), ID_BYTES) for name in ("admin", "founder", "default_invite")}
-    yield from check_lengths({**keys, "init_hash": (genesis.init_hash, HASH_BYTES)})
+    yield from _check_length("admin", genesis.admin, ID_BYTES)
+    yield from _check_length("founder", genesis.founder, ID_BYTES)
+    yield from _check_length("default_invite", genesis.default_invite, ID_BYTES)
+    yield from _check_length("init_hash", genesis.init_hash, HASH_BYTES)
     yield from check_range("guest_slots", genesis.guest_slots, 0, MAX_GUEST_SLOTS)
     yield from check_range("init_bytes", genesis.init_bytes, 1, MAX_BLOB_BYTES)
     yield from check_range("fixed_point_exponent", genesis.fixed_point_exponent, MIN_FIXED_POINT_EXPONENT, 0)
@@ -222,16 +228,20 @@ def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
     if not is_strictly_ascending([spec.name for spec in genesis.tensors]):
         yield "tensor names must be strictly ascending"
     for spec in genesis.tensors:
-        yield from check_range("length of a tensor's name", len(spec.name), 1, MAX_NAME_CHARS)
-        yield from check_range("number of a tensor's dimensions", len(spec.shape), 0, MAX_DIMENSIONS)
-        if not all(1 <= size <= MAX_ELEMENTS for size in spec.shape) or math.prod(spec.shape) > MAX_ELEMENTS:
-            yield f"tensor {spec.name:.64} must have 1..{MAX_ELEMENTS} elements"
-        elif spec.num_coordinates != math.prod(spec.shape) and not spec.masked:
-            yield f"tensor {spec.name:.64} has no mask, so its num_coordinates must equal its number of elements"
-        else:
-            yield from check_range("number of coordinates in a tensor", spec.num_coordinates, 0, math.prod(spec.shape))
+        yield from _find_tensor_problems(spec)
     yield from check_range("number of coordinates", genesis.num_coordinates, 1, MAX_COORDINATES)
     yield from _find_local_tensor_problems(genesis)
+
+
+def _find_tensor_problems(spec: TensorSpec) -> Iterator[str]:
+    yield from check_range("length of a tensor's name", len(spec.name), 1, MAX_NAME_CHARS)
+    yield from check_range("number of a tensor's dimensions", len(spec.shape), 0, MAX_DIMENSIONS)
+    if not all(1 <= size <= MAX_ELEMENTS for size in spec.shape) or math.prod(spec.shape) > MAX_ELEMENTS:
+        yield f"tensor {spec.name:.64} must have 1..{MAX_ELEMENTS} elements"
+    elif spec.num_coordinates != math.prod(spec.shape) and not spec.masked:
+        yield f"tensor {spec.name:.64} has no mask, so its num_coordinates must equal its number of elements"
+    else:
+        yield from check_range("number of coordinates in a tensor", spec.num_coordinates, 0, math.prod(spec.shape))
 
 
 def _find_local_tensor_problems(genesis: Genesis) -> Iterator[str]:
@@ -262,9 +272,8 @@ def _find_config_problems(section: str, config: dict[str, Scalar]) -> Iterator[s
 def check_proof(proof: Proof | None) -> Iterator[str]:
     """Yield a message for each field of `proof` whose length is wrong."""
     if proof is not None:
-        yield from check_lengths(
-            {"invite": (proof.invite, ID_BYTES), "invite's signature": (proof.signature, SIGNATURE_BYTES)}
-        )
+        yield from _check_length("invite", proof.invite, ID_BYTES)
+        yield from _check_length("invite's signature", proof.signature, SIGNATURE_BYTES)
 
 
 def check_range(name: str, value: int, lowest: int, highest: int) -> Iterator[str]:
@@ -273,8 +282,7 @@ def check_range(name: str, value: int, lowest: int, highest: int) -> Iterator[st
         yield f"{name} must lie in {lowest}..{highest}, got {value}"
 
 
-def check_lengths(fields: dict[str, tuple[bytes, int]]) -> Iterator[str]:
-    """Yield a message for each named `(value, required length)` whose length is wrong."""
-    for name, (value, num_bytes) in fields.items():
-        if len(value) != num_bytes:
-            yield f"{name} must have {num_bytes} bytes, got {len(value)}"
+def _check_length(name: str, value: bytes, num_bytes: int) -> Iterator[str]:
+    """Yield a message if the length of `value` is not `num_bytes`."""
+    if len(value) != num_bytes:
+        yield f"{name} must have {num_bytes} bytes, got {len(value)}"

@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -56,13 +55,18 @@ class TensorFileLayout:
         unsupported = {str(dtype) for dtype in dtypes.values() if dtype not in _DTYPE_NAMES}
         if unsupported:
             raise ValueError(f"expected arrays of {sorted(map(str, _DTYPE_NAMES))}, got {sorted(unsupported)}")
-        entries = [
-            (name, _DTYPE_NAMES[dtypes[name]], shapes[name][1], math.prod(shapes[name][1]) * dtypes[name].itemsize)
-            for name in sorted(shapes, key=lambda name: (-dtypes[name].itemsize, name))
-        ]
+        entries = []
+        for name in sorted(shapes, key=lambda name: (-dtypes[name].itemsize, name)):
+            dtype = dtypes[name]
+            _, shape = shapes[name]
+            entries.append((name, _DTYPE_NAMES[dtype], shape, math.prod(shape) * dtype.itemsize))
         header = pack_header(entries, metadata)
-        ends = list(accumulate((size for *_, size in entries), initial=len(header)))
-        return cls(header, {entry[0]: start for entry, start in zip(entries, ends, strict=False)}, ends[-1])
+        offsets = {}
+        end = len(header)
+        for name, _, _, num_bytes in entries:
+            offsets[name] = end
+            end += num_bytes
+        return cls(header, offsets, end)
 
 
 @dataclass(frozen=True)
@@ -92,15 +96,19 @@ def iter_tensor_file_parts(tensors: Tensors, metadata: Mapping[str, str] | None 
     yield layout.header
     for name in layout.offsets:
         array = tensors[name]
-        for tile in array.iter_tiles() if isinstance(array, LazyTensor) else (array,):
+        for tile in _iter_tiles(array):
             if tile.size:
-                yield np.ascontiguousarray(tile, DTYPES[_DTYPE_NAMES[array.dtype]]).data.cast("B")
+                file_dtype = DTYPES[_DTYPE_NAMES[array.dtype]]
+                yield np.ascontiguousarray(tile, file_dtype).data.cast("B")
 
 
 def are_finite(tensors: Tensors) -> bool:
     """Return whether no tensor contains NaN or infinity."""
-    tiles = (array.iter_tiles() if isinstance(array, LazyTensor) else (array,) for array in tensors.values())
-    return all(np.isfinite(tile).all() for parts in tiles for tile in parts)
+    return all(np.isfinite(tile).all() for array in tensors.values() for tile in _iter_tiles(array))
+
+
+def _iter_tiles(array: Array | LazyTensor) -> Iterable[Array]:
+    return array.iter_tiles() if isinstance(array, LazyTensor) else (array,)
 
 
 def read_tensor_file(data: bytes) -> dict[str, Array]:
@@ -175,7 +183,8 @@ class StoredVector:
     def __getitem__(self, span: slice, /) -> Array:
         start, stop, _ = span.indices(self.shape[0])
         size = self.dtype.itemsize
-        return np.frombuffer(self.read(self.offset + start * size, (stop - start) * size), self.dtype)
+        data = self.read(self.offset + start * size, (stop - start) * size)
+        return np.frombuffer(data, self.dtype)
 
 
 def open_vectors(read: ReadRange, num_bytes: int) -> dict[str, StoredVector]:

@@ -50,13 +50,15 @@ _BUCKET_URL = re.compile(r"([a-z0-9]+)://[A-Za-z0-9._~/-]+")
 MAX_TICKET_PEERS = 3
 
 
+_Addresses = Annotated[tuple[Address, ...], Meta(max_length=MAX_ADDRESSES)]
+_Peer = tuple[Id, _Addresses, Relay | None]
+_BucketUrl = Annotated[str, Meta(max_length=MAX_BUCKET_CHARS)]
+
+
 class _Payload(msgspec.Struct, frozen=True, array_like=True):
     run_id: Hash
-    peers: Annotated[
-        tuple[tuple[Id, Annotated[tuple[Address, ...], Meta(max_length=MAX_ADDRESSES)], Relay | None], ...],
-        Meta(min_length=1, max_length=MAX_TICKET_PEERS),
-    ]
-    buckets: Annotated[tuple[Annotated[str, Meta(max_length=MAX_BUCKET_CHARS)], ...], Meta(max_length=MAX_BUCKETS)]
+    peers: Annotated[tuple[_Peer, ...], Meta(min_length=1, max_length=MAX_TICKET_PEERS)]
+    buckets: Annotated[tuple[_BucketUrl, ...], Meta(max_length=MAX_BUCKETS)]
     invite: Id | None
 
 
@@ -100,7 +102,7 @@ def encode_ticket(
     """
     contacts = tuple((peer.id, peer.addresses, peer.relay_url) for peer in peers)
     payload = encode(_Payload(run_id, contacts, buckets, invite))
-    text = PREFIX + base64.b32encode(_compute_checksum(payload) + payload).decode().rstrip("=").lower()
+    text = PREFIX + _encode_base32(_compute_checksum(payload) + payload)
     try:
         decode_ticket(text)
     except TicketError as error:
@@ -126,15 +128,23 @@ def decode_ticket(text: str) -> Ticket:
     if checksum != _compute_checksum(payload) or len(checksum) < CHECKSUM_BYTES:
         raise TicketError("the ticket is mistyped or incomplete (checksum mismatch). Copy the whole ticket again.")
     try:
-        ticket = parse(_PAYLOAD_DECODER, payload, "ticket")
-        if not all(map(is_portable_url, ticket.buckets)):
-            raise InvalidData(f"expected plain bucket URLs ({', '.join(BUCKET_SCHEMES)}), got {ticket.buckets}")
-        peers = tuple(PeerInfo(id=key, addresses=addresses, relay_url=relay) for key, addresses, relay in ticket.peers)
-        for peer in peers:
-            check_peer(peer)
+        return _decode_payload(payload)
     except InvalidData as error:
         raise TicketError(f"the ticket is intact, but from an incompatible version of spikemesh: {error}") from error
-    return Ticket(ticket.run_id, peers, ticket.buckets, ticket.invite)
+
+
+def _decode_payload(data: bytes) -> Ticket:
+    payload = parse(_PAYLOAD_DECODER, data, "ticket")
+    if not all(map(is_portable_url, payload.buckets)):
+        raise InvalidData(f"expected plain bucket URLs ({', '.join(BUCKET_SCHEMES)}), got {payload.buckets}")
+    peers = tuple(PeerInfo(id=key, addresses=addresses, relay_url=relay) for key, addresses, relay in payload.peers)
+    for peer in peers:
+        check_peer(peer)
+    return Ticket(payload.run_id, peers, payload.buckets, payload.invite)
+
+
+def _encode_base32(data: bytes) -> str:
+    return base64.b32encode(data).decode().rstrip("=").lower()
 
 
 def _decode_base32(text: str) -> bytes:
@@ -145,7 +155,7 @@ def _decode_base32(text: str) -> bytes:
             "the ticket is mistyped or incomplete: it has the wrong length, or characters other than a-z and 2-7 after "
             "its prefix. Copy the whole ticket again."
         ) from error
-    if base64.b32encode(data).decode().rstrip("=").lower() != text:
+    if _encode_base32(data) != text:
         raise TicketError("the ticket is incomplete, or its last character is mistyped. Copy the whole ticket again.")
     return data
 

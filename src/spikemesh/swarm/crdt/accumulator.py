@@ -115,7 +115,8 @@ class Accumulator:
     @classmethod
     def zero(cls, num_coordinates: int) -> Accumulator:
         """Create an accumulator that is zero everywhere."""
-        return cls(num_coordinates, tuple(map(get_zero_chunk, compute_chunk_sizes(num_coordinates).tolist())))
+        sizes = compute_chunk_sizes(num_coordinates).tolist()
+        return cls(num_coordinates, tuple(get_zero_chunk(size) for size in sizes))
 
     def accumulate(self, terms: Iterable[tuple[Addend, int]]) -> Accumulator:
         """Return a new accumulator with `weight * addend` added for each term.
@@ -129,19 +130,28 @@ class Accumulator:
         Raises:
             ValueError: If an addend's length differs from the accumulator's, or `abs(weight)` is not in 1..WEIGHT_ONE.
         """
-        chunks = [*self.chunks]
-        remaining = iter(terms)
-        while batch := [*map(self._check_term, islice(remaining, TERMS_PER_PASS))]:
+        chunks = list(self.chunks)
+        checked_terms = map(self._check_term, terms)
+        while batch := list(islice(checked_terms, TERMS_PER_PASS)):
             for span in iter_tiles(self.num_coordinates):
-                first = span.start // CHUNK_COORDINATES
-                tile_terms = ((addend.get_tile(span), weight) for addend, weight in batch)
-                for index, values in _add_terms(chunks[first : count_chunks(span.stop)], tile_terms).items():
-                    chunks[first + index] = self.make_chunk(values)
-        return self if chunks == [*self.chunks] else replace(self, chunks=tuple(chunks))
+                self._add_to_tile(chunks, span, batch)
+        if chunks == list(self.chunks):
+            return self
+        return replace(self, chunks=tuple(chunks))
+
+    def _add_to_tile(self, chunks: list[Chunk], span: slice, terms: Sequence[tuple[Addend, int]]) -> None:
+        """Replace those `chunks` within the coordinates `span` that the terms change."""
+        first = span.start // CHUNK_COORDINATES
+        stop = count_chunks(span.stop)
+        tile_terms = ((addend.get_tile(span), weight) for addend, weight in terms)
+        sums = _add_terms(chunks[first:stop], tile_terms)
+        for index, values in sums.items():
+            chunks[first + index] = self.make_chunk(values)
 
     def _check_term(self, term: tuple[Addend, int]) -> tuple[Addend, int]:
         addend, weight = term
-        if (size := addend.num_coordinates) != self.num_coordinates:
+        size = addend.num_coordinates
+        if size != self.num_coordinates:
             raise ValueError(f"a delta has {size} coordinates, but the accumulator has {self.num_coordinates}")
         if not 0 < abs(weight) <= WEIGHT_ONE:
             raise ValueError(f"the magnitude of a weight must be in 1..{WEIGHT_ONE}, got {weight}")
@@ -165,7 +175,7 @@ class Accumulator:
         if initial_weights.shape != (self.num_coordinates,):
             raise ValueError(f"initial_weights needs {self.num_coordinates} elements, got {initial_weights.shape}")
         scale = 2.0**fixed_point_exponent / WEIGHT_ONE
-        (start, stop, _) = span.indices(self.num_coordinates)
+        start, stop, _ = span.indices(self.num_coordinates)
         weights = np.empty(stop - start, np.float32)
         for index in range(start // CHUNK_COORDINATES, count_chunks(stop)):
             offset = index * CHUNK_COORDINATES
@@ -195,6 +205,9 @@ def _add_terms(chunks: Sequence[Chunk], terms: Iterable[tuple[Addend, int]]) -> 
     for addend, weight in terms:
         touched = addend.touched_chunks()
         before = [sums[index] if index in sums else chunks[index].values for index in touched]
-        sums |= {index: np.empty_like(old) for index, old in zip(touched, before, strict=True) if index not in sums}
-        addend.add_to(weight, before, [sums[index] for index in touched])
+        for index, old in zip(touched, before, strict=True):
+            if index not in sums:  # Chunks are immutable, so the first addition writes to a new array.
+                sums[index] = np.empty_like(old)
+        after = [sums[index] for index in touched]
+        addend.add_to(weight, before, after)
     return sums

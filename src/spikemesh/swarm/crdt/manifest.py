@@ -146,18 +146,23 @@ class Head:
 
     def is_member(self, key: bytes, proof: Proof | None) -> bool:
         """Return whether `key` may publish updates. The caller must have verified the signature in `proof`."""
+        if key in self.banned:
+            return False
+        if key in self.admitted:
+            return True
         invite = None if proof is None else self.invites.get(proof.invite)
-        return key not in self.banned and (key in self.admitted or (invite is not None and invite.is_open))
+        return invite is not None and invite.is_open
 
     def admits(self, record: Record) -> bool:
         """Return whether a record outside the history counts under this manifest. It is False for one inside."""
         body = record.body
-        return (
-            record.id not in self.positions
-            and body.epoch == self.manifest.epoch
-            and self.is_member(body.author, body.proof)
-            and (body.guest is None or (body.author == self.manifest.admin_node and body.guest.key not in self.banned))
-        )
+        if record.id in self.positions or body.epoch != self.manifest.epoch:
+            return False
+        if not self.is_member(body.author, body.proof):
+            return False
+        if body.guest is None:
+            return True
+        return body.author == self.manifest.admin_node and body.guest.key not in self.banned
 
     def get_page(self, index: int) -> tuple[Record, ...]:
         """Return the records on one page of the history."""
@@ -213,7 +218,8 @@ class Head:
 
 def find_latest(contributions: Iterable[Contribution]) -> dict[bytes, Contribution]:
     """Return the contribution with the highest sequence number for each credited key."""
-    return {body.credited: body for body in sorted(contributions, key=lambda body: (body.seq, body.round))}
+    oldest_first = sorted(contributions, key=lambda body: (body.seq, body.round))
+    return {body.credited: body for body in oldest_first}
 
 
 def pack_records(records: Iterable[Record]) -> bytes:

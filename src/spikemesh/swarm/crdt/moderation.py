@@ -6,7 +6,6 @@ Every decision first seals the tail, which appends the updates that the admin's 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import groupby
 
 import msgspec
 from blake3 import blake3
@@ -88,43 +87,38 @@ def decide(records: RecordSet, decision: Decision) -> Head:
         ModerationError: If the decision names an unknown invite or update, reuses the name of an invite, repeats the
             ban of a key or the removal of an update, or bans the admin's node.
     """
-    old = records.head.manifest
-    history = tuple(records)
-    num_full = old.num_updates // PAGE_RECORDS
-    starts = range(num_full * PAGE_RECORDS, len(history), PAGE_RECORDS)
-    manifest = replace(
-        old,
-        revision=old.revision + 1,
-        num_updates=len(history),
-        pages=old.pages[:num_full] + tuple(describe_page(history[start : start + PAGE_RECORDS]) for start in starts),
-    )
-    sealed = _make_draft(manifest, history)
+    sealed = _seal_tail(records)
     match decision:
         case Seal():
-            pass
-        case TakeOver(node):
-            admitted = sealed.admitted | {node}
-            banned = sealed.banned - {node}
-            manifest = replace(
-                manifest, admin_node=node, admitted=tuple(sorted(admitted)), banned=tuple(sorted(banned))
-            )
+            manifest = sealed.manifest
+        case TakeOver():
+            manifest = _take_over(sealed, decision)
         case AddInvite():
-            manifest = _add_invite(manifest, decision)
+            manifest = _add_invite(sealed.manifest, decision)
         case BanKey():
             manifest = _ban_key(sealed, decision)
         case BanInvite():
             manifest = _ban_invite(sealed, decision)
         case Retract():
-            manifest = _remove(sealed, [_find_position(sealed, record_id) for record_id in decision.ids], "retracted")
+            positions = [_find_position(sealed, record_id) for record_id in decision.ids]
+            manifest = _remove(sealed, positions, "retracted")
         case Rollback():
-            manifest = _remove(sealed, range(_find_position(sealed, decision.id), len(history)), "rolled back")
-            # Two machines that share the admin key must not pick the same epoch for different rollbacks.
-            manifest = replace(manifest, epoch=int.from_bytes(blake3(encode(manifest)).digest(6), "big"))
-    return _make_draft(manifest, history)
+            manifest = _roll_back(sealed, decision)
+    return _make_draft(manifest, sealed.history)
 
 
 def find_lost_decisions(own: Head, winner: Head) -> Iterator[str]:
     """Describe each decision that `own` contains and that `winner`, signed on another machine, does not."""
+    yield from _find_lost_invite_decisions(own, winner)
+    unbanned = own.banned - winner.banned - {winner.manifest.admin_node}
+    for key in sorted(unbanned):
+        yield f"the ban of key {key.hex()[:10]}"
+    if _is_take_over_lost(own, winner):
+        yield f"the take-over by node {own.manifest.admin_node.hex()[:10]}"
+    yield from _find_lost_removals(own, winner)
+
+
+def _find_lost_invite_decisions(own: Head, winner: Head) -> Iterator[str]:
     readmitting = _find_readmitting_invites(own, winner)
     for invite in own.manifest.invites:
         other = winner.invites.get(invite.key)
@@ -132,16 +126,17 @@ def find_lost_decisions(own: Head, winner: Head) -> Iterator[str]:
             yield f"the creation of invite {invite.name}"
         elif other is not None and not invite.is_open and (other.is_open or invite.key in readmitting):
             yield f"the ban of invite {invite.name}"
-    unbanned = own.banned - winner.banned - {winner.manifest.admin_node}
-    yield from (f"the ban of key {key.hex()[:10]}" for key in sorted(unbanned))
-    if _is_take_over_lost(own, winner):
-        yield f"the take-over by node {own.manifest.admin_node.hex()[:10]}"
+
+
+def _find_lost_removals(own: Head, winner: Head) -> Iterator[str]:
     for removal in own.manifest.removals:
         removed = own.history[removal.start : removal.stop]
         lost = [record.id.hex()[:10] for record in removed if record.id in winner.sealed or winner.admits(record)]
+        if not lost:
+            continue
         if removal.reason == "rolled back":
-            yield from (f"the rollback to before update {first}" for first in lost[:1])
-        elif lost:
+            yield f"the rollback to before update {lost[0]}"
+        else:
             more = f" and {len(lost) - MAX_NAMED_UPDATES} more" if len(lost) > MAX_NAMED_UPDATES else ""
             yield f"the retraction of update {', '.join(lost[:MAX_NAMED_UPDATES])}{more}"
 
@@ -152,21 +147,52 @@ def _is_take_over_lost(own: Head, winner: Head) -> bool:
     if node in winner.admitted or node in winner.banned:
         return False
     users = find_invite_users(winner.history)
-    return not any(node in users.get(invite.key, ()) for invite in winner.manifest.invites if not invite.is_open)
+    closed = [invite.key for invite in winner.manifest.invites if not invite.is_open]
+    return not any(node in users.get(invite_key, ()) for invite_key in closed)
 
 
 def _find_readmitting_invites(own: Head, winner: Head) -> set[bytes]:
     """Return the invites of the keys that `winner` admits by name, although `own` has closed all of their invites."""
-    if not (keys := winner.admitted - own.admitted - own.banned - {winner.manifest.admin_node}):
+    keys = winner.admitted - own.admitted - own.banned - {winner.manifest.admin_node}
+    if not keys:
         return set()
     users = find_invite_users(winner.history)
     closed = {invite.key for invite in own.manifest.invites if not invite.is_open}
-    keys = keys.difference(*(authors for invite, authors in users.items() if invite not in closed))
+    for invite, authors in users.items():
+        if invite not in closed:
+            keys = keys - authors
     return {invite for invite, authors in users.items() if authors & keys}
 
 
 def _make_draft(manifest: Manifest, history: tuple[Record, ...]) -> Head:
     return Head(SignedManifest(b"", manifest, b""), history)
+
+
+def _seal_tail(records: RecordSet) -> Head:
+    """Return a draft of the next revision, whose history ends with the tail."""
+    old = records.head.manifest
+    history = tuple(records)
+    num_full_pages = old.num_updates // PAGE_RECORDS
+    pages = list(old.pages[:num_full_pages])
+    for start in range(num_full_pages * PAGE_RECORDS, len(history), PAGE_RECORDS):
+        pages.append(describe_page(history[start : start + PAGE_RECORDS]))
+    manifest = replace(old, revision=old.revision + 1, num_updates=len(history), pages=tuple(pages))
+    return _make_draft(manifest, history)
+
+
+def _take_over(head: Head, decision: TakeOver) -> Manifest:
+    node = decision.node
+    admitted = sorted(head.admitted | {node})
+    banned = sorted(head.banned - {node})
+    return replace(head.manifest, admin_node=node, admitted=tuple(admitted), banned=tuple(banned))
+
+
+def _roll_back(head: Head, decision: Rollback) -> Manifest:
+    first = _find_position(head, decision.id)
+    manifest = _remove(head, range(first, len(head.history)), "rolled back")
+    # Two machines that share the admin key must not pick the same epoch for different rollbacks.
+    digest = blake3(encode(manifest)).digest(6)
+    return replace(manifest, epoch=int.from_bytes(digest, "big"))
 
 
 def _add_invite(manifest: Manifest, decision: AddInvite) -> Manifest:
@@ -220,7 +246,8 @@ def _close(invites: tuple[Invite, ...], keys: set[bytes]) -> tuple[Invite, ...]:
 
 
 def _retract_work(head: Head, keys: set[bytes]) -> Manifest:
-    return _remove(head, [n for n, record in enumerate(head.history) if record.body.credited in keys], "retracted")
+    positions = [position for position, record in enumerate(head.history) if record.body.credited in keys]
+    return _remove(head, positions, "retracted")
 
 
 def _find_position(head: Head, record_id: bytes) -> int:
@@ -232,8 +259,18 @@ def _find_position(head: Head, record_id: bytes) -> int:
 
 def _remove(head: Head, positions: Iterable[int], reason: RemovalReason) -> Manifest:
     """Mark these positions of the history as removed. Those that are already removed keep their reason."""
-    reasons = dict.fromkeys(positions, reason) | {head.positions[key]: old for key, old in head.removed.items()}
-    # Consecutive positions have the same difference between position and index.
-    runs = groupby(enumerate(sorted(reasons)), key=lambda pair: (pair[1] - pair[0], reasons[pair[1]]))
-    ranges = ([position for _, position in run] for _, run in runs)
-    return replace(head.manifest, removals=tuple(Removal(run[0], run[-1] + 1, reasons[run[0]]) for run in ranges))
+    reasons = dict.fromkeys(positions, reason)
+    for record_id, old_reason in head.removed.items():
+        reasons[head.positions[record_id]] = old_reason
+    return replace(head.manifest, removals=_join_into_ranges(reasons))
+
+
+def _join_into_ranges(reasons: Mapping[int, RemovalReason]) -> tuple[Removal, ...]:
+    """Return one `Removal` for each run of consecutive positions that have the same reason."""
+    removals: list[Removal] = []
+    for position, reason in sorted(reasons.items()):
+        start = position
+        if removals and removals[-1].stop == position and removals[-1].reason == reason:
+            start = removals.pop().start
+        removals.append(Removal(start, position + 1, reason))
+    return tuple(removals)

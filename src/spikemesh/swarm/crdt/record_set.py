@@ -55,7 +55,8 @@ class RecordSet:
             return self
         known = head.positions
         removed = self.head.removed
-        return RecordSet(head).insert(record for record in self if record.id not in known and record.id not in removed)
+        unsealed = (record for record in self if record.id not in known and record.id not in removed)
+        return RecordSet(head).insert(unsealed)
 
     def __iter__(self) -> Iterator[Record]:
         """Iterate in log order: over the history, including removed updates, and then over the tail.
@@ -84,7 +85,8 @@ class RecordSet:
     @cached_property
     def visible(self) -> Mapping[bytes, Contribution]:
         """The updates that count toward the model, by record id."""
-        return {**self.head.sealed, **{record.id: record.body for record in self.tail.values()}}
+        unsealed = {record.id: record.body for record in self.tail.values()}
+        return self.head.sealed | unsealed
 
     @property
     def num_visible(self) -> int:
@@ -102,7 +104,8 @@ class RecordSet:
         # Each insert makes a new set, so this must not take time or memory for each key in the history.
         sealed = self.head.latest
         new = [record.body for record in self.tail.values()]
-        return ChainMap(find_latest(chain(filter(None, (sealed.get(body.credited) for body in new)), new)), sealed)
+        previous = [sealed[body.credited] for body in new if body.credited in sealed]
+        return ChainMap(find_latest(previous + new), sealed)
 
     @cached_property
     def tail_bytes(self) -> int:
@@ -112,14 +115,16 @@ class RecordSet:
     @property
     def next_clock(self) -> int:
         """The Lamport clock for a new update. A false clock in another update has an effect only until it is sealed."""
-        return min(
-            MAX_COUNTER, 1 + max([len(self.head.history), *(record.body.clock for record in self.tail.values())])
-        )
+        clocks = [record.body.clock for record in self.tail.values()]
+        highest = max([len(self.head.history), *clocks])
+        return min(MAX_COUNTER, highest + 1)
 
     def find_by_delta(self, delta_hash: bytes) -> Contribution | None:
         """Return an update with this delta, even if it was removed."""
-        in_tail = (record.body for record in self.tail.values() if record.body.delta_hash == delta_hash)
-        return next(in_tail, None) or self.head.by_delta.get(delta_hash)
+        for record in self.tail.values():
+            if record.body.delta_hash == delta_hash:
+                return record.body
+        return self.head.by_delta.get(delta_hash)
 
     def is_contributor(self, key: bytes) -> bool:
         """Return whether `key` is a member that has a visible update, or is the admin's node."""
@@ -130,8 +135,11 @@ class RecordSet:
 
     def find_tail_ids(self, prefix: str) -> list[bytes]:
         """Return the sorted ids in the tail that start with the hexadecimal digits `prefix`."""
-        lowest, highest = (bytes.fromhex(prefix.ljust(ID_DIGITS, digit)) for digit in "0f")
-        return self._sorted_ids[bisect_left(self._sorted_ids, lowest) : bisect_right(self._sorted_ids, highest)]
+        lowest = bytes.fromhex(prefix.ljust(ID_DIGITS, "0"))
+        highest = bytes.fromhex(prefix.ljust(ID_DIGITS, "f"))
+        start = bisect_left(self._sorted_ids, lowest)
+        stop = bisect_right(self._sorted_ids, highest)
+        return self._sorted_ids[start:stop]
 
     @cached_property
     def _sorted_ids(self) -> list[bytes]:

@@ -25,7 +25,8 @@ class Replica:
 
     def insert(self, records: Iterable[Record], load_delta: DeltaLoader) -> Replica:
         """Return a replica that also contains those of `records` that count, or this replica if there are none."""
-        new = {record.id: record for record in records if self.records.accepts(record)}.values()
+        accepted = {record.id: record for record in records if self.records.accepts(record)}
+        new = accepted.values()
         if not new:
             return self
         terms = ((load_delta(record.body), record.body.weight) for record in new)
@@ -35,4 +36,5 @@ class Replica:
 def find_terms(before: Mapping[bytes, Contribution], after: Mapping[bytes, Contribution]) -> list[Term]:
     """Return the terms that turn the sum over `before` into the sum over `after`. Both are keyed by record id."""
     added = [(body, body.weight) for record_id, body in after.items() if record_id not in before]
-    return added + [(body, -body.weight) for record_id, body in before.items() if record_id not in after]
+    removed = [(body, -body.weight) for record_id, body in before.items() if record_id not in after]
+    return added + removed

@@ -102,24 +102,30 @@ def respond(replica: Replica, message: SyncMessage, *, is_full: bool = False) ->
     if message.rank != records.head.rank or message.set_digest == records.digest:
         manifest = records.head.signed.wire if message.rank < records.head.rank else b""
         return msgspec.structs.replace(make_push(replica, is_full=is_full), manifest=manifest)
-    fingerprints = dict[str, bytes]()
-    id_lists = dict[str, tuple[bytes, ...]]()
-    for prefix, fingerprint in message.fingerprints.items():
+    fingerprints, id_lists = _narrow_ranges(records, message.fingerprints)
+    to_send = () if message.is_full else _find_records_to_send(records, message)
+    wanted = () if is_full else tuple(islice(_find_missing_ids(records, message), MAX_RECORDS))
+    push = make_push(replica, to_send, is_full=is_full)
+    return msgspec.structs.replace(push, fingerprints=fingerprints, id_lists=id_lists, wanted=wanted)
+
+
+def _narrow_ranges(
+    records: RecordSet, their_fingerprints: dict[str, bytes]
+) -> tuple[dict[str, bytes], dict[str, tuple[bytes, ...]]]:
+    """For the ranges that differ, return the fingerprints of the large ones' subranges, and the small ones' ids."""
+    fingerprints: dict[str, bytes] = {}
+    id_lists: dict[str, tuple[bytes, ...]] = {}
+    for prefix, fingerprint in their_fingerprints.items():
         ids = records.find_tail_ids(prefix)
         if _compute_fingerprint(ids) == fingerprint:
             continue
         if len(ids) <= MAX_LISTED_IDS:
             id_lists[prefix] = tuple(ids)
         elif len(fingerprints) < MAX_RANGES:
-            for subrange in (prefix + digit for digit in HEX_DIGITS):
+            for digit in HEX_DIGITS:
+                subrange = prefix + digit
                 fingerprints[subrange] = _compute_fingerprint(records.find_tail_ids(subrange))
-    missing = (record_id for ids in message.id_lists.values() for record_id in ids if record_id not in records.tail)
-    return msgspec.structs.replace(
-        make_push(replica, () if message.is_full else _find_records_to_send(records, message), is_full=is_full),
-        fingerprints=fingerprints,
-        id_lists=id_lists,
-        wanted=() if is_full else tuple(islice(missing, MAX_RECORDS)),
-    )
+    return fingerprints, id_lists
 
 
 def drop_unasked(reply: SyncMessage, request: SyncMessage) -> SyncMessage:
@@ -136,12 +142,21 @@ def drop_unasked(reply: SyncMessage, request: SyncMessage) -> SyncMessage:
     )
 
 
+def _find_missing_ids(records: RecordSet, message: SyncMessage) -> Iterator[bytes]:
+    for their_ids in message.id_lists.values():
+        for record_id in their_ids:
+            if record_id not in records.tail:
+                yield record_id
+
+
 def _find_records_to_send(records: RecordSet, message: SyncMessage) -> Iterator[Record]:
-    yield from (records.tail[record_id] for record_id in message.wanted if record_id in records.tail)
+    for record_id in message.wanted:
+        if record_id in records.tail:
+            yield records.tail[record_id]
     for prefix, their_ids in message.id_lists.items():
-        yield from (
-            records.tail[record_id] for record_id in records.find_tail_ids(prefix) if record_id not in their_ids
-        )
+        for record_id in records.find_tail_ids(prefix):
+            if record_id not in their_ids:
+                yield records.tail[record_id]
 
 
 def _compute_fingerprint(ids: list[bytes]) -> bytes:

@@ -191,10 +191,12 @@ class BlobStore:
         """
         path = self._path(digest)
         with self._lock, _reading(path, digest):
-            if (data := read_verified(path, digest)) is not None:
+            data = read_verified(path, digest)
+            if data is not None:
                 return data
             make_folder(self._corrupt_folder)
-            self._total_bytes -= path.replace(self._corrupt_folder / path.name).stat().st_size
+            quarantined = path.replace(self._corrupt_folder / path.name)
+            self._total_bytes -= quarantined.stat().st_size
         raise StoreCorrupt(
             f"The blob {digest.hex()} is damaged; it was moved to {self._corrupt_folder}. Fetch it from a peer again."
         )
@@ -236,4 +238,4 @@ def _scan_blobs(subfolder: Path) -> Iterator[os.DirEntry[str]]:
 
 
 def _is_hex(name: str, num_digits: int) -> bool:
-    return len(name) == num_digits and not set(name) - set("0123456789abcdef")
+    return len(name) == num_digits and set(name) <= set("0123456789abcdef")

@@ -75,7 +75,7 @@ class Database:
         (version,) = connection.execute("PRAGMA user_version").fetchone()
         if version:
             check_format(self.path, version)
-        problem = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
+        (problem,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
         if problem != b"ok":
             raise corruption_error(self.path, problem.decode(errors="replace"))
         if version == 0:
@@ -142,8 +142,9 @@ def read_value(path: Path, connection: sqlite3.Connection, key: str) -> bytes | 
     row = connection.execute("SELECT value, checksum FROM value WHERE key = ?", (key.encode(),)).fetchone()
     if row is None:
         return None
-    value: bytes = row[0]
-    _verify_checksum(path, f"the value {key!r}", row[1], key.encode(), value)
+    value: bytes
+    value, checksum = row
+    _verify_checksum(path, f"the value {key!r}", checksum, key.encode(), value)
     return value
 
 

@@ -65,7 +65,8 @@ class Store:
             resources.enter_context(folder_lock(folder))
             with os_errors("opening", folder):
                 remove_temp_files(folder)
-                blobs, pieces = (BlobStore(folder / name, folder / "corrupt") for name in ("blobs", "pieces"))
+                blobs = BlobStore(folder / "blobs", folder / "corrupt")
+                pieces = BlobStore(folder / "pieces", folder / "corrupt")
                 database = Database(path)
                 resources.callback(database.close)
                 fsync_path(folder)
@@ -126,5 +127,6 @@ def _insert(connection: sqlite3.Connection, records: Iterable[bytes]) -> None:
 
 
 def _set_value(connection: sqlite3.Connection, key: str, value: bytes) -> None:
-    row = key.encode(), value, compute_checksum(key.encode(), value)
+    checksum = compute_checksum(key.encode(), value)
+    row = (key.encode(), value, checksum)
     connection.execute("INSERT OR REPLACE INTO value (key, value, checksum) VALUES (?, ?, ?)", row)

@@ -34,7 +34,8 @@ class StoreView:
     def __init__(self, path: Path, connection: sqlite3.Connection) -> None:
         self.path = path
         self._connection = connection
-        check_format(path, connection.execute("PRAGMA user_version").fetchone()[0])
+        (version,) = connection.execute("PRAGMA user_version").fetchone()
+        check_format(path, version)
 
     def records(self) -> list[bytes]:
         return read_records(self.path, self._connection)
@@ -54,11 +55,14 @@ def open_store_view(folder: Path) -> Iterator[StoreView]:
     path = folder.resolve() / FILE_NAME
     if not path.is_file():
         raise StoreError(f"{path} is missing. Restore it from a backup, or start the node if a peer has the run.")
-    if (database := OPEN_DATABASES.get(path)) is not None:
+    database = OPEN_DATABASES.get(path)
+    if database is not None:
         # Closing any descriptor of a file drops all of this process's POSIX locks on it, including the node's.
         opened = database.reading("reading")
+    elif _read_wal_header(path) is None:
+        opened = _open_in_place(path)
     else:
-        opened = _open_in_place(path) if _read_wal_header(path) is None else _open_copy(path)
+        opened = _open_copy(path)
     with sqlite_errors("reading", path):
         try:
             with opened as connection:
@@ -106,9 +110,13 @@ def _copy_database(path: Path, copy: Path) -> None:
 
 def _iter_current_wal(wal: BinaryIO) -> Iterator[bytes]:
     """Yield the header and the frames that belong to it. Leftover frames can be as large as the whole database."""
-    yield (header := wal.read(WAL_HEADER_BYTES))
-    frame_bytes = FRAME_HEADER_BYTES + min(int.from_bytes(header[WAL_PAGE_SIZE], "big"), 1 << 16)
-    while (frame := wal.read(frame_bytes)) and frame[FRAME_SALT] == header[WAL_SALT]:
+    header = wal.read(WAL_HEADER_BYTES)
+    yield header
+    page_bytes = int.from_bytes(header[WAL_PAGE_SIZE], "big")
+    frame_bytes = FRAME_HEADER_BYTES + min(page_bytes, 1 << 16)
+    while frame := wal.read(frame_bytes):
+        if frame[FRAME_SALT] != header[WAL_SALT]:
+            return
         yield frame
 
 

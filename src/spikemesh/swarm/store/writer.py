@@ -34,7 +34,7 @@ class BlobWriter:
             while rest:
                 written = os.pwrite(self._fd, rest, offset)
                 rest = rest[written:]
-                offset = offset + written
+                offset += written
 
     def compute_digest(self) -> bytes:
         """Hash the blob by reading it back, because its pieces may have been written out of order."""

@@ -56,7 +56,8 @@ def find_incompatibility(module: ModuleType) -> str | None:
     """Return why `module` cannot be patched safely, or None if it can."""
     builder = getattr(module, "_UniffiRustBufferBuilder", None)
     buffer = getattr(module, "_UniffiRustBuffer", None)
-    code = getattr(getattr(builder, "write", None), "__code__", None)
+    write = getattr(builder, "write", None)
+    code = getattr(write, "__code__", None)
     if builder is None or buffer is None or code is None or not hasattr(builder, "_reserve"):
         return "its buffer classes are missing"
     fields = [("capacity", ctypes.c_uint64), ("len", ctypes.c_uint64), ("data", ctypes.POINTER(ctypes.c_char))]
@@ -71,7 +72,8 @@ def find_incompatibility(module: ModuleType) -> str | None:
 
 def speed_up_writes(module: Any = iroh_ffi) -> bool:
     """Patch the slow write method and return True. If the binding is not recognized, warn and return False."""
-    if getattr(getattr(module, "_UniffiRustBufferBuilder", None), "write", None) is write_with_memmove:
+    builder = getattr(module, "_UniffiRustBufferBuilder", None)
+    if getattr(builder, "write", None) is write_with_memmove:
         return True
     reason = find_incompatibility(module)
     if reason is None:

@@ -129,11 +129,9 @@ class _FsspecStore:
             yield from self._list_s3_page(folder, after, limit)
             return
         listing = self._fs.ls(f"{self._root}/{folder}", detail=True)
-        entries = (
-            (str(item["name"]).rstrip("/").rpartition("/")[2], int(item["size"] or 0) if item["type"] == "file" else 0)
-            for item in listing
-        )
-        yield from heapq.nsmallest(limit, (entry for entry in entries if entry[0] > after and is_object_name(entry[0])))
+        entries = map(_parse_listing_item, listing)
+        remaining = ((name, num_bytes) for name, num_bytes in entries if name > after and is_object_name(name))
+        yield from heapq.nsmallest(limit, remaining)
 
     def get(self, name: str, offset: int, length: int) -> bytes:
         try:
@@ -166,5 +164,15 @@ class _FsspecStore:
         entries = [(str(item["Key"]), int(item["Size"])) for item in response.get("Contents", ())]
         entries += [(str(item["Prefix"]).rstrip("/"), 0) for item in response.get("CommonPrefixes", ())]
         for key, num_bytes in sorted(entries):
-            if (name := key.removeprefix(prefix)) > after and is_object_name(name):
+            name = key.removeprefix(prefix)
+            if name > after and is_object_name(name):
                 yield name, num_bytes
+
+
+def _parse_listing_item(item: dict[str, Any]) -> tuple[str, int]:
+    """Return the name and size in bytes of an item of an fsspec listing. A subfolder has size 0."""
+    path = str(item["name"]).rstrip("/")
+    _, _, name = path.rpartition("/")
+    if item["type"] != "file":
+        return name, 0
+    return name, int(item["size"] or 0)

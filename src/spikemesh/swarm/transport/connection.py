@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from iroh.iroh_ffi import EndpointAddr, EndpointId
 
@@ -39,6 +39,13 @@ STREAM_ABORTED = 1
 """The QUIC error code with which a stream is aborted."""
 
 
+class WireBytes(NamedTuple):
+    """Counts of UDP payload bytes."""
+
+    sent: int
+    received: int
+
+
 async def write_frame(
     stream: Any, kind: FrameKind, body: bytes, limiter: RateLimiter, on_send: Callable[[], None] = lambda: None
 ) -> None:
@@ -51,7 +58,7 @@ async def write_frame(
         on_send()
         await stream.write_all(piece)
         piece = body[end : end + piece_bytes]
-        end = end + piece_bytes
+        end += piece_bytes
     await stream.finish()
 
 
@@ -82,7 +89,9 @@ class Connection:
         self._reset_tasks: set[asyncio.Task[None]] = set()
         self._request_slots = asyncio.Semaphore(limits.max_requests_per_peer)
         self._num_outgoing = 0
-        self.opened_s = self.last_used_s = self.last_incoming_s = asyncio.get_running_loop().time()
+        self.opened_s = asyncio.get_running_loop().time()
+        self.last_used_s = self.opened_s
+        self.last_incoming_s = self.opened_s
         self.last_chosen_s = 0.0  # When the pool last picked this connection for a request.
         quic.set_max_concurrent_bi_streams(limits.max_requests_per_peer)
         quic.set_max_concurrent_uni_streams(0)
@@ -92,10 +101,10 @@ class Connection:
     def is_open(self) -> bool:
         return self._quic.close_reason() is None
 
-    def wire_bytes(self) -> tuple[int, int]:
+    def wire_bytes(self) -> WireBytes:
         """Return the UDP payload bytes sent and received. This also works after the connection is closed."""
         stats = self._quic.stats()
-        return stats.udp_tx_bytes, stats.udp_rx_bytes
+        return WireBytes(sent=stats.udp_tx_bytes, received=stats.udp_rx_bytes)
 
     def num_datagrams_received(self) -> int:
         """Return the number of UDP datagrams received on this connection.
@@ -145,7 +154,8 @@ class Connection:
         self._num_outgoing += 1
         try:
             async with self._request_slots:
-                return await self._exchange(await self._quic.open_bi(), peer, message, max_reply_bytes, on_send)
+                stream = await self._quic.open_bi()
+                return await self._exchange(stream, peer, message, max_reply_bytes, on_send)
         finally:
             self._num_outgoing -= 1
             self.last_used_s = asyncio.get_running_loop().time()
@@ -206,14 +216,12 @@ class Connection:
             if kind != FrameKind.REQUEST:
                 return
             if num_bytes > self._limits.max_request_bytes:
-                await stream.send().write_all(HEADER.pack(FrameKind.TOO_LARGE, self._limits.max_request_bytes))
-                await stream.send().finish()
-                await stream.recv().stop(STREAM_ABORTED)
+                await self._refuse_too_large(stream)
                 done = True
             else:
-                async with (
-                    nullcontext() if num_bytes <= SMALL_MESSAGE_BYTES else dispatcher.read_slots.slot(self.peer_id)
-                ):
+                is_small = num_bytes <= SMALL_MESSAGE_BYTES
+                read_slot = nullcontext() if is_small else dispatcher.read_slots.slot(self.peer_id)
+                async with read_slot:
                     async with asyncio.timeout(self._limits.receive_timeout_s):
                         request = await read_body(stream.recv(), num_bytes)
                     async with dispatcher.handler_slots.slot(self.peer_id):
@@ -224,6 +232,12 @@ class Connection:
             self.last_used_s = asyncio.get_running_loop().time()
             if not done:
                 self._abort(stream)
+
+    async def _refuse_too_large(self, stream: Any) -> None:
+        """Tell the peer the largest request size that this node accepts, and stop its upload."""
+        await stream.send().write_all(HEADER.pack(FrameKind.TOO_LARGE, self._limits.max_request_bytes))
+        await stream.send().finish()
+        await stream.recv().stop(STREAM_ABORTED)
 
     async def _reply(self, stream: Any, request: bytes, dispatcher: Dispatcher) -> bool:
         """Run the handler and send its reply. If the peer aborts first, cancel the handler and return False."""
@@ -260,7 +274,9 @@ async def _reset(stream: Any, write_task: asyncio.Future[None] | None) -> None:
 async def accept_connection(incoming: Any, limits: Limits, limiter: RateLimiter, timeout_s: float) -> Connection:
     """Complete the handshake of an incoming connection. This may raise `TimeoutError` or one of `IROH_ERRORS`."""
     async with asyncio.timeout(timeout_s):
-        return Connection(await (await incoming.accept()).connect(), limits, limiter)
+        handshake = await incoming.accept()
+        quic = await handshake.connect()
+        return Connection(quic, limits, limiter)
 
 
 def to_iroh_address(peer: PeerAddress, relay_url: str | None) -> Any:

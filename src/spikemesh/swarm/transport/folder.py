@@ -49,7 +49,8 @@ class FolderStore:
                 for name in page:
                     with contextlib.suppress(FileNotFoundError):  # It was deleted after the scan.
                         info = os.stat(name, dir_fd=dir_fd, follow_symlinks=False)
-                        yield name, info.st_size if stat.S_ISREG(info.st_mode) else 0
+                        num_bytes = info.st_size if stat.S_ISREG(info.st_mode) else 0
+                        yield name, num_bytes
         except OSError as error:
             if error.errno not in (errno.ENOTDIR, errno.ELOOP):
                 raise
@@ -58,7 +59,8 @@ class FolderStore:
         """Return up to `length` bytes of an object. Raise `InvalidData` if it is not a regular file."""
         folder, _, file_name = name.rpartition("/")
         with self._open_folder(folder) as dir_fd:
-            if not stat.S_ISREG(os.stat(file_name, dir_fd=dir_fd, follow_symlinks=False).st_mode):
+            info = os.stat(file_name, dir_fd=dir_fd, follow_symlinks=False)
+            if not stat.S_ISREG(info.st_mode):
                 # The file could be a named pipe, and opening a pipe would block until a writer appears.
                 raise InvalidData(f"{name} in {self._root} is not a regular file")
             flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK

@@ -29,7 +29,7 @@ from spikemesh.swarm.transport.base import (
     no_contributors,
 )
 from spikemesh.swarm.transport.binding import IROH_ERRORS, speed_up_writes
-from spikemesh.swarm.transport.connection import MAX_DIALED_ADDRESSES, Connection, accept_connection
+from spikemesh.swarm.transport.connection import MAX_DIALED_ADDRESSES, Connection, WireBytes, accept_connection
 from spikemesh.swarm.transport.inflight import InFlightRequests
 from spikemesh.swarm.transport.pool import ALPN, ConnectionPool
 from spikemesh.swarm.transport.rate_limit import RateLimiter
@@ -43,6 +43,7 @@ STALE_AFTER_S = 1.0
 CLOSE_WAIT_S = 0.5
 BIND_TIMEOUT_S = 10.0
 
+_SENT_COUNTERS = ("send_ipv4", "send_ipv6", "send_relay")
 _RECEIVED_COUNTERS = ("recv_data_ipv4", "recv_data_ipv6", "recv_data_relay")
 _COUNTER_MAX = 2**32 - 1  # The endpoint's counters saturate at this value.
 
@@ -90,7 +91,7 @@ class P2PTransport:
         self._requests = InFlightRequests()
         self._tasks: set[asyncio.Task[None]] = set()
         self._num_handshakes = 0
-        self._wire_bytes = (0, 0)
+        self._wire_bytes = WireBytes(sent=0, received=0)
         self._endpoint: Any = None
         self._final_address: PeerAddress | None = None
         self._dispatcher: Dispatcher | None = None
@@ -103,11 +104,11 @@ class P2PTransport:
         if self._endpoint is None:
             raise ValueError("the address is not available before start() is called")
         sockets = self._endpoint.bound_sockets()
-        addresses = [
-            *(s for s in sockets if not _parse_host(s).is_unspecified),
-            *self._endpoint.addr().direct_addresses(),
-        ]
-        addresses = addresses or ["127.0.0.1:" + sockets[0].rpartition(":")[2]]
+        addresses = [socket for socket in sockets if not _parse_host(socket).is_unspecified]
+        addresses += self._endpoint.addr().direct_addresses()
+        if not addresses:
+            _, _, port = sockets[0].rpartition(":")
+            addresses = [f"127.0.0.1:{port}"]
         # Include the relay even while it is down. It may be back by the time that a peer uses this address.
         return PeerAddress(
             id=self._endpoint.id().to_bytes(),
@@ -147,7 +148,7 @@ class P2PTransport:
                 return await asyncio.wait_for(builder.bind(), BIND_TIMEOUT_S)
             except (TimeoutError, *IROH_ERRORS) as error:
                 failure = error
-        port = self._bind.rpartition(":")[2]
+        _, _, port = self._bind.rpartition(":")
         port_advice = "" if port == "0" else f" and a free port instead of {port} (0 picks any free port)"
         raise TransportError(
             f"cannot open a socket on {self._bind}. Use an address of this machine{port_advice}."
@@ -181,7 +182,9 @@ class P2PTransport:
                 if connection.is_open and not isinstance(error, _StaleConnection):
                     raise PeerUnreachable(f"peer {peer} aborted its reply") from error
                 self._drop_dead(connection)
-        connection = self._pool.newest(peer.id) or await self._pool.dial(peer, min(self._dial_timeout_s, timeout_s))
+        connection = self._pool.newest(peer.id)
+        if connection is None:
+            connection = await self._pool.dial(peer, min(self._dial_timeout_s, timeout_s))
         try:
             return await _request_while_alive(connection, peer, message, max_reply_bytes, timeout_s)
         except _StaleConnection:
@@ -229,7 +232,8 @@ class P2PTransport:
     async def _finish_handshake(self, incoming: Any) -> None:
         try:
             with suppress(TimeoutError, *IROH_ERRORS):
-                self._register(await accept_connection(incoming, self._limits, self._limiter, self._dial_timeout_s))
+                connection = await accept_connection(incoming, self._limits, self._limiter, self._dial_timeout_s)
+                self._register(connection)
         finally:
             self._num_handshakes -= 1
 
@@ -250,19 +254,18 @@ class P2PTransport:
         counts = [self._wire_bytes, self._pool.wire_bytes()]
         if self._endpoint is not None:
             counters = self._endpoint.stats()
-            counts.append(
-                (
-                    _sum_counters(counters, "send_ipv4", "send_ipv6", "send_relay"),
-                    _sum_counters(counters, *_RECEIVED_COUNTERS),
-                )
-            )
-        self._wire_bytes = sent, received = max(c[0] for c in counts), max(c[1] for c in counts)
+            sent = _sum_counters(counters, _SENT_COUNTERS)
+            received = _sum_counters(counters, _RECEIVED_COUNTERS)
+            counts.append(WireBytes(sent, received))
+        self._wire_bytes = WireBytes(
+            sent=max(count.sent for count in counts), received=max(count.received for count in counts)
+        )
         return TransportStatistics(
             num_connections=len(self._pool),
             num_connections_opened=self._pool.num_opened,
             num_requests_open=self._dispatcher.handler_slots.num_taken if self._dispatcher else 0,
-            wire_sent_bytes=sent,
-            wire_received_bytes=received,
+            wire_sent_bytes=self._wire_bytes.sent,
+            wire_received_bytes=self._wire_bytes.received,
         )
 
     async def close(self) -> None:
@@ -281,7 +284,9 @@ class P2PTransport:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self.statistics()  # This saves the endpoint's counters.
-        self._endpoint = self._pool.endpoint = None  # iroh keeps the port until the last reference is gone.
+        # iroh keeps the port until the last reference is gone.
+        self._endpoint = None
+        self._pool.endpoint = None
 
 
 class _StaleConnection(Exception):
@@ -293,19 +298,23 @@ async def _request_while_alive(
 ) -> bytes:
     """Send a request and return the reply. Raise `_StaleConnection` as soon as the peer is silent for too long."""
     round_trip_s = connection.round_trip_s()
-    wait_s = max(2 * round_trip_s, min(max(STALE_AFTER_S, 4 * round_trip_s), timeout_s / 3))
+    stale_after_s = max(STALE_AFTER_S, 4 * round_trip_s)
+    wait_s = min(stale_after_s, timeout_s / 3)  # Leave time for a retry.
+    wait_s = max(2 * round_trip_s, wait_s)
     sent: asyncio.Future[int] = asyncio.get_running_loop().create_future()
     task = asyncio.ensure_future(connection.request(peer, message, max_reply_bytes, sent))
     done_or_sent: set[asyncio.Future[Any]] = {task, sent}
     try:
         await asyncio.wait(done_or_sent, return_when=asyncio.FIRST_COMPLETED)
         num_received = sent.result() if sent.done() else 0
-        while not (await asyncio.wait({task}, timeout=wait_s))[0]:
+        while True:
+            done, _ = await asyncio.wait({task}, timeout=wait_s)
+            if done:
+                return task.result()
             if connection.num_datagrams_received() == num_received:
                 raise _StaleConnection
             num_received = connection.num_datagrams_received()
             connection.ping()
-        return task.result()
     finally:
         task.cancel()
 
@@ -324,12 +333,14 @@ def _parse_relay(url: str | None) -> tuple[Any, str | None]:
 
 def _select_advertised(addresses: list[str]) -> tuple[str, ...]:
     """Choose the addresses to give to peers, preferring public ones. Peers try at most `MAX_DIALED_ADDRESSES`."""
-    best = sorted(addresses, key=lambda address: not _parse_host(address).is_global)[:MAX_DIALED_ADDRESSES]
+    public_first = sorted(addresses, key=lambda address: not _parse_host(address).is_global)
+    best = public_first[:MAX_DIALED_ADDRESSES]
     return tuple(address for address in addresses if address in best)
 
 
 def _parse_host(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
-    return ipaddress.ip_address(address.rpartition(":")[0].strip("[]"))
+    host, _, _ = address.rpartition(":")
+    return ipaddress.ip_address(host.strip("[]"))
 
 
 def _list_bind_candidates(bind: str, last_port: int) -> list[list[str]]:
@@ -345,14 +356,24 @@ def _list_bind_candidates(bind: str, last_port: int) -> list[list[str]]:
         port_number = int(port)
     except ValueError:
         raise ValueError(f"bind must be ip:port, such as 127.0.0.1:0, got {bind!r}") from None
-    primaries = [f"{host}:{port}" for port in dict.fromkeys([port_number or last_port, port_number])]
-    other_family = ("127.0.0.1:0" if ip.is_loopback else "0.0.0.0:0") if ip.version == 6 else "[::1]:0"
-    if ip.version == 4 and not ip.is_loopback:
-        return [[first] for first in primaries]
-    return [sockets for first in primaries for sockets in ([first, other_family], [first])]
+    second_socket = _choose_second_socket(ip)
+    candidates = []
+    for candidate_port in dict.fromkeys([port_number or last_port, port_number]):
+        socket = f"{host}:{candidate_port}"
+        if second_socket is not None:
+            candidates.append([socket, second_socket])
+        candidates.append([socket])
+    return candidates
 
 
-def _sum_counters(counters: Any, *names: str) -> int:
+def _choose_second_socket(ip: ipaddress.IPv4Address | ipaddress.IPv6Address) -> str | None:
+    """Return the address to bind for the IP version that `ip` does not have, if any."""
+    if ip.version == 6:
+        return "127.0.0.1:0" if ip.is_loopback else "0.0.0.0:0"
+    return "[::1]:0" if ip.is_loopback else None
+
+
+def _sum_counters(counters: Any, names: tuple[str, ...]) -> int:
     """Sum the named endpoint counters, or return 0 if one of them has saturated."""
     values = [counters[f"socket:{name}"].value for name in names if f"socket:{name}" in counters]
     return 0 if _COUNTER_MAX in values else sum(values)

@@ -12,7 +12,7 @@ from typing import Any
 from spikemesh.errors import OtherProtocol, PeerUnreachable
 from spikemesh.swarm.transport.base import ContributorCheck, Limits, PeerAddress
 from spikemesh.swarm.transport.binding import IROH_ERRORS
-from spikemesh.swarm.transport.connection import Connection, to_iroh_address
+from spikemesh.swarm.transport.connection import Connection, WireBytes, to_iroh_address
 from spikemesh.swarm.transport.inflight import retrieve_exception
 from spikemesh.swarm.transport.rate_limit import RateLimiter
 
@@ -85,7 +85,8 @@ class ConnectionPool:
         if requests still arrive on an older connection, several processes must be running with that peer's key. Each
         process may hold data that the others lack, so in that case this method rotates through their connections.
         """
-        if (newest := self.newest(peer_id)) is None:
+        newest = self.newest(peer_id)
+        if newest is None:
             return None
         others = [
             connection
@@ -114,7 +115,8 @@ class ConnectionPool:
         while len(self) > self._limits.max_connections:
             connections = sorted(self.all(), key=lambda connection: connection.opened_s)
             others = [connection for connection in connections if not is_contributor(connection.peer_id)]
-            self.remove((others if 3 * len(others) > len(connections) else connections)[0], b"too many connections")
+            candidates = others if 3 * len(others) > len(connections) else connections
+            self.remove(candidates[0], b"too many connections")
 
     def remove(self, connection: Connection, reason: bytes) -> None:
         """Close a connection and add its byte counts to the totals. Do nothing if it is not in the pool."""
@@ -138,12 +140,12 @@ class ConnectionPool:
         for connection in [*self._connections.get(peer_id, [])]:
             self.remove(connection, reason)
 
-    def wire_bytes(self) -> tuple[int, int]:
+    def wire_bytes(self) -> WireBytes:
         """Return the UDP payload bytes sent and received on all open and closed connections."""
         counts = [connection.wire_bytes() for connection in self.all()]
-        return (
-            self._closed_sent_bytes + sum(sent for sent, _ in counts),
-            self._closed_received_bytes + sum(received for _, received in counts),
+        return WireBytes(
+            sent=self._closed_sent_bytes + sum(count.sent for count in counts),
+            received=self._closed_received_bytes + sum(count.received for count in counts),
         )
 
     async def dial(self, peer: PeerAddress, timeout_s: float) -> Connection:
@@ -151,7 +153,8 @@ class ConnectionPool:
         dial = self._dials.get(peer.id)
         if dial is None:
             task = asyncio.ensure_future(self._connect(peer, timeout_s))
-            dial = self._dials[peer.id] = SharedDial(task)
+            dial = SharedDial(task)
+            self._dials[peer.id] = dial
             task.add_done_callback(lambda _: self._dials.pop(peer.id, None))
         return await dial.wait(peer)
 

@@ -65,5 +65,7 @@ class RateLimiter:
 
         The bandwidth is reserved in small steps, so that other senders can take their turns between the steps.
         """
-        for start in range(0, num_bytes if self.is_limited else 0, STEP_BYTES):
+        if not self.is_limited:
+            return
+        for start in range(0, num_bytes, STEP_BYTES):
             await self.acquire(min(STEP_BYTES, num_bytes - start))

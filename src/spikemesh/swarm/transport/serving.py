@@ -62,9 +62,8 @@ class Dispatcher:
     def __init__(self, handler: Handler, limits: Limits, is_contributor: ContributorCheck = no_contributors) -> None:
         self._handler = handler
         self._limits = limits
-        self.read_slots, self.handler_slots = (
-            PeerSlots(limits.max_requests, limits.max_requests_per_peer, is_contributor) for _ in range(2)
-        )
+        self.read_slots = PeerSlots(limits.max_requests, limits.max_requests_per_peer, is_contributor)
+        self.handler_slots = PeerSlots(limits.max_requests, limits.max_requests_per_peer, is_contributor)
 
     async def dispatch(self, peer: bytes, request: bytes) -> tuple[FrameKind, bytes]:
         """Return `(REPLY, reply)`, or `(FAILED, b"")` if the handler fails. The error is only logged locally."""

@@ -36,7 +36,8 @@ class FairSlots:
         self._num_taken[is_contributor] -= 1
         for group, waiting in self._waiting.items():
             while waiting and self.is_available(is_contributor=group):
-                if not (waiter := waiting.popleft()).done():
+                waiter = waiting.popleft()
+                if not waiter.done():
                     self.acquire_nowait(is_contributor=group)
                     waiter.set_result(None)
 

@@ -60,7 +60,7 @@ class Scratch:
             while rest:
                 written = os.pwrite(self._fd, rest, offset)
                 rest = rest[written:]
-                offset = offset + written
+                offset += written
 
     def read(self, offset: int, length: int) -> bytes:
         """Copy a range that has been written."""
