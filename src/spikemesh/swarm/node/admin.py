@@ -74,7 +74,9 @@ class Admin:
         changes: list[Change] = []
 
         def sign() -> Head:
-            changes.append(Change(self._ledger.records, head := self._sign(decision)))
+            before = self._ledger.records
+            head = self._sign(decision)
+            changes.append(Change(before, head))
             return head
 
         await self._context.admission.adopt(sign)
@@ -92,16 +94,10 @@ class Admin:
     async def run(self) -> None:
         """Seal the tail whenever it has grown large. Run until canceled."""
         context = self._context
-        ledger = self._ledger
         await context.has_started.wait()  # A restored backup must first learn of the newer manifests.
         while True:
             await context.admission.wait_for(self._is_seal_due)
-            waited_s = 0.0
-            num_quiet_polls = 0
-            while num_quiet_polls < 2 and waited_s < MAX_BACKLOG_WAIT_S and not ledger.is_full:
-                await context.clock.sleep(POLL_S)
-                waited_s += POLL_S
-                num_quiet_polls = num_quiet_polls + 1 if context.admission.num_waiting < BACKLOG_RECORDS else 0
+            await self._wait_for_backlog()
             try:
                 if self._is_seal_due():
                     await self.apply(Seal())
@@ -109,11 +105,24 @@ class Admin:
                 context.events.emit(ImportantFailure(summary="could not seal the newest updates", reason=str(error)))
             await context.clock.sleep(MIN_INTERVAL_S)
 
+    async def _wait_for_backlog(self) -> None:
+        """Wait until few records are being downloaded at two polls in a row. Give up if the disk budget is used up."""
+        waited_s = 0.0
+        num_quiet_polls = 0
+        while num_quiet_polls < 2 and waited_s < MAX_BACKLOG_WAIT_S and not self._ledger.is_full:
+            await self._context.clock.sleep(POLL_S)
+            waited_s += POLL_S
+            if self._context.admission.num_waiting < BACKLOG_RECORDS:
+                num_quiet_polls += 1
+            else:
+                num_quiet_polls = 0
+
     def _is_seal_due(self) -> bool:
         records = self._ledger.records
         is_large = records.tail_bytes > SEAL_DELTAS * self._ledger.max_delta_bytes or len(records.tail) >= SEAL_RECORDS
         return is_large and self.is_active
 
     def _report_lost_decisions(self, old: Head, new: Head) -> None:
-        if decisions := tuple(find_lost_decisions(old, new)):
+        decisions = tuple(find_lost_decisions(old, new))
+        if decisions:
             self._context.events.emit(DecisionsLost(peer=new.signed.id.hex(), decisions=decisions))

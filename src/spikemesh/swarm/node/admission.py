@@ -24,7 +24,7 @@ import contextlib
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import accumulate, islice
+from itertools import islice
 from typing import Any, Literal, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
@@ -93,7 +93,8 @@ class OverdueFetches:
         self._num_bytes[fetch] = num_bytes
         try:
             while sum(self._num_bytes.values()) > self._max_bytes and len(self._num_bytes) > 1:
-                self._num_bytes.pop(oldest := next(iter(self._num_bytes)))
+                oldest = next(iter(self._num_bytes))
+                del self._num_bytes[oldest]
                 oldest.cancel()
             await asyncio.wait([fetch])
             if fetch.cancelled():
@@ -162,7 +163,8 @@ class Admission:
         self.missing_deltas = dict[bytes, bytes]()
         """The latest contributions whose deltas could not be downloaded, as a map from record id to author."""
         self.downlink = Downlink()
-        self.num_rejected = self.num_deltas_fetched = 0
+        self.num_rejected = 0
+        self.num_deltas_fetched = 0
         self.num_waiting = 0
         """The number of valid records that are waiting for their deltas."""
 
@@ -174,7 +176,9 @@ class Admission:
         """
         remaining = iter(wires)
         timed_out = set[bytes]()
-        while (batch := [*islice(remaining, MAX_BATCH_RECORDS)]) and not self._ledger.is_full:
+        while batch := list(islice(remaining, MAX_BATCH_RECORDS)):
+            if self._ledger.is_full:
+                return
             records = await self._decode_new(batch, source)
             self.num_waiting += len(records)
             try:
@@ -197,7 +201,8 @@ class Admission:
 
     async def insert(self, records: Sequence[Record], deltas: Mapping[bytes, Blob]) -> list[Record]:
         """Insert those of `records` that count, and return them. `deltas` holds their validated deltas by hash."""
-        if inserted := await self.change(self._ledger.insert, records, deltas):
+        inserted = await self.change(self._ledger.insert, records, deltas)
+        if inserted:
             self._on_change(inserted)
         return inserted
 
@@ -209,7 +214,8 @@ class Admission:
             new = make_head()
             return (old, new) if self._ledger.adopt(new) else None
 
-        if (heads := await self.change(switch)) is not None:
+        heads = await self.change(switch)
+        if heads is not None:
             self.missing_deltas.clear()
             for listener in self.head_listeners:
                 listener(*heads)
@@ -225,24 +231,22 @@ class Admission:
         Raises:
             TransportError: Nobody delivered the blob.
         """
-        peers = [source for source in sources if isinstance(source, PeerAddress)]
-        stores = [source for source in sources if not isinstance(source, PeerAddress)]
-        if ask_others:
-            peers += self._peers.sample(MAX_OTHER_SOURCES, exclude=peers[0].id if peers else b"")
-            stores += self.buckets
+        peers, stores = self._list_sources(sources, ask_others)
         if len(self.downlink.slow_peers) > MAX_SLOW_PEERS:
             self.downlink.slow_peers.clear()
-        unique_peers = [*{peer.id: peer for peer in peers}.values()]
         from_peers = partial(
             fetch_blob,
             self._transport,
-            unique_peers,
+            peers,
             cache=self._part_cache,
             downlink=self.downlink,
             folder=self._ledger.store.folder,
         )
-        fetchers: list[Callable[[bytes, int], Awaitable[Blob]]] = [store.fetch_blob for store in dict.fromkeys(stores)]
-        fetchers.insert(0 if isinstance(sources[0], PeerAddress) else len(fetchers), from_peers)
+        fetchers: list[Callable[[bytes, int], Awaitable[Blob]]] = [store.fetch_blob for store in stores]
+        if isinstance(sources[0], PeerAddress):
+            fetchers.insert(0, from_peers)
+        else:
+            fetchers.append(from_peers)
         errors = []
         for fetch in fetchers:
             try:
@@ -253,6 +257,16 @@ class Admission:
             except TransportError as error:
                 errors.append(error)
         raise errors[0]
+
+    def _list_sources(self, sources: Sequence[Source], ask_others: bool) -> tuple[list[PeerAddress], list[BlobSource]]:
+        """Return the peers and the other sources to ask for a blob, each in order and without duplicates."""
+        peers = [source for source in sources if isinstance(source, PeerAddress)]
+        stores = [source for source in sources if not isinstance(source, PeerAddress)]
+        if ask_others:
+            peers += self._peers.sample(MAX_OTHER_SOURCES, exclude=peers[0].id if peers else b"")
+            stores += self.buckets
+        peers_by_id = {peer.id: peer for peer in peers}
+        return list(peers_by_id.values()), list(dict.fromkeys(stores))
 
     @contextlib.contextmanager
     def _claim_scope(self) -> Iterator[_Claims]:
@@ -268,7 +282,9 @@ class Admission:
         by_id = {blake3(wire).digest(): wire for wire in wires}
         known = self._ledger.records
         new = {key: wire for key, wire in by_id.items() if key not in known and key not in self._rejected}
-        results = await self._offload(lambda: [*map(self._decode, new.values())]) if new else []
+        if not new:
+            return []
+        results = await self._offload(lambda: [self._decode(wire) for wire in new.values()])
         for record_id, result in zip(new, results, strict=True):
             if isinstance(result, InvalidData):
                 self._reject(record_id, "record", describe_source(source), result)
@@ -281,7 +297,8 @@ class Admission:
         ledger = self._ledger
         try:
             record = decode_stored_record(wire, run_id=ledger.run_id)
-            if (size := record.body.delta_bytes) > ledger.max_delta_bytes:
+            size = record.body.delta_bytes
+            if size > ledger.max_delta_bytes:
                 raise InvalidData(f"the delta has {size} bytes, but this run allows {ledger.max_delta_bytes}")
             # Signatures are checked last, so that an outsider's records cost little.
             return decode_record(wire, run_id=ledger.run_id) if ledger.records.accepts(record) else None
@@ -305,7 +322,10 @@ class Admission:
                     results = [(fetches.pop(fetch), fetch.result()) for fetch in [*fetches] if fetch in done]
                     ready = [(record, blob) for record, blob in results if blob is not None]
                     self._downloaded.extend(ready)
-                    if ready and (inserted := await self.change(self._insert_downloaded)):
+                    if not ready:
+                        continue
+                    inserted = await self.change(self._insert_downloaded)
+                    if inserted:
                         self._on_change(inserted)
             finally:
                 for fetch in fetches:
@@ -315,14 +335,43 @@ class Admission:
         """Insert what all tasks have downloaded so far, because one pass over the accumulator can add many deltas."""
         ready = [self._downloaded.popleft() for _ in range(len(self._downloaded))]
         free_bytes = self._ledger.budget_bytes - self._ledger.records.tail_bytes
-        totals = accumulate(len(blob) for _, blob in ready)
-        fitting = [record for (record, _), total in zip(ready, totals, strict=True) if total <= free_bytes]
-        return self._ledger.insert(fitting, {record.body.delta_hash: blob for record, blob in ready})
+        fitting = []
+        for record, blob in ready:
+            free_bytes -= len(blob)
+            if free_bytes >= 0:
+                fitting.append(record)
+        deltas = {record.body.delta_hash: blob for record, blob in ready}
+        return self._ledger.insert(fitting, deltas)
 
     async def _fetch_in_slot(
         self, record: Record, source: Source, claims: _Claims, timed_out: set[bytes]
     ) -> Blob | None:
-        """Get a validated delta, or None if it is invalid, unavailable or claimed by another task.
+        """Get a validated delta, or None if it is invalid, unavailable or claimed by another task."""
+        sender = self._choose_sender(record.body, source)
+        was_slow = sender in self.downlink.slow_peers
+        max_fetches = 1 if was_slow else MAX_FETCHES_PER_SENDER
+        sender_limit = self._sender_limits.setdefault((sender, was_slow), asyncio.Semaphore(max_fetches))
+        async with sender_limit:
+            if sender in timed_out:
+                return None
+            fetch = await self._start_fetch(record, source, sender, claims)
+            if fetch is None:
+                return None
+            try:
+                blob = await self._overdue.wait_for(fetch, max(PART_BYTES, record.body.delta_bytes))
+            except TransportError as error:
+                claims.release(record.id)
+                if sender in self.downlink.slow_peers:
+                    timed_out.add(sender)
+                self._report_missing_delta(record, error)
+                return None
+            self.missing_deltas.pop(record.id, None)
+            return blob
+
+    async def _start_fetch(
+        self, record: Record, source: Source, sender: bytes, claims: _Claims
+    ) -> asyncio.Future[Blob | None] | None:
+        """Start downloading a delta, and return the download once it is done or overdue. Return None if it is skipped.
 
         A download needs one of `MAX_FETCHES` slots to start. This task claims the record only after it gets a slot.
         Until then, another task may download the same delta from another peer that announced the record.
@@ -330,41 +379,31 @@ class Admission:
         To avoid blocking other downloads, an overdue download releases its slot and continues without one. A download
         from a slow sender releases its slot immediately.
         """
-        record_id = record.id
-        contribution = record.body
-        sender = self._choose_sender(contribution, source)
-        was_slow = sender in self.downlink.slow_peers
-        sender_limit = self._sender_limits.setdefault(
-            (sender, was_slow), asyncio.Semaphore(1 if was_slow else MAX_FETCHES_PER_SENDER)
-        )
-        async with sender_limit:
-            if sender in timed_out:
+        async with self._fetch_slots.slot(is_contributor=self._ledger.is_contributor(record.body.author)):
+            is_needed = self._ledger.records.accepts(record) and not self._ledger.is_full
+            if not is_needed or self._is_backed_up() or not claims.try_claim(record.id):
                 return None
-            async with self._fetch_slots.slot(is_contributor=self._ledger.is_contributor(contribution.author)):
-                is_needed = self._ledger.records.accepts(record) and not self._ledger.is_full
-                is_backed_up = sum(len(blob) for _, blob in [*self._downloaded]) > MAX_DOWNLOADED_BYTES
-                if not is_needed or is_backed_up or not claims.try_claim(record_id):
-                    return None
-                deadline_s = self.downlink.deadline_s(contribution.delta_bytes)
-                fetch = asyncio.ensure_future(self._load_checked_delta(record, source))
-                try:
-                    await asyncio.wait([fetch], timeout=0 if sender in self.downlink.slow_peers else deadline_s)
-                except asyncio.CancelledError:
-                    fetch.cancel()
-                    raise
+            deadline_s = self.downlink.deadline_s(record.body.delta_bytes)
+            fetch = asyncio.ensure_future(self._load_checked_delta(record, source))
             try:
-                blob = await self._overdue.wait_for(fetch, max(PART_BYTES, contribution.delta_bytes))
-                self.missing_deltas.pop(record_id, None)
-                return blob
-            except TransportError as error:
-                claims.release(record_id)
-                if sender in self.downlink.slow_peers:
-                    timed_out.add(sender)
-                self._events.emit(DeltaMissing(peer=contribution.author.hex(), reason=str(error)))
-                self.missing_deltas[record_id] = contribution.author
-                if len(self.missing_deltas) > MAX_MISSING_DELTAS:
-                    del self.missing_deltas[next(iter(self.missing_deltas))]
-                return None
+                await asyncio.wait([fetch], timeout=0 if sender in self.downlink.slow_peers else deadline_s)
+            except asyncio.CancelledError:
+                fetch.cancel()
+                raise
+        return fetch
+
+    def _is_backed_up(self) -> bool:
+        """Return whether too many downloaded deltas are waiting to be inserted."""
+        downloaded = list(self._downloaded)  # A worker thread may be taking items from the queue.
+        return sum(len(blob) for _, blob in downloaded) > MAX_DOWNLOADED_BYTES
+
+    def _report_missing_delta(self, record: Record, error: TransportError) -> None:
+        author = record.body.author
+        self._events.emit(DeltaMissing(peer=author.hex(), reason=str(error)))
+        self.missing_deltas[record.id] = author
+        if len(self.missing_deltas) > MAX_MISSING_DELTAS:
+            oldest = next(iter(self.missing_deltas))
+            del self.missing_deltas[oldest]
 
     def _choose_sender(self, contribution: Contribution, source: Source) -> bytes:
         """Return the id of the delta's sender.
@@ -374,7 +413,9 @@ class Admission:
         announcer = source.id if isinstance(source, PeerAddress) else b"bucket"
         author = contribution.author
         slow = self.downlink.slow_peers
-        return author if announcer in slow and author not in slow and self._peers.get(author) else announcer
+        if announcer in slow and author not in slow and self._peers.get(author) is not None:
+            return author
+        return announcer
 
     async def _load_checked_delta(self, record: Record, source: Source) -> Blob | None:
         """Read or download a record's delta. If the delta is invalid, reject the record and return None."""
@@ -390,7 +431,8 @@ class Admission:
         except InvalidData as error:
             self._reject(record.id, "delta", body.author.hex(), error)
             return None
-        self.num_deltas_fetched += stored is None
+        if stored is None:
+            self.num_deltas_fetched += 1
         return blob
 
     def _reject(self, record_id: bytes, kind: RejectedPart, peer: str, error: InvalidData) -> None:

@@ -17,11 +17,11 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import chain
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportError
 from spikemesh.swarm.codec import PackedDelta, decode_manifest, decode_page
-from spikemesh.swarm.crdt import Head, Record, SignedManifest, Term, find_terms
+from spikemesh.swarm.crdt import Head, Rank, Record, SignedManifest, Term, find_terms
 from spikemesh.swarm.crdt.accumulator import TERMS_PER_PASS
 from spikemesh.swarm.node.admission import Admission, Source, describe_source
 from spikemesh.swarm.node.clock import Clock, Offload
@@ -46,6 +46,13 @@ RECOMPUTE_PAUSE_S = 3600.0
 """Shortest time between two recomputations, so that a peer cannot keep this node busy with false digests."""
 
 
+class _Candidate(NamedTuple):
+    """A manifest that waits to be adopted, and the sources that have it. Trusted sources come first."""
+
+    signed: SignedManifest
+    sources: list[Source]
+
+
 class CatchUp:
     """Adopts the manifests that peers and buckets offer, and repairs the accumulator if a peer disagrees with it."""
 
@@ -58,7 +65,7 @@ class CatchUp:
         self._clock = clock
         self._events = events
         self._offload = offload
-        self._candidates: dict[bytes, tuple[SignedManifest, list[Source]]] = {}
+        self._candidates: dict[bytes, _Candidate] = {}
         self._has_candidates = asyncio.Event()
         self._is_idle = asyncio.Event()
         self._has_mismatch = asyncio.Event()
@@ -75,11 +82,12 @@ class CatchUp:
         """Schedule the adoption of a verified manifest that `source` has, if it outranks this node's head."""
         if signed.rank <= self._ledger.head.rank:
             return
-        _, sources = self._candidates.setdefault(signed.id, (signed, []))
-        is_trusted = partial(self._is_trusted, signed)
-        sources[:] = sorted(dict.fromkeys((source, *sources)), key=is_trusted, reverse=True)[:MAX_SOURCES]
-        for dropped, _ in self._rank_candidates()[MAX_CANDIDATES:]:
-            del self._candidates[dropped.id]
+        candidate = self._candidates.setdefault(signed.id, _Candidate(signed, []))
+        newest_first = dict.fromkeys((source, *candidate.sources))
+        trusted_first = sorted(newest_first, key=partial(self._is_trusted, signed), reverse=True)
+        candidate.sources[:] = trusted_first[:MAX_SOURCES]  # In place, so that a running adoption sees the change.
+        for dropped in self._rank_candidates()[MAX_CANDIDATES:]:
+            del self._candidates[dropped.signed.id]
         self._is_idle.clear()
         self._has_candidates.set()
 
@@ -102,7 +110,8 @@ class CatchUp:
             self._has_candidates.clear()
             has_failed = False
             for signed, sources in self._rank_candidates():
-                has_failed |= not await self.adopt(signed, sources)
+                if not await self.adopt(signed, sources):
+                    has_failed = True
                 self._candidates.pop(signed.id, None)  # A peer that still has it will offer it again.
             if not (has_failed and self._candidates):  # A slow node may always have a newer manifest waiting.
                 self._is_idle.set()
@@ -112,14 +121,19 @@ class CatchUp:
     async def _recompute_forever(self) -> None:
         while True:
             await self._has_mismatch.wait()
-            self._events.emit(Recomputed(was_corrected=await self._admission.change(self._ledger.recompute)))
+            was_corrected = await self._admission.change(self._ledger.recompute)
+            self._events.emit(Recomputed(was_corrected=was_corrected))
             self._has_mismatch.clear()
             await self._clock.sleep(RECOMPUTE_PAUSE_S)
 
-    def _rank_candidates(self) -> list[tuple[SignedManifest, list[Source]]]:
+    def _rank_candidates(self) -> list[_Candidate]:
         """Sort by rank, but put the manifests that only strangers offer last, so that they cannot delay a ban."""
-        candidates = self._candidates.values()
-        return sorted(candidates, key=lambda pair: (self._is_trusted(pair[0], pair[1][0]), pair[0].rank), reverse=True)
+
+        def compute_priority(candidate: _Candidate) -> tuple[bool, Rank]:
+            is_trusted = self._is_trusted(candidate.signed, candidate.sources[0])
+            return is_trusted, candidate.signed.rank
+
+        return sorted(self._candidates.values(), key=compute_priority, reverse=True)
 
     def _is_trusted(self, signed: SignedManifest, source: Source) -> bool:
         """Return whether `source` is a bucket or a member under `signed`, which may ban members of the current head."""
@@ -145,44 +159,63 @@ class CatchUp:
         return True
 
     async def _fetch_history(self, signed: SignedManifest, sources: Sequence[Source]) -> Head:
-        pages: dict[bytes, Sequence[Record]] = {
-            page.hash: head.get_page(index)
-            for head in filter(None, (self._ledger.head, self._ledger.staged))
-            for index, page in enumerate(head.manifest.pages)
-        }
+        pages = self._collect_known_pages()
 
         async def fetch(index: int) -> None:
             page = signed.body.pages[index]
             data = await self._admission.download(page.hash, page.num_bytes, sources)
             pages[page.hash] = await self._offload(decode_page, data, signed.body, index)
 
-        await _for_each([n for n, page in enumerate(signed.body.pages) if page.hash not in pages], fetch)
-        return Head(signed, tuple(chain.from_iterable(pages[page.hash] for page in signed.body.pages)))
+        missing = [index for index, page in enumerate(signed.body.pages) if page.hash not in pages]
+        await _for_each(missing, fetch)
+        history = chain.from_iterable(pages[page.hash] for page in signed.body.pages)
+        return Head(signed, tuple(history))
+
+    def _collect_known_pages(self) -> dict[bytes, Sequence[Record]]:
+        """Return the records on each page of the current head and of the staged head, by the page's hash."""
+        pages: dict[bytes, Sequence[Record]] = {}
+        for head in (self._ledger.head, self._ledger.staged):
+            if head is not None:
+                for index, page in enumerate(head.manifest.pages):
+                    pages[page.hash] = head.get_page(index)
+        return pages
 
     async def _get_chunks(self, head: Head, sources: Sequence[Source]) -> None:
         """Store every chunk of the head's sealed accumulator."""
         ledger = self._ledger
         interrupted = ledger.staged
         current = ledger.head
-        can_resume = interrupted is not None and await self._offload(self._are_deltas_cheaper, interrupted, head)
-        if interrupted is not None and can_resume and not await self._try_deltas(interrupted, head, sources):
-            # Staging `head` gives up the chunks downloaded so far. A pruned delta justifies that, but an outage does
-            # not. In an outage this download raises an error, because every source of a manifest has its pages.
-            page = head.manifest.pages[-1]
-            await self._admission.download(page.hash, page.num_bytes, sources)
+        if interrupted is not None:
+            await self._resume(interrupted, head, sources)
         await self._admission.change(ledger.stage, head)
-        if has_tried_deltas := await self._offload(self._are_deltas_cheaper, current, head):
+        has_tried_deltas = await self._offload(self._are_deltas_cheaper, current, head)
+        if has_tried_deltas:
             await self._try_deltas(current, head, sources)
-        if missing := await self._offload(ledger.find_missing_chunks, head):
-            await self._admission.change(ledger.collect_garbage)  # Drop the chunks of the interrupted download.
-            try:
-                await self._download_chunks(missing, sources)
-            except TransportError:
-                # A bucket has the chunks of only some manifests. Peers have them all, so with peers a failure means
-                # that there is a newer manifest, or that the network is down.
-                is_bucket = not isinstance(sources[0], PeerAddress)
-                if has_tried_deltas or not is_bucket or not await self._try_deltas(current, head, sources):
-                    raise
+        missing = await self._offload(ledger.find_missing_chunks, head)
+        if not missing:
+            return
+        await self._admission.change(ledger.collect_garbage)  # Drop the chunks of the interrupted download.
+        try:
+            await self._download_chunks(missing, sources)
+        except TransportError:
+            # A bucket has the chunks of only some manifests. Peers have them all, so with peers a failure means that
+            # there is a newer manifest, or that the network is down.
+            is_bucket = not isinstance(sources[0], PeerAddress)
+            if has_tried_deltas or not is_bucket:
+                raise
+            if not await self._try_deltas(current, head, sources):
+                raise
+
+    async def _resume(self, interrupted: Head, head: Head, sources: Sequence[Source]) -> None:
+        """Compute chunks of `head` from those that an interrupted download has stored, if that downloads less."""
+        if not await self._offload(self._are_deltas_cheaper, interrupted, head):
+            return
+        if await self._try_deltas(interrupted, head, sources):
+            return
+        # Staging `head` gives up the chunks downloaded so far. A pruned delta justifies that, but an outage does not.
+        # In an outage this download raises an error, because every source of a manifest has its pages.
+        page = head.manifest.pages[-1]
+        await self._admission.download(page.hash, page.num_bytes, sources)
 
     def _are_deltas_cheaper(self, base: Head, head: Head) -> bool:
         """Return whether the deltas from `base` to `head` cost less to download than the chunks that they yield."""
@@ -192,7 +225,8 @@ class CatchUp:
         pairs = zip(head.manifest.chunks, base.manifest.chunks, strict=True)
         chunk_bytes = sum(needed.get(new.hash, 0) for new, old in pairs if old.hash not in lacking)
         bodies = (body for body, _ in find_terms(base.sealed, head.sealed))
-        return sum(body.delta_bytes for body in bodies if not ledger.store.blobs.has(body.delta_hash)) < chunk_bytes
+        delta_bytes = sum(body.delta_bytes for body in bodies if not ledger.store.blobs.has(body.delta_hash))
+        return delta_bytes < chunk_bytes
 
     async def _try_deltas(self, base: Head, head: Head, sources: Sequence[Source]) -> bool:
         """Compute the chunks of `head` from those of `base`. Return False if a delta is unavailable."""
@@ -205,7 +239,8 @@ class CatchUp:
             body, weight = term
             stored = await self._offload(ledger.read_blob, body.delta_hash)
             blob = stored or await self._admission.download(body.delta_hash, body.delta_bytes, sources)
-            batch.append((await self._offload(ledger.check_delta, body, blob), weight))
+            delta = await self._offload(ledger.check_delta, body, blob)
+            batch.append((delta, weight))
             if stored is None:
                 self._admission.num_deltas_fetched += 1
                 await self._admission.change(ledger.archive_delta, body.delta_hash, blob)
@@ -226,7 +261,8 @@ class CatchUp:
         async def fetch(numbered: tuple[int, bytes]) -> None:
             number, digest = numbered
             first = number % len(sources)  # The sources take turns, to share the load.
-            download = partial(self._admission.download, digest, sizes[digest], [*sources[first:], *sources[:first]])
+            rotated = [*sources[first:], *sources[:first]]
+            download = partial(self._admission.download, digest, sizes[digest], rotated)
             try:
                 data = await download()
             except TransportError:  # One failed request must not cost the whole snapshot.

@@ -8,6 +8,7 @@ but does not survive the process. See docs/design/store.md.
 from __future__ import annotations
 
 import itertools
+import math
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -28,7 +29,7 @@ from spikemesh.utils.files.scratch import Blob, Scratch
 MAX_RESIDENT_CHUNKS = 256
 """A pool keeps this many chunks (128 MiB) in memory, so the sums of a small model never reach the disk."""
 
-SLOT_BYTES = -(-MAX_CHUNK_BYTES // 4096) * 4096
+SLOT_BYTES = math.ceil(MAX_CHUNK_BYTES / 4096) * 4096
 MAX_POOL_BYTES = 1 << 42
 
 CACHED_TILES = 4
@@ -67,7 +68,8 @@ class ChunkPool:
         data = encode_chunk(values)
         file = self._file
         spilled = _SpilledChunk(file, slot * SLOT_BYTES, BlobRef.describe(data), len(values), chunk.digest)
-        weakref.finalize(spilled, self._free_slots.append, slot).atexit = False
+        finalizer = weakref.finalize(spilled, self._free_slots.append, slot)
+        finalizer.atexit = False
         file.write(spilled.offset, data)
         return spilled
 
@@ -138,4 +140,5 @@ class WeightsView:
         self._compute = compute
 
     def __getitem__(self, span: slice, /) -> npt.NDArray[np.float32]:
-        return self._compute(*span.indices(self.shape[0])[:2])
+        start, stop, _ = span.indices(self.shape[0])
+        return self._compute(start, stop)

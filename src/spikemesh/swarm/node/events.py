@@ -48,7 +48,8 @@ class PeerConnected(Event, frozen=True):
     name: str
 
     def __str__(self) -> str:
-        return f"connected to peer {_shorten_id(self.peer)}{f' ({self.name})' if self.name else ''}"
+        suffix = f" ({self.name})" if self.name else ""
+        return f"connected to peer {_shorten_id(self.peer)}{suffix}"
 
 
 class PeerLost(Event, frozen=True):
@@ -195,7 +196,8 @@ class GuestUpdateJudged(Event, frozen=True):
     reason: str
 
     def __str__(self) -> str:
-        return f"{self.state} an update from guest {_shorten_id(self.peer)}{self.reason and f': {self.reason}'}"
+        suffix = f": {self.reason}" if self.reason else ""
+        return f"{self.state} an update from guest {_shorten_id(self.peer)}{suffix}"
 
 
 class Failure(Event, frozen=True):

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from spikemesh.errors import DataError, InvalidData, TransportError
 from spikemesh.swarm.codec import PackedDelta, Verdict, decode_record, sign_record
-from spikemesh.swarm.crdt import Contribution, Guest, Record, RecordSet
+from spikemesh.swarm.crdt import Accumulator, Contribution, Guest, Record, RecordSet
 from spikemesh.swarm.node.admission import Source
 from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.events import GuestUpdateJudged, ImportantFailure
@@ -88,10 +88,11 @@ class GuestValidator:
             record = decode_record(wire, run_id=self._ledger.run_id)
         except InvalidData as error:
             return _refuse(str(error))
-        if (verdict := self._verdicts.get(record.id)) is not None:
+        verdict = self._verdicts.get(record.id)
+        if verdict is not None:
             return verdict
         guest = record.body.author
-        is_helpful = record.body.author in self._helpful_guests
+        is_helpful = guest in self._helpful_guests
         if guest in self._queued_guests:
             return PENDING
         if not self._queue_slots.is_available(is_contributor=is_helpful):
@@ -109,13 +110,16 @@ class GuestValidator:
         """Validate submissions until canceled. A guest that withholds its delta does not block the others."""
         async with asyncio.TaskGroup() as group:
             while True:
-                group.create_task(self._process(*await self._queue.get()))
+                record, source, is_helpful = await self._queue.get()
+                group.create_task(self._process(record, source, is_helpful))
 
     async def _process(self, record: Record, source: Source, is_helpful: bool) -> None:
         body = record.body
         try:
             async with self._download_slots.slot(is_contributor=is_helpful):
-                verdict = self._check(body) or await self._download_and_judge(body, source)
+                verdict = self._check(body)
+                if verdict is None:
+                    verdict = await self._download_and_judge(body, source)
             self._remember(record, verdict)
             self._context.events.emit(
                 GuestUpdateJudged(peer=body.author.hex(), state=verdict.state, reason=verdict.reason)
@@ -140,8 +144,9 @@ class GuestValidator:
     def _check(self, body: Contribution) -> Verdict | None:
         """Return the verdict if it does not depend on the delta."""
         records = self._ledger.records
-        if (known := records.find_by_delta(body.delta_hash)) is not None:
-            is_own = (known.credited, known.seq) == (body.author, body.seq)
+        known = records.find_by_delta(body.delta_hash)
+        if known is not None:
+            is_own = known.credited == body.author and known.seq == body.seq
             return Verdict(state="accepted") if is_own else _refuse("the run already has this delta")
         if records.head.is_member(body.author, body.proof):  # Someone has replayed an update that is on its way here.
             return _refuse("a member publishes its updates instead of submitting them")
@@ -163,10 +168,12 @@ class GuestValidator:
             return _refuse(str(error))
         async with self._lock:
             await context.admission.wait_for(lambda: not self._ledger.is_full)
-            if (verdict := self._check(body)) is not None:
+            verdict = self._check(body)
+            if verdict is not None:
                 return verdict
             update = await context.offload(self._measure, body, delta)
-            if reason := await context.offload(find_refusal_reason, self._ledger.records, update):
+            reason = await context.offload(find_refusal_reason, self._ledger.records, update)
+            if reason:
                 return _refuse(reason)
             record = sign_record(update, context.identity.private_key)
             if not await context.admission.insert([record], {body.delta_hash: blob}):
@@ -177,18 +184,15 @@ class GuestValidator:
     def _measure(self, body: Contribution, delta: PackedDelta) -> Contribution:
         """Return the update that this node would publish for a submission. It is not known to be acceptable yet."""
         ledger = self._ledger
-        evaluate = self._validation.evaluate
-        records = (replica := ledger.replica).records
+        replica = ledger.replica
+        records = replica.records
         before = replica.accumulator
         bodies = [record.body for record in records if record.id in records.visible]
         slot = choose_slot(bodies, body.author, ledger.genesis.guest_slots)
-        weight = min(body.weight, self._validation.compute_weight(_count_active(bodies, slot)))
+        member_weight = self._validation.compute_weight(_count_active(bodies, slot))
+        weight = min(body.weight, member_weight)
         after = before.accumulate([(delta, weight)])
-        digest, loss_before = self._last_loss
-        if digest != before.digest:
-            loss_before = evaluate(ledger.materialize(before)[:])
-        loss_after = evaluate(ledger.materialize(after)[:])
-        self._last_loss = after.digest, loss_after
+        loss_change = self._measure_loss_change(before, after)
         return replace(
             body,
             author=self._context.identity.id,
@@ -198,17 +202,30 @@ class GuestValidator:
             round=max(1, estimate_completed_rounds(records, ())),
             clock=records.next_clock,
             time_s=int(self._context.clock.time_s()),
-            loss_change=loss_after - loss_before,
+            loss_change=loss_change,
         )
+
+    def _measure_loss_change(self, before: Accumulator, after: Accumulator) -> float:
+        """Return the held-out loss of `after` minus that of `before`, which is often the one evaluated last."""
+        evaluate = self._validation.evaluate
+        last_digest, loss_before = self._last_loss
+        if last_digest != before.digest:
+            loss_before = evaluate(self._ledger.materialize(before)[:])
+        loss_after = evaluate(self._ledger.materialize(after)[:])
+        self._last_loss = (after.digest, loss_after)
+        return loss_after - loss_before
 
 
 def choose_slot(bodies: Sequence[Contribution], guest: bytes, num_slots: int) -> int:
     """Return the slot that `guest` was the last to use, or else the least recently used. `bodies` are in log order."""
     last_users: dict[int, bytes | None] = dict.fromkeys(range(num_slots))
-    for used in (body.guest for body in bodies if body.guest is not None and body.guest.slot < num_slots):
-        del last_users[used.slot]  # Inserting it again moves it to the end.
-        last_users[used.slot] = used.key
-    return next((slot for slot, user in last_users.items() if user == guest), next(iter(last_users)))
+    for body in bodies:
+        used = body.guest
+        if used is not None and used.slot < num_slots:
+            del last_users[used.slot]  # Inserting it again moves it to the end.
+            last_users[used.slot] = used.key
+    least_recent = next(iter(last_users))
+    return next((slot for slot, user in last_users.items() if user == guest), least_recent)
 
 
 def find_refusal_reason(records: RecordSet, update: Contribution) -> str:
@@ -218,11 +235,15 @@ def find_refusal_reason(records: RecordSet, update: Contribution) -> str:
         return "the held-out loss with this update is not finite"
     if change <= 0:
         return ""
-    own_total = recent_rise = 0.0
-    for body in (record.body for record in records if record.id in records.visible):
-        if body.guest is not None and body.loss_change is not None:
-            own_total += body.loss_change if body.credited == update.credited else 0.0
-            recent_rise = max(0.0, recent_rise + body.loss_change)  # Earlier gains do not pay for later harm.
+    own_total = 0.0
+    recent_rise = 0.0
+    for record in records:
+        body = record.body
+        if record.id not in records.visible or body.guest is None or body.loss_change is None:
+            continue
+        if body.credited == update.credited:
+            own_total += body.loss_change
+        recent_rise = max(0.0, recent_rise + body.loss_change)  # Earlier gains do not pay for later harm.
     effect = f"it raises the held-out loss by {change:.2g} nats"
     if own_total + change > 0:
         return f"{effect}, which is more than this node's earlier updates have gained"

@@ -74,8 +74,11 @@ class Identity:
     @classmethod
     def load_or_create(cls, folder: Path) -> Identity:
         """Load the identity of the node in `folder`, or create one if there is none."""
-        if (identity := cls.load(folder / KEY_FILE_NAME)) is None:
-            (identity := cls.generate()).save(folder / KEY_FILE_NAME)
+        path = folder / KEY_FILE_NAME
+        identity = cls.load(path)
+        if identity is None:
+            identity = cls.generate()
+            identity.save(path)
         return identity
 
     def derive_invite(self, name: str) -> Identity:

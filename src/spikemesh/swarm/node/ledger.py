@@ -19,6 +19,7 @@ import contextlib
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import takewhile
+from typing import NamedTuple
 
 from blake3 import blake3
 
@@ -62,6 +63,13 @@ STAGED_KEY = "staged manifest"
 """Database key of the manifest whose chunks are being downloaded."""
 
 SUBMISSION_KEY = "submission"
+
+
+class _PastState(NamedTuple):
+    """What the ledger remembers about a record set that it has had."""
+
+    accumulator_digest: bytes
+    num_records: int
 
 
 class Ledger:
@@ -109,11 +117,12 @@ class Ledger:
         self._pool = ChunkPool(store.folder)
         self._archive: OrderedDict[bytes, int] = OrderedDict()  # Delta hash -> size, oldest first.
         self._archive_bytes = 0
-        self._digests: OrderedDict[bytes, tuple[bytes, int]] = OrderedDict()
+        self._digests: OrderedDict[bytes, _PastState] = OrderedDict()  # By the digest of the record set.
         try:
             head = self._load_head(HEAD_KEY)
             tail = (decode_stored_record(wire, run_id=run_id) for wire in store.records())
-            self._set_replica(self._build_replica(RecordSet(head).insert(tail)))
+            records = RecordSet(head).insert(tail)
+            self._set_replica(self._build_replica(records))
         except (BlobMissing, StoreCorrupt) as error:
             raise StoreCorrupt(
                 f"This node's copy of the model is damaged. Join the run again in a new folder. Cause: {error}"
@@ -166,7 +175,8 @@ class Ledger:
 
     def insert(self, records: Sequence[Record], deltas: Mapping[bytes, Blob]) -> list[Record]:
         """Add those of `records` that count to the tail, and return them. `deltas` holds their validated deltas."""
-        new = [*{record.id: record for record in records if self.records.accepts(record)}.values()]
+        accepted = {record.id: record for record in records if self.records.accepts(record)}
+        new = list(accepted.values())
         if not new:
             return []
         for record in new:
@@ -244,7 +254,9 @@ class Ledger:
         """Store and return the compressed chunks of `accumulator`. With `head`, store only those that it lists."""
         refs = list[BlobRef]()
         for index, chunk in enumerate(accumulator.chunks):
-            refs.append(ref := BlobRef.describe(data := encode_chunk(chunk.values)))
+            data = encode_chunk(chunk.values)
+            ref = BlobRef.describe(data)
+            refs.append(ref)
             if data and (head is None or head.manifest.chunks[index] == ref):
                 self.store.blobs.put_verified(ref.hash, data)
         return tuple(refs)
@@ -265,19 +277,18 @@ class Ledger:
         records = self.records.with_head(head)
         if records is old.records:
             return False
-        if missing := self.find_missing_chunks(head):
+        missing = self.find_missing_chunks(head)
+        if missing:
             raise BlobMissing(f"{len(missing)} chunks of the sealed accumulator are missing")
-        # A manifest that only seals leaves the sum as it is, so the node need not compute it again.
-        is_same_sum = records.visible.keys() == old.records.visible.keys() and all(
-            record_id in old.records.tail for record_id in records.tail
-        )
-        replica = Replica(records, old.accumulator) if is_same_sum else self._build_replica(records)
+        if _only_seals(old.records, records):  # The sum stays as it is, so the node need not compute it again.
+            replica = Replica(records, old.accumulator)
+        else:
+            replica = self._build_replica(records)
         staged = self.staged if self.staged is not None and self.staged.rank > head.rank else None
         self._store_pages(head)
-        self.store.replace_records(
-            (record.wire for record in replica.records.tail.values()),
-            {HEAD_KEY: head.signed.wire, STAGED_KEY: b"" if staged is None else staged.signed.wire},
-        )
+        tail_wires = (record.wire for record in replica.records.tail.values())
+        staged_wire = b"" if staged is None else staged.signed.wire
+        self.store.replace_records(tail_wires, {HEAD_KEY: head.signed.wire, STAGED_KEY: staged_wire})
         self.staged = staged
         _ = head.latest, head.counts  # These are slow for a long history, so they are cached outside the event loop.
         self._set_replica(replica)
@@ -309,7 +320,8 @@ class Ledger:
                     usable.append(record)
                     yield delta, record.body.weight
 
-        total = self._pool.detach(self._open_sealed(records.head).accumulate(load_tail()))
+        sealed = self._open_sealed(records.head)
+        total = self._pool.detach(sealed.accumulate(load_tail()))
         return Replica(RecordSet(records.head).insert(usable), total)
 
     # --- Comparing with peers
@@ -317,15 +329,15 @@ class Ledger:
     def lookup_digest(self, set_digest: bytes) -> bytes | None:
         """Return the accumulator's digest when this node's record set had `set_digest`, if that was recently."""
         entry = self._digests.get(set_digest)
-        return None if entry is None else entry[0]
+        return None if entry is None else entry.accumulator_digest
 
     def count_missing_from(self, set_digest: bytes) -> int | None:
         """Return how many records this node has gained since its record set had `set_digest`, if that was recently."""
         entry = self._digests.get(set_digest)
-        return None if entry is None else max(0, len(self.records) - entry[1])
+        return None if entry is None else max(0, len(self.records) - entry.num_records)
 
     def _set_replica(self, replica: Replica) -> None:
-        self._digests[replica.records.digest] = replica.accumulator.digest, len(replica.records)
+        self._digests[replica.records.digest] = _PastState(replica.accumulator.digest, len(replica.records))
         self.replica: Replica = replica
         while len(self._digests) > MAX_DIGESTS:
             self._digests.popitem(last=False)
@@ -337,20 +349,22 @@ class Ledger:
         heads = [self.head] if self.staged is None else [self.head, self.staged]
         stored = set(self.store.blobs.hashes())
         bodies = (record.body for head in heads for record in head.history)
-        self._archive = OrderedDict((b.delta_hash, b.delta_bytes) for b in bodies if b.delta_hash in stored)
+        self._archive = OrderedDict((body.delta_hash, body.delta_bytes) for body in bodies if body.delta_hash in stored)
         self._archive_bytes = sum(self._archive.values())
-        stored -= {self.genesis.init_hash, *self._archive, *self._find_required_deltas()}
+        needed = {self.genesis.init_hash, *self._archive, *self._find_required_deltas()}
         for head in heads:
-            stored -= {blob.hash for blob in (*head.manifest.chunks, *head.manifest.pages)}
-        for digest in sorted(stored):
+            needed.update(chunk.hash for chunk in head.manifest.chunks)
+            needed.update(page.hash for page in head.manifest.pages)
+        for digest in sorted(stored - needed):
             self.store.blobs.delete(digest)
         self._trim_archive()
         self._count_reversible()
 
     def _find_required_deltas(self) -> set[bytes]:
-        return {
-            record.body.delta_hash for record in (*self.records.tail.values(), self.submission) if record is not None
-        }
+        required = {record.body.delta_hash for record in self.records.tail.values()}
+        if self.submission is not None:
+            required.add(self.submission.body.delta_hash)
+        return required
 
     def _trim_archive(self) -> None:
         excess_bytes = self._archive_bytes + self.records.tail_bytes - self.budget_bytes
@@ -359,12 +373,18 @@ class Ledger:
         required = self._find_required_deltas()
         while self._archive and excess_bytes > 0:
             digest, num_bytes = self._archive.popitem(last=False)
-            self._archive_bytes = self._archive_bytes - num_bytes
-            excess_bytes = excess_bytes - num_bytes
+            self._archive_bytes -= num_bytes
+            excess_bytes -= num_bytes
             if digest not in required:
                 self.store.blobs.delete(digest)
         self._count_reversible()
 
     def _count_reversible(self) -> None:
         newest_first = reversed(self.head.sealed.values())
-        self.num_reversible = len([*takewhile(lambda body: body.delta_hash in self._archive, newest_first)])
+        archived = takewhile(lambda body: body.delta_hash in self._archive, newest_first)
+        self.num_reversible = len(list(archived))
+
+
+def _only_seals(old: RecordSet, new: RecordSet) -> bool:
+    """Return whether both sets have the same visible updates, and no update has returned from history to the tail."""
+    return new.visible.keys() == old.visible.keys() and all(record_id in old.tail for record_id in new.tail)

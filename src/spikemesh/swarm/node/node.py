@@ -192,7 +192,8 @@ class Node:
     async def submit(self, record: Record) -> Verdict | None:
         """Submit this guest's update, whose delta must be stored. Return None if the admin's node is unreachable."""
         for backend in self.backends:
-            if (verdict := await backend.submit(record)) is not None:
+            verdict = await backend.submit(record)
+            if verdict is not None:
                 return verdict
         return None
 
@@ -210,14 +211,18 @@ class Node:
             self.peers.add(address)  # A contact that does not respond now is retried later.
         reachable = await self._greet(contacts[:MAX_GREETED])
         await self.sync_with(reachable)
-        num_buckets = sum([await bucket.sync() for bucket in self.buckets])
+        num_buckets = 0
+        for bucket in self.buckets:
+            if await bucket.sync():
+                num_buckets += 1
         self.context.has_started.set()
         return len(reachable) + num_buckets
 
     async def sync_with(self, addresses: Sequence[PeerAddress]) -> None:
         """Adopt the newest manifest of these peers, and then exchange records with them."""
         for _ in range(MAX_CATCH_UP_PASSES):
-            peers = [*filter(None, (self.peers.get(address.id) for address in addresses))]
+            known = (self.peers.get(address.id) for address in addresses)
+            peers = [peer for peer in known if peer is not None]
             rank = self.ledger.head.rank
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
@@ -229,10 +234,12 @@ class Node:
 
     async def wait_until_fetched(self) -> None:
         """Give a peer a limited time to download and merge what only this node has. Call this before exiting."""
+        timeout_s = EXCHANGE_TIMEOUT_S + self.ledger.num_coordinates // MIN_MERGED_PER_S
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(EXCHANGE_TIMEOUT_S + self.ledger.num_coordinates // MIN_MERGED_PER_S):
-                while not any(bucket.error is None for bucket in self.buckets) and (members := self.find_members()):
-                    if any(peer.set_digest == self.ledger.records.digest for peer in members):
+            async with asyncio.timeout(timeout_s):
+                while not any(bucket.error is None for bucket in self.buckets):
+                    members = self.find_members()
+                    if not members or any(peer.set_digest == self.ledger.records.digest for peer in members):
                         return
                     await self.gossip.exchange(members[0])
                     await self.clock.sleep(GREET_GRACE_S)
@@ -244,17 +251,23 @@ class Node:
         A member that has crashed may be restarted, and so is waited for too. The caller must therefore set a timeout.
         """
         # Peers must see this node's final records before they see that it has finished, or they could leave too early.
-        await asyncio.gather(*map(self.gossip.exchange, self.find_members()), *(b.sync() for b in self.buckets))
+        exchanges = [self.gossip.exchange(peer) for peer in self.find_members()]
+        polls = [bucket.sync() for bucket in self.buckets]
+        await asyncio.gather(*exchanges, *polls)
         self.is_training = False
         members = self._list_known_members() if wait_for_others else self.find_members()
         await asyncio.gather(*(self.gossip.greet(peer.address) for peer in members))
-        while wait_for_others and (others := self._find_unfinished_members() + self.peers.list_untried()):
-            await asyncio.gather(*(self.gossip.greet(peer.address) for peer in others))
-            await asyncio.gather(*map(self.gossip.exchange, others))
-            await self.clock.sleep(GREET_GRACE_S)
+        if wait_for_others:
+            await self._wait_for_unfinished_members()
         await self.wait_until_fetched()
         if wait_for_others:  # Stay for the next poll of a peer that has not seen this node's final state yet.
             await self.clock.sleep(3 * GREET_GRACE_S)
+
+    async def _wait_for_unfinished_members(self) -> None:
+        while others := self._find_unfinished_members() + self.peers.list_untried():
+            await asyncio.gather(*(self.gossip.greet(peer.address) for peer in others))
+            await asyncio.gather(*map(self.gossip.exchange, others))
+            await self.clock.sleep(GREET_GRACE_S)
 
     def _list_known_members(self) -> list[Peer]:
         return [peer for peer in self.peers.list_recent(MAX_PEERS) if self._is_member(peer.address.id)]
@@ -272,7 +285,10 @@ class Node:
         pending = set(tasks)
         end_s = math.inf
         try:
-            while pending and (remaining_s := end_s - self.clock.monotonic_s()) > 0:
+            while pending:
+                remaining_s = end_s - self.clock.monotonic_s()
+                if remaining_s <= 0:
+                    break
                 timeout_s = None if remaining_s == math.inf else remaining_s
                 done, pending = await asyncio.wait(pending, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
                 if end_s == math.inf and any(task.result() for task in done):

@@ -49,7 +49,10 @@ def estimate_completed_rounds(records: RecordSet, reachable_ids: Collection[byte
         for key, body in records.latest.items()
         if body.guest is None and records.counts[key] > 1 and records.is_contributor(key)
     }
-    return median_low([rounds[key] for key in rounds.keys() & reachable_ids] or [*rounds.values()] or [0])
+    if not rounds:
+        return 0
+    reachable_rounds = [rounds[key] for key in rounds.keys() & reachable_ids]
+    return median_low(reachable_rounds or rounds.values())
 
 
 def estimate_participation(
@@ -68,11 +71,15 @@ def estimate_participation(
         is_guest: Whether guests' updates count toward the staleness. For a member they do not, because any number of
             guests could then shrink its updates.
     """
-    active = [source for source, count in now.items() if source != own and count > starts[0].get(source, 0)]
-    published = [now[source] - starts[1].get(source, 0) for source in active if is_guest or isinstance(source, bytes)]
+    previous_start = starts[0]
+    current_start = starts[1]
+    active = [source for source, count in now.items() if source != own and count > previous_start.get(source, 0)]
+    active_members = [source for source in active if isinstance(source, bytes)]
+    counted = active if is_guest else active_members
+    published = [now[source] - current_start.get(source, 0) for source in counted]
     whole_rounds = sum(published) // len(published) if published else 0
-    num_members = sum(isinstance(source, bytes) for source in active)
+    num_members = len(active_members)
     num_others = len(active)
-    if not num_members or starts[0] == starts[1]:
+    if not num_members or previous_start == current_start:
         num_others += max(0, num_training_peers - num_members)
-    return Participation(1 + num_others, max(0.0, whole_rounds - 1.0))
+    return Participation(num_authors=1 + num_others, staleness=max(0.0, whole_rounds - 1.0))

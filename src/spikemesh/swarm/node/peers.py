@@ -149,8 +149,8 @@ class PeerTable:
         """Return up to `count` random addresses other than `exclude`, preferring reachable peers."""
         picked: list[PeerAddress] = []
         for peers in (self._reachable, self._unreachable):
-            ids = [peer_id for peer_id in self._pick(peers, count + 1 - len(picked)) if peer_id != exclude]
-            picked += [peers[peer_id].address for peer_id in ids]
+            ids = self._pick(peers, count + 1 - len(picked))  # One more, in case `exclude` is among them.
+            picked += [peers[peer_id].address for peer_id in ids if peer_id != exclude]
         return picked[:count]
 
     def reachable(self) -> Collection[Peer]:
@@ -158,7 +158,10 @@ class PeerTable:
 
     def confirmed(self) -> list[Peer]:
         """Return the reachable and the lost peers."""
-        return [*self._reachable.values(), *(peer for peer in self._unreachable.values() if peer.confirmed_address)]
+        return [*self._reachable.values(), *self._list_lost()]
+
+    def _list_lost(self) -> list[Peer]:
+        return [peer for peer in self._unreachable.values() if peer.confirmed_address]
 
     def list_untried(self) -> list[Peer]:
         """Return the peers that other nodes have reported, but that this node has not contacted yet."""
@@ -192,7 +195,7 @@ class PeerTable:
 
         With `lost` and `reachable` as peer counts, the probability is `2 * lost / (lost + reachable)`, capped at 1.
         """
-        lost = [peer for peer in self._unreachable.values() if peer.confirmed_address]
+        lost = self._list_lost()
         if not lost or self._rng.random() * (len(lost) + self.num_reachable()) >= 2 * len(lost):
             return None
         return self._rng.choice(lost)
@@ -203,7 +206,8 @@ class PeerTable:
         This is also called when the peer greets this node. A peer behind NAT cannot be dialed, but it is reachable
         after its greeting, because this node sends requests over the connection that the peer opened.
         """
-        if (peer := self.get(peer_id)) is not None:
+        peer = self.get(peer_id)
+        if peer is not None:
             peer.failures = 0
             peer.retry_at_s = 0.0
             peer.is_reachable = True
@@ -216,10 +220,11 @@ class PeerTable:
         """Mark a peer as reachable, and store what it reports about itself in its `Hello` or `Welcome`."""
         is_new = peer_id not in self._reachable
         self.record_success(peer_id)
-        if (peer := self.get(peer_id)) is not None:
+        peer = self.get(peer_id)
+        if peer is not None:
             peer.name = greeting.name
             peer.version = greeting.software
-            peer.num_greetings = peer.num_greetings + 1
+            peer.num_greetings += 1
             peer.is_training = greeting.is_training
             proof = greeting.proof
             peer.proof = proof if proof is not None and is_valid_proof(proof, run_id, peer_id) else None
@@ -228,7 +233,8 @@ class PeerTable:
 
     def throttle(self, peer_id: bytes) -> None:
         """Refuse a peer's records for `THROTTLE_S`, because it sent an invalid record, which no honest node does."""
-        if (peer := self.get(peer_id)) is not None:
+        peer = self.get(peer_id)
+        if peer is not None:
             peer.throttled_until_s = self._clock.monotonic_s() + THROTTLE_S
 
     def list_recent(self, limit: int) -> list[Peer]:
@@ -237,9 +243,11 @@ class PeerTable:
 
     def record_failure(self, peer_id: bytes) -> None:
         """Mark a peer as unreachable, and schedule a retry with exponential backoff and jitter."""
-        if (peer := self.get(peer_id)) is not None:
-            wait_s = min(MAX_RETRY_S, FIRST_RETRY_S * 2.0 ** min(peer.failures, 10)) * self._rng.uniform(0.5, 1.0)
-            peer.failures = peer.failures + 1
+        peer = self.get(peer_id)
+        if peer is not None:
+            backoff_s = min(MAX_RETRY_S, FIRST_RETRY_S * 2.0 ** min(peer.failures, 10))
+            wait_s = backoff_s * self._rng.uniform(0.5, 1.0)
+            peer.failures += 1
             peer.is_reachable = False
             peer.retry_at_s = self._clock.monotonic_s() + wait_s
             if self._reachable.pop(peer_id, None) is not None:
@@ -255,5 +263,6 @@ def _merge_addresses(confirmed: PeerAddress, reported: PeerAddress) -> PeerAddre
 
     The transport dials all addresses at once, so a forged address in `reported` does not delay the connection.
     """
-    addresses = tuple(dict.fromkeys((*confirmed.addresses, *reported.addresses)))[:MAX_ADDRESSES]
+    unique = dict.fromkeys((*confirmed.addresses, *reported.addresses))
+    addresses = tuple(unique)[:MAX_ADDRESSES]
     return PeerAddress(id=confirmed.id, addresses=addresses, relay_url=confirmed.relay_url or reported.relay_url)

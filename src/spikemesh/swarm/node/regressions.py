@@ -23,13 +23,16 @@ class RegressionDetector:
     def __init__(self, events: EventBus, *, is_attached: bool = False) -> None:
         self._events = events
         self._is_attached = is_attached
-        self._last = (float("inf"), frozenset[bytes]())
+        self._last_loss = float("inf")
+        self._last_ids = frozenset[bytes]()
         self.regressions: deque[Regression] = deque(maxlen=MAX_REGRESSIONS)
 
     def record_loss(self, loss: float, records: RecordSet) -> None:
         """Log the loss, in nats per byte, of the model merged from `records`. Emit an event if it is a regression."""
-        (previous_loss, previous_ids) = self._last
-        self._last = (loss, frozenset(records.visible))
+        previous_loss = self._last_loss
+        previous_ids = self._last_ids
+        self._last_loss = loss
+        self._last_ids = frozenset(records.visible)
         if loss <= previous_loss + THRESHOLD_NATS:
             return
         new = [record.id.hex() for record in records if record.id in records.visible and record.id not in previous_ids]

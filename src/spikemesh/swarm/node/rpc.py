@@ -40,7 +40,9 @@ MAX_INLINE_DECODE_BYTES = 64 * 1024
 
 async def read_message(data: bytes, offload: Offload) -> Message:
     """Decode a message. A large one is decoded outside the event loop."""
-    return await offload(decode_message, data) if len(data) > MAX_INLINE_DECODE_BYTES else decode_message(data)
+    if len(data) > MAX_INLINE_DECODE_BYTES:
+        return await offload(decode_message, data)
+    return decode_message(data)
 
 
 async def call_peer(

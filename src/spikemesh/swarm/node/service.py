@@ -94,10 +94,7 @@ class Service:
             case GetBlob():
                 return await self._offload(self._read_part, message)
             case GetPartHashes() if message.hash == self._ledger.genesis.init_hash:
-                async with self._initial_weights_lock:  # Hash gigabytes only once, however many peers ask.
-                    if not isinstance(self._initial_weights_parts, PartHashes):
-                        self._initial_weights_parts = await self._offload(self._list_parts, message)
-                return self._initial_weights_parts
+                return await self._list_initial_weights_parts(message)
             case GetPartHashes():
                 return await self._offload(self._list_parts, message)
             case Hello():
@@ -153,21 +150,35 @@ class Service:
         except BlobMissing:
             return _refuse_missing(request.hash)
 
+    async def _list_initial_weights_parts(self, request: GetPartHashes) -> Message:
+        async with self._initial_weights_lock:  # Hash gigabytes only once, however many peers ask.
+            if not isinstance(self._initial_weights_parts, PartHashes):
+                self._initial_weights_parts = await self._offload(self._list_parts, request)
+        return self._initial_weights_parts
+
     def _list_parts(self, request: GetPartHashes) -> Message:
         """Return the hashes of a blob's parts. Recent results are cached to avoid reading the blob again."""
         part_list = self._part_lists.get(request.hash)
-        if part_list is None:
-            blobs = self._ledger.store.blobs
-            try:
-                num_bytes = blobs.size(request.hash)
-                parts = (blobs.read_range(request.hash, n, PART_BYTES) for n in range(0, num_bytes, PART_BYTES))
-                part_list = PartHashes(total_bytes=num_bytes, hashes=tuple(blake3(part).digest() for part in parts))
-            except BlobMissing:
-                return _refuse_missing(request.hash)
-            self._part_lists[request.hash] = part_list
-            while len(self._part_lists) > MAX_PART_LISTS:
-                self._part_lists.pop(next(iter(self._part_lists)), None)
+        if part_list is not None:
+            return part_list
+        try:
+            part_list = self._hash_parts(request.hash)
+        except BlobMissing:
+            return _refuse_missing(request.hash)
+        self._part_lists[request.hash] = part_list
+        while len(self._part_lists) > MAX_PART_LISTS:
+            oldest = next(iter(self._part_lists))
+            self._part_lists.pop(oldest, None)
         return part_list
+
+    def _hash_parts(self, digest: bytes) -> PartHashes:
+        blobs = self._ledger.store.blobs
+        num_bytes = blobs.size(digest)
+        hashes = []
+        for offset in range(0, num_bytes, PART_BYTES):
+            part = blobs.read_range(digest, offset, PART_BYTES)
+            hashes.append(blake3(part).digest())
+        return PartHashes(total_bytes=num_bytes, hashes=tuple(hashes))
 
 
 def _refuse_missing(digest: bytes) -> Refusal:

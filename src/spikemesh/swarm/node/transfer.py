@@ -82,7 +82,8 @@ class MemoryPartCache:
             self._parts[digest] = data
             self._num_bytes += len(data)
         while self._num_bytes > self._max_bytes:
-            self._num_bytes -= len(self._parts.popitem(last=False)[1])
+            _, oldest = self._parts.popitem(last=False)
+            self._num_bytes -= len(oldest)
 
     async def discard(self, digest: bytes) -> None:
         self._num_bytes -= len(self._parts.pop(digest, b""))
@@ -140,7 +141,8 @@ class Downlink:
 
     def deadline_s(self, num_bytes: int) -> float:
         """Return how long a download may take, assuming that all current downloads share the link equally."""
-        return GRACE_S + min(self._in_flight_bytes + num_bytes, MAX_SHARING * num_bytes) / self._bytes_per_s
+        shared_bytes = min(self._in_flight_bytes + num_bytes, MAX_SHARING * num_bytes)
+        return GRACE_S + shared_bytes / self._bytes_per_s
 
     async def wait_for_first(
         self, fetches: Collection[asyncio.Task[Result]], num_bytes: int
@@ -153,7 +155,10 @@ class Downlink:
         now_s = asyncio.get_running_loop().time
         start_s = now_s()
         done = set[asyncio.Task[Result]]()
-        while not done and (remaining_s := start_s + self.deadline_s(num_bytes) - now_s()) > MIN_WAIT_S:
+        while not done:
+            remaining_s = start_s + self.deadline_s(num_bytes) - now_s()
+            if remaining_s <= MIN_WAIT_S:
+                break
             done, _ = await asyncio.wait(fetches, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
         return done
 
@@ -162,7 +167,7 @@ class Downlink:
         """Count `num_bytes` as in flight during the `with` block. When the block ends, update the speed estimate."""
         now_s = asyncio.get_running_loop().time
         start_s = now_s()
-        self._in_flight_bytes = self._in_flight_bytes + num_bytes
+        self._in_flight_bytes += num_bytes
         try:
             yield
             self._update_rate(num_bytes, now_s() - start_s)
@@ -253,9 +258,11 @@ async def _fetch_small(
                 overdue.update(in_flight.values())
                 downlink.slow_peers.update(overdue)
             for task in done:
-                if (peer_id := in_flight.pop(task)) not in overdue:
+                peer_id = in_flight.pop(task)
+                if peer_id not in overdue:
                     downlink.slow_peers.discard(peer_id)
-                if (data := task.result()) is not None:
+                data = task.result()
+                if data is not None:
                     return data
         return None
     finally:
@@ -266,7 +273,10 @@ async def _fetch_small(
 async def wait_for_batch(tasks: Iterable[asyncio.Task[Result]]) -> set[asyncio.Task[Result]]:
     """Wait for the first task to finish, give the others `GRACE_S` more, and return all finished tasks."""
     done, pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    return done | (await asyncio.wait(pending, timeout=GRACE_S))[0] if pending else done
+    if not pending:
+        return done
+    also_done, _ = await asyncio.wait(pending, timeout=GRACE_S)
+    return done | also_done
 
 
 async def _fetch_part(
@@ -319,20 +329,27 @@ class _MultipartDownload:
                 groups: dict[tuple[bytes, ...], list[PeerAddress]] = {}
                 for task in await wait_for_batch(pending):
                     peer = pending.pop(task)
-                    if (hashes := task.result()) is not None:
+                    hashes = task.result()
+                    if hashes is not None:
                         groups.setdefault(hashes, []).append(peer)
-                for hashes, peers in sorted(groups.items(), key=lambda group: -len(group[1])):
-                    if not await self._fetch_parts(hashes, peers):
-                        continue
-                    if await self._compute_digest() == self._digest:
-                        for part_hash in hashes:
-                            await self._cache.discard(part_hash)
+                for hashes in sorted(groups, key=lambda hashes: -len(groups[hashes])):  # The largest group comes first.
+                    if await self._fetch_from_group(hashes, groups[hashes]):
                         return self._buffer.view(0, self._num_bytes)
-                    self._errors.append(InvalidData(f"{len(peers)} peers sent wrong part hashes for the blob"))
             return None
         finally:
             for task in pending:
                 task.cancel()
+
+    async def _fetch_from_group(self, hashes: tuple[bytes, ...], peers: list[PeerAddress]) -> bool:
+        """Download from `peers`, which all sent the part list `hashes`. Return whether the buffer holds the blob."""
+        if not await self._fetch_parts(hashes, peers):
+            return False
+        if await self._compute_digest() != self._digest:
+            self._errors.append(InvalidData(f"{len(peers)} peers sent wrong part hashes for the blob"))
+            return False
+        for part_hash in hashes:
+            await self._cache.discard(part_hash)
+        return True
 
     async def _compute_digest(self) -> bytes:
         state = blake3()
@@ -342,10 +359,11 @@ class _MultipartDownload:
         return state.digest()
 
     async def _fetch_part_hashes(self, peer: PeerAddress) -> tuple[bytes, ...] | None:
+        num_parts = (self._num_bytes + PART_BYTES - 1) // PART_BYTES
         timeout_s = REQUEST_TIMEOUT_S + self._num_bytes / MIN_DISK_BYTES_PER_S
         try:
             reply = await call_peer(self._transport, peer, GetPartHashes(hash=self._digest), PartHashes, timeout_s)
-            if reply.total_bytes != self._num_bytes or len(reply.hashes) != -(-self._num_bytes // PART_BYTES):
+            if reply.total_bytes != self._num_bytes or len(reply.hashes) != num_parts:
                 raise InvalidData(
                     f"peer {peer} sent a wrong part list: {len(reply.hashes)} parts, {reply.total_bytes} bytes"
                 )
@@ -356,32 +374,44 @@ class _MultipartDownload:
 
     async def _fetch_parts(self, hashes: tuple[bytes, ...], peers: list[PeerAddress]) -> bool:
         """Fill the buffer with all parts. Return False if all `peers` fail while parts are still missing."""
-        requested_from: dict[int, set[bytes]] = {}
+        missing = await self._load_cached_parts(hashes)
+        active = {peer.id: peer for peer in peers}
+        while active and missing:
+            missing = await self._run_workers(active, hashes, missing)
+        return not missing
+
+    async def _load_cached_parts(self, hashes: tuple[bytes, ...]) -> list[int]:
+        """Copy the cached parts into the buffer, and return the indices of the others."""
+        missing = []
         for index, part_hash in enumerate(hashes):
             data = await self._cache.get(part_hash)
             if data is None or len(data) != self._get_part_bytes(index):
-                requested_from[index] = set()
+                missing.append(index)
             else:
                 self._buffer.write(index * PART_BYTES, data)
-        active = {peer.id: peer for peer in peers}
-        while active and requested_from:
-            requested_from = {index: set() for index in requested_from}
-            tasks = [
-                asyncio.ensure_future(self._run_worker(peer, active, hashes, requested_from))
-                for peer in [*active.values()]
-                for _ in range(REQUESTS_PER_PEER)
-            ]
-            try:
-                while tasks and requested_from:
-                    done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-                    tasks = [task for task in tasks if task not in done]
-                    for task in done:
-                        task.result()
-            finally:
-                for task in tasks:  # Slow peers may still be sending parts that others have already delivered.
-                    task.cancel()
-                await asyncio.gather(*tasks, return_exceptions=True)
-        return not requested_from
+        return missing
+
+    async def _run_workers(
+        self, active: dict[bytes, PeerAddress], hashes: tuple[bytes, ...], missing: list[int]
+    ) -> list[int]:
+        """Download the `missing` parts from all `active` peers at once. Return the indices of those still missing."""
+        requested_from: dict[int, set[bytes]] = {index: set() for index in missing}
+        tasks = [
+            asyncio.ensure_future(self._run_worker(peer, active, hashes, requested_from))
+            for peer in [*active.values()]
+            for _ in range(REQUESTS_PER_PEER)
+        ]
+        try:
+            while tasks and requested_from:
+                done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                tasks = [task for task in tasks if task not in done]
+                for task in done:
+                    task.result()
+        finally:
+            for task in tasks:  # Slow peers may still be sending parts that others have already delivered.
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        return list(requested_from)
 
     def _get_part_bytes(self, index: int) -> int:
         return min(PART_BYTES, self._num_bytes - index * PART_BYTES)
@@ -404,7 +434,10 @@ class _MultipartDownload:
             hashes: The part list.
             requested_from: Maps the index of each missing part to the ids of the peers that were asked for it.
         """
-        while peer.id in active and (candidates := [n for n, peers in requested_from.items() if peer.id not in peers]):
+        while peer.id in active:
+            candidates = [index for index, asked in requested_from.items() if peer.id not in asked]
+            if not candidates:
+                return
             index = min(candidates, key=lambda n: (len(requested_from[n]), n))
             requested_from[index].add(peer.id)
             offset = index * PART_BYTES

@@ -272,8 +272,8 @@ class P2PTransport:
         if self._closed or self._endpoint is None:
             self._closed = True
             return
-        self._closed = True
         self._final_address = self.address
+        self._closed = True
         await self._requests.close()
         self._pool.close()
         # `endpoint.close()` notifies connected peers at once, and then waits for pending connection attempts to end.

@@ -25,6 +25,7 @@ import random
 import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from blake3 import blake3
 
@@ -73,6 +74,13 @@ class BucketConfig:
     max_period_s: float = 60.0
 
 
+class _Retry(NamedTuple):
+    """How often an object was unusable, and the number of the poll from which it may be read again."""
+
+    num_failures: int = 0
+    due_poll: int = 0
+
+
 def format_rank(rank: Rank) -> str:
     """Return the object name of a manifest. Each part is inverted, so that a listing starts with the highest rank."""
     inverted_id = bytes(255 - byte for byte in rank.id)
@@ -92,16 +100,18 @@ class BucketBackend:
         self._config = config or BucketConfig()
         self._inbox = BucketInbox(context, client, rng)
         self._has_news = asyncio.Event()
-        self._poll_lock, self._upload_lock = asyncio.Lock(), asyncio.Lock()  # A long download must not delay a ban.
+        self._poll_lock = asyncio.Lock()
+        self._upload_lock = asyncio.Lock()  # It is separate, because a long download must not delay a ban.
         self._listed: set[bytes] = set()
         """The ids in `updates/`."""
         self._uploaded_deltas: set[bytes] = set()
         """The ids of records whose deltas are in the bucket, until the bucket has a manifest that seals them."""
         self._absent_last_poll: set[bytes] = set()
         self._newest: dict[str, SignedManifest | None] = {"manifests": None, "snapshots": None}
-        self._retries: dict[str, tuple[int, int]] = {}  # Object name -> (failures, poll of the next retry).
+        self._retries: dict[str, _Retry] = {}  # By object name.
         self._num_polls = 0
-        self.num_uploaded = self.num_downloaded = 0
+        self.num_uploaded = 0
+        self.num_downloaded = 0
         self.error: str | None = "not polled yet"
 
     def __str__(self) -> str:
@@ -116,11 +126,14 @@ class BucketBackend:
     def announce(self, records: Sequence[Record]) -> None:
         """Trigger an upload of this node's own records without waiting for the next poll."""
         if not records:  # A record that did not count under the old head may count now.
-            self._retries |= {name: (n, 0) for name, (n, _) in self._retries.items() if name.startswith("updates/")}
+            for name, retry in self._retries.items():
+                if name.startswith("updates/"):
+                    self._retries[name] = _Retry(retry.num_failures, due_poll=0)
         self._has_news.set()
 
     def has_delivered(self, rank: Rank) -> bool:
-        return (newest := self._newest["manifests"]) is not None and newest.rank >= rank
+        newest = self._newest["manifests"]
+        return newest is not None and newest.rank >= rank
 
     async def submit(self, record: Record) -> Verdict | None:
         with contextlib.suppress(TransportError, InvalidData):
@@ -201,28 +214,37 @@ class BucketBackend:
 
     async def _download_manifests(self) -> None:
         async with self._upload_lock:
-            newest = self._newest["manifests"] = await self._find_newest("manifests")
+            newest = await self._refresh_newest("manifests")
         if newest is None or newest.rank <= self._ledger.head.rank:
             return
-        snapshot = self._newest["snapshots"] = await self._find_newest("snapshots")
+        snapshot = await self._refresh_newest("snapshots")
         for signed in filter(None, (snapshot, newest)):  # A snapshot saves downloading the deltas that precede it.
             await self._context.catch_up.adopt(signed, [self])
+
+    async def _refresh_newest(self, folder: str) -> SignedManifest | None:
+        """Find the newest manifest in `folder`, remember it, and return it."""
+        newest = await self._find_newest(folder)
+        self._newest[folder] = newest
+        return newest
 
     async def _find_newest(self, folder: str) -> SignedManifest | None:
         """Return the highest-ranking valid manifest in `folder`."""
         known = self._newest[folder]
         num_reads = 0
         async for name, num_bytes in self._client.iter_folder(folder):
-            if known is not None and (name, num_bytes) == (format_rank(known.rank), len(known.wire)):
+            if known is not None and name == format_rank(known.rank) and num_bytes == len(known.wire):
                 return known
-            if not self._is_due(path := f"{folder}/{name}") or not _RANK.fullmatch(name):
+            path = f"{folder}/{name}"
+            if not self._is_due(path) or not _RANK.fullmatch(name):
                 continue
             with contextlib.suppress(InvalidData):
-                signed = await self._context.catch_up.verify(await self._client.get(path, MAX_MANIFEST_BYTES) or b"")
+                wire = await self._client.get(path, MAX_MANIFEST_BYTES)
+                signed = await self._context.catch_up.verify(wire or b"")
                 if format_rank(signed.rank) == name:
                     return signed
             self._back_off(path)
-            if (num_reads := num_reads + 1) == MAX_MANIFEST_READS:
+            num_reads += 1
+            if num_reads == MAX_MANIFEST_READS:
                 return known
         return None
 
@@ -235,22 +257,28 @@ class BucketBackend:
             key for key, size in listing.items() if key not in records.tail or size == len(records.tail[key].wire)
         }
         self._uploaded_deltas |= {key for key in self._listed if key in records}
-        new = [key for key in listing if key not in records and self._is_due(f"updates/{key.hex()}")]
+        new = [key for key in listing if key not in records and self._is_due(_name_update(key))]
         if self._ledger.is_full or not new:
             return
         self._rng.shuffle(new)
-        new.sort(key=lambda key: self._retries.get(f"updates/{key.hex()}", (0, 0)))  # Unread objects come first.
+        new.sort(key=lambda key: self._get_retry(_name_update(key)))  # Unread objects come first.
         new = new[:MAX_DOWNLOADS_PER_POLL]
-        wires = []
-        for start in range(0, len(new), MAX_CONCURRENT_READS):
-            wires += await asyncio.gather(*map(self._read_record, new[start : start + MAX_CONCURRENT_READS]))
-        await self._context.admission.admit([wire for wire in wires if wire is not None], self)
+        wires = await self._read_records(new)
+        await self._context.admission.admit(wires, self)
         for key in new:
             if key in self._ledger.records:
                 self.num_downloaded += 1
                 self._uploaded_deltas.add(key)
             else:
-                self._back_off(f"updates/{key.hex()}")
+                self._back_off(_name_update(key))
+
+    async def _read_records(self, record_ids: Sequence[bytes]) -> list[bytes]:
+        """Read these records, a few at a time, and return those that are intact."""
+        wires = []
+        for start in range(0, len(record_ids), MAX_CONCURRENT_READS):
+            batch = record_ids[start : start + MAX_CONCURRENT_READS]
+            wires += await asyncio.gather(*map(self._read_record, batch))
+        return [wire for wire in wires if wire is not None]
 
     async def _read_record(self, record_id: bytes) -> bytes | None:
         """Read a record, or return None if its hash does not match its name.
@@ -258,19 +286,24 @@ class BucketBackend:
         Such an object may be a partial upload. It must be read again later instead of being rejected as invalid.
         """
         with contextlib.suppress(InvalidData):
-            wire = await self._client.get(f"updates/{record_id.hex()}", MAX_RECORD_BYTES)
+            wire = await self._client.get(_name_update(record_id), MAX_RECORD_BYTES)
             return wire if wire and blake3(wire).digest() == record_id else None
         return None
 
+    def _get_retry(self, name: str) -> _Retry:
+        return self._retries.get(name, _Retry())
+
     def _is_due(self, name: str) -> bool:
-        return self._retries.get(name, (0, 0))[1] <= self._num_polls
+        return self._get_retry(name).due_poll <= self._num_polls
 
     def _back_off(self, name: str) -> None:
         """Schedule another read of an unusable object after 1, 2, 4, ... polls."""
-        failures, _ = self._retries.pop(name, (0, 0))
-        self._retries[name] = failures + 1, self._num_polls + 2 ** min(failures, MAX_BACKOFF_EXPONENT)
+        previous = self._retries.pop(name, _Retry())
+        wait_polls = 2 ** min(previous.num_failures, MAX_BACKOFF_EXPONENT)
+        self._retries[name] = _Retry(previous.num_failures + 1, self._num_polls + wait_polls)
         if len(self._retries) > MAX_RETRY_ENTRIES:
-            del self._retries[next(iter(self._retries))]
+            oldest = next(iter(self._retries))
+            del self._retries[oldest]
 
     async def fetch_blob(self, digest: bytes, num_bytes: int) -> Blob:
         """Download a blob. If that fails, leave a request for it in `wanted/` and re-raise the error."""
@@ -301,9 +334,13 @@ class BucketBackend:
         if not self.has_delivered(head.rank):
             self._absent_last_poll.add(head.signed.id)
         elif head.manifest.admin_node == self._context.identity.id:
-            with contextlib.suppress(TransportError):  # If deleting is forbidden, listings only get longer.
-                for key in sorted(self._listed & head.positions.keys()):
-                    await self._client.delete(f"updates/{key.hex()}")
+            await self._delete_sealed(head)
+
+    async def _delete_sealed(self, head: Head) -> None:
+        """Delete the objects in `updates/` that the history of `head` contains."""
+        with contextlib.suppress(TransportError):  # If deleting is forbidden, listings only get longer.
+            for key in sorted(self._listed & head.positions.keys()):
+                await self._client.delete(_name_update(key))
 
     def _find_absent(self) -> list[Record]:
         return [record for record in self._ledger.records.tail.values() if record.id not in self._listed]
@@ -311,7 +348,7 @@ class BucketBackend:
     async def _upload_records(self, records: Iterable[Record]) -> None:
         for record in list(records):
             if await self._upload_blob(record.body.delta_hash):
-                await self._client.put(f"updates/{record.id.hex()}", record.wire)
+                await self._client.put(_name_update(record.id), record.wire)
                 self._listed.add(record.id)
                 self._uploaded_deltas.add(record.id)
                 self.num_uploaded += 1
@@ -322,7 +359,8 @@ class BucketBackend:
             return
         newest = self._newest["manifests"]
         previous = Head.initial(self._ledger.genesis, self._ledger.run_id).manifest if newest is None else newest.body
-        if not await self._upload_blobs(page.hash for page in head.manifest.pages if page not in previous.pages):
+        new_pages = (page.hash for page in head.manifest.pages if page not in previous.pages)
+        if not await self._upload_blobs(new_pages):
             return  # The head has changed meanwhile.
         new = (record for record in head.history[previous.num_updates :] if record.id not in self._uploaded_deltas)
         has_deltas = await self._upload_blobs(record.body.delta_hash for record in new if record.id in head.sealed)
@@ -336,10 +374,11 @@ class BucketBackend:
             await self._upload_snapshot(head)
 
     async def _is_snapshot_due(self, head: Head) -> bool:
-        snapshot = self._newest["snapshots"] = await self._find_newest("snapshots")
-        since = head.history[0 if snapshot is None else snapshot.body.num_updates :]
+        snapshot = await self._refresh_newest("snapshots")
+        num_in_snapshot = 0 if snapshot is None else snapshot.body.num_updates
+        delta_bytes = sum(record.body.delta_bytes for record in head.history[num_in_snapshot:])
         chunk_bytes = sum(chunk.num_bytes for chunk in head.manifest.chunks)
-        return sum(record.body.delta_bytes for record in since) > SNAPSHOT_RATIO * chunk_bytes
+        return delta_bytes > SNAPSHOT_RATIO * chunk_bytes
 
     async def _upload_snapshot(self, head: Head) -> bool:
         if not await self._upload_blobs(chunk.hash for chunk in head.manifest.chunks if chunk.num_bytes):
@@ -355,7 +394,8 @@ class BucketBackend:
         return True
 
     async def _upload_blob(self, digest: bytes) -> bool:
-        if (blob := await self._read_local_blob(digest)) is not None:
+        blob = await self._read_local_blob(digest)
+        if blob is not None:
             await self._client.put(f"blobs/{digest.hex()}", blob)
         return blob is not None
 
@@ -363,15 +403,23 @@ class BucketBackend:
         return await self._context.offload(self._ledger.read_blob, digest)
 
     async def _serve_blob_requests(self) -> None:
-        wanted = [digest for digest in await self._client.list_hashes("wanted") if self._ledger.store.blobs.has(digest)]
+        requests = await self._client.list_hashes("wanted")
+        wanted = [digest for digest in requests if self._ledger.store.blobs.has(digest)]
         for digest in wanted[:MAX_WANTED]:
             if await self._upload_blob(digest):
                 await self._client.delete(f"wanted/{digest.hex()}")
+
+
+def _name_update(record_id: bytes) -> str:
+    """Return the name of the object that holds a record of the tail."""
+    return f"updates/{record_id.hex()}"
 
 
 def _only_seals(previous: Manifest, head: Head) -> bool:
     """Return whether the sealed updates of `head` are those of `previous`, followed by newer ones."""
     num_full = previous.num_updates // PAGE_RECORDS
     partial = head.history[num_full * PAGE_RECORDS : previous.num_updates]
-    pages = head.manifest.pages[:num_full] + ((describe_page(partial),) if partial else ())
+    pages = head.manifest.pages[:num_full]
+    if partial:
+        pages += (describe_page(partial),)
     return previous.pages == pages and previous.removals == head.manifest.removals

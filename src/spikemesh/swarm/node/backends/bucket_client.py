@@ -79,7 +79,7 @@ class BucketClient:
                 yield entry
             if len(page) < PAGE_NAMES:
                 return
-            after = page[-1][0]
+            after, _ = page[-1]
 
     async def list_hashes(self, folder: str) -> dict[bytes, int]:
         """Return the size of each object in `folder` whose name is a hash, by that hash."""
@@ -106,8 +106,9 @@ class BucketClient:
     async def fetch_blob(self, digest: bytes, num_bytes: int, folder: str = "blobs") -> Blob:
         """Download the blob with this hash and length. Raise `TransportError` if it is missing or incomplete."""
         name = f"{folder}/{digest.hex()}"
+        download = self.get if num_bytes <= MAX_HEAP_BYTES else self._get_in_ranges
         try:
-            data = await (self.get if num_bytes <= MAX_HEAP_BYTES else self._get_in_ranges)(name, num_bytes)
+            data = await download(name, num_bytes)
         except InvalidData as error:
             raise TransportError(f"blob {digest.hex()[:8]} is corrupt: {error}") from error
         if data is None or len(data) != num_bytes or await self._offload(lambda: blake3(data).digest()) != digest:

@@ -18,7 +18,7 @@ from blake3 import blake3
 from spikemesh.errors import InvalidData, TransportError
 from spikemesh.swarm.codec import MAX_RECORD_BYTES, Verdict, decode_message, decode_stored_record, encode_message
 from spikemesh.swarm.crdt import Record
-from spikemesh.swarm.node.backends.base import NodeContext
+from spikemesh.swarm.node.backends.base import NodeContext, Validator
 from spikemesh.swarm.node.backends.bucket_client import BucketClient
 from spikemesh.utils.files.scratch import Blob
 
@@ -59,39 +59,59 @@ class BucketInbox:
         elif context.clock.monotonic_s() < self._next_check_s:
             return pending
         self._next_check_s = context.clock.monotonic_s() + period_s
-        data = await self._client.get(f"verdicts/{record.id.hex()}", MAX_VERDICT_BYTES)
-        with contextlib.suppress(InvalidData):
-            if data and isinstance(verdict := decode_message(data), Verdict):
-                return verdict
+        verdict = await self._read_verdict(record)
+        if verdict is not None:
+            return verdict
         if self._num_checks % CHECKS_PER_UPLOAD == 0:
-            delta = await context.offload(context.ledger.store.blobs.get, record.body.delta_hash)
-            await self._client.put(f"{DELTAS}/{record.body.delta_hash.hex()}", delta)
-            await self._client.put(f"{UPDATES}/{record.id.hex()}", record.wire)
+            await self._upload_submission(record)
         self._num_checks += 1
         return pending
+
+    async def _read_verdict(self, record: Record) -> Verdict | None:
+        data = await self._client.get(f"verdicts/{record.id.hex()}", MAX_VERDICT_BYTES)
+        if not data:
+            return None
+        try:
+            message = decode_message(data)
+        except InvalidData:
+            return None
+        return message if isinstance(message, Verdict) else None
+
+    async def _upload_submission(self, record: Record) -> None:
+        context = self._context
+        delta = await context.offload(context.ledger.store.blobs.get, record.body.delta_hash)
+        await self._client.put(f"{DELTAS}/{record.body.delta_hash.hex()}", delta)
+        await self._client.put(f"{UPDATES}/{record.id.hex()}", record.wire)
 
     async def serve(self) -> None:
         """On the admin's node, pass submissions to the validator, and upload the verdicts that are final."""
         validator = self._context.validator
         if validator is None or not validator.is_active:
             return
-        ids = [*await self._client.list_hashes(UPDATES)]
+        ids = list(await self._client.list_hashes(UPDATES))
         self.num_seen += len(ids)
         missing = self._missing_deltas
         self._missing_deltas = set()
         for record_id in self._rng.sample(ids, min(len(ids), MAX_READS_PER_POLL)):
-            name = f"{UPDATES}/{record_id.hex()}"
-            wire = b""
-            with contextlib.suppress(InvalidData):
-                wire = await self._client.get(name, MAX_RECORD_BYTES) or b""
-            delta_hash = self._find_delta_hash(wire)
-            if blake3(wire).digest() != record_id or delta_hash in missing:
-                await self._client.delete(name)  # If it was a partial upload, the guest will repeat it.
-            elif (verdict := validator.submit(wire, self)).state != "pending":
-                await self._client.put(f"verdicts/{record_id.hex()}", encode_message(verdict))
-                await self._client.delete(name)
-                if delta_hash is not None:
-                    await self._client.delete(f"{DELTAS}/{delta_hash.hex()}")
+            await self._serve_submission(record_id, validator, missing)
+
+    async def _serve_submission(self, record_id: bytes, validator: Validator, missing_deltas: set[bytes]) -> None:
+        """Pass one submission to the validator. Delete it if it is unusable, or once its verdict is uploaded."""
+        name = f"{UPDATES}/{record_id.hex()}"
+        wire = b""
+        with contextlib.suppress(InvalidData):
+            wire = await self._client.get(name, MAX_RECORD_BYTES) or b""
+        delta_hash = self._find_delta_hash(wire)
+        if blake3(wire).digest() != record_id or delta_hash in missing_deltas:
+            await self._client.delete(name)  # If it was a partial upload, the guest will repeat it.
+            return
+        verdict = validator.submit(wire, self)
+        if verdict.state == "pending":
+            return
+        await self._client.put(f"verdicts/{record_id.hex()}", encode_message(verdict))
+        await self._client.delete(name)
+        if delta_hash is not None:
+            await self._client.delete(f"{DELTAS}/{delta_hash.hex()}")
 
     def _find_delta_hash(self, wire: bytes) -> bytes | None:
         with contextlib.suppress(InvalidData):

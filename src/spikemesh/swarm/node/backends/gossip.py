@@ -117,7 +117,8 @@ class GossipBackend:
     def announce(self, records: Sequence[Record]) -> None:
         """Schedule a push of `records`, or of the head if there are none."""
         self._new_records += records
-        self._has_new_head |= not records
+        if not records:
+            self._has_new_head = True
         self._has_news.set()
 
     def has_delivered(self, rank: Rank) -> bool:
@@ -128,7 +129,9 @@ class GossipBackend:
 
     async def submit(self, record: Record) -> Verdict | None:
         admin_node = self._peers.get(self._ledger.head.manifest.admin_node)
-        if admin_node is None or (not admin_node.is_reachable and not admin_node.is_due(self._clock.monotonic_s())):
+        if admin_node is None:
+            return None
+        if not admin_node.is_reachable and not admin_node.is_due(self._clock.monotonic_s()):
             return None
         try:
             verdict = await call_peer(self._transport, admin_node.address, Submission(record=record.wire), Verdict)
@@ -173,7 +176,8 @@ class GossipBackend:
         if len(contributors) < min_contributors:
             candidates = [peer for peer in self._peers.reachable() if self._is_fast_contributor(peer)]
             contributors = self._rng.sample(candidates, min(min_contributors, len(candidates)))
-        return [*contributors, *(peer for peer in chosen if peer not in contributors)][:count]
+        others = [peer for peer in chosen if peer not in contributors]
+        return (contributors + others)[:count]
 
     def _is_fast_contributor(self, peer: Peer) -> bool:
         peer_id = peer.address.id
@@ -189,13 +193,16 @@ class GossipBackend:
     def _choose_partners(self) -> list[tuple[Peer, float | None]]:
         """Return this period's reconciliation partners, each with a greeting timeout (None: no greeting)."""
         chosen: dict[bytes, tuple[Peer, float | None]] = {}
-        for peer in self._pick_peers(1, self._flip_coin(CONTRIBUTOR_PROBABILITY)):
-            chosen[peer.address.id] = peer, REQUEST_TIMEOUT_S if self._flip_coin(GREET_PROBABILITY) else None
+        min_contributors = 1 if self._flip_coin(CONTRIBUTOR_PROBABILITY) else 0
+        for peer in self._pick_peers(1, min_contributors):
+            greet_timeout_s = REQUEST_TIMEOUT_S if self._flip_coin(GREET_PROBABILITY) else None
+            chosen[peer.address.id] = (peer, greet_timeout_s)
         if self._flip_coin(DISCOVERY_PROBABILITY):
             for peer in self._peers.choose(1, prefer_unreachable=True):
-                chosen[peer.address.id] = peer, REQUEST_TIMEOUT_S
-        if (lost := self._peers.choose_lost()) is not None:
-            chosen[lost.address.id] = lost, REDIAL_TIMEOUT_S
+                chosen[peer.address.id] = (peer, REQUEST_TIMEOUT_S)
+        lost = self._peers.choose_lost()
+        if lost is not None:
+            chosen[lost.address.id] = (lost, REDIAL_TIMEOUT_S)
         return [*chosen.values()]
 
     def _flip_coin(self, probability: float) -> bool:
@@ -203,10 +210,11 @@ class GossipBackend:
 
     async def _reconcile(self, peer: Peer, greet_timeout_s: float | None) -> None:
         """Compare the whole record set with a peer, greeting it first if `greet_timeout_s` is given."""
-        if peer.address.id not in self._comparing and (
-            greet_timeout_s is None or await self.greet(peer.address, greet_timeout_s)
-        ):
-            await self.exchange(peer)
+        if peer.address.id in self._comparing:
+            return
+        if greet_timeout_s is not None and not await self.greet(peer.address, greet_timeout_s):
+            return
+        await self.exchange(peer)
 
     async def _admit_forever(self) -> None:
         """Admit the records that peers pushed. A peer that is slow to deliver deltas does not delay the others."""
@@ -218,7 +226,8 @@ class GossipBackend:
 
         async with asyncio.TaskGroup() as admissions:
             while True:
-                admissions.create_task(admit(*await self._inbound.get()))
+                peer, wires, is_contributor = await self._inbound.get()
+                admissions.create_task(admit(peer, wires, is_contributor))
 
     async def greet(self, address: PeerAddress, timeout_s: float = REQUEST_TIMEOUT_S) -> bool:
         """Send this node's address to a peer and learn of other peers. Return False if the greeting fails."""
@@ -244,16 +253,22 @@ class GossipBackend:
         Either way, the side with the newer head sends it. If the peer is new, or the last request to it failed, it may
         not know this node and is greeted first.
         """
-        peer_id = peer.address.id
         if records:
             await self._exchange(peer, lambda: make_push(self._ledger.replica, records, is_full=self._ledger.is_full))
+        else:
+            await self._compare(peer)
+
+    async def _compare(self, peer: Peer) -> None:
+        """Compare all records with a peer. Only one comparison with each peer runs at a time."""
+        peer_id = peer.address.id
+        if peer_id in self._comparing:
+            # The running comparison may have started before the change that the caller wants to spread.
+            await self._comparing[peer_id].wait()
+        if peer_id in self._comparing:
+            await self._comparing[peer_id].wait()  # This one started afterward.
             return
-        if (ended := self._comparing.get(peer_id)) is not None:
-            await ended.wait()  # It may have started before the change that the caller wants to spread.
-            if (ended := self._comparing.get(peer_id)) is not None:
-                await ended.wait()  # This one started afterward.
-                return
-        ended = self._comparing[peer_id] = asyncio.Event()
+        ended = asyncio.Event()
+        self._comparing[peer_id] = ended
         try:
             for _ in range(MAX_COMPARISONS):
                 num_before = len(self._ledger.records)
@@ -268,22 +283,25 @@ class GossipBackend:
         try:
             if not peer.is_reachable and not await self.greet(peer.address):
                 return
-            message = make_first_message()
-            for _ in range(MAX_TURNS):
-                timeout_s = REQUEST_TIMEOUT_S + len(self._ledger.head.signed.wire) / MIN_BYTES_PER_S
-                reply = await call_peer(self._transport, peer.address, message, SyncMessage, timeout_s, self._offload)
-                await self._read_state(peer, reply)
-                await self._admission.admit(reply.records, peer.address)
-                has_sent_head = bool(message.manifest)
-                message = self._respond(drop_unasked(reply, message))
-                if message.is_empty or has_sent_head:  # The peer needs time to adopt the head.
-                    break
+            await self._take_turns(peer, make_first_message())
         except (PeerUnreachable, InvalidData) as error:
             self._events.emit(Failure(peer=peer.address.id.hex(), summary="sync failed", reason=str(error)))
             if not (isinstance(error, PeerRefused) and error.reason == "busy"):
                 self._peers.record_failure(peer.address.id)
             return
         self._peers.record_success(peer.address.id)
+
+    async def _take_turns(self, peer: Peer, message: SyncMessage) -> None:
+        """Send `message`, and respond to each reply until there is nothing left to send."""
+        for _ in range(MAX_TURNS):
+            timeout_s = REQUEST_TIMEOUT_S + len(self._ledger.head.signed.wire) / MIN_BYTES_PER_S
+            reply = await call_peer(self._transport, peer.address, message, SyncMessage, timeout_s, self._offload)
+            await self._read_state(peer, reply)
+            await self._admission.admit(reply.records, peer.address)
+            has_sent_head = bool(message.manifest)
+            message = self._respond(drop_unasked(reply, message))
+            if message.is_empty or has_sent_head:  # The peer needs time to adopt the head.
+                return
 
     async def handle_sync(self, peer_id: bytes, message: SyncMessage) -> Message:
         """Return the reply to a peer's sync message, and queue the message's records for admission."""
@@ -313,7 +331,8 @@ class GossipBackend:
         self._compare_digests(peer, message)
         if message.manifest and message.rank > self._ledger.head.rank:
             try:
-                self._catch_up.offer(await self._catch_up.verify(message.manifest), peer.address)
+                signed = await self._catch_up.verify(message.manifest)
+                self._catch_up.offer(signed, peer.address)
             except InvalidData:
                 self._peers.throttle(peer.address.id)
                 raise
@@ -323,10 +342,12 @@ class GossipBackend:
 
         Such a mismatch indicates a bug, faulty RAM or a malicious node, so it makes this node recompute its own sum.
         """
-        if self._ledger.lookup_digest(message.set_digest) in (None, message.accumulator_digest):
+        own_digest = self._ledger.lookup_digest(message.set_digest)
+        if own_digest is None or own_digest == message.accumulator_digest:
             self.diverged.discard(peer.address.id)
             return
         if peer.address.id not in self.diverged:
-            self.diverged = {peer_id for peer_id in self.diverged if self._peers.get(peer_id)} | {peer.address.id}
+            still_known = {peer_id for peer_id in self.diverged if self._peers.get(peer_id)}
+            self.diverged = still_known | {peer.address.id}
             self._events.emit(PeerDiverged(peer=peer.address.id.hex()))
         self._catch_up.report_mismatch()
