@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
+from spikemesh.advice import Remedy
 from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable, StoreCorrupt, TransportError
 from spikemesh.run.folder import RunFolder, advise_download
 from spikemesh.run.monitor.events import DownloadingInitialWeights
@@ -77,9 +78,9 @@ async def _fetch_genesis_from_peer(transport: Transport, peer: PeerAddress, run_
         raise
     except PeerUnreachable as error:
         raise PeerUnreachable(
-            f"{error}. That node may have stopped or changed its address. Ask for a fresh ticket, which "
-            "`spikemesh ticket FOLDER` prints for a running node. If the run uses a shared folder, pass its path "
-            "with --bucket."
+            f"{error}. That node may have stopped or changed its address.",
+            Remedy("ask for a fresh ticket from a running node"),
+            Remedy("pass the path of the run's shared folder if it has one", buckets=[...]),
         ) from error
 
 

@@ -35,6 +35,7 @@ from pathlib import Path
 
 import msgspec
 
+from spikemesh.advice import Remedy
 from spikemesh.errors import InvalidData, StoreBusy, StoreCorrupt, TicketError, UnsupportedFormat
 from spikemesh.run.config.node_config import NodeConfig, read_node_config, write_node_config
 from spikemesh.run.config.parsing import quote_path, suggest_run_folder
@@ -50,7 +51,7 @@ from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.lock import is_locked
 from spikemesh.utils.files.os_errors import check_can_make_folder, os_errors
 
-RESTORE_GENESIS = "To restore it, copy it from any other node of the run, or join with a ticket and this --folder."
+RESTORE_GENESIS = "To restore it, copy it from any other node of the run, or join with a ticket in this folder."
 
 
 class _StoredPeer(msgspec.Struct, frozen=True):
@@ -99,7 +100,9 @@ class RunFolder:
             self._refuse_foreign_files()
             own_id = stats.run_id if (stats := self.read_statistics()) else None
         if own_id not in (None, run_id.hex()):
-            raise TicketError(f"{self.path} holds a different run than the ticket's. Choose another --folder.")
+            raise TicketError(
+                f"{self.path} holds a different run than the ticket's.", Remedy("choose another folder", folder=...)
+            )
 
     def _refuse_foreign_files(self) -> None:
         """Refuse a folder whose files a node could overwrite. One with a lock file has been used by a node before."""

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
+from spikemesh.advice import Remedy
 from spikemesh.errors import DuplicateKey, TicketError, TransportError, missing_packages, require_extras
 from spikemesh.run.admin.execution import serve_commands
 from spikemesh.run.bootstrap import Contact
@@ -107,7 +108,10 @@ def prepare_join(
     contact = cleanup = None
     if (path := find_folder(run)) is not None:
         if folder is not None and folder.resolve() != path.resolve():
-            raise TicketError(f"--folder applies only to a ticket, but {path} is a node's folder. Remove --folder.")
+            raise TicketError(
+                f"a separate folder applies only to a ticket, but {path} is a node's folder.",
+                Remedy("pass only that one", folder=None),
+            )
         run_folder = RunFolder.open_existing(path)
         config = run_folder.read_config()
     else:
@@ -129,7 +133,8 @@ def prepare_join(
     if contact is not None and not (contact.dialable_peers or config.relay or config.bucket):
         raise TicketError(
             "this ticket contains no address: its run is in a bucket whose path differs between machines, such as a "
-            "folder on a shared disk. Ask where the bucket is, and pass its path or URL with --bucket."
+            "folder on a shared disk.",
+            Remedy("ask where the bucket is, and pass its path or URL", buckets=[...]),
         )
     eval_data = decode_path(config.eval_data) if config.eval_data and "eval-data" in options else None
     check_dataset_exists(eval_data)

@@ -20,6 +20,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from spikemesh.advice import Remedy
 from spikemesh.errors import DataError, PeerUnreachable, StoreCorrupt
 from spikemesh.run.bootstrap import Contact, Tensors, load_or_fetch_genesis, load_or_fetch_initial_weights
 from spikemesh.run.config.node_config import NodeConfig
@@ -320,7 +321,8 @@ async def connect_to_run(session: NodeSession, contact: Contact | None) -> int:
     num_reached = await session.node.bootstrap(tuple(peers.values()))
     if contact is not None and not num_reached and not len(session.node.ledger.records):
         raise PeerUnreachable(
-            f"none of the {len(peers)} known peers responded, and no bucket is reachable. Ask for a fresh ticket "
-            "from a running node, or pass a bucket with --bucket."
+            f"none of the {len(peers)} known peers responded, and no bucket is reachable.",
+            Remedy("ask for a fresh ticket from a running node"),
+            Remedy("pass a bucket", buckets=[...]),
         )
     return num_reached

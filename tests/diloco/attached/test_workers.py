@@ -217,6 +217,8 @@ def test_run_that_cannot_be_joined_is_explained(tmp_path: Path) -> None:
             Loop().attach(swarm.run.get_ticket(invite=False), folder=tmp_path / "second")
         with pytest.raises(TicketError):
             Loop().attach(swarm.invite()[:-9], folder=tmp_path / "third")
+        with pytest.raises(TicketError, match=r"different run.*\(folder=\.\.\.\)"):
+            Loop().attach(swarm.invite(), folder=tmp_path / "builtin")
         with pytest.raises(ValueError, match="attached already"):
             loop.attach(tmp_path / "fourth")
 

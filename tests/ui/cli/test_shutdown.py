@@ -172,7 +172,7 @@ def test_missing_folder_or_bucket_is_reported(tmp_path: Path, run: Callable[...,
     options = ["--no-train", "--folder", new, *BIND]
     cases = {
         (str(tmp_path / "mien"),): (3, f"did you mean {tmp_path / 'mine'}?"),
-        (nowhere, *options): (3, "pass its path or URL with --bucket"),
+        (nowhere, *options): (3, "pass its path or URL (--bucket)"),
         (nowhere, *options, "--bucket", tmp_path / "no"): (
             4,
             "check the URL",

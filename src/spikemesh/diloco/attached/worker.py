@@ -24,7 +24,7 @@ from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.model_functions import ATTACHED_MODEL
 from spikemesh.diloco.outer import OuterConfig
 from spikemesh.diloco.outer.optimizer import Floats
-from spikemesh.errors import ModerationError, SpikemeshError, StoreBusy, TicketError
+from spikemesh.errors import ModerationError, StoreBusy, TicketError
 from spikemesh.run.attached_model import AttachConfig
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import find_folder, quote_path, suggest_run_folder
@@ -97,8 +97,7 @@ class Worker:
     learner: AttachedLearner
 
     def __init__(self, model: AttachedModel, run: str | Path, folder: Path | None, settings: Settings) -> None:
-        with _translate_advice():
-            _check_arguments(run, folder, settings)
+        _check_arguments(run, folder, settings)
         self._model = model
         self._settings = settings
         self._description = describe_model(model)
@@ -107,7 +106,7 @@ class Worker:
         self._latest_jobs: JobThread | None = None  # The node sets this whenever it starts to serve a loop.
         self._is_ready = False
         self._has_reported_failure = False
-        with _translate_advice(), contextlib.ExitStack() as undo:
+        with contextlib.ExitStack() as undo:
             undo.callback(self._losses.close)
             self._node = self._join(run, folder) if _is_ticket(run) else self._create_or_resume(Path(run))
             undo.callback(self.abort)
@@ -364,16 +363,6 @@ def _is_ticket(run: str | Path) -> bool:
     """Return whether `run` looks like a ticket, even a damaged one, and not like a folder such as "spikemesh-run"."""
     text = "".join(str(run).split()).lower()
     return bool(re.search(r"^\W?spikemesh\d[a-z2-7]{24}|[a-z2-7]{80}", text)) and not find_folder(run)
-
-
-@contextlib.contextmanager
-def _translate_advice() -> Iterator[None]:
-    """Make errors that are shared with the command line name the arguments of `attach` instead of flags."""
-    try:
-        yield
-    except SpikemeshError as error:
-        error.args = (str(error).replace("--bucket", "`buckets=[...]`").replace("--folder", "`folder`"),)
-        raise
 
 
 def _iter_default_folders(ticket: str) -> Iterator[Path]:
