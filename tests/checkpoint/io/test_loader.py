@@ -394,8 +394,7 @@ def test_shard_that_the_index_omits_is_not_dropped(folder: Path) -> None:
     (folder / "model.safetensors.index.json").write_text(text)
     assert read_all(folder) == {"w": f32(1)}
     write_safetensors(folder / "model-00002-of-00002.safetensors", {"v": f32(2)})
-    with pytest.raises(InvalidData, match="does not list the shard model-00002-of-00002"):
-        open_checkpoint(folder)
+    assert read_all(folder) == {"v": f32(2), "w": f32(1)}
 
 
 def test_unlisted_tensor_in_two_shards_is_rejected(folder: Path) -> None:

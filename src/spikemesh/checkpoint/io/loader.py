@@ -184,10 +184,9 @@ def _open_shards(index_path: Path) -> Checkpoint:
         weight_map = msgspec.json.decode(text, type=ShardIndex).weight_map
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise InvalidData(f"{index_path} is not a valid shard index ({error!s:.200}).") from error
-    _require_all_shards_listed(index_path, set(weight_map.values()))
     shards: dict[str, Checkpoint] = {}
     with ExitStack() as stack:
-        for name in sorted(set(weight_map.values())):
+        for name in _list_shards(index_path.parent, set(weight_map.values())):
             shards[name] = _open_shard(index_path, index_path.parent, name)
             stack.callback(shards[name].close)
         tensors, ignored = _collect_tensors(index_path, weight_map, shards)
@@ -202,17 +201,13 @@ def _open_shards(index_path: Path) -> Checkpoint:
     )
 
 
-def _require_all_shards_listed(index_path: Path, listed: set[str]) -> None:
-    """Refuse an index that omits a file of its own numbered series, because that file's tensors would be lost."""
+def _list_shards(folder: Path, listed: set[str]) -> list[str]:
+    """Return the shards that an index lists, and any files of the same numbered series that it omits."""
     series = {SHARD_NUMBER.sub("", name) for name in listed if SHARD.fullmatch(name)}
-    with os_errors("listing", index_path.parent):
-        unlisted = sorted({path.name for path in index_path.parent.iterdir()} - listed)
-    for name in filter(SHARD.fullmatch, unlisted):
-        if SHARD_NUMBER.sub("", name) in series:
-            raise InvalidData(
-                f"{index_path} does not list the shard {name[:200]}. Add its tensors to the weight_map, or move the "
-                "file away if it is not part of the model."
-            )
+    with os_errors("listing", folder):
+        present = [path.name for path in folder.iterdir() if SHARD.fullmatch(path.name)]
+    siblings = {name for name in present if SHARD_NUMBER.sub("", name) in series}
+    return sorted(listed | siblings)
 
 
 def _collect_tensors(
