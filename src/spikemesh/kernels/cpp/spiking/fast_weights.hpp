@@ -1,5 +1,5 @@
 // Fast weights: an associative memory that is updated at every token of the forward pass. The equations are in
-// snn/fast_weights.py.
+// lm/layers/fast_weights.py.
 //
 // The memory consists of independent *heads*. A head has 64 keys in groups of eight, and stores a row of 32 values per
 // key. At each token it receives 97 inputs: a score per key, 32 values to store, and a gate that controls the write

@@ -1,5 +1,5 @@
 // Forward and backward passes of leaky integrate-and-fire (LIF) neurons over a sequence. At each step, the potential
-// becomes leak * v + x. If it reaches the threshold, the neuron spikes and resets to zero. snn/functional.py has the
+// becomes leak * v + x. If it reaches the threshold, the neuron spikes and resets to zero. lm/layers/functional.py has the
 // gradient equations.
 //
 // A *lane* is one neuron in one batch row. A lane's steps depend on each other, so the kernels vectorize across lanes.
