@@ -25,15 +25,18 @@ class RegressionDetector:
         self._is_attached = is_attached
         self._last_loss = float("inf")
         self._last_ids = frozenset[bytes]()
+        self._last_epoch = 0
         self.regressions: deque[Regression] = deque(maxlen=MAX_REGRESSIONS)
 
     def record_loss(self, loss: float, records: RecordSet) -> None:
         """Log the loss, in nats per byte, of the model merged from `records`. Emit an event if it is a regression."""
         previous_loss = self._last_loss
         previous_ids = self._last_ids
+        is_rolled_back = records.head.manifest.epoch != self._last_epoch  # An earlier model is expected to be worse.
+        self._last_epoch = records.head.manifest.epoch
         self._last_loss = loss
         self._last_ids = frozenset(records.visible)
-        if loss <= previous_loss + THRESHOLD_NATS:
+        if is_rolled_back or loss <= previous_loss + THRESHOLD_NATS:
             return
         new = [record.id.hex() for record in records if record.id in records.visible and record.id not in previous_ids]
         labels = tuple(new[:MAX_LISTED_CONTRIBUTIONS])

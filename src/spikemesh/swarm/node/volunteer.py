@@ -34,7 +34,7 @@ class StepReport(Protocol):
     """The metrics of one inner step."""
 
     @property
-    def loss(self) -> float: ...
+    def loss(self) -> float | None: ...
     @property
     def num_tokens(self) -> int: ...
     @property
@@ -63,6 +63,8 @@ class _StepTotals:
         self.num_steps += 1
         self.num_tokens += report.num_tokens
         self.spike_rate = report.spike_rate
+        if report.loss is None:
+            return
         self.is_loss_finite = math.isfinite(report.loss)
         if self.is_loss_finite:  # The trainer discards such a step, and one NaN would stay in the average.
             self.loss = report.loss if self.loss is None else 0.9 * self.loss + 0.1 * report.loss
