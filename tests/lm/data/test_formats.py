@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+import pandas
 import pyarrow as pa
 import pytest
 from pyarrow import ipc, parquet
@@ -100,7 +101,6 @@ def test_all_tables_give_the_same_rows(tmp_path: Path) -> None:
 def test_other_tables_are_refused_with_a_conversion_that_works(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    pandas = pytest.importorskip("pandas")
     monkeypatch.chdir(tmp_path)
     frame = pandas.DataFrame(ROWS)
     if name in ("a.CSV", "a.tsv"):

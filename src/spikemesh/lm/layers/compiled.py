@@ -96,7 +96,8 @@ class CompiledLif(torch.autograd.Function):
     @once_differentiable
     def backward(ctx: Any, grad_y: Tensor | None, grad_v: Tensor | None) -> tuple[Tensor | None, ...]:
         x, v0, beta, threshold = ctx.saved_tensors
-        grad_x, grad_beta = empty_like(x), torch.empty_like(beta)
+        grad_x = empty_like(x)
+        grad_beta = torch.empty_like(beta)
         grad_v0 = torch.empty_like(v0) if ctx.needs_input_grad[1] else None
         grad_threshold = None if threshold is None else torch.empty_like(threshold)
         lif_backward(
