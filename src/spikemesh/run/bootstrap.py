@@ -1,7 +1,7 @@
 """Load or download the two things that a node needs before it can start: the genesis and the initial weights.
 
 The run's ID is the hash of the genesis, and the genesis contains the hash of the initial weights. Both downloads can
-therefore be verified, whoever supplies them.
+therefore be verified, even if they come from an untrusted peer.
 
 Both are downloaded from a peer or a bucket. The ticket names the first peers to ask. The weights are stored as a blob.
 """
