@@ -22,7 +22,7 @@ from spikemesh.lm.create import create_run
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.swarm.codec import DENSE, QuantizedDelta, encode_delta, sign_proof, sign_record
-from spikemesh.swarm.crdt import WEIGHT_ONE, Contribution
+from spikemesh.swarm.crdt import WEIGHT_ONE, Update
 from spikemesh.swarm.node import Identity, Ledger
 from spikemesh.swarm.store import Store
 
@@ -40,9 +40,9 @@ def add_update(folder: RunFolder, seed: int) -> None:
     delta = encode_delta(QuantizedDelta.from_values(values, np.arange(size), size, DENSE, genesis.fixed_point_exponent))
     with Store.open(folder.path) as store:
         ledger = Ledger(store, genesis, run_id, np.zeros(size, np.float32))
-        body = Contribution(
+        body = Update(
             run_id=run_id,
-            author=identity.id,
+            signer=identity.id,
             proof=sign_proof(run_id, identity.id, invite.private_key),
             seq=1,
             round=1,
@@ -81,7 +81,7 @@ def wait_until(condition: Callable[[], bool], description: str) -> None:
 
 def count_updates(folder: RunFolder) -> int:
     statistics = folder.read_statistics()
-    return 0 if statistics is None else statistics.num_contributions
+    return 0 if statistics is None else statistics.num_updates
 
 
 def synchronize(founder: RunFolder, member: RunFolder, num_updates: int) -> bytes:

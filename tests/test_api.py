@@ -31,7 +31,7 @@ def run_volunteer(run: str, folder: Path, number: int, ticket: Any, stop: Any) -
 
 
 def have_converged(stats: list[Any]) -> bool:
-    done = all(s is not None and s.volunteer is not None and s.volunteer.state == "done" for s in stats)
+    done = all(s is not None and s.worker is not None and s.worker.state == "done" for s in stats)
     return done and len({s.digest for s in stats}) == 1
 
 
@@ -107,7 +107,7 @@ def test_wait_reports_progress_in_the_calling_thread(tmp_path: Path) -> None:
     with spikemesh.join(spikemesh.create(tmp_path / "run", preset="tiny", rounds=2), **OPTIONS) as run:
         run.wait(on_progress=lambda line: lines.append((threading.get_ident(), line)))
     assert {thread for thread, _ in lines} == {threading.get_ident()}
-    assert lines[-1][1].startswith("done") and "2 contributions" in lines[-1][1]
+    assert lines[-1][1].startswith("done") and "2 updates" in lines[-1][1]
 
 
 @pytest.mark.parametrize("is_finished", [False, True])

@@ -23,7 +23,7 @@ from spikemesh.swarm.crdt.moderation import Retract
 from spikemesh.swarm.node import Node
 from tests.checkpoint.files import f32, write_safetensors
 from tests.hang import HANG_S
-from tests.support.sim.fixtures import make_contribution
+from tests.support.sim.fixtures import make_update
 from tests.swarm.node.cluster import Cluster, run_in_cluster
 
 ROOT = Path(__file__).parent.parent
@@ -114,8 +114,8 @@ def test_nodes_converge_through_the_sync_backend_alone(project: Project, tmp_pat
 
     async def scenario(cluster: Cluster) -> None:
         first, second = await cluster.start(0, prepare=add_backend), await cluster.start(1, prepare=add_backend)
-        for author, node in enumerate((first, second)):
-            await node.publish(*make_contribution(author, 1))
+        for signer, node in enumerate((first, second)):
+            await node.publish(*make_update(signer, 1))
         await cluster.wait_until(lambda: len(first.ledger.replica.records) == 2, timeout_s=60)
         assert first.admin is not None
         await first.admin.apply(Retract((next(iter(first.ledger.records)).id,)))

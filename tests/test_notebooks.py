@@ -67,7 +67,7 @@ def test_training_notebook_learns_and_shows_its_figures(tmp_path: Path) -> None:
     run, printed = spikemesh.open(tmp_path / "run"), get_printed(notebook)
     first, *_, last = run.statistics().dataset.loss_history_nats
     assert last.loss_nats < first.loss_nats
-    assert re.search(r"^done, .* 10 contributions", printed, re.MULTILINE)
+    assert re.search(r"^done, .* 10 updates", printed, re.MULTILINE)
     assert float(re.findall(r"([\d.]+) bits per byte", printed)[0]) < 8
     assert spikemesh.generate(run, "def ", num_bytes=300) in printed
     images = [output.data["image/png"] for output in get_outputs(notebook) if "image/png" in output.get("data", ())]
@@ -112,7 +112,7 @@ def test_joining_notebook_loses_no_published_update(tmp_path: Path, monkeypatch:
     first_key = spikemesh.open(disk).statistics().id
     disconnect(clients[1], signal.SIGKILL)
     assert published < list_uploaded()
-    assert {entry.author for entry in spikemesh.open(disk).log()} == {first_key}
+    assert {entry.worker for entry in spikemesh.open(disk).log()} == {first_key}
 
     published = list_uploaded()
     shutil.rmtree(disk)
@@ -125,7 +125,7 @@ def test_joining_notebook_loses_no_published_update(tmp_path: Path, monkeypatch:
         printed = get_printed(clients[3].execute())
         wait_until(lambda: admin.statistics().digest in printed.rpartition("updates, digest")[2], admin.statistics)
     assert after_interrupt < list_updates(admin.path) == list_updates(disk)
-    assert len({entry.author for entry in admin.log()}) == 3
+    assert len({entry.worker for entry in admin.log()}) == 3
     assert max(entry.round for entry in admin.log()) == NUM_ROUNDS
     assert not spikemesh.open(disk).statistics().peers
     assert not any(ticket in nbformat.writes(client.nb) for client in clients)

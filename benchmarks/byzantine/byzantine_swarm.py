@@ -43,7 +43,7 @@ async def simulate(num_nodes: int, num_attackers: int, seed: int) -> SwarmResult
     async with Swarm(seed=seed) as swarm:
         period_s, clock = swarm.gossip.period_s, swarm.clock
         shuffled = swarm.rng.sample(range(num_nodes), num_nodes)
-        authors, attackers = shuffled[:NUM_RECORDS], shuffled[num_nodes - num_attackers :]
+        signers, attackers = shuffled[:NUM_RECORDS], shuffled[num_nodes - num_attackers :]
         honest = sorted(shuffled[: num_nodes - num_attackers])
         await populate_swarm(
             swarm, num_nodes, {attacker: ATTACKS[n % len(ATTACKS)] for n, attacker in enumerate(attackers)}
@@ -58,7 +58,7 @@ async def simulate(num_nodes: int, num_attackers: int, seed: int) -> SwarmResult
         await clock.sleep(WARM_PERIODS * period_s)
         before = count_traffic()
         measurement_timer = asyncio.ensure_future(clock.sleep(MEASURED_PERIODS * period_s))
-        spread_tasks = [asyncio.ensure_future(time_spread(swarm, author, honest)) for author in authors]
+        spread_tasks = [asyncio.ensure_future(time_spread(swarm, signer, honest)) for signer in signers]
         await measurement_timer
         sent, received = (
             (now - earlier) / MEASURED_PERIODS / len(honest)

@@ -68,7 +68,7 @@ def count_updates(run: LocalRun, nodes: Sequence[Node]) -> int:
 
 
 def report_self_check(report: Report, nodes: Sequence[Node], note: str) -> None:
-    num_withheld = sum(node.volunteer.num_unpublished - node.count_events("own_update_refused") for node in nodes)
+    num_withheld = sum(node.worker.num_unpublished - node.count_events("own_update_refused") for node in nodes)
     loss_ratios = collect(nodes, "loss_ratio")
     report.at_most("honest.withheld", num_withheld, "updates", target=0, note=f"of {len(loss_ratios)}; {note}")
     note = "held-out loss with an update / without it, largest"
@@ -78,9 +78,9 @@ def report_self_check(report: Report, nodes: Sequence[Node], note: str) -> None:
 
 
 def find_poison(entries: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Find the update that multiplied the measured loss by the largest factor, and return its author's first update."""
+    """Find the update that multiplied the measured loss by the largest factor, and return its signer's first update."""
     worst = max(entries, key=lambda entry: entry["loss_nats"] / (entry["loss_nats"] - entry["loss_change_nats"]))
-    return next(entry for entry in entries if entry["author"] == worst["author"])
+    return next(entry for entry in entries if entry["signer"] == worst["signer"])
 
 
 def measure_poison(report: Report, runs: Runs) -> None:
@@ -94,7 +94,7 @@ def measure_poison(report: Report, runs: Runs) -> None:
         found = find_poison(run.command("admin log", "--measure", "--limit", 0))
         if found["name"] != poisoner.name:
             raise RuntimeError(f"the log points to an honest volunteer: {found}")
-        run.command("admin ban", found["author"], "--yes")
+        run.command("admin ban", found["signer"], "--yes")
         outcome = run.command("admin rollback", found["id"], "--yes")
         run.volunteers.remove(poisoner)  # It keeps running, but it can no longer finish its rounds.
         run.wait_until(lambda: all(node.statistics().revision >= outcome["revision"] for node in run.honest))

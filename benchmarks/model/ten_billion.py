@@ -55,7 +55,7 @@ from spikemesh.lm.train import TrainConfig
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
-from spikemesh.ui.demo.processes import LocalSwarm, VolunteerProcess
+from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess
 from spikemesh.utils.files.capacity import check_space
 
 PARTS = "device", "1b", "init", "run", "model", "planner"
@@ -112,8 +112,8 @@ class Experiment:
             shutil.rmtree(self.root / name, ignore_errors=True)
         check_space(self.root, plan.disk_bytes + plan.follower_disk_bytes)
         shutil.copytree(self.root / "initial", self.root / "volunteer", copy_function=_link_or_copy)
-        volunteer = VolunteerProcess(RunFolder(self.root / "volunteer"), [*LOCAL, "--micro-batch", "1"])
-        follower = VolunteerProcess(RunFolder(self.root / "follower"), [*LOCAL, "--no-train"])
+        volunteer = NodeProcess(RunFolder(self.root / "volunteer"), [*LOCAL, "--micro-batch", "1"])
+        follower = NodeProcess(RunFolder(self.root / "follower"), [*LOCAL, "--no-train"])
         with LocalSwarm(nodes := [volunteer, follower]), Monitor(nodes) as monitor:
             self._train(volunteer, follower)
             digests = {node.statistics().digest for node in nodes}
@@ -130,7 +130,7 @@ class Experiment:
         self._check("follower.folder", monitor.peak_disk["follower"], "bytes", note)
         self._check("folders", monitor.peak_total_disk, "bytes", "peak of both together")
 
-    def _train(self, volunteer: VolunteerProcess, follower: VolunteerProcess) -> None:
+    def _train(self, volunteer: NodeProcess, follower: NodeProcess) -> None:
         """Train one round, seal it, kill the volunteer, train the other rounds, and seal again."""
         nodes, path = [volunteer, follower], volunteer.folder.path
 
@@ -140,7 +140,7 @@ class Experiment:
 
         def count_steps(num_starts: int) -> int:
             status = volunteer.statistics()
-            return status.volunteer.step if status and status.volunteer and status.num_starts == num_starts else 0
+            return status.worker.step if status and status.worker and status.num_starts == num_starts else 0
 
         def has_followed(revision: int) -> bool:
             ours, theirs = (node.statistics() for node in nodes)
@@ -220,7 +220,7 @@ def score(model: Path, text: Path) -> float:
 def compare_with_planner(report: Report, preset: str, parts: Sequence[str]) -> None:
     plan = _plan(load_preset(preset, TRAIN))
     estimates = {
-        "update": plan.size.contribution_bytes,
+        "update": plan.size.update_bytes,
         "memory": plan.size.train_bytes,
         "follower.memory": plan.size.follower_bytes,
         "folder": plan.disk_bytes,

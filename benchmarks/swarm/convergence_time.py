@@ -108,7 +108,7 @@ class SpikemeshSwarm(Swarm):
             if not statuses:
                 raise TimeoutError
             if len({status["digest"] for _, status in statuses}) == 1 and all(
-                status["rounds"].get(author, 0) >= last for _, status in statuses for author, last in expected.items()
+                status["rounds"].get(signer, 0) >= last for _, status in statuses for signer, last in expected.items()
             ):
                 self.request_all(action="materialize")
                 return 0

@@ -30,11 +30,11 @@ from spikemesh.run.monitor.agreement import MAX_TRACKED
 from spikemesh.run.monitor.events import LOG_NAME, MAX_LOG_BYTES, encode_event
 from spikemesh.run.monitor.history import MAX_SAMPLES, HistoryWriter, PeerSample
 from spikemesh.swarm.codec import compute_run_id, sign_proof, sign_record, view_weights
-from spikemesh.swarm.crdt import Contribution
+from spikemesh.swarm.crdt import Update
 from spikemesh.swarm.node import Identity, Ledger
 from spikemesh.swarm.node.events import PeerConnected
 from spikemesh.swarm.store import Store
-from spikemesh.ui.demo.processes import LocalSwarm, VolunteerProcess
+from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess
 
 NUM_LOADS = 5
 WATCH_S = 60
@@ -50,9 +50,9 @@ def write_updates(folder: RunFolder, num_members: int, num_updates: int) -> None
     records = []
     for index in range(num_updates):
         seq, number = divmod(index, num_members)
-        body = Contribution(
+        body = Update(
             run_id=run_id,
-            author=members[number].id,
+            signer=members[number].id,
             proof=proofs[number],
             name=f"volunteer {number}",
             seq=seq + 1,
@@ -124,7 +124,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as temp_dir:
         folder = RunFolder(spikemesh.create(Path(temp_dir, "run"), preset="tiny", rounds=100_000).path)
         write_updates(folder, report.arguments.members, report.arguments.updates)
-        founder = VolunteerProcess(folder, ["--bind", "127.0.0.1:0", "--threads", "1"])
+        founder = NodeProcess(folder, ["--bind", "127.0.0.1:0", "--threads", "1"])
         with LocalSwarm([founder]):
             founder.start(str(folder.path))
             while not (folder.path / "members.json").exists():

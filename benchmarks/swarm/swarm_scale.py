@@ -1,7 +1,7 @@
 """Measure gossip latency and traffic in simulated swarms of 10 to 10,000 nodes.
 
 The real node code runs in the simulator, on a lossless network with 10 to 200 ms of delay. All nodes start from the
-same sealed history, in which each has one contribution, and each knows a few random peers. The swarm first idles for a
+same sealed history, in which each has one update, and each knows a few random peers. The swarm first idles for a
 few gossip periods. Then eight nodes publish, each at a random time within one period.
 
 Payload is signed records and deltas. Control traffic is all other bytes of requests and replies. Nodes share one
@@ -30,7 +30,7 @@ from spikemesh.swarm.node import Ledger, Node
 from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim import Swarm, run_in_virtual_time
 from tests.support.sim.disk import MemoryStore
-from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, RUN_ID, THETA0, make_contribution, make_delta, peer_id
+from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, RUN_ID, THETA0, make_delta, make_update, peer_id
 from tests.support.sim.swarm import Member
 
 SIZES = (10, 30, 100, 300, 1000, 3000, 10_000)
@@ -68,9 +68,9 @@ async def measure(num_nodes: int, seed: int) -> ScaleResult:
         await swarm.clock.sleep(IDLE_PERIODS * period_s)
         idle_bytes = swarm.traffic.control_bytes / IDLE_PERIODS / num_nodes
         swarm.traffic.reset()
-        authors = swarm.rng.sample(range(num_nodes), min(NUM_RECORDS, num_nodes))
+        signers = swarm.rng.sample(range(num_nodes), min(NUM_RECORDS, num_nodes))
         busy = asyncio.ensure_future(measure_busy_bytes(swarm))
-        spreads_s = await asyncio.gather(*(time_spread(swarm, author, swarm.members) for author in authors))
+        spreads_s = await asyncio.gather(*(time_spread(swarm, signer, swarm.members) for signer in signers))
         await swarm.settle()
         busy_total, traffic = await busy, swarm.traffic
         return ScaleResult(
@@ -100,10 +100,10 @@ async def populate_swarm(
             node.peers.add(PeerAddress(id=peer_id(peer_index)))
 
 
-def make_history(swarm: Swarm, authors: Iterable[int]) -> Replica:
-    """Return a replica with one sealed contribution from each of `authors`."""
+def make_history(swarm: Swarm, signers: Iterable[int]) -> Replica:
+    """Return a replica with one sealed update from each of `signers`."""
     delta, ledger = make_delta(0), Ledger(MemoryStore(), GENESIS, RUN_ID, THETA0)
-    records = [make_contribution(index, 1, delta=delta)[0] for index in authors]
+    records = [make_update(index, 1, delta=delta)[0] for index in signers]
     for record in ledger.insert(records, {blake3(delta).digest(): delta}):
         swarm.history.acknowledge(record, delta)
     seal_tail(ledger, ADMIN_KEY)
@@ -120,11 +120,11 @@ async def start_from_history(swarm: Swarm, index: int, history: Replica, patch: 
     return await swarm.open(member, ledger, patch)
 
 
-async def time_spread(swarm: Swarm, author: int, receivers: Collection[int]) -> float:
+async def time_spread(swarm: Swarm, signer: int, receivers: Collection[int]) -> float:
     """Publish at a random time within a period. Return the virtual seconds until 99% of `receivers` have the record."""
     period_s, required = swarm.gossip.period_s, math.ceil(REACH_FRACTION * len(receivers))
-    await swarm.clock.sleep(random.Random(author).uniform(0.0, period_s))
-    record_id, start_s = await swarm.publish(author), swarm.clock.monotonic_s()
+    await swarm.clock.sleep(random.Random(signer).uniform(0.0, period_s))
+    record_id, start_s = await swarm.publish(signer), swarm.clock.monotonic_s()
     while swarm.count_holders(record_id, receivers) < required:
         await swarm.clock.sleep(POLL_S)
         if swarm.clock.monotonic_s() - start_s > MAX_PERIODS * period_s:

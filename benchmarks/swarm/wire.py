@@ -19,7 +19,7 @@ import numpy.typing as npt
 from benchmarks.common.report import Report
 from spikemesh.swarm.codec import DENSE, TOP_K, Codebook, QuantizedDelta, encode_delta, quantize
 from tests.support.deltas import decode_delta, select_top_k, to_fixed_point
-from tests.support.sim.fixtures import make_contribution
+from tests.support.sim.fixtures import make_update
 
 NUM_COORDINATES = 1 << 20
 FIXED_POINT_EXPONENT = -26
@@ -39,7 +39,7 @@ def compress(values: Floats, density: float, codebook: Codebook) -> QuantizedDel
 def compute_record_bytes(delta: bytes) -> int:
     """Return the size of a member's signed record for `delta`, after 100 rounds of four volunteers."""
     details = {"clock": 401, "num_tokens": 40_960, "time_s": 1 << 31, "name": "alices-laptop", "loss_change": -0.01}
-    return len(make_contribution(1, 101, delta=delta, **details)[0].wire)
+    return len(make_update(1, 101, delta=delta, **details)[0].wire)
 
 
 def compute_relative_error(values: Floats, density: float, codebook: Codebook) -> float:

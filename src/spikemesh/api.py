@@ -44,7 +44,7 @@ def create(
 ) -> Run:
     """Create a new run in `folder`, with you as its admin.
 
-    This builds the initial weights and fixes the model and the training hyperparameters for all volunteers. It does not
+    This builds the initial weights and fixes the model and the training hyperparameters for all workers. It does not
     start training: pass the result to `join` for that.
 
     The run's admin key is saved outside `folder`, at `Run.admin_key_path`. Back it up, because nobody can moderate the
@@ -64,9 +64,9 @@ def create(
             is `"nano"`.
         overrides: Config values that replace the preset's, such as `{"model.d_model": 256}`.
         seed: The random seed of the initial weights.
-        rounds: The number of rounds that each volunteer trains. This is shorthand for the override
+        rounds: The number of rounds that each worker trains. This is shorthand for the override
             `"train.num_rounds"`.
-        buckets: Shared folders or object storage URLs to upload the run to. Volunteers can join through a bucket even
+        buckets: Shared folders or object storage URLs to upload the run to. Workers can join through a bucket even
             when no node is running.
         public: Whether anybody may contribute as a guest. Your node validates each guest's update before it counts.
         eval_data: Private text on which your node judges updates. The default is the held-out part of its dataset.
@@ -190,7 +190,7 @@ def join(
         bind: The `ip:port` to listen on. Port 0 picks a free port. The default is `"0.0.0.0:0"`.
         buckets: Shared folders or object storage URLs to exchange updates through, in addition to the saved buckets.
         relay: The URL of a relay server, for peers that cannot connect directly. The default is the ticket's relay.
-        name: The name that other volunteers see for this node.
+        name: The name that other workers see for this node.
         keep_bytes: The disk budget for updates. The default is 4 GB, and 16 GB for the node that created the run.
         options: Any other option, under the name that `spikemesh config` shows, such as `{"hours": "22-7"}`.
         on_event: A function that receives each event as it happens. It is called in the node's threads, so it must be
@@ -213,12 +213,12 @@ def join(
         ...     run.ticket[:10]
         'spikemesh3'
 
-        With that ticket, another volunteer joins and trains on the second half of their own data:
+        With that ticket, another worker joins and trains on the second half of their own data:
 
         >>> with spikemesh.join(ticket, "runs/theirs", data="books/", data_shard=(1, 2)) as run:  # doctest: +SKIP
         ...     run.wait()
     """
-    from spikemesh.lm.volunteer import prepare_training
+    from spikemesh.lm.worker import prepare_training
     from spikemesh.run.join import prepare_join
     from spikemesh.utils.system import keep_freed_memory
 

@@ -11,7 +11,7 @@ is empty if the message has the advice in plain text.
     ├── Divergence             repeating a checkpoint merge produced a different file
     ├── ModerationError        an admin's command cannot be carried out
     ├── DuplicateKey           another node signs with this node's key
-    ├── UpdateWithheld         a volunteer's own update failed the self-check
+    ├── UpdateWithheld         a worker's own update failed the self-check
     ├── MissingPackage         an optional dependency is not installed (also an ImportError)
     ├── UnsupportedPlatform    the operating system is not supported (also an ImportError)
     ├── InsufficientMemory     the model does not fit in the memory of this machine or its GPU

@@ -46,7 +46,7 @@ ABSENCE_PROBABILITY = 0.25
 
 @dataclass
 class Member:
-    """A volunteer's folder, the ids of the records that it has announced, and the rank of its newest announced head."""
+    """A volunteer's folder, and the ids of the records and the rank of the newest manifest that it has announced."""
 
     folder: RunFolder
     announced: set[bytes]
@@ -135,7 +135,7 @@ class PowerCutSimulation:
         for announcement in announcements:
             if announcement.end <= traced[num_completed - 1].end:
                 announcement.member.announced.update(record.id for record in announcement.records)
-                announcement.member.rank = announcement.records.head.rank
+                announcement.member.rank = announcement.records.manifest.rank
         for call in traced[num_completed:]:
             self.disk.apply(call, self.root)
         assert self.disk.is_equal(self.root), "faults.c has missed a call that changes the disk"
@@ -151,7 +151,7 @@ class PowerCutSimulation:
                 if member.rank is not None:
                     path = shutil.copytree(member.folder.path, Path(name, member.name))
                     records = read_replica(RunFolder(path)).records
-                    assert records.head.rank >= member.rank, f"{member.name} has lost a manifest"
+                    assert records.manifest.rank >= member.rank, f"{member.name} has lost a manifest"
                     assert member.announced <= {record.id for record in records}, f"{member.name} has lost a record"
 
     def settle(self) -> RecordSet:
@@ -172,7 +172,7 @@ def main(seed: int, num_cuts: int, root: Path) -> None:
             error.add_note(f"seed {seed}, after {number} power cuts")
             raise
     records = simulation.settle()
-    print(records.num_visible, records.head.manifest.revision)  # noqa: T201
+    print(records.num_visible, records.manifest.body.revision)  # noqa: T201
 
 
 if __name__ == "__main__":

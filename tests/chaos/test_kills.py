@@ -2,7 +2,7 @@
 
 A kill happens at a random disk call, in the middle of a write, or shortly after a call. The admin's node seals every
 few updates, so kills also interrupt the signing and the adoption of manifests. At the end, all volunteers restart
-without faults. They must converge with no acknowledged contribution lost or applied twice. `SEED` determines every kill
+without faults. They must converge with no acknowledged update lost or applied twice. `SEED` determines every kill
 and fault.
 """
 
@@ -198,7 +198,7 @@ def test_repeated_kills_lose_and_duplicate_nothing(
     swarm.kill_repeatedly(swarm.members, num_kills)
     took_s = restart_and_converge(swarm)
     replica = audit(swarm.members)
-    num_manifests = replica.records.head.manifest.revision
+    num_manifests = replica.records.manifest.body.revision
     with capsys.disabled():
         print(  # noqa: T201
             f"\n{swarm.num_started} starts of {NUM_VOLUNTEERS} volunteers: {dict(swarm.ends)}; "

@@ -12,20 +12,20 @@ from spikemesh.swarm.crdt.manifest import Invite, Removal, describe_page, pack_r
 from spikemesh.swarm.crdt.records import Guest
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
 from spikemesh.utils.files.safetensors_header import pack_header
-from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, make_contribution, make_proof, peer_id
+from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, make_proof, make_update, peer_id
 
 MODEL_SIZES = (1, 67, 300, CHUNK_COORDINATES + 9)
 """The numbers of coordinates for which deltas are decoded. The first byte of an input selects one."""
 
 RECORDS = (
-    make_contribution(1, 1, name="ada", loss_change=-0.25, time_s=1 << 31)[0],
-    make_contribution(0, 1, invite=None, guest=Guest(peer_id(9), 3))[0],
-    *(make_contribution(2, seq)[0] for seq in range(1, 19)),  # enough for a comparison to split the tail into ranges
+    make_update(1, 1, name="ada", loss_change=-0.25, time_s=1 << 31)[0],
+    make_update(0, 1, invite=None, guest=Guest(peer_id(9), 3))[0],
+    *(make_update(2, seq)[0] for seq in range(1, 19)),  # enough for a comparison to split the tail into ranges
 )
 HISTORY = RECORDS[:2]
-HEAD = crdt.Head.initial(GENESIS, RUN_ID)
-REPLICA = crdt.Replica(crdt.RecordSet(HEAD).insert(RECORDS), crdt.Accumulator.zero(NUM_COORDINATES))
-MANIFEST = replace(HEAD.manifest, revision=1, num_updates=len(HISTORY), pages=(describe_page(HISTORY),))
+MANIFEST = crdt.Manifest.initial(GENESIS, RUN_ID)
+REPLICA = crdt.Replica(crdt.RecordSet(MANIFEST).insert(RECORDS), crdt.Accumulator.zero(NUM_COORDINATES))
+MANIFEST = replace(MANIFEST.body, revision=1, num_updates=len(HISTORY), pages=(describe_page(HISTORY),))
 PEER = codec.PeerInfo(id=peer_id(1), addresses=("10.0.0.1:80", "[fe80::1%2]:443"), relay_url="https://relay.example")
 
 
@@ -54,12 +54,12 @@ def make_records() -> list[bytes]:
 def make_manifests() -> list[bytes]:
     moderated = replace(
         MANIFEST,
-        epoch=1 << 40,
+        rollback_id=1 << 40,
         invites=(*MANIFEST.invites, Invite("closed", peer_id(5), is_open=False)),
         banned=tuple(sorted(map(peer_id, (2, 3)))),
         removals=(Removal(0, 1, "retracted"), Removal(1, 2, "rolled back")),
     )
-    return [encode(manifest) for manifest in (replace(HEAD.manifest, revision=1), MANIFEST, moderated)]
+    return [encode(manifest) for manifest in (replace(MANIFEST.body, revision=1), MANIFEST, moderated)]
 
 
 def make_pages() -> list[bytes]:

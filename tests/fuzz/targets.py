@@ -106,9 +106,9 @@ def check_manifest(body: bytes) -> bool:
     if is_sampled(body):
         assert try_decode(codec.decode_manifest, signed.wire, GENESIS, run_id=RUN_ID) is None
     if signed.body.num_updates <= len(seeds.HISTORY):
-        head = crdt.Head(signed, seeds.HISTORY[: signed.body.num_updates])
-        assert len(head.removed) == sum(removal.stop - removal.start for removal in signed.body.removals)
-        assert len(head.sealed) + len(head.removed) == signed.body.num_updates
+        manifest = crdt.Manifest(signed, seeds.HISTORY[: signed.body.num_updates])
+        assert len(manifest.removed) == sum(removal.stop - removal.start for removal in signed.body.removals)
+        assert len(manifest.sealed) + len(manifest.removed) == signed.body.num_updates
     return True
 
 

@@ -25,7 +25,7 @@ def plan(preset: str = "10b", overrides: Mapping[str, object] = {}, **changes: f
 
 def test_every_node_downloads_every_other_update() -> None:
     result = plan()
-    assert result.traffic_bytes == pytest.approx(199 * result.size.contribution_bytes * (1 + PROTOCOL_OVERHEAD))
+    assert result.traffic_bytes == pytest.approx(199 * result.size.update_bytes * (1 + PROTOCOL_OVERHEAD))
     assert result.busy_s["network"] == pytest.approx(8 * result.traffic_bytes / 50e6)
     assert plan(num_volunteers=1).traffic_bytes == 0
 
@@ -45,7 +45,7 @@ def test_more_volunteers_help_only_until_saturation() -> None:
 
 def test_the_admin_may_be_away_until_the_budget_is_full() -> None:
     result = plan()
-    bytes_per_s = 200 * result.size.contribution_bytes / result.round_s
+    bytes_per_s = 200 * result.size.update_bytes / result.round_s
     spare_bytes = (MIN_BUDGET_DELTAS - SEAL_DELTAS - 1) * max_delta_bytes(result.size.num_parameters)
     assert result.admin_away_s == pytest.approx(spare_bytes / bytes_per_s)
     assert plan(keep_gb=30).admin_away_s - plan(keep_gb=20).admin_away_s == pytest.approx(10e9 / bytes_per_s)

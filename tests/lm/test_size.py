@@ -39,7 +39,7 @@ def test_estimate_matches_the_built_model(name: str, overrides: dict[str, int], 
     assert size.synaptic_events == pytest.approx(events, abs=1)
 
 
-def test_contribution_size_matches_the_benchmark() -> None:
+def test_update_size_matches_the_benchmark() -> None:
     committed = json.loads((ROOT / "benchmarks" / "results" / "wire.json").read_text())["results"]
     per_coordinate = {line["name"]: line["value"] for line in committed}
     for name, density in (("wire.top25", 0.25), ("wire.top1_64", 1 / 64)):
@@ -57,7 +57,7 @@ def test_documented_table_matches_the_estimates() -> None:
             format_bytes(size.train_bytes),
             format_bytes(size.inference_bytes["int8"]),
             f"{size.operations:,}",
-            format_bytes(size.contribution_bytes),
+            format_bytes(size.update_bytes),
         ]
         row = " | ".join(cells)
         assert f"| {row} |" in text, row

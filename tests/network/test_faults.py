@@ -32,7 +32,7 @@ HEAL_PERIODS = 3
 """The number of gossip periods within which all nodes must converge after a network change."""
 
 
-def make_volunteers(folder: Path, hosts: Sequence[Host], *, first: Sequence[str] = ()) -> list[ControlledVolunteer]:
+def make_workers(folder: Path, hosts: Sequence[Host], *, first: Sequence[str] = ()) -> list[ControlledVolunteer]:
     """Create one volunteer per host. Only the first gets the extra options in `first`."""
     create_fake_run(folder / "volunteer-1")
     return [
@@ -61,7 +61,7 @@ def wait_converged(volunteers: Sequence[ControlledVolunteer], num_periods: int |
 def test_gossip_routes_around_one_way_link(lab: Lab, tmp_path: Path) -> None:
     """Packets from the second host to the third are dropped, but the first host can reach both."""
     hosts = [lab.host("one"), lab.host("two"), lab.host("three")]
-    volunteers = make_volunteers(tmp_path, hosts)
+    volunteers = make_workers(tmp_path, hosts)
     with LocalSwarm(list(volunteers)):
         start_and_connect(volunteers)
         wait_converged(volunteers)
@@ -73,7 +73,7 @@ def test_gossip_routes_around_one_way_link(lab: Lab, tmp_path: Path) -> None:
 def test_swarm_converges_after_address_change(lab: Lab, tmp_path: Path) -> None:
     """The node that moved must reconnect to the volunteers that have public addresses."""
     hosts = [lab.host("mover"), lab.host("public"), lab.host("home", nat=True)]
-    volunteers = make_volunteers(tmp_path, hosts)
+    volunteers = make_workers(tmp_path, hosts)
     with LocalSwarm(list(volunteers)):
         start_and_connect(volunteers)
         wait_converged(volunteers)
@@ -85,7 +85,7 @@ def test_swarm_converges_after_address_change(lab: Lab, tmp_path: Path) -> None:
 def test_nodes_behind_nat_reconnect_to_restarted_public_peer(lab: Lab, tmp_path: Path) -> None:
     """The NAT blocks incoming connections, so the two inside must reconnect when the outside peer restarts."""
     outside, home = lab.host("outside"), lab.host("home", nat=True)
-    volunteers = make_volunteers(tmp_path, [outside, home, home])
+    volunteers = make_workers(tmp_path, [outside, home, home])
     with LocalSwarm(list(volunteers)):
         start_and_connect(volunteers)
         wait_converged(volunteers)
@@ -162,9 +162,7 @@ def test_node_with_unresponsive_peers_trains_alone(stack: ExitStack, tmp_path: P
     with LocalSwarm([*volunteers, late]):
         for member in volunteers:
             member.start(str(member.folder.path))
-        wait_for(
-            lambda: all((seen := m.statistics()) and seen.num_own_contributions > 3 for m in volunteers), volunteers
-        )
+        wait_for(lambda: all((seen := m.statistics()) and seen.num_own_updates > 3 for m in volunteers), volunteers)
         for member in volunteers[1:]:
             member.hold()
         late.start(volunteers[0].wait_for_ticket())

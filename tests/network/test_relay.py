@@ -13,7 +13,7 @@ from spikemesh.swarm.codec import decode_ticket
 from spikemesh.ui.demo.processes import LocalSwarm
 from tests.network.lab import Host, Lab
 from tests.network.test_doctor import run_doctor
-from tests.network.test_faults import make_volunteers, start_and_connect, wait_converged
+from tests.network.test_faults import make_workers, start_and_connect, wait_converged
 from tests.volunteers.processes import ROOT, ControlledVolunteer, train_more_rounds
 
 PORT = 3340
@@ -50,7 +50,7 @@ def relay(lab: Lab) -> Iterator[RelayProcess]:
 def crew(lab: Lab, relay: RelayProcess, tmp_path: Path) -> Iterator[list[ControlledVolunteer]]:
     """Create two volunteers, of which only the first is configured with the relay."""
     homes = [lab.host("left", nat=True), lab.host("right", nat=True)]
-    crew = make_volunteers(tmp_path, homes, first=["--relay", relay.url])
+    crew = make_workers(tmp_path, homes, first=["--relay", relay.url])
     with LocalSwarm(list(crew)):
         yield crew
 

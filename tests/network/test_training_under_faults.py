@@ -1,6 +1,6 @@
 """Five real volunteers on three hosts train through a series of network faults.
 
-Volunteer 1 runs on the public host `middle`. Volunteers 2 and 3 run on `left` and volunteers 4 and 5 on `right`, each
+Worker 1 runs on the public host `middle`. Volunteers 2 and 3 run on `left` and volunteers 4 and 5 on `right`, each
 host behind its own NAT.
 
 After each fault, all volunteers are held between rounds and must reach identical records and accumulators. If the fault
@@ -74,8 +74,7 @@ class Scenario:
 
     def count_published(self) -> list[int]:
         return [
-            statistics.num_own_contributions if (statistics := member.statistics()) is not None else 0
-            for member in self.crew
+            statistics.num_own_updates if (statistics := member.statistics()) is not None else 0 for member in self.crew
         ]
 
     def wait_converged(self, label: str, num_periods: int) -> None:

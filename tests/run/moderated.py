@@ -20,7 +20,7 @@ from spikemesh.swarm.crdt import DEFAULT_INVITE, Record
 from spikemesh.swarm.node import Identity, Ledger
 from spikemesh.swarm.store import Store
 from tests.hang import HANG_S
-from tests.support.sim.fixtures import make_contribution
+from tests.support.sim.fixtures import make_update
 
 LOOPBACK: dict[str, Any] = {"bind": "127.0.0.1:0", "threads": 1}
 LAPTOP, DESKTOP, BOB = 1, 2, 3
@@ -54,13 +54,13 @@ def make_noise(folder: RunFolder, scale: float, seed: int) -> bytes:
     return encode_delta(QuantizedDelta.from_values(values, np.arange(size), size, TOP_K, genesis.fixed_point_exponent))
 
 
-def add_update(folder: RunFolder, author: int, delta: bytes, invite: str = DEFAULT_INVITE, **fields: Any) -> Record:
+def add_update(folder: RunFolder, signer: int, delta: bytes, invite: str = DEFAULT_INVITE, **fields: Any) -> Record:
     """Store an update in the folder of a stopped node that has the admin key, as if a member had sent it."""
     genesis, run_id = folder.read_genesis(), folder.read_run_id()
     with Store.open(folder.path) as store:
         ledger = Ledger(store, genesis, run_id, np.zeros(genesis.num_coordinates, np.float32))
         key, clock = require_admin_key(genesis).derive_invite(invite), ledger.records.next_clock
-        record, _ = make_contribution(author, clock, delta=delta, invite=key, run_id=run_id, clock=clock, **fields)
+        record, _ = make_update(signer, clock, delta=delta, invite=key, run_id=run_id, clock=clock, **fields)
         assert ledger.insert([record], {record.body.delta_hash: delta})
     return record
 
@@ -102,7 +102,7 @@ class PoisonedRun:
 def assert_no_secrets(admin: RunFolder, *outputs: str | Path) -> None:
     """Check that no text or file contains the admin key or an invite, in any encoding that the project uses."""
     key = require_admin_key(admin.read_genesis())
-    invites = [key.derive_invite(invite.name) for invite in read_records(admin.path).head.manifest.invites]
+    invites = [key.derive_invite(invite.name) for invite in read_records(admin.path).manifest.body.invites]
     forms = [form for secret in (key, *invites) for form in _encode_secret(secret)]
     for output in outputs:
         data = output.read_bytes() if isinstance(output, Path) else output.encode()

@@ -16,12 +16,12 @@ from blake3 import blake3
 
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, sign_manifest, write_tensors
-from spikemesh.swarm.crdt import Head, Record
+from spikemesh.swarm.crdt import Manifest, Record
 from spikemesh.swarm.crdt.moderation import Decision, Seal, decide
 from spikemesh.swarm.node import Ledger
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
-from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, make_contribution
+from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, make_update
 
 SIZE = 3 * CHUNK_COORDINATES + 100
 THETA0 = np.linspace(-1, 1, SIZE, dtype=np.float32)
@@ -48,7 +48,7 @@ def contribute(ledger: Ledger) -> Record:
     indices = np.flatnonzero(rng.random(SIZE) < np.repeat([0.01, 0, 0.1, 1], CHUNK_COORDINATES)[:SIZE])
     values = rng.standard_normal(len(indices), np.float32) / 100
     delta = encode_delta(QuantizedDelta.from_values(values, indices, SIZE, TOP_K, GENESIS.fixed_point_exponent))
-    record, _ = make_contribution(0, seq, delta=delta, run_id=ledger.run_id, weight=1000)
+    record, _ = make_update(0, seq, delta=delta, run_id=ledger.run_id, weight=1000)
     assert ledger.insert([record], {record.body.delta_hash: delta})
     return record
 
@@ -56,9 +56,9 @@ def contribute(ledger: Ledger) -> Record:
 def sign(ledger: Ledger, decision: Decision) -> None:
     """Sign and adopt the manifest for `decision`, as the admin's node would."""
     draft = decide(ledger.records, decision)
-    manifest = msgspec.structs.replace(draft.manifest, chunks=ledger.seal(draft))
-    head = Head(sign_manifest(manifest, ledger.genesis, ADMIN_KEY.private_key), draft.history)
-    assert ledger.adopt(head)
+    body = msgspec.structs.replace(draft.body, chunks=ledger.seal(draft))
+    manifest = Manifest(sign_manifest(body, ledger.genesis, ADMIN_KEY.private_key), draft.history)
+    assert ledger.adopt(manifest)
 
 
 def seal(ledger: Ledger) -> None:

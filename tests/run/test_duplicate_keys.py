@@ -97,7 +97,7 @@ def test_restored_backup_keeps_its_key(tmp_path: Path) -> None:
                 async with running(folder):
                     await asyncio.sleep(5.0)
         assert get_key(backup) == get_key(member)
-        seqs = [record.body.seq for record in read_records(backup.path) if record.body.author == get_key(backup).id]
+        seqs = [record.body.seq for record in read_records(backup.path) if record.body.signer == get_key(backup).id]
         assert read_ids(backup) - read_ids(member) and len(seqs) == len(set(seqs))
 
     run_with_two_nodes(tmp_path, scenario)
@@ -122,7 +122,7 @@ def test_copied_folder_takes_a_new_key_and_continues(tmp_path: Path, copied: str
         await assert_all_updates_merge(peer, copy, original)
         records = read_records(peer.path)
         assert records.counts[new.id] > 0
-        assert records.head.manifest.admin_node == (new.id if copied == "admin" else get_key(admin).id)
+        assert records.manifest.body.admin_node == (new.id if copied == "admin" else get_key(admin).id)
 
     run_with_two_nodes(tmp_path, scenario)
 

@@ -152,7 +152,7 @@ def test_damaged_sealed_blob_is_reported(folder: Path, kind: str) -> None:
     with open_ledger(folder) as ledger:
         contribute(ledger)
         seal(ledger)
-    manifest = ledger.head.manifest
+    manifest = ledger.manifest.body
     digest = manifest.chunks[2].hash if kind == "chunk" else manifest.pages[0].hash
     get_blob_path(folder / "blobs", digest).write_bytes(b"damaged")
     with pytest.raises(StoreCorrupt, match="is missing or damaged"):

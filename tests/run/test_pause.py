@@ -107,8 +107,8 @@ def test_pause_and_resume_emit_events(tmp_path: Path) -> None:
     def paused(reason: str) -> Any:
         observed = make_statistics(time_s=MIDNIGHT_S)
         state = "paused" if reason else "training"
-        volunteer = msgspec.structs.replace(observed.volunteer, state=state, pause_reason=reason)
-        return msgspec.structs.replace(observed, volunteer=volunteer)
+        volunteer = msgspec.structs.replace(observed.worker, state=state, pause_reason=reason)
+        return msgspec.structs.replace(observed, worker=volunteer)
 
     monitor = AlertMonitor(tmp_path)
     write_pause(tmp_path, Pause(MIDNIGHT_S))

@@ -190,7 +190,7 @@ for sys.argv[1:] in json.loads(sys.argv[1]):
         assert not end.code, sys.argv
 with spikemesh.join("run", bind="127.0.0.1:0", threads=1) as node:
     node.wait()
-assert node.statistics().num_contributions == 1
+assert node.statistics().num_updates == 1
 """
 
 

@@ -9,7 +9,7 @@ from blake3 import blake3
 
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import compute_run_id
-from spikemesh.swarm.crdt import Accumulator, Contribution, Replica
+from spikemesh.swarm.crdt import Accumulator, Replica, Update
 from spikemesh.swarm.node import Identity, Ledger
 from spikemesh.swarm.store import Store
 from tests.support.deltas import Delta, decode_delta, to_fixed_point
@@ -33,23 +33,23 @@ def audit(members: Sequence[ControlledVolunteer]) -> Replica:
         with Store.open(member.folder.path, create=False) as store:
             blobs.update({digest: store.blobs.get(digest) for digest in store.blobs.hashes()})
     first = replicas[0]
-    counts = [{author.hex()[:8]: count for author, count in r.records.counts.items()} for r in replicas]
-    # The heads may differ, because the admin's node may have sealed the tail just before it stopped.
+    counts = [{signer.hex()[:8]: count for signer, count in r.records.counts.items()} for r in replicas]
+    # The manifests may differ, because the admin's node may have sealed the tail just before it stopped.
     assert len({(frozenset(r.records.visible), r.accumulator.digest) for r in replicas}) == 1, (
-        f"the replicas differ; contributions per author: {counts}"
+        f"the replicas differ; updates per signer: {counts}"
     )
     for member in members:
         lost = [record_id for record_id in member.acknowledged() if record_id not in first.records]
         assert not lost, f"{member.name}: {len(lost)} of {len(member.acknowledged())} acknowledged records are lost"
 
-    def load_delta(contribution: Contribution) -> Delta:
-        blob = blobs[contribution.delta_hash]
-        assert blake3(blob).digest() == contribution.delta_hash
+    def load_delta(update: Update) -> Delta:
+        blob = blobs[update.delta_hash]
+        assert blake3(blob).digest() == update.delta_hash
         return to_fixed_point(decode_delta(blob, num_coordinates=first.accumulator.num_coordinates))
 
     terms = ((load_delta(body), body.weight) for body in first.records.visible.values())
     assert Accumulator.zero(first.accumulator.num_coordinates).accumulate(terms).digest == first.accumulator.digest
     keys = {Identity.load_or_create(member.folder.path).id for member in members}
-    numbers = [(body.author, body.seq) for body in first.records.visible.values() if body.author in keys]
+    numbers = [(body.signer, body.seq) for body in first.records.visible.values() if body.signer in keys]
     assert len(set(numbers)) == len(numbers), "a sequence number was reused"
     return first

@@ -6,7 +6,7 @@ files in the node's folder:
     gate           Created by the test. While it exists, the volunteer waits before its next round. If it
                    contains a number, the process first runs that many rounds in total.
     waiting        Exists while the volunteer waits at the gate.
-    acknowledged   The 32-byte id of each contribution for which `publish` has returned True.
+    acknowledged   The 32-byte id of each update for which `publish` has returned True.
     periods        One byte for each gossip period that has started.
 """
 
@@ -25,13 +25,13 @@ from blake3 import blake3
 
 from spikemesh.diloco.hook import StepHook
 from spikemesh.lm import volunteer as training_side
-from spikemesh.lm.volunteer import TrainingSetup
+from spikemesh.lm.worker import TrainingSetup
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import save_admin_key
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import write_tensors
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis, Record
-from spikemesh.swarm.node import Identity, TrainingPlan, Volunteer, admin
+from spikemesh.swarm.node import Identity, TrainingPlan, Worker, admin
 from spikemesh.swarm.store import Store
 from spikemesh.ui.cli import main
 from spikemesh.utils.coordinates import TensorSpec
@@ -46,7 +46,7 @@ NUM_ROUNDS = 1 << 20
 class Gate:
     """Holds the training loop before each round, unless the node is shutting down."""
 
-    def __init__(self, folder: Path, volunteer: Volunteer) -> None:
+    def __init__(self, folder: Path, volunteer: Worker) -> None:
         self._gate = folder / GATE
         self._waiting = folder / WAITING
         self._num_rounds = 0
@@ -108,9 +108,9 @@ def create_fake_run(path: Path) -> RunFolder:
     return folder
 
 
-async def _make_fake_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
+async def _make_fake_volunteer(session: NodeSession, training: TrainingSetup) -> Worker:
     trainer = FakeTrainer(training.config.seed)
-    return Volunteer(
+    return Worker(
         node=session.node,
         loop=lambda volunteer: asyncio.to_thread(trainer.run, StepHook(trainer, volunteer)),
         plan=TrainingPlan(num_rounds=NUM_ROUNDS, inner_steps=trainer.inner_steps),
@@ -118,11 +118,11 @@ async def _make_fake_volunteer(session: NodeSession, training: TrainingSetup) ->
     )
 
 
-VolunteerFactory = Callable[[NodeSession, TrainingSetup], Awaitable[Volunteer]]
+VolunteerFactory = Callable[[NodeSession, TrainingSetup], Awaitable[Worker]]
 
 
 def _add_hooks(make: VolunteerFactory) -> VolunteerFactory:
-    async def volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
+    async def volunteer(session: NodeSession, training: TrainingSetup) -> Worker:
         instance = await make(session, training)
         instance.start_round = Gate(session.folder.path, instance).start_round  # type: ignore[method-assign]
         publish = session.node.publish
@@ -161,7 +161,7 @@ def instrument(*, cheap: bool) -> None:
     """Install the test hooks in this process."""
     if cheap:
         training_side.plan_device = lambda training, genesis: training
-    training_side.make_volunteer = _add_hooks(_make_fake_volunteer if cheap else training_side.make_volunteer)
+    training_side.make_worker = _add_hooks(_make_fake_volunteer if cheap else training_side.make_worker)
 
 
 if __name__ == "__main__":

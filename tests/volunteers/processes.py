@@ -8,14 +8,14 @@ from pathlib import Path
 
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.node import NodeStatistics
-from spikemesh.ui.demo.processes import VolunteerProcess
+from spikemesh.ui.demo.processes import NodeProcess
 from tests import hang
 from tests.volunteers.join import ACKNOWLEDGED, GATE, PERIODS, WAITING
 
 ROOT = Path(__file__).parent.parent.parent
 
 
-class ControlledVolunteer(VolunteerProcess):
+class ControlledVolunteer(NodeProcess):
     """A `spikemesh join` process that a test can hold between rounds.
 
     Args:
@@ -61,18 +61,14 @@ class ControlledVolunteer(VolunteerProcess):
     def current_statistics(self) -> NodeStatistics | None:
         """Return the statistics, or None while the status file lags behind what the node has published."""
         statistics = self.statistics()
-        return (
-            statistics
-            if statistics is not None and statistics.num_own_contributions >= len(self.acknowledged())
-            else None
-        )
+        return statistics if statistics is not None and statistics.num_own_updates >= len(self.acknowledged()) else None
 
     @property
     def is_held(self) -> bool:
         return self._path(WAITING).exists()
 
     def acknowledged(self) -> list[bytes]:
-        """Return the ids of the contributions for which `Node.publish` has returned True."""
+        """Return the ids of the updates for which `Node.publish` has returned True."""
         path = self._path(ACKNOWLEDGED)
         data = path.read_bytes() if path.exists() else b""
         return [data[start : start + 32] for start in range(0, len(data), 32)]
@@ -99,7 +95,7 @@ def start_all(members: Sequence[ControlledVolunteer]) -> str:
     return ticket
 
 
-def wait_for(condition: Callable[[], bool], members: Sequence[VolunteerProcess]) -> float:
+def wait_for(condition: Callable[[], bool], members: Sequence[NodeProcess]) -> float:
     """Wait for `condition` and return the elapsed seconds. Fail on a timeout or if a volunteer exits."""
 
     def check_alive() -> None:
@@ -113,7 +109,7 @@ def train_more_rounds(members: Sequence[ControlledVolunteer], count: int = 3) ->
     """Let every volunteer publish at least `count` more rounds, then hold them all."""
 
     def published() -> list[int]:
-        return [statistics.num_own_contributions if (statistics := member.statistics()) else 0 for member in members]
+        return [statistics.num_own_updates if (statistics := member.statistics()) else 0 for member in members]
 
     before = [len(member.acknowledged()) for member in members]
     for member in members:
@@ -131,7 +127,7 @@ def wait_until_equal(
 
     Args:
         num_periods: If given, fail if every volunteer needed more than this many gossip periods.
-        num_others: Number of contributions expected from authors other than these volunteers.
+        num_others: Number of updates expected from signers other than these volunteers.
     """
     before = [member.num_periods for member in members]
     took_s = wait_for(lambda: all_equal([member.current_statistics() for member in members], num_others), members)
@@ -143,10 +139,10 @@ def wait_until_equal(
 
 
 def all_equal(statistics: Sequence[NodeStatistics | None], num_others: int = 0) -> bool:
-    """Return whether all digests match and cover the volunteers' own contributions plus `num_others`."""
+    """Return whether all digests match and cover the volunteers' own updates plus `num_others`."""
     known = [s for s in statistics if s is not None]
     return (
         len(known) == len(statistics)
         and len({(s.set_digest, s.digest) for s in known}) == 1
-        and known[0].num_contributions == sum(s.num_own_contributions for s in known) + num_others
+        and known[0].num_updates == sum(s.num_own_updates for s in known) + num_others
     )

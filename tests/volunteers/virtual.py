@@ -15,13 +15,13 @@ from unittest import mock
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from spikemesh.lm.model_functions import SPIKING_MODEL
-from spikemesh.lm.volunteer import TrainingSetup
+from spikemesh.lm.worker import TrainingSetup
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import JoinPlan, run_node
 from spikemesh.run.session import NodeSession
-from spikemesh.swarm.node import Identity, Volunteer
+from spikemesh.swarm.node import Identity, Worker
 from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim.clock import VirtualClock, VirtualTimeLoop
 from tests.swarm.node.cluster import NumpyTrainer, make_virtual_volunteer
@@ -61,7 +61,7 @@ def in_virtual_time(rng: random.Random, watch: Callable[[NodeSession], None] | N
         for _ in ("evaluating", "training"):
             await asyncio.sleep(rng.uniform(0, MAX_ROUND_S))
 
-    async def volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
+    async def volunteer(session: NodeSession, training: TrainingSetup) -> Worker:
         if watch is not None:
             watch(session)
         # A new seed makes a round that is signed again differ.
@@ -71,8 +71,8 @@ def in_virtual_time(rng: random.Random, watch: Callable[[NodeSession], None] | N
     with (
         mock.patch("spikemesh.swarm.transport.p2p.P2PTransport", transport),
         mock.patch("spikemesh.run.session.SystemClock", VirtualClock),
-        mock.patch("spikemesh.lm.volunteer.plan_device", lambda training, _: training),
-        mock.patch("spikemesh.lm.volunteer.make_volunteer", volunteer),
+        mock.patch("spikemesh.lm.worker.plan_device", lambda training, _: training),
+        mock.patch("spikemesh.lm.worker.make_worker", volunteer),
         mock.patch.object(
             Ed25519PrivateKey, "generate", lambda: Ed25519PrivateKey.from_private_bytes(rng.randbytes(32))
         ),

@@ -18,7 +18,7 @@ from spikemesh.errors import InvalidData, PeerUnreachable
 from spikemesh.swarm.codec import GetBlob, Hello, Message, decode_message, encode_message, sign_record
 from spikemesh.swarm.crdt import Accumulator, ArrayChunk, Record, Replica, SyncMessage, make_push
 from spikemesh.swarm.node import Node, call_peer
-from tests.support.sim.fixtures import make_contribution
+from tests.support.sim.fixtures import make_update
 
 Attack = Callable[[Node], None]
 """A function that makes a node malicious. It must be called before the node starts."""
@@ -69,7 +69,7 @@ def corrupt_accumulator(node: Node) -> None:
 
 
 def flood_records(node: Node) -> None:
-    """Make the node keep signing contributions whose deltas never arrive, and send real records only after those."""
+    """Make the node keep signing updates whose deltas never arrive, and send real records only after those."""
     withhold_deltas(node)
     pending, has_pending, run = list[Record](), asyncio.Event(), node.run
 
@@ -85,7 +85,7 @@ def flood_records(node: Node) -> None:
                     async with asyncio.timeout(PERIOD_S):
                         await has_pending.wait()
                 has_pending.clear()
-                fakes = forge_contributions(node, seq, NUM_FAKES)
+                fakes = forge_updates(node, seq, NUM_FAKES)
                 seq += len(fakes)
                 for peer in node.peers.choose(FANOUT):
                     tasks.create_task(push_records(node, peer.address.id, *fakes, *pending))
@@ -102,13 +102,13 @@ def flood_records(node: Node) -> None:
 ATTACKS: tuple[Attack, ...] = (ignore_requests, withhold_deltas, invent_records, corrupt_accumulator, flood_records)
 
 
-def forge_contributions(node: Node, first_seq: int, count: int) -> list[Record]:
-    """Return validly signed contributions whose deltas do not exist."""
+def forge_updates(node: Node, first_seq: int, count: int) -> list[Record]:
+    """Return validly signed updates whose deltas do not exist."""
     identity = node.context.identity
     records = []
     for seq in range(first_seq, first_seq + count):
-        honest, _ = make_contribution(0, seq, delta=b"never sent %d" % seq + identity.id)
-        body = msgspec.structs.replace(honest.body, author=identity.id, proof=node.context.proof)
+        honest, _ = make_update(0, seq, delta=b"never sent %d" % seq + identity.id)
+        body = msgspec.structs.replace(honest.body, signer=identity.id, proof=node.context.proof)
         records.append(sign_record(body, identity.private_key))
     return records
 

@@ -54,7 +54,7 @@ def measure_validation(emit: Emit) -> None:
 def measure_training(emit: Emit) -> None:
     """Record each round's CPU time, and how close each update comes to the limits of the self-check."""
     from spikemesh.diloco.outer.optimizer import OuterOptimizer
-    from spikemesh.swarm.node import Volunteer
+    from spikemesh.swarm.node import Worker
 
     round_starts_s: list[float] = []
 
@@ -80,8 +80,8 @@ def measure_training(emit: Emit) -> None:
             if losses:
                 emit("loss_ratio", losses[1] / losses[0])
 
-    wrap(Volunteer, "start_round", start_round)
-    wrap(Volunteer, "end_round", end_round)
+    wrap(Worker, "start_round", start_round)
+    wrap(Worker, "end_round", end_round)
     wrap(OuterOptimizer, "_check_scale", check_scale)
     wrap(OuterOptimizer, "compute_update", compute_update)
 

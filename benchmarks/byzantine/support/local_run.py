@@ -18,8 +18,8 @@ from spikemesh.lm.data import Corpus
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.pause import Pause, write_pause
-from spikemesh.swarm.node import VolunteerStatistics
-from spikemesh.ui.demo.processes import LocalSwarm, VolunteerProcess, have_converged
+from spikemesh.swarm.node import WorkerStatistics
+from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 
 NUM_HONEST = 3
 HELD_OUT_BYTES = 256_000
@@ -27,7 +27,7 @@ POLL_S, HANG_S = 0.25, 900.0
 LOCAL = "--bind", "127.0.0.1:0", "--threads", "1", "--device", "cpu", "--nice", "0"
 
 
-class Node(VolunteerProcess):
+class Node(NodeProcess):
     """A node with one of the behaviors of `instrumented_node`. Like separate machines, nodes share no admin keys."""
 
     def __init__(self, path: Path, behavior: str, *options: str) -> None:
@@ -37,16 +37,16 @@ class Node(VolunteerProcess):
         super().__init__(RunFolder(path), [*LOCAL, "--name", path.name, *options], program)
 
     @property
-    def volunteer(self) -> VolunteerStatistics | None:
-        return (statistics := self.statistics()) and statistics.volunteer
+    def worker(self) -> WorkerStatistics | None:
+        return (statistics := self.statistics()) and statistics.worker
 
     @property
     def round(self) -> int:
-        return volunteer.round if (volunteer := self.volunteer) else 0
+        return volunteer.round if (volunteer := self.worker) else 0
 
     @property
     def is_waiting(self) -> bool:
-        return (volunteer := self.volunteer) is not None and volunteer.state in ("paused", "done")
+        return (volunteer := self.worker) is not None and volunteer.state in ("paused", "done")
 
     def read_measurements(self, key: str) -> list[float]:
         lines = self._measurements.read_text().splitlines() if self._measurements.exists() else []

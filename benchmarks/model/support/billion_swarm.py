@@ -24,7 +24,7 @@ from spikemesh.lm.data.corpus import Document
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import bigram_loss
 from spikemesh.run.folder import RunFolder
-from spikemesh.ui.demo.processes import LocalSwarm, VolunteerProcess, have_converged
+from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from spikemesh.utils.units import nats_to_bits
 
 SWARM_TRAIN = {"train.batch_size": 2, "train.inner_steps": 30, "outer.topk_fraction": 0.25}
@@ -48,11 +48,11 @@ def estimate_rounds(root: Path, preset: str, duration_s: float) -> int:
     return max(5, math.floor(duration_s / (times[1] - times[0])) - 1)  # The restart takes about one round.
 
 
-def start_volunteers(root: Path, preset: str, num_rounds: int) -> list[VolunteerProcess]:
+def start_volunteers(root: Path, preset: str, num_rounds: int) -> list[NodeProcess]:
     data = str(PROSE)
     create_run(root / "first", preset, SWARM_TRAIN | {"train.num_rounds": num_rounds}, "--data", data)
     first, second = (
-        VolunteerProcess(
+        NodeProcess(
             RunFolder(root / name),
             [*LOCAL, "--micro-batch", "2", "--data", data, "--data-shard", f"{shard}/2", "--seed", str(shard)],
         )
@@ -66,7 +66,7 @@ def start_volunteers(root: Path, preset: str, num_rounds: int) -> list[Volunteer
 def measure_swarm(report: Report, root: Path, preset: str, duration_s: float) -> None:
     num_rounds = estimate_rounds(root, preset, duration_s)
     first, second = start_volunteers(root, preset, num_rounds)
-    late, start_s = VolunteerProcess(RunFolder(root / "late"), [*LOCAL, "--no-train"]), time.monotonic()
+    late, start_s = NodeProcess(RunFolder(root / "late"), [*LOCAL, "--no-train"]), time.monotonic()
     with LocalSwarm(nodes := [first, second, late]), Monitor(nodes) as monitor:
         wait_until(nodes, lambda: count_rounds(second) >= KILL_AT * num_rounds)
         second.kill()
@@ -75,16 +75,14 @@ def measure_swarm(report: Report, root: Path, preset: str, duration_s: float) ->
         late.start(first.wait_for_ticket())
         wait_until(nodes, lambda: have_converged([first.statistics(), second.statistics()]))
         report.record("minutes", (time.monotonic() - start_s) / 60, "minutes", note=f"{num_rounds} rounds")
-        wait_until(nodes, lambda: len({s and s.set_digest for s in map(VolunteerProcess.statistics, nodes)}) == 1)
+        wait_until(nodes, lambda: len({s and s.set_digest for s in map(NodeProcess.statistics, nodes)}) == 1)
         statistics = [node.statistics() for node in nodes]
     report.at_most("digests", len({s.digest for s in statistics}), "distinct", target=1, note="among three nodes")
     report.record("memory", max(s.peak_rss_bytes for s in statistics), "bytes", note="peak of any node")
     report.record("folder", max(monitor.peak_disk.values()), "bytes", note="peak of any node")
     train_config = load_preset(preset, SWARM_TRAIN).train
-    num_bytes = (
-        statistics[0].num_contributions * train_config.inner_steps * train_config.batch_size * train_config.seq_len
-    )
-    report.record("trained", num_bytes, "bytes of text", note=f"{statistics[0].num_contributions} updates")
+    num_bytes = statistics[0].num_updates * train_config.inner_steps * train_config.batch_size * train_config.seq_len
+    report.record("trained", num_bytes, "bytes of text", note=f"{statistics[0].num_updates} updates")
     report_losses(report, late.folder.path, num_bytes)
 
 
@@ -104,7 +102,7 @@ def report_losses(report: Report, run: Path, num_bytes: int) -> None:
         "--data",
         PROSE,
     )
-    volunteer = VolunteerProcess(RunFolder(nano), [*LOCAL, "--data", str(PROSE)])
+    volunteer = NodeProcess(RunFolder(nano), [*LOCAL, "--data", str(PROSE)])
     with LocalSwarm([volunteer]):
         volunteer.start(str(nano))
         wait_until([volunteer], lambda: have_converged([volunteer.statistics()]))

@@ -22,7 +22,7 @@ import numpy as np
 
 from benchmarks.common.report import Report
 from spikemesh.lm.data import Corpus
-from spikemesh.ui.demo.processes import VolunteerProcess
+from spikemesh.ui.demo.processes import NodeProcess
 
 COMMAND = sys.executable, "-m", "spikemesh"
 LOCAL = "--bind", "127.0.0.1:0", "--threads", "1", "--device", "cpu", "--nice", "0"
@@ -78,12 +78,12 @@ def write_held_out_text(path: Path, corpus: Corpus, num_bytes: int) -> bytes:
     return text
 
 
-def count_rounds(volunteer: VolunteerProcess) -> int:
+def count_rounds(volunteer: NodeProcess) -> int:
     statistics = volunteer.statistics()
-    return statistics.volunteer.round if statistics and statistics.volunteer else 0
+    return statistics.worker.round if statistics and statistics.worker else 0
 
 
-def wait_until(nodes: Sequence[VolunteerProcess], condition: Callable[[], bool]) -> None:
+def wait_until(nodes: Sequence[NodeProcess], condition: Callable[[], bool]) -> None:
     """Wait for `condition`, and raise an error if a node exits."""
     deadline_s = time.monotonic() + HANG_S
     while not condition():
@@ -129,7 +129,7 @@ class Monitor:
         peak_total_disk: The peak of all folders together.
     """
 
-    def __init__(self, nodes: Sequence[VolunteerProcess]) -> None:
+    def __init__(self, nodes: Sequence[NodeProcess]) -> None:
         self.peak_memory, self.peak_disk, self.peak_total_disk = Counter[str](), Counter[str](), 0
         self._nodes, self._is_done, self._threads = nodes, threading.Event(), ThreadPoolExecutor(2)
 

@@ -20,7 +20,7 @@ from benchmarks.model.wikitext_parts.training import PRECISION
 from spikemesh.lm.model import SpikingLM
 from spikemesh.lm.presets import load_preset
 from spikemesh.run.folder import RunFolder
-from spikemesh.ui.demo.processes import LocalSwarm, VolunteerProcess, have_converged
+from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from spikemesh.utils.files import write_file_atomic
 
 PRESET = "base"
@@ -58,7 +58,7 @@ class BestRun:
             create_run(path, PRESET, OVERRIDES, "--data", self.data)
         earlier_s = float(cpu_path.read_text()) if cpu_path.exists() else 0.0
         options = ["--bind", "127.0.0.1:0", "--device", "cpu", "--threads", str(num_threads)]
-        with LocalSwarm([node := VolunteerProcess(self.folder, options)]):
+        with LocalSwarm([node := NodeProcess(self.folder, options)]):
             node.start(str(path))
             while not have_converged([node.statistics()]):
                 time.sleep(POLL_S)

@@ -70,7 +70,7 @@ def _train_rank(mode: Mode, folder: Path, rank: int) -> None:
     weights, local_updates, compute_update = [], [], OuterOptimizer.compute_update
 
     def record_update(outer: OuterOptimizer, *args: float) -> object:
-        local_updates.append(torch.from_numpy(outer.live[:] - outer.base[:]))
+        local_updates.append(torch.from_numpy(outer.live[:] - outer.merged[:]))
         return compute_update(outer, *args)
 
     def compute_loss(batch: Tensor) -> Tensor:

@@ -29,7 +29,7 @@ from spikemesh.lm.train import TrainConfig, Trainer, held_out_loss
 from spikemesh.lm.train.device import DevicePlan
 from spikemesh.lm.train.evaluation import EVAL_BYTES
 from spikemesh.swarm.codec import WEIGHT_ONE, encode_delta
-from spikemesh.swarm.codec.update import Update
+from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.swarm.node.participation import Activity, estimate_participation
 from tests.support.deltas import decode_delta, select_top_k
 
@@ -48,7 +48,7 @@ class Worker(Protocol):
     outer_optimizer: OuterOptimizer
 
     def train(self, num_steps: int, progress: float) -> object: ...
-    def compute_update(self, num_authors: int, staleness: float = 0.0) -> Update: ...
+    def compute_update(self, num_workers: int, staleness: float = 0.0) -> RoundResult: ...
 
 
 class TransformerWorker:
@@ -144,7 +144,7 @@ class WeightedDelta(NamedTuple):
     values: Floats
 
     @classmethod
-    def decode(cls, update: Update, num_parameters: int) -> WeightedDelta:
+    def decode(cls, update: RoundResult, num_parameters: int) -> WeightedDelta:
         delta = decode_delta(update.delta, num_coordinates=num_parameters)
         return cls(delta.indices, delta.dequantize(FIXED_POINT_EXPONENT) * np.float32(update.weight / WEIGHT_ONE))
 
@@ -166,7 +166,7 @@ class Volunteer:
     time: float = 0.0
     num_steps: int = 0
     inbox: list[tuple[float, bytes, WeightedDelta]] = field(default_factory=list)
-    """The arrival time, author and delta of each update that has not been applied yet."""
+    """The arrival time, signer and delta of each update that has not been applied yet."""
     activity: Counter[bytes | int] = field(default_factory=Counter)
     round_starts: tuple[Activity, Activity] = ({}, {})
 
@@ -175,13 +175,13 @@ class Volunteer:
         arrived = [item for item in self.inbox if item[0] <= self.time]
         if arrived:
             self.inbox = [item for item in self.inbox if item[0] > self.time]
-            theta = self.worker.outer_optimizer.base.copy()
-            for _, author, delta in arrived:
+            theta = self.worker.outer_optimizer.merged.copy()
+            for _, signer, delta in arrived:
                 delta.add_to(theta)
-                self.activity[author] += 1
+                self.activity[signer] += 1
             self.worker.outer_optimizer.rebase(theta)
 
-    def end_round(self, key: bytes, num_peers: int) -> Update:
+    def end_round(self, key: bytes, num_peers: int) -> RoundResult:
         participation = estimate_participation(self.round_starts, self.activity, key, num_peers)
         self.round_starts = self.round_starts[1], dict(self.activity)
         return self.worker.compute_update(*participation)
@@ -203,7 +203,7 @@ def run_swarm(volunteers: Sequence[Volunteer], config: TrainConfig, latency: flo
         config: Provides the number and length of the rounds.
         latency: The time that an update takes to reach the other volunteers.
     """
-    theta, sent_bytes = volunteers[0].worker.outer_optimizer.base.copy(), 0
+    theta, sent_bytes = volunteers[0].worker.outer_optimizer.merged.copy(), 0
     unfinished = {str(index).encode(): volunteer for index, volunteer in enumerate(volunteers)}
     while unfinished:
         key, volunteer = min(unfinished.items(), key=lambda item: item[1].time + item[1].step_duration)
@@ -243,7 +243,7 @@ def _iter_local_updates(workers: Sequence[Worker], config: TrainConfig, theta: F
 
 def run_diloco(workers: Sequence[Worker], config: TrainConfig, outer_lr: float, momentum: float) -> Snapshot:
     """Train with synchronous, uncompressed DiLoCo (Douillard et al. 2023), whose outer step is Nesterov's."""
-    theta = workers[0].outer_optimizer.base.copy()
+    theta = workers[0].outer_optimizer.merged.copy()
     velocity = np.zeros_like(theta)
     for local_updates in _iter_local_updates(workers, config, theta):
         mean = np.mean(local_updates, axis=0)
@@ -258,7 +258,7 @@ def run_sparseloco(workers: Sequence[Worker], config: TrainConfig, outer_lr: flo
     It gets our 4-bit codec and our ranking of changes, so that only the outer step differs.
     """
     outer = workers[0].outer_optimizer
-    theta, sent_bytes = outer.base.copy(), 0
+    theta, sent_bytes = outer.merged.copy(), 0
     errors = [np.zeros_like(theta) for _ in workers]
     for local_updates in _iter_local_updates(workers, config, theta):
         for error, local_update in zip(errors, local_updates, strict=True):

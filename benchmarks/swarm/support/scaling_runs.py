@@ -29,7 +29,7 @@ from spikemesh.lm.presets import load_preset
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.pause import Pause, write_pause
-from spikemesh.ui.demo.processes import LocalSwarm, VolunteerProcess, have_converged
+from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 
 PRESET = "nano"
 LATENCY_STEPS = 2.0
@@ -78,7 +78,7 @@ class Run:
             inputs["config"] = config.to_dict()
         if self.method not in ("centralized", "diloco", "sparseloco"):
             inputs["outer"] = {
-                "weight": step.compute_contribution_weight(float(self.topk), self.volunteers),
+                "weight": step.compute_update_weight(float(self.topk), self.volunteers),
                 "momentum": [round(step.compute_momentum(float(self.topk), self.volunteers, t), 4) for t in (1, 100)],
                 "unsent_decay": step.UNSENT_DECAY,
             }
@@ -134,7 +134,7 @@ def _train_processes(run: Run) -> tuple[Floats, int]:
         folders = [RunFolder(Path(root) / f"volunteer{index}") for index in range(run.volunteers)]
         create_run(folders[0].path, PRESET, run.overrides, "--data", data)
         volunteers = [
-            VolunteerProcess(folder, [*LOCAL, "--data", data, "--data-shard", f"{i}/{len(folders)}", "--seed", str(i)])
+            NodeProcess(folder, [*LOCAL, "--data", data, "--data-shard", f"{i}/{len(folders)}", "--seed", str(i)])
             for i, folder in enumerate(folders)
         ]
         with LocalSwarm(volunteers):
@@ -151,6 +151,6 @@ def _train_processes(run: Run) -> tuple[Floats, int]:
     return merged.theta, sum(body.delta_bytes for body in merged.records.visible.values())
 
 
-def _is_paused(volunteer: VolunteerProcess) -> bool:
+def _is_paused(volunteer: NodeProcess) -> bool:
     statistics = volunteer.statistics()
-    return bool(statistics and statistics.volunteer and statistics.volunteer.state == "paused")
+    return bool(statistics and statistics.worker and statistics.worker.state == "paused")

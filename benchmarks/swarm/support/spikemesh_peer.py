@@ -22,7 +22,7 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import NodeSession, connect_to_run, open_node
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, decode_ticket, encode_delta, sign_record
-from spikemesh.swarm.crdt import Contribution
+from spikemesh.swarm.crdt import Update
 from spikemesh.swarm.node import Identity, to_peer_address
 from tests.support.deltas import select_top_k
 
@@ -44,9 +44,9 @@ async def publish(session: NodeSession, seed: int, round_index: int) -> None:
     delta = await asyncio.to_thread(
         sample_delta, ledger.num_coordinates, ledger.genesis.fixed_point_exponent, seed, round_index
     )
-    contribution = Contribution(
+    update = Update(
         run_id=ledger.run_id,
-        author=session.node.id,
+        signer=session.node.id,
         proof=session.node.context.proof,
         seq=1 + ledger.records.counts.get(session.node.id, 0),
         clock=ledger.records.next_clock,
@@ -56,7 +56,7 @@ async def publish(session: NodeSession, seed: int, round_index: int) -> None:
         delta_bytes=len(delta),
         num_tokens=1,
     )
-    record = sign_record(contribution, session.node.context.identity.private_key)
+    record = sign_record(update, session.node.context.identity.private_key)
     await session.node.publish(record, delta)
 
 
@@ -66,7 +66,7 @@ def read_status(session: NodeSession) -> dict[str, object]:
     return {
         "received_bytes": statistics.received_bytes,
         "digest": replica.accumulator.digest.hex(),
-        "rounds": {author.hex(): count for author, count in replica.records.counts.items()},
+        "rounds": {signer.hex(): count for signer, count in replica.records.counts.items()},
     }
 
 

@@ -18,8 +18,8 @@ from spikemesh.errors import UpdateWithheld
 
 if TYPE_CHECKING:
     from spikemesh.swarm.codec import Tensors
-    from spikemesh.swarm.codec.update import Update
-    from spikemesh.swarm.node import StepReport, Volunteer
+    from spikemesh.swarm.codec.round_result import RoundResult
+    from spikemesh.swarm.node import StepReport, Worker
     from spikemesh.utils.coordinates import Vector
 
 Job = Coroutine[Any, Any, bool]
@@ -53,7 +53,7 @@ class Learner(Protocol):
     def reset(self, theta: Vector) -> None:
         """Switch to the merged weights `theta`, and forget the unpublished changes and the inner optimizer's state."""
 
-    def compute_update(self, num_authors: int, staleness: float) -> Update:
+    def compute_update(self, num_workers: int, staleness: float) -> RoundResult:
         """Remove the update to publish from the weights, and return it. See `OuterOptimizer.compute_update`."""
 
     def evaluate(self) -> float | None:
@@ -85,16 +85,16 @@ class StepHook:
         is_done: Whether all rounds are complete or the node is stopping.
 
     Example:
-        hook = StepHook(learner, volunteer)
+        hook = StepHook(learner, worker)
         hook.start()
         while not hook.is_done:
             hook.after_step(train_one_step(hook.progress))
     """
 
-    def __init__(self, learner: Learner, volunteer: Volunteer, start_job: StartJob = run_now) -> None:
+    def __init__(self, learner: Learner, worker: Worker, start_job: StartJob = run_now) -> None:
         self._learner = learner
-        self._volunteer = volunteer
-        self._rounds = volunteer.rounds
+        self._worker = worker
+        self._rounds = worker.rounds
         self._start_job = start_job
         self._may_rebase = True  # It allows one rebase per step, so that a busy swarm cannot starve the loop.
         self.job: Future[bool] | asyncio.Future[bool] | None = None
@@ -104,7 +104,7 @@ class StepHook:
     @property
     def progress(self) -> float:
         """The completed fraction of the run, from 0 to 1."""
-        num_steps = self._volunteer.plan.inner_steps * self._rounds.num_rounds
+        num_steps = self._worker.plan.inner_steps * self._rounds.num_rounds
         return self._rounds.progress + self._learner.round_steps / num_steps
 
     # --- In the loop's thread
@@ -116,7 +116,7 @@ class StepHook:
 
     def after_step(self, report: StepReport) -> None:
         """Count a step, and do what is due."""
-        self._volunteer.record_step(report)
+        self._worker.record_step(report)
         self._may_rebase = True
         self.sync()
 
@@ -162,7 +162,7 @@ class StepHook:
     async def _start_round(self) -> bool:
         """Wait until training may start a round or continue it, and take the merged weights."""
         rounds = self._rounds
-        await self._volunteer.call(rounds.wait_until_ready())
+        await self._worker.call(rounds.wait_until_ready())
         if rounds.is_stopping:
             rounds.save_progress(self._learner.state())
             return False
@@ -170,7 +170,7 @@ class StepHook:
             self._take_merged_weights()
         if rounds.is_finished:  # A rollback may have left all of this node's updates in place.
             return False
-        self._volunteer.start_round(self._learner.evaluate)
+        self._worker.start_round(self._learner.evaluate)
         return True
 
     async def _rebase(self) -> bool:
@@ -178,9 +178,9 @@ class StepHook:
         return not self._rounds.is_finished
 
     async def _end_round(self) -> bool:
-        self._volunteer.end_round()
+        self._worker.end_round()
         await self._publish()
-        await self._volunteer.call(self._rounds.check_for_copy())
+        await self._worker.call(self._rounds.check_for_copy())
         if self._rounds.is_stopping:  # The state has just been saved.
             return False
         return await self._start_round()
@@ -188,15 +188,15 @@ class StepHook:
     async def _publish(self) -> None:
         """Compute the update and publish it, even if the node begins to stop. The round would otherwise be lost."""
         rounds = self._rounds
-        participation = await self._volunteer.call(rounds.measure_participation())
+        participation = await self._worker.call(rounds.measure_participation())
         try:
-            update = self._learner.compute_update(participation.num_authors, participation.staleness)
+            update = self._learner.compute_update(participation.num_workers, participation.staleness)
         except UpdateWithheld as error:
-            await self._volunteer.call(rounds.withhold(str(error)))
+            await self._worker.call(rounds.withhold(str(error)))
             self._take_merged_weights(discard_changes=True)
         else:
             rounds.save_next_state(self._learner.state())
-            await self._volunteer.call(rounds.publish(update))
+            await self._worker.call(rounds.publish(update))
 
     def _take_merged_weights(self, *, discard_changes: bool = False) -> None:
         if not (discard_changes or self._rounds.has_new_weights):

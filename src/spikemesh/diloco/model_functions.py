@@ -7,7 +7,7 @@ from functools import partial
 from typing import NoReturn
 
 from spikemesh.diloco.outer.config import OuterConfig
-from spikemesh.diloco.outer.step import compute_contribution_weight
+from spikemesh.diloco.outer.step import compute_update_weight
 from spikemesh.errors import ModelMismatch
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.swarm.crdt import Genesis
@@ -16,7 +16,7 @@ from spikemesh.swarm.crdt import Genesis
 def make_weight_rule(genesis: Genesis) -> Callable[[int], int]:
     """Return the function that maps the number of workers to the weight of an update in this run."""
     topk_fraction = OuterConfig.from_dict(genesis.outer).topk_fraction
-    return partial(compute_contribution_weight, topk_fraction)
+    return partial(compute_update_weight, topk_fraction)
 
 
 def refuse_attached_model(*_: object) -> NoReturn:

@@ -17,7 +17,7 @@ TIMEOUT = timedelta(days=365)
 
 
 class Ranks:
-    """The processes that together form one volunteer. Without `torch.distributed`, this is a single process.
+    """The processes that together form one worker. Without `torch.distributed`, this is a single process.
 
     All ranks must construct this object and call its methods in the same order. It communicates through a gloo group of
     its own, so it neither waits for a GPU nor interferes with the collectives of training.

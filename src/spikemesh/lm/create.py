@@ -26,7 +26,7 @@ from spikemesh.lm.model import ModelConfig, ModelWeights, write_initial_weights,
 from spikemesh.lm.presets import Preset, build_preset, find_closest_preset, flatten_sections, load_preset
 from spikemesh.lm.size import estimate_footprint
 from spikemesh.lm.train import TrainConfig
-from spikemesh.lm.train.memory import estimate_cpu_volunteer_bytes
+from spikemesh.lm.train.memory import estimate_cpu_worker_bytes
 from spikemesh.run.capacity import check_new_run
 from spikemesh.run.config.node_config import (
     decode_path,
@@ -205,7 +205,7 @@ def _check_capacity(folder: RunFolder, preset: Preset, node_options: Mapping[str
         folder.path,
         estimate_footprint(preset),
         num_rounds=preset.train.num_rounds,
-        training_bytes=estimate_cpu_volunteer_bytes(preset.model.graph, preset.train),
+        training_bytes=estimate_cpu_worker_bytes(preset.model.graph, preset.train),
         keep_gb=config.keep_gb,
     )
 

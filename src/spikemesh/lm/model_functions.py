@@ -19,9 +19,7 @@ RASTER_NEURONS = 32
 RASTER_LAYERS = 8
 
 
-def sample_model(
-    genesis: Genesis, theta: npt.NDArray[np.float32], digest: bytes, num_contributions: int
-) -> ModelSample:
+def sample_model(genesis: Genesis, theta: npt.NDArray[np.float32], digest: bytes, num_updates: int) -> ModelSample:
     """Sample the model whose flat parameter vector is `theta`. This does not import torch.
 
     Raises:
@@ -32,7 +30,7 @@ def sample_model(
 
     config, tensors = ModelWeights.from_flat(read_model_config(genesis), theta)
     with np.errstate(all="ignore"):  # A poisoned model can overflow.
-        trace = watch(config, tensors, b"", num_bytes=NUM_BYTES, temperature=TEMPERATURE, seed=num_contributions)
+        trace = watch(config, tensors, b"", num_bytes=NUM_BYTES, temperature=TEMPERATURE, seed=num_updates)
     drawn = set(_spread(len(trace.spikes), RASTER_LAYERS))
     layers = tuple(
         LayerActivity(
@@ -44,7 +42,7 @@ def sample_model(
         for index, (name, spikes) in enumerate(trace.spikes.items())
     )
     text = trace.text[trace.prompt_length :].decode(errors="replace")
-    return ModelSample(digest=digest.hex(), num_contributions=num_contributions, text=text, layers=layers)
+    return ModelSample(digest=digest.hex(), num_updates=num_updates, text=text, layers=layers)
 
 
 def _encode_raster(spikes: npt.NDArray[np.uint8]) -> tuple[str, ...]:

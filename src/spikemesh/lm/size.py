@@ -19,7 +19,7 @@ from spikemesh.lm.model.graph import VOCAB_SIZE
 from spikemesh.lm.model.quantization import WeightFormat, get_stored_shapes
 from spikemesh.lm.train.memory import (
     PROCESS_BYTES,
-    estimate_cpu_volunteer_bytes,
+    estimate_cpu_worker_bytes,
     estimate_device_bytes,
     estimate_state_bytes,
 )
@@ -62,21 +62,21 @@ class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
     inference_bytes: dict[str, int]
     """The peak memory of `spikemesh generate` with each of these files."""
     train_bytes: int
-    """The peak memory of a volunteer that trains on a CPU, one sequence at a time. Larger micro-batches need more."""
+    """The peak memory of a worker that trains on a CPU, one sequence at a time. Larger micro-batches need more."""
     gpu_bytes: int
     """The peak memory of tensors on a GPU that trains in half precision, one sequence at a time."""
     gpu_host_bytes: int
-    """The peak main memory of a volunteer that trains on a GPU, without the GPU's libraries."""
+    """The peak main memory of a worker that trains on a GPU, without the GPU's libraries."""
     follower_bytes: int
     """The peak memory of a node that does not train."""
     folder_bytes: int
-    """The peak size of a volunteer's folder in a long run, without the updates that it keeps for peers."""
+    """The peak size of a worker's folder in a long run, without the updates that it keeps for peers."""
     synaptic_events: int
     """The number of times per token that a spike crosses a synapse, at the spike rates of an untrained model."""
     operations: int
     """All operations per token, including synaptic events. See `Operations`."""
-    contribution_bytes: int
-    """The size of the weight update that a volunteer publishes after each round of training steps."""
+    update_bytes: int
+    """The size of the weight update that a worker publishes after each round of training steps."""
 
 
 def estimate_footprint(preset: Preset) -> Footprint:
@@ -103,14 +103,14 @@ def estimate_size(preset: Preset) -> SizeEstimate:
         num_parameters=num_parameters,
         file_bytes={kind: _count_file_bytes(graph, kind) for kind in formats},
         inference_bytes={kind: _estimate_inference_bytes(graph, kind) for kind in formats},
-        train_bytes=estimate_cpu_volunteer_bytes(graph, config),
+        train_bytes=estimate_cpu_worker_bytes(graph, config),
         gpu_bytes=estimate_device_bytes(graph, config, on_cpu=False, half=True),
         gpu_host_bytes=PROCESS_BYTES + estimate_host_bytes(num_parameters, has_gpu=True),
         follower_bytes=FOLLOWER_PROCESS_BYTES + estimate_host_bytes(num_parameters),
         folder_bytes=footprint.estimate_folder_bytes(),
         synaptic_events=round(operations.synaptic_events),
         operations=round(sum(operations)),
-        contribution_bytes=footprint.update_bytes,
+        update_bytes=footprint.update_bytes,
     )
 
 

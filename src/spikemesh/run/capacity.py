@@ -35,10 +35,10 @@ VALUE_BYTES = 5
 SEALED_COPIES = 2
 """The accumulators of the old and the new manifest are both on disk while a node switches between them."""
 FOLLOWER_LIVE_COPIES = 2
-VOLUNTEER_LIVE_COPIES = 3
-"""The live accumulator before and after a merge. A volunteer also keeps the one that its weights are based on."""
+WORKER_LIVE_COPIES = 3
+"""The live accumulator before and after a merge. A worker also keeps the one that its weights are based on."""
 STATE_COPIES = 2
-"""A volunteer deletes its old training state only after it has saved the new one."""
+"""A worker deletes its old training state only after it has saved the new one."""
 DOWNLOAD_COPIES = 3
 """While the initial weights are downloaded, the disk holds their parts, the assembled file and the stored blob."""
 
@@ -53,7 +53,7 @@ DATA_FOLDERS = "blobs", "pieces", "optimizer"
 SAMPLE_CHUNKS = 16
 """The number of chunks (fixed-size slices of an update) that are encoded to estimate an update's size."""
 LARGE_SWARM = 100
-"""A node warns if its disk would fill up in a run with this many volunteers."""
+"""A node warns if its disk would fill up in a run with this many workers."""
 
 logger = logging.getLogger("spikemesh")
 
@@ -94,7 +94,7 @@ class Footprint:
 
     def estimate_folder_bytes(self, num_updates: float = math.inf, *, keep_gb: float | None = None) -> int:
         """Estimate the peak size of the node's folder. Without `keep_gb`, the stored updates are not counted."""
-        num_copies = SEALED_COPIES + (FOLLOWER_LIVE_COPIES if self.state_bytes is None else VOLUNTEER_LIVE_COPIES)
+        num_copies = SEALED_COPIES + (FOLLOWER_LIVE_COPIES if self.state_bytes is None else WORKER_LIVE_COPIES)
         num_bytes = self.initial_bytes + num_copies * self.estimate_snapshot_bytes(num_updates)
         num_bytes += STATE_COPIES * (self.state_bytes or 0)
         if keep_gb is not None:
@@ -195,18 +195,17 @@ def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, keep_
 
 
 def _check_disk(folder: Path, footprint: Footprint, *, num_rounds: int, keep_gb: float) -> None:
-    """Raise `StoreFull` if even a run of one volunteer would fill the disk, and warn if a large swarm would."""
+    """Raise `StoreFull` if even a run of one worker would fill the disk, and warn if a large swarm would."""
     least_bytes, most_bytes = (
-        footprint.estimate_folder_bytes(num_volunteers * num_rounds, keep_gb=keep_gb)
-        for num_volunteers in (1, LARGE_SWARM)
+        footprint.estimate_folder_bytes(num_workers * num_rounds, keep_gb=keep_gb) for num_workers in (1, LARGE_SWARM)
     )
     if most_bytes <= (usable_bytes := _get_usable_bytes(folder)):
         return
-    node = "a node that does not train" if footprint.state_bytes is None else "a volunteer"
+    node = "a node that does not train" if footprint.state_bytes is None else "a worker"
     if least_bytes > usable_bytes:
         advice = " A node with --no-train needs less." if footprint.state_bytes else ""
         raise StoreFull(_describe_shortage(f"in this run, {node} needs", least_bytes, folder, usable_bytes) + advice)
-    subject = f"if this run has {LARGE_SWARM} volunteers, {node} needs"
+    subject = f"if this run has {LARGE_SWARM} workers, {node} needs"
     logger.warning("warning: %s", _describe_shortage(subject, most_bytes, folder, usable_bytes))
 
 

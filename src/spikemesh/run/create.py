@@ -20,7 +20,7 @@ from spikemesh.swarm.node import Identity
 from spikemesh.swarm.store import Store
 
 GUEST_SLOTS = 4
-"""In a public run, all guests together count as at most this many volunteers."""
+"""In a public run, all guests together count as at most this many workers."""
 
 ADMIN_KEEP_GB = 16.0
 """The disk budget of the founder's node. It exceeds the default, because it limits how far a rollback can reach."""

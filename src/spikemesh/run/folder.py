@@ -19,7 +19,7 @@ commands/           Requests from commands such as `spikemesh admin ban` to the 
 status.json         The node's statistics, updated twice a second.
 events.jsonl        The event log, rotated to events.older.jsonl at 8 MiB.
 history.jsonl       Samples of the statistics over time. This file and the next two are only for the dashboard.
-members.json        The run's members and their contributions.
+members.json        The run's members and their updates.
 model_sample.json   Text from the merged model, with its spikes.
 """
 

@@ -26,7 +26,7 @@ class Run(Moderation):
     Example:
         >>> import spikemesh
         >>> run = spikemesh.open("runs/mine")
-        >>> run.name, run.statistics().num_contributions
+        >>> run.name, run.statistics().num_updates
         ('mine', 0)
     """
 
@@ -55,7 +55,7 @@ class Run(Moderation):
 
     @property
     def ticket(self) -> str:
-        """The ticket that other volunteers pass to `join`.
+        """The ticket that other workers pass to `join`.
 
         It is a secret: it carries this node's invite, so any holder becomes a member and can change the model. In
         a public run it carries no invite, and makes its holder a guest. See also `get_ticket` and `invite`.
@@ -67,7 +67,7 @@ class Run(Moderation):
         return self.get_ticket()
 
     def statistics(self) -> NodeStatistics | None:
-        """Return the node's latest statistics, such as its peers, contributions, traffic and loss.
+        """Return the node's latest statistics, such as its peers, updates, traffic and loss.
 
         Returns:
             The statistics, which are at most half a second old while the node runs, or None if it has never run.

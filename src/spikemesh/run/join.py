@@ -37,7 +37,7 @@ from spikemesh.run.session import NodeSession, connect_to_run, open_node
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.moderation import TakeOver
-from spikemesh.swarm.node import Identity, Listener, Node, Volunteer, to_peer_address
+from spikemesh.swarm.node import Identity, Listener, Node, Worker, to_peer_address
 from spikemesh.swarm.node.events import ImportantFailure
 from spikemesh.utils.files.hub import check_dataset_exists
 from spikemesh.utils.files.os_errors import check_can_make_folder
@@ -60,8 +60,8 @@ class Training(Protocol):
     def accept_run(self, genesis: Genesis) -> Training | None:
         """Adapt to the run before its weights are downloaded. Return None to only follow it, or raise to refuse it."""
 
-    async def make_volunteer(self, session: NodeSession) -> Volunteer:
-        """Return the volunteer that serves the training loop. The node has caught up with its peers by then."""
+    async def make_worker(self, session: NodeSession) -> Worker:
+        """Return the worker that serves the training loop. The node has caught up with its peers by then."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -205,7 +205,7 @@ async def run_node(
             if not lifetime.needs_new_key:
                 replica = session.node.ledger.replica
                 session.node.events.emit(
-                    NodeStopped(num_contributions=replica.records.num_visible, digest=replica.accumulator.digest.hex())
+                    NodeStopped(num_updates=replica.records.num_visible, digest=replica.accumulator.digest.hex())
                 )
                 return
         session.node.events.emit(IdentityRenewed(old_key_file=renew_identity(plan.folder)[0].name))
@@ -240,9 +240,9 @@ async def _enforce_time_limit(session: NodeSession) -> None:
         raise _TimeLimit
 
 
-async def _record(session: NodeSession, volunteer: Volunteer | None) -> None:
+async def _record(session: NodeSession, worker: Worker | None) -> None:
     tensorboard = decode_path(session.config.tensorboard) if session.config.tensorboard else None
-    get_statistics = partial(session.statistics, volunteer)
+    get_statistics = partial(session.statistics, worker)
     await Recorder(session.folder.path, session.node, session.model, get_statistics, tensorboard).run()
 
 
@@ -261,23 +261,23 @@ async def _run_tasks(
                 await node.admin.apply(TakeOver(node.id))
             group.create_task(serve_commands(node, session.folder))
             session.write_status(None)
-            volunteer = None
+            worker = None
             if training is not None and node.role == "follower":
                 node.events.emit(NotAdmitted())
             elif training is not None:
-                volunteer = await training.make_volunteer(session)
-            group.create_task(session.write_status_forever(volunteer))
-            group.create_task(_record(session, volunteer))
-            while volunteer is not None:
-                await volunteer.run()
+                worker = await training.make_worker(session)
+            group.create_task(session.write_status_forever(worker))
+            group.create_task(_record(session, worker))
+            while worker is not None:
+                await worker.run()
                 await asyncio.gather(*(bucket.upload_own() for bucket in node.buckets))
-                session.write_status(volunteer)
+                session.write_status(worker)
                 folder, num_own = str(session.folder.path), node.ledger.records.counts.get(node.id, 0)
-                num_unpublished = volunteer.statistics().num_unpublished
+                num_unpublished = worker.statistics().num_unpublished
                 node.events.emit(
-                    TrainingFinished(folder=folder, num_own_contributions=num_own, num_unpublished=num_unpublished)
+                    TrainingFinished(folder=folder, num_own_updates=num_own, num_unpublished=num_unpublished)
                 )
-                await volunteer.wait_for_rollback()
+                await worker.wait_for_rollback()
             await asyncio.Event().wait()  # Keep serving peers until canceled.
     except* _TimeLimit:
         node.events.emit(TimeLimitReached(duration=session.config.duration))

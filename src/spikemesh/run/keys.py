@@ -132,7 +132,7 @@ def _read_own_addresses(folder: RunFolder) -> Sequence[Contact]:
 
 
 def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
-    invites, own = read_records(folder.path).head.invites, Identity.load(folder.invite_path)
+    invites, own = read_records(folder.path).manifest.invites, Identity.load(folder.invite_path)
     if isinstance(name, str):
         if (invite := next((item for item in invites.values() if item.name == name), None)) is None:
             raise ModerationError(f"there is no invite named {name!r}. `spikemesh admin invite` creates one.")

@@ -23,13 +23,13 @@ from spikemesh.swarm.codec import (
     PackedDelta,
     TensorFileLayout,
     compute_run_id,
-    decode_stored_head,
+    decode_stored_manifest,
     decode_stored_record,
     read_delta,
 )
 from spikemesh.swarm.crdt import Genesis, RecordSet
 from spikemesh.swarm.node.chunks import ChunkPool
-from spikemesh.swarm.node.storage import HEAD_KEY
+from spikemesh.swarm.node.storage import MANIFEST_KEY
 from spikemesh.swarm.store import get_blob_path, open_store_view
 from spikemesh.swarm.store.blobs import read_verified
 from spikemesh.utils.coordinates import (
@@ -91,22 +91,23 @@ def _read_consistently(folder: Path, genesis: Genesis, read: Callable[[RecordSet
     for _ in range(MAX_ATTEMPTS):
         try:
             with open_store_view(folder) as view:
-                manifest, wires = view.get_value(HEAD_KEY) or b"", view.records()
+                manifest_wire = view.get_value(MANIFEST_KEY) or b""
+                wires = view.records()
         except StoreBusy:
             continue
         try:
             with explain_foreign_records(folder):
                 tail = [decode_stored_record(wire, run_id=run_id) for wire in wires]
-                head = decode_stored_head(manifest, genesis, run_id, partial(_read_blob, folder))
-            return read(RecordSet(head).insert(record for record in tail if record.body.delta_hash not in damaged))
+                manifest = decode_stored_manifest(manifest_wire, genesis, run_id, partial(_read_blob, folder))
+            return read(RecordSet(manifest).insert(record for record in tail if record.body.delta_hash not in damaged))
         except _UnusableBlob as error:
             # A node deletes a blob only after a new manifest, so a second failure under the same one means damage.
-            if (manifest, error.digest) in failed_at:
+            if (manifest_wire, error.digest) in failed_at:
                 if all(record.body.delta_hash != error.digest for record in tail):
                     raise StoreCorrupt(f"{error}. Join the run again with a ticket, and use a new folder.") from None
                 logging.getLogger(__name__).warning("leaving out an update, because %s", error)
                 damaged.add(error.digest)
-            failed_at.add((manifest, error.digest))
+            failed_at.add((manifest_wire, error.digest))
     raise StoreBusy(f"{folder} kept changing while it was being read. Try again, or stop its node first.")
 
 
@@ -137,7 +138,7 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
 
 def _compute_weights(folder: Path, genesis: Genesis, records: RecordSet) -> MergedWeights:
     theta = read_initial_tensors(folder, genesis, [INITIAL_WEIGHTS_KEY])[INITIAL_WEIGHTS_KEY]
-    size, chunks = genesis.num_coordinates, records.head.manifest.chunks
+    size, chunks = genesis.num_coordinates, records.manifest.body.chunks
     tail = ((read_stored_delta(folder, r.body.delta_hash, size), r.body.weight) for r in records.tail.values())
     total = ChunkPool(None).open_sealed(size, chunks, partial(_read_blob, folder)).accumulate(tail)
     for span in iter_tiles(size):

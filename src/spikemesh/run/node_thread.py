@@ -82,8 +82,8 @@ class NodeThread:
             is_done = wait([self.done], min(PROGRESS_PERIOD_S, end_s - time.monotonic())).done
             stats = None if on_progress is None else self.folder.read_statistics()
             # Until the node has caught up with the run, the folder has the statistics of its previous start.
-            if on_progress and stats and stats.time_s >= self._start_s and (volunteer := stats.volunteer):
-                position = volunteer.round, volunteer.state, volunteer.pause_reason
+            if on_progress and stats and stats.time_s >= self._start_s and (worker := stats.worker):
+                position = worker.round, worker.state, worker.pause_reason
                 if position != reported:
                     on_progress(str(ProgressUpdate.from_statistics(stats)))
                 reported = position

@@ -60,7 +60,7 @@ from spikemesh.swarm.node import (
     NodeStatistics,
     SystemClock,
     Validation,
-    Volunteer,
+    Worker,
 )
 from spikemesh.swarm.node.events import ImportantFailure
 from spikemesh.swarm.node.service import DeferredHandler
@@ -99,9 +99,9 @@ class NodeSession:
     deadline_s: float | None
     """The value of `Clock.boottime_s()` at which the node stops. None means no time limit."""
 
-    def statistics(self, volunteer: Volunteer | None = None) -> NodeStatistics:
+    def statistics(self, worker: Worker | None = None) -> NodeStatistics:
         return msgspec.structs.replace(
-            collect_statistics(self.node, self.totals, volunteer),
+            collect_statistics(self.node, self.totals, worker),
             exit_in_s=self.exit_in_s,
             free_bytes=shutil.disk_usage(self.folder.path).free,
             max_mbit=self.config.max_mbit,
@@ -113,23 +113,23 @@ class NodeSession:
         """The seconds until the time limit, or None if there is no limit."""
         return None if self.deadline_s is None else max(0.0, self.deadline_s - self.node.clock.boottime_s())
 
-    async def write_status_forever(self, volunteer: Volunteer | None) -> None:
+    async def write_status_forever(self, worker: Worker | None) -> None:
         """Call `write_status` periodically and once more on exit, and emit alerts such as low disk space.
 
-        `volunteer` is the part of the node that trains, or None if the node does not train.
+        `worker` is the part of the node that trains, or None if the node does not train.
         """
         alerts = AlertMonitor(self.folder.path)
         try:
             while True:
-                for event in alerts.poll(self.write_status(volunteer)):
+                for event in alerts.poll(self.write_status(worker)):
                     self.node.events.emit(event)
                 await asyncio.sleep(STATUS_PERIOD_S)
         finally:
-            self.write_status(volunteer)
+            self.write_status(worker)
 
-    def write_status(self, volunteer: Volunteer | None) -> NodeStatistics:
+    def write_status(self, worker: Worker | None) -> NodeStatistics:
         """Update `status.json` and `peers.json`, and return the statistics that were written."""
-        self.folder.write_statistics(stats := self.statistics(volunteer))
+        self.folder.write_statistics(stats := self.statistics(worker))
         if (addresses := self.node.peers.addresses()) and addresses != self.folder.read_peers():
             self.folder.write_peers(addresses)
         return stats
@@ -201,7 +201,7 @@ async def open_node(
             bind=config.bind,
             last_port=folder.read_port(),
             relay_url=config.relay or None,
-            is_contributor=lambda peer: deferred_handler.is_contributor(peer),
+            is_active_member=lambda peer: deferred_handler.is_active_member(peer),
             limiter=rate_limiter,
         )
         await transport.start(deferred_handler)
@@ -221,7 +221,7 @@ async def open_node(
             ledger = await asyncio.to_thread(load_ledger, store, genesis, theta0, config)
             admin_key = load_admin_key(genesis)
             if admin_key is not None and genesis.guest_slots and not genesis.is_attached:
-                is_needed = ledger.head.manifest.admin_node == identity.id
+                is_needed = ledger.manifest.body.admin_node == identity.id
                 evaluator = await asyncio.to_thread(_make_evaluator, model, genesis, config, theta0, check=is_needed)
             validation = None
             if evaluator is not None and genesis.guest_slots:
@@ -243,7 +243,7 @@ async def open_node(
                 polling = REMOTE_POLLING if is_portable_url(url) else SHARED_FOLDER_POLLING
                 rng = random.Random(identity.id)
                 node.add_bucket(BucketBackend(context=node.context, client=client, rng=rng, config=polling))
-            deferred_handler.bind(node.handler, ledger.is_contributor)
+            deferred_handler.bind(node.handler, ledger.is_active_member)
             relay = transport.address.relay_url
             session = NodeSession(
                 folder=folder,
@@ -258,7 +258,7 @@ async def open_node(
             ticket = make_ticket(folder, [transport.address], get_shared_invite(folder))
             write_file_atomic(folder.ticket_path, ticket.encode() + b"\n", mode=0o600)
             events.emit(NodeStarted(run=ledger.run_id.hex(), node=node.id.hex(), relay=relay))
-            if admin_key is None and ledger.head.manifest.admin_node == node.id:
+            if admin_key is None and ledger.manifest.body.admin_node == node.id:
                 events.emit(AdminKeyMissing(path=str(get_admin_key_path(genesis.admin))))
             if limits := LimitsActive.describe_limits(config):
                 events.emit(LimitsActive(limits=limits, folder=str(folder.path)))

@@ -283,8 +283,8 @@ def test_loss_that_is_never_logged_is_not_reported_as_infinite(tmp_path: Path) -
     loop = Loop()
     with loop.attach(tmp_path) as swarm:
         loop.train(2)
-        hang.wait_until(lambda: getattr(swarm.run.statistics().volunteer, "step", 0) == 2, swarm.run.statistics)
-        assert swarm.run.statistics().volunteer.is_loss_finite
+        hang.wait_until(lambda: getattr(swarm.run.statistics().worker, "step", 0) == 2, swarm.run.statistics)
+        assert swarm.run.statistics().worker.is_loss_finite
 
 
 def test_pause_does_not_stop_the_loop(tmp_path: Path) -> None:

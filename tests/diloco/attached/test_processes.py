@@ -78,6 +78,6 @@ def test_slurm_script_trains_like_one_process(tmp_path: Path) -> None:
     finally:
         os.killpg(process.pid, signal.SIGTERM)
         output = process.communicate(timeout=hang.HANG_S)[0]
-    assert "stopped with 1 contribution" in output
+    assert "stopped with 1 update" in output
     changes = (torch.from_numpy(read_merged_weights(run.path).theta) - start for run in (ranks, alone))
     assert get_relative_error(*changes) < 0.05

@@ -19,7 +19,7 @@ from spikemesh.diloco.outer import LrMultiplier, OuterConfig, OuterOptimizer, Pa
 from spikemesh.diloco.outer.step import UNSENT_DECAY, compute_momentum
 from spikemesh.errors import UpdateWithheld
 from spikemesh.swarm.codec import WEIGHT_ONE, iter_tensor_file_parts, read_tensor_file, write_tensors
-from spikemesh.swarm.codec.update import Update
+from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.swarm.node.saved_state import open_state
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, vector
 from spikemesh.utils.files import scratch, write_file_atomic
@@ -50,7 +50,7 @@ def make_noise(seed: int, scale: float = 0.05) -> np.ndarray:
     return (np.random.default_rng(seed).standard_normal(SIZE) * scale).astype(np.float32)
 
 
-def to_dense(update: Update) -> np.ndarray:
+def to_dense(update: RoundResult) -> np.ndarray:
     delta, sent = decode_delta(update.delta, num_coordinates=SIZE), np.zeros(SIZE, np.float32)
     sent[delta.indices] = delta.dequantize(-26)
     return sent
@@ -71,21 +71,21 @@ def run_round(
         update = worker.compute_update(len(workers))
         change += to_dense(update) * np.float32(update.weight / WEIGHT_ONE)
     for worker in workers:
-        worker.rebase(worker.base + change)
+        worker.rebase(worker.merged + change)
     return change
 
 
 @given(st.sampled_from([1 / 64, 0.25, 1.0]), st.integers(1, 100), st.integers(0, 1000))
-def test_unsent_changes_and_momentum_stay_in_the_model(topk_fraction: float, num_authors: int, seed: int) -> None:
+def test_unsent_changes_and_momentum_stay_in_the_model(topk_fraction: float, num_workers: int, seed: int) -> None:
     optimizer = make_optimizer(topk_fraction)
     for number in range(1, 4):
         optimizer.rebase(make_noise(seed + 10 * number))
         move(optimizer, make_noise(seed + number))
-        local_update = get_live(optimizer) - optimizer.base
-        update = optimizer.compute_update(num_authors)
-        sent, momentum = to_dense(update), compute_momentum(topk_fraction, num_authors, number)
+        local_update = get_live(optimizer) - optimizer.merged
+        update = optimizer.compute_update(num_workers)
+        sent, momentum = to_dense(update), compute_momentum(topk_fraction, num_workers, number)
         expected = UNSENT_DECAY * (local_update - sent) + momentum * sent
-        np.testing.assert_allclose(get_live(optimizer) - optimizer.base, expected, atol=1e-6)
+        np.testing.assert_allclose(get_live(optimizer) - optimizer.merged, expected, atol=1e-6)
         assert update.num_sent == topk_fraction * SIZE
 
 
@@ -104,7 +104,7 @@ def test_workers_reach_the_minimum_of_a_quadratic(topk_fraction: float, num_work
     for _ in range(100):
         for finishing in [workers] if lockstep else [[worker] for worker in workers]:
             run_round(workers, lambda live: rates * (minimum - live), finishing)
-    assert np.linalg.norm(workers[0].base - minimum) < 0.1 * np.linalg.norm(minimum)
+    assert np.linalg.norm(workers[0].merged - minimum) < 0.1 * np.linalg.norm(minimum)
 
 
 def test_momentum_lengthens_steps_only_where_the_loss_keeps_falling() -> None:
@@ -113,14 +113,14 @@ def test_momentum_lengthens_steps_only_where_the_loss_keeps_falling() -> None:
         flat_change = run_round(flat, lambda _: 0.01)
         run_round(steep, lambda live, minimum=0.01 * number: minimum - live)
     assert flat_change.mean() == pytest.approx(0.02, rel=0.05), "eight dense updates have a momentum of 0.5"
-    np.testing.assert_allclose(steep[0].base, 0.3, atol=0.001)
+    np.testing.assert_allclose(steep[0].merged, 0.3, atol=0.001)
 
 
 def test_oversized_change_is_sent_over_several_rounds() -> None:
     optimizer = make_optimizer(1.0)
     changes = [run_round([optimizer], lambda live: 5 - live).max() for _ in range(8)]
     assert max(changes) < 2
-    np.testing.assert_allclose(optimizer.base, 5, rtol=0.01)
+    np.testing.assert_allclose(optimizer.merged, 5, rtol=0.01)
 
 
 def test_top_k_is_relative_to_the_learning_rate() -> None:
@@ -140,9 +140,9 @@ def test_scale_check_counts_only_the_current_round(restarts: bool) -> None:
     optimizer = make_optimizer(1 / 64, max_change=0.011)
     for _ in range(20):
         run_round([optimizer], lambda _: 0.01)
-    assert np.mean(get_live(optimizer) - optimizer.base) > 5 * optimizer.max_change
+    assert np.mean(get_live(optimizer) - optimizer.merged) > 5 * optimizer.max_change
     if restarts:
-        state, optimizer = optimizer.state(), make_optimizer(1 / 64, max_change=0.011, base=optimizer.base)
+        state, optimizer = optimizer.state(), make_optimizer(1 / 64, max_change=0.011, merged=optimizer.merged)
         optimizer.load_state(read_tensor_file(write_tensors(state)))
     run_round([optimizer], lambda _: 0.01)
     with pytest.raises(UpdateWithheld, match="learning rate explains at most"):
@@ -216,7 +216,7 @@ def test_memory_does_not_grow_with_the_model(monkeypatch: pytest.MonkeyPatch, tm
     def measure_peak_bytes(size: int) -> int:
         live = ParameterVector(nn.ParameterDict({name: torch.zeros(size // 2) for name in "ab"}))
         config = OuterConfig(topk_fraction=1.0)
-        optimizer = OuterOptimizer(live, config, base=Zeros(size), evaluate=lambda: 1.0, scratch_folder=tmp_path)
+        optimizer = OuterOptimizer(live, config, merged=Zeros(size), evaluate=lambda: 1.0, scratch_folder=tmp_path)
         move(optimizer, 0.01)
         tracemalloc.start()  # It traces NumPy's arrays, but not the model's tensors.
         try:

@@ -18,25 +18,25 @@ from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import TrainConfig, Trainer
 from spikemesh.lm.train.adamw import AdamW
 from spikemesh.swarm.codec import WEIGHT_ONE
-from spikemesh.swarm.codec.update import Update
+from spikemesh.swarm.codec.round_result import RoundResult
 from tests.lm.train.test_trainer import get_live_weights, make_remote_update, round_trip_state
 from tests.support.deltas import decode_delta
 
 MakeTrainer = Callable[..., Trainer]
 
 
-def apply_update(theta: np.ndarray, update: Update) -> np.ndarray:
+def apply_update(theta: np.ndarray, update: RoundResult) -> np.ndarray:
     delta, merged = decode_delta(update.delta, num_coordinates=len(theta)), theta.copy()
     merged[delta.indices] += delta.dequantize(-26) * np.float32(update.weight / WEIGHT_ONE)
     return merged
 
 
-def train_round(trainer: Trainer, number: int) -> Update | None:
+def train_round(trainer: Trainer, number: int) -> RoundResult | None:
     """Train a round as a volunteer does. Return its update, or None if it was withheld."""
-    config, base = trainer.train_config, trainer.outer_optimizer.base.copy()
+    config, base = trainer.train_config, trainer.outer_optimizer.merged.copy()
     trainer.train(config.inner_steps, number / config.num_rounds)
     try:
-        update = trainer.compute_update(num_authors=1)
+        update = trainer.compute_update(num_workers=1)
     except UpdateWithheld:
         trainer.reset(base)
         return None
@@ -143,9 +143,9 @@ def test_gradient_ascent_is_withheld_only_with_an_evaluator(
 
 def test_update_reports_the_change_of_loss_that_merging_it_causes(make_trainer: MakeTrainer, text: Bytes) -> None:
     trainer = make_trainer(held_out=text)
-    before, base = trainer.evaluate(), trainer.outer_optimizer.base.copy()
+    before, base = trainer.evaluate(), trainer.outer_optimizer.merged.copy()
     trainer.train(3, 0.3)
-    update = trainer.compute_update(num_authors=2)
+    update = trainer.compute_update(num_workers=2)
     trainer.rebase(apply_update(base, update))
     after = trainer.evaluate()
     assert before is not None and after is not None and after < before
@@ -156,7 +156,7 @@ def test_reset_leaves_no_trace_of_earlier_training(make_trainer: MakeTrainer, tr
     """Only the position in the data remains. The weights, both optimizers and the neuron states start over."""
     config = train_config.replace(tbptt_sequences=4)
     trainers = [make_trainer(train_config=config) for _ in range(2)]
-    theta = trainers[0].outer_optimizer.base + make_remote_update(trainers[0], 1)
+    theta = trainers[0].outer_optimizer.merged + make_remote_update(trainers[0], 1)
     for seed, trainer in enumerate(trainers):
         trainer.rebase(theta + 10 * make_remote_update(trainer, seed))
         train_round(trainer, 1)

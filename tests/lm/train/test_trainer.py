@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from spikemesh.diloco.outer import ParameterVector
-from spikemesh.diloco.outer.step import compute_contribution_weight
+from spikemesh.diloco.outer.step import compute_update_weight
 from spikemesh.errors import InvalidData
 from spikemesh.lm.data import take_eval_sequences
 from spikemesh.lm.data.documents import Bytes
@@ -36,17 +36,17 @@ def make_remote_update(trainer: Trainer, seed: int) -> np.ndarray:
 def test_rebase_preserves_local_update(make_trainer: MakeTrainer) -> None:
     trainer = make_trainer()
     trainer.train(2, 0.1)
-    local_update = get_live_weights(trainer) - trainer.outer_optimizer.base
+    local_update = get_live_weights(trainer) - trainer.outer_optimizer.merged
     assert np.count_nonzero(local_update) > len(local_update) // 2
-    merged = trainer.outer_optimizer.base + make_remote_update(trainer, 1)
+    merged = trainer.outer_optimizer.merged + make_remote_update(trainer, 1)
     trainer.rebase(merged)
-    assert np.array_equal(trainer.outer_optimizer.base, merged)
+    assert np.array_equal(trainer.outer_optimizer.merged, merged)
     np.testing.assert_allclose(get_live_weights(trainer) - merged, local_update, atol=1e-6)
 
 
 def test_merged_weights_apply_to_the_next_step(make_trainer: MakeTrainer) -> None:
     trainer, isolated = make_trainer(), make_trainer()
-    merged = trainer.outer_optimizer.base + make_remote_update(trainer, 2)
+    merged = trainer.outer_optimizer.merged + make_remote_update(trainer, 2)
     losses = trainer.train(1, 0.1)
     trainer.rebase(merged)
     losses += trainer.train(2, 0.1)
@@ -54,15 +54,18 @@ def test_merged_weights_apply_to_the_next_step(make_trainer: MakeTrainer) -> Non
     assert losses[0].loss == isolated_losses[0].loss and losses[1].loss != isolated_losses[1].loss
     assert [s.step for s in losses] == [1, 2, 3]
     assert all(0 < s.spike_rate < 1 and s.num_tokens == 4 * 32 for s in losses)
-    assert np.array_equal(trainer.outer_optimizer.base, merged)
+    assert np.array_equal(trainer.outer_optimizer.merged, merged)
 
 
 def test_compute_update_sends_top_k(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
     trainer = make_trainer()
     trainer.train(3, 0.1)
-    base, local_update = trainer.outer_optimizer.base.copy(), get_live_weights(trainer) - trainer.outer_optimizer.base
-    update = trainer.compute_update(num_authors=4)
-    assert (update.num_tokens, update.weight) == (3 * 4 * 32, compute_contribution_weight(0.25, 4))
+    base, local_update = (
+        trainer.outer_optimizer.merged.copy(),
+        get_live_weights(trainer) - trainer.outer_optimizer.merged,
+    )
+    update = trainer.compute_update(num_workers=4)
+    assert (update.num_tokens, update.weight) == (3 * 4 * 32, compute_update_weight(0.25, 4))
     delta = decode_delta(update.delta, num_coordinates=len(base))
     assert len(delta.indices) == update.num_sent == -(-len(base) // 4)
     tensors = trainer.model.graph.tensor_specs()
@@ -75,7 +78,7 @@ def test_compute_update_sends_top_k(make_trainer: MakeTrainer, train_config: Tra
     error = np.linalg.norm(sent_values - local_update[delta.indices]) / np.linalg.norm(local_update[delta.indices])
     assert error < 0.1
     with pytest.raises(ValueError, match=r"call train\(\) first"):
-        trainer.compute_update(num_authors=4)
+        trainer.compute_update(num_workers=4)
 
 
 def test_first_round_uses_swarm_beta1(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
@@ -85,32 +88,32 @@ def test_first_round_uses_swarm_beta1(make_trainer: MakeTrainer, train_config: T
     assert trainers[0].compute_update(4).delta == trainers[1].compute_update(4).delta
 
 
-@pytest.mark.parametrize("num_authors", [1, 4])
+@pytest.mark.parametrize("num_workers", [1, 4])
 def test_swarm_beta1_applies_only_with_peers_and_survives_restart(
-    make_trainer: MakeTrainer, train_config: TrainConfig, num_authors: int
+    make_trainer: MakeTrainer, train_config: TrainConfig, num_workers: int
 ) -> None:
     first = make_trainer()
     first.train(1, 0.4)
-    first.compute_update(num_authors)
+    first.compute_update(num_workers)
     deltas = []
     for swarm_beta1 in (0.0, 0.7):
         trainer = make_trainer(train_config=train_config.replace(swarm_beta1=swarm_beta1))
         trainer.load_state(round_trip_state(first))
         trainer.train(2, 0.5)
-        deltas.append(trainer.compute_update(num_authors).delta)
-    assert (deltas[0] == deltas[1]) == (num_authors == 1)
+        deltas.append(trainer.compute_update(num_workers).delta)
+    assert (deltas[0] == deltas[1]) == (num_workers == 1)
 
 
 def test_resume_is_bit_exact(make_trainer: MakeTrainer) -> None:
     first = make_trainer()
     first.train(3, 0.0)
     first.compute_update(2)
-    first.rebase(first.outer_optimizer.base + make_remote_update(first, 3))
+    first.rebase(first.outer_optimizer.merged + make_remote_update(first, 3))
     first.train(2, 0.25)  # mid-round: live and base differ
     state = round_trip_state(first)
     resumed = make_trainer()
     for trainer in (first, resumed):
-        trainer.rebase(first.outer_optimizer.base)  # A node that starts does this first.
+        trainer.rebase(first.outer_optimizer.merged)  # A node that starts does this first.
     resumed.load_state(state)
     for trainer in (first, resumed):
         trainer.train(2, 0.4)

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 import spikemesh
 from spikemesh.errors import DataError, StoreError
 from spikemesh.lm.model_functions import SPIKING_MODEL
-from spikemesh.lm.volunteer import prepare_training
+from spikemesh.lm.worker import prepare_training
 from spikemesh.run.config.node_config import (
     NodeConfig,
     decode_path,

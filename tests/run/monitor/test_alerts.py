@@ -11,15 +11,15 @@ from msgspec.structs import replace
 from spikemesh.run.monitor.alerts import (
     POLLS_PER_PROGRESS_UPDATE,
     AlertMonitor,
-    ContributionExcluded,
     LowDiskSpace,
     LowSpikeRate,
     MembershipEnded,
     ProgressUpdate,
+    UpdateRetracted,
     UpdatesRemoved,
 )
 from spikemesh.run.monitor.relay import PERIOD_S, RelayMonitor
-from spikemesh.swarm.node import EventBus, VolunteerStatistics
+from spikemesh.swarm.node import EventBus, WorkerStatistics
 from spikemesh.ui.cli.render.node import CLEAR_LINE, StatusLine
 from tests.support.sim import VirtualClock, run_in_virtual_time
 from tests.ui.demo import statistics
@@ -29,7 +29,7 @@ MISSING_FOLDER = Path("/nonexistent")
 
 def make_statistics(*, spike_rate: float = 0.2, **changes: object) -> Any:
     """Return made-up statistics of a training node."""
-    volunteer = VolunteerStatistics(
+    volunteer = WorkerStatistics(
         state="training",
         round=11,
         num_rounds=60,
@@ -41,15 +41,15 @@ def make_statistics(*, spike_rate: float = 0.2, **changes: object) -> Any:
         eta_s=720.0,
         spike_rate=spike_rate,
     )
-    fields = {"volunteer": volunteer, "num_records": 120, "num_contributions": 120, "role": "member"}
+    fields = {"volunteer": volunteer, "num_records": 120, "num_updates": 120, "role": "member"}
     return replace(statistics.make_statistics(), **fields | changes)
 
 
 def test_alerts_fire_once_and_again_on_recurrence() -> None:
     healthy, monitor = make_statistics(), AlertMonitor(MISSING_FOLDER)
-    unhealthy = make_statistics(spike_rate=0.001, excluded_contributions=("ab" * 32,), free_bytes=10)
+    unhealthy = make_statistics(spike_rate=0.001, retracted_updates=("ab" * 32,), free_bytes=10)
     emitted = [[type(event) for event in monitor.poll(stats)] for stats in (healthy, unhealthy, unhealthy)]
-    assert emitted == [[], [ContributionExcluded, LowDiskSpace, LowSpikeRate], []]
+    assert emitted == [[], [UpdateRetracted, LowDiskSpace, LowSpikeRate], []]
     assert not [*monitor.poll(healthy)] and len([*monitor.poll(unhealthy)]) == 3
 
 
@@ -63,9 +63,7 @@ def test_progress_update_once_a_minute() -> None:
     monitor = AlertMonitor(MISSING_FOLDER)
     emitted = [event for _ in range(3 * POLLS_PER_PROGRESS_UPDATE) for event in monitor.poll(make_statistics())]
     assert [type(event) for event in emitted] == [ProgressUpdate] * 3
-    expected = (
-        "round 12 of 60, 12 min 00 s left, loss 3.075 bpb (merged 2.963), 512 tokens/s, 3 peers, 120 contributions, "
-    )
+    expected = "round 12 of 60, 12 min 00 s left, loss 3.075 bpb (merged 2.963), 512 tokens/s, 3 peers, 120 updates, "
     assert str(emitted[0]).startswith(expected)
 
 

@@ -29,6 +29,6 @@ def test_event_log_ignores_write_errors(tmp_path: Path) -> None:
 
 
 def test_finished_message_notes_when_others_trained_all_rounds() -> None:
-    assert "by other nodes, so none is left for you" in str(TrainingFinished(folder="my run", num_own_contributions=0))
-    message = str(TrainingFinished(folder="my run", num_own_contributions=3))
+    assert "by other nodes, so none is left for you" in str(TrainingFinished(folder="my run", num_own_updates=0))
+    message = str(TrainingFinished(folder="my run", num_own_updates=3))
     assert "by other nodes" not in message and "`spikemesh generate 'my run'`" in message

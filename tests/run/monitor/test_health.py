@@ -23,6 +23,6 @@ def test_all_problems_are_found_and_the_most_serious_one_is_the_diagnosis() -> N
 @pytest.mark.parametrize("requested_pause", [None, Pause(0)])
 def test_requested_pause_is_not_inferred_from_the_wording(reason: str, requested_pause: Pause | None) -> None:
     stats = make_statistics()
-    stats = replace(stats, volunteer=replace(stats.volunteer, state="paused", pause_reason=reason))
+    stats = replace(stats, worker=replace(stats.worker, state="paused", pause_reason=reason))
     state = health.diagnose(stats, is_running=True, now_s=0, requested_pause=requested_pause)
     assert state == health.Paused(reason, is_requested=requested_pause is not None)

@@ -12,14 +12,14 @@ from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics
 from spikemesh.swarm.crdt.moderation import Retract, Rollback
 from spikemesh.swarm.node import DatasetStatistics
 from spikemesh.swarm.node.statistics import MAX_LOSSES, LossPoint
-from tests.support.sim.fixtures import make_contribution
+from tests.support.sim.fixtures import make_update
 from tests.swarm.node.cluster import Cluster, run_in_cluster
 
 
 def test_only_own_retracted_updates_are_listed(tmp_path: Path) -> None:
     async def scenario(world: Cluster) -> None:
         node = await world.start(0)
-        updates = [make_contribution(author, seq, clock=seq) for seq, author in enumerate((0, 0, 1, 0), 1)]
+        updates = [make_update(signer, seq, clock=seq) for seq, signer in enumerate((0, 0, 1, 0), 1)]
         for update in updates:
             await node.publish(*update)
         _, own, other, last = (record.id for record, _ in updates)
@@ -27,8 +27,8 @@ def test_only_own_retracted_updates_are_listed(tmp_path: Path) -> None:
         await node.admin.apply(Retract((own, other)))
         await node.admin.apply(Rollback(last))
         stats = collect_statistics(node, LifetimeTotals(), None)
-        assert stats.excluded_contributions == (own.hex(),)
-        assert (stats.role, stats.revision, stats.num_records, stats.num_contributions) == ("admin", 2, 4, 1)
+        assert stats.retracted_updates == (own.hex(),)
+        assert (stats.role, stats.revision, stats.num_records, stats.num_updates) == ("admin", 2, 4, 1)
 
     run_in_cluster(tmp_path, scenario)
 
@@ -37,7 +37,7 @@ def test_peer_statistics_show_reachability_and_lag(tmp_path: Path) -> None:
     async def scenario(world: Cluster) -> None:
         local = await world.start(1)
         remote = await world.start(2, local)
-        await remote.publish(*make_contribution(2, 1))
+        await remote.publish(*make_update(2, 1))
         await world.wait_until_equal(local, remote)
         await world.clock.sleep(10.0)
         (peer,) = collect_statistics(local, LifetimeTotals(), None).peers
@@ -48,12 +48,12 @@ def test_peer_statistics_show_reachability_and_lag(tmp_path: Path) -> None:
         ) and peer.since_last_seen_s < 10.0
         await world.stop(2)
         for number in range(1, 4):
-            await local.publish(*make_contribution(1, number))
+            await local.publish(*make_update(1, number))
         await world.clock.sleep(3600.0)
         stats = collect_statistics(local, LifetimeTotals(), None)
         (peer,) = stats.peers
         assert (peer.is_reachable, peer.num_records_behind) == (False, 3) and peer.since_last_seen_s > 3600.0
-        assert [(author.id, author.num_contributions) for author in stats.authors] == [
+        assert [(signer.id, signer.num_updates) for signer in stats.workers] == [
             (local.id.hex(), 3),
             (remote.id.hex(), 1),
         ]
@@ -80,6 +80,6 @@ def test_loss_history_is_bounded_and_keeps_both_ends() -> None:
     stats = DatasetStatistics(path="", data_shard="0/1", num_bytes=1)
     for number in range(5000):
         stats = stats.add_progress(0, 0, (LossPoint(number, float(number)),))
-    numbers = [point.num_contributions for point in stats.loss_history_nats]
+    numbers = [point.num_updates for point in stats.loss_history_nats]
     assert len(numbers) == MAX_LOSSES and (numbers[0], numbers[-1]) == (0, 4999)
     assert max(np.diff(numbers)) < 5000 / MAX_LOSSES * 4

@@ -12,7 +12,7 @@ import numpy as np
 from blake3 import blake3
 
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, sign_proof, sign_record
-from spikemesh.swarm.crdt import DEFAULT_INVITE, Contribution, Genesis, Proof, Record
+from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis, Proof, Record, Update
 from spikemesh.swarm.node import Identity
 from spikemesh.utils.coordinates import TensorSpec
 from tests.support.deltas import select_top_k
@@ -69,8 +69,8 @@ def make_proof(index: int, invite: Identity = INVITE, run_id: bytes = RUN_ID) ->
     return sign_proof(run_id, peer_id(index), invite.private_key)
 
 
-def make_contribution(
-    author: int,
+def make_update(
+    signer: int,
     seq: int,
     *,
     delta: bytes | None = None,
@@ -81,21 +81,21 @@ def make_contribution(
     """Return a signed record that announces a delta, together with the encoded delta itself.
 
     Args:
-        author: Index of the signing node.
+        signer: Index of the signing node.
         seq: The record's sequence number among the signing node's records.
-        delta: The encoded delta. The default is random, and is seeded by `author` and `seq`.
+        delta: The encoded delta. The default is random, and is seeded by `signer` and `seq`.
         invite: The invite whose proof the record includes, if any.
         run_id: The id of the record's run.
-        **fields: Other fields of `Contribution`, such as `epoch`.
+        **fields: Other fields of `Update`, such as `rollback_id`.
     """
-    data = make_delta(author * 1000 + seq) if delta is None else delta
+    data = make_delta(signer * 1000 + seq) if delta is None else delta
     defaults: dict[str, Any] = {"round": seq, "weight": 1024, "num_tokens": 1, "delta_bytes": len(data)}
-    body = Contribution(
+    body = Update(
         run_id=run_id,
-        author=peer_id(author),
-        proof=None if invite is None else make_proof(author, invite, run_id),
+        signer=peer_id(signer),
+        proof=None if invite is None else make_proof(signer, invite, run_id),
         seq=seq,
         delta_hash=blake3(data).digest(),
         **defaults | fields,
     )
-    return sign_record(body, make_identity(author).private_key), data
+    return sign_record(body, make_identity(signer).private_key), data

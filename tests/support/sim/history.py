@@ -4,8 +4,8 @@ A weight update is *acknowledged* once its node has reported it as published. Th
 acknowledged updates with the state of the nodes. A check that fails raises `InvariantViolation`.
 
 A node's state is its *replica*, which consists of its signed records and its *accumulator*. Each record is a
-*contribution*, which adds one weight update (a *delta*) to the model. A contribution is *visible* unless the admin has
-removed it. The accumulator is the exact weighted sum of the deltas of all visible contributions.
+*update*, which adds one weight update (a *delta*) to the model. An update is *visible* unless the admin has
+removed it. The accumulator is the exact weighted sum of the deltas of all visible updates.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class History:
         self.counts[kind] += 1
 
     def acknowledge(self, record: Record, delta: bytes) -> None:
-        """Register a published contribution, which must never be lost from now on."""
+        """Register a published update, which must never be lost from now on."""
         self.acknowledged[record.id] = record
         self.deltas[blake3(delta).digest()] = delta
 
@@ -69,7 +69,7 @@ class History:
             raise InvariantViolation(f"node {node_index} lost {len(missing)} records in a crash")
 
     def check_convergence(self, replicas: Mapping[int, Replica]) -> None:
-        """Check that all replicas are equal, and that each acknowledged contribution is applied exactly once."""
+        """Check that all replicas are equal, and that each acknowledged update is applied exactly once."""
         self.check_digests(replicas.values())
         sets = Counter(replica.records.digest for replica in replicas.values())
         if len(sets) != 1:
@@ -78,11 +78,11 @@ class History:
             )
         replica = next(iter(replicas.values()))
         if missing := [record for record in self.acknowledged.values() if record.id not in replica.records]:
-            raise InvariantViolation(f"{len(missing)} of {len(self.acknowledged)} acknowledged contributions are lost")
+            raise InvariantViolation(f"{len(missing)} of {len(self.acknowledged)} acknowledged updates are lost")
         if not np.array_equal(
             self._compute_reference(replica), np.concatenate([c.values for c in replica.accumulator.chunks])
         ):
-            raise InvariantViolation("the accumulator does not equal the sum of the visible contributions")
+            raise InvariantViolation("the accumulator does not equal the sum of the visible updates")
 
     def _compute_reference(self, replica: Replica) -> np.ndarray[tuple[int], np.dtype[np.int64]]:
         """Sum the visible deltas with plain NumPy, independently of the accumulator code."""

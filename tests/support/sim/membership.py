@@ -23,14 +23,14 @@ from functools import partial
 from itertools import count
 
 from spikemesh.errors import BlobMissing, ModerationError, TransportError
-from spikemesh.swarm.crdt import Head, Record, RecordSet
+from spikemesh.swarm.crdt import Manifest, Record, RecordSet
 from spikemesh.swarm.crdt.moderation import AddInvite, BanInvite, BanKey, Decision, Retract, Rollback, TakeOver
 from spikemesh.swarm.node import BucketBackend, BucketClient, BucketConfig, GossipConfig, Identity, Node
 from spikemesh.swarm.node.admin import SEAL_DELTAS
 from spikemesh.swarm.node.clock import run_inline
 from tests.support.sim.clock import run_in_virtual_time
 from tests.support.sim.disk import MemoryBlobs, MemoryBucket
-from tests.support.sim.fixtures import ADMIN_KEY, INVITE, make_contribution, make_delta, peer_id
+from tests.support.sim.fixtures import ADMIN_KEY, INVITE, make_delta, make_update, peer_id
 from tests.support.sim.history import History, InvariantViolation
 from tests.support.sim.swarm import Member, Swarm
 
@@ -117,9 +117,11 @@ class _RandomHistory:
         self._bucket_only, self._small_budgets = set[int](), set[int]()
         self._blobs: dict[int, _WithholdingBlobs] = {}
         self._invites, self._seqs = [INVITE], count(1)
-        self._accepted_under: dict[bytes, bytes] = {}  # Record id -> the head of the first node that accepted it.
-        self._signed: dict[bytes, tuple[Head, Head]] = {}  # Manifest id -> the previous head, and the new head.
-        self._decisions: dict[bytes, tuple[Decision, RecordSet]] = {}  # Manifest id -> what the signer had.
+        self._accepted_under: dict[bytes, bytes] = {}  # Record id -> the manifest of the first node that accepted it.
+        self._signed: dict[
+            bytes, tuple[Manifest, Manifest]
+        ] = {}  # ManifestBody id -> the previous manifest, and the new manifest.
+        self._decisions: dict[bytes, tuple[Decision, RecordSet]] = {}  # ManifestBody id -> what the signer had.
 
     async def run(self) -> HistoryResult:
         actions: dict[Callable[[], Awaitable[None]], int] = {
@@ -162,9 +164,9 @@ class _RandomHistory:
         if self._bucket is not None and (index <= 1 or index in self._bucket_only):
             client, rng = BucketClient(self._bucket, run_inline), random.Random(self._rng.random())
             node.add_bucket(BucketBackend(context=node.context, client=client, rng=rng, config=BUCKET))
-        node.admission.head_listeners.append(self._record_head)
+        node.admission.manifest_listeners.append(self._record_manifest)
 
-    def _record_head(self, old: Head, new: Head) -> None:
+    def _record_manifest(self, old: Manifest, new: Manifest) -> None:
         self._signed.setdefault(new.signed.id, (old, new))  # The signer is the first node to adopt a manifest.
 
     def _pick_online(self, among: Collection[int] | None = None) -> int | None:
@@ -181,23 +183,23 @@ class _RandomHistory:
             if node.ledger.is_full:
                 self._events["pause"] += 1
                 return
-            self._accepted_under[await self._swarm.publish(index)] = node.ledger.head.signed.id
+            self._accepted_under[await self._swarm.publish(index)] = node.ledger.manifest.signed.id
 
     async def _attack(self) -> None:
         """Send different updates with the same sequence number to two nodes."""
         kind, seq = self._rng.choice(("equivocation", "withheld delta", "outsider")), next(self._seqs)
-        author, invite = (OUTSIDER, None) if kind == "outsider" else (EQUIVOCATOR, INVITE)
+        signer, invite = (OUTSIDER, None) if kind == "outsider" else (EQUIVOCATOR, INVITE)
         self._events[kind] += 1
         for _ in range(2):
             if (index := self._pick_online(self._swarm.members.keys() - self._bucket_only)) is None:
                 return
             node, delta = self._swarm.node(index), make_delta(self._rng.getrandbits(32))
-            head = node.ledger.head
-            record, _ = make_contribution(author, seq, delta=delta, invite=invite, epoch=head.manifest.epoch)
+            manifest = node.ledger.manifest
+            record, _ = make_update(signer, seq, delta=delta, invite=invite, rollback_id=manifest.body.rollback_id)
             await node.admission.admit([record.wire], _Sender(None if kind == "withheld delta" else delta))
             if kind == "equivocation" and record.id in node.ledger.records:
                 self._swarm.history.acknowledge(record, delta)
-                self._accepted_under[record.id] = head.signed.id
+                self._accepted_under[record.id] = manifest.signed.id
 
     async def _invite(self) -> None:
         index, name = self._pick_online(self._signers), f"invite {len(self._invites)}"
@@ -214,7 +216,7 @@ class _RandomHistory:
         records = node.ledger.records
         decisions: list[Decision] = [
             BanKey(peer_id(rng.choice([*range(1, len(self._swarm.members)), EQUIVOCATOR])), retract),
-            BanInvite(rng.choice(records.head.manifest.invites).name, retract),
+            BanInvite(rng.choice(records.manifest.body.invites).name, retract),
         ]
         if ids := [*records.visible]:
             decisions += 2 * [Retract((rng.choice(ids),))]
@@ -274,7 +276,7 @@ class _RandomHistory:
     def _check(self, healing_s: float) -> HistoryResult:
         swarm = self._swarm
         accepted, records = swarm.history.acknowledged, swarm.node(0).ledger.records
-        lost, manifest_id = dict(self._signed), records.head.signed.id
+        lost, manifest_id = dict(self._signed), records.manifest.signed.id
         while manifest_id in lost:
             manifest_id = lost.pop(manifest_id)[0].signed.id
         moderated = set[bytes]()
@@ -294,7 +296,7 @@ class _RandomHistory:
         reference.check_convergence({index: swarm.node(index).ledger.replica for index in swarm.members})
         nodes = [swarm.node(index) for index in swarm.members]
         self._events["admin fork"] += bool(lost)
-        self._events["pruning"] += any(node.ledger.num_reversible < len(records.head.sealed) for node in nodes)
+        self._events["pruning"] += any(node.ledger.num_reversible < len(records.manifest.sealed) for node in nodes)
         self._events["snapshot"] += any(node.catch_up.started_from_snapshot for node in nodes)
         return HistoryResult(
             events=dict(+self._events),
@@ -312,23 +314,26 @@ def _find_excluded(decision: Decision, before: RecordSet, accepted: Sequence[Rec
     This restates the rules without `crdt.moderation`. A ban or a rollback also excludes updates that the signer had not
     received.
     """
-    seen, unseen, head = [*before], [record for record in accepted if record.id not in before], before.head
+    seen, unseen, manifest = [*before], [record for record in accepted if record.id not in before], before.manifest
     match decision:
         case Retract(ids):
             return set(ids)
         case Rollback(first):
             log = [record.id for record in seen]
-            return {*log[log.index(first) :], *(r.id for r in unseen if r.body.epoch == head.manifest.epoch)}
+            return {
+                *log[log.index(first) :],
+                *(r.id for r in unseen if r.body.rollback_id == manifest.body.rollback_id),
+            }
         case BanKey(key, retract):
-            keys, closed = {key}, {_get_invite(record) for record in seen if record.body.author == key}
-            exempt = head.admitted | {record.body.author for record in seen}
+            keys, closed = {key}, {_get_invite(record) for record in seen if record.body.signer == key}
+            exempt = manifest.admitted | {record.body.signer for record in seen}
         case BanInvite(name, retract):
-            closed, exempt = {ADMIN_KEY.derive_invite(name).id}, head.admitted
-            keys = {record.body.author for record in seen if _get_invite(record) in closed} - {head.manifest.admin_node}
+            closed, exempt = {ADMIN_KEY.derive_invite(name).id}, manifest.admitted
+            keys = {record.body.signer for record in seen if _get_invite(record) in closed} - {manifest.body.admin_node}
         case _:
             return set()
-    cut_off = (r for r in unseen if r.body.author in keys or (_get_invite(r) in closed and r.body.author not in exempt))
-    return {record.id for record in cut_off} | {record.id for record in seen if retract and record.body.author in keys}
+    cut_off = (r for r in unseen if r.body.signer in keys or (_get_invite(r) in closed and r.body.signer not in exempt))
+    return {record.id for record in cut_off} | {record.id for record in seen if retract and record.body.signer in keys}
 
 
 def _get_invite(record: Record) -> bytes:

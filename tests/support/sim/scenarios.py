@@ -7,7 +7,7 @@ Each scenario has a *script*, an async function that controls a `Swarm` of simul
 `InvariantViolation` if the nodes misbehave. Every script ends with `Swarm.settle`, which checks that all online nodes
 have converged to the same state.
 
-Nodes do not really train. `Swarm.publish` makes a node publish a *contribution*, which is a small signed *record* that
+Nodes do not really train. `Swarm.publish` makes a node publish a *update*, which is a small signed *record* that
 refers to a random weight update (a *delta*). Peers receive the record first and then download its delta.
 """
 
@@ -134,7 +134,7 @@ async def join_storm(swarm: Swarm, num_nodes: int) -> None:
 
 @scenario(num_nodes=5, gossip=GossipConfig(period_s=1800.0))
 async def week_offline(swarm: Swarm, num_nodes: int) -> None:
-    """One node goes offline for a week with an unsent contribution, while the others keep training."""
+    """One node goes offline for a week with an unsent update, while the others keep training."""
     await start_swarm(swarm, num_nodes)
     await swarm.settle(within_s=20 * HOUR_S)
     offline_node, others = num_nodes - 1, [*range(num_nodes - 1)]
@@ -256,7 +256,7 @@ async def chaos(swarm: Swarm, num_nodes: int) -> None:
 async def start_swarm(swarm: Swarm, num_nodes: int, num_publishers: int | None = None) -> None:
     """Start all nodes at once, each with the addresses of up to three others.
 
-    Then the first `num_publishers` nodes (by default, all nodes) publish one contribution each.
+    Then the first `num_publishers` nodes (by default, all nodes) publish one update each.
     """
     contacts = [swarm.rng.sample(range(index), min(3, index)) for index in range(num_nodes)]
     await asyncio.gather(*(swarm.start(index, *node_contacts) for index, node_contacts in enumerate(contacts)))

@@ -1,7 +1,7 @@
 """Run many nodes in one process, using the production node code, a virtual clock, and a simulated network and disks.
 
-Nodes do not really train. They publish *contributions*, which are signed *records* that refer to random weight updates.
-A contribution is *acknowledged* once its node has published it. An acknowledged contribution must never be lost.
+Nodes do not really train. They publish *updates*, which are signed *records* that refer to random weight updates.
+An update is *acknowledged* once its node has published it. An acknowledged update must never be lost.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from tests.support.sim.fixtures import (
     INVITE,
     RUN_ID,
     THETA0,
-    make_contribution,
     make_identity,
+    make_update,
     peer_id,
 )
 from tests.support.sim.history import History, InvariantViolation
@@ -158,11 +158,11 @@ class Swarm:
         self.history.check_digests([before, reopened])
 
     async def publish(self, index: int) -> bytes:
-        """Publish a random contribution from this node, acknowledge it if it counts, and return its record id."""
+        """Publish a random update from this node, acknowledge it if it counts, and return its record id."""
         node, member = self.node(index), self.members[index]
         member.last_seq += 1
-        epoch, clock = node.ledger.head.manifest.epoch, node.ledger.records.next_clock
-        record, delta = make_contribution(index, member.last_seq, invite=member.invite, epoch=epoch, clock=clock)
+        rollback_id, clock = node.ledger.manifest.body.rollback_id, node.ledger.records.next_clock
+        record, delta = make_update(index, member.last_seq, invite=member.invite, rollback_id=rollback_id, clock=clock)
         if await node.publish(record, delta):
             self.history.acknowledge(record, delta)
         self._record("publish", record.id)

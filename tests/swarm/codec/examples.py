@@ -34,7 +34,7 @@ from spikemesh.swarm.codec import (
     sign_proof,
     sign_record,
 )
-from spikemesh.swarm.crdt import Contribution, Genesis, Guest, Invite, LocalTensor, Manifest, Removal, SyncMessage
+from spikemesh.swarm.crdt import Genesis, Guest, Invite, LocalTensor, ManifestBody, Removal, SyncMessage, Update
 from spikemesh.swarm.crdt.manifest import BlobRef, describe_page, pack_records
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec, find_chunk_bounds
 
@@ -69,11 +69,11 @@ GENESIS = Genesis(
 RUN_ID = compute_run_id(GENESIS)
 PROOF = sign_proof(RUN_ID, AUTHOR, INVITE_KEY)
 
-BODY = Contribution(
+BODY = Update(
     run_id=RUN_ID,
-    author=AUTHOR,
+    signer=AUTHOR,
     proof=PROOF,
-    epoch=5,
+    rollback_id=5,
     weight=1024,
     delta_hash=b"\x02" * 32,
     delta_bytes=350,
@@ -84,16 +84,16 @@ BODY = Contribution(
     time_s=1_700_000_000,
     name="Ada",
 )
-CONTRIBUTION = sign_record(BODY, KEY)
-GUEST_CONTRIBUTION = sign_record(replace(BODY, proof=None, guest=Guest(b"\x03" * 32, 1), loss_change=-0.25), KEY)
+UPDATE = sign_record(BODY, KEY)
+GUEST_UPDATE = sign_record(replace(BODY, proof=None, guest=Guest(b"\x03" * 32, 1), loss_change=-0.25), KEY)
 
-HISTORY = (CONTRIBUTION, GUEST_CONTRIBUTION)
+HISTORY = (UPDATE, GUEST_UPDATE)
 PAGE = pack_records(HISTORY)
 MANIFEST = sign_manifest(
-    Manifest(
+    ManifestBody(
         run_id=RUN_ID,
         revision=4,
-        epoch=5,
+        rollback_id=5,
         admin_node=AUTHOR,
         invites=(Invite("default", INVITE), Invite("lab", b"\x04" * 32, is_open=False)),
         admitted=(AUTHOR,),
@@ -123,7 +123,7 @@ SYNC = SyncMessage(
     fingerprints={"": b"\x07" * 16, "0f": b"\x08" * 16},
     id_lists={"a": (b"\xa1" * 32, b"\xa2" * 32), "0f" * 32: ()},
     wanted=(b"\x0a" * 32,),
-    records=(CONTRIBUTION.wire,),
+    records=(UPDATE.wire,),
 )
 MESSAGES: tuple[Message, ...] = (
     HELLO,
@@ -135,7 +135,7 @@ MESSAGES: tuple[Message, ...] = (
     BlobPart(data=b"part", total_bytes=350),
     GetPartHashes(hash=b"\x02" * 32),
     PartHashes(total_bytes=350, hashes=(b"\x02" * 32,)),
-    Submission(record=CONTRIBUTION.wire),
+    Submission(record=UPDATE.wire),
     Verdict(state="refused", reason="the update raises the loss"),
     Refusal(reason="busy", text="try again"),
 )

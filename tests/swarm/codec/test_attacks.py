@@ -38,9 +38,8 @@ from tests.support.deltas import decode_delta
 from tests.swarm.codec.attacks import deltas, genesis, manifests, messages, records
 from tests.swarm.codec.examples import (
     CHUNK,
-    CONTRIBUTION,
     GENESIS,
-    GUEST_CONTRIBUTION,
+    GUEST_UPDATE,
     HELLO,
     MANIFEST,
     PAGE,
@@ -48,6 +47,7 @@ from tests.swarm.codec.examples import (
     SECRET_TICKET,
     SYNC,
     TICKET,
+    UPDATE,
     random_delta,
 )
 
@@ -103,8 +103,8 @@ Reencoder = Callable[[bytes], bytes]
 
 FORMATS: dict[str, tuple[Reencoder, bytes]] = {
     "delta": (reencode_delta, deltas.VALID),
-    "contribution": (reencode_record, CONTRIBUTION.wire),
-    "guest's contribution": (reencode_record, GUEST_CONTRIBUTION.wire),
+    "update": (reencode_record, UPDATE.wire),
+    "guest's update": (reencode_record, GUEST_UPDATE.wire),
     "manifest": (reencode_manifest, MANIFEST.wire),
     "page": (reencode_page, PAGE),
     "genesis": (reencode_genesis, encode_genesis(GENESIS)),

@@ -16,7 +16,7 @@ from spikemesh.swarm.codec import (
     decode_genesis,
     decode_manifest,
     decode_record,
-    decode_stored_head,
+    decode_stored_manifest,
     encode_genesis,
     sign_manifest,
     sign_record,
@@ -25,7 +25,7 @@ from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES
 from spikemesh.swarm.codec.delta import MAX_COORDINATES
 from spikemesh.swarm.codec.manifests import MAX_PAGE_BYTES
-from spikemesh.swarm.crdt import WEIGHT_ONE, BlobRef, Genesis, Guest, Head, Invite
+from spikemesh.swarm.crdt import WEIGHT_ONE, BlobRef, Genesis, Guest, Invite, Manifest
 from spikemesh.swarm.crdt.manifest import PAGE_RECORDS
 from spikemesh.swarm.crdt.records import FORMAT, MAX_COUNTER
 from spikemesh.utils.coordinates import TensorSpec, count_chunks
@@ -34,10 +34,9 @@ from tests.swarm.codec.examples import (
     ADMIN_KEY,
     AUTHOR,
     BODY,
-    CONTRIBUTION,
     GENESIS,
     GOLDEN,
-    GUEST_CONTRIBUTION,
+    GUEST_UPDATE,
     HISTORY,
     INVITE,
     INVITE_KEY,
@@ -46,6 +45,7 @@ from tests.swarm.codec.examples import (
     PAGE,
     PROOF,
     RUN_ID,
+    UPDATE,
 )
 
 ids = st.binary(min_size=32, max_size=32)
@@ -54,8 +54,8 @@ counters = st.integers(1, MAX_COUNTER)
 ENCODINGS = {
     "genesis": encode_genesis(GENESIS),
     "proof": encode(PROOF),
-    "contribution": CONTRIBUTION.wire,
-    "guest_contribution": GUEST_CONTRIBUTION.wire,
+    "update": UPDATE.wire,
+    "guest_update": GUEST_UPDATE.wire,
     "manifest": MANIFEST.wire,  # It holds the hash of `PAGE`, and so fixes that encoding as well.
 }
 
@@ -66,13 +66,13 @@ def test_golden_encoding(name: str) -> None:
 
 
 def test_ids_are_hashes_of_the_encodings() -> None:
-    for name, digest in {"genesis": RUN_ID, "contribution": CONTRIBUTION.id, "manifest": MANIFEST.id}.items():
+    for name, digest in {"genesis": RUN_ID, "update": UPDATE.id, "manifest": MANIFEST.id}.items():
         assert digest == blake3(ENCODINGS[name]).digest()
 
 
 def test_signed_bytes_follow_the_specification() -> None:
     assert PROOF.signature == INVITE_KEY.sign(b"spikemesh/4 invite\0" + RUN_ID + AUTHOR)
-    assert CONTRIBUTION.wire[:64] == KEY.sign(b"spikemesh/4 record\0" + CONTRIBUTION.wire[64:])
+    assert UPDATE.wire[:64] == KEY.sign(b"spikemesh/4 record\0" + UPDATE.wire[64:])
     assert MANIFEST.wire[:64] == ADMIN_KEY.sign(b"spikemesh/4 manifest\0" + MANIFEST.wire[64:])
 
 
@@ -85,7 +85,7 @@ def test_signed_bytes_follow_the_specification() -> None:
             "delta_hash": ids,
             "name": st.text(st.characters(codec="utf-8"), max_size=32),
             "loss_change": st.none() | st.floats(allow_nan=False, allow_infinity=False),
-            **dict.fromkeys(("epoch", "seq", "clock", "num_tokens", "time_s"), counters),
+            **dict.fromkeys(("rollback_id", "seq", "clock", "num_tokens", "time_s"), counters),
         }
     )
 )
@@ -95,7 +95,7 @@ def test_record_round_trip(fields: dict[str, object]) -> None:
 
 
 def test_largest_record_is_within_the_limit() -> None:
-    counts = dict.fromkeys(("epoch", "seq", "clock", "num_tokens", "time_s"), MAX_COUNTER)
+    counts = dict.fromkeys(("rollback_id", "seq", "clock", "num_tokens", "time_s"), MAX_COUNTER)
     body = replace(
         BODY, **counts, guest=Guest(AUTHOR, 1023), delta_bytes=1 << 31, round=1 << 20, name="🧠" * 32, loss_change=0.1
     )
@@ -129,11 +129,11 @@ def test_manifest_has_room_for_the_largest_model_and_five_million_updates() -> N
     assert decode_manifest(sign_manifest(body, genesis, ADMIN_KEY).wire, genesis, run_id=RUN_ID).body == body
 
 
-def test_stored_head_round_trip() -> None:
+def test_stored_manifest_round_trip() -> None:
     read_blob = {blake3(PAGE).digest(): PAGE}.__getitem__
-    head = decode_stored_head(MANIFEST.wire, GENESIS, RUN_ID, read_blob)
-    assert (head.signed, head.history) == (MANIFEST, HISTORY)
-    assert decode_stored_head(b"", GENESIS, RUN_ID, read_blob).signed == Head.initial(GENESIS, RUN_ID).signed
+    manifest = decode_stored_manifest(MANIFEST.wire, GENESIS, RUN_ID, read_blob)
+    assert (manifest.signed, manifest.history) == (MANIFEST, HISTORY)
+    assert decode_stored_manifest(b"", GENESIS, RUN_ID, read_blob).signed == Manifest.initial(GENESIS, RUN_ID).signed
 
 
 @settings(max_examples=100, derandomize=True, deadline=None)

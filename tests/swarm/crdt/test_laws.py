@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spikemesh.errors import ModerationError
-from spikemesh.swarm.crdt import Accumulator, Contribution, Guest, Head, Record, RecordSet, Replica, find_terms
+from spikemesh.swarm.crdt import Accumulator, Guest, Manifest, Record, RecordSet, Replica, Update, find_terms
 from spikemesh.swarm.crdt.moderation import AddInvite, BanInvite, BanKey, Decision, Retract, Rollback, Seal, TakeOver
 from spikemesh.swarm.crdt.records import MAX_COUNTER
 from tests.support.deltas import Delta
@@ -20,7 +20,7 @@ from tests.swarm.crdt.builders import ADA, BO, CY, DEFAULT, FOUNDER, LAB, START,
 KEYS = st.sampled_from([FOUNDER, ADA, BO])
 ZERO = Accumulator.zero(4)
 
-Item = Record | Head
+Item = Record | Manifest
 
 
 @st.composite
@@ -30,8 +30,10 @@ def runs(draw: st.DrawFn) -> list[Item]:
     for _ in range(draw(st.integers(4, 14))):
         records = draw(st.just(states[-1]) | st.sampled_from(states))
         if draw(st.booleans()):
-            invite, epoch = draw(st.sampled_from([DEFAULT, LAB, None])), records.head.manifest.epoch
-            record = make_record(draw(KEYS), draw(st.integers(1, 2)), invite, epoch=epoch, weight=len(items) + 1)
+            invite, rollback_id = draw(st.sampled_from([DEFAULT, LAB, None])), records.manifest.body.rollback_id
+            record = make_record(
+                draw(KEYS), draw(st.integers(1, 2)), invite, rollback_id=rollback_id, weight=len(items) + 1
+            )
             items.append(record)
             states.append(apply(records, record))
             continue
@@ -39,11 +41,11 @@ def runs(draw: st.DrawFn) -> list[Item]:
         decisions: list[Decision] = [Seal(), Retract((target,)), Rollback(target), BanKey(key), TakeOver(key)]
         with contextlib.suppress(ModerationError):
             states.append(apply(records, draw(st.sampled_from([*decisions, AddInvite("lab", LAB), BanInvite("lab")]))))
-            items.append(states[-1].head)
+            items.append(states[-1].manifest)
     return items
 
 
-def load_delta(body: Contribution) -> Delta:
+def load_delta(body: Update) -> Delta:
     return make_delta(4, {body.delta_hash[0] % 4: body.delta_hash[1] + 1})
 
 
@@ -56,7 +58,7 @@ def deliver(replica: Replica, items: Iterable[Item]) -> Replica:
         if isinstance(item, Record):
             replica = replica.insert([item, item], load_delta)
         else:
-            records = replica.records.with_head(item)
+            records = replica.records.with_manifest(item)
             replica = Replica(records, add_terms(replica.accumulator, replica.records, records))
     return replica
 
@@ -84,12 +86,12 @@ def test_every_state_is_as_if_only_its_visible_updates_had_existed(items: list[I
         old, before = replica, (dict(replica.records.visible), replica.accumulator.chunks[0].values.tobytes())
         records, accumulator = (replica := deliver(old, [item])).records, replica.accumulator
         assert accumulator == ZERO.accumulate((load_delta(body), body.weight) for body in records.visible.values())
-        assert records.counts == Counter(body.author for body in records.visible.values())
+        assert records.counts == Counter(body.signer for body in records.visible.values())
         latest = {
-            key: max(body.seq for body in records.visible.values() if body.author == key) for key in records.counts
+            key: max(body.seq for body in records.visible.values() if body.signer == key) for key in records.counts
         }
         assert {key: body.seq for key, body in records.latest.items()} == latest
-        assert records.num_visible == len(records.visible) and records.head.rank >= old.records.head.rank
+        assert records.num_visible == len(records.visible) and records.manifest.rank >= old.records.manifest.rank
         assert (dict(old.records.visible), old.accumulator.chunks[0].values.tobytes()) == before
 
 
@@ -102,7 +104,7 @@ def test_every_state_is_as_if_only_its_visible_updates_had_existed(items: list[I
         pytest.param(make_record(ADA, invite=b"unknown"), False, id="unknown invite"),
         pytest.param(make_record(ADA, invite=LAB), False, id="closed invite"),
         pytest.param(make_record(BO), False, id="banned key with an open invite"),
-        pytest.param(make_record(ADA, epoch=1), False, id="another epoch"),
+        pytest.param(make_record(ADA, rollback_id=1), False, id="another epoch"),
         pytest.param(make_record(FOUNDER, guest=Guest(CY, 0)), True, id="guest of the admin's node"),
         pytest.param(make_record(ADA, guest=Guest(CY, 0)), False, id="guest of a member"),
         pytest.param(make_record(FOUNDER, guest=Guest(BO, 0)), False, id="banned guest"),
@@ -119,22 +121,22 @@ def test_updates_with_the_same_sequence_number_both_count() -> None:
 
 def test_longer_history_outranks_any_number_of_revisions() -> None:
     trained, outdated = apply(START, make_record(ADA), Seal()), apply(START, Seal(), Seal(), Seal())
-    assert trained.with_head(outdated.head) is trained
-    assert outdated.with_head(trained.head) == trained
+    assert trained.with_manifest(outdated.manifest) is trained
+    assert outdated.with_manifest(trained.manifest) == trained
 
 
 def test_updates_that_a_lost_manifest_sealed_return_to_the_tail() -> None:
     kept, retracted = make_record(ADA, 1), make_record(ADA, 2)
     loser = apply(START, kept, retracted, Retract((retracted.id,)))
     winner = apply(START, *(make_record(BO, seq) for seq in range(1, 4)), Seal())
-    assert [*loser.with_head(winner.head).tail] == [kept.id]
+    assert [*loser.with_manifest(winner.manifest).tail] == [kept.id]
 
 
 def test_update_follows_those_that_its_author_had_merged() -> None:
-    author = apply(START, make_record(CY, 1, clock=1), make_record(CY, 2, clock=2), Seal())
-    first = make_record(ADA, clock=author.next_clock)
-    second = make_record(BO, clock=apply(author, first).next_clock)
-    assert apply(author, second, first, Seal()).head.history[2:] == (first, second)
+    signer = apply(START, make_record(CY, 1, clock=1), make_record(CY, 2, clock=2), Seal())
+    first = make_record(ADA, clock=signer.next_clock)
+    second = make_record(BO, clock=apply(signer, first).next_clock)
+    assert apply(signer, second, first, Seal()).manifest.history[2:] == (first, second)
 
 
 def test_false_clock_has_no_effect_once_it_is_sealed() -> None:
@@ -145,5 +147,5 @@ def test_false_clock_has_no_effect_once_it_is_sealed() -> None:
 def test_contributors_are_current_members_with_a_visible_update() -> None:
     guests = make_record(FOUNDER, guest=Guest(CY, 0))
     records = apply(START, make_record(ADA), make_record(BO), guests, BanKey(BO))
-    assert [key for key in (FOUNDER, ADA, BO, CY, LAB) if records.is_contributor(key)] == [FOUNDER, ADA]
+    assert [key for key in (FOUNDER, ADA, BO, CY, LAB) if records.is_active_member(key)] == [FOUNDER, ADA]
     assert records.counts == {ADA: 1, BO: 1, CY: 1}

@@ -16,7 +16,7 @@ import pytest
 from msgspec.structs import replace
 
 from spikemesh.errors import ModerationError
-from spikemesh.swarm.crdt import BlobRef, Contribution, Guest, Head, Record, RecordSet, find_terms
+from spikemesh.swarm.crdt import BlobRef, Guest, Manifest, Record, RecordSet, Update, find_terms
 from spikemesh.swarm.crdt.moderation import (
     AddInvite,
     BanInvite,
@@ -28,7 +28,7 @@ from spikemesh.swarm.crdt.moderation import (
     TakeOver,
     decide,
 )
-from tests.swarm.crdt.builders import DEFAULT, FOUNDER, START, make_head, make_record
+from tests.swarm.crdt.builders import DEFAULT, FOUNDER, START, make_manifest, make_record
 
 NUM_NODES, NUM_ADMINS = 6, 2
 """The first two nodes have the admin key."""
@@ -38,7 +38,7 @@ OUTSIDER, GUEST = b"outsider", b"guest"
 INVITES = {"default": DEFAULT, "a": b"a", "b": b"b"}
 
 
-def get_value(body: Contribution) -> int:
+def get_value(body: Update) -> int:
     """Return the update's delta, which in this model is one integer."""
     return int.from_bytes(body.delta_hash[:8], "big")
 
@@ -62,7 +62,7 @@ class Oracle:
         new.history += tuple(sorted(tail, key=lambda record: record.body.clock))
         new.num_decisions += 1
         ids, keys_to_retract = [record.id for record in new.history], set[bytes]()
-        uses = {(record.body.author, record.body.proof.invite) for record in new.history if record.body.proof}
+        uses = {(record.body.signer, record.body.proof.invite) for record in new.history if record.body.proof}
         match decision:
             case TakeOver(node):
                 new.admin_node, new.admitted, new.banned = node, new.admitted | {node}, new.banned - {node}
@@ -71,10 +71,10 @@ class Oracle:
             case BanKey(key, retract):
                 closed = {invite for invite in new.open_invites if (key, invite) in uses}
                 new.open_invites, new.banned = new.open_invites - closed, new.banned | {key}
-                new.admitted |= {author for author, invite in uses if invite in closed}
+                new.admitted |= {signer for signer, invite in uses if invite in closed}
                 keys_to_retract = {key} if retract else set()
             case BanInvite(name, retract):
-                keys = {author for author, invite in uses if invite == INVITES[name]} - {new.admin_node}
+                keys = {signer for signer, invite in uses if invite == INVITES[name]} - {new.admin_node}
                 new.open_invites, new.admitted = new.open_invites - {INVITES[name]}, new.admitted - keys
                 keys_to_retract = keys if retract else set()
             case Retract(targets):
@@ -82,18 +82,18 @@ class Oracle:
             case Rollback(target):
                 new.removed, new.rollback = new.removed | set(ids[ids.index(target) :]), object()
         new.removed |= {
-            r.id for r in new.history if (r.body.guest.key if r.body.guest else r.body.author) in keys_to_retract
+            r.id for r in new.history if (r.body.guest.key if r.body.guest else r.body.signer) in keys_to_retract
         }
         return new
 
     def counts(self, record: Record, rollback: object) -> bool:
-        """Return whether an update counts, given the last rollback that its author knew of."""
+        """Return whether an update counts, given the last rollback that its signer knew of."""
         if any(record.id == listed.id for listed in self.history):
             return record.id not in self.removed
         body = record.body
-        is_invited = body.author in self.admitted or (body.proof is not None and body.proof.invite in self.open_invites)
-        is_validated = body.guest is None or (body.author == self.admin_node and body.guest.key not in self.banned)
-        return is_invited and is_validated and body.author not in self.banned and rollback is self.rollback
+        is_invited = body.signer in self.admitted or (body.proof is not None and body.proof.invite in self.open_invites)
+        is_validated = body.guest is None or (body.signer == self.admin_node and body.guest.key not in self.banned)
+        return is_invited and is_validated and body.signer not in self.banned and rollback is self.rollback
 
 
 @dataclass
@@ -109,28 +109,28 @@ class ModelNode:
             self.records, self.total = self.records.insert([record]), self.total + get_value(record.body)
             self.deltas.add(record.body.delta_hash)
 
-    def adopt(self, head: Head, available: set[bytes]) -> None:
-        """Switch heads by deltas if they are all available, and otherwise by the accumulator that the admin signed."""
-        if (records := self.records.with_head(head)) is self.records:
+    def adopt(self, manifest: Manifest, available: set[bytes]) -> None:
+        """Switch manifests by deltas if all are available, and otherwise by the signed accumulator."""
+        if (records := self.records.with_manifest(manifest)) is self.records:
             return
-        signed_total, terms = int.from_bytes(head.manifest.chunks[0].hash, "big"), self._find_terms(head)
+        signed_total, terms = int.from_bytes(manifest.body.chunks[0].hash, "big"), self._find_terms(manifest)
         if all(body.delta_hash in self.deltas | available for body, _ in terms):
             assert self.total + sum(get_value(body) * weight for body, weight in terms) == signed_total
             self.deltas |= {body.delta_hash for body, _ in terms}
         tail = [record for record in records.tail.values() if record.body.delta_hash in self.deltas]
-        self.records, self.total = RecordSet(head).insert(tail), signed_total + sum(get_value(r.body) for r in tail)
-        self.deltas &= {record.body.delta_hash for record in (*head.history[-ARCHIVE:], *tail)}
+        self.records, self.total = RecordSet(manifest).insert(tail), signed_total + sum(get_value(r.body) for r in tail)
+        self.deltas &= {record.body.delta_hash for record in (*manifest.history[-ARCHIVE:], *tail)}
 
-    def sign(self, decision: Decision) -> Head:
+    def sign(self, decision: Decision) -> Manifest:
         draft = decide(self.records, decision)
         terms = self._find_terms(draft)
         if any(body.delta_hash not in self.deltas for body, _ in terms):
             raise ModerationError("beyond the archive")
         total = self.total + sum(get_value(body) * weight for body, weight in terms)
-        return make_head(replace(draft.manifest, chunks=(BlobRef(total.to_bytes(32, "big"), 1),)), draft.history)
+        return make_manifest(replace(draft.body, chunks=(BlobRef(total.to_bytes(32, "big"), 1),)), draft.history)
 
-    def _find_terms(self, head: Head) -> list[tuple[Contribution, int]]:
-        return find_terms(self.records.visible, head.sealed)
+    def _find_terms(self, manifest: Manifest) -> list[tuple[Update, int]]:
+        return find_terms(self.records.visible, manifest.sealed)
 
 
 class History:
@@ -141,13 +141,13 @@ class History:
         keys = [FOUNDER, *(b"node %d" % number for number in range(1, NUM_NODES))]
         self.nodes = [ModelNode(key, rng.choice([DEFAULT, *INVITES.values()])) for key in keys]
         self.admins = self.nodes[: rng.randint(1, NUM_ADMINS)]
-        self.oracles = {START.head.signed.id: Oracle()}
+        self.oracles = {START.manifest.signed.id: Oracle()}
         self.rollbacks: dict[bytes, object] = {}
         self.published: list[Record] = []
         self.reached_admin: set[bytes] = set()
 
     def get_oracle(self, node: ModelNode) -> Oracle:
-        return self.oracles[node.records.head.signed.id]
+        return self.oracles[node.records.manifest.signed.id]
 
     def step(self) -> None:
         node, action = self.rng.choice(self.nodes), self.rng.random()
@@ -162,13 +162,13 @@ class History:
 
     def publish(self, node: ModelNode) -> None:
         rng, records = self.rng, node.records
-        author, invite = rng.choice([(node.key, node.invite)] * 6 + [(OUTSIDER, None), (OUTSIDER, b"unknown")])
+        signer, invite = rng.choice([(node.key, node.invite)] * 6 + [(OUTSIDER, None), (OUTSIDER, b"unknown")])
         record = make_record(
-            author,
+            signer,
             rng.randint(1, 3),  # Authors equivocate all the time.
             invite,
             guest=Guest(GUEST, 0) if rng.random() < 0.2 else None,
-            epoch=records.head.manifest.epoch,
+            rollback_id=records.manifest.body.rollback_id,
             clock=records.next_clock,
             delta_hash=rng.randbytes(32),
         )
@@ -185,32 +185,34 @@ class History:
             self.reached_admin.add(record.id)
 
     def pull(self, node: ModelNode, peer: ModelNode) -> None:
-        if peer.records.head is not node.records.head:
-            self.adopt(node, peer.records.head, peer.deltas)
+        if peer.records.manifest is not node.records.manifest:
+            self.adopt(node, peer.records.manifest, peer.deltas)
         for record in [record for record in peer.records.tail.values() if record.id not in node.records.tail]:
             assert record.body.delta_hash in peer.deltas, "a node must be able to deliver what it offers"
             self.offer(node, record)
 
-    def adopt(self, node: ModelNode, head: Head, available: set[bytes]) -> None:
-        old, offered = self.get_oracle(node), self.oracles[head.signed.id]
+    def adopt(self, node: ModelNode, manifest: Manifest, available: set[bytes]) -> None:
+        old, offered = self.get_oracle(node), self.oracles[manifest.signed.id]
         held = [r for r in node.records if r.id in node.records.visible and r.body.delta_hash in node.deltas]
-        node.adopt(head, available)
+        node.adopt(manifest, available)
         new, visible = self.get_oracle(node), node.records.visible
         lengths = [(len(oracle.history), oracle.num_decisions) for oracle in (new, old, offered)]
-        assert lengths[0] == max(lengths) and node.records.head.history == new.history
+        assert lengths[0] == max(lengths) and node.records.manifest.history == new.history
         if new is not old:
-            assert node.records.head.admitted == new.admitted - new.banned
+            assert node.records.manifest.admitted == new.admitted - new.banned
             for record in (*held, *new.history):
                 assert (record.id in visible) == new.counts(record, self.rollbacks[record.id])
             assert node.total == sum(map(get_value, visible.values()))
 
     def sign(self, admin: ModelNode, decision: Decision) -> None:
         try:
-            head = admin.sign(decision)
+            manifest = admin.sign(decision)
         except ModerationError:
             return
-        self.oracles.setdefault(head.signed.id, self.get_oracle(admin).apply([*admin.records.tail.values()], decision))
-        self.adopt(admin, head, set())
+        self.oracles.setdefault(
+            manifest.signed.id, self.get_oracle(admin).apply([*admin.records.tail.values()], decision)
+        )
+        self.adopt(admin, manifest, set())
 
     def choose_decision(self, admin: ModelNode) -> Decision:
         rng, recent = self.rng, [record.id for record in admin.records][-8:] or [b""]
@@ -249,7 +251,7 @@ def run_history(seed: int) -> None:
     ids = {record.id for record in oracle.history}
     expected = sum(get_value(record.body) for record in history.published if record.id in ids - oracle.removed)
     assert {node.total for node in history.nodes} == {expected}
-    assert len(ids) == len(oracle.history) and all(record.body.author != OUTSIDER for record in oracle.history)
+    assert len(ids) == len(oracle.history) and all(record.body.signer != OUTSIDER for record in oracle.history)
     assert len(history.admins) > 1 or history.reached_admin <= ids
     for record in history.published:  # Whatever was lost on the way must not count differently if it turns up now.
         history.offer(history.nodes[0], record, is_own=True)

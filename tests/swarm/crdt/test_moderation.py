@@ -50,15 +50,15 @@ def list_visible(records: RecordSet) -> list[int]:
 
 
 def can_publish(records: RecordSet, key: bytes, invite: bytes | None = DEFAULT) -> bool:
-    return records.accepts(make_record(key, 99, invite, epoch=records.head.manifest.epoch))
+    return records.accepts(make_record(key, 99, invite, rollback_id=records.manifest.body.rollback_id))
 
 
 @pytest.mark.parametrize("decision", DECISIONS, ids=lambda decision: type(decision).__name__)
 def test_every_decision_seals_the_tail_in_a_valid_newer_manifest(decision: Decision) -> None:
     draft = decide(RUN, decision)
-    assert draft.history == UPDATES and draft.manifest.revision == RUN.head.manifest.revision + 1
-    assert sign_manifest(draft.manifest, GENESIS, ADMIN_KEY.private_key).rank > RUN.head.rank
-    assert (draft.manifest.epoch != 0) == isinstance(decision, Rollback)
+    assert draft.history == UPDATES and draft.body.revision == RUN.manifest.body.revision + 1
+    assert sign_manifest(draft.body, GENESIS, ADMIN_KEY.private_key).rank > RUN.manifest.rank
+    assert (draft.body.rollback_id != 0) == isinstance(decision, Rollback)
 
 
 @pytest.mark.parametrize(
@@ -66,15 +66,15 @@ def test_every_decision_seals_the_tail_in_a_valid_newer_manifest(decision: Decis
 )
 def test_pages_do_not_depend_on_when_updates_were_sealed(old: int, new: int) -> None:
     updates = [make_record(FOUNDER, seq, None) for seq in range(1, new + 1)]
-    head = apply(apply(START.insert(updates[:old]), Seal()).insert(updates), Seal()).head
+    manifest = apply(apply(START.insert(updates[:old]), Seal()).insert(updates), Seal()).manifest
     pages = [tuple(updates[start : start + PAGE_RECORDS]) for start in range(0, new, PAGE_RECORDS)]
-    assert head.manifest.pages == tuple(map(describe_page, pages))
-    assert [decode_page(pack_records(head.get_page(n)), head.manifest, n) for n in range(len(pages))] == pages
+    assert manifest.body.pages == tuple(map(describe_page, pages))
+    assert [decode_page(pack_records(manifest.get_page(n)), manifest.body, n) for n in range(len(pages))] == pages
 
 
 def test_invite_admits_its_holders() -> None:
     assert not can_publish(START, ADA, LAB) and can_publish(RUN, ADA, LAB)
-    assert RUN.head.manifest.invites == (Invite("default", DEFAULT), Invite("lab", LAB))
+    assert RUN.manifest.body.invites == (Invite("default", DEFAULT), Invite("lab", LAB))
 
 
 def test_take_over_admits_the_node_and_moves_the_guests_to_it() -> None:
@@ -93,13 +93,13 @@ def test_ban_closes_the_invite_and_keeps_its_other_users(retract: bool, visible:
 
 def test_ban_closes_every_invite_that_the_key_has_used() -> None:
     records = apply(RUN, make_record(ADA, 3, LAB), BanKey(ADA))
-    assert not any(invite.is_open for invite in records.head.manifest.invites)
-    assert records.head.admitted == {FOUNDER, BO, CY}
+    assert not any(invite.is_open for invite in records.manifest.body.invites)
+    assert records.manifest.admitted == {FOUNDER, BO, CY}
 
 
 def test_ban_does_not_readmit_keys_that_were_removed_before() -> None:
-    assert apply(RUN, BanInvite("default"), BanKey(ADA)).head.admitted == {FOUNDER}
-    assert apply(RUN, make_record(ADA, 3, LAB), BanKey(CY), BanKey(ADA), BanKey(BO)).head.admitted == {FOUNDER}
+    assert apply(RUN, BanInvite("default"), BanKey(ADA)).manifest.admitted == {FOUNDER}
+    assert apply(RUN, make_record(ADA, 3, LAB), BanKey(CY), BanKey(ADA), BanKey(BO)).manifest.admitted == {FOUNDER}
 
 
 def test_work_of_a_banned_key_can_be_retracted_later() -> None:
@@ -136,7 +136,7 @@ def test_different_rollbacks_have_different_epochs() -> None:
     """Two machines with the same updates may order them differently, and then the same command removes other ones."""
     states = [apply(START, *order, Rollback(IDS[1])) for order in (UPDATES[:2], UPDATES[1::-1])]
     states.append(apply(states[0], Rollback(IDS[0])))
-    assert len({0, *(records.head.manifest.epoch for records in states)}) == 4
+    assert len({0, *(records.manifest.body.rollback_id for records in states)}) == 4
 
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 11)), max_size=8))
@@ -149,13 +149,13 @@ def test_removals_are_the_fewest_ranges_that_keep_each_first_reason(steps: list[
             records = apply(records, Rollback(target) if is_rollback else Retract((target,)))
             new = dict.fromkeys(range(position, 12), "rolled back") if is_rollback else {position: "retracted"}
             reasons = new | reasons
-    removals = records.head.manifest.removals
+    removals = records.manifest.body.removals
     assert [(n, item.reason) for item in removals for n in range(item.start, item.stop)] == sorted(reasons.items())
     assert len(removals) == sum(reasons.get(position - 1) != reason for position, reason in reasons.items())
 
 
 def test_rollback_over_a_retraction_gives_three_ranges() -> None:
-    removals = apply(RUN, Retract((IDS[2],)), Rollback(IDS[1])).head.manifest.removals
+    removals = apply(RUN, Retract((IDS[2],)), Rollback(IDS[1])).manifest.body.removals
     assert removals == (Removal(1, 2, "rolled back"), Removal(2, 3, "retracted"), Removal(3, 5, "rolled back"))
 
 
@@ -195,13 +195,13 @@ def test_invalid_decision_is_refused(decision: Decision, message: str) -> None:
 def test_lost_decisions_are_reported(shared: list[Decision], lost: list[Decision], expected: list[str]) -> None:
     base = apply(RUN, *shared)
     winner = apply(base, make_record(FOUNDER, 2), Seal())
-    assert [*find_lost_decisions(apply(base, *lost).head, winner.head)] == expected
+    assert [*find_lost_decisions(apply(base, *lost).manifest, winner.manifest)] == expected
 
 
 def test_lost_retraction_is_reported_before_the_winner_has_the_updates() -> None:
     updates = [make_record(ADA, seq) for seq in range(1, 11)]
     own = apply(START, *updates, Retract(tuple(record.id for record in updates)))
-    (description,) = find_lost_decisions(own.head, START.head)
+    (description,) = find_lost_decisions(own.manifest, START.manifest)
     assert updates[7].id.hex()[:10] in description and description.endswith(" and 2 more")
 
 
@@ -214,4 +214,4 @@ def test_nothing_is_reported_without_a_fork(steps: list[Decision | Record]) -> N
             states.append(apply(states[-1], step))
         except ModerationError:
             continue
-        assert not any([*find_lost_decisions(old.head, states[-1].head)] for old in states)
+        assert not any([*find_lost_decisions(old.manifest, states[-1].manifest)] for old in states)

@@ -34,14 +34,16 @@ MAX_MESSAGES = ID_DIGITS + 3
 # A member can search for ids with a common prefix. These ids go further, and may differ only in the last digit.
 HEX = st.text("01f", max_size=3)
 IDS = st.builds(
-    lambda head, tail: bytes.fromhex(head + f"{tail:x}".rjust(64 - len(head), "0")), HEX, st.integers(0, 40)
+    lambda manifest, tail: bytes.fromhex(manifest + f"{tail:x}".rjust(64 - len(manifest), "0")), HEX, st.integers(0, 40)
 )
 ID_SETS = st.sets(IDS, max_size=20) | st.sets(IDS, min_size=40, max_size=80)
 
 
 def make_replica(ids: Iterable[bytes]) -> Replica:
     """Return a replica with these ids in its tail. Each record's encoding is just its id."""
-    return Replica(RecordSet(START.head, {record_id: Record(record_id, BODY, record_id) for record_id in ids}), ZERO)
+    return Replica(
+        RecordSet(START.manifest, {record_id: Record(record_id, BODY, record_id) for record_id in ids}), ZERO
+    )
 
 
 @cache
@@ -118,12 +120,12 @@ def test_full_node_delivers_its_records_but_receives_none(side: int, size: int) 
     assert (nodes[side], nodes[1 - side]) == (before, make_replica(ids))
 
 
-def test_only_the_higher_head_is_sent_and_tails_wait() -> None:
+def test_only_the_higher_manifest_is_sent_and_tails_wait() -> None:
     lower = Replica(apply(START, Seal(), make_record(ADA, 1)), ZERO)
     higher = Replica(apply(START, Seal(), Seal(), make_record(ADA, 2)), ZERO)
     for message in (start_comparison(lower), make_push(lower)):
         assert transmit(respond(higher, message)) == replace(
-            make_push(higher), manifest=higher.records.head.signed.wire
+            make_push(higher), manifest=higher.records.manifest.signed.wire
         )
     assert respond(lower, start_comparison(higher)) == make_push(lower)
 

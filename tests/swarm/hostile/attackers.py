@@ -18,7 +18,7 @@ from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.swarm.transport.base import HEADER, FrameKind
 from spikemesh.swarm.transport.binding import IROH_ERRORS
 from spikemesh.swarm.transport.p2p import P2PTransport
-from tests.support.sim.fixtures import make_contribution, make_identity
+from tests.support.sim.fixtures import make_identity, make_update
 from tests.swarm.hostile.attacks import agree_with
 
 PAUSE_S, RETRY_S = 10.0, 0.2
@@ -82,10 +82,10 @@ class Attacker:
         return encode_message(Refusal(reason="no", text="no"))
 
     def sign(self, seq: int, delta: bytes, *, is_served: bool = True, **fields: Any) -> Record:
-        """Return a validly signed record that claims `delta`. `fields` are other fields of `Contribution`."""
+        """Return a validly signed record that claims `delta`. `fields` are other fields of `Update`."""
         if is_served:
             self.blobs[blake3(delta).digest()] = delta
-        return make_contribution(self._number, seq, delta=delta, invite=self._invite, run_id=self._run_id, **fields)[0]
+        return make_update(self._number, seq, delta=delta, invite=self._invite, run_id=self._run_id, **fields)[0]
 
     async def send(self, to: PeerAddress, message: SyncMessage) -> SyncMessage:
         """Greet a peer and send it `message`, retrying while the peer is busy."""
@@ -110,7 +110,7 @@ class Attacker:
             await asyncio.sleep(PAUSE_S)
 
     async def withhold_delta(self, to: PeerAddress) -> None:
-        """Announce a contribution and never deliver its delta."""
+        """Announce an update and never deliver its delta."""
         record = self.sign(1, b"never sent %d" % self._number, is_served=False)
         while True:
             with contextlib.suppress(PeerUnreachable):

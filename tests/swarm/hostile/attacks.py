@@ -12,7 +12,7 @@ from spikemesh.swarm.codec import GetBlob, Hello, Message, PeerInfo, Welcome, de
 from spikemesh.swarm.codec.messages import MAX_PEERS
 from spikemesh.swarm.crdt import Accumulator, ArrayChunk, Record, Replica, SyncMessage, make_push
 from spikemesh.swarm.node import Identity, Node
-from tests.support.sim.fixtures import INVITE, RUN_ID, make_contribution, make_identity
+from tests.support.sim.fixtures import INVITE, RUN_ID, make_identity, make_update
 from tests.swarm.node.cluster import Cluster
 from tests.swarm.transport.memory import MemoryTransport
 
@@ -20,18 +20,18 @@ INITIAL_WEIGHTS = b"the initial weights: a blob that every node has, but that is
 ATTACKER = 7
 
 
-def forge_contribution(
+def forge_update(
     blob: bytes,
     seq: int,
     num_bytes: int | None = None,
     *,
-    author: int = ATTACKER,
+    signer: int = ATTACKER,
     run_id: bytes = RUN_ID,
     invite: Identity | None = INVITE,
 ) -> Record:
-    """Return a validly signed contribution that claims `blob` as its delta, optionally with a wrong length."""
+    """Return a validly signed update that claims `blob` as its delta, optionally with a wrong length."""
     length = len(blob) if num_bytes is None else num_bytes
-    return make_contribution(author, seq, delta=blob, invite=invite, run_id=run_id, delta_bytes=length)[0]
+    return make_update(signer, seq, delta=blob, invite=invite, run_id=run_id, delta_bytes=length)[0]
 
 
 def forge_replica(replica: Replica, *records: Record) -> Replica:
@@ -88,8 +88,8 @@ async def connect_sybils(cluster: Cluster, node: Node, num_keys: int) -> None:
 
 
 async def assert_still_syncing(cluster: Cluster, *nodes: Node) -> None:
-    """Assert that a new contribution from the first node still reaches all of `nodes`."""
-    record, delta = make_contribution(1, 1000 + len(nodes[0].ledger.records), run_id=cluster.run_id)
+    """Assert that a new update from the first node still reaches all of `nodes`."""
+    record, delta = make_update(1, 1000 + len(nodes[0].ledger.records), run_id=cluster.run_id)
     assert await nodes[0].publish(record, delta)
     await cluster.wait_until_equal(*nodes)
     assert all(record.id in node.ledger.records for node in nodes)

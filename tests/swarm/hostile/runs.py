@@ -26,7 +26,7 @@ from spikemesh.swarm.codec import (
     encode_delta,
     encode_message,
 )
-from spikemesh.swarm.crdt import WEIGHT_ONE, Contribution, Proof, Record, SignedManifest, SyncMessage
+from spikemesh.swarm.crdt import WEIGHT_ONE, Proof, Record, SignedManifest, SyncMessage, Update
 from spikemesh.swarm.crdt.moderation import Decision
 from spikemesh.swarm.node import BucketBackend, BucketClient, BucketConfig, Identity, Node, Validation
 from spikemesh.swarm.node.backends.bucket import format_rank
@@ -34,7 +34,7 @@ from spikemesh.swarm.node.backends.bucket_guests import DELTAS, UPDATES
 from spikemesh.swarm.node.clock import run_inline
 from tests.support.deltas import decode_delta, to_fixed_point
 from tests.support.sim.disk import MemoryBucket
-from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, THETA0, make_contribution, make_proof, peer_id
+from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, THETA0, make_proof, make_update, peer_id
 from tests.swarm.hostile.attacks import agree_with
 from tests.swarm.node.cluster import Cluster, run_in_cluster
 from tests.swarm.transport.memory import MemoryTransport
@@ -98,10 +98,10 @@ class Run:
         del self.nodes[number]
         await self.cluster.stop(number)
 
-    def sign(self, author: int, seq: int = 1, loss_change: float = -0.01, **fields: Any) -> Record:
-        """Sign an update with this effect on the loss. `fields` are passed to `make_contribution`."""
+    def sign(self, signer: int, seq: int = 1, loss_change: float = -0.01, **fields: Any) -> Record:
+        """Sign an update with this effect on the loss. `fields` are passed to `make_update`."""
         defaults = {"delta": make_step(loss_change, next(self._seeds)), "weight": WEIGHT}
-        record, delta = make_contribution(author, seq, run_id=self.cluster.run_id, **defaults | fields)
+        record, delta = make_update(signer, seq, run_id=self.cluster.run_id, **defaults | fields)
         self.deltas[record.body.delta_hash] = delta
         return record
 
@@ -111,7 +111,9 @@ class Run:
             for number, node in self.nodes.items():
                 if node.context.is_member and number != NEWCOMER:
                     records = node.ledger.records
-                    record = self.sign(number, records.counts[node.id] + 1, epoch=records.head.manifest.epoch)
+                    record = self.sign(
+                        number, records.counts[node.id] + 1, rollback_id=records.manifest.body.rollback_id
+                    )
                     assert await node.publish(record, self.deltas[record.body.delta_hash])
                     self.honest_ids.add(record.id)
         await self.converge()
@@ -125,7 +127,7 @@ class Run:
     async def converge(self) -> None:
         await self.cluster.wait_until_equal(*self.nodes.values())
 
-    def list_guest_updates(self) -> list[Contribution]:
+    def list_guest_updates(self) -> list[Update]:
         """Return the validated updates of guests that count at the admin's node, oldest first."""
         return [body for body in self.admin.ledger.records.visible.values() if body.guest is not None]
 
@@ -180,7 +182,7 @@ class Attacker:
                 await node.buckets[0].sync()
             return
         for node in nodes:
-            message = SyncMessage(rank=node.ledger.head.rank, set_digest=bytes(32), accumulator_digest=bytes(32))
+            message = SyncMessage(rank=node.ledger.manifest.rank, set_digest=bytes(32), accumulator_digest=bytes(32))
             await self.send(0, node, replace(message, records=tuple(record.wire for record in records)))
 
     async def submit(self, records: Sequence[Record]) -> list[Verdict | None]:
@@ -190,7 +192,7 @@ class Attacker:
             self._upload([record for record, data in zip(records, stored, strict=True) if not data], UPDATES, DELTAS)
             replies = [decode_message(data) if data else None for data in stored]
         else:
-            keys = (self._indices.get(record.body.author, 0) for record in records)
+            keys = (self._indices.get(record.body.signer, 0) for record in records)
             pairs = zip(keys, records, strict=True)
             replies = [await self.send(key, self._run.admin, Submission(record=record.wire)) for key, record in pairs]
         return [reply if isinstance(reply, Verdict) and reply.state != "pending" else None for reply in replies]

@@ -73,7 +73,7 @@ def test_banned_keys_cannot_displace_the_honest_sources_of_their_ban(monkeypatch
         run.cluster.network.link = lambda sender, receiver, rng: 0.2 if sender == run.admin.id else 0.001
         ban = (await run.admin.admin.apply(BanInvite("attacker"))).after
         async with asyncio.timeout(15):
-            while victim.ledger.head.rank < ban.rank:
+            while victim.ledger.manifest.rank < ban.rank:
                 for key in range(MAX_SOURCES):
                     await attacker.offer(key, ban.signed, {}, [victim])
                 await run.cluster.clock.sleep(0.02)

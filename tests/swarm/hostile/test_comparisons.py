@@ -9,22 +9,22 @@ from msgspec.structs import replace
 
 from spikemesh.swarm.codec import decode_message, encode_message
 from spikemesh.swarm.crdt import SyncMessage
-from tests.support.sim.fixtures import make_contribution
+from tests.support.sim.fixtures import make_update
 from tests.swarm.hostile.attacks import ATTACKER, agree_with
 from tests.swarm.node.cluster import Cluster, run_in_cluster
 
-CONTRIBUTIONS = [make_contribution(1, seq) for seq in range(1, 6)]
+UPDATES = [make_update(1, seq) for seq in range(1, 6)]
 
 
 @pytest.mark.parametrize(
     "fields",
-    [{"id_lists": {"": ()}}, {"fingerprints": {"": bytes(16)}}, {"wanted": tuple(r.id for r, _ in CONTRIBUTIONS)}],
+    [{"id_lists": {"": ()}}, {"fingerprints": {"": bytes(16)}}, {"wanted": tuple(r.id for r, _ in UPDATES)}],
     ids=lambda fields: next(iter(fields)),
 )
 def test_repeating_a_question_does_not_prolong_a_comparison(fields: dict[str, Any]) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
-        for record, delta in CONTRIBUTIONS:
+        for record, delta in UPDATES:
             await node.publish(record, delta)
         attacker, requests = await cluster.start(ATTACKER, node), list[SyncMessage]()
         serve = attacker.handler

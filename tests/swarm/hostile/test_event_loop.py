@@ -14,7 +14,7 @@ from spikemesh.swarm.codec import GetBlob, GetPartHashes, Message
 from spikemesh.swarm.codec.records import MAX_RECORD_BYTES
 from spikemesh.swarm.crdt import Rank, SyncMessage
 from spikemesh.swarm.crdt.sync import MAX_RECORDS
-from tests.support.sim.fixtures import make_contribution
+from tests.support.sim.fixtures import make_update
 from tests.swarm.hostile.attacks import ATTACKER, send_message
 from tests.swarm.node.cluster import Cluster, run_in_cluster
 
@@ -34,7 +34,7 @@ EXPENSIVE_CALLS = {
     ),
     "record": (
         "spikemesh.swarm.node.admission.decode_record",
-        make_sync(records=(make_contribution(ATTACKER, 1)[0].wire,)),
+        make_sync(records=(make_update(ATTACKER, 1)[0].wire,)),
     ),
     "manifest": ("spikemesh.swarm.node.catch_up.decode_manifest", make_sync(manifest=b"forged")),
     "blob": (READ_BLOB, GetBlob(hash=BLOB_HASH, offset=0, length=len(BLOB))),

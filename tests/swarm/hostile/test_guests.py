@@ -14,7 +14,7 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.swarm.codec.records import MAX_ROUNDS
-from spikemesh.swarm.codec.update import Update
+from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.swarm.crdt import WEIGHT_ONE
 from spikemesh.swarm.crdt.moderation import BanKey, Retract, Rollback
 from spikemesh.swarm.node import BucketConfig
@@ -49,8 +49,8 @@ class ScriptedTrainer(NumpyTrainer):
         super().__init__(seed=0, inner_steps=1)
         self._deltas = iter(deltas)
 
-    def compute_update(self, num_authors: int, staleness: float) -> Update:
-        update = super().compute_update(num_authors, staleness)
+    def compute_update(self, num_workers: int, staleness: float) -> RoundResult:
+        update = super().compute_update(num_workers, staleness)
         return replace(update, delta=next(self._deltas), weight=WEIGHT)
 
 
@@ -60,7 +60,7 @@ class Guest:
     def __init__(self, run: Run, folder: Path, deltas: Sequence[bytes], num_rounds: int | None = None) -> None:
         self._run, self.trainer = run, ScriptedTrainer(deltas)
         run.deltas |= {blake3(delta).digest(): delta for delta in deltas}
-        self.volunteer = make_virtual_volunteer(
+        self.worker = make_virtual_volunteer(
             run.nodes[GUEST],
             self.trainer,
             folder,
@@ -70,7 +70,7 @@ class Guest:
 
     async def train(self, timeout_s: float = 120.0) -> None:
         async with asyncio.timeout(timeout_s):
-            await self.volunteer.run()
+            await self.worker.run()
         await self._run.converge()
 
     @contextlib.asynccontextmanager
@@ -82,7 +82,7 @@ class Guest:
 
     def assert_refused(self, reason: str) -> None:
         """Assert that the guest's status shows exactly one refusal, and that it includes `reason`."""
-        statistics = self.volunteer.statistics()
+        statistics = self.worker.statistics()
         assert statistics.num_unpublished == 1
         assert statistics.unpublished_reason.startswith("refused: ")
         assert reason in statistics.unpublished_reason
@@ -114,13 +114,13 @@ def test_helpful_updates_count_and_credit_the_guest(backend: Backend, tmp_path: 
         loss_before, guest = measure_loss(run), Guest(run, tmp_path, [make_step(-0.05, seed) for seed in (901, 902)])
         await guest.train()
         updates = run.list_guest_updates()
-        assert [(body.author, body.credited, body.seq) for body in updates] == [
+        assert [(body.signer, body.worker, body.seq) for body in updates] == [
             (run.admin.id, peer_id(GUEST), seq) for seq in (1, 2)
         ]
         assert updates[0].guest == updates[1].guest
         assert measure_loss(run) - loss_before == pytest.approx(sum(body.loss_change or 0.0 for body in updates))
         assert measure_loss(run) < loss_before
-        assert guest.volunteer.statistics().num_unpublished == 0
+        assert guest.worker.statistics().num_unpublished == 0
 
     run_public(scenario, backend)
 
@@ -181,7 +181,7 @@ def test_banned_guest_is_refused_and_told(backend: Backend, tmp_path: Path) -> N
         guest = Guest(run, tmp_path, [HELPFUL])
         with pytest.raises(TimeoutError):
             await guest.train(timeout_s=5)
-        assert "banned" in guest.volunteer.statistics().pause_reason
+        assert "banned" in guest.worker.statistics().pause_reason
 
     run_public(scenario, backend)
 
@@ -211,7 +211,7 @@ def test_guest_cannot_spend_the_gains_of_other_guests(backend: Backend) -> None:
         for seq in range(2, 7):
             await attacker.wait_for_verdicts([attacker.sign(1, seq, loss_change=-0.1)])
             await attacker.wait_for_verdicts([attacker.sign(0, seq, loss_change=0.01)])
-        own = [body.loss_change or 0.0 for body in run.list_guest_updates() if body.credited == peer_id(FIRST_KEY)]
+        own = [body.loss_change or 0.0 for body in run.list_guest_updates() if body.worker == peer_id(FIRST_KEY)]
         assert len(own) > 1
         assert max(accumulate(own)) <= 0
 
@@ -254,7 +254,7 @@ def test_withheld_deltas_do_not_block_a_new_guest(backend: Backend, tmp_path: Pa
         attacker.withheld |= {record.body.delta_hash for record in records}
         await attacker.submit(records)
         await Guest(run, tmp_path, [HELPFUL]).train()
-        assert [body.credited for body in run.list_guest_updates()] == [peer_id(GUEST)]
+        assert [body.worker for body in run.list_guest_updates()] == [peer_id(GUEST)]
 
     run_public(scenario, backend)
 
@@ -285,7 +285,7 @@ def test_guest_waits_for_an_absent_admin_while_members_train(backend: Backend, t
         async with (guest := Guest(run, tmp_path, [HELPFUL, make_step(-0.05, seed=901)])).training():
             await run.cluster.clock.sleep(QUIET_WAIT_S + 10)
             await run.train()
-            assert "until the admin's node validates" in guest.volunteer.statistics().pause_reason
+            assert "until the admin's node validates" in guest.worker.statistics().pause_reason
             assert run.nodes[1].ledger.records.visible.keys() == run.honest_ids
             await run.start(0)
         assert len(run.list_guest_updates()) == 2
@@ -307,10 +307,10 @@ def test_rollback_discards_the_update_that_a_guest_is_waiting_for(backend: Backe
             await run.cluster.stop(0)
             await run.start(0)
         assert guest.trainer.num_resets == 1
-        assert [body.epoch != 0 for body in run.list_guest_updates()] == [True]
+        assert [body.rollback_id != 0 for body in run.list_guest_updates()] == [True]
         assert run.admin.ledger.records.find_by_delta(blake3(HELPFUL).digest()) is None
         attacker = Attacker(run, None)
-        (verdict,) = await attacker.wait_for_verdicts([attacker.sign(0, epoch=0)])
+        (verdict,) = await attacker.wait_for_verdicts([attacker.sign(0, rollback_id=0)])
         assert (verdict.state, verdict.reason) == ("refused", "the run was rolled back after this round began")
 
     run_public(scenario, backend)

@@ -9,7 +9,7 @@ import pytest
 
 from spikemesh.swarm.node import EventBus, RoundManager, SystemClock, peers
 from spikemesh.swarm.transport import PeerAddress
-from tests.support.sim.fixtures import make_contribution, make_identity
+from tests.support.sim.fixtures import make_identity, make_update
 from tests.swarm.hostile.attacks import ATTACKER, assert_still_syncing, connect_sybils, forge_addresses
 from tests.swarm.node.cluster import Cluster, run_in_cluster
 
@@ -60,7 +60,7 @@ def test_sybils_filling_the_peer_table_do_not_lock_nodes_out(tmp_path: Path, mon
     async def scenario(cluster: Cluster) -> None:
         first = await cluster.start(1)
         second = await cluster.start(2, first)
-        await second.publish(*make_contribution(2, 1))
+        await second.publish(*make_update(2, 1))
         await cluster.wait_until_equal(first, second)
         await cluster.stop(2)
         await cluster.clock.sleep(30)
@@ -68,7 +68,7 @@ def test_sybils_filling_the_peer_table_do_not_lock_nodes_out(tmp_path: Path, mon
         assert first.peers.num_reachable() >= 15
         for number in (2, 3):
             node = await cluster.start(number, first)
-            await node.publish(*make_contribution(number, 2))
+            await node.publish(*make_update(number, 2))
             await cluster.wait_until_equal(first, node)
 
     run_in_cluster(tmp_path, scenario)

@@ -22,7 +22,7 @@ from spikemesh.errors import PeerRefused
 from spikemesh.swarm.codec import decode_ticket, sign_manifest
 from spikemesh.swarm.codec.chunks import encode_chunk
 from spikemesh.swarm.codec.records import MAX_ROUNDS
-from spikemesh.swarm.crdt import BlobRef, Head, Replica
+from spikemesh.swarm.crdt import BlobRef, Manifest, Replica
 from spikemesh.swarm.crdt.records import MAX_COUNTER
 from spikemesh.swarm.crdt.sync import MAX_RECORDS
 from spikemesh.swarm.node import Identity, to_peer_address
@@ -75,7 +75,7 @@ class HonestSwarm:
         await asyncio.to_thread(wait_for, lambda: all(map(condition, self.members)), self.members)
 
     async def train_and_converge(self, *, num_others: int = 0) -> None:
-        """Let all volunteers publish, then wait until they converge with `num_others` outside contributions."""
+        """Let all volunteers publish, then wait until they converge with `num_others` outside updates."""
         await asyncio.to_thread(train_more_rounds, self.members)
         await asyncio.to_thread(wait_until_equal, self.members, num_others=num_others)
 
@@ -90,13 +90,13 @@ class HonestSwarm:
 
     async def add_volunteer(self) -> None:
         """Start a new volunteer with the first volunteer's ticket."""
-        joiner = make_volunteer(self.root, len(self.members) + 1)
+        joiner = make_worker(self.root, len(self.members) + 1)
         self.members.append(joiner)
         joiner.start(self.ticket)
         await asyncio.to_thread(joiner.wait_for_ticket)
 
 
-def make_volunteer(root: Path, number: int) -> ControlledVolunteer:
+def make_worker(root: Path, number: int) -> ControlledVolunteer:
     options = ["--seed", str(number), "--bind", "127.0.0.1:0"]
     return ControlledVolunteer(root / f"volunteer-{number}", options, step_s=0.1)
 
@@ -104,7 +104,7 @@ def make_volunteer(root: Path, number: int) -> ControlledVolunteer:
 def attack_three_volunteers(root: Path, scenario: Callable[[HonestSwarm], Coroutine[None, None, None]]) -> Replica:
     """Run `scenario` against three volunteers, stop them cleanly, and return their audited replica."""
     create_fake_run(root / "volunteer-1")
-    members = [make_volunteer(root, number) for number in (1, 2, 3)]
+    members = [make_worker(root, number) for number in (1, 2, 3)]
     start_s = time.monotonic()
     with LocalSwarm(members):  # type: ignore[arg-type]
         start_all(members)
@@ -243,7 +243,7 @@ def test_member_causes_neither_disagreement_nor_a_forged_accumulator(tmp_path: P
             await swarm.train_and_converge(num_others=2)
             chunk = encode_chunk(np.ones(genesis.num_coordinates, np.int64))
             attacker.blobs[(ref := BlobRef.describe(chunk)).hash] = chunk
-            body = replace(Head.initial(genesis, folder.read_run_id()).manifest, revision=9, chunks=(ref,))
+            body = replace(Manifest.initial(genesis, folder.read_run_id()).manifest, revision=9, chunks=(ref,))
             forged = sign_manifest(body, replace(genesis, admin=attacker.identity.id), attacker.identity.private_key)
             claim = replace(EMPTY_MESSAGE, rank=replace(forged.rank, num_updates=MAX_COUNTER), manifest=forged.wire)
             for address in swarm.addresses:

@@ -6,7 +6,7 @@ from spikemesh.swarm.crdt.moderation import Seal
 from spikemesh.swarm.node import Event, EventBus, Node
 from spikemesh.swarm.node.catch_up import RECOMPUTE_PAUSE_S
 from spikemesh.swarm.node.events import Recomputed
-from tests.support.sim.fixtures import make_contribution
+from tests.support.sim.fixtures import make_update
 from tests.swarm.hostile.attacks import ATTACKER, forge_replica
 from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
 
@@ -15,9 +15,9 @@ async def start_pair(cluster: Cluster, events: list[Event]) -> tuple[Node, Node]
     """Start the admin's node and a member, with a sealed update and one in the tail. Record the member's events."""
     admin = await cluster.start(0)
     assert admin.admin is not None
-    await admin.publish(*make_contribution(0, 1))
+    await admin.publish(*make_update(0, 1))
     await admin.admin.apply(Seal())
-    await admin.publish(*make_contribution(0, 2))
+    await admin.publish(*make_update(0, 2))
     member = await cluster.start(1, admin, events=EventBus(cluster.clock, events.append))
     await cluster.wait_until_equal(admin, member)
     return admin, member
@@ -47,7 +47,7 @@ def test_accumulator_corrupted_in_memory_is_corrected() -> None:
     async def scenario(cluster: Cluster) -> None:
         admin, member = await start_pair(cluster, events := list[Event]())
         member.ledger.replica = forge_replica(member.ledger.replica)
-        await admin.publish(*make_contribution(0, 3))  # A real fault also changes the digest only at the next update.
+        await admin.publish(*make_update(0, 3))  # A real fault also changes the digest only at the next update.
         before = get_digests(admin)
         await cluster.wait_until_equal(admin, member)
         assert get_corrections(events) == [True]

@@ -19,12 +19,12 @@ from spikemesh.swarm.node import EventBus, Node, SystemClock, call_peer
 from spikemesh.swarm.node.peers import THROTTLE_S
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import get_initial_shapes
-from tests.support.sim.fixtures import GENESIS, RUN_ID, make_contribution, make_identity, peer_id
+from tests.support.sim.fixtures import GENESIS, RUN_ID, make_identity, make_update, peer_id
 from tests.swarm.hostile.attacks import (
     ATTACKER,
     INITIAL_WEIGHTS,
     assert_still_syncing,
-    forge_contribution,
+    forge_update,
     push_records,
 )
 from tests.swarm.node.cluster import Cluster, run_in_cluster
@@ -36,7 +36,7 @@ def test_record_is_admitted_only_if_its_blob_is_a_matching_delta(tmp_path: Path)
     async def scenario(cluster: Cluster) -> None:
         first = await cluster.start(1)
         second = await cluster.start(2, first)
-        deltas = [make_contribution(1, 1), make_contribution(2, 1)]
+        deltas = [make_update(1, 1), make_update(2, 1)]
         for node, (record, delta) in zip((first, second), deltas, strict=True):
             await node.publish(record, delta)
             node.ledger.store.blobs.put_verified(blake3(INITIAL_WEIGHTS).digest(), INITIAL_WEIGHTS)
@@ -46,7 +46,7 @@ def test_record_is_admitted_only_if_its_blob_is_a_matching_delta(tmp_path: Path)
         numbers = count(1)
         records, num_valid = [], 0
         for blob, length in product(blobs, lengths):
-            records.append(forge_contribution(blob, next(numbers), length))
+            records.append(forge_update(blob, next(numbers), length))
             num_valid += len(blob) == length and blob is not INITIAL_WEIGHTS
         for node, source in ((first, second), (second, first)):
             await node.admission.admit([record.wire for record in records], source.transport.address)
@@ -63,7 +63,7 @@ def test_corrupted_records_are_rejected(tmp_path: Path) -> None:
     """Truncate and extend a valid record, and flip a bit in every part of it."""
 
     async def scenario(cluster: Cluster) -> None:
-        node, (record, delta) = await cluster.start(1), make_contribution(ATTACKER, 1)
+        node, (record, delta) = await cluster.start(1), make_update(ATTACKER, 1)
         node.ledger.store.blobs.put_verified(record.body.delta_hash, delta)
         wire = record.wire
         flipped = [wire[:n] + bytes([wire[n] ^ 1]) + wire[n + 1 :] for n in range(len(wire))]
@@ -79,12 +79,12 @@ def test_records_with_borrowed_authority_do_not_count() -> None:
     """A member poses as the validator of a guest, an outsider copies a member's proof, and another run is replayed."""
 
     async def scenario(cluster: Cluster) -> None:
-        node, (valid, delta) = await cluster.start(1), make_contribution(2, 1)
-        stolen = msgspec.structs.replace(valid.body, author=peer_id(ATTACKER))
+        node, (valid, delta) = await cluster.start(1), make_update(2, 1)
+        stolen = msgspec.structs.replace(valid.body, signer=peer_id(ATTACKER))
         records = [
-            make_contribution(2, 1, guest=Guest(peer_id(ATTACKER), 0))[0],
+            make_update(2, 1, guest=Guest(peer_id(ATTACKER), 0))[0],
             sign_record(stolen, make_identity(ATTACKER).private_key),
-            make_contribution(2, 1, run_id=bytes(32))[0],
+            make_update(2, 1, run_id=bytes(32))[0],
         ]
         node.ledger.store.blobs.put_verified(valid.body.delta_hash, delta)
         await node.admission.admit([record.wire for record in (*records, valid)], node.transport.address)
@@ -105,7 +105,7 @@ def test_peer_that_sends_invalid_records_is_throttled(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
         attacker = await cluster.start(ATTACKER, node)
-        record, delta = make_contribution(ATTACKER, 1)
+        record, delta = make_update(ATTACKER, 1)
         attacker.ledger.store.blobs.put(delta)
         for number in range(20):
             await push_records(attacker, node, replace(record, wire=bytes([number]) * 100))

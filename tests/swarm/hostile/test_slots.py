@@ -10,9 +10,9 @@ import pytest
 
 from spikemesh.swarm.node import GossipConfig, Node
 from spikemesh.swarm.transport import FairSlots
-from tests.support.sim.fixtures import RUN_ID, make_contribution, make_identity
+from tests.support.sim.fixtures import RUN_ID, make_identity, make_update
 from tests.swarm.hostile.attackers import Attacker, in_background
-from tests.swarm.hostile.attacks import ATTACKER, delay_replies, forge_contribution, push_records
+from tests.swarm.hostile.attacks import ATTACKER, delay_replies, forge_update, push_records
 from tests.swarm.node.cluster import Cluster, run_in_cluster
 from tests.swarm.transport.memory import MemoryTransport
 
@@ -20,7 +20,7 @@ NUM_SYBILS = 40
 
 
 def measure_delivery_s(folder: Path, prepare: Callable[[Node], None], num_announced: int) -> float:
-    """Return the virtual time for two contributors to exchange ten contributions each, among many Sybils."""
+    """Return the virtual time for two contributors to exchange ten updates each, among many Sybils."""
     spent_s = 0.0
 
     async def scenario(cluster: Cluster) -> None:
@@ -28,13 +28,11 @@ def measure_delivery_s(folder: Path, prepare: Callable[[Node], None], num_announ
         first = await cluster.start(1)
         second = await cluster.start(2, first)
         for number, node in enumerate((first, second), 1):
-            await node.publish(*make_contribution(number, 1))
+            await node.publish(*make_update(number, 1))
         await cluster.wait_until_equal(first, second)
         others = [await cluster.start(ATTACKER + n, first, second, prepare=prepare) for n in range(NUM_SYBILS)]
         announced = [
-            asyncio.ensure_future(
-                push_records(other, node, forge_contribution(b"never sent %d" % n, 1, author=ATTACKER + n))
-            )
+            asyncio.ensure_future(push_records(other, node, forge_update(b"never sent %d" % n, 1, signer=ATTACKER + n)))
             for n, other in enumerate(others[:num_announced])
             for node in (first, second)
         ]
@@ -42,7 +40,7 @@ def measure_delivery_s(folder: Path, prepare: Callable[[Node], None], num_announ
         start_s = cluster.clock.monotonic_s()
         for seq in range(2, 12):
             for number, node in enumerate((first, second), 1):
-                await node.publish(*make_contribution(number, seq))
+                await node.publish(*make_update(number, seq))
             await cluster.wait_until_equal(first, second)
         spent_s = cluster.clock.monotonic_s() - start_s
         for task in announced:
@@ -53,7 +51,7 @@ def measure_delivery_s(folder: Path, prepare: Callable[[Node], None], num_announ
 
 
 def test_withheld_deltas_do_not_delay_contributors(tmp_path: Path) -> None:
-    """Each Sybil announces a contribution to both nodes and ignores requests for its delta."""
+    """Each Sybil announces an update to both nodes and ignores requests for its delta."""
     baseline_s = measure_delivery_s(tmp_path / "calm", lambda node: None, 0)
     assert measure_delivery_s(tmp_path / "attacked", delay_replies(3600), NUM_SYBILS) <= 3 * baseline_s
 
@@ -65,7 +63,7 @@ def test_sybils_do_not_absorb_pushes_between_contributors(tmp_path: Path) -> Non
         first = await cluster.start(1)
         honest = [first, *[await cluster.start(number, first) for number in (2, 3, 4)]]
         for number, node in enumerate(honest, 1):
-            await node.publish(*make_contribution(number, 1))
+            await node.publish(*make_update(number, 1))
         await cluster.wait_until_equal(*honest)
         spent_s = 0.0
         numbers = range(ATTACKER, ATTACKER + NUM_SYBILS)
@@ -76,7 +74,7 @@ def test_sybils_do_not_absorb_pushes_between_contributors(tmp_path: Path) -> Non
             await cluster.clock.sleep(1)
             for seq in range(2, 7):
                 for number, node in enumerate(honest, 1):
-                    await node.publish(*make_contribution(number, seq))
+                    await node.publish(*make_update(number, seq))
                 spent_s += await cluster.wait_until_equal(*honest)
         assert spent_s <= 5 * GossipConfig().period_s
 
@@ -86,12 +84,12 @@ def test_sybils_do_not_absorb_pushes_between_contributors(tmp_path: Path) -> Non
 @pytest.mark.parametrize("counts", [True, False])
 def test_each_class_of_peers_has_a_third_of_the_slots_reserved(counts: bool) -> None:
     slots = FairSlots(9)
-    while slots.is_available(is_contributor=counts):
-        slots.acquire_nowait(is_contributor=counts)
+    while slots.is_available(is_active_member=counts):
+        slots.acquire_nowait(is_active_member=counts)
     for _ in range(3):
-        assert slots.is_available(is_contributor=not counts)
-        slots.acquire_nowait(is_contributor=not counts)
-    assert not slots.is_available(is_contributor=not counts)
+        assert slots.is_available(is_active_member=not counts)
+        slots.acquire_nowait(is_active_member=not counts)
+    assert not slots.is_available(is_active_member=not counts)
 
 
 def test_freed_slot_skips_canceled_waiters() -> None:
@@ -100,7 +98,7 @@ def test_freed_slot_skips_canceled_waiters() -> None:
         blocked = asyncio.Event()
 
         async def hold(number: int) -> None:
-            async with slots.slot(is_contributor=False):
+            async with slots.slot(is_active_member=False):
                 order.append(number)
                 await blocked.wait()
 
@@ -112,7 +110,7 @@ def test_freed_slot_skips_canceled_waiters() -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
         assert order == [0, 1, 3, 4]
         for _ in range(2):
-            assert slots.is_available(is_contributor=False)
-            slots.acquire_nowait(is_contributor=False)
+            assert slots.is_available(is_active_member=False)
+            slots.acquire_nowait(is_active_member=False)
 
     asyncio.run(scenario())

@@ -46,7 +46,7 @@ class Attack:
         await self.run.decide(AddInvite("attacker", ATTACKER_INVITE.id))
         if self.role == "banned":
             await self.send([earlier := self.attacker.sign(0)])
-            await self.run.decide(BanKey(earlier.body.author))
+            await self.run.decide(BanKey(earlier.body.signer))
             self.run.honest_ids.add(earlier.id)
         await self.run.train(num_rounds)
 
@@ -61,7 +61,7 @@ class Attack:
 
     async def offer_forged_snapshots(self, nodes: Sequence[Node]) -> None:
         """Offer a false accumulator in manifests with every signature that the attacker can make or copy."""
-        genuine = self.run.admin.ledger.head.signed
+        genuine = self.run.admin.ledger.manifest.signed
         chunks = [encode_chunk(c.values) for c in forge_replica(self.run.admin.ledger.replica).accumulator.chunks]
         body = replace(genuine.body, revision=1000, chunks=tuple(map(BlobRef.describe, chunks)))
         data, signers = encode(body), (make_identity(FIRST_KEY), ATTACKER_INVITE)
@@ -82,7 +82,7 @@ class Attack:
             visible = node.ledger.records.visible
             assert visible.keys() >= self.run.honest_ids
             for body in (visible[record_id] for record_id in visible.keys() - self.run.honest_ids):
-                is_validated = body.author == self.run.admin.id and (body.loss_change or 0.0) < 0
+                is_validated = body.signer == self.run.admin.id and (body.loss_change or 0.0) < 0
                 assert self.role == "member" or (self.role == "guest" and is_validated)
 
 
@@ -126,7 +126,7 @@ def test_a1_a2_forged_snapshot_is_never_adopted(
 
 @pytest.mark.parametrize("role", [*NON_MEMBERS, "member"])
 def test_a3_different_updates_for_two_halves_do_not_split_the_run(backend: Backend, role: str) -> None:
-    """Both updates have the same author and sequence number, and each half of the run receives only one."""
+    """Both updates have the same signer and sequence number, and each half of the run receives only one."""
 
     async def scenario(attack: Attack) -> None:
         run, attacker, network = attack.run, attack.attacker, attack.run.cluster.network

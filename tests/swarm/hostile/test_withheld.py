@@ -13,8 +13,8 @@ from spikemesh.swarm.crdt import SyncMessage
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.node.admission import MAX_FETCHES, MAX_FETCHES_PER_SENDER, OverdueFetches
 from spikemesh.swarm.node.transfer import GRACE_S
-from tests.support.sim.fixtures import make_contribution
-from tests.swarm.hostile.attacks import ATTACKER, delay_replies, forge_contribution
+from tests.support.sim.fixtures import make_update
+from tests.swarm.hostile.attacks import ATTACKER, delay_replies, forge_update
 from tests.swarm.node.cluster import Cluster, run_in_cluster
 
 
@@ -23,7 +23,7 @@ async def start_contributors(cluster: Cluster, *numbers: int) -> list[Node]:
     nodes: list[Node] = []
     for number in numbers:
         nodes.append(await cluster.start(number, *nodes))
-        await nodes[-1].publish(*make_contribution(number, 1))
+        await nodes[-1].publish(*make_update(number, 1))
     await cluster.wait_until_equal(*nodes)
     return nodes
 
@@ -33,8 +33,8 @@ def test_valid_record_batched_with_withheld_ones_still_arrives(tmp_path: Path, n
     async def scenario(cluster: Cluster) -> None:
         first, second = await start_contributors(cluster, 1, 2)
         attacker = await cluster.start(ATTACKER, first, second, prepare=delay_replies(3600))
-        record, delta = make_contribution(2, 2)
-        withheld = [forge_contribution(b"never sent %d" % seq, seq).wire for seq in range(1, 1 + num_withheld)]
+        record, delta = make_update(2, 2)
+        withheld = [forge_update(b"never sent %d" % seq, seq).wire for seq in range(1, 1 + num_withheld)]
         admission = asyncio.ensure_future(first.admission.admit([*withheld, record.wire], attacker.transport.address))
         await cluster.clock.sleep(0.1)
         await second.publish(record, delta)
@@ -52,14 +52,14 @@ def test_overdue_downloads_release_their_slots(tmp_path: Path) -> None:
         numbers, admissions = range(ATTACKER, ATTACKER + 1 + MAX_FETCHES // MAX_FETCHES_PER_SENDER), []
         attackers = [await cluster.start(number, first) for number in numbers]
         for number, attacker in zip(numbers, attackers, strict=True):
-            await attacker.publish(*make_contribution(number, 1))
+            await attacker.publish(*make_update(number, 1))
         await cluster.wait_until_equal(first, second, *attackers)
         for number, attacker in zip(numbers, attackers, strict=True):
             delay_replies(3600)(attacker)
-            withheld = [forge_contribution(b"never sent %d" % seq, seq, author=number).wire for seq in range(2, 10)]
+            withheld = [forge_update(b"never sent %d" % seq, seq, signer=number).wire for seq in range(2, 10)]
             admissions.append(asyncio.ensure_future(first.admission.admit(withheld, attacker.transport.address)))
         await cluster.clock.sleep(0.1)
-        record, delta = make_contribution(2, 2)
+        record, delta = make_update(2, 2)
         second.ledger.insert([record], {blake3(delta).digest(): delta})
         start_s = cluster.clock.monotonic_s()
         await first.admission.admit([record.wire], second.transport.address)
@@ -90,7 +90,7 @@ def test_pushes_prefer_contributors_that_are_not_slow(tmp_path: Path) -> None:
             delay_replies(3600, SyncMessage)(other)
             first.admission.downlink.slow_peers.add(other.id)
         for seq in range(20, 25):
-            record, delta = make_contribution(1, seq)
+            record, delta = make_update(1, seq)
             await first.publish(record, delta)
             await cluster.wait_until(lambda record=record: record.id in second.ledger.records, timeout_s=0.5)
 

@@ -15,9 +15,9 @@ import numpy.typing as npt
 
 from spikemesh.diloco.hook import StepHook
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta
-from spikemesh.swarm.codec.update import Update
+from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.node import BUDGET_BYTES, Identity, Ledger, Node, TrainingPlan, Volunteer
+from spikemesh.swarm.node import BUDGET_BYTES, Identity, Ledger, Node, TrainingPlan, Worker
 from spikemesh.swarm.node.clock import Offload, run_inline
 from spikemesh.swarm.node.rounds import never_pause
 from spikemesh.swarm.node.storage import NodeStorage
@@ -175,16 +175,16 @@ class NumpyTrainer:
 
     def update_model(self) -> None: ...
 
-    def compute_update(self, num_authors: int, staleness: float) -> Update:
-        self.updates.append((num_authors, staleness))
+    def compute_update(self, num_workers: int, staleness: float) -> RoundResult:
+        self.updates.append((num_workers, staleness))
         update = self.live - self.base
         indices = select_top_k(update, 0.25)
         delta = QuantizedDelta.from_values(
             update[indices], indices, NUM_COORDINATES, TOP_K, GENESIS.fixed_point_exponent
         )
         self.live, self.round_steps = self.base.copy(), 0
-        return Update(
-            delta=encode_delta(delta), weight=max(1, 4096 // num_authors), num_tokens=8, num_sent=len(indices)
+        return RoundResult(
+            delta=encode_delta(delta), weight=max(1, 4096 // num_workers), num_tokens=8, num_sent=len(indices)
         )
 
     def state(self) -> dict[str, npt.NDArray[Any]]:
@@ -203,7 +203,7 @@ def make_virtual_volunteer(
     *,
     spend_round: Callable[[], Awaitable[None]] | None = None,
     get_pause_reason: Callable[[], str] = never_pause,
-) -> Volunteer:
+) -> Worker:
     """Return a volunteer whose loop uses the real step hook, but runs in the node's event loop instead of a thread.
 
     Steps take no time. Instead, the loop awaits `spend_round` before the first step of each round.
@@ -214,7 +214,7 @@ def make_virtual_volunteer(
             await hook.job
             hook.sync()
 
-    async def run_loop(volunteer: Volunteer) -> None:
+    async def run_loop(volunteer: Worker) -> None:
         hook = StepHook(trainer, volunteer, asyncio.ensure_future)
         hook.start()
         await wait_for_jobs(hook)
@@ -228,7 +228,7 @@ def make_virtual_volunteer(
                 await wait_for_jobs(hook)
 
     plan = TrainingPlan(num_rounds=num_rounds, inner_steps=trainer.inner_steps)
-    return Volunteer(node=node, loop=run_loop, plan=plan, folder=folder, get_pause_reason=get_pause_reason)
+    return Worker(node=node, loop=run_loop, plan=plan, folder=folder, get_pause_reason=get_pause_reason)
 
 
 def run_in_cluster(

@@ -36,7 +36,7 @@ FAULTS = {"kill": 0, "torn": -1, "EIO": errno.EIO, "ENOSPC": errno.ENOSPC}
 FAILED = 3
 
 Announcement = tuple[int, list[bytes]]
-"""The revision of the node's head, and the ids of the records that the node announced."""
+"""The revision of the node's manifest, and the ids of the records that the node announced."""
 
 
 @dataclass(eq=False)
@@ -82,7 +82,7 @@ async def run_session(folder: Path, seed: int, log_fd: int, announced: Sequence[
         )
 
         def log(records: Sequence[Record]) -> None:
-            os.write(log_fd, f"{ledger.head.manifest.revision} {' '.join(r.id.hex() for r in records)}\n".encode())
+            os.write(log_fd, f"{ledger.manifest.body.revision} {' '.join(r.id.hex() for r in records)}\n".encode())
 
         node.gossip.announce = log  # type: ignore[method-assign]
         for signed in UPSTREAM.manifests:
@@ -90,19 +90,19 @@ async def run_session(folder: Path, seed: int, log_fd: int, announced: Sequence[
         # With a new seed, a round that is trained twice yields two different updates.
         trainer = NumpyTrainer(seed, inner_steps=1)
         await make_virtual_volunteer(node, trainer, folder, NUM_SEALED + NUM_ROUNDS).run()
-        if not ledger.head.removed:
+        if not ledger.manifest.removed:
             assert node.admin is not None
-            await node.admin.apply(Retract((ledger.head.history[-1].id,)))
+            await node.admin.apply(Retract((ledger.manifest.history[-1].id,)))
         check(ledger, announced)
-        own = [record.body for record in ledger.records if record.body.author == node.id]
+        own = [record.body for record in ledger.records if record.body.signer == node.id]
         assert len({body.seq for body in own}) == len({body.round for body in own}) == NUM_ROUNDS
-        assert (ledger.head.manifest.revision, len(ledger.head.sealed)) == (3, NUM_SEALED + NUM_ROUNDS - 1)
+        assert (ledger.manifest.body.revision, len(ledger.manifest.sealed)) == (3, NUM_SEALED + NUM_ROUNDS - 1)
 
 
 def check(ledger: Ledger, announced: Sequence[Announcement]) -> None:
     assert not ledger.load_errors
     for revision, ids in announced:
-        assert ledger.head.manifest.revision >= revision, "an announced manifest was lost"
+        assert ledger.manifest.body.revision >= revision, "an announced manifest was lost"
         assert all(record_id in ledger.records for record_id in ids), "an announced record was lost"
     bodies = ledger.records.visible.values()
     blobs = (UPSTREAM.blobs.get(body.delta_hash) or ledger.store.blobs.get(body.delta_hash) for body in bodies)

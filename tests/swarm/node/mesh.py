@@ -23,21 +23,21 @@ from spikemesh.swarm.node import (
     Event,
     EventBus,
     Node,
-    Volunteer,
+    Worker,
 )
 from spikemesh.swarm.node.backends.bucket_client import ObjectStore
 from spikemesh.swarm.node.clock import run_inline
 from spikemesh.swarm.node.rounds import never_pause
 from tests.support.deltas import decode_delta, to_fixed_point
 from tests.support.sim import run_in_virtual_time
-from tests.support.sim.fixtures import GENESIS, make_contribution
+from tests.support.sim.fixtures import GENESIS, make_update
 from tests.swarm.node.cluster import Cluster, NumpyTrainer, get_digests, make_virtual_volunteer
 
 EventType = TypeVar("EventType", bound=Event)
 
 BUCKET_CONFIG = BucketConfig(period_s=1.0, max_period_s=8.0)
 ROUND_S = 5.0
-"""The virtual time that a round takes in `Mesh.make_volunteer`."""
+"""The virtual time that a round takes in `Mesh.make_worker`."""
 
 each_backend = pytest.mark.parametrize("backend", ["gossip", "bucket"])
 
@@ -139,8 +139,12 @@ class Mesh(Cluster):
         for _ in range(count):
             self._last_seqs[number] += 1
             records = node.ledger.records
-            fields |= {"epoch": records.head.manifest.epoch, "clock": records.next_clock, "run_id": self.run_id}
-            record, delta = make_contribution(number, self._last_seqs[number], **fields)
+            fields |= {
+                "rollback_id": records.manifest.body.rollback_id,
+                "clock": records.next_clock,
+                "run_id": self.run_id,
+            }
+            record, delta = make_update(number, self._last_seqs[number], **fields)
             assert await node.publish(record, delta)
             published.append(record)
         return published
@@ -151,9 +155,9 @@ class Mesh(Cluster):
         assert admin is not None
         await admin.apply(decision)
 
-    def make_volunteer(
+    def make_worker(
         self, number: int, folder: Path, num_rounds: int, get_pause_reason: Callable[[], str] = never_pause
-    ) -> tuple[Volunteer, NumpyTrainer]:
+    ) -> tuple[Worker, NumpyTrainer]:
         """Return a volunteer whose rounds have three steps and take `ROUND_S`."""
         trainer = NumpyTrainer(number)
         volunteer = make_virtual_volunteer(

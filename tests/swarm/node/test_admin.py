@@ -26,7 +26,7 @@ def test_updates_from_the_admins_absence_are_sealed_in_causal_order(backend: str
         admin = await mesh.join(0)
         assert [*admin.ledger.records.tail] != ids
         await mesh.wait_until(lambda: not admin.ledger.records.tail, timeout_s=60)
-        assert [record.id for record in admin.ledger.head.history] == ids
+        assert [record.id for record in admin.ledger.manifest.history] == ids
         await mesh.decide(Rollback(ids[45]))
         await mesh.settle(45)
         assert [*admin.ledger.records.visible] == ids[:45]
@@ -39,11 +39,11 @@ def test_automatic_manifests_are_rate_limited() -> None:
         admin = await mesh.join(0)
         await mesh.publish(0, 3)
         await mesh.clock.sleep(10 * MIN_INTERVAL_S)
-        assert admin.ledger.head.manifest.revision == 0
+        assert admin.ledger.manifest.body.revision == 0
         for _ in range(10):
             await mesh.publish(0, LARGE_TAIL)
             await mesh.clock.sleep(MIN_INTERVAL_S / 4)
-        assert 2 <= admin.ledger.head.manifest.revision <= 3
+        assert 2 <= admin.ledger.manifest.body.revision <= 3
 
     run_in_mesh("gossip", scenario)
 
@@ -54,17 +54,20 @@ def test_second_machine_seals_only_after_it_takes_over(backend: str) -> None:
         second, _ = await mesh.join(5, has_admin_key=True), await mesh.join(1)
         await mesh.publish(1, LARGE_TAIL)
         await mesh.clock.sleep(6 * MIN_INTERVAL_S)
-        assert second.ledger.head.manifest.revision == 0 and second.role == "member"
+        assert second.ledger.manifest.body.revision == 0 and second.role == "member"
         await mesh.decide(TakeOver(second.id), 5)
         await mesh.publish(1, LARGE_TAIL)
-        await mesh.wait_until(lambda: len(second.ledger.head.sealed) == 2 * LARGE_TAIL, timeout_s=60)
+        await mesh.wait_until(lambda: len(second.ledger.manifest.sealed) == 2 * LARGE_TAIL, timeout_s=60)
         await mesh.settle()
         await mesh.leave(5)
         first = await mesh.join(0)
         await mesh.publish(1, LARGE_TAIL)
         await mesh.clock.sleep(6 * MIN_INTERVAL_S)
         await mesh.settle(3 * LARGE_TAIL)
-        assert (first.role, second.role) == ("member", "admin") and first.ledger.head.rank == second.ledger.head.rank
+        assert (first.role, second.role) == (
+            "member",
+            "admin",
+        ) and first.ledger.manifest.rank == second.ledger.manifest.rank
         assert not mesh.find_events(0, DecisionsLost) and not mesh.find_events(5, DecisionsLost)
 
     run_in_mesh(backend, scenario)
@@ -101,7 +104,7 @@ def test_decisions_on_an_outdated_copy_are_reported_as_lost_and_can_be_repeated(
         for decision in decisions:
             await mesh.decide(decision, 5)
         await mesh.settle(10)
-        assert peer_id(7) in mesh.nodes[0].ledger.head.banned and not mesh.find_events(0, DecisionsLost)
+        assert peer_id(7) in mesh.nodes[0].ledger.manifest.banned and not mesh.find_events(0, DecisionsLost)
 
     run_in_mesh(backend, scenario)
 

@@ -22,7 +22,7 @@ from spikemesh.swarm.node.backends.bucket import MAX_DOWNLOADS_PER_POLL, format_
 from spikemesh.swarm.node.clock import run_inline
 from spikemesh.swarm.transport.bucket import Bucket
 from tests.s3_server import make_bucket, s3_server, use_s3
-from tests.support.sim.fixtures import GENESIS, RUN_ID, make_contribution
+from tests.support.sim.fixtures import GENESIS, RUN_ID, make_update
 from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
 from tests.swarm.node.mesh import Mesh, add_bucket, run_in_mesh
 
@@ -82,8 +82,8 @@ def test_nodes_converge_over_a_real_s3_server(tmp_path: Path, monkeypatch: pytes
                 for n in (1, 2)
             ]
             for seq in range(1, 4):
-                await nodes[0].publish(*make_contribution(1, seq))
-                await nodes[1].publish(*make_contribution(2, seq))
+                await nodes[0].publish(*make_update(1, seq))
+                await nodes[1].publish(*make_update(2, seq))
             await cluster.wait_until(lambda: all(len(n.ledger.records) == 6 for n in nodes), timeout_s=1000)
             assert get_digests(nodes[0]) == get_digests(nodes[1])
 
@@ -125,7 +125,7 @@ def test_nodes_converge_through_a_shared_folder(tmp_path: Path, rate: float) -> 
         records = {}
         for seq in range(1, 6):
             for number, node in enumerate(nodes):
-                records[number, seq], delta = make_contribution(number, seq)
+                records[number, seq], delta = make_update(number, seq)
                 await node.publish(records[number, seq], delta)
             await cluster.clock.sleep(3)
             assert nodes[0].admin is not None
@@ -144,8 +144,8 @@ def test_node_with_both_backends_bridges_gossip_and_bucket(tmp_path: Path) -> No
         alone = await cluster.start(1)
         both = await start_bucket_node(cluster, 2, make_bucket_store(cluster), alone)
         behind = await start_bucket_node(cluster, 3, make_bucket_store(cluster))
-        await alone.publish(*make_contribution(1, 1))
-        await behind.publish(*make_contribution(3, 1))
+        await alone.publish(*make_update(1, 1))
+        await behind.publish(*make_update(3, 1))
         await cluster.wait_until(lambda: all(len(n.ledger.records) == 2 for n in (alone, both, behind)), timeout_s=120)
         assert len({get_digests(node) for node in (alone, both, behind)}) == 1
 
@@ -156,7 +156,7 @@ def test_deleted_or_truncated_objects_are_uploaded_again(tmp_path: Path) -> None
     async def scenario(cluster: Cluster) -> None:
         bucket = make_bucket_store(cluster)
         first = await start_bucket_node(cluster, 1, bucket)
-        record, delta = make_contribution(1, 1)
+        record, delta = make_update(1, 1)
         await first.publish(record, delta)
         name = f"updates/{record.id.hex()}"
         await cluster.wait_until(lambda: bucket.inner.get(name, max_bytes=5000) == record.wire, timeout_s=60)
@@ -182,9 +182,9 @@ def test_deleted_or_truncated_objects_are_uploaded_again(tmp_path: Path) -> None
 def test_malicious_objects_are_ignored_and_retried_with_backoff(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         bucket = make_bucket_store(cluster)
-        record, _ = make_contribution(5, 1)
+        record, _ = make_update(5, 1)
         forged = record.wire[:-1] + bytes([record.wire[-1] ^ 1])
-        nonsense, _ = make_contribution(5, 2, delta=b"no delta at all")
+        nonsense, _ = make_update(5, 2, delta=b"no delta at all")
         raw = bucket.inner
         raw.put(f"updates/{blake3(forged).hexdigest()}", forged)
         raw.put(f"updates/{record.id.hex()}", forged)
@@ -204,7 +204,7 @@ def test_malicious_objects_are_ignored_and_retried_with_backoff(tmp_path: Path) 
         # The forged signature and the invalid delta, but not the partial upload.
         assert node.admission.num_rejected == 2
         (backend,) = node.buckets
-        await node.publish(*make_contribution(1, 1))
+        await node.publish(*make_update(1, 1))
         await cluster.wait_until(lambda: backend.num_uploaded == 1, timeout_s=60)
         num_polls = backend._num_polls
         reads = sum(call == "get" and name.startswith(("updates/", "manifests/")) for call, name in bucket.log)
@@ -221,7 +221,7 @@ def test_failing_bucket_does_not_block_gossip(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         first = await start_bucket_node(cluster, 1, Refusing())
         second = await start_bucket_node(cluster, 2, Refusing(), first)
-        await first.publish(*make_contribution(1, 1))
+        await first.publish(*make_update(1, 1))
         await cluster.wait_until_equal(first, second, timeout_s=5)
         await cluster.clock.sleep(100)
         assert first.buckets[0].statistics().error == "access denied"
@@ -290,7 +290,7 @@ def test_nodes_that_are_never_online_together_converge(prunes_bucket: bool) -> N
             assert mesh.bucket.list_page("updates") == []
             if prunes_bucket and (snapshots := mesh.bucket.list_page("snapshots")):
                 num_covered = MAX_COUNTER - int(snapshots[0][0].partition("-")[0])
-                for record in admin.ledger.head.history[:num_covered]:
+                for record in admin.ledger.manifest.history[:num_covered]:
                     mesh.bucket.delete(f"blobs/{record.body.delta_hash.hex()}")
         assert admin.ledger.num_reversible < num_visible
         assert get_digests(await visit(9)) == get_digests(admin)

@@ -21,14 +21,14 @@ from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
 
 
 def count_delta_bytes(ledger: Ledger) -> int:
-    """Return the size of all stored blobs, except for the pages and chunks of the head and of a download."""
-    manifests = [head.manifest for head in (ledger.head, ledger.staged) if head is not None]
+    """Return the size of all stored blobs, except for the pages and chunks of the manifest and of a download."""
+    manifests = [manifest.body for manifest in (ledger.manifest, ledger.staged) if manifest is not None]
     others = {blob.hash for m in manifests for blob in (*m.chunks, *m.pages)}
     return sum(map(ledger.store.blobs.size, set(ledger.store.blobs.hashes()) - others))
 
 
 def check_archive(ledger: Ledger) -> None:
-    blobs, sealed = ledger.store.blobs, [*ledger.head.sealed.values()]
+    blobs, sealed = ledger.store.blobs, [*ledger.manifest.sealed.values()]
     assert count_delta_bytes(ledger) <= ledger.budget_bytes
     assert all(blobs.has(record.body.delta_hash) for record in ledger.records.tail.values())
     is_stored = [blobs.has(body.delta_hash) for body in reversed(sealed)]
@@ -50,7 +50,7 @@ def test_archive_holds_the_newest_deltas_and_never_exceeds_the_budget(actions: l
             elif action == "seal":
                 await mesh.decide(Seal())
             elif action == "retract" and ledger.num_reversible:
-                await mesh.decide(Retract(([*ledger.head.sealed][-ledger.num_reversible],)))
+                await mesh.decide(Retract(([*ledger.manifest.sealed][-ledger.num_reversible],)))
             elif action == "restart":
                 await mesh.stop(0)
                 assert (await mesh.join(0, budget_bytes=0)).ledger.replica == ledger.replica
@@ -83,7 +83,7 @@ def test_moderation_reaches_exactly_as_far_as_the_archive(command: str) -> None:
             await mesh.decide(Seal())
         await mesh.publish(0, 2)
         await mesh.settle(82)
-        ledger, ids = admin.ledger, [*admin.ledger.head.sealed]
+        ledger, ids = admin.ledger, [*admin.ledger.manifest.sealed]
         reach = ledger.num_reversible
         assert 0 < reach < len(ids)
 
@@ -113,7 +113,7 @@ def test_members_train_without_the_admin_until_the_budget_is_full(tmp_path: Path
 
         async def train(number: int) -> None:
             await mesh.join(number, budget_bytes=0)
-            volunteers[number], _ = mesh.make_volunteer(number, tmp_path, num_rounds)
+            volunteers[number], _ = mesh.make_worker(number, tmp_path, num_rounds)
             tasks[number] = asyncio.ensure_future(volunteers[number].run())
             await mesh.clock.sleep(3.3 * ROUND_S)
 
@@ -130,7 +130,7 @@ def test_members_train_without_the_admin_until_the_budget_is_full(tmp_path: Path
         for number, node in mesh.nodes.items():
             statistics = volunteers[number].statistics()
             assert (statistics.state, statistics.pause_reason) == ("paused", FULL_PAUSE)
-            assert node.ledger.head.manifest.revision == 0 and len(node.ledger.records.counts) == 3
+            assert node.ledger.manifest.body.revision == 0 and len(node.ledger.records.counts) == 3
             check_archive(node.ledger)
         published = {record.id for node in mesh.nodes.values() for record in node.ledger.records}
 

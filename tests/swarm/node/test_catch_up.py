@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta
-from spikemesh.swarm.crdt.manifest import PAGE_RECORDS, Manifest
+from spikemesh.swarm.crdt.manifest import PAGE_RECORDS, ManifestBody
 from spikemesh.swarm.crdt.moderation import Retract, Seal
 from spikemesh.swarm.node import Node
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
@@ -20,7 +20,7 @@ WIDTH = NUM_CHUNKS * CHUNK_COORDINATES
 WIDE_GENESIS = replace(GENESIS, tensors=(TensorSpec("w", (WIDTH,), WIDTH, False),))
 
 
-def list_chunks(manifest: Manifest) -> list[bytes]:
+def list_chunks(manifest: ManifestBody) -> list[bytes]:
     return [chunk.hash for chunk in manifest.chunks]
 
 
@@ -73,7 +73,7 @@ def test_joining_node_receives_little_more_than_the_history_and_the_chunks() -> 
         admin = await mesh.join(0)
         await mesh.publish(0, 200)
         await seal(mesh)
-        needed_bytes = sum(page.num_bytes for page in admin.ledger.head.manifest.pages) + 8 * NUM_COORDINATES
+        needed_bytes = sum(page.num_bytes for page in admin.ledger.manifest.body.pages) + 8 * NUM_COORDINATES
         joiner = await mesh.join(1)
         assert get_digests(joiner) == get_digests(admin)
         assert needed_bytes < joiner.transport.statistics().wire_received_bytes < needed_bytes + 3072
@@ -93,7 +93,7 @@ def test_node_that_has_the_tail_downloads_only_the_last_page_of_a_new_manifest(b
         mesh.downloads.clear()
         await seal(mesh)
         await mesh.settle()
-        assert mesh.downloads == {admin.ledger.head.manifest.pages[-1].hash: 1}
+        assert mesh.downloads == {admin.ledger.manifest.body.pages[-1].hash: 1}
 
     run_in_mesh(backend, scenario)
 
@@ -103,9 +103,9 @@ def test_node_that_has_the_tail_downloads_only_the_last_page_of_a_new_manifest(b
 def test_chunk_download_does_not_start_over(backend: str, interruption: str) -> None:
     async def scenario(mesh: Mesh) -> None:
         admin = await start_wide_run(mesh)
-        old = list_chunks(admin.ledger.head.manifest)
+        old = list_chunks(admin.ledger.manifest.body)
         mesh.is_withheld = lambda digest: digest not in old[:4] and digest not in pages
-        pages = {page.hash for page in admin.ledger.head.manifest.pages}
+        pages = {page.hash for page in admin.ledger.manifest.body.pages}
         joiner = await mesh.join(1)
         assert len(joiner.ledger.records) == 0, "a manifest must not take effect before all its chunks are stored"
         assert [joiner.ledger.store.blobs.has(digest) for digest in old] == [True] * 4 + [False] * 2
@@ -114,12 +114,12 @@ def test_chunk_download_does_not_start_over(backend: str, interruption: str) -> 
         if interruption != "restart":
             await mesh.publish(0, delta=make_wide_delta(2, stride=64))
             await seal(mesh)
-            assert not set(old) & set(list_chunks(admin.ledger.head.manifest))
+            assert not set(old) & set(list_chunks(admin.ledger.manifest.body))
         mesh.is_withheld = lambda digest: False
         if interruption != "newer manifest":
             await mesh.join(1)
         await mesh.settle()
-        chunks = {*old, *list_chunks(admin.ledger.head.manifest)}
+        chunks = {*old, *list_chunks(admin.ledger.manifest.body)}
         assert sum(mesh.downloads[digest] for digest in chunks) == NUM_CHUNKS
         assert mesh.nodes[1].admission.num_deltas_fetched <= 1
 
@@ -133,7 +133,7 @@ def test_partial_download_is_given_up_only_if_the_newer_deltas_are_gone(backend:
 
     async def scenario(mesh: Mesh) -> None:
         admin = await start_wide_run(mesh)
-        old = admin.ledger.head.manifest
+        old = admin.ledger.manifest.body
         mesh.is_withheld = lambda digest: digest not in (*list_chunks(old)[:4], old.pages[0].hash)
         await mesh.join(1)
         await mesh.stop(1)
@@ -144,7 +144,7 @@ def test_partial_download_is_given_up_only_if_the_newer_deltas_are_gone(backend:
         def fail_at_the_delta(digest: bytes) -> bool:
             nonlocal has_failed
             has_failed |= digest == newer.body.delta_hash
-            return has_failed or digest not in (old.pages[0].hash, admin.ledger.head.manifest.pages[0].hash)
+            return has_failed or digest not in (old.pages[0].hash, admin.ledger.manifest.body.pages[0].hash)
 
         is_outage = failure == "outage"
         mesh.is_withheld = fail_at_the_delta if is_outage else lambda digest: digest == newer.body.delta_hash
@@ -155,7 +155,7 @@ def test_partial_download_is_given_up_only_if_the_newer_deltas_are_gone(backend:
             mesh.is_withheld = lambda digest: False
             await mesh.join(1)
         await mesh.settle()
-        chunks = {*list_chunks(old), *list_chunks(admin.ledger.head.manifest)}
+        chunks = {*list_chunks(old), *list_chunks(admin.ledger.manifest.body)}
         assert (sum(mesh.downloads[digest] for digest in chunks) == NUM_CHUNKS) == is_outage
 
     run_in_mesh(backend, scenario, genesis=WIDE_GENESIS)
@@ -169,7 +169,7 @@ def test_chunks_are_downloaded_from_all_peers_that_offer_the_manifest() -> None:
         after = [node.transport.statistics().wire_sent_bytes for node in sources]
         assert (
             min(np.subtract(after, before))
-            > sum(chunk.num_bytes for chunk in sources[0].ledger.head.manifest.chunks) / 3
+            > sum(chunk.num_bytes for chunk in sources[0].ledger.manifest.body.chunks) / 3
         )
 
     run_in_mesh("gossip", scenario, genesis=WIDE_GENESIS)

@@ -16,7 +16,7 @@ from spikemesh.swarm.node.events import DeltaMissing, PeerDiverged, Recomputed
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.store.blobs import get_blob_path
 from tests.support.deltas import Delta
-from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, make_contribution
+from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, make_update
 from tests.swarm.node.cluster import get_digests
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
 
@@ -37,11 +37,11 @@ def damage_memory(node: Node) -> None:
 
 
 def find_blob(node: Node, kind: str) -> bytes:
-    head = node.ledger.head
+    manifest = node.ledger.manifest
     return {
-        "chunk": head.manifest.chunks[0].hash,
-        "page": head.manifest.pages[0].hash,
-        "sealed delta": head.history[0].body.delta_hash,
+        "chunk": manifest.body.chunks[0].hash,
+        "page": manifest.body.pages[0].hash,
+        "sealed delta": manifest.history[0].body.delta_hash,
         "tail delta": next(iter(node.ledger.records.tail.values())).body.delta_hash,
     }[kind]
 
@@ -108,14 +108,14 @@ def test_next_manifest_repairs_a_damaged_page(tmp_path: Path) -> None:
 
     async def scenario(mesh: Mesh) -> None:
         admin = await mesh.join(0)
-        pairs = [make_contribution(1, seq, delta=delta) for seq in range(1, PAGE_RECORDS + 1)]
+        pairs = [make_update(1, seq, delta=delta) for seq in range(1, PAGE_RECORDS + 1)]
         await admin.admission.insert([record for record, _ in pairs], {record.body.delta_hash: delta})
         await mesh.decide(Seal())
-        damage_file(mesh, 0, admin.ledger.head.manifest.pages[0].hash)
+        damage_file(mesh, 0, admin.ledger.manifest.body.pages[0].hash)
         await mesh.decide(Seal())
         assert get_digests(await mesh.join(1)) == get_digests(admin)
 
-    record, delta = make_contribution(1, 1)
+    record, delta = make_update(1, 1)
     run_in_mesh("gossip", scenario, tmp_path)
 
 
@@ -124,7 +124,7 @@ def test_next_manifest_repairs_a_damaged_page(tmp_path: Path) -> None:
 def test_joining_node_gets_an_intact_copy_of_a_damaged_blob(tmp_path: Path, backend: str, kind: str) -> None:
     async def scenario(mesh: Mesh) -> None:
         await mesh.join(0)
-        await mesh.publish(0, 50, delta=make_contribution(0, 1)[1])
+        await mesh.publish(0, 50, delta=make_update(0, 1)[1])
         await mesh.decide(Seal())
         await mesh.publish(0)
         await mesh.join(1)

@@ -9,7 +9,7 @@ import pytest
 
 from spikemesh.swarm.codec import Hello, decode_message
 from spikemesh.swarm.node import Node
-from tests.support.sim.fixtures import make_contribution
+from tests.support.sim.fixtures import make_update
 from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
 
 EXIT_TIMEOUT_S = 60.0
@@ -21,7 +21,7 @@ def test_workers_leave_with_equal_digests_before_the_timeout(seed: int) -> None:
 
     async def work(cluster: Cluster, number: int, node: Node) -> object:
         await cluster.clock.sleep(3 + rng.choice([0.0, 0.1, 5.0]) * rng.random())
-        assert await node.publish(*make_contribution(number, 1))
+        assert await node.publish(*make_update(number, 1))
         async with asyncio.timeout(EXIT_TIMEOUT_S):
             await node.finish_training(wait_for_others=True)
         await cluster.stop(number)

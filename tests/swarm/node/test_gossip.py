@@ -14,18 +14,18 @@ from blake3 import blake3
 from spikemesh.swarm.codec import Refusal, decode_message, encode_message, sign_record
 from spikemesh.swarm.crdt import make_push
 from spikemesh.swarm.node import Node
-from tests.support.sim.fixtures import make_contribution, make_delta, make_identity
+from tests.support.sim.fixtures import make_delta, make_identity, make_update
 from tests.swarm.hostile.attacks import delay_replies
 from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
 
 
-def test_contribution_reaches_all_nodes_through_any_peer(tmp_path: Path) -> None:
+def test_update_reaches_all_nodes_through_any_peer(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         first = await cluster.start(1)
         second = await cluster.start(2, first)
         third = await cluster.start(3, second)
-        await first.publish(*make_contribution(1, 1))
-        await third.publish(*make_contribution(3, 1))
+        await first.publish(*make_update(1, 1))
+        await third.publish(*make_update(3, 1))
         await cluster.wait_until(lambda: all(len(n.ledger.records) == 2 for n in (first, second, third)), timeout_s=10)
         assert len({get_digests(node) for node in (first, second, third)}) == 1
         assert len(third.peers.addresses()) == 2
@@ -48,7 +48,7 @@ def test_nodes_converge_despite_loss_and_a_partition(tmp_path: Path) -> None:
         await cluster.wait_until(lambda: all(len(node.peers.addresses()) == 4 for node in nodes), timeout_s=600)
         cut.update(frozenset((a.id, b.id)) for a in nodes[:2] for b in nodes[2:])
         for number, node in enumerate(nodes, 1):
-            await node.publish(*make_contribution(number, 1))
+            await node.publish(*make_update(number, 1))
         await cluster.wait_until_equal(*nodes[:2], timeout_s=600)
         await cluster.wait_until_equal(*nodes[2:], timeout_s=600)
         assert get_digests(nodes[0]) != get_digests(nodes[2])
@@ -64,11 +64,11 @@ def test_restart_restores_the_replica(tmp_path: Path) -> None:
         first = await cluster.start(1)
         second = await cluster.start(2, first)
         for seq in range(1, 21):
-            await first.publish(*make_contribution(1, seq))
+            await first.publish(*make_update(1, seq))
         await cluster.wait_until_equal(first, second)
         before = get_digests(second)
         await cluster.stop(2)
-        await first.publish(*make_contribution(1, 21))
+        await first.publish(*make_update(1, 21))
         restarted = await cluster.start(2, first)
         assert len(restarted.ledger.records) >= 20
         await cluster.wait_until_equal(first, restarted)
@@ -89,7 +89,7 @@ def test_joining_node_keeps_syncing_with_a_slow_contact(tmp_path: Path, monkeypa
 
     async def scenario(cluster: Cluster) -> None:
         first = await cluster.start(1, prepare=slow)
-        await first.publish(*make_contribution(1, 1))
+        await first.publish(*make_update(1, 1))
         monkeypatch.setattr("spikemesh.swarm.node.node.EXCHANGE_TIMEOUT_S", 5.0)
         second = await cluster.start(2, first)
         assert get_digests(first) != get_digests(second)
@@ -102,10 +102,10 @@ def test_two_updates_with_one_sequence_number_both_count_everywhere(tmp_path: Pa
     async def scenario(cluster: Cluster) -> None:
         first = await cluster.start(1)
         second = await cluster.start(2, first)
-        await first.publish(*make_contribution(3, 1))
+        await first.publish(*make_update(3, 1))
         await cluster.wait_until_equal(first, second)
         third = await cluster.start(4)
-        await third.publish(*make_contribution(3, 1, delta=make_delta(99)))
+        await third.publish(*make_update(3, 1, delta=make_delta(99)))
         await third.bootstrap((first.transport.address,))
         await cluster.wait_until_equal(first, second, third)
         assert first.ledger.records.num_visible == 2
@@ -118,10 +118,10 @@ def test_invalid_records_are_rejected_only_once(tmp_path: Path) -> None:
         node = await cluster.start(1)
         attacker = await cluster.start(2, node)
         before = get_digests(node)
-        record, _ = make_contribution(2, 1)
+        record, _ = make_update(2, 1)
         forged = dataclasses.replace(record, wire=record.wire[:-1] + bytes([record.wire[-1] ^ 1]))
         nonsense = b"not a delta at all"
-        signed, _ = make_contribution(2, 2, delta=nonsense)
+        signed, _ = make_update(2, 2, delta=nonsense)
         attacker.ledger.store.blobs.put(nonsense)
         await node.admission.admit([forged.wire, signed.wire, b"", b"\xff" * 5000], attacker.transport.address)
         assert get_digests(node) == before
@@ -137,7 +137,7 @@ def test_record_with_an_unavailable_delta_is_admitted_later(tmp_path: Path) -> N
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
         other = await cluster.start(2, node)
-        record, delta = make_contribution(2, 1)
+        record, delta = make_update(2, 1)
         await node.admission.admit([record.wire], other.transport.address)
         assert len(node.ledger.records) == 0 and node.admission.num_rejected == 0
         await other.publish(record, delta)
@@ -173,7 +173,7 @@ def test_record_for_another_run_is_rejected(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
         other = await cluster.start(2, node)
-        record, _ = make_contribution(2, 1)
+        record, _ = make_update(2, 1)
         body = msgspec.structs.replace(record.body, run_id=bytes(32))
         foreign = sign_record(body, make_identity(2).private_key)
         await node.admission.admit([foreign.wire], other.transport.address)

@@ -17,7 +17,7 @@ from spikemesh.swarm.node.backends.gossip import MAX_ADMISSIONS, MAX_INBOX
 from spikemesh.swarm.node.catch_up import MAX_CANDIDATES, MAX_SOURCES
 from spikemesh.swarm.node.peers import MAX_PEERS
 from spikemesh.swarm.transport import PeerAddress
-from tests.support.sim.fixtures import RUN_ID, make_contribution, make_identity
+from tests.support.sim.fixtures import RUN_ID, make_identity, make_update
 from tests.swarm.hostile.attacks import delay_replies
 from tests.swarm.node.cluster import Cluster, run_in_cluster
 
@@ -35,7 +35,7 @@ def test_full_inbox_refuses_records_until_it_drains(tmp_path: Path) -> None:
         withholds = True
 
         async def push(seq: int) -> bool:
-            record, _ = make_contribution(2, seq)
+            record, _ = make_update(2, seq)
             message = make_push(sender.ledger.replica, [record])
             reply = decode_message(await node.handler(sender.id, encode_message(message)))
             await cluster.clock.sleep(0.001)
@@ -74,10 +74,10 @@ def test_missing_deltas_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
-        pairs = [make_contribution(author, 1) for author in range(20, 26)]
+        pairs = [make_update(signer, 1) for signer in range(20, 26)]
         for record, _ in pairs:
             await node.admission.admit([record.wire], node.transport.address)
-        assert [*node.admission.missing_deltas.values()] == [record.body.author for record, _ in pairs[-3:]]
+        assert [*node.admission.missing_deltas.values()] == [record.body.signer for record, _ in pairs[-3:]]
         node.ledger.store.blobs.put(pairs[-1][1])
         await node.admission.admit([pairs[-1][0].wire], node.transport.address)
         assert len(node.admission.missing_deltas) == 2
@@ -93,7 +93,7 @@ def test_slow_peer_set_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         node = await cluster.start(1)
         slow_nodes = [await cluster.start(number, node, prepare=delay_replies(5)) for number in range(2, 12)]
         for peer in slow_nodes:
-            record, delta = make_contribution(20, 1 + slow_nodes.index(peer))
+            record, delta = make_update(20, 1 + slow_nodes.index(peer))
             for holder in slow_nodes:
                 holder.ledger.store.blobs.put(delta)
             await node.admission.admit([record.wire], peer.transport.address)
@@ -129,6 +129,6 @@ def test_offered_manifests_and_their_sources_are_bounded() -> None:
                 node.catch_up.offer(signed, PeerAddress(id=make_identity(100 + number).id))
         assert [len(sources) for _, sources in node.catch_up._candidates.values()] == [MAX_SOURCES] * MAX_CANDIDATES
         await node.catch_up.wait_until_idle()
-        assert node.ledger.head.rank == manifests[-1].rank
+        assert node.ledger.manifest.rank == manifests[-1].rank
 
     run_in_cluster(None, scenario)

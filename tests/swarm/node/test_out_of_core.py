@@ -22,7 +22,7 @@ from spikemesh.swarm.store import Store, blobs
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec, iter_tiles, vector
 from spikemesh.utils.files import scratch
 from tests.support.deltas import Delta
-from tests.support.sim.fixtures import GENESIS, make_contribution
+from tests.support.sim.fixtures import GENESIS, make_update
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
 
 SIZE = 4 * CHUNK_COORDINATES + 5
@@ -83,7 +83,7 @@ def test_sum_is_exact_through_snapshots_deltas_retraction_and_restart(tmp_path: 
 def test_ledger_memory_does_not_grow_with_the_model(tmp_path: Path) -> None:
     def measure_peak_bytes(size: int) -> int:
         genesis, theta0 = make_genesis(size), np.zeros(size, np.float32)
-        record, delta = make_contribution(0, 1, delta=make_delta(size, 0), run_id=(run_id := compute_run_id(genesis)))
+        record, delta = make_update(0, 1, delta=make_delta(size, 0), run_id=(run_id := compute_run_id(genesis)))
         with Store.open(tmp_path / str(size)) as store:
             tracemalloc.start()
             try:

@@ -13,7 +13,7 @@ from spikemesh.swarm.node.backends.gossip import GossipConfig
 from spikemesh.swarm.node.events import EventBus
 from spikemesh.swarm.node.peers import MAX_PEERS, PeerTable
 from spikemesh.swarm.transport import PeerAddress
-from tests.support.sim.fixtures import make_contribution, make_identity
+from tests.support.sim.fixtures import make_identity, make_update
 from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
 
 
@@ -112,7 +112,7 @@ def test_nodes_converge_within_three_periods_after_a_long_partition(tmp_path: Pa
         for seq in (1, 2, 3):
             cut = True
             for number, node in enumerate(nodes, 1):
-                await node.publish(*make_contribution(number, seq))
+                await node.publish(*make_update(number, seq))
             await cluster.clock.sleep(600)
             assert get_digests(nodes[0]) != get_digests(nodes[2])
             cut = False
@@ -128,7 +128,7 @@ def test_busy_peer_stays_reachable(tmp_path: Path) -> None:
         await cluster.wait_until(lambda: first.peers.num_reachable() == second.peers.num_reachable() == 1, timeout_s=10)
         handle_sync = second.gossip.handle_sync
         second.gossip.handle_sync = lambda *_: asyncio.sleep(0, Refusal(reason="busy", text="later"))  # type: ignore[method-assign]
-        record, delta = make_contribution(1, 1)
+        record, delta = make_update(1, 1)
         first.ledger.insert([record], {record.body.delta_hash: delta})
         entry = first.peers.get(second.id)
         assert entry is not None
@@ -150,7 +150,7 @@ def test_exchange_greets_a_new_peer_first(tmp_path: Path) -> None:
         assert isinstance(refused, Refusal) and refused.reason == "unknown peer"
         peer = first.peers.get(second.id)
         assert peer is not None
-        await first.publish(*make_contribution(1, 1))
+        await first.publish(*make_update(1, 1))
         await first.gossip.exchange(peer)
         await cluster.wait_until_equal(first, second, timeout_s=1.0)
 

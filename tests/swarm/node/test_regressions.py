@@ -14,6 +14,6 @@ def test_rise_after_a_rollback_is_no_regression(rollback_counts: tuple[int, ...]
     detector = RegressionDetector(mock.Mock())
     for loss, count in enumerate(rollback_counts, start=1):
         records = mock.MagicMock()
-        records.head.manifest.epoch = count
+        records.manifest.body.rollback_id = count
         detector.record_loss(loss, records)
     assert [regression.loss_after_nats for regression in detector.regressions] == expected

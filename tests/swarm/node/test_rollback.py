@@ -30,7 +30,7 @@ def test_rollback_discards_the_unfinished_round_and_the_optimizer_state(
     async def scenario(mesh: Mesh) -> None:
         admin, _ = await mesh.join(0), await mesh.join(1)
         is_held = True
-        volunteer, trainer = mesh.make_volunteer(1, tmp_path, 5, lambda: "by a test" * (is_held and trainer.step == 11))
+        volunteer, trainer = mesh.make_worker(1, tmp_path, 5, lambda: "by a test" * (is_held and trainer.step == 11))
         task = asyncio.ensure_future(volunteer.run())
         await mesh.clock.sleep(6 * ROUND_S)
         await mesh.settle(3)
@@ -47,7 +47,7 @@ def test_rollback_discards_the_unfinished_round_and_the_optimizer_state(
             if restart == "after the rollback arrives":
                 await mesh.stop(1)
             await mesh.join(1, is_connected=False)
-            volunteer, trainer = mesh.make_volunteer(1, tmp_path, 5, lambda: "by a test" * is_held)
+            volunteer, trainer = mesh.make_worker(1, tmp_path, 5, lambda: "by a test" * is_held)
             task = asyncio.ensure_future(volunteer.run())
             await mesh.clock.sleep(ROUND_S)
             assert trainer.round_steps == (2 if restart == "before the rollback arrives" else 0)
@@ -71,7 +71,7 @@ def test_rollback_discards_the_unfinished_round_and_the_optimizer_state(
 def test_finished_volunteer_resumes_after_a_rollback(tmp_path: Path, backend: str) -> None:
     async def scenario(mesh: Mesh) -> None:
         admin, _ = await mesh.join(0), await mesh.join(1)
-        volunteer, trainer = mesh.make_volunteer(1, tmp_path, 3)
+        volunteer, trainer = mesh.make_worker(1, tmp_path, 3)
         await volunteer.run()
         waiting = asyncio.ensure_future(volunteer.wait_for_rollback())
         await mesh.settle(3)
@@ -104,7 +104,7 @@ def test_updates_from_before_a_rollback_do_not_count_when_they_arrive_later(tmp_
         await mesh.stop(1)
         await mesh.decide(Rollback(poison.id))
         await mesh.join(1, is_connected=False)
-        volunteer, trainer = mesh.make_volunteer(1, tmp_path, 4)
+        volunteer, trainer = mesh.make_worker(1, tmp_path, 4)
         await volunteer.run()
         await mesh.connect(1)
         await mesh.settle(1)

@@ -22,7 +22,7 @@ from spikemesh.swarm.node.statistics import ThroughputMeter
 from spikemesh.swarm.transport.bucket import Bucket
 from tests.support.sim import run_in_virtual_time
 from tests.support.sim.clock import VirtualTimeLoop
-from tests.support.sim.fixtures import make_contribution
+from tests.support.sim.fixtures import make_update
 from tests.swarm.node.cluster import Cluster, run_in_cluster
 
 NIGHT_S = 8 * 3600.0
@@ -100,9 +100,9 @@ def test_gossip_and_bucket_sync_soon_after_resume(fake_time: SuspendableTime, tm
         peer = await cluster.start(2, first)
         bucket_only = await cluster.start(3, prepare=with_bucket)
         await asyncio.sleep(600.0)  # Let the polling interval grow to its maximum.
-        await first.publish(*make_contribution(1, 1))
+        await first.publish(*make_update(1, 1))
         fake_time.suspend(NIGHT_S)
-        await peer.publish(*make_contribution(2, 1))
+        await peer.publish(*make_update(2, 1))
         await cluster.wait_until_equal(first, peer, timeout_s=SOON_S)
         await cluster.wait_until(lambda: len(bucket_only.ledger.records) >= 1, timeout_s=SOON_S)
 

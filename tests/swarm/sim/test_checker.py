@@ -10,14 +10,14 @@ from spikemesh.swarm.crdt import Record, Replica
 from spikemesh.swarm.node import Ledger
 from tests.support.sim import Swarm, run_in_virtual_time, scenarios, simulate
 from tests.support.sim.disk import MemoryStore
-from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution
+from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_update
 from tests.support.sim.history import History, InvariantViolation
 
 
 def make_history(*numbers: int) -> tuple[History, list[Record]]:
     history, records = History(), []
     for number in numbers:
-        record, delta = make_contribution(number, 1)
+        record, delta = make_update(number, 1)
         history.acknowledge(record, delta)
         records.append(record)
     return history, records
@@ -34,9 +34,9 @@ def test_converged_replicas_pass() -> None:
     history.check_convergence({1: make_replica(history, records), 2: make_replica(history, records[::-1])})
 
 
-def test_lost_contribution_is_detected() -> None:
+def test_lost_update_is_detected() -> None:
     history, records = make_history(1, 2, 3)
-    with pytest.raises(InvariantViolation, match="1 of 3 acknowledged contributions are lost"):
+    with pytest.raises(InvariantViolation, match="1 of 3 acknowledged updates are lost"):
         history.check_convergence({1: make_replica(history, records[:2])})
 
 
@@ -50,7 +50,7 @@ def test_double_counting_is_detected_even_if_all_nodes_agree() -> None:
     history, records = make_history(1, 2)
     good = make_replica(history, records)
     twice = Replica(good.records, make_replica(history, records[:1]).accumulator.accumulate(_terms(history, records)))
-    with pytest.raises(InvariantViolation, match="does not equal the sum of the visible contributions"):
+    with pytest.raises(InvariantViolation, match="does not equal the sum of the visible updates"):
         history.check_convergence({1: twice, 2: twice})
     history.check_digests([twice])
     with pytest.raises(InvariantViolation, match="same records but different accumulators"):
@@ -99,5 +99,5 @@ def test_settle_times_out_during_a_partition() -> None:
 
 def test_violation_fails_the_scenario(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(History, "_compute_reference", lambda self, replica: 0)
-    with pytest.raises(InvariantViolation, match="does not equal the sum of the visible contributions"):
+    with pytest.raises(InvariantViolation, match="does not equal the sum of the visible updates"):
         simulate("flapping-peer", num_nodes=4, seed=9)

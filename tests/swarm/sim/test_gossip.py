@@ -6,7 +6,7 @@ import pytest
 
 from spikemesh.swarm.node import GossipConfig, peers
 from tests.support.sim import NetworkConditions, Swarm, run_in_virtual_time, scenarios
-from tests.support.sim.fixtures import make_contribution
+from tests.support.sim.fixtures import make_update
 
 PUSH_ONLY = GossipConfig(period_s=1800.0)
 
@@ -21,7 +21,7 @@ def test_push_during_an_exchange_is_queued() -> None:
             await swarm.clock.sleep(5.0)
             await swarm.publish(0)
             await swarm.clock.sleep(1.2)  # The record is in flight, and this exchange will not carry the next one.
-            record, delta = make_contribution(7, 1)
+            record, delta = make_update(7, 1)
             await swarm.node(0).publish(record, delta)
             await swarm.wait_until_equal(within_s=10)
             assert record.id in swarm.node(1).ledger.records
@@ -31,7 +31,7 @@ def test_push_during_an_exchange_is_queued() -> None:
 
 @pytest.mark.long
 def test_push_has_little_overhead() -> None:
-    """The control overhead per receiver stays small even when there are many authors."""
+    """The control overhead per receiver stays small even when there are many signers."""
 
     async def scenario() -> None:
         async with Swarm(gossip=PUSH_ONLY, measure_traffic=True) as swarm:

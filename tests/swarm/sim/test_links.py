@@ -15,7 +15,7 @@ from spikemesh.swarm.store import Store
 from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim import Links, NetworkConditions, run_in_virtual_time
 from tests.support.sim.disk import MemoryStore
-from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution
+from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_update
 from tests.support.sim.links import Network, SimulatedTransport
 
 A, B = bytes([1]) * 32, bytes([2]) * 32
@@ -87,7 +87,7 @@ def test_partition_drops_both_directions_and_mute_drops_one() -> None:
 
 
 def test_memory_store_matches_the_disk_store(tmp_path: Path) -> None:
-    pairs = [make_contribution(author, seq) for author in (1, 2) for seq in range(1, 12)]
+    pairs = [make_update(signer, seq) for signer in (1, 2) for seq in range(1, 12)]
     with Store.open(tmp_path) as on_disk:
         stores = (on_disk, MemoryStore())
         for store in stores:

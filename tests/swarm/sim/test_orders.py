@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import random
 
-from spikemesh.swarm.crdt import Accumulator, Head, Record
+from spikemesh.swarm.crdt import Accumulator, Manifest, Record
 from spikemesh.swarm.crdt.moderation import BanKey, Retract
 from spikemesh.swarm.node import Ledger
 from tests.support.sim import Swarm, run_in_virtual_time
 from tests.support.sim.disk import MemoryStore
-from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution, make_delta, peer_id
+from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_delta, make_update, peer_id
 
 NUM_NODES = 1000
 
-PAIRS = [make_contribution(author, seq) for seq in (1, 2, 3) for author in range(1, 6)]
-PAIRS.append(make_contribution(2, 3, delta=make_delta(99)))  # A second update with the same sequence number.
+PAIRS = [make_update(signer, seq) for seq in (1, 2, 3) for signer in range(1, 6)]
+PAIRS.append(make_update(2, 3, delta=make_delta(99)))  # A second update with the same sequence number.
 RECORDS = [record for record, _ in PAIRS]
 DELTAS = {record.body.delta_hash: delta for record, delta in PAIRS}
 
 
-async def sign_manifests() -> list[tuple[Head, Accumulator]]:
-    """Return a manifest that retracts two updates and a later one that bans an author, each with its sum."""
+async def sign_manifests() -> list[tuple[Manifest, Accumulator]]:
+    """Return a manifest that retracts two updates and a later one that bans a signer, each with its sum."""
     decisions, results = (Retract((RECORDS[0].id, RECORDS[1].id)), BanKey(peer_id(4))), []
     async with Swarm() as swarm:
         node = await swarm.start(0)
@@ -32,7 +32,7 @@ async def sign_manifests() -> list[tuple[Head, Accumulator]]:
 
 
 def test_a_thousand_orders_give_one_digest() -> None:
-    items: list[Record | tuple[Head, Accumulator]] = [*RECORDS, *run_in_virtual_time(sign_manifests())]
+    items: list[Record | tuple[Manifest, Accumulator]] = [*RECORDS, *run_in_virtual_time(sign_manifests())]
     digests = set()
     for seed in range(NUM_NODES):
         rng, ledger = random.Random(seed), Ledger(MemoryStore(), GENESIS, RUN_ID, THETA0)
@@ -41,9 +41,9 @@ def test_a_thousand_orders_give_one_digest() -> None:
             size = rng.randrange(1, 6)
             batch, remaining = remaining[:size], remaining[size:]
             ledger.insert([item for item in batch if isinstance(item, Record)], DELTAS)
-            for head, sealed in (item for item in batch if not isinstance(item, Record)):
+            for manifest, sealed in (item for item in batch if not isinstance(item, Record)):
                 ledger.store_chunks(sealed)
-                ledger.adopt(head)
+                ledger.adopt(manifest)
         digests.add((ledger.records.digest, ledger.replica.accumulator.digest))
     assert len(digests) == 1
     assert ledger.records.num_visible == len(RECORDS) - 3

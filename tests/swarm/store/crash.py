@@ -30,7 +30,7 @@ BLOB = blake3(b"blob").digest(3000)
 
 
 def _adopt(store: Store, revision: int, tail: range) -> None:
-    store.replace_records(map(make_record, tail), {"head": make_bytes(revision, 12_000), "staged": b""})
+    store.replace_records(map(make_record, tail), {"manifest": make_bytes(revision, 12_000), "staged": b""})
 
 
 def _write_in_pieces(store: Store, data: bytes) -> None:

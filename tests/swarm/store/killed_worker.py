@@ -15,13 +15,13 @@ def make_blob(number: int) -> bytes:
     return make_bytes(number, 40_000)
 
 
-def make_head(num_sealed: int) -> bytes:
+def make_manifest(num_sealed: int) -> bytes:
     """Return a value that starts with `num_sealed`. It is large, so that kills often hit a transaction."""
     return num_sealed.to_bytes(4, "little") + make_bytes(num_sealed, 800_000)
 
 
 def count_sealed(store: Store) -> int:
-    return int.from_bytes((store.get_value("head") or b"")[:4], "little")
+    return int.from_bytes((store.get_value("manifest") or b"")[:4], "little")
 
 
 def main(folder: Path) -> None:
@@ -34,7 +34,7 @@ def main(folder: Path) -> None:
             store.blobs.put(make_blob(number))
             store.add_records([make_record(number)])
             if number % SEAL_EVERY == 0:
-                store.replace_records([make_record(number)], {"head": make_head(number - 1)})
+                store.replace_records([make_record(number)], {"manifest": make_manifest(number - 1)})
             sys.stdout.write(f"{number}\n")
             sys.stdout.flush()
 

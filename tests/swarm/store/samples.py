@@ -19,7 +19,7 @@ def read_contents(store: Store) -> dict[str, object]:
     """Read back everything in the store, which verifies all its checksums."""
     return {
         "records": store.records(),
-        "head": store.get_value("head"),
+        "manifest": store.get_value("manifest"),
         "staged": store.get_value("staged"),
         "blobs": {digest: store.blobs.get(digest) for digest in store.blobs.hashes()},
         "blob_bytes": store.blobs.total_bytes,

@@ -18,7 +18,7 @@ from tests.swarm.store.samples import make_bytes, make_record, read_contents
 def closed(folder: Path) -> Path:
     """A closed store with records and values."""
     with Store.open(folder) as store:
-        store.replace_records(map(make_record, range(6)), {"head": make_bytes(0, 3000), "staged": b"5"})
+        store.replace_records(map(make_record, range(6)), {"manifest": make_bytes(0, 3000), "staged": b"5"})
     return folder
 
 

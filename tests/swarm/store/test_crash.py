@@ -109,7 +109,7 @@ def check_after_kill(folder: Path, num_acknowledged: int) -> int:
         num_records = num_sealed + len(store.records())
         assert num_records in (num_acknowledged, num_acknowledged + 1)
         assert store.records() == [make_record(number) for number in range(num_sealed + 1, num_records + 1)]
-        assert store.get_value("head") == (killed_worker.make_head(num_sealed) if num_sealed else None)
+        assert store.get_value("manifest") == (killed_worker.make_manifest(num_sealed) if num_sealed else None)
         for number in range(1, num_records + 1):
             store.blobs.get(blake3(killed_worker.make_blob(number)).digest())
         return num_records

@@ -30,7 +30,7 @@ def put_blob(store: Store, number: int) -> None:
 
 
 def replace_records(store: Store, number: int) -> None:
-    store.replace_records([make_record(number)], {"head": make_bytes(number, CHUNK_BYTES * (number % 12 + 1))})
+    store.replace_records([make_record(number)], {"manifest": make_bytes(number, CHUNK_BYTES * (number % 12 + 1))})
 
 
 def add_records(store: Store, number: int) -> None:

@@ -18,7 +18,7 @@ from tests.swarm.store.samples import make_record, read_contents
 
 blobs = st.binary(max_size=40)
 records = st.lists(st.integers(0, 30).map(make_record))
-keys = st.sampled_from(["head", "staged"])
+keys = st.sampled_from(["manifest", "staged"])
 
 
 class StoreMachine(RuleBasedStateMachine):
@@ -93,7 +93,7 @@ class StoreMachine(RuleBasedStateMachine):
     def matches_reference(self) -> None:
         assert read_contents(self.store) == {
             "records": self.records,
-            "head": self.values.get("head"),
+            "manifest": self.values.get("manifest"),
             "staged": self.values.get("staged"),
             "blobs": self.blobs,
             "blob_bytes": sum(map(len, self.blobs.values())),

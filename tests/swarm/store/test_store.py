@@ -26,17 +26,17 @@ def test_interrupted_replacement_changes_nothing(store: Store) -> None:
         yield make_record(9)
         raise KeyboardInterrupt
 
-    store.replace_records(RECORDS, {"head": b"old"})
+    store.replace_records(RECORDS, {"manifest": b"old"})
     with pytest.raises(KeyboardInterrupt):
-        store.replace_records(interrupt(), {"head": b"new"})
-    assert (store.records(), store.get_value("head")) == (RECORDS, b"old")
+        store.replace_records(interrupt(), {"manifest": b"new"})
+    assert (store.records(), store.get_value("manifest")) == (RECORDS, b"old")
 
 
 def test_view_reads_an_open_and_a_closed_store(store: Store) -> None:
-    store.replace_records(RECORDS, {"head": b"1"})
+    store.replace_records(RECORDS, {"manifest": b"1"})
     for _ in range(2):
         with open_store_view(store.folder) as view:
-            assert (view.records(), view.get_value("head"), view.get_value("staged")) == (RECORDS, b"1", None)
+            assert (view.records(), view.get_value("manifest"), view.get_value("staged")) == (RECORDS, b"1", None)
         store.close()
 
 
@@ -50,7 +50,7 @@ def test_key_value_round_trip(store: Store) -> None:
 
 def test_contents_survive_a_restart(folder: Path) -> None:
     with Store.open(folder) as store:
-        store.replace_records(RECORDS, {"head": b"1"})
+        store.replace_records(RECORDS, {"manifest": b"1"})
         store.set_value("staged", b"5")
         store.blobs.put(b"blob")
         before = read_contents(store)

@@ -47,9 +47,9 @@ def test_concurrent_reads_and_writes(store: Store) -> None:
 def test_reader_never_sees_half_of_a_replacement(store: Store) -> None:
     def work(thread: int) -> None:
         for i in range(12):
-            store.replace_records([record := make_record(i * NUM_THREADS + thread)], {"head": record})
+            store.replace_records([record := make_record(i * NUM_THREADS + thread)], {"manifest": record})
             with open_store_view(store.folder) as view:
-                assert view.records() == [view.get_value("head")]
+                assert view.records() == [view.get_value("manifest")]
 
     run_in_threads(work)
 

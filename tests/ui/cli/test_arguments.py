@@ -16,7 +16,7 @@ import pytest
 import spikemesh
 from spikemesh.errors import InsufficientMemory, StoreError, TicketError
 from spikemesh.lm.model_functions import SPIKING_MODEL
-from spikemesh.lm.volunteer import prepare_training
+from spikemesh.lm.worker import prepare_training
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare_join
@@ -265,7 +265,7 @@ def test_error_names_invalid_preset_file(run: Run, tmp_path: Path) -> None:
 def test_options_are_not_saved_if_the_run_does_not_fit(
     run: Run, new_run: RunFolder, text: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("spikemesh.lm.volunteer.plan_device", Mock(side_effect=InsufficientMemory("too large")))
+    monkeypatch.setattr("spikemesh.lm.worker.plan_device", Mock(side_effect=InsufficientMemory("too large")))
     before = new_run.read_config()
     assert "too large" in run("join", new_run.path, "--data", text, "--micro-batch", 999, "--bind", "127.0.0.1:0")[2]
     assert new_run.read_config() == before

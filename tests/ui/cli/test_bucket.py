@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from spikemesh.run.folder import RunFolder
-from spikemesh.ui.demo.processes import LocalSwarm, VolunteerProcess, have_converged
+from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from tests.s3_server import make_bucket, s3_server, use_s3
 from tests.ui.cli.conftest import Run
 from tests.volunteers.processes import wait_for
@@ -23,10 +23,10 @@ def test_two_nodes_converge_through_bucket(
         assert run("init", tmp_path / "one", "--preset", "tiny", "--data", text, "--bucket", bucket)[0] == 0
         ticket = run("ticket", tmp_path / "one")[1].strip()
         options = ["--data", str(text), "--bind", "127.0.0.1:0", "--threads", "1", "--data-shard"]
-        first = VolunteerProcess(RunFolder(tmp_path / "one"), [*options, "0/2"])
+        first = NodeProcess(RunFolder(tmp_path / "one"), [*options, "0/2"])
         # A local path is only valid on one machine, so the ticket does not include it.
         bucket_options = ["--bucket", bucket] if kind == "folder" else []
-        second = VolunteerProcess(RunFolder(tmp_path / "two"), [*options, "1/2", *bucket_options])
+        second = NodeProcess(RunFolder(tmp_path / "two"), [*options, "1/2", *bucket_options])
         with LocalSwarm([first, second]) as swarm:
             second.start(ticket)  # The bucket is enough to join before the founder starts.
             first.start(str(first.folder.path))
@@ -34,7 +34,7 @@ def test_two_nodes_converge_through_bucket(
             all_statistics = [member.statistics() for member in swarm]
     for statistics in all_statistics:
         assert statistics is not None
-        assert statistics.num_peers == 0 and statistics.num_authors == 2
+        assert statistics.num_peers == 0 and statistics.num_workers == 2
         assert statistics.buckets[0].error is None and statistics.buckets[0].num_downloaded > 0
         assert statistics.buckets[0].url.startswith(bucket)
     assert bucket not in ticket and RunFolder(tmp_path / "two").read_config().bucket == (bucket,)

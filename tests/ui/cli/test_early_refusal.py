@@ -29,7 +29,7 @@ REAL_WORK = (
     "spikemesh.lm.data.corpus._iter_stdlib_documents",
     "spikemesh.lm.loading._read_run_model",
     "spikemesh.ui.dashboard.report._sample_current_model",
-    "spikemesh.diloco.attached.worker.describe_model",
+    "spikemesh.diloco.attached.node.describe_model",
     "spikemesh.run.admin.commands._send",
     "spikemesh.swarm.store.Store.open",
 )

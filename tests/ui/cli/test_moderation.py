@@ -94,12 +94,12 @@ def test_log_lists_updates_and_marks_unverified_losses(poisoned: PoisonedRun, ru
     entries = run_json(run, "admin", "log", poisoned.path)
     assert entries == to_json(spikemesh.open(poisoned.path).log())
     assert tuple(entry["id"] for entry in entries) == poisoned.ids
-    assert [entry["author"] for entry in entries[2:]] == [*KEYS.values()]
+    assert [entry["signer"] for entry in entries[2:]] == [*KEYS.values()]
     assert entries[0]["loss_change_nats"] < 0 < entries[0]["time_s"] and entries[0]["num_bytes"] > 0
     assert run_json(run, "admin", "log", poisoned.path, "-n", "2") == entries[-2:]
     code, out, _ = run("admin", "log", poisoned.path)
     row = next(line for line in out.splitlines() if line.startswith(poisoned.poison[:10]))
-    assert code == 0 and "alice" in row and "-0.721*" in row and "* as reported by the author" in out
+    assert code == 0 and "alice" in row and "-0.721*" in row and "* as reported by the signer" in out
 
 
 def test_measured_log_exposes_the_lying_update(poisoned: PoisonedRun, run: Run) -> None:
@@ -131,17 +131,17 @@ def test_invite_prints_a_ticket_with_a_new_open_invite(poisoned: PoisonedRun, ru
     outcome = run_json(run, "admin", "invite", poisoned.path, "dave")
     assert outcome["is_signed"] and not outcome["is_delivered"] and outcome["num_updates"] == 5
     tickets = {"carol": out, "dave": outcome["ticket"], "erin": spikemesh.open(poisoned.path).invite("erin")}
-    head = read_records(poisoned.path).head
+    manifest = read_records(poisoned.path).manifest
     for name, ticket in tickets.items():
         decoded = decode_ticket(ticket)
-        invite = head.invites[Identity(decoded.invite or b"").id]
-        assert (invite.name, invite.is_open, decoded.peers[0].id) == (name, True, head.manifest.admin_node)
+        invite = manifest.invites[Identity(decoded.invite or b"").id]
+        assert (invite.name, invite.is_open, decoded.peers[0].id) == (name, True, manifest.body.admin_node)
 
 
 def test_ticket_carries_the_chosen_invite(stopped: PoisonedRun, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     def get_invite_name(*options: str) -> str | None:
         secret = decode_ticket(run("ticket", stopped.path, *options)[1]).invite
-        return secret and read_records(stopped.path).head.invites[Identity(secret).id].name
+        return secret and read_records(stopped.path).manifest.invites[Identity(secret).id].name
 
     with spikemesh.join(stopped.path, train=False) as node:
         options = [(), ("--invite", "alice"), ("--no-invite",)]
@@ -231,7 +231,7 @@ def test_removing_updates_needs_confirmation(
     for answer in ("n\n", "\n", ""):
         monkeypatch.setattr(sys, "stdin", Terminal(answer))
         assert "Traceback" not in run(*command)[2]
-    assert read_records(tmp_path).head.manifest.revision == 0
+    assert read_records(tmp_path).manifest.body.revision == 0
     monkeypatch.setattr(sys, "stdin", Terminal("y\n"))
     assert run_json(run, *command)["is_signed"] and read_records(tmp_path).num_visible == 0
 

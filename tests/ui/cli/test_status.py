@@ -15,7 +15,7 @@ import pytest
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.health import diagnose
 from spikemesh.swarm.node import DatasetStatistics, NodeStatistics, PeerStatistics
-from spikemesh.swarm.node.statistics import AuthorStatistics, BucketStatistics, LossPoint, Regression
+from spikemesh.swarm.node.statistics import BucketStatistics, LossPoint, Regression, WorkerShare
 from spikemesh.ui.cli.commands.status import describe_state
 from spikemesh.utils.files.lock import folder_lock
 from tests.hang import HANG_S
@@ -38,12 +38,12 @@ def make_worst_case_statistics(time_s: float) -> NodeStatistics:
                 id=AUTHOR, name=name, version="v" * 32, is_reachable=True, since_last_seen_s=3.0, num_records_behind=2
             ),
         ),
-        authors=(
-            AuthorStatistics(id=AUTHOR, num_contributions=12),
-            AuthorStatistics(id="0" * 64, num_contributions=36),
+        signers=(
+            WorkerShare(id=AUTHOR, num_updates=12),
+            WorkerShare(id="0" * 64, num_updates=36),
         ),
-        authors_missing_deltas=(AUTHOR,) * 9,
-        excluded_contributions=(AUTHOR,) * 9,
+        signers_missing_deltas=(AUTHOR,) * 9,
+        retracted_updates=(AUTHOR,) * 9,
         role="revoked",
         invite=name,
         budget_bytes=4 * 10**9,
@@ -51,13 +51,11 @@ def make_worst_case_statistics(time_s: float) -> NodeStatistics:
         num_reversible=7,
         reversible_since_s=time_s - DAY_S,
         buckets=(BucketStatistics(url="s3://" + "b" * 90, num_uploaded=7, num_downloaded=8, error="gone"),),
-        volunteer=msgspec.structs.replace(
-            make_statistics().volunteer,
+        worker=msgspec.structs.replace(
+            make_statistics().worker,
             num_unpublished=2,
             unpublished_reason="refused: \x1b[2J" + "r" * 90,
-            regressions=(
-                Regression(loss_before_nats=1.0, loss_after_nats=2.0, num_contributions=1, contributions=(AUTHOR,)),
-            ),
+            regressions=(Regression(loss_before_nats=1.0, loss_after_nats=2.0, num_updates=1, updates=(AUTHOR,)),),
         ),
         dataset=DatasetStatistics(
             path="/home/" + "d" * 90,
@@ -137,9 +135,7 @@ def test_running_node_shows_each_problem_with_its_advice(node: RunFolder, run: R
 def test_finished_run_shows_next_steps(node: RunFolder, run: Run) -> None:
     done = make_worst_case_statistics(time.time())
     assert "spikemesh generate" not in run("status", node.path)[1]
-    node.write_statistics(
-        msgspec.structs.replace(done, volunteer=msgspec.structs.replace(done.volunteer, state="done"))
-    )
+    node.write_statistics(msgspec.structs.replace(done, worker=msgspec.structs.replace(done.worker, state="done")))
     output = "".join(run("status", node.path)[1].split())
     assert f"spikemeshgenerate{node.path}" in output
 

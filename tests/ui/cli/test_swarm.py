@@ -22,7 +22,7 @@ from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.node import Identity
 from spikemesh.swarm.node.storage import HEAD_KEY
 from spikemesh.swarm.store import Store
-from spikemesh.ui.demo.processes import LocalSwarm, VolunteerProcess, have_converged
+from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from tests import hang
 from tests.hang import HANG_S
 from tests.run.moderated import assert_no_secrets, create_tiny_run
@@ -35,14 +35,14 @@ def spikemesh(*arguments: str, **options: object) -> subprocess.CompletedProcess
     return subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, **options)  # type: ignore[call-overload, no-any-return]
 
 
-def make_volunteer(root: Path, number: int, text: Path) -> ControlledVolunteer:
+def make_worker(root: Path, number: int, text: Path) -> ControlledVolunteer:
     options = ["--data", str(text), "--data-shard", f"{number % 3}/3", "--bind", "127.0.0.1:0", "--threads", "1"]
     return ControlledVolunteer(root / f"node-{number}", options, step_s=None)
 
 
-def count_rounds(member: VolunteerProcess) -> int:
+def count_rounds(member: NodeProcess) -> int:
     statistics = member.statistics()
-    return statistics.num_own_contributions if statistics is not None else 0
+    return statistics.num_own_updates if statistics is not None else 0
 
 
 def get_error_line(stderr: str) -> str:
@@ -57,7 +57,7 @@ def finished_run(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Iterat
     """Train a run with three volunteers, of which one is killed and restarted, and a fourth that joins late."""
     root = tmp_path_factory.mktemp("run")
     create_tiny_run(root / "node-0", text, rounds=16)
-    members = [make_volunteer(root, number, text) for number in range(4)]
+    members = [make_worker(root, number, text) for number in range(4)]
     first, second, third, late = members
     with LocalSwarm([*members]):
         for member in (first, second, third):
@@ -96,7 +96,7 @@ def test_honest_volunteers_withhold_nothing(finished_run: Path) -> None:
 def test_status_and_generate_print_text_and_json(finished_run: Path, tmp_path: Path, run: Run) -> None:
     folder, file = finished_run / "node-1", tmp_path / "model.safetensors"
     status = json.loads(run("status", folder, "--json")[1])
-    assert status["volunteer"]["state"] == "done" and len(status["digest"]) == 64
+    assert status["worker"]["state"] == "done" and len(status["digest"]) == 64
     assert status["digest"] in run("status", folder)[1]
     options = ("--prompt", "def ", "--length", "40")
     sample = spikemesh("generate", str(folder), *options).stdout
@@ -226,7 +226,7 @@ def test_demo_stops_cleanly_resumes_and_compares(tmp_path: Path, text: Path) -> 
     process = subprocess.Popen([*command, str(tmp_path / "demo")], stdout=subprocess.PIPE, text=True)
     first = RunFolder(tmp_path / "demo" / "volunteer-1")
     await_progress(
-        process, lambda: (statistics := first.read_statistics()) is not None and statistics.num_own_contributions >= 2
+        process, lambda: (statistics := first.read_statistics()) is not None and statistics.num_own_updates >= 2
     )
     assert process.stdout is not None
     url = next(line for line in process.stdout if "Watch the run live at" in line).split()[-1]

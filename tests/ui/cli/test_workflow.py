@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from spikemesh.run.folder import RunFolder
-from spikemesh.ui.demo.processes import LocalSwarm, VolunteerProcess, have_converged
+from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from tests.ui.cli.conftest import Run
 from tests.volunteers.processes import wait_for
 
@@ -33,14 +33,14 @@ def test_from_init_to_merging_and_generating(
     for seed, folder in enumerate(folders):
         settings = (*(f"--set={override}" for override in overrides), "--rounds", "2", "--seed", str(seed))
         run_ok("init", folder, "--preset", "tiny", "--data", text, *settings)
-        with LocalSwarm([VolunteerProcess(RunFolder(folder), ["--data", str(text), "--bind", "127.0.0.1:0"])]) as alone:
+        with LocalSwarm([NodeProcess(RunFolder(folder), ["--data", str(text), "--bind", "127.0.0.1:0"])]) as alone:
             (volunteer,) = alone
             volunteer.start(str(folder))
             wait_for(lambda alone=volunteer: have_converged([alone.statistics()]), [volunteer])
         models.append(folder.with_suffix(".safetensors"))
         run_ok("export", folder, "-o", models[-1])
         assert "suffice to train" in run_ok("doctor", folder, "--bind", "127.0.0.1:0")
-        assert json.loads(run_ok("status", folder, "--json"))["volunteer"]["state"] == "done"
+        assert json.loads(run_ok("status", folder, "--json"))["worker"]["state"] == "done"
         assert run_ok("generate", folder, "--prompt", "def ", "--length", "9").startswith("def ")
 
     image = tmp_path / "spikes.svg"

@@ -24,7 +24,7 @@ from spikemesh.swarm.node.statistics import BucketStatistics, Regression
 from spikemesh.ui.display.health import describe_health
 from spikemesh.utils.files import lock
 from tests.hang import HANG_S
-from tests.support.sim.fixtures import make_contribution
+from tests.support.sim.fixtures import make_update
 from tests.swarm.node.cluster import Cluster, run_in_cluster
 
 SAMPLE = Sample(index=0, time_s=0, num_starts=1, digest="", num_tokens=0, sent_bytes=0, received_bytes=0)
@@ -91,13 +91,13 @@ def test_busy_swarm_is_in_sync_until_it_splits_or_a_peer_falls_behind() -> None:
         tracker, seq = AgreementTracker(nodes[0]), 0
         numbers = {node.id.hex()[:10]: number for number, node in enumerate(nodes, 1)}
 
-        async def train(seconds: int, num_authors: int = 4) -> list[set[int]]:
+        async def train(seconds: int, num_workers: int = 4) -> list[set[int]]:
             """Publish one update per second, and return the peers that were in sync just after each."""
             nonlocal seq
             in_sync = []
             for _ in range(seconds):
                 seq += 1
-                await nodes[seq % num_authors].publish(*make_contribution(1 + seq % num_authors, seq))
+                await nodes[seq % num_workers].publish(*make_update(1 + seq % num_workers, seq))
                 in_sync.append({numbers[peer.id] for peer in tracker.sample() if peer.is_in_sync})
                 await cluster.clock.sleep(1)
             return in_sync
@@ -114,7 +114,7 @@ def test_busy_swarm_is_in_sync_until_it_splits_or_a_peer_falls_behind() -> None:
     run_in_cluster(None, scenario, link=link)
 
 
-REGRESSION = Regression(loss_before_nats=1, loss_after_nats=2, num_contributions=1, contributions=())
+REGRESSION = Regression(loss_before_nats=1, loss_after_nats=2, num_updates=1, updates=())
 BROKEN_BUCKET = BucketStatistics(url="s3://canary", num_uploaded=0, num_downloaded=0, error="denied")
 
 
@@ -143,9 +143,9 @@ def test_health_names_the_worst_problem_and_its_remedy(
     finished_run: Path, node: dict[str, Any], volunteer: dict[str, Any], level: str, phrase: str
 ) -> None:
     stats = spikemesh.open(finished_run).statistics()
-    assert stats.volunteer is not None
+    assert stats.worker is not None
     healthy = {"time_s": 0, "num_peers": 2, "buckets": (), "free_bytes": 10**12}
-    stats = replace(stats, volunteer=replace(stats.volunteer, **{"state": "training"} | volunteer), **healthy | node)
+    stats = replace(stats, worker=replace(stats.worker, **{"state": "training"} | volunteer), **healthy | node)
     health = describe_health(diagnose(stats, is_running=True, now_s=0, requested_pause=Pause(0)), "RUN")
     assert health.level == level and phrase in f"{health.summary} {health.advice}"
     assert level in ("ok", "idle") or health.advice

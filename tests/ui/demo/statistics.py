@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from spikemesh.swarm.node import NodeStatistics, VolunteerStatistics
+from spikemesh.swarm.node import NodeStatistics, WorkerStatistics
 
 EQUAL, OTHER = "3f9a5b" + "0" * 58, "d41e60" + "0" * 58
 
@@ -16,9 +16,9 @@ def make_statistics(digest: str = EQUAL, *, progress: float = 0.5, loss: float |
         set_digest=digest,
         num_parameters=1000,
         num_records=50,
-        num_contributions=48,
-        num_own_contributions=12,
-        num_authors=4,
+        num_updates=48,
+        num_own_updates=12,
+        num_workers=4,
         num_peers=3,
         num_diverged=0,
         num_rejected=0,
@@ -29,7 +29,7 @@ def make_statistics(digest: str = EQUAL, *, progress: float = 0.5, loss: float |
         peak_rss_bytes=7 * 10**8,
         num_starts=1,
         started_from_snapshot=False,
-        volunteer=VolunteerStatistics(
+        worker=WorkerStatistics(
             state="done" if progress >= 1 else "training",
             round=int(24 * progress),
             num_rounds=24,

@@ -59,7 +59,7 @@ class FakeVolunteer:
 @pytest.fixture
 def run(monkeypatch: pytest.MonkeyPatch) -> FakeRun:
     run = FakeRun()
-    monkeypatch.setattr(swarm, "VolunteerProcess", lambda folder, _: FakeVolunteer(run, folder.path))
+    monkeypatch.setattr(swarm, "NodeProcess", lambda folder, _: FakeVolunteer(run, folder.path))
     monkeypatch.setattr(swarm, "POLL_S", 0.0)
     monkeypatch.setattr(swarm, "AGREE_TIMEOUT_S", 0.0)
     return run

@@ -11,23 +11,23 @@ from typing import NamedTuple
 
 from spikemesh.diloco.hook import Job
 from spikemesh.errors import DataError
-from spikemesh.swarm.node import Volunteer
+from spikemesh.swarm.node import Worker
 from spikemesh.utils.coordinates import Vector
 
 STOP_POLL_S = 0.05
 
 
 class JobThread:
-    """Runs the jobs of one volunteer's hook. A job that fails stops the node, and raises nothing in the user's loop."""
+    """Runs the jobs of one worker's hook. A job that fails stops the node, and raises nothing in the user's loop."""
 
-    def __init__(self, volunteer: Volunteer) -> None:
-        self.volunteer = volunteer
+    def __init__(self, worker: Worker) -> None:
+        self.worker = worker
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="outer step")
         self._error: BaseException | None = None
 
     @property
     def is_open(self) -> bool:
-        return self._error is None and not self.volunteer.rounds.is_stopping
+        return self._error is None and not self.worker.rounds.is_stopping
 
     def start(self, job: Job) -> Future[bool]:
         try:
@@ -56,7 +56,7 @@ class JobThread:
         """In the node's event loop, wait until the node stops or a job fails, and then for the last job."""
         while self.is_open:
             await asyncio.sleep(STOP_POLL_S)
-        self.volunteer.rounds.stop()
+        self.worker.rounds.stop()
         await asyncio.to_thread(self._thread.shutdown)
         if self._error is not None:
             raise self._error

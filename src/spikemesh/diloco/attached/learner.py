@@ -24,7 +24,7 @@ from spikemesh.errors import UpdateOutOfScale
 from spikemesh.run.attached_model import AttachConfig, unpack_masks
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import Tensors
-from spikemesh.swarm.codec.update import Update
+from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.utils.coordinates import Vector
 
 logger = logging.getLogger("spikemesh")
@@ -78,7 +78,7 @@ class AttachedLearner:
             fixed_point_exponent=genesis.fixed_point_exponent,
             lr_multipliers=[LrMultiplier(span, factor) for span, factor in multipliers],
             evaluate=partial(ask_for_loss, self.mirror.values) if model.can_evaluate else None,
-            base=theta,
+            merged=theta,
             scratch_folder=session.folder.path,
         )
         self.mirror.write_masks()
@@ -154,14 +154,14 @@ class AttachedLearner:
     def evaluate(self) -> float | None:
         if not self._model.can_evaluate:
             return None
-        loss = self._ask_for_loss(self._outer.base)
+        loss = self._ask_for_loss(self._outer.merged)
         return loss if math.isfinite(loss) else None
 
-    def compute_update(self, num_authors: int, staleness: float) -> Update:
+    def compute_update(self, num_workers: int, staleness: float) -> RoundResult:
         if self._last_round.is_last:  # There is no later round in which to send the rest.
             self._outer.config = OuterConfig(topk_fraction=1.0)
         try:
-            update = self._outer.compute_update(num_authors, staleness)
+            update = self._outer.compute_update(num_workers, staleness)
         except UpdateOutOfScale as error:
             raise UpdateOutOfScale(f"{error}. To allow it, start a new run with a larger `max_change`") from error
         if update.is_clipped and not self._has_clipped:

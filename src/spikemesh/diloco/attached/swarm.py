@@ -1,4 +1,4 @@
-"""`attach`, which makes any PyTorch training loop a volunteer of a run."""
+"""`attach`, which makes any PyTorch training loop a worker of a run."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from spikemesh import errors
 from spikemesh.diloco.attached.hooks import Hooks, is_attached
 from spikemesh.diloco.attached.model import AttachedModel
-from spikemesh.diloco.attached.worker import Settings, Worker
+from spikemesh.diloco.attached.node import AttachedNode, Settings
 from spikemesh.diloco.model_functions import ATTACHED_MODEL
 from spikemesh.run.config.parsing import normalize_bucket_urls
 from spikemesh.run.handle import Run
@@ -112,7 +112,7 @@ def attach(
         public=public,
     )
     attached = AttachedModel(model, optimizers, evaluate)
-    return Swarm(attached, lambda: Worker(attached, run, None if folder is None else Path(folder), settings))
+    return Swarm(attached, lambda: AttachedNode(attached, run, None if folder is None else Path(folder), settings))
 
 
 def _unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
@@ -146,19 +146,19 @@ class Swarm:
             with equal digests have identical weights.
     """
 
-    def __init__(self, model: AttachedModel, start_worker: Callable[[], Worker]) -> None:
+    def __init__(self, model: AttachedModel, start_node: Callable[[], AttachedNode]) -> None:
         self._model, self._pid = model, os.getpid()
-        self._worker: Worker | None = None
+        self._node: AttachedNode | None = None
 
-        def start() -> Worker:
-            self._worker = start_worker()
-            return self._worker
+        def start() -> AttachedNode:
+            self._node = start_node()
+            return self._node
 
         self._run_on_rank_0(start)
         self._hooks: Hooks | None = Hooks(model, self._after_step)
         _OPEN_SWARMS.add(self)
 
-    def _run_on_rank_0(self, work: Callable[[], Worker]) -> None:
+    def _run_on_rank_0(self, work: Callable[[], AttachedNode]) -> None:
         """Call `work` on rank 0, and share its outcome with the other ranks."""
         ranks, status = self._model.ranks, _Status()
         if ranks.rank:
@@ -179,18 +179,18 @@ class Swarm:
 
     def _after_step(self) -> None:
         self.step += 1
-        if self._worker is None:
+        if self._node is None:
             self._model.follow()
         else:
-            self._worker.after_step()
+            self._node.after_step()
             self._model.release()
 
     @property
     def run(self) -> Run:
         """A handle to the node's folder, for statistics and moderation. With several ranks, only rank 0 has one."""
-        if self._worker is None:
+        if self._node is None:
             raise ValueError("only rank 0 has a node. Use swarm.run on that rank")
-        return Run(self._worker.folder, ATTACHED_MODEL)
+        return Run(self._node.folder, ATTACHED_MODEL)
 
     def log(self, *, loss: float | Tensor | None = None, num_tokens: int = 0) -> None:
         """Report progress for `spikemesh status`. This does not wait for the GPU.
@@ -203,8 +203,8 @@ class Swarm:
             raise ValueError(f"the loss must be one number, got a tensor of shape {[*loss.shape]}")
         if num_tokens < 0:
             raise ValueError(f"num_tokens must not be negative, got {num_tokens}")
-        if self._worker is not None:
-            self._worker.log(loss, int(num_tokens))
+        if self._node is not None:
+            self._node.log(loss, int(num_tokens))
 
     def invite(self, name: str | None = None) -> str:
         """Return a ticket that others can pass to `attach`. Keep it secret, because it grants write access.
@@ -216,7 +216,7 @@ class Swarm:
         """
         if name is not None:
             return self.run.invite(name)
-        return self._ticket if self._worker is None else self.run.ticket
+        return self._ticket if self._node is None else self.run.ticket
 
     def close(self) -> None:
         """Publish the partial round, wait for its delivery, and load the merged weights into the model.
@@ -228,7 +228,7 @@ class Swarm:
             SpikemeshError: If the node failed earlier, for example on a full disk. The model keeps its own weights.
         """
         if self._detach():
-            self._run_on_rank_0(lambda: self._worker.close())  # type: ignore[union-attr]
+            self._run_on_rank_0(lambda: self._node.close())  # type: ignore[union-attr]
 
     def _detach(self) -> bool:
         hooks, self._hooks = self._hooks, None
@@ -244,8 +244,8 @@ class Swarm:
                 self.close()
             except errors.SpikemeshError as error:
                 logger.warning("spikemesh: the last round was not published: %s", error)
-        elif self._detach() and self._worker is not None:
-            self._worker.abort()
+        elif self._detach() and self._node is not None:
+            self._node.abort()
 
     def __enter__(self) -> Swarm:
         return self

@@ -3,11 +3,11 @@
 A worker trains locally for one round and then publishes the largest changes in its weights. Unlike in DiLoCo, there is
 no synchronous all-reduce. `spikemesh.diloco.outer.step` has the equations.
 
-The *base* weights are the latest merged weights. The live weights equal the base plus the local update. Updates from
+The live weights equal the latest merged weights plus the local update. Updates from
 other workers are added to both, so they never overwrite local progress.
 
-The base can be a view of a node's accumulator on disk, and every operation works on one tile of the parameters at a
-time. The optimizer's own memory then does not grow with the model.
+The merged weights can be a view of a node's accumulator on disk, and every operation works on one tile of the
+parameters at a time. The optimizer's own memory then does not grow with the model.
 
 Shape letters: A is the number of trainable parameters.
 """
@@ -27,8 +27,8 @@ from spikemesh.diloco.outer.config import OuterConfig
 from spikemesh.diloco.outer.step import (
     MAX_SENT_VALUE,
     compress,
-    compute_contribution_weight,
     compute_momentum,
+    compute_update_weight,
     keep_remainder_,
 )
 from spikemesh.errors import InvalidData, UpdateOutOfScale, UpdateWithheld
@@ -42,7 +42,7 @@ from spikemesh.swarm.codec import (
     encode_tiles,
     open_delta,
 )
-from spikemesh.swarm.codec.update import Update
+from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.utils.coordinates import Vector, is_finite, iter_tiles
 from spikemesh.utils.files.scratch import Scratch
 
@@ -89,13 +89,13 @@ class OuterOptimizer:
         max_change: The largest plausible root-mean-square change of the parameters in one round, after dividing each
             by its learning-rate multiplier. A larger update is withheld.
         evaluate: Returns the held-out loss of the live weights. If given, a clearly harmful update is withheld.
-        base: The merged weights [A], as for `rebase`. By default, a copy of the live weights.
+        merged: The merged weights [A], as for `rebase`. By default, a copy of the live weights.
         scratch_folder: Where large temporary files go (see `Scratch`).
 
     Example:
         outer = OuterOptimizer(ParameterVector(model), OuterConfig())
         train_one_round(model)
-        update = outer.compute_update(num_authors=4)  # Publish this.
+        update = outer.compute_update(num_workers=4)  # Publish this.
         outer.rebase(merged_weights)  # Repeat whenever new merged weights are available.
     """
 
@@ -108,7 +108,7 @@ class OuterOptimizer:
         lr_multipliers: Sequence[LrMultiplier] = (),
         max_change: float = math.inf,
         evaluate: Callable[[], float] | None = None,
-        base: Vector | None = None,
+        merged: Vector | None = None,
         scratch_folder: Path | None = None,
     ) -> None:
         self.live = live
@@ -121,30 +121,30 @@ class OuterOptimizer:
         self._scratch_folder = scratch_folder
         self.max_change = max_change
         """The limit of the scale check. Set it before `compute_update` to make it follow a learning-rate schedule."""
-        self._base: Vector = _keep(live[:] if base is None else base)
+        self._merged: Vector = _keep(live[:] if merged is None else merged)
         self._num_rounds = 0  # Since the last reset.
         self._kept_change = 0.0  # The size of the local update at the start of this round, in units of `max_change`.
         self.num_tokens = 0
         """Tokens trained on since the last `compute_update`. The training loop increments it."""
 
     @property
-    def base(self) -> Vector:
+    def merged(self) -> Vector:
         """The latest merged weights [A]. Treat them as read-only, and use `rebase` to change them."""
-        return self._base
+        return self._merged
 
     def rebase(self, theta: Vector) -> None:
-        """Make the merged weights `theta` [A] the new base, preserving the local update `live - base`.
+        """Switch to the merged weights `theta` [A], preserving the local update `live - merged`.
 
         A NumPy array is copied. Any other `Vector` is read again later, and so must never change.
         """
         for span, local_update in self._iter_local_update():
             self.live[span] = theta[span] + local_update
-        self._base = _keep(theta)
+        self._merged = _keep(theta)
 
     def reset(self, theta: Vector) -> None:
-        """Make `theta` [A] both the base and the live weights, like a worker that has just joined."""
+        """Make `theta` [A] both the merged and the live weights, like a worker that has just joined."""
         self._overwrite_live(theta)
-        self._base = _keep(theta)
+        self._merged = _keep(theta)
         self.num_tokens = 0
         self._num_rounds = 0
         self._kept_change = 0.0
@@ -163,19 +163,19 @@ class OuterOptimizer:
         for span in iter_tiles(self.num_coordinates):
             stash.write(dtype.itemsize * span.start, self.live[span].data)
         try:
-            self._overwrite_live(self._base)
+            self._overwrite_live(self._merged)
             yield
         finally:
             self._overwrite_live(StoredVector(stash.read, 0, dtype, (self.num_coordinates,)))
 
-    def compute_update(self, num_authors: int, staleness: float = 0.0) -> Update:
+    def compute_update(self, num_workers: int, staleness: float = 0.0) -> RoundResult:
         """End the round: move the largest changes out of the live weights and into an update for publishing.
 
         Once published, the update becomes part of the merged weights, and the next `rebase` brings it back. The
         changes that were not sent stay in the live weights.
 
         Args:
-            num_authors: The number of active workers, including this one. The more workers there are, the smaller the
+            num_workers: The number of active workers, including this one. The more workers there are, the smaller the
                 update's `weight`.
             staleness: How many rounds this worker fell behind the others during this round. The larger the staleness,
                 the smaller the update's `weight`.
@@ -185,7 +185,7 @@ class OuterOptimizer:
         """
         fraction = self.config.topk_fraction
         size = self.num_coordinates
-        weight = compute_contribution_weight(fraction, num_authors, staleness)
+        weight = compute_update_weight(fraction, num_workers, staleness)
         top_k = TiledTopK(fraction)
         sum_of_squares = 0.0
         largest = 0.0
@@ -196,13 +196,13 @@ class OuterOptimizer:
             largest = max(largest, local_update.max(), -local_update.min())
         self._check_scale(math.sqrt(sum_of_squares / size) - self._kept_change)
         self._num_rounds += 1
-        momentum = compute_momentum(fraction, num_authors, self._num_rounds)
+        momentum = compute_momentum(fraction, num_workers, self._num_rounds)
         encoded = encode_tiles(self._extract_tiles(top_k, momentum), size, self._scratch_folder)
         delta = open_delta(encoded, num_coordinates=size)
         loss_change = self._check_loss(delta, weight)
         num_tokens = self.num_tokens
         self.num_tokens = 0
-        return Update(
+        return RoundResult(
             delta=encoded,
             weight=weight,
             num_tokens=num_tokens,
@@ -212,9 +212,9 @@ class OuterOptimizer:
         )
 
     def _iter_local_update(self) -> Iterator[tuple[slice, Floats]]:
-        """Yield each tile's slice, and a new array with `live - base` for it."""
+        """Yield each tile's slice, and a new array with `live - merged` for it."""
         for span in iter_tiles(self.num_coordinates):
-            yield span, self.live[span] - self._base[span]
+            yield span, self.live[span] - self._merged[span]
 
     def _extract_tiles(self, top_k: TiledTopK, momentum: float) -> Iterator[QuantizedDelta]:
         """Yield what each tile sends, and leave the rest of its local update in the live weights."""
@@ -224,7 +224,7 @@ class OuterOptimizer:
             sent = compress(local_update, indices, self.config.topk_fraction, self._exponent)
             keep_remainder_(local_update, sent.indices, sent.dequantize(self._exponent), momentum)
             sum_of_squares += _sum_squares(self._divide_by_lr(local_update, span))
-            self.live[span] = self._base[span] + local_update
+            self.live[span] = self._merged[span] + local_update
             yield sent
         self._kept_change = math.sqrt(sum_of_squares / self.num_coordinates)
 
@@ -274,7 +274,7 @@ class OuterOptimizer:
         return after - before
 
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
-        """Return the local update and the counters. The base is not included, because the node stores it.
+        """Return the local update and the counters. The node stores the merged weights.
 
         The arrays are not copies, so the caller must save them before the next training step.
         """
@@ -287,9 +287,9 @@ class OuterOptimizer:
         }
 
     def load_state(self, state: State) -> None:
-        """Restore `state()` on top of the current base, ignoring unknown keys.
+        """Restore `state()` on top of the current merged weights, ignoring unknown keys.
 
-        The live weights become exactly what `rebase` onto this base would have made them in the saved optimizer.
+        The live weights become exactly what `rebase` onto these weights would have made them in the saved optimizer.
 
         Raises:
             InvalidData: If the state is damaged or belongs to a different model.
@@ -301,7 +301,7 @@ class OuterOptimizer:
         }
         check_state(state, spec)
         for span in iter_tiles(self.num_coordinates):
-            self.live[span] = self._base[span] + state["local_update"][span]
+            self.live[span] = self._merged[span] + state["local_update"][span]
         self.num_tokens, self._num_rounds = state["counters"][:].tolist()
         self._kept_change = state["kept_change"][:].item()
 

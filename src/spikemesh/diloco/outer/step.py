@@ -52,41 +52,41 @@ any excess counts as unsent.
 """
 
 
-def estimate_senders(topk_fraction: float, num_authors: int) -> float:
+def estimate_senders(topk_fraction: float, num_workers: int) -> float:
     """Estimate how many workers send the same change as this one, including this one.
 
     With dense updates, all of them do. Sparse updates overlap less, but far more than random selections would, and
     different parameters can have the same effect. The formula is fitted to the final loss.
     """
-    return 1 + (num_authors - 1) * min(1.0, 1.26 * math.sqrt(topk_fraction))
+    return 1 + (num_workers - 1) * min(1.0, 1.26 * math.sqrt(topk_fraction))
 
 
-def compute_contribution_weight(topk_fraction: float, num_authors: int, staleness: float = 0.0) -> int:
+def compute_update_weight(topk_fraction: float, num_workers: int, staleness: float = 0.0) -> int:
     """Compute the coefficient by which every node multiplies an update when merging it.
 
-    The weight averages each change over its senders. Dividing by `num_authors` instead would dilute sparse updates.
+    The weight averages each change over its senders. Dividing by `num_workers` instead would dilute sparse updates.
 
     Args:
         topk_fraction: The fraction of the parameters that each update changes.
-        num_authors: The number of active workers, including the sender.
+        num_workers: The number of active workers, including the sender.
         staleness: How many rounds the sender fell behind the other workers while it trained this update.
 
     Returns:
         An integer from 1 to `WEIGHT_ONE`, which means 1.0.
     """
-    if num_authors < 1 or not staleness >= 0:
-        raise ValueError(f"expected num_authors >= 1 and staleness >= 0, got {num_authors} and {staleness}")
-    return max(1, round(WEIGHT_ONE / estimate_senders(topk_fraction, num_authors) / (1 + staleness)))
+    if num_workers < 1 or not staleness >= 0:
+        raise ValueError(f"expected num_workers >= 1 and staleness >= 0, got {num_workers} and {staleness}")
+    return max(1, round(WEIGHT_ONE / estimate_senders(topk_fraction, num_workers) / (1 + staleness)))
 
 
-def compute_momentum(topk_fraction: float, num_authors: int, num_rounds: int) -> float:
+def compute_momentum(topk_fraction: float, num_workers: int, num_rounds: int) -> float:
     """Compute the momentum of a worker that has completed `num_rounds` rounds.
 
     More senders average out more noise, so they can take longer steps. A lone worker has no momentum. Momentum starts
     low, because the direction of descent changes quickly in the first rounds.
     """
     warmup = num_rounds / (num_rounds + MOMENTUM_WARMUP_ROUNDS)
-    return min(1 - 1 / math.cbrt(estimate_senders(topk_fraction, num_authors)), warmup, MAX_MOMENTUM)
+    return min(1 - 1 / math.cbrt(estimate_senders(topk_fraction, num_workers)), warmup, MAX_MOMENTUM)
 
 
 def compress(

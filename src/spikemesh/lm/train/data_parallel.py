@@ -1,4 +1,4 @@
-"""Data parallelism for the built-in trainer, so that the processes of `torchrun` form one volunteer.
+"""Data parallelism for the built-in trainer, so that the processes of `torchrun` form one worker.
 
 Rank 0 runs the node, and owns the dataset and both optimizers. In each step it broadcasts the weights and the batch,
 every rank computes the gradient of its share of the rows, and rank 0 receives their sum. That is as much traffic as
@@ -56,7 +56,7 @@ def send_setup(ranks: Ranks, config: ModelConfig, train_config: TrainConfig, pla
     if train_config.batch_size < ranks.size:
         raise SpikemeshError(
             f"the run's batches have {train_config.batch_size} sequences, which is too few for {ranks.size} processes. "
-            "Start fewer processes, or start several volunteers."
+            "Start fewer processes, or start several workers."
         )
     ranks.send(_Setup(config.to_dict(), train_config.to_dict(), plan))
 
@@ -80,7 +80,7 @@ def _build(ranks: Ranks, setup: _Setup) -> tuple[SpikingLM, DataParallelRunner]:
     config = parse_model_config(setup.model)
     train_config = TrainConfig.from_dict(setup.train)
     plan = plan_training(
-        config.graph, train_config, device=setup.plan.device, precision=setup.plan.precision, is_volunteer=False
+        config.graph, train_config, device=setup.plan.device, precision=setup.plan.precision, is_worker=False
     )
     model = SpikingLM(config).to(plan.device)
     no_text = np.empty(0, np.uint8)

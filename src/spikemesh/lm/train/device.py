@@ -81,7 +81,7 @@ def plan_training(
     device: str = "auto",
     precision: str = "auto",
     micro_batch: int = 0,
-    is_volunteer: bool = True,
+    is_worker: bool = True,
 ) -> DevicePlan:
     """Choose the fastest plan that is expected to fit in the memory that is free now.
 
@@ -91,7 +91,7 @@ def plan_training(
         device: "cpu", "cuda", "mps" or "auto". See `select_device`.
         precision: "fp32", "bf16", "fp16" or "auto". See `select_precision`.
         micro_batch: Sequences per pass. 0 chooses the most that fit. Any other value is used even if it may not fit.
-        is_volunteer: Whether to reserve main memory for exchanging updates with other workers.
+        is_worker: Whether to reserve main memory for exchanging updates with other workers.
 
     Raises:
         SpikemeshError: The machine lacks the device, the device lacks the precision, or 8-bit moments are unavailable.
@@ -104,7 +104,7 @@ def plan_training(
     plan = DevicePlan(
         device=device, precision=precision, micro_batch=min(micro_batch or config.batch_size, config.batch_size)
     )
-    host_bytes = estimate_host_bytes(graph.num_parameters, has_gpu=device == "cuda") * is_volunteer
+    host_bytes = estimate_host_bytes(graph.num_parameters, has_gpu=device == "cuda") * is_worker
     available_bytes = available_memory_bytes()
     free_bytes = _get_free_device_bytes(device, available_bytes - host_bytes)
     if micro_batch:
@@ -123,7 +123,7 @@ def plan_training(
         usable_bytes = available_bytes if device == "cuda" else host_bytes + free_bytes
         needs = f"{format_bytes(total_bytes)} of memory, but only {format_bytes(usable_bytes)} is available"
         advice = "Close other programs."
-    if is_volunteer:
+    if is_worker:
         advice += " With --no-train, a node only forwards updates and needs less."
     raise InsufficientMemory(
         f"this model has {graph.describe_size()}. Training it on one sequence of {config.seq_len} bytes at a time "

@@ -19,7 +19,7 @@ from spikemesh.run.capacity import WEIGHT_BYTES, estimate_host_bytes
 from spikemesh.utils.system import keep_freed_memory
 
 PROCESS_BYTES = 330_000_000
-"""The memory of a volunteer's process with torch loaded and no model."""
+"""The memory of a worker's process with torch loaded and no model."""
 DEVICE_BYTES_PER_PARAMETER = 8
 """The float32 weight and its gradient."""
 FLOAT_MOMENT_BYTES = 8
@@ -38,8 +38,8 @@ def tune_allocator(graph: Graph) -> None:
     keep_freed_memory(8 << 20 if graph.num_parameters > 1 << 26 else 1 << 30)
 
 
-def estimate_cpu_volunteer_bytes(graph: Graph, config: TrainConfig) -> int:
-    """Estimate all the memory of a volunteer that trains on a CPU, one sequence at a time."""
+def estimate_cpu_worker_bytes(graph: Graph, config: TrainConfig) -> int:
+    """Estimate all the memory of a worker that trains on a CPU, one sequence at a time."""
     device_bytes = estimate_device_bytes(graph, config, on_cpu=True)
     return PROCESS_BYTES + estimate_host_bytes(graph.num_parameters) + device_bytes
 

@@ -35,7 +35,7 @@ from spikemesh.lm.train.evaluation import evaluate_loss
 from spikemesh.lm.train.memory import tune_allocator
 from spikemesh.lm.train.tbptt import TBPTTRunner
 from spikemesh.swarm.codec import LazyTensor
-from spikemesh.swarm.codec.update import Update
+from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.utils.coordinates import Vector
 
 
@@ -115,7 +115,7 @@ class Trainer:
             fixed_point_exponent=fixed_point_exponent,
             lr_multipliers=[LrMultiplier(live.spans[name], factor) for name, factor in multipliers.items()],
             evaluate=None if held_out is None else partial(self._compute_loss, held_out),
-            base=initial_weights,
+            merged=initial_weights,
             scratch_folder=scratch_folder,
         )
         if ranks is not None:
@@ -214,11 +214,11 @@ class Trainer:
     def update_model(self) -> None:
         """Do nothing, because the outer optimizer works on the model itself."""
 
-    def compute_update(self, num_authors: int, staleness: float = 0.0) -> Update:
+    def compute_update(self, num_workers: int, staleness: float = 0.0) -> RoundResult:
         """End the round and return the update to publish.
 
         Args:
-            num_authors: The expected number of workers in this round, including this one. The more workers there are,
+            num_workers: The expected number of workers in this round, including this one. The more workers there are,
                 the less each update counts.
             staleness: How much slower this worker was than the others. It is 2.0 if they each published three updates
                 during this one round. A stale update counts less.
@@ -232,8 +232,8 @@ class Trainer:
         self.outer_optimizer.max_change = self.train_config.compute_max_change(self._round_lr)
         self._round_steps = 0
         self._round_lr = 0.0
-        self._optimizer.in_swarm = num_authors > 1
-        return self.outer_optimizer.compute_update(num_authors, staleness)
+        self._optimizer.in_swarm = num_workers > 1
+        return self.outer_optimizer.compute_update(num_workers, staleness)
 
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
         """Return the step counters and the states of the outer optimizer and AdamW. The arrays are not copies."""

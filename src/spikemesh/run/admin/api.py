@@ -57,7 +57,7 @@ class Moderation:
 
         Args:
             limit: Return only this many of the newest updates.
-            measure: Measure how each of them changed the held-out loss, instead of trusting its author. This takes one
+            measure: Measure how each of them changed the held-out loss, instead of trusting its worker. This takes one
                 evaluation per update, and reaches back as far as this node still has the deltas.
 
         Raises:
@@ -112,7 +112,7 @@ class Moderation:
         return commands.retract(self._folder, self._model, updates, lambda _: not dry_run)
 
     def rollback(self, update: str, *, dry_run: bool = False) -> Outcome:
-        """Return the run to its state before an update. Volunteers continue from there with a fresh optimizer state.
+        """Return the run to its state before an update. Workers continue from there with a fresh optimizer state.
 
         Args:
             update: The id of the first update to remove, from `log`. The first few hex digits suffice.

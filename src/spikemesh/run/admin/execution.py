@@ -21,7 +21,7 @@ from spikemesh.errors import ModerationError
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import PeerInfo
 from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS
-from spikemesh.swarm.crdt import Head, RecordSet
+from spikemesh.swarm.crdt import Manifest, RecordSet
 from spikemesh.swarm.crdt.moderation import Decision, Seal, TakeOver, find_invite_users
 from spikemesh.swarm.node import Node, to_peer_info
 from spikemesh.utils.files import write_file_atomic
@@ -76,14 +76,14 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     ticket: str | None = None
 
     @classmethod
-    def compare(cls, before: RecordSet, after: Head) -> Outcome:
-        """Describe the step from the record set `before` to the head that a decision produced."""
-        old, users = before.head, find_invite_users(before)
+    def compare(cls, before: RecordSet, after: Manifest) -> Outcome:
+        """Describe the step from the record set `before` to the manifest that a decision produced."""
+        old, users = before.manifest, find_invite_users(before)
         removed = [record for record in before if record.id in before.visible and record.id not in after.sealed]
-        closed = [invite for invite in old.manifest.invites if invite.is_open and not after.invites[invite.key].is_open]
+        closed = [invite for invite in old.body.invites if invite.is_open and not after.invites[invite.key].is_open]
         left_out = {*old.admitted, *(key for invite in closed for key in users.get(invite.key, ()))} - after.admitted
         return cls(
-            revision=old.manifest.revision,
+            revision=old.body.revision,
             num_updates=len(after.sealed),
             removed_updates=tuple(record.id.hex() for record in removed),
             num_removed_tokens=sum(record.body.num_tokens for record in removed),
@@ -130,18 +130,18 @@ async def execute(node: Node, command: Command) -> Reply:
         change = await admin.apply(decision)
         outcome = Outcome.compare(change.before, change.after)
         for bucket in node.buckets:
-            await bucket.upload_head()
-    head = node.ledger.head
+            await bucket.upload_manifest()
+    manifest = node.ledger.manifest
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(DELIVERY_TIMEOUT_S):
-            while decision is not None and not node.has_delivered(head.rank) and node.find_members():
+            while decision is not None and not node.has_delivered(manifest.rank) and node.find_members():
                 await _sync_with_members(node)
                 await node.clock.sleep(POLL_S)
     outcome = msgspec.structs.replace(
         outcome,
         is_signed=decision is not None,
-        is_delivered=node.has_delivered(head.rank),
-        revision=head.manifest.revision,
+        is_delivered=node.has_delivered(manifest.rank),
+        revision=manifest.body.revision,
         num_reached=node.peers.num_reachable() + sum(bucket.error is None for bucket in node.buckets),
     )
     addresses = [node.transport.address, *(peer.address for peer in node.find_members())]

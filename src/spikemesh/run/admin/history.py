@@ -14,7 +14,7 @@ from spikemesh.errors import BlobMissing, DataError, InvalidData, ModerationErro
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import MergedWeights, read_merged_weights, read_records, read_stored_delta
 from spikemesh.run.model_functions import Evaluator, ModelFunctions
-from spikemesh.swarm.crdt import WEIGHT_ONE, Contribution, Head, Record, RecordSet
+from spikemesh.swarm.crdt import WEIGHT_ONE, Manifest, Record, RecordSet, Update
 from spikemesh.utils.progress import SILENT, Progress
 
 MIN_PREFIX_DIGITS = 4
@@ -25,23 +25,23 @@ class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         id: The update's id as 64 hex digits. Commands accept the first few digits.
-        author: The key of the node that trained the update.
+        worker: The key of the node that trained the update.
         name: That node's display name, which it chose itself.
         invite: The name of that node's invite, or "" if it has none.
         is_guest: Whether the admin's node validated the update and published it on behalf of a guest.
         state: "merged" if the update is part of the model, and otherwise "retracted" or "rolled back".
         time_s: Unix time of signing, by the signer's clock.
-        round: The author's training round. For a guest's update, it is the round that the members had reached.
+        round: The worker's training round. For a guest's update, it is the round that the members had reached.
         weight: The factor by which the update's delta is multiplied.
         num_bytes: The size of the delta.
-        num_tokens: The number of tokens that the author reports having trained on.
+        num_tokens: The number of tokens that the worker reports having trained on.
         loss_change_nats: The held-out loss with this update minus the loss without it, if known.
-        loss_source: Who measured the change: the "author", who may lie, the "admin" node, or "this node" just now.
+        loss_source: Who measured the change: the "worker", who may lie, the "admin" node, or "this node" just now.
         loss_nats: The held-out loss just after this update, if this node has measured it.
     """
 
     id: str
-    author: str
+    worker: str
     name: str
     invite: str
     is_guest: bool
@@ -52,7 +52,7 @@ class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
     num_bytes: int
     num_tokens: int
     loss_change_nats: float | None
-    loss_source: Literal["author", "admin", "this node"] | None
+    loss_source: Literal["worker", "admin", "this node"] | None
     loss_nats: float | None = None
 
 
@@ -91,7 +91,7 @@ class Members(msgspec.Struct, frozen=True, kw_only=True):
 def read_members(folder: RunFolder) -> Members:
     """Return who contributes what, as far as the node in `folder` has received it."""
     records = read_records(folder.path)
-    invites = records.head.manifest.invites
+    invites = records.manifest.body.invites
     return Members(
         members=list_members(records),
         open_invites=tuple(invite.name for invite in invites if invite.is_open),
@@ -101,28 +101,28 @@ def read_members(folder: RunFolder) -> Members:
 
 def list_members(records: RecordSet) -> tuple[Member, ...]:
     """Return the members, those with the most updates first."""
-    head = records.head
-    by_key: dict[bytes, list[Record]] = {key: [] for key in (*head.manifest.admitted, *head.manifest.banned)}
+    manifest = records.manifest
+    by_key: dict[bytes, list[Record]] = {key: [] for key in (*manifest.body.admitted, *manifest.body.banned)}
     for record in records:
-        by_key.setdefault(record.body.credited, []).append(record)
-    members = (_describe_member(head, *item) for item in by_key.items())
+        by_key.setdefault(record.body.worker, []).append(record)
+    members = (_describe_member(manifest, *item) for item in by_key.items())
     return tuple(sorted(members, key=lambda member: -member.num_updates))
 
 
-def _describe_member(head: Head, key: bytes, records: list[Record]) -> Member:
+def _describe_member(manifest: Manifest, key: bytes, records: list[Record]) -> Member:
     last = records[-1].body if records else None
-    merged = [record.body for record in records if record.id not in head.removed]
+    merged = [record.body for record in records if record.id not in manifest.removed]
     role: Literal["admin", "member", "guest", "banned", "revoked"]
-    if key in head.banned:
+    if key in manifest.banned:
         role = "banned"
-    elif head.is_member(key, None if last is None else last.proof):
-        role = "admin" if key == head.manifest.admin_node else "member"
+    elif manifest.is_member(key, None if last is None else last.proof):
+        role = "admin" if key == manifest.body.admin_node else "member"
     else:
         role = "revoked" if last is None or last.guest is None else "guest"
     return Member(
         key=key.hex(),
         name="" if last is None else last.name,
-        invite="" if last is None else _get_invite_name(head, last),
+        invite="" if last is None else _get_invite_name(manifest, last),
         role=role,
         num_updates=len(merged),
         num_tokens=sum(body.num_tokens for body in merged),
@@ -145,7 +145,7 @@ def read_log(
     merged = read_merged_weights(folder.path) if measure else None
     records = read_records(folder.path) if merged is None else merged.records
     listed = [*records][-(limit or len(records)) :]
-    entries = {record.id: _describe_update(records.head, record) for record in listed}
+    entries = {record.id: _describe_update(records.manifest, record) for record in listed}
     if merged is not None:
         evaluate = model.make_evaluator(merged.genesis, folder.read_config())
         newest_first = [record for record in reversed(listed) if record.id in records.visible]
@@ -158,27 +158,27 @@ def read_log(
     return [*entries.values()]
 
 
-def _describe_update(head: Head, record: Record) -> LogEntry:
+def _describe_update(manifest: Manifest, record: Record) -> LogEntry:
     body = record.body
     return LogEntry(
         id=record.id.hex(),
-        author=body.credited.hex(),
+        worker=body.worker.hex(),
         name=body.name,
-        invite=_get_invite_name(head, body),
+        invite=_get_invite_name(manifest, body),
         is_guest=body.guest is not None,
-        state=head.removed.get(record.id, "merged"),
+        state=manifest.removed.get(record.id, "merged"),
         time_s=body.time_s,
         round=body.round,
         weight=body.weight / WEIGHT_ONE,
         num_bytes=body.delta_bytes,
         num_tokens=body.num_tokens,
         loss_change_nats=body.loss_change,
-        loss_source=None if body.loss_change is None else "author" if body.guest is None else "admin",
+        loss_source=None if body.loss_change is None else "worker" if body.guest is None else "admin",
     )
 
 
-def _get_invite_name(head: Head, body: Contribution) -> str:
-    invite = None if body.proof is None else head.invites.get(body.proof.invite)
+def _get_invite_name(manifest: Manifest, body: Update) -> str:
+    invite = None if body.proof is None else manifest.invites.get(body.proof.invite)
     return "" if invite is None else invite.name
 
 
@@ -197,7 +197,7 @@ def _measure_backward(
 
 
 def measure_removal(
-    folder: RunFolder, model: ModelFunctions, merged: MergedWeights, bodies: Iterable[Contribution]
+    folder: RunFolder, model: ModelFunctions, merged: MergedWeights, bodies: Iterable[Update]
 ) -> tuple[float, float] | tuple[None, None]:
     """Return the held-out loss with and without these updates, or None twice without an evaluator.
 
@@ -219,7 +219,7 @@ def measure_removal(
     return with_updates, _to_finite(evaluate(merged.theta))
 
 
-def _subtract_(folder: RunFolder, merged: MergedWeights, body: Contribution) -> None:
+def _subtract_(folder: RunFolder, merged: MergedWeights, body: Update) -> None:
     """Subtract an update in float32. That is exact enough for a loss, and needs no second copy of the model."""
     delta = read_stored_delta(folder.path, body.delta_hash, len(merged.theta)).unpack()
     values = delta.dequantize(merged.genesis.fixed_point_exponent)
@@ -247,19 +247,19 @@ def find_update(records: RecordSet, prefix: str) -> bytes:
 
 def find_key(records: RecordSet, prefix: str) -> bytes:
     """Return the only known key that starts with the hex digits `prefix`. A complete key need not be known."""
-    head = records.head
-    if any(invite.name == prefix for invite in head.manifest.invites):
+    manifest = records.manifest
+    if any(invite.name == prefix for invite in manifest.body.invites):
         raise ModerationError(
             f"{prefix!r} is the name of an invite and not a key. Pass it with --invite, or invite= in Python."
         )
     # A node could name itself after another's key, so anything that looks like a key is treated as one.
     is_hex = not prefix.lower().strip("0123456789abcdef")
-    if not is_hex and (named := {record.body.credited.hex()[:10] for record in records if record.body.name == prefix}):
+    if not is_hex and (named := {record.body.worker.hex()[:10] for record in records if record.body.name == prefix}):
         raise ModerationError(f"{prefix!r} is a node's name. Pass its key instead: {', '.join(sorted(named)[:5])}.")
     if len(prefix) == 64 and is_hex:
         return bytes.fromhex(prefix)
     return _find_by_prefix(
-        {*head.admitted, *head.banned, *(r.body.credited for r in records)}, prefix, "key", "members"
+        {*manifest.admitted, *manifest.banned, *(r.body.worker for r in records)}, prefix, "key", "members"
     )
 
 

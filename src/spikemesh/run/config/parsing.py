@@ -124,7 +124,7 @@ def check_relay(text: str | None) -> str | None:
 
 
 def check_name(text: str) -> str:
-    """Check that `text` is a valid volunteer name."""
+    """Check that `text` is a valid worker name."""
     from spikemesh.swarm.codec.records import MAX_LABEL_CHARS
 
     if len(text) > MAX_LABEL_CHARS or not text.isprintable():
@@ -176,7 +176,7 @@ def parse_data_shard(text: str) -> tuple[int, int]:
     if not (index.isdecimal() and count.isdecimal() and int(index) < int(count)):
         raise ValueError(f"expected a data shard I/N with 0 <= I < N, such as 0/4 for the first quarter, got {text!r}")
     if int(count) > MAX_DATA_SHARDS:
-        raise ValueError(f"expected at most {MAX_DATA_SHARDS:,} data shards, one for each volunteer, got {text!r:.80}")
+        raise ValueError(f"expected at most {MAX_DATA_SHARDS:,} data shards, one for each worker, got {text!r:.80}")
     return int(index), int(count)
 
 

@@ -53,11 +53,11 @@ class AgreementTracker:
 
     def _choose_peers(self) -> list[Peer]:
         """Prefer members, and then peers that are tracked already, so that newcomers cannot displace the rows."""
-        head, now_s = self._node.ledger.head, self._node.clock.monotonic_s()
+        manifest, now_s = self._node.ledger.manifest, self._node.clock.monotonic_s()
 
         def rank(peer: Peer) -> tuple[bool, bool, bytes]:
             key = peer.address.id
-            return not head.is_member(key, peer.proof), key not in self._tracks, key
+            return not manifest.is_member(key, peer.proof), key not in self._tracks, key
 
         peers = (peer for peer in self._node.peers.confirmed() if now_s - peer.last_seen_s < FORGET_AFTER_S)
         return heapq.nsmallest(MAX_TRACKED, peers, key=rank)

@@ -57,8 +57,8 @@ class TrainingResumed(Event, frozen=True):
         return "training resumed"
 
 
-class ContributionExcluded(Event, frozen=True):
-    """The admin has retracted one of this node's contributions."""
+class UpdateRetracted(Event, frozen=True):
+    """The admin has retracted one of this node's updates."""
 
     is_important: ClassVar[bool] = True
     id: str
@@ -133,11 +133,11 @@ class AlertMonitor:
             yield ProgressUpdate.from_statistics(stats)
 
     def _poll_removals(self, stats: NodeStatistics) -> Iterator[Event]:
-        for update_id in stats.excluded_contributions:
+        for update_id in stats.retracted_updates:
             if update_id not in self._excluded:
-                yield ContributionExcluded(id=update_id)
-        self._excluded = frozenset(stats.excluded_contributions)
-        num_removed = stats.num_records - stats.num_contributions
+                yield UpdateRetracted(id=update_id)
+        self._excluded = frozenset(stats.retracted_updates)
+        num_removed = stats.num_records - stats.num_updates
         if self._num_removed is not None and num_removed > self._num_removed:
             yield UpdatesRemoved(num_removed=num_removed)
         self._num_removed = num_removed
@@ -167,22 +167,22 @@ class AlertMonitor:
 
 
 def _describe_progress(stats: NodeStatistics) -> Iterator[str]:
-    if (volunteer := stats.volunteer) is not None:
-        state = f"{volunteer.state} {volunteer.pause_reason}".strip()
-        total = "" if volunteer.num_rounds is None else f" of {volunteer.num_rounds}"
-        yield f"round {volunteer.round + 1}{total}" if volunteer.state == "training" else state
-        if volunteer.state == "training" and volunteer.eta_s is not None:
-            yield f"{format_duration(volunteer.eta_s)} left"
+    if (worker := stats.worker) is not None:
+        state = f"{worker.state} {worker.pause_reason}".strip()
+        total = "" if worker.num_rounds is None else f" of {worker.num_rounds}"
+        yield f"round {worker.round + 1}{total}" if worker.state == "training" else state
+        if worker.state == "training" and worker.eta_s is not None:
+            yield f"{format_duration(worker.eta_s)} left"
     if stats.exit_in_s is not None:
         yield f"stopping in {format_duration(stats.exit_in_s)}"
-    if volunteer is not None:
-        if volunteer.loss_nats is not None:
+    if worker is not None:
+        if worker.loss_nats is not None:
             show = partial(format_loss, is_attached=stats.is_attached)
-            merged_nats = volunteer.merged_loss_nats
+            merged_nats = worker.merged_loss_nats
             merged = "" if merged_nats is None else f" (merged {show(merged_nats).removesuffix(' bpb')})"
-            yield f"loss {show(volunteer.loss_nats)}{merged}"
-        if volunteer.state == "training" and volunteer.tokens_per_s:
-            yield f"{volunteer.tokens_per_s:.0f} tokens/s"
+            yield f"loss {show(worker.loss_nats)}{merged}"
+        if worker.state == "training" and worker.tokens_per_s:
+            yield f"{worker.tokens_per_s:.0f} tokens/s"
     yield "1 peer" if stats.num_peers == 1 else f"{stats.num_peers} peers"
-    yield f"{stats.num_contributions} contributions"
+    yield f"{stats.num_updates} updates"
     yield f"{format_bytes(stats.sent_bytes)} sent, {format_bytes(stats.received_bytes)} received"

@@ -67,7 +67,7 @@ class AdminKeyMissing(Event, frozen=True):
     def __str__(self) -> str:
         return (
             f"this is the admin's node, but there is no admin key at {self.path}. Without it, nobody seals updates, "
-            "and all volunteers pause once their disk budget is full. Copy the key there and restart this node"
+            "and all workers pause once their disk budget is full. Copy the key there and restart this node"
         )
 
 
@@ -265,7 +265,7 @@ class TrainingFinished(Event, frozen=True):
 
     is_important: ClassVar[bool] = True
     folder: str
-    num_own_contributions: int
+    num_own_updates: int
     """The number of rounds that this node contributed."""
     num_unpublished: int = 0
     """The number of its updates that were withheld or refused."""
@@ -275,7 +275,7 @@ class TrainingFinished(Event, frozen=True):
         if self.num_unpublished:
             note = ", but none of your updates was merged (`spikemesh status` shows why)"
         return (
-            f"all rounds have been trained{'' if self.num_own_contributions else note}; still serving peers, press "
+            f"all rounds have been trained{'' if self.num_own_updates else note}; still serving peers, press "
             f"Ctrl-C to stop\nto try the model, run "
             f"`spikemesh generate {quote_path(self.folder)}`"
         )
@@ -285,12 +285,12 @@ class NodeStopped(Event, frozen=True):
     """The node has shut down cleanly."""
 
     is_important: ClassVar[bool] = True
-    num_contributions: int
+    num_updates: int
     digest: str
-    """The hash of the sum of all contributions. Nodes with the same digest have the same merged weights."""
+    """The hash of the sum of all updates. Nodes with the same digest have the same merged weights."""
 
     def __str__(self) -> str:
-        return f"stopped with {self.num_contributions} contributions, digest {self.digest}"
+        return f"stopped with {self.num_updates} updates, digest {self.digest}"
 
 
 class EventLog:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import msgspec
 
 from spikemesh.run.pause import Pause
-from spikemesh.swarm.node.statistics import NodeStatistics, Role, VolunteerStatistics
+from spikemesh.swarm.node.statistics import NodeStatistics, Role, WorkerStatistics
 
 STALE_AFTER_S = 60.0
 """The age at which statistics are stale. A running node saves them twice per second, except while it starts."""
@@ -173,9 +173,9 @@ def diagnose(
         return Stopped(
             age_s=age_s,
             is_clean=has_stopped_cleanly,
-            is_done=stats.volunteer is not None and stats.volunteer.state == "done",
+            is_done=stats.worker is not None and stats.worker.state == "done",
             is_attached=stats.is_attached,
-            was_training=stats.volunteer is not None,
+            was_training=stats.worker is not None,
         )
     if abs(age_s) >= STALE_AFTER_S:
         return Unresponsive(age_s)
@@ -186,8 +186,8 @@ def diagnose(
 def find_problems(stats: NodeStatistics) -> list[Problem]:
     """Return the problems of a running node, most serious first."""
     problems = list(_iter_node_problems(stats))
-    if stats.volunteer is not None:
-        problems.extend(_iter_training_problems(stats.volunteer))
+    if stats.worker is not None:
+        problems.extend(_iter_training_problems(stats.worker))
     return problems
 
 
@@ -210,33 +210,33 @@ def _iter_node_problems(stats: NodeStatistics) -> Iterator[Problem]:
         yield RelayDown(stats.unreachable_relay)
 
 
-def _iter_training_problems(volunteer: VolunteerStatistics) -> Iterator[Problem]:
-    if not volunteer.is_loss_finite:
+def _iter_training_problems(worker: WorkerStatistics) -> Iterator[Problem]:
+    if not worker.is_loss_finite:
         yield LossNotFinite()
-    if volunteer.has_recent_unpublished:
-        yield UpdateNotMerged(volunteer.unpublished_reason)
-    if volunteer.spike_rate is not None and volunteer.spike_rate < MIN_SPIKE_RATE:
-        yield NeuronsSilent(volunteer.spike_rate)
-    if volunteer.regressions and volunteer.merged_loss_nats is not None:
-        latest = volunteer.regressions[-1]
-        if volunteer.merged_loss_nats >= latest.loss_after_nats:
+    if worker.has_recent_unpublished:
+        yield UpdateNotMerged(worker.unpublished_reason)
+    if worker.spike_rate is not None and worker.spike_rate < MIN_SPIKE_RATE:
+        yield NeuronsSilent(worker.spike_rate)
+    if worker.regressions and worker.merged_loss_nats is not None:
+        latest = worker.regressions[-1]
+        if worker.merged_loss_nats >= latest.loss_after_nats:
             yield LossRisen()
 
 
 def find_activity(stats: NodeStatistics, requested_pause: Pause | None) -> Activity:
     """Return what a running node is doing, whether or not it has problems."""
-    volunteer = stats.volunteer
-    if volunteer is None:
+    worker = stats.worker
+    if worker is None:
         return Following(num_peers=stats.num_peers, has_bucket=bool(stats.buckets))
-    if volunteer.state == "done":
+    if worker.state == "done":
         return Finished(is_attached=stats.is_attached)
-    if volunteer.state == "paused":
-        return Paused(reason=volunteer.pause_reason, is_requested=requested_pause is not None)
-    if volunteer.state == "starting":
+    if worker.state == "paused":
+        return Paused(reason=worker.pause_reason, is_requested=requested_pause is not None)
+    if worker.state == "starting":
         return AboutToTrain()
     return Training(
         num_peers=stats.num_peers,
         has_bucket=bool(stats.buckets),
-        num_updates=stats.num_contributions,
-        num_own_updates=stats.num_own_contributions,
+        num_updates=stats.num_updates,
+        num_own_updates=stats.num_own_updates,
     )

@@ -66,7 +66,7 @@ class HistoryWriter:
         self._is_intact = False  # A crash or a full disk can leave half a line, so the first write replaces the file.
 
     def append(self, stats: NodeStatistics, peers: tuple[PeerSample, ...] = ()) -> None:
-        volunteer = stats.volunteer
+        worker = stats.worker
         sample = Sample(
             index=self._samples[-1].index + 1 if self._samples else 0,
             time_s=round(stats.time_s, 2),
@@ -75,8 +75,8 @@ class HistoryWriter:
             num_tokens=stats.num_tokens,
             sent_bytes=stats.sent_bytes,
             received_bytes=stats.received_bytes,
-            loss=volunteer.loss_nats if volunteer and volunteer.state == "training" else None,
-            held_out_loss=volunteer.merged_loss_nats if volunteer and volunteer.state != "paused" else None,
+            loss=worker.loss_nats if worker and worker.state == "training" else None,
+            held_out_loss=worker.merged_loss_nats if worker and worker.state != "paused" else None,
             peers=peers,
         )
         self._samples.append(sample)

@@ -25,10 +25,10 @@ def list_metrics(stats: NodeStatistics) -> list[Metric]:
 
 
 def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, str]]:
-    yield "merged_updates", stats.num_contributions, "Updates in the merged model."
-    yield "merged_own_updates", stats.num_own_contributions, "Updates in the merged model that this node trained."
-    yield "merged_tokens", stats.num_tokens, "Tokens that the authors of the merged updates report."
-    yield "merged_authors", stats.num_authors, "Nodes with an update in the merged model."
+    yield "merged_updates", stats.num_updates, "Updates in the merged model."
+    yield "merged_own_updates", stats.num_own_updates, "Updates in the merged model that this node trained."
+    yield "merged_tokens", stats.num_tokens, "Tokens that the workers of the merged updates report."
+    yield "merged_workers", stats.num_workers, "Nodes with an update in the merged model."
     yield "peers_reachable", stats.num_peers, "Peers that this node can reach."
     yield "peers_diverged", stats.num_diverged, "Peers with the same updates as this node but other weights."
     yield "buckets_unreachable", sum(bool(b.error) for b in stats.buckets), "Buckets whose last sync failed."
@@ -41,17 +41,17 @@ def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, st
     yield "disk_free_bytes", stats.free_bytes, "Free space on the disk of the node's folder."
     yield "memory_peak_bytes", stats.peak_rss_bytes, "Peak resident memory."
     yield "starts_total", stats.num_starts, "Times that the node has started."
-    if (volunteer := stats.volunteer) is None:
+    if (worker := stats.worker) is None:
         return
-    yield "train_active", int(volunteer.state == "training"), "1 while training, and 0 while paused or finished."
-    yield "train_rounds", volunteer.round, "Completed rounds."
-    yield "train_tokens_per_second", volunteer.tokens_per_s, "Training speed."
-    yield "train_spike_rate", volunteer.spike_rate, "Spikes per neuron and token."
-    yield "train_unpublished_updates_total", volunteer.num_unpublished, "Own updates that were withheld or refused."
-    if volunteer.state == "paused":  # The model keeps changing, but its loss is not measured.
+    yield "train_active", int(worker.state == "training"), "1 while training, and 0 while paused or finished."
+    yield "train_rounds", worker.round, "Completed rounds."
+    yield "train_tokens_per_second", worker.tokens_per_s, "Training speed."
+    yield "train_spike_rate", worker.spike_rate, "Spikes per neuron and token."
+    yield "train_unpublished_updates_total", worker.num_unpublished, "Own updates that were withheld or refused."
+    if worker.state == "paused":  # The model keeps changing, but its loss is not measured.
         return
     unit, scale = ("", 1.0) if stats.is_attached else ("_bits_per_byte", nats_to_bits(1.0))
-    loss, held_out = volunteer.loss_nats, volunteer.merged_loss_nats
+    loss, held_out = worker.loss_nats, worker.merged_loss_nats
     yield f"loss_train{unit}", loss and loss * scale, "Moving average of this node's training loss."
     yield f"loss_held_out{unit}", held_out and held_out * scale, "The merged model's loss on one held-out batch."
 

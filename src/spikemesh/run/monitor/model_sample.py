@@ -31,7 +31,7 @@ class ModelSample(msgspec.Struct, frozen=True, kw_only=True):
     """Text from the merged model with this digest and number of updates. The text is untrusted."""
 
     digest: str
-    num_contributions: int
+    num_updates: int
     text: str
     layers: tuple[LayerActivity, ...]
 

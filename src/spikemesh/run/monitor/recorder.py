@@ -90,8 +90,8 @@ class Recorder:
 
     def _describe_peers(self) -> Roster:
         """Return a roster without members. This reads state that only the event loop may touch."""
-        node, volunteer = self._node, self._get_statistics().volunteer
-        refused = Counter({node.id.hex(): volunteer.num_unpublished if volunteer else 0})
+        node, worker = self._node, self._get_statistics().worker
+        refused = Counter({node.id.hex(): worker.num_unpublished if worker else 0})
         if node.context.validator is not None:
             refused.update({key.hex(): count for key, count in node.context.validator.num_refused.items()})
         return Roster(
@@ -107,8 +107,8 @@ class Recorder:
             self._roster, self._listed_digest = new, records.digest
 
     async def _refresh_model_sample(self) -> float:
-        replica, volunteer = self._node.ledger.replica, self._get_statistics().volunteer
-        if replica.accumulator.digest == self._sampled_digest or (volunteer and volunteer.state == "paused"):
+        replica, worker = self._node.ledger.replica, self._get_statistics().worker
+        if replica.accumulator.digest == self._sampled_digest or (worker and worker.state == "paused"):
             return 0.0
         self._sampled_digest = replica.accumulator.digest
         return await _time_in_thread(lambda: self._save_model_sample(replica))

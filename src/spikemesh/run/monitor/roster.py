@@ -21,7 +21,7 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         members: Those with the most updates first.
-        num_refused: The number of refused or withheld updates, by key in hex. Only their author and the admin's node
+        num_refused: The number of refused or withheld updates, by key in hex. Only their worker and the admin's node
             know of such updates.
         peer_names: The display names of this node's peers, which need not be members, by key in hex.
     """

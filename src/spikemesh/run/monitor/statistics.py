@@ -13,17 +13,17 @@ from itertools import chain, islice
 
 import msgspec
 
-from spikemesh.swarm.crdt import Head
-from spikemesh.swarm.node import DatasetStatistics, Ledger, Node, NodeStatistics, PeerStatistics, Volunteer
+from spikemesh.swarm.crdt import Manifest
+from spikemesh.swarm.node import DatasetStatistics, Ledger, Node, NodeStatistics, PeerStatistics, Worker
 from spikemesh.swarm.node.peers import Peer
-from spikemesh.swarm.node.statistics import AuthorStatistics
+from spikemesh.swarm.node.statistics import WorkerShare
 from spikemesh.utils.system import peak_rss_bytes
 
 MAX_LISTED = 16
-"""The maximum number of peers, and of authors, that are listed individually."""
+"""The maximum number of peers, and of workers, that are listed individually."""
 
 MAX_PROBLEMS = 64
-"""The maximum length of each list of problems, such as excluded contributions. Peers can cause unlimited problems."""
+"""The maximum length of each list of problems, such as excluded updates. Peers can cause unlimited problems."""
 
 
 class LifetimeTotals(msgspec.Struct, frozen=True):
@@ -41,11 +41,11 @@ class LifetimeTotals(msgspec.Struct, frozen=True):
         return cls() if last is None else cls(*(getattr(last, name) for name in cls.__struct_fields__))
 
 
-def collect_statistics(node: Node, totals: LifetimeTotals, volunteer: Volunteer | None) -> NodeStatistics:
+def collect_statistics(node: Node, totals: LifetimeTotals, worker: Worker | None) -> NodeStatistics:
     """Return the node's current statistics, with `totals` from its earlier starts added."""
     replica, traffic = node.ledger.replica, node.transport.statistics()
-    head, proof = replica.records.head, node.context.proof
-    invite = None if proof is None else head.invites.get(proof.invite)
+    manifest, proof = replica.records.manifest, node.context.proof
+    invite = None if proof is None else manifest.invites.get(proof.invite)
     return NodeStatistics(
         time_s=time.time(),
         id=node.id.hex(),
@@ -57,13 +57,14 @@ def collect_statistics(node: Node, totals: LifetimeTotals, volunteer: Volunteer 
         set_digest=replica.records.digest.hex(),
         num_parameters=node.ledger.num_coordinates,
         num_records=len(replica.records),
-        num_contributions=replica.records.num_visible,
-        num_own_contributions=replica.records.counts.get(node.id, 0),
-        num_tokens=_count_sealed_tokens(head) + sum(record.body.num_tokens for record in replica.records.tail.values()),
-        num_authors=len(replica.records.counts),
+        num_updates=replica.records.num_visible,
+        num_own_updates=replica.records.counts.get(node.id, 0),
+        num_tokens=_count_sealed_tokens(manifest)
+        + sum(record.body.num_tokens for record in replica.records.tail.values()),
+        num_workers=len(replica.records.counts),
         num_peers=node.peers.num_reachable(),
         peers=tuple(_describe_peer(node, peer) for peer in node.peers.list_recent(MAX_LISTED)),
-        authors=_rank_authors(replica.records.counts),
+        workers=_rank_workers(replica.records.counts),
         num_diverged=len(node.gossip.diverged),
         num_rejected=node.admission.num_rejected,
         num_deltas_fetched=totals.num_deltas_fetched + node.admission.num_deltas_fetched,
@@ -75,17 +76,17 @@ def collect_statistics(node: Node, totals: LifetimeTotals, volunteer: Volunteer 
         started_from_snapshot=totals.started_from_snapshot or node.catch_up.started_from_snapshot,
         role=node.role,
         invite="" if invite is None else invite.name,
-        revision=head.manifest.revision,
-        admin_node=head.manifest.admin_node.hex(),
+        revision=manifest.body.revision,
+        admin_node=manifest.body.admin_node.hex(),
         budget_bytes=node.ledger.budget_bytes,
         unsealed_bytes=replica.records.tail_bytes,
         num_reversible=node.ledger.num_reversible + len(replica.records.tail),
         reversible_since_s=_find_reversible_since_s(node.ledger),
-        authors_missing_deltas=_format_ids(node.admission.missing_deltas.values()),
-        excluded_contributions=_find_retracted(head, node.id),
+        signers_missing_deltas=_format_ids(node.admission.missing_deltas.values()),
+        retracted_updates=_find_retracted(manifest, node.id),
         buckets=tuple(bucket.statistics() for bucket in node.buckets),
-        volunteer=volunteer.statistics() if volunteer is not None else None,
-        dataset=(volunteer and volunteer.dataset) or totals.dataset,
+        worker=worker.statistics() if worker is not None else None,
+        dataset=(worker and worker.dataset) or totals.dataset,
     )
 
 
@@ -100,30 +101,32 @@ def _describe_peer(node: Node, peer: Peer) -> PeerStatistics:
     )
 
 
-def _rank_authors(num_visible: Mapping[bytes, int]) -> tuple[AuthorStatistics, ...]:
-    top_authors = heapq.nlargest(MAX_LISTED, num_visible.items(), key=lambda item: (item[1], item[0]))
-    return tuple(AuthorStatistics(id=author.hex(), num_contributions=number) for author, number in top_authors)
+def _rank_workers(num_visible: Mapping[bytes, int]) -> tuple[WorkerShare, ...]:
+    top_workers = heapq.nlargest(MAX_LISTED, num_visible.items(), key=lambda item: (item[1], item[0]))
+    return tuple(WorkerShare(id=worker.hex(), num_updates=number) for worker, number in top_workers)
 
 
-@lru_cache(maxsize=1)  # Statistics are collected twice a second, and these change only with the head.
-def _find_retracted(head: Head, key: bytes) -> tuple[str, ...]:
-    own = (record.id for record in head.history if record.body.credited == key)
-    return tuple(record_id.hex() for record_id in own if head.removed.get(record_id) == "retracted")[-MAX_PROBLEMS:]
+@lru_cache(maxsize=1)  # Statistics are collected twice a second, and these change only with the manifest.
+def _find_retracted(manifest: Manifest, key: bytes) -> tuple[str, ...]:
+    own = (record.id for record in manifest.history if record.body.worker == key)
+    return tuple(record_id.hex() for record_id in own if manifest.removed.get(record_id) == "retracted")[-MAX_PROBLEMS:]
 
 
 @lru_cache(maxsize=1)
-def _count_sealed_tokens(head: Head) -> int:
-    return sum(body.num_tokens for body in head.sealed.values())
+def _count_sealed_tokens(manifest: Manifest) -> int:
+    return sum(body.num_tokens for body in manifest.sealed.values())
 
 
 def _find_reversible_since_s(ledger: Ledger) -> float | None:
     """Return when the oldest update that a rollback can reach was signed."""
     records = ledger.records
-    sealed = islice(reversed(records.head.sealed.values()), max(0, ledger.num_reversible - 1), ledger.num_reversible)
+    sealed = islice(
+        reversed(records.manifest.sealed.values()), max(0, ledger.num_reversible - 1), ledger.num_reversible
+    )
     oldest = next(chain(sealed, (record.body for record in records.tail.values())), None)
     return None if oldest is None else oldest.time_s
 
 
-def _format_ids(authors: Iterable[bytes]) -> tuple[str, ...]:
-    """Return the distinct author IDs in hex, up to `MAX_PROBLEMS` of them."""
-    return tuple(author.hex() for author in islice(dict.fromkeys(authors), MAX_PROBLEMS))
+def _format_ids(workers: Iterable[bytes]) -> tuple[str, ...]:
+    """Return the distinct worker IDs in hex, up to `MAX_PROBLEMS` of them."""
+    return tuple(worker.hex() for worker in islice(dict.fromkeys(workers), MAX_PROBLEMS))

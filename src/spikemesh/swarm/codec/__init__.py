@@ -16,7 +16,7 @@ from spikemesh.swarm.codec.delta import (
     open_delta,
     read_delta,
 )
-from spikemesh.swarm.codec.manifests import decode_manifest, decode_page, decode_stored_head, sign_manifest
+from spikemesh.swarm.codec.manifests import decode_manifest, decode_page, decode_stored_manifest, sign_manifest
 from spikemesh.swarm.codec.messages import (
     MAX_PART_BYTES,
     PART_BYTES,
@@ -100,7 +100,7 @@ __all__ = [
     "decode_message",
     "decode_page",
     "decode_record",
-    "decode_stored_head",
+    "decode_stored_manifest",
     "decode_stored_record",
     "decode_ticket",
     "dequantize",

@@ -20,7 +20,7 @@ from spikemesh.swarm.codec.canonical import HASH_BYTES, ID_BYTES, encode, is_str
 from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES
 from spikemesh.swarm.codec.records import MAX_LABEL_CHARS, MAX_RECORD_BYTES, check_range, decode_stored_record
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
-from spikemesh.swarm.crdt import Genesis, Head, Manifest, Record, SignedManifest
+from spikemesh.swarm.crdt import Genesis, Manifest, ManifestBody, Record, SignedManifest
 from spikemesh.swarm.crdt.manifest import PAGE_RECORDS
 from spikemesh.swarm.crdt.records import MAX_COUNTER
 from spikemesh.utils.coordinates import count_chunks
@@ -37,10 +37,10 @@ MAX_MANIFEST_BYTES = 4 << 20
 
 MAX_PAGE_BYTES = PAGE_RECORDS * (2 + MAX_RECORD_BYTES)
 
-_DECODER = msgspec.msgpack.Decoder(Manifest)
+_DECODER = msgspec.msgpack.Decoder(ManifestBody)
 
 
-def sign_manifest(body: Manifest, genesis: Genesis, admin_key: Ed25519PrivateKey) -> SignedManifest:
+def sign_manifest(body: ManifestBody, genesis: Genesis, admin_key: Ed25519PrivateKey) -> SignedManifest:
     """Sign a manifest.
 
     Raises:
@@ -63,26 +63,28 @@ def decode_manifest(wire: bytes, genesis: Genesis, *, run_id: bytes) -> SignedMa
         raise InvalidData(f"a manifest must have {SIGNATURE_BYTES + 1}..{MAX_MANIFEST_BYTES} bytes, got {len(wire)}")
     signature = wire[:SIGNATURE_BYTES]
     data = wire[SIGNATURE_BYTES:]
-    if not is_valid_signature(signature, DOMAIN + data, author=genesis.admin):
+    if not is_valid_signature(signature, DOMAIN + data, signer=genesis.admin):
         raise InvalidData("the manifest has no valid signature from the run's admin")
     return _decode_body(wire, genesis, run_id)
 
 
-def decode_stored_head(wire: bytes, genesis: Genesis, run_id: bytes, read_blob: Callable[[bytes], Blob]) -> Head:
+def decode_stored_manifest(
+    wire: bytes, genesis: Genesis, run_id: bytes, read_blob: Callable[[bytes], Blob]
+) -> Manifest:
     """Decode a manifest that a local node has verified, and its history, whose pages `read_blob` returns by hash.
 
-    An empty `wire` stands for the head that the genesis implies.
+    An empty `wire` stands for the manifest that the genesis implies.
     """
     if not wire:
-        return Head.initial(genesis, run_id)
+        return Manifest.initial(genesis, run_id)
     signed = _decode_body(wire, genesis, run_id)
     history: list[Record] = []
     for index, page in enumerate(signed.body.pages):
         history += decode_page(read_blob(page.hash), signed.body, index)
-    return Head(signed, tuple(history))
+    return Manifest(signed, tuple(history))
 
 
-def decode_page(data: Blob, manifest: Manifest, index: int) -> tuple[Record, ...]:
+def decode_page(data: Blob, manifest: ManifestBody, index: int) -> tuple[Record, ...]:
     """Decode page `index` of a manifest's history. The caller must have checked the page's hash.
 
     Raises:
@@ -112,9 +114,9 @@ def _decode_body(wire: bytes, genesis: Genesis, run_id: bytes) -> SignedManifest
     return SignedManifest(blake3(wire).digest(), body, wire)
 
 
-def _find_problems(body: Manifest, genesis: Genesis) -> Iterator[str]:
+def _find_problems(body: ManifestBody, genesis: Genesis) -> Iterator[str]:
     yield from check_range("revision", body.revision, 1, MAX_COUNTER)
-    yield from check_range("epoch", body.epoch, 0, MAX_COUNTER)
+    yield from check_range("rollback_id", body.rollback_id, 0, MAX_COUNTER)
     yield from check_range("num_updates", body.num_updates, 0, MAX_COUNTER)
     keys = (body.admin_node, *body.admitted, *body.banned, *(invite.key for invite in body.invites))
     hashes = (blob.hash for blob in (*body.chunks, *body.pages))
@@ -136,7 +138,7 @@ def _find_problems(body: Manifest, genesis: Genesis) -> Iterator[str]:
     yield from _find_removal_problems(body)
 
 
-def _find_removal_problems(body: Manifest) -> Iterator[str]:
+def _find_removal_problems(body: ManifestBody) -> Iterator[str]:
     previous_stop = 0
     for removal in body.removals:
         if not previous_stop <= removal.start < removal.stop <= body.num_updates:

@@ -1,12 +1,12 @@
 """Encode, sign and validate records and the genesis.
 
-A record consists of a body, which is a contribution, and a signature. The body may include a *proof*, which shows that
-the author holds an invite.
+A record consists of a body, which is an update, and a signature. The body may include a *proof*, which shows that
+the signer holds an invite.
 
 The encoding is canonical MessagePack, in which each value has exactly one encoding:
 
     encoded record = 64-byte Ed25519 signature of (DOMAIN + encoded body), followed by the encoded body
-    proof          = an invite's Ed25519 signature of (PROOF_DOMAIN + run id + author)
+    proof          = an invite's Ed25519 signature of (PROOF_DOMAIN + run id + signer)
     record id      = BLAKE3(encoded record)
     run id         = BLAKE3(encoded genesis)
 
@@ -28,7 +28,7 @@ from spikemesh.errors import InvalidData, UnsupportedFormat
 from spikemesh.swarm.codec.canonical import HASH_BYTES, ID_BYTES, encode, is_strictly_ascending, parse, parse_canonical
 from spikemesh.swarm.codec.delta import MAX_COORDINATES, max_delta_bytes
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
-from spikemesh.swarm.crdt import WEIGHT_ONE, Contribution, Genesis, Proof, Record
+from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Proof, Record, Update
 from spikemesh.swarm.crdt.records import FORMAT, MAX_COUNTER, Scalar
 from spikemesh.utils.coordinates import TensorSpec
 
@@ -67,7 +67,7 @@ SUPPORTED_RULES: frozenset[str] = frozenset()
 A node refuses to join a run whose genesis lists any other rule in `Genesis.rules`.
 """
 
-_BODY_DECODER = msgspec.msgpack.Decoder(Contribution)
+_BODY_DECODER = msgspec.msgpack.Decoder(Update)
 _GENESIS_DECODER = msgspec.msgpack.Decoder(Genesis)
 
 
@@ -81,15 +81,15 @@ class _GenesisHeader(msgspec.Struct):
 _HEADER_DECODER = msgspec.msgpack.Decoder(_GenesisHeader)
 
 
-def sign_record(body: Contribution, private_key: Ed25519PrivateKey) -> Record:
-    """Sign a contribution.
+def sign_record(body: Update, private_key: Ed25519PrivateKey) -> Record:
+    """Sign an update.
 
     Raises:
-        ValueError: If `private_key` is not the key of `body.author`, or a field is out of range.
+        ValueError: If `private_key` is not the key of `body.signer`, or a field is out of range.
     """
     public_key = private_key.public_key().public_bytes_raw()
-    if body.author != public_key:
-        raise ValueError(f"the author {body.author.hex()[:8]} does not match the signing key {public_key.hex()[:8]}")
+    if body.signer != public_key:
+        raise ValueError(f"the signer {body.signer.hex()[:8]} does not match the signing key {public_key.hex()[:8]}")
     for problem in _find_body_problems(body):
         raise ValueError(problem)
     data = encode(body)
@@ -105,14 +105,14 @@ def decode_record(wire: bytes, *, run_id: bytes) -> Record:
             signature.
     """
     record = decode_stored_record(wire, run_id=run_id)
-    author = record.body.author
+    signer = record.body.signer
     proof = record.body.proof
     signature = wire[:SIGNATURE_BYTES]
     data = wire[SIGNATURE_BYTES:]
-    if not is_valid_signature(signature, DOMAIN + data, author=author):
-        raise InvalidData(f"the record has no valid signature from its author {author.hex()[:8]}")
-    if proof is not None and not is_valid_proof(proof, run_id, author):
-        raise InvalidData(f"the record's invite has not signed the key of its author {author.hex()[:8]}")
+    if not is_valid_signature(signature, DOMAIN + data, signer=signer):
+        raise InvalidData(f"the record has no valid signature from its signer {signer.hex()[:8]}")
+    if proof is not None and not is_valid_proof(proof, run_id, signer):
+        raise InvalidData(f"the record's invite has not signed the key of its signer {signer.hex()[:8]}")
     return record
 
 
@@ -121,10 +121,10 @@ def sign_proof(run_id: bytes, node_key: bytes, invite: Ed25519PrivateKey) -> Pro
     return Proof(invite.public_key().public_bytes_raw(), invite.sign(PROOF_DOMAIN + run_id + node_key))
 
 
-@lru_cache(maxsize=4096)  # All records of one author have the same proof.
+@lru_cache(maxsize=4096)  # All records of one signer have the same proof.
 def is_valid_proof(proof: Proof, run_id: bytes, node_key: bytes) -> bool:
     """Return whether `proof` was made for this run and this node. The invite may still be unknown or closed."""
-    return is_valid_signature(proof.signature, PROOF_DOMAIN + run_id + node_key, author=proof.invite)
+    return is_valid_signature(proof.signature, PROOF_DOMAIN + run_id + node_key, signer=proof.invite)
 
 
 def decode_stored_record(wire: bytes, *, run_id: bytes) -> Record:
@@ -190,14 +190,14 @@ def compute_run_id(genesis: Genesis) -> bytes:
     return blake3(encode_genesis(genesis)).digest()
 
 
-def _find_body_problems(body: Contribution) -> Iterator[str]:
+def _find_body_problems(body: Update) -> Iterator[str]:
     yield from _check_length("run_id", body.run_id, HASH_BYTES)
-    yield from _check_length("author", body.author, ID_BYTES)
+    yield from _check_length("signer", body.signer, ID_BYTES)
     yield from check_proof(body.proof)
     if body.guest is not None:
         yield from _check_length("guest", body.guest.key, ID_BYTES)
         yield from check_range("slot", body.guest.slot, 0, MAX_GUEST_SLOTS - 1)
-    yield from check_range("epoch", body.epoch, 0, MAX_COUNTER)
+    yield from check_range("rollback_id", body.rollback_id, 0, MAX_COUNTER)
     yield from check_range("weight", body.weight, 1, WEIGHT_ONE)
     yield from _check_length("delta_hash", body.delta_hash, HASH_BYTES)
     yield from check_range("delta_bytes", body.delta_bytes, 1, max_delta_bytes(MAX_COORDINATES))

@@ -15,11 +15,11 @@ if TYPE_CHECKING:
 SIGNATURE_BYTES = 64
 
 
-def is_valid_signature(signature: bytes, data: bytes, *, author: bytes) -> bool:
-    """Return whether the public key `author` signed `data`. Return False if the key is malformed."""
+def is_valid_signature(signature: bytes, data: bytes, *, signer: bytes) -> bool:
+    """Return whether the public key `signer` signed `data`. Return False if the key is malformed."""
     key_type, signature_error = _import_ed25519()
     try:
-        key_type.from_public_bytes(author).verify(signature, data)
+        key_type.from_public_bytes(signer).verify(signature, data)
     except (signature_error, ValueError):
         return False
     return True

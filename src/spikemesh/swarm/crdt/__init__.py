@@ -12,9 +12,18 @@ This package is pure: it uses no files, sockets, clocks or randomness.
 """
 
 from spikemesh.swarm.crdt.accumulator import FIXED_POINT_BITS, Accumulator, Addend, ArrayChunk, Chunk
-from spikemesh.swarm.crdt.manifest import DEFAULT_INVITE, BlobRef, Head, Invite, Manifest, Rank, Removal, SignedManifest
+from spikemesh.swarm.crdt.manifest import (
+    DEFAULT_INVITE,
+    BlobRef,
+    Invite,
+    Manifest,
+    ManifestBody,
+    Rank,
+    Removal,
+    SignedManifest,
+)
 from spikemesh.swarm.crdt.record_set import RecordSet
-from spikemesh.swarm.crdt.records import WEIGHT_ONE, Contribution, Genesis, Guest, LocalTensor, Proof, Record
+from spikemesh.swarm.crdt.records import WEIGHT_ONE, Genesis, Guest, LocalTensor, Proof, Record, Update
 from spikemesh.swarm.crdt.replica import Replica, Term, find_terms
 from spikemesh.swarm.crdt.sync import SyncMessage, drop_unasked, make_push, respond, start_comparison
 
@@ -27,13 +36,12 @@ __all__ = [
     "ArrayChunk",
     "BlobRef",
     "Chunk",
-    "Contribution",
     "Genesis",
     "Guest",
-    "Head",
     "Invite",
     "LocalTensor",
     "Manifest",
+    "ManifestBody",
     "Proof",
     "Rank",
     "Record",
@@ -43,6 +51,7 @@ __all__ = [
     "SignedManifest",
     "SyncMessage",
     "Term",
+    "Update",
     "drop_unasked",
     "find_terms",
     "make_push",

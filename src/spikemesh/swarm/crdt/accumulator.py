@@ -1,11 +1,11 @@
 """The accumulator: the exact int64 sum of all weight updates, bit-identical in any order and on any hardware.
 
 A delta's values are fixed-point numbers, which are integers that count multiples of a small step. At each coordinate of
-the delta, `weight * value` is added to the accumulator, where `weight` is the contribution's integer multiplier.
+the delta, `weight * value` is added to the accumulator, where `weight` is the update's integer multiplier.
 
 Integer addition is associative and commutative even if it wraps around, so the order of the additions never matters. It
 does not wrap in practice: the multiplier is at most 2**12 (which stands for 1.0), and a value's magnitude is below
-2**27, so it would take 2**24 extreme contributions.
+2**27, so it would take 2**24 extreme updates.
 
 See Hallberg and Adcroft 2014 (order-invariant fixed-point sums) and Sapio et al. 2019 (SwitchML, integer gradients).
 """

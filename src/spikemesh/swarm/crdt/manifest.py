@@ -16,7 +16,7 @@ from typing import Literal
 import msgspec
 from blake3 import blake3
 
-from spikemesh.swarm.crdt.records import Contribution, Genesis, Proof, Record
+from spikemesh.swarm.crdt.records import Genesis, Proof, Record, Update
 from spikemesh.utils.coordinates import count_chunks
 
 DEFAULT_INVITE = "default"
@@ -55,13 +55,13 @@ class Removal(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     reason: RemovalReason
 
 
-class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The content of a manifest.
 
     Attributes:
         run_id: Hash of the run's genesis.
         revision: One more than the revision of the manifest that this one replaces.
-        epoch: Changes with each rollback. An update outside the history counts only if it has this epoch.
+        rollback_id: Changes with each rollback. An update outside the history counts only if it has this value.
         admin_node: Public key of the admin's node, which seals the tail and validates the updates of guests.
         invites: All invites that were ever created, oldest first.
         admitted: Keys that need no invite, ascending.
@@ -75,7 +75,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     run_id: bytes
     revision: int
-    epoch: int
+    rollback_id: int
     admin_node: bytes
     invites: tuple[Invite, ...]
     admitted: tuple[bytes, ...]
@@ -103,7 +103,7 @@ class SignedManifest:
     """A manifest whose signature has been verified. `wire` is its encoding, and `id` is the hash of `wire`."""
 
     id: bytes
-    body: Manifest
+    body: ManifestBody
     wire: bytes
 
     @cached_property
@@ -112,19 +112,19 @@ class SignedManifest:
 
 
 @dataclass(frozen=True, eq=False)
-class Head:
+class Manifest:
     """A manifest together with its history."""
 
     signed: SignedManifest
     history: tuple[Record, ...] = ()
 
     @classmethod
-    def initial(cls, genesis: Genesis, run_id: bytes) -> Head:
-        """Return the head that the genesis implies. It needs no signature, so its `wire` is empty."""
-        manifest = Manifest(
+    def initial(cls, genesis: Genesis, run_id: bytes) -> Manifest:
+        """Return the manifest that the genesis implies. It needs no signature, so its `wire` is empty."""
+        manifest = ManifestBody(
             run_id=run_id,
             revision=0,
-            epoch=0,
+            rollback_id=0,
             admin_node=genesis.founder,
             invites=(Invite(DEFAULT_INVITE, genesis.default_invite),),
             admitted=(genesis.founder,),
@@ -137,7 +137,7 @@ class Head:
         return cls(SignedManifest(run_id, manifest, b""))
 
     @property
-    def manifest(self) -> Manifest:
+    def body(self) -> ManifestBody:
         return self.signed.body
 
     @property
@@ -156,13 +156,13 @@ class Head:
     def admits(self, record: Record) -> bool:
         """Return whether a record outside the history counts under this manifest. It is False for one inside."""
         body = record.body
-        if record.id in self.positions or body.epoch != self.manifest.epoch:
+        if record.id in self.positions or body.rollback_id != self.body.rollback_id:
             return False
-        if not self.is_member(body.author, body.proof):
+        if not self.is_member(body.signer, body.proof):
             return False
         if body.guest is None:
             return True
-        return body.author == self.manifest.admin_node and body.guest.key not in self.banned
+        return body.signer == self.body.admin_node and body.guest.key not in self.banned
 
     def get_page(self, index: int) -> tuple[Record, ...]:
         """Return the records on one page of the history."""
@@ -171,15 +171,15 @@ class Head:
     @cached_property
     def invites(self) -> Mapping[bytes, Invite]:
         """The invites by public key."""
-        return {invite.key: invite for invite in self.manifest.invites}
+        return {invite.key: invite for invite in self.body.invites}
 
     @cached_property
     def admitted(self) -> frozenset[bytes]:
-        return frozenset(self.manifest.admitted)
+        return frozenset(self.body.admitted)
 
     @cached_property
     def banned(self) -> frozenset[bytes]:
-        return frozenset(self.manifest.banned)
+        return frozenset(self.body.banned)
 
     @cached_property
     def positions(self) -> Mapping[bytes, int]:
@@ -187,7 +187,7 @@ class Head:
         return {record.id: position for position, record in enumerate(self.history)}
 
     @cached_property
-    def by_delta(self) -> Mapping[bytes, Contribution]:
+    def by_delta(self) -> Mapping[bytes, Update]:
         """The updates in the history, by the hash of their delta."""
         return {record.body.delta_hash: record.body for record in self.history}
 
@@ -196,30 +196,30 @@ class Head:
         """Why each removed update was removed, by record id."""
         return {
             record.id: removal.reason
-            for removal in self.manifest.removals
+            for removal in self.body.removals
             for record in self.history[removal.start : removal.stop]
         }
 
     @cached_property
-    def sealed(self) -> dict[bytes, Contribution]:
+    def sealed(self) -> dict[bytes, Update]:
         """The updates in the history that count, by record id and in order."""
         return {record.id: record.body for record in self.history if record.id not in self.removed}
 
     @cached_property
     def counts(self) -> Counter[bytes]:
         """The number of sealed updates that each key has trained."""
-        return Counter(body.credited for body in self.sealed.values())
+        return Counter(body.worker for body in self.sealed.values())
 
     @cached_property
-    def latest(self) -> dict[bytes, Contribution]:
+    def latest(self) -> dict[bytes, Update]:
         """The sealed update with the highest sequence number that each key has trained."""
         return find_latest(self.sealed.values())
 
 
-def find_latest(contributions: Iterable[Contribution]) -> dict[bytes, Contribution]:
-    """Return the contribution with the highest sequence number for each credited key."""
-    oldest_first = sorted(contributions, key=lambda body: (body.seq, body.round))
-    return {body.credited: body for body in oldest_first}
+def find_latest(updates: Iterable[Update]) -> dict[bytes, Update]:
+    """Return the update with the highest sequence number for each credited key."""
+    oldest_first = sorted(updates, key=lambda body: (body.seq, body.round))
+    return {body.worker: body for body in oldest_first}
 
 
 def pack_records(records: Iterable[Record]) -> bytes:

@@ -13,10 +13,10 @@ import msgspec
 from spikemesh.utils.coordinates import TensorSpec
 
 WEIGHT_ONE = 4096
-"""The value of `Contribution.weight` that multiplies a delta by 1.0. No larger value is allowed."""
+"""The value of `Update.weight` that multiplies a delta by 1.0. No larger value is allowed."""
 
 MAX_COUNTER = 1 << 48
-"""The largest sequence number, clock, epoch, revision or Unix time."""
+"""The largest sequence number, clock, rollback id, revision or Unix time."""
 
 Scalar = bool | int | float | str
 
@@ -50,7 +50,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         admin: Public key that signs the run's manifests, which state who may contribute.
         founder: Public key of the run's first node.
         default_invite: Public key of the run's first invite.
-        guest_slots: In a public run, the number of volunteers that all guests together count as. 0 in a private run.
+        guest_slots: In a public run, the number of workers that all guests together count as. 0 in a private run.
         is_attached: Whether the users' own code defines the model, through `spikemesh.attach`. spikemesh then has its
             weights, but cannot run it.
         model: The model configuration.
@@ -104,35 +104,35 @@ class Guest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     slot: int
 
 
-class Contribution(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
+class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
     """The body of a record. It adds a weighted delta to the accumulator.
 
     The fields from `seq` on do not affect merging.
 
     Attributes:
         run_id: Hash of the run's genesis.
-        author: Public key of the signer.
-        proof: The author's invite, if it has one.
-        guest: Set if the author is the admin's node, which has validated this update on behalf of a guest.
-        epoch: The epoch of the weights that the round started from. A rollback starts a new epoch.
+        signer: Public key of the signer.
+        proof: The signer's invite, if it has one.
+        guest: Set if the signer is the admin's node, which has validated this update on behalf of a guest.
+        rollback_id: That of the manifest under which the round started. Each rollback changes it.
         weight: Multiplier of the delta, in units of `1 / WEIGHT_ONE`.
         delta_hash: BLAKE3 hash of the encoded delta, which is transferred separately.
         delta_bytes: Size of the encoded delta.
         seq: The number of this update among those of the node that trained it, counted from 1. It need not be unique.
         round: The training round that produced the delta, counted from 1. A joining node uses this number to estimate
             how far the run has progressed.
-        clock: A Lamport clock, which exceeds that of every update that the author had merged. It orders the history.
+        clock: A Lamport clock, which exceeds that of every update that the signer had merged. It orders the history.
         num_tokens: Number of tokens that the round trained on.
-        time_s: Unix time of signing, by the author's clock.
+        time_s: Unix time of signing, by the signer's clock.
         name: The display name of the node that trained the update. It is untrusted text.
-        loss_change: The held-out loss with this update minus the loss without it, as measured by the author.
+        loss_change: The held-out loss with this update minus the loss without it, as measured by the signer.
     """
 
     run_id: bytes
-    author: bytes
+    signer: bytes
     proof: Proof | None = None
     guest: Guest | None = None
-    epoch: int = 0
+    rollback_id: int = 0
     weight: int
     delta_hash: bytes
     delta_bytes: int
@@ -145,21 +145,21 @@ class Contribution(msgspec.Struct, frozen=True, kw_only=True, array_like=True, f
     loss_change: float | None = None
 
     @property
-    def credited(self) -> bytes:
+    def worker(self) -> bytes:
         """The key of the node that trained the update."""
-        return self.author if self.guest is None else self.guest.key
+        return self.signer if self.guest is None else self.guest.key
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A contribution whose signatures have been verified.
+    """An update whose signatures have been verified.
 
     Attributes:
         id: BLAKE3 hash of `wire`.
-        body: The decoded contribution.
+        body: The decoded update.
         wire: The signature and the encoded body, as they are sent and stored.
     """
 
     id: bytes
-    body: Contribution
+    body: Update
     wire: bytes

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 from spikemesh.swarm.crdt.accumulator import Accumulator, Addend
 from spikemesh.swarm.crdt.record_set import RecordSet
-from spikemesh.swarm.crdt.records import Contribution, Record
+from spikemesh.swarm.crdt.records import Record, Update
 
-DeltaLoader = Callable[[Contribution], Addend]
-"""A function that returns a contribution's delta. `Replica` does not check the delta's hash, so the loader must."""
+DeltaLoader = Callable[[Update], Addend]
+"""A function that returns an update's delta. `Replica` does not check the delta's hash, so the loader must."""
 
-Term = tuple[Contribution, int]
-"""A contribution and the multiplier of its delta, which is negative if the delta must be subtracted."""
+Term = tuple[Update, int]
+"""An update and the multiplier of its delta, which is negative if the delta must be subtracted."""
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class Replica:
         return Replica(self.records.insert(new), self.accumulator.accumulate(terms))
 
 
-def find_terms(before: Mapping[bytes, Contribution], after: Mapping[bytes, Contribution]) -> list[Term]:
+def find_terms(before: Mapping[bytes, Update], after: Mapping[bytes, Update]) -> list[Term]:
     """Return the terms that turn the sum over `before` into the sum over `after`. Both are keyed by record id."""
     added = [(body, body.weight) for record_id, body in after.items() if record_id not in before]
     removed = [(body, -body.weight) for record_id, body in before.items() if record_id not in after]

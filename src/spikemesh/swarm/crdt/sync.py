@@ -3,8 +3,8 @@
 The protocol is stateless: `respond` computes each message from the previous one. An exchange is over when the response
 is empty. This module does no I/O, so the caller transports the messages and inserts the records that they carry.
 
-Every message holds the rank of the sender's head. A node that receives a lower rank responds with its manifest. Nodes
-with equal heads reconcile their tails.
+Every message holds the rank of the sender's manifest. A node that receives a lower rank responds with its manifest.
+Nodes with equal manifests reconcile their tails.
 
 There are two kinds of exchange (Demers et al. 1987). A *push* (rumor spreading) just sends new records. A *comparison*
 (anti-entropy) finds all differences by range-based set reconciliation (Meyer 2023). A *range* consists of the record
@@ -52,11 +52,11 @@ class SyncMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     """One message of the sync protocol.
 
     Attributes:
-        rank: The rank of the sender's head.
-        set_digest: Digest of the sender's head and tail.
+        rank: The rank of the sender's manifest.
+        set_digest: Digest of the sender's manifest and tail.
         accumulator_digest: Digest of the sender's accumulator.
         is_full: Whether the sender's disk budget is used up, so that it cannot accept records.
-        manifest: The sender's encoded head, if the receiver's head has a lower rank.
+        manifest: The sender's encoded manifest, if the receiver's manifest has a lower rank.
         fingerprints: The fingerprints of some ranges, by prefix.
         id_lists: All of the sender's ids in some ranges, by prefix.
         wanted: Ids of records that the sender lacks.
@@ -82,7 +82,7 @@ class SyncMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
 def make_push(replica: Replica, records: Iterable[Record] = (), *, is_full: bool = False) -> SyncMessage:
     """Return a message that describes `replica` and carries the first `MAX_RECORDS` of `records`."""
     return SyncMessage(
-        rank=replica.records.head.rank,
+        rank=replica.records.manifest.rank,
         set_digest=replica.records.digest,
         accumulator_digest=replica.accumulator.digest,
         is_full=is_full,
@@ -99,8 +99,8 @@ def start_comparison(replica: Replica, *, is_full: bool = False) -> SyncMessage:
 def respond(replica: Replica, message: SyncMessage, *, is_full: bool = False) -> SyncMessage:
     """Return the response to a peer's `message`. With `is_full`, the response asks for no records."""
     records = replica.records
-    if message.rank != records.head.rank or message.set_digest == records.digest:
-        manifest = records.head.signed.wire if message.rank < records.head.rank else b""
+    if message.rank != records.manifest.rank or message.set_digest == records.digest:
+        manifest = records.manifest.signed.wire if message.rank < records.manifest.rank else b""
         return msgspec.structs.replace(make_push(replica, is_full=is_full), manifest=manifest)
     fingerprints, id_lists = _narrow_ranges(records, message.fingerprints)
     to_send = () if message.is_full else _find_records_to_send(records, message)

@@ -1,6 +1,6 @@
 """A node of a training run. It exchanges signed weight updates with its peers and merges them into its own model.
 
-Start with `Node`, which syncs with peers, and `Volunteer`, which serves a training loop. This package does not import
+Start with `Node`, which syncs with peers, and `Worker`, which serves a training loop. This package does not import
 torch. Its exports load lazily, so that reading a node's statistics does not import the networking code.
 """
 

@@ -10,8 +10,8 @@ from .node import Node
 from .peers import to_peer_address, to_peer_info
 from .rounds import RoundManager
 from .rpc import call_peer
-from .statistics import DatasetStatistics, NodeStatistics, PeerStatistics, VolunteerStatistics
-from .volunteer import StepReport, TrainingPlan, Volunteer
+from .statistics import DatasetStatistics, NodeStatistics, PeerStatistics, WorkerStatistics
+from .worker import StepReport, TrainingPlan, Worker
 
 __all__ = [
     "BUDGET_BYTES",
@@ -34,8 +34,8 @@ __all__ = [
     "SystemClock",
     "TrainingPlan",
     "Validation",
-    "Volunteer",
-    "VolunteerStatistics",
+    "Worker",
+    "WorkerStatistics",
     "call_peer",
     "make_low_priority_thread",
     "to_peer_address",

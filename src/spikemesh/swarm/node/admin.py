@@ -1,7 +1,7 @@
 """The admin's side of a node: sign a manifest for each decision, and seal the tail before it fills anyone's disk.
 
-Any node that has the admin key can sign decisions. Only the node that the head names as `admin_node` signs on its own
-initiative, so that a second machine with the key causes no conflicts. See docs/design/membership.md.
+Any node that has the admin key can sign decisions. Only the node that the manifest names as `admin_node` signs on its
+own initiative, so that a second machine with the key causes no conflicts. See docs/design/membership.md.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from spikemesh.errors import BlobMissing, ModerationError, StoreCorrupt
 from spikemesh.swarm.codec import sign_manifest
-from spikemesh.swarm.crdt import Head, RecordSet
+from spikemesh.swarm.crdt import Manifest, RecordSet
 from spikemesh.swarm.crdt.moderation import Decision, Seal, decide, find_lost_decisions
 from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.events import DecisionsLost, ImportantFailure
@@ -45,10 +45,10 @@ BEYOND_ARCHIVE = (
 
 @dataclass(frozen=True)
 class Change:
-    """The record set just before a decision, and the head that the decision produced."""
+    """The record set just before a decision, and the manifest that the decision produced."""
 
     before: RecordSet
-    after: Head
+    after: Manifest
 
 
 class Admin:
@@ -58,12 +58,12 @@ class Admin:
         self._context = context
         self._ledger = context.ledger
         self._key = key
-        context.admission.head_listeners.append(self._report_lost_decisions)
+        context.admission.manifest_listeners.append(self._report_lost_decisions)
 
     @property
     def is_active(self) -> bool:
         """Whether this node is the one that seals the tail and validates guests."""
-        return self._ledger.head.manifest.admin_node == self._context.identity.id
+        return self._ledger.manifest.body.admin_node == self._context.identity.id
 
     async def apply(self, decision: Decision) -> Change:
         """Sign a manifest for `decision`, store it, and announce it to peers and buckets.
@@ -73,23 +73,23 @@ class Admin:
         """
         changes: list[Change] = []
 
-        def sign() -> Head:
+        def sign() -> Manifest:
             before = self._ledger.records
-            head = self._sign(decision)
-            changes.append(Change(before, head))
-            return head
+            manifest = self._sign(decision)
+            changes.append(Change(before, manifest))
+            return manifest
 
         await self._context.admission.adopt(sign)
         return changes[0]
 
-    def _sign(self, decision: Decision) -> Head:
+    def _sign(self, decision: Decision) -> Manifest:
         ledger = self._ledger
         draft = decide(ledger.records, decision)
         try:
-            manifest = replace(draft.manifest, chunks=ledger.seal(draft))
+            manifest = replace(draft.body, chunks=ledger.seal(draft))
         except (BlobMissing, StoreCorrupt) as error:
             raise ModerationError(BEYOND_ARCHIVE) from error
-        return Head(sign_manifest(manifest, ledger.genesis, self._key.private_key), draft.history)
+        return Manifest(sign_manifest(manifest, ledger.genesis, self._key.private_key), draft.history)
 
     async def run(self) -> None:
         """Seal the tail whenever it has grown large. Run until canceled."""
@@ -122,7 +122,7 @@ class Admin:
         is_large = records.tail_bytes > SEAL_DELTAS * self._ledger.max_delta_bytes or len(records.tail) >= SEAL_RECORDS
         return is_large and self.is_active
 
-    def _report_lost_decisions(self, old: Head, new: Head) -> None:
+    def _report_lost_decisions(self, old: Manifest, new: Manifest) -> None:
         decisions = tuple(find_lost_decisions(old, new))
         if decisions:
             self._context.events.emit(DecisionsLost(peer=new.signed.id.hex(), decisions=decisions))

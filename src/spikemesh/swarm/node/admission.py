@@ -32,7 +32,7 @@ from blake3 import blake3
 
 from spikemesh.errors import InvalidData, PeerUnreachable, TransportError
 from spikemesh.swarm.codec import PART_BYTES, decode_record, decode_stored_record
-from spikemesh.swarm.crdt import Contribution, Head, Record
+from spikemesh.swarm.crdt import Manifest, Record, Update
 from spikemesh.swarm.node.clock import Offload
 from spikemesh.swarm.node.events import DeltaMissing, EventBus, RecordRejected
 from spikemesh.swarm.node.ledger import Ledger
@@ -130,7 +130,7 @@ class Admission:
 
     Args:
         offload: Runs blocking work outside the event loop.
-        on_change: Called with the inserted records after each insert, and with no records after each new head.
+        on_change: Called with the inserted records after each insert, and with no records after each new manifest.
     """
 
     def __init__(
@@ -157,11 +157,11 @@ class Admission:
         self._downloaded = deque[tuple[Record, Blob]]()
         self._rejected: OrderedDict[bytes, None] = OrderedDict()
         self._part_cache = MemoryPartCache()
-        self.head_listeners: list[Callable[[Head, Head], None]] = []
-        """Called with the old and the new head after each change of the head."""
+        self.manifest_listeners: list[Callable[[Manifest, Manifest], None]] = []
+        """Called with the old and the new manifest after each change of the manifest."""
         self.buckets: list[BlobSource] = []
         self.missing_deltas = dict[bytes, bytes]()
-        """The latest contributions whose deltas could not be downloaded, as a map from record id to author."""
+        """The latest updates whose deltas could not be downloaded, as a map from record id to signer."""
         self.downlink = Downlink()
         self.num_rejected = 0
         self.num_deltas_fetched = 0
@@ -206,19 +206,19 @@ class Admission:
             self._on_change(inserted)
         return inserted
 
-    async def adopt(self, make_head: Callable[[], Head]) -> None:
-        """Switch to the head that `make_head` returns, with no other change in between. See `Ledger.adopt`."""
+    async def adopt(self, make_manifest: Callable[[], Manifest]) -> None:
+        """Switch to the manifest that `make_manifest` returns, with no other change in between. See `Ledger.adopt`."""
 
-        def switch() -> tuple[Head, Head] | None:
-            old = self._ledger.head
-            new = make_head()
+        def switch() -> tuple[Manifest, Manifest] | None:
+            old = self._ledger.manifest
+            new = make_manifest()
             return (old, new) if self._ledger.adopt(new) else None
 
-        heads = await self.change(switch)
-        if heads is not None:
+        manifests = await self.change(switch)
+        if manifests is not None:
             self.missing_deltas.clear()
-            for listener in self.head_listeners:
-                listener(*heads)
+            for listener in self.manifest_listeners:
+                listener(*manifests)
             self._on_change(())
 
     async def download(
@@ -379,7 +379,7 @@ class Admission:
         To avoid blocking other downloads, an overdue download releases its slot and continues without one. A download
         from a slow sender releases its slot immediately.
         """
-        async with self._fetch_slots.slot(is_contributor=self._ledger.is_contributor(record.body.author)):
+        async with self._fetch_slots.slot(is_active_member=self._ledger.is_active_member(record.body.signer)):
             is_needed = self._ledger.records.accepts(record) and not self._ledger.is_full
             if not is_needed or self._is_backed_up() or not claims.try_claim(record.id):
                 return None
@@ -398,38 +398,38 @@ class Admission:
         return sum(len(blob) for _, blob in downloaded) > MAX_DOWNLOADED_BYTES
 
     def _report_missing_delta(self, record: Record, error: TransportError) -> None:
-        author = record.body.author
-        self._events.emit(DeltaMissing(peer=author.hex(), reason=str(error)))
-        self.missing_deltas[record.id] = author
+        signer = record.body.signer
+        self._events.emit(DeltaMissing(peer=signer.hex(), reason=str(error)))
+        self.missing_deltas[record.id] = signer
         if len(self.missing_deltas) > MAX_MISSING_DELTAS:
             oldest = next(iter(self.missing_deltas))
             del self.missing_deltas[oldest]
 
-    def _choose_sender(self, contribution: Contribution, source: Source) -> bytes:
+    def _choose_sender(self, update: Update, source: Source) -> bytes:
         """Return the id of the delta's sender.
 
-        The sender is the announcer, unless the announcer is slow and the author is a known peer that is not slow.
+        The sender is the announcer, unless the announcer is slow and the signer is a known peer that is not slow.
         """
         announcer = source.id if isinstance(source, PeerAddress) else b"bucket"
-        author = contribution.author
+        signer = update.signer
         slow = self.downlink.slow_peers
-        if announcer in slow and author not in slow and self._peers.get(author) is not None:
-            return author
+        if announcer in slow and signer not in slow and self._peers.get(signer) is not None:
+            return signer
         return announcer
 
     async def _load_checked_delta(self, record: Record, source: Source) -> Blob | None:
         """Read or download a record's delta. If the delta is invalid, reject the record and return None."""
         body = record.body
-        author = self._peers.get(record.body.author)
+        signer = self._peers.get(record.body.signer)
         stored = await self._offload(self._ledger.read_blob, body.delta_hash)
         # For a record from a bucket, no peer is asked, so that a peer that stalls cannot hold up the poll.
         is_peer = isinstance(source, PeerAddress)
-        sources = [source, author.address] if is_peer and author is not None else [source]
+        sources = [source, signer.address] if is_peer and signer is not None else [source]
         blob = stored or await self.download(body.delta_hash, body.delta_bytes, sources, ask_others=is_peer)
         try:
             await self._offload(self._ledger.check_delta, body, blob)
         except InvalidData as error:
-            self._reject(record.id, "delta", body.author.hex(), error)
+            self._reject(record.id, "delta", body.signer.hex(), error)
             return None
         if stored is None:
             self.num_deltas_fetched += 1

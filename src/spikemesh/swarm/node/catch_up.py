@@ -21,7 +21,7 @@ from typing import NamedTuple, TypeVar
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportError
 from spikemesh.swarm.codec import PackedDelta, decode_manifest, decode_page
-from spikemesh.swarm.crdt import Head, Rank, Record, SignedManifest, Term, find_terms
+from spikemesh.swarm.crdt import Manifest, Rank, Record, SignedManifest, Term, find_terms
 from spikemesh.swarm.crdt.accumulator import TERMS_PER_PASS
 from spikemesh.swarm.node.admission import Admission, Source, describe_source
 from spikemesh.swarm.node.clock import Clock, Offload
@@ -79,8 +79,8 @@ class CatchUp:
         return await self._offload(lambda: decode_manifest(wire, ledger.genesis, run_id=ledger.run_id))
 
     def offer(self, signed: SignedManifest, source: Source) -> None:
-        """Schedule the adoption of a verified manifest that `source` has, if it outranks this node's head."""
-        if signed.rank <= self._ledger.head.rank:
+        """Schedule the adoption of a verified manifest that `source` has, if it outranks this node's manifest."""
+        if signed.rank <= self._ledger.manifest.rank:
             return
         candidate = self._candidates.setdefault(signed.id, _Candidate(signed, []))
         newest_first = dict.fromkeys((source, *candidate.sources))
@@ -136,20 +136,20 @@ class CatchUp:
         return sorted(self._candidates.values(), key=compute_priority, reverse=True)
 
     def _is_trusted(self, signed: SignedManifest, source: Source) -> bool:
-        """Return whether `source` is a bucket or a member under `signed`, which may ban members of the current head."""
+        """Return whether `source` is a bucket or a member under `signed`, which may ban current members."""
         if not isinstance(source, PeerAddress):
             return True
         peer = self._peers.get(source.id)
-        return Head(signed).is_member(source.id, peer.proof if peer else None)
+        return Manifest(signed).is_member(source.id, peer.proof if peer else None)
 
     async def adopt(self, signed: SignedManifest, sources: Sequence[Source]) -> bool:
-        """Make a verified manifest this node's head, unless the head is higher. Return False if data is unavailable."""
+        """Adopt a verified manifest, unless the current one ranks higher. Return False if data is unavailable."""
         async with self._lock:
             try:
-                if signed.rank > self._ledger.head.rank:
-                    head = await self._fetch_history(signed, sources)
-                    await self._get_chunks(head, sources)
-                    await self._admission.adopt(lambda: head)
+                if signed.rank > self._ledger.manifest.rank:
+                    manifest = await self._fetch_history(signed, sources)
+                    await self._get_chunks(manifest, sources)
+                    await self._admission.adopt(lambda: manifest)
             except (TransportError, InvalidData, BlobMissing, StoreCorrupt) as error:
                 summary = "could not catch up with the admin's newest manifest yet"
                 self._events.emit(
@@ -158,7 +158,7 @@ class CatchUp:
                 return False
         return True
 
-    async def _fetch_history(self, signed: SignedManifest, sources: Sequence[Source]) -> Head:
+    async def _fetch_history(self, signed: SignedManifest, sources: Sequence[Source]) -> Manifest:
         pages = self._collect_known_pages()
 
         async def fetch(index: int) -> None:
@@ -169,29 +169,29 @@ class CatchUp:
         missing = [index for index, page in enumerate(signed.body.pages) if page.hash not in pages]
         await _for_each(missing, fetch)
         history = chain.from_iterable(pages[page.hash] for page in signed.body.pages)
-        return Head(signed, tuple(history))
+        return Manifest(signed, tuple(history))
 
     def _collect_known_pages(self) -> dict[bytes, Sequence[Record]]:
-        """Return the records on each page of the current head and of the staged head, by the page's hash."""
+        """Return the records on each page of the current manifest and of the staged manifest, by the page's hash."""
         pages: dict[bytes, Sequence[Record]] = {}
-        for head in (self._ledger.head, self._ledger.staged):
-            if head is not None:
-                for index, page in enumerate(head.manifest.pages):
-                    pages[page.hash] = head.get_page(index)
+        for manifest in (self._ledger.manifest, self._ledger.staged):
+            if manifest is not None:
+                for index, page in enumerate(manifest.body.pages):
+                    pages[page.hash] = manifest.get_page(index)
         return pages
 
-    async def _get_chunks(self, head: Head, sources: Sequence[Source]) -> None:
-        """Store every chunk of the head's sealed accumulator."""
+    async def _get_chunks(self, manifest: Manifest, sources: Sequence[Source]) -> None:
+        """Store every chunk of the manifest's sealed accumulator."""
         ledger = self._ledger
         interrupted = ledger.staged
-        current = ledger.head
+        current = ledger.manifest
         if interrupted is not None:
-            await self._resume(interrupted, head, sources)
-        await self._admission.change(ledger.stage, head)
-        has_tried_deltas = await self._offload(self._are_deltas_cheaper, current, head)
+            await self._resume(interrupted, manifest, sources)
+        await self._admission.change(ledger.stage, manifest)
+        has_tried_deltas = await self._offload(self._are_deltas_cheaper, current, manifest)
         if has_tried_deltas:
-            await self._try_deltas(current, head, sources)
-        missing = await self._offload(ledger.find_missing_chunks, head)
+            await self._try_deltas(current, manifest, sources)
+        missing = await self._offload(ledger.find_missing_chunks, manifest)
         if not missing:
             return
         await self._admission.change(ledger.collect_garbage)  # Drop the chunks of the interrupted download.
@@ -203,37 +203,37 @@ class CatchUp:
             is_bucket = not isinstance(sources[0], PeerAddress)
             if has_tried_deltas or not is_bucket:
                 raise
-            if not await self._try_deltas(current, head, sources):
+            if not await self._try_deltas(current, manifest, sources):
                 raise
 
-    async def _resume(self, interrupted: Head, head: Head, sources: Sequence[Source]) -> None:
-        """Compute chunks of `head` from those that an interrupted download has stored, if that downloads less."""
-        if not await self._offload(self._are_deltas_cheaper, interrupted, head):
+    async def _resume(self, interrupted: Manifest, manifest: Manifest, sources: Sequence[Source]) -> None:
+        """Compute chunks of `manifest` from those that an interrupted download has stored, if that downloads less."""
+        if not await self._offload(self._are_deltas_cheaper, interrupted, manifest):
             return
-        if await self._try_deltas(interrupted, head, sources):
+        if await self._try_deltas(interrupted, manifest, sources):
             return
-        # Staging `head` gives up the chunks downloaded so far. A pruned delta justifies that, but an outage does not.
-        # In an outage this download raises an error, because every source of a manifest has its pages.
-        page = head.manifest.pages[-1]
+        # Staging `manifest` gives up the chunks downloaded so far. A pruned delta justifies that, but an outage does
+        # not. In an outage this download raises an error, because every source of a manifest has its pages.
+        page = manifest.body.pages[-1]
         await self._admission.download(page.hash, page.num_bytes, sources)
 
-    def _are_deltas_cheaper(self, base: Head, head: Head) -> bool:
-        """Return whether the deltas from `base` to `head` cost less to download than the chunks that they yield."""
+    def _are_deltas_cheaper(self, start: Manifest, manifest: Manifest) -> bool:
+        """Return whether the deltas from `start` to `manifest` cost less to download than the chunks that they yield."""
         ledger = self._ledger
-        needed = ledger.find_missing_chunks(head)
-        lacking = ledger.find_missing_chunks(base)
-        pairs = zip(head.manifest.chunks, base.manifest.chunks, strict=True)
+        needed = ledger.find_missing_chunks(manifest)
+        lacking = ledger.find_missing_chunks(start)
+        pairs = zip(manifest.body.chunks, start.body.chunks, strict=True)
         chunk_bytes = sum(needed.get(new.hash, 0) for new, old in pairs if old.hash not in lacking)
-        bodies = (body for body, _ in find_terms(base.sealed, head.sealed))
+        bodies = (body for body, _ in find_terms(start.sealed, manifest.sealed))
         delta_bytes = sum(body.delta_bytes for body in bodies if not ledger.store.blobs.has(body.delta_hash))
         return delta_bytes < chunk_bytes
 
-    async def _try_deltas(self, base: Head, head: Head, sources: Sequence[Source]) -> bool:
-        """Compute the chunks of `head` from those of `base`. Return False if a delta is unavailable."""
+    async def _try_deltas(self, start: Manifest, manifest: Manifest, sources: Sequence[Source]) -> bool:
+        """Compute the chunks of `manifest` from those of `start`. Return False if a delta is unavailable."""
         ledger = self._ledger
-        terms = find_terms(base.sealed, head.sealed)
+        terms = find_terms(start.sealed, manifest.sealed)
         batch = list[tuple[PackedDelta, int]]()
-        total = await self._offload(ledger.start_sum, base)
+        total = await self._offload(ledger.start_sum, start)
 
         async def load(term: Term) -> None:
             body, weight = term
@@ -252,7 +252,7 @@ class CatchUp:
                 batch.clear()
         except (TransportError, InvalidData):
             return False
-        await self._offload(ledger.store_chunks, total, head)
+        await self._offload(ledger.store_chunks, total, manifest)
         return True
 
     async def _download_chunks(self, sizes: dict[bytes, int], sources: Sequence[Source]) -> None:

@@ -60,13 +60,13 @@ class PeerLost(Event, frozen=True):
 
 
 class AccumulatorUpdated(Event, frozen=True):
-    """The accumulator changed. The fields give its new number of contributions and its digest."""
+    """The accumulator changed. The fields give its new number of updates and its digest."""
 
-    num_contributions: int
+    num_updates: int
     digest: str
 
     def __str__(self) -> str:
-        return f"{self.num_contributions} contributions, digest {self.digest[:12]}"
+        return f"{self.num_updates} updates, digest {self.digest[:12]}"
 
 
 class RecordRejected(Event, frozen=True):
@@ -116,15 +116,15 @@ class LossRegressed(Event, frozen=True):
     is_important: ClassVar[bool] = True
     loss_before_nats: float
     loss_after_nats: float
-    num_contributions: int
+    num_updates: int
     is_attached: bool = False
 
     def __str__(self) -> str:
         before = format_loss(self.loss_before_nats, is_attached=self.is_attached)
         after = format_loss(self.loss_after_nats, is_attached=self.is_attached)
         return (
-            f"the merged model's held-out loss rose from {before} to {after} after {self.num_contributions} new "
-            f"contributions; run `spikemesh admin log{'' if self.is_attached else ' --measure'}` to find the cause"
+            f"the merged model's held-out loss rose from {before} to {after} after {self.num_updates} new "
+            f"updates; run `spikemesh admin log{'' if self.is_attached else ' --measure'}` to find the cause"
         )
 
 
@@ -160,7 +160,7 @@ class DecisionsLost(Event, frozen=True):
 
 
 class RolledBack(Event, frozen=True):
-    """The admin has rolled the run back, so this volunteer has discarded its unfinished round and optimizer state."""
+    """The admin has rolled the run back, so this worker has discarded its unfinished round and optimizer state."""
 
     is_important: ClassVar[bool] = True
     round: int
@@ -170,7 +170,7 @@ class RolledBack(Event, frozen=True):
 
 
 class OwnUpdateWithheld(Event, frozen=True):
-    """This volunteer's update failed the self-check and was not published."""
+    """This worker's update failed the self-check and was not published."""
 
     is_important: ClassVar[bool] = True
     reason: str

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from spikemesh.errors import DataError, InvalidData, TransportError
 from spikemesh.swarm.codec import PackedDelta, Verdict, decode_record, sign_record
-from spikemesh.swarm.crdt import Accumulator, Contribution, Guest, Record, RecordSet
+from spikemesh.swarm.crdt import Accumulator, Guest, Record, RecordSet, Update
 from spikemesh.swarm.node.admission import Source
 from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.events import GuestUpdateJudged, ImportantFailure
@@ -47,7 +47,7 @@ class Validation:
 
     Attributes:
         evaluate: Returns the held-out loss of a flat float32 parameter vector, in nats. It runs in a worker thread.
-        compute_weight: Returns the weight of a member's update, given the number of active volunteers.
+        compute_weight: Returns the weight of a member's update, given the number of active workers.
     """
 
     evaluate: Callable[[npt.NDArray[np.float32]], float]
@@ -74,8 +74,8 @@ class GuestValidator:
 
     @property
     def is_active(self) -> bool:
-        """Whether the head names this node as the one that validates."""
-        return self._ledger.head.manifest.admin_node == self._context.identity.id
+        """Whether the manifest names this node as the one that validates."""
+        return self._ledger.manifest.body.admin_node == self._context.identity.id
 
     @property
     def num_queued(self) -> int:
@@ -91,13 +91,13 @@ class GuestValidator:
         verdict = self._verdicts.get(record.id)
         if verdict is not None:
             return verdict
-        guest = record.body.author
+        guest = record.body.signer
         is_helpful = guest in self._helpful_guests
         if guest in self._queued_guests:
             return PENDING
-        if not self._queue_slots.is_available(is_contributor=is_helpful):
+        if not self._queue_slots.is_available(is_active_member=is_helpful):
             return Verdict(state="pending", reason="the admin's node has too many updates to validate")
-        self._queue_slots.acquire_nowait(is_contributor=is_helpful)
+        self._queue_slots.acquire_nowait(is_active_member=is_helpful)
         self._queued_guests.add(guest)
         self._queue.put_nowait((record, source, is_helpful))
         return PENDING
@@ -116,21 +116,21 @@ class GuestValidator:
     async def _process(self, record: Record, source: Source, is_helpful: bool) -> None:
         body = record.body
         try:
-            async with self._download_slots.slot(is_contributor=is_helpful):
+            async with self._download_slots.slot(is_active_member=is_helpful):
                 verdict = self._check(body)
                 if verdict is None:
                     verdict = await self._download_and_judge(body, source)
             self._remember(record, verdict)
             self._context.events.emit(
-                GuestUpdateJudged(peer=body.author.hex(), state=verdict.state, reason=verdict.reason)
+                GuestUpdateJudged(peer=body.signer.hex(), state=verdict.state, reason=verdict.reason)
             )
         except (TransportError, TimeoutError):
             pass  # There is no verdict, because someone else may have replayed the record. The guest will ask again.
         except (DataError, InvalidData) as error:
             self._context.events.emit(ImportantFailure(summary="cannot validate guests' updates", reason=str(error)))
         finally:
-            self._queued_guests.discard(body.author)
-            self._queue_slots.release(is_contributor=is_helpful)
+            self._queued_guests.discard(body.signer)
+            self._queue_slots.release(is_active_member=is_helpful)
             self._queue.task_done()
 
     def _remember(self, record: Record, verdict: Verdict) -> None:
@@ -138,27 +138,29 @@ class GuestValidator:
         if len(self._verdicts) > MAX_VERDICTS:
             self._verdicts.popitem(last=False)
         if verdict.state == "refused":
-            self.num_refused[record.body.author] += 1
+            self.num_refused[record.body.signer] += 1
             self.num_refused = Counter(dict(self.num_refused.most_common(MAX_REFUSED_GUESTS)))
 
-    def _check(self, body: Contribution) -> Verdict | None:
+    def _check(self, body: Update) -> Verdict | None:
         """Return the verdict if it does not depend on the delta."""
         records = self._ledger.records
         known = records.find_by_delta(body.delta_hash)
         if known is not None:
-            is_own = known.credited == body.author and known.seq == body.seq
+            is_own = known.worker == body.signer and known.seq == body.seq
             return Verdict(state="accepted") if is_own else _refuse("the run already has this delta")
-        if records.head.is_member(body.author, body.proof):  # Someone has replayed an update that is on its way here.
+        if records.manifest.is_member(
+            body.signer, body.proof
+        ):  # Someone has replayed an update that is on its way here.
             return _refuse("a member publishes its updates instead of submitting them")
-        if body.author in records.head.banned:
+        if body.signer in records.manifest.banned:
             return _refuse("the admin has banned this node")
-        if body.epoch != records.head.manifest.epoch:
+        if body.rollback_id != records.manifest.body.rollback_id:
             return _refuse("the run was rolled back after this round began")
         if body.delta_bytes > self._ledger.max_delta_bytes:
             return _refuse(f"the delta has {body.delta_bytes} bytes, but the limit is {self._ledger.max_delta_bytes}")
         return None
 
-    async def _download_and_judge(self, body: Contribution, source: Source) -> Verdict:
+    async def _download_and_judge(self, body: Update, source: Source) -> Verdict:
         context = self._context
         async with asyncio.timeout(REQUEST_TIMEOUT_S + body.delta_bytes / MIN_BYTES_PER_S):
             blob = await context.admission.download(body.delta_hash, body.delta_bytes, [source], ask_others=False)
@@ -181,23 +183,23 @@ class GuestValidator:
             self._helpful_guests = await context.offload(_find_helpful_guests, self._ledger.records)
         return Verdict(state="accepted")
 
-    def _measure(self, body: Contribution, delta: PackedDelta) -> Contribution:
+    def _measure(self, body: Update, delta: PackedDelta) -> Update:
         """Return the update that this node would publish for a submission. It is not known to be acceptable yet."""
         ledger = self._ledger
         replica = ledger.replica
         records = replica.records
         before = replica.accumulator
         bodies = [record.body for record in records if record.id in records.visible]
-        slot = choose_slot(bodies, body.author, ledger.genesis.guest_slots)
+        slot = choose_slot(bodies, body.signer, ledger.genesis.guest_slots)
         member_weight = self._validation.compute_weight(_count_active(bodies, slot))
         weight = min(body.weight, member_weight)
         after = before.accumulate([(delta, weight)])
         loss_change = self._measure_loss_change(before, after)
         return replace(
             body,
-            author=self._context.identity.id,
+            signer=self._context.identity.id,
             proof=None,
-            guest=Guest(body.author, slot),
+            guest=Guest(body.signer, slot),
             weight=weight,
             round=max(1, estimate_completed_rounds(records, ())),
             clock=records.next_clock,
@@ -216,7 +218,7 @@ class GuestValidator:
         return loss_after - loss_before
 
 
-def choose_slot(bodies: Sequence[Contribution], guest: bytes, num_slots: int) -> int:
+def choose_slot(bodies: Sequence[Update], guest: bytes, num_slots: int) -> int:
     """Return the slot that `guest` was the last to use, or else the least recently used. `bodies` are in log order."""
     last_users: dict[int, bytes | None] = dict.fromkeys(range(num_slots))
     for body in bodies:
@@ -228,7 +230,7 @@ def choose_slot(bodies: Sequence[Contribution], guest: bytes, num_slots: int) ->
     return next((slot for slot, user in last_users.items() if user == guest), least_recent)
 
 
-def find_refusal_reason(records: RecordSet, update: Contribution) -> str:
+def find_refusal_reason(records: RecordSet, update: Update) -> str:
     """Return why a guest's measured update is too harmful to accept, or "" if it is acceptable."""
     change = update.loss_change
     if change is None or not math.isfinite(change):
@@ -241,7 +243,7 @@ def find_refusal_reason(records: RecordSet, update: Contribution) -> str:
         body = record.body
         if record.id not in records.visible or body.guest is None or body.loss_change is None:
             continue
-        if body.credited == update.credited:
+        if body.worker == update.worker:
             own_total += body.loss_change
         recent_rise = max(0.0, recent_rise + body.loss_change)  # Earlier gains do not pay for later harm.
     effect = f"it raises the held-out loss by {change:.2g} nats"
@@ -252,13 +254,13 @@ def find_refusal_reason(records: RecordSet, update: Contribution) -> str:
     return ""
 
 
-def _count_active(bodies: Sequence[Contribution], slot: int) -> int:
+def _count_active(bodies: Sequence[Update], slot: int) -> int:
     """Count the members and slots that have published recently, including `slot`."""
     active: set[bytes | int] = {slot}
     for age, body in enumerate(reversed(bodies)):
         if age >= max(ACTIVE_UPDATES, 2 * len(active)):
             break
-        active.add(body.author if body.guest is None else body.guest.slot)
+        active.add(body.signer if body.guest is None else body.guest.slot)
     return len(active)
 
 
@@ -267,7 +269,7 @@ def _find_helpful_guests(records: RecordSet) -> set[bytes]:
     totals: dict[bytes, float] = {}
     for body in records.visible.values():
         if body.guest is not None:
-            totals[body.credited] = totals.get(body.credited, 0.0) + (body.loss_change or 0.0)
+            totals[body.worker] = totals.get(body.worker, 0.0) + (body.loss_change or 0.0)
     return {guest for guest, total in totals.items() if total < -TOLERANCE_NATS}
 
 

@@ -1,6 +1,6 @@
 """Ed25519 key pairs: a node's identity, a run's admin key, and invites.
 
-A node's public key identifies it both on the network and as the author of the updates that it signs.
+A node's public key identifies it both on the network and as the signer of the updates that it signs.
 """
 
 from __future__ import annotations

@@ -2,12 +2,12 @@
 
 The state is a `Replica`. See docs/design/membership.md for its parts, and docs/design/store.md for crash safety.
 
-On disk, the database holds the head and the records of the tail. Everything large is a blob: the pages of the history,
-the chunks of the sealed accumulator, and the deltas. The sum of the sealed accumulator and the tail is rebuilt at
-startup, and is kept in a `ChunkPool`.
+On disk, the database holds the manifest and the records of the tail. Everything large is a blob: the pages of the
+history, the chunks of the sealed accumulator, and the deltas. The sum of the sealed accumulator and the tail is rebuilt
+at startup, and is kept in a `ChunkPool`.
 
 Blobs are written first, then the database, and the in-memory replica, which is what peers see, is updated last. A new
-head takes effect in one transaction, so a crash leaves either the old state or the new one.
+manifest takes effect in one transaction, so a crash leaves either the old state or the new one.
 
 The tail's deltas must be kept. The rest of the disk budget holds the *archive*, the newest deltas of the history. They
 let peers follow a new manifest without downloading chunks, and let the admin undo updates.
@@ -26,7 +26,7 @@ from blake3 import blake3
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
 from spikemesh.swarm.codec import (
     PackedDelta,
-    decode_stored_head,
+    decode_stored_manifest,
     decode_stored_record,
     max_delta_bytes,
     open_delta,
@@ -36,17 +36,17 @@ from spikemesh.swarm.codec.chunks import encode_chunk
 from spikemesh.swarm.crdt import (
     Accumulator,
     BlobRef,
-    Contribution,
     Genesis,
-    Head,
+    Manifest,
     Record,
     RecordSet,
     Replica,
+    Update,
     find_terms,
 )
 from spikemesh.swarm.crdt.manifest import pack_records
 from spikemesh.swarm.node.chunks import ChunkPool, WeightsView
-from spikemesh.swarm.node.storage import HEAD_KEY, NodeStorage
+from spikemesh.swarm.node.storage import MANIFEST_KEY, NodeStorage
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files.scratch import Blob
 
@@ -110,8 +110,8 @@ class Ledger:
         """This guest's update that awaits a verdict. Its delta is stored, although it is not in the replica."""
         self.load_errors: list[str] = []
         """The reason for each record that was dropped because its delta was unusable."""
-        self.staged: Head | None = None
-        """The head whose chunks are being downloaded. Its blobs survive a restart."""
+        self.staged: Manifest | None = None
+        """The manifest whose chunks are being downloaded. Its blobs survive a restart."""
         self.num_reversible = 0
         """How many of the newest sealed updates still have their deltas in the archive."""
         self._pool = ChunkPool(store.folder)
@@ -119,9 +119,9 @@ class Ledger:
         self._archive_bytes = 0
         self._digests: OrderedDict[bytes, _PastState] = OrderedDict()  # By the digest of the record set.
         try:
-            head = self._load_head(HEAD_KEY)
+            manifest = self._load_manifest(MANIFEST_KEY)
             tail = (decode_stored_record(wire, run_id=run_id) for wire in store.records())
-            records = RecordSet(head).insert(tail)
+            records = RecordSet(manifest).insert(tail)
             self._set_replica(self._build_replica(records))
         except (BlobMissing, StoreCorrupt) as error:
             raise StoreCorrupt(
@@ -129,7 +129,7 @@ class Ledger:
             ) from error
         if store.get_value(STAGED_KEY):
             with contextlib.suppress(BlobMissing, StoreCorrupt):
-                self.staged = self._load_head(STAGED_KEY)
+                self.staged = self._load_manifest(STAGED_KEY)
         self.collect_garbage()
 
     @property
@@ -137,17 +137,17 @@ class Ledger:
         return self.replica.records
 
     @property
-    def head(self) -> Head:
-        return self.replica.records.head
+    def manifest(self) -> Manifest:
+        return self.replica.records.manifest
 
     @property
     def is_full(self) -> bool:
         """Whether another delta could exceed the disk budget. Only a new manifest from the admin can free space."""
         return self.records.tail_bytes + self.max_delta_bytes > self.budget_bytes
 
-    def is_contributor(self, key: bytes) -> bool:
+    def is_active_member(self, key: bytes) -> bool:
         """Return whether `key` is a member that has a visible update, or is the admin's node."""
-        return self.records.is_contributor(key)
+        return self.records.is_active_member(key)
 
     def materialize(self, accumulator: Accumulator) -> WeightsView:
         """Return the initial weights plus `accumulator`. Each slice is computed when it is read."""
@@ -155,9 +155,9 @@ class Ledger:
 
     # --- Deltas and the tail
 
-    def load_delta(self, contribution: Contribution) -> PackedDelta:
-        """Read and parse a contribution's delta. Raise `BlobMissing` or `StoreCorrupt` if that fails."""
-        return read_delta(self.store.blobs.get(contribution.delta_hash), num_coordinates=self.num_coordinates)
+    def load_delta(self, update: Update) -> PackedDelta:
+        """Read and parse an update's delta. Raise `BlobMissing` or `StoreCorrupt` if that fails."""
+        return read_delta(self.store.blobs.get(update.delta_hash), num_coordinates=self.num_coordinates)
 
     def read_blob(self, digest: bytes) -> Blob | None:
         """Return a stored blob, or None if it is missing or corrupt."""
@@ -165,12 +165,10 @@ class Ledger:
             return self.store.blobs.get(digest)
         return None
 
-    def check_delta(self, contribution: Contribution, blob: Blob) -> PackedDelta:
-        """Parse `blob`. Raise `InvalidData` unless it matches the contribution and is a valid delta for this run."""
-        if len(blob) != contribution.delta_bytes or blake3(blob).digest() != contribution.delta_hash:
-            raise InvalidData(
-                f"the blob ({len(blob)} bytes) is not the record's delta ({contribution.delta_bytes} bytes)"
-            )
+    def check_delta(self, update: Update, blob: Blob) -> PackedDelta:
+        """Parse `blob`. Raise `InvalidData` unless it matches the update and is a valid delta for this run."""
+        if len(blob) != update.delta_bytes or blake3(blob).digest() != update.delta_hash:
+            raise InvalidData(f"the blob ({len(blob)} bytes) is not the record's delta ({update.delta_bytes} bytes)")
         return read_delta(blob, num_coordinates=self.num_coordinates)
 
     def insert(self, records: Sequence[Record], deltas: Mapping[bytes, Blob]) -> list[Record]:
@@ -213,98 +211,101 @@ class Ledger:
         try:
             rebuilt = self._build_replica(old.records)
         except (BlobMissing, StoreCorrupt):  # A blob is damaged, and the current sum may still be right.
-            self.seal(self.head)
+            self.seal(self.manifest)
             rebuilt = self._build_replica(old.records)
         self._set_replica(rebuilt)
         return self.replica.accumulator != old.accumulator
 
-    # --- Changing the head
+    # --- Changing the manifest
 
-    def find_missing_chunks(self, head: Head) -> dict[bytes, int]:
-        """Return the size in bytes of each chunk of the head's sealed accumulator that is not stored, by hash."""
+    def find_missing_chunks(self, manifest: Manifest) -> dict[bytes, int]:
+        """Return the size in bytes of each chunk of the manifest's sealed accumulator that is not stored, by hash."""
         has = self.store.blobs.has
         return {
-            chunk.hash: chunk.num_bytes for chunk in head.manifest.chunks if chunk.num_bytes and not has(chunk.hash)
+            chunk.hash: chunk.num_bytes for chunk in manifest.body.chunks if chunk.num_bytes and not has(chunk.hash)
         }
 
-    def start_sum(self, head: Head) -> Accumulator:
-        """Open the head's sealed accumulator. A chunk that is not stored is zero, and so ends up with a wrong hash."""
+    def start_sum(self, manifest: Manifest) -> Accumulator:
+        """Open the manifest's sealed accumulator. A chunk that is not stored is zero, and so gets a wrong hash."""
         return self._pool.open_sealed(
-            self.num_coordinates, head.manifest.chunks, lambda key: self.read_blob(key) or b""
+            self.num_coordinates, manifest.body.chunks, lambda key: self.read_blob(key) or b""
         )
 
-    def seal(self, head: Head) -> tuple[BlobRef, ...]:
-        """Compute the sum of the updates that `head` seals from this node's deltas. Store and return its chunks.
+    def seal(self, manifest: Manifest) -> tuple[BlobRef, ...]:
+        """Compute the sum of the updates that `manifest` seals from this node's deltas. Store and return its chunks.
 
         Raises:
             BlobMissing: A delta that must be added or subtracted is not stored.
         """
 
-        def store_sum(start: Accumulator, summed: Mapping[bytes, Contribution]) -> tuple[BlobRef, ...]:
-            terms = ((self.load_delta(body), weight) for body, weight in find_terms(summed, head.sealed))
+        def store_sum(start: Accumulator, summed: Mapping[bytes, Update]) -> tuple[BlobRef, ...]:
+            terms = ((self.load_delta(body), weight) for body, weight in find_terms(summed, manifest.sealed))
             return self.store_chunks(start.accumulate(terms))
 
         try:
             # Starting from the blobs keeps a bit that has flipped in memory from being signed.
-            return store_sum(self._open_sealed(self.head), self.head.sealed)
+            return store_sum(self._open_sealed(self.manifest), self.manifest.sealed)
         except (BlobMissing, StoreCorrupt):
             return store_sum(self.replica.accumulator, self.records.visible)
 
-    def store_chunks(self, accumulator: Accumulator, head: Head | None = None) -> tuple[BlobRef, ...]:
-        """Store and return the compressed chunks of `accumulator`. With `head`, store only those that it lists."""
+    def store_chunks(self, accumulator: Accumulator, manifest: Manifest | None = None) -> tuple[BlobRef, ...]:
+        """Store and return the compressed chunks of `accumulator`. With `manifest`, store only those that it lists."""
         refs = list[BlobRef]()
         for index, chunk in enumerate(accumulator.chunks):
             data = encode_chunk(chunk.values)
             ref = BlobRef.describe(data)
             refs.append(ref)
-            if data and (head is None or head.manifest.chunks[index] == ref):
+            if data and (manifest is None or manifest.body.chunks[index] == ref):
                 self.store.blobs.put_verified(ref.hash, data)
         return tuple(refs)
 
-    def stage(self, head: Head) -> None:
-        """Store the head's history, and keep its blobs until another head is staged or adopted."""
-        self._store_pages(head)
-        self.store.set_value(STAGED_KEY, head.signed.wire)
-        self.staged = head
+    def stage(self, manifest: Manifest) -> None:
+        """Store the manifest's history, and keep its blobs until another manifest is staged or adopted."""
+        self._store_pages(manifest)
+        self.store.set_value(STAGED_KEY, manifest.signed.wire)
+        self.staged = manifest
 
-    def adopt(self, head: Head) -> bool:
-        """Switch to `head`, whose chunks must be stored. Return False if it does not outrank the current head.
+    def adopt(self, manifest: Manifest) -> bool:
+        """Switch to `manifest`, whose chunks must be stored. Return False if it does not outrank the current manifest.
 
         Raises:
             BlobMissing: A chunk is not stored. Nothing is changed.
         """
         old = self.replica
-        records = self.records.with_head(head)
+        records = self.records.with_manifest(manifest)
         if records is old.records:
             return False
-        missing = self.find_missing_chunks(head)
+        missing = self.find_missing_chunks(manifest)
         if missing:
             raise BlobMissing(f"{len(missing)} chunks of the sealed accumulator are missing")
         if _only_seals(old.records, records):  # The sum stays as it is, so the node need not compute it again.
             replica = Replica(records, old.accumulator)
         else:
             replica = self._build_replica(records)
-        staged = self.staged if self.staged is not None and self.staged.rank > head.rank else None
-        self._store_pages(head)
+        staged = self.staged if self.staged is not None and self.staged.rank > manifest.rank else None
+        self._store_pages(manifest)
         tail_wires = (record.wire for record in replica.records.tail.values())
         staged_wire = b"" if staged is None else staged.signed.wire
-        self.store.replace_records(tail_wires, {HEAD_KEY: head.signed.wire, STAGED_KEY: staged_wire})
+        self.store.replace_records(tail_wires, {MANIFEST_KEY: manifest.signed.wire, STAGED_KEY: staged_wire})
         self.staged = staged
-        _ = head.latest, head.counts  # These are slow for a long history, so they are cached outside the event loop.
+        _ = (
+            manifest.latest,
+            manifest.counts,
+        )  # These are slow for a long history, so they are cached outside the event loop.
         self._set_replica(replica)
         self.collect_garbage()
         return True
 
-    def _store_pages(self, head: Head) -> None:
-        for index, page in enumerate(head.manifest.pages):
+    def _store_pages(self, manifest: Manifest) -> None:
+        for index, page in enumerate(manifest.body.pages):
             if self.read_blob(page.hash) is None:  # Reading also finds a damaged page, which would block a restart.
-                self.store.blobs.put_verified(page.hash, pack_records(head.get_page(index)))
+                self.store.blobs.put_verified(page.hash, pack_records(manifest.get_page(index)))
 
-    def _load_head(self, key: str) -> Head:
-        return decode_stored_head(self.store.get_value(key) or b"", self.genesis, self.run_id, self.store.blobs.get)
+    def _load_manifest(self, key: str) -> Manifest:
+        return decode_stored_manifest(self.store.get_value(key) or b"", self.genesis, self.run_id, self.store.blobs.get)
 
-    def _open_sealed(self, head: Head) -> Accumulator:
-        return self._pool.open_sealed(self.num_coordinates, head.manifest.chunks, self.store.blobs.get)
+    def _open_sealed(self, manifest: Manifest) -> Accumulator:
+        return self._pool.open_sealed(self.num_coordinates, manifest.body.chunks, self.store.blobs.get)
 
     def _build_replica(self, records: RecordSet) -> Replica:
         """Add the tail to the stored sealed accumulator, dropping each record whose delta is unusable."""
@@ -320,9 +321,9 @@ class Ledger:
                     usable.append(record)
                     yield delta, record.body.weight
 
-        sealed = self._open_sealed(records.head)
+        sealed = self._open_sealed(records.manifest)
         total = self._pool.detach(sealed.accumulate(load_tail()))
-        return Replica(RecordSet(records.head).insert(usable), total)
+        return Replica(RecordSet(records.manifest).insert(usable), total)
 
     # --- Comparing with peers
 
@@ -346,15 +347,15 @@ class Ledger:
 
     def collect_garbage(self) -> None:
         """Delete all blobs that are not needed and not in the archive."""
-        heads = [self.head] if self.staged is None else [self.head, self.staged]
+        manifests = [self.manifest] if self.staged is None else [self.manifest, self.staged]
         stored = set(self.store.blobs.hashes())
-        bodies = (record.body for head in heads for record in head.history)
+        bodies = (record.body for manifest in manifests for record in manifest.history)
         self._archive = OrderedDict((body.delta_hash, body.delta_bytes) for body in bodies if body.delta_hash in stored)
         self._archive_bytes = sum(self._archive.values())
         needed = {self.genesis.init_hash, *self._archive, *self._find_required_deltas()}
-        for head in heads:
-            needed.update(chunk.hash for chunk in head.manifest.chunks)
-            needed.update(page.hash for page in head.manifest.pages)
+        for manifest in manifests:
+            needed.update(chunk.hash for chunk in manifest.body.chunks)
+            needed.update(page.hash for page in manifest.body.pages)
         for digest in sorted(stored - needed):
             self.store.blobs.delete(digest)
         self._trim_archive()
@@ -380,7 +381,7 @@ class Ledger:
         self._count_reversible()
 
     def _count_reversible(self) -> None:
-        newest_first = reversed(self.head.sealed.values())
+        newest_first = reversed(self.manifest.sealed.values())
         archived = takewhile(lambda body: body.delta_hash in self._archive, newest_first)
         self.num_reversible = len(list(archived))
 

@@ -1,6 +1,6 @@
 """The `Node` class, which keeps one machine's copy of a run in sync with other nodes.
 
-A node does not train. `Volunteer` serves a training loop with it. The ledger, transport, clock and random generator are
+A node does not train. `Worker` serves a training loop with it. The ledger, transport, clock and random generator are
 passed in, so the same code runs in the simulator. A node consists of these parts:
 
 - Sync backends exchange data with buckets and, by gossip, with random peers.
@@ -137,14 +137,14 @@ class Node:
 
     @property
     def role(self) -> Role:
-        """What this node may do under its current head."""
-        head = self.ledger.head
+        """What this node may do under its current manifest."""
+        manifest = self.ledger.manifest
         proof = self.context.proof
-        if self.id in head.banned:
+        if self.id in manifest.banned:
             return "banned"
         if self.context.is_member:
             return "admin" if self.admin is not None and self.admin.is_active else "member"
-        if proof is not None and proof.invite not in head.invites:
+        if proof is not None and proof.invite not in manifest.invites:
             return "invited"
         if self.ledger.genesis.guest_slots:
             return "guest"
@@ -154,19 +154,21 @@ class Node:
     def can_replace_key(self) -> bool:
         """Whether this node would still be a member with a new key."""
         proof = self.context.proof
-        invite = None if proof is None else self.ledger.head.invites.get(proof.invite)
+        invite = None if proof is None else self.ledger.manifest.invites.get(proof.invite)
         return self.role == "admin" or (invite is not None and invite.is_open)
 
     def find_members(self) -> list[Peer]:
         """Return the reachable peers that are members, the most recently seen first."""
         peers = sorted(self.peers.reachable(), key=lambda peer: -peer.last_seen_s)
-        head = self.ledger.head
-        return [peer for peer in peers if head.is_member(peer.address.id, peer.proof)]
+        manifest = self.ledger.manifest
+        return [peer for peer in peers if manifest.is_member(peer.address.id, peer.proof)]
 
     def _is_member(self, peer_id: bytes) -> bool:
         """Return whether a peer has shown its membership, in an update or in its greeting."""
         peer = self.peers.get(peer_id)
-        return self.ledger.is_contributor(peer_id) or self.ledger.head.is_member(peer_id, peer.proof if peer else None)
+        return self.ledger.is_active_member(peer_id) or self.ledger.manifest.is_member(
+            peer_id, peer.proof if peer else None
+        )
 
     async def run(self) -> None:
         """Sync with other nodes until canceled. Local disk errors propagate, but errors caused by peers do not."""
@@ -198,7 +200,7 @@ class Node:
         return None
 
     def has_delivered(self, rank: Rank) -> bool:
-        """Return whether another node or a bucket is known to have a head of at least this rank."""
+        """Return whether another node or a bucket is known to have a manifest of at least this rank."""
         return any(backend.has_delivered(rank) for backend in self.backends)
 
     async def bootstrap(self, contacts: tuple[PeerAddress, ...]) -> int:
@@ -223,7 +225,7 @@ class Node:
         for _ in range(MAX_CATCH_UP_PASSES):
             known = (self.peers.get(address.id) for address in addresses)
             peers = [peer for peer in known if peer is not None]
-            rank = self.ledger.head.rank
+            rank = self.ledger.manifest.rank
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
                     for peer in peers:
@@ -311,7 +313,7 @@ class Node:
     def _on_change(self, records: Sequence[Record]) -> None:
         replica = self.ledger.replica
         self.events.emit(
-            AccumulatorUpdated(num_contributions=replica.records.num_visible, digest=replica.accumulator.digest.hex())
+            AccumulatorUpdated(num_updates=replica.records.num_visible, digest=replica.accumulator.digest.hex())
         )
         for backend in self.backends:
             backend.announce(records)

@@ -1,7 +1,7 @@
-"""Estimate a run's round and its number of active volunteers, from data that only members can influence.
+"""Estimate a run's round and its number of active workers, from data that only members can influence.
 
-An update's weight falls with the number of volunteers. Keys are free, so a key counts only if it is a member, and all
-guests together count as at most `Genesis.guest_slots` volunteers.
+An update's weight falls with the number of workers. Keys are free, so a key counts only if it is a member, and all
+guests together count as at most `Genesis.guest_slots` workers.
 """
 
 from __future__ import annotations
@@ -18,24 +18,24 @@ Activity = Mapping[bytes | int, int]
 
 
 class Participation(NamedTuple):
-    """How many volunteers train, and how far they got ahead while this node trained one round.
+    """How many workers train, and how far they got ahead while this node trained one round.
 
     Attributes:
-        num_authors: The number of other active members and guest slots, plus one for this node.
+        num_workers: The number of other active members and guest slots, plus one for this node.
         staleness: The number of extra rounds that the average active member finished during this node's round. It is 0
             if they published at most one update each, and 2 if they published three each. The average is rounded
             down, so that timing jitter does not count as staleness.
     """
 
-    num_authors: int
+    num_workers: int
     staleness: float
 
 
 def count_activity(records: RecordSet) -> Activity:
     """Count the visible updates of each current member and each guest slot."""
     bodies = records.visible.values()
-    counts = Counter(body.author if body.guest is None else body.guest.slot for body in bodies)
-    return {source: n for source, n in counts.items() if isinstance(source, int) or records.is_contributor(source)}
+    counts = Counter(body.signer if body.guest is None else body.guest.slot for body in bodies)
+    return {source: n for source, n in counts.items() if isinstance(source, int) or records.is_active_member(source)}
 
 
 def estimate_completed_rounds(records: RecordSet, reachable_ids: Collection[bytes]) -> int:
@@ -47,7 +47,7 @@ def estimate_completed_rounds(records: RecordSet, reachable_ids: Collection[byte
     rounds = {
         key: body.round
         for key, body in records.latest.items()
-        if body.guest is None and records.counts[key] > 1 and records.is_contributor(key)
+        if body.guest is None and records.counts[key] > 1 and records.is_active_member(key)
     }
     if not rounds:
         return 0
@@ -82,4 +82,4 @@ def estimate_participation(
     num_others = len(active)
     if not num_members or previous_start == current_start:
         num_others += max(0, num_training_peers - num_members)
-    return Participation(num_authors=1 + num_others, staleness=max(0.0, whole_rounds - 1.0))
+    return Participation(num_workers=1 + num_others, staleness=max(0.0, whole_rounds - 1.0))

@@ -55,7 +55,7 @@ class Peer:
     digest: bytes = b""
     """The digest of the peer's accumulator at that time."""
     rank: Rank | None = None
-    """The rank that the peer last reported for its head."""
+    """The rank that the peer last reported for its manifest."""
     proof: Proof | None = None
     """The verified proof of the peer's invite."""
     is_training: bool = False

@@ -1,4 +1,4 @@
-"""Detect when the merged model's held-out loss rises, and note which contributions preceded the rise."""
+"""Detect when the merged model's held-out loss rises, and note which updates preceded the rise."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ THRESHOLD_NATS = 0.1
 Normal fluctuations, in runs without malicious nodes, are smaller than this (see docs/findings.md).
 """
 MAX_REGRESSIONS = 8
-MAX_LISTED_CONTRIBUTIONS = 64
+MAX_LISTED_UPDATES = 64
 
 
 class RegressionDetector:
@@ -25,31 +25,31 @@ class RegressionDetector:
         self._is_attached = is_attached
         self._last_loss = float("inf")
         self._last_ids = frozenset[bytes]()
-        self._last_epoch = 0
+        self._last_rollback_id = 0
         self.regressions: deque[Regression] = deque(maxlen=MAX_REGRESSIONS)
 
     def record_loss(self, loss: float, records: RecordSet) -> None:
         """Log the loss, in nats per byte, of the model merged from `records`. Emit an event if it is a regression."""
         previous_loss = self._last_loss
         previous_ids = self._last_ids
-        is_rolled_back = records.head.manifest.epoch != self._last_epoch  # An earlier model is expected to be worse.
-        self._last_epoch = records.head.manifest.epoch
+        is_rolled_back = (
+            records.manifest.body.rollback_id != self._last_rollback_id
+        )  # An earlier model is expected to be worse.
+        self._last_rollback_id = records.manifest.body.rollback_id
         self._last_loss = loss
         self._last_ids = frozenset(records.visible)
         if is_rolled_back or loss <= previous_loss + THRESHOLD_NATS:
             return
         new = [record.id.hex() for record in records if record.id in records.visible and record.id not in previous_ids]
-        labels = tuple(new[:MAX_LISTED_CONTRIBUTIONS])
+        labels = tuple(new[:MAX_LISTED_UPDATES])
         self.regressions.append(
-            Regression(
-                loss_before_nats=previous_loss, loss_after_nats=loss, num_contributions=len(new), contributions=labels
-            )
+            Regression(loss_before_nats=previous_loss, loss_after_nats=loss, num_updates=len(new), updates=labels)
         )
         self._events.emit(
             LossRegressed(
                 loss_before_nats=previous_loss,
                 loss_after_nats=loss,
-                num_contributions=len(new),
+                num_updates=len(new),
                 is_attached=self._is_attached,
             )
         )

@@ -3,14 +3,14 @@
 After a round, a member publishes a record that refers to its delta. A guest instead submits the record to the admin's
 node, and waits for the verdict.
 
-The coroutines here run in the node's event loop. The training loop awaits them one at a time through `Volunteer.call`,
+The coroutines here run in the node's event loop. The training loop awaits them one at a time through `Worker.call`,
 and calls the other methods directly. `theta` is the flat float32 vector of trainable parameters.
 
-The optimizer state is saved before each contribution is published. After a crash, training therefore resumes from the
+The optimizer state is saved before each update is published. After a crash, training therefore resumes from the
 last published round. A clean shutdown also saves the state, so training then resumes in the middle of the round.
 
-A rollback starts a new epoch. The unfinished round and the optimizer state of an older epoch were computed from weights
-that the admin has rejected, so both are discarded.
+After a rollback, the unfinished round and the optimizer state are discarded, because they were computed from weights
+that the admin has rejected.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from blake3 import blake3
 
 from spikemesh.errors import DuplicateKey, InvalidData
 from spikemesh.swarm.codec import Tensors, sign_record
+from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.swarm.codec.tensors import are_finite
-from spikemesh.swarm.codec.update import Update
-from spikemesh.swarm.crdt import Contribution, Record, Replica
+from spikemesh.swarm.crdt import Record, Replica, Update
 from spikemesh.swarm.node.events import ImportantFailure, OwnUpdateRefused, OwnUpdateWithheld, RolledBack
 from spikemesh.swarm.node.node import Node
 from spikemesh.swarm.node.participation import (
@@ -145,7 +145,7 @@ class RoundManager:
     @property
     def is_rolled_back(self) -> bool:
         """Whether the run was rolled back since training last took the merged weights."""
-        return self._ledger.head.manifest.epoch != self.records.head.manifest.epoch
+        return self._ledger.manifest.body.rollback_id != self.records.manifest.body.rollback_id
 
     @property
     def is_interrupted(self) -> bool:
@@ -222,14 +222,14 @@ class RoundManager:
             reachable_ids = {peer.address.id for peer in list(self._node.peers.reachable())}
             num_completed = max(estimate_completed_rounds(records, reachable_ids), records.counts.get(own_id, 0))
         self.num_completed = min(num_completed, self.num_rounds)
-        self._seq = max((record.body.seq for record in records if record.body.credited == own_id), default=0)
+        self._seq = max((record.body.seq for record in records if record.body.worker == own_id), default=0)
         activity = count_activity(records)
         self._round_starts = (activity, activity)
 
     def take_weights(self) -> MergedWeights:
         """Return the latest merged weights. After a rollback, also return to the round that the run has kept."""
         replica = self._ledger.replica
-        is_rolled_back = replica.records.head.manifest.epoch != self.records.head.manifest.epoch
+        is_rolled_back = replica.records.manifest.body.rollback_id != self.records.manifest.body.rollback_id
         theta = self._materialize(replica)
         if is_rolled_back:
             self._read_position()
@@ -277,10 +277,10 @@ class RoundManager:
         self._round_starts = (starts[1], activity)
         return estimate_participation(starts, activity, own, num_training_peers, is_guest=self._is_guest)
 
-    async def publish(self, update: Update) -> None:
+    async def publish(self, update: RoundResult) -> None:
         """Sign the round's update, and publish or submit it. Call `save_next_state` first."""
         node = self._node
-        record = sign_record(self._make_contribution(update), node.context.identity.private_key)
+        record = sign_record(self._make_update(update), node.context.identity.private_key)
         if self._is_guest:
             await node.admission.change(self._ledger.set_submission, record, update.delta)
         elif await node.publish(record, update.delta):
@@ -298,12 +298,12 @@ class RoundManager:
     def _count_unpublished(self, reason: str, round: int) -> None:
         self.unpublished = Unpublished(self.unpublished.num_updates + 1, reason, round)
 
-    def _make_contribution(self, update: Update) -> Contribution:
-        return Contribution(
+    def _make_update(self, update: RoundResult) -> Update:
+        return Update(
             run_id=self._ledger.run_id,
-            author=self._node.id,
+            signer=self._node.id,
             proof=self._node.context.proof,
-            epoch=self.records.head.manifest.epoch,
+            rollback_id=self.records.manifest.body.rollback_id,
             weight=update.weight,
             delta_hash=blake3(update.delta).digest(),
             delta_bytes=len(update.delta),
@@ -325,7 +325,7 @@ class RoundManager:
 
         def is_open() -> bool:
             known = self._ledger.records.find_by_delta(record.body.delta_hash)
-            is_merged = known is not None and (known.credited, known.seq) == (node.id, record.body.seq)
+            is_merged = known is not None and (known.worker, known.seq) == (node.id, record.body.seq)
             return node.role == "guest" and not (is_merged or self.is_rolled_back)
 
         while is_open():
@@ -354,7 +354,7 @@ class RoundManager:
 
     def _check_for_copy(self) -> None:
         first_seq = min(self._published.values(), default=math.inf)
-        own = (r for r in self._ledger.records if r.body.author == self._node.id and r.body.guest is None)
+        own = (r for r in self._ledger.records if r.body.signer == self._node.id and r.body.guest is None)
         if any(record.body.seq >= first_seq and record.id not in self._published for record in own):
             if self._node.can_replace_key:
                 raise DuplicateKey(f"another node also publishes updates with the key {self._node.id.hex()[:10]}")
@@ -372,4 +372,4 @@ class RoundManager:
 
     @property
     def _states(self) -> SavedStates:
-        return SavedStates(self._folder, self.records.head.manifest.epoch)
+        return SavedStates(self._folder, self.records.manifest.body.rollback_id)

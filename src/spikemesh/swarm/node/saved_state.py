@@ -1,4 +1,4 @@
-"""The files in which a volunteer saves its optimizer state, one per published update. See docs/design/store.md."""
+"""The files in which a worker saves its optimizer state, one per published update. See docs/design/store.md."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from spikemesh.utils.files.os_errors import os_errors
 
 
 class SavedStates:
-    """The states of one epoch, by sequence number. A state from before a rollback is therefore never loaded."""
+    """The states that were saved since the last rollback, by sequence number. Older ones are never loaded."""
 
-    def __init__(self, folder: Path, epoch: int) -> None:
+    def __init__(self, folder: Path, rollback_id: int) -> None:
         self._folder = folder
-        self._epoch = epoch
+        self._rollback_id = rollback_id
 
     def get_path(self, seq: int | str) -> Path:
-        return self._folder / f"{self._epoch:x}-{seq}.safetensors"
+        return self._folder / f"{self._rollback_id:x}-{seq}.safetensors"
 
     def find_first(self, min_seq: int) -> int:
         """Return the lowest saved sequence number from `min_seq` on, or `min_seq` if there is none."""

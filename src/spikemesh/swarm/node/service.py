@@ -32,7 +32,7 @@ from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.backends.gossip import GossipBackend
 from spikemesh.swarm.node.peers import PeerTable, to_peer_address, to_peer_info
 from spikemesh.swarm.node.rpc import read_message
-from spikemesh.swarm.transport import ContributorCheck, Handler, no_contributors
+from spikemesh.swarm.transport import ActiveMemberCheck, Handler, no_active_members
 
 NUM_WELCOME_PEERS = 8
 """Number of random peers that are listed in the reply to a `Hello`.
@@ -49,15 +49,15 @@ class DeferredHandler:
 
     def __init__(self) -> None:
         self._handler: Handler | None = None
-        self.is_contributor: ContributorCheck = no_contributors
+        self.is_active_member: ActiveMemberCheck = no_active_members
 
-    def bind(self, handler: Handler, is_contributor: ContributorCheck) -> None:
+    def bind(self, handler: Handler, is_active_member: ActiveMemberCheck) -> None:
         """Forward all further requests to `handler`.
 
-        `is_contributor` returns whether a peer has contributed to the model. The transport gives such peers priority.
+        `is_active_member` returns whether a peer has contributed to the model. The transport gives such peers priority.
         """
         self._handler = handler
-        self.is_contributor = is_contributor
+        self.is_active_member = is_active_member
 
     async def __call__(self, peer_id: bytes, request: bytes) -> bytes:
         if self._handler is None:
@@ -126,7 +126,7 @@ class Service:
         if hello.address.id != peer_id:
             return Refusal(reason="identity", text="the key in the Hello message differs from the connection's key")
         neighbors = self._peers.sample(NUM_WELCOME_PEERS, exclude=peer_id)
-        admin_node = self._peers.get(self._ledger.head.manifest.admin_node)
+        admin_node = self._peers.get(self._ledger.manifest.body.admin_node)
         if admin_node is not None and self._ledger.genesis.guest_slots:  # Guests must be able to find this node.
             neighbors.append(admin_node.address)
         self._peers.add(to_peer_address(hello.address))

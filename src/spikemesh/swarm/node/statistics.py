@@ -19,20 +19,20 @@ THROUGHPUT_WINDOW = 9
 
 
 class LossPoint(msgspec.Struct, frozen=True, array_like=True):
-    """The merged model's held-out loss, in nats per byte, after `num_contributions` contributions."""
+    """The merged model's held-out loss, in nats per byte, after `num_updates` updates."""
 
-    num_contributions: int
+    num_updates: int
     loss_nats: float
 
 
 class Regression(msgspec.Struct, frozen=True, kw_only=True):
-    """A rise in the merged model's held-out loss, in nats per byte, after `num_contributions` new contributions."""
+    """A rise in the merged model's held-out loss, in nats per byte, after `num_updates` new updates."""
 
     loss_before_nats: float
     loss_after_nats: float
-    num_contributions: int
-    contributions: tuple[str, ...]
-    """The first few of the new contributions, each as its record id in hex."""
+    num_updates: int
+    updates: tuple[str, ...]
+    """The first few of the new updates, each as its record id in hex."""
 
 
 class DatasetStatistics(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,7 +68,7 @@ class DatasetStatistics(msgspec.Struct, frozen=True, kw_only=True):
 
 def downsample_losses(losses: tuple[LossPoint, ...]) -> tuple[LossPoint, ...]:
     """Thin `losses` to at most `MAX_LOSSES` points, by repeatedly dropping a point where they are densest."""
-    positions = [point.num_contributions for point in losses]
+    positions = [point.num_updates for point in losses]
     points = list(losses)
     while len(points) > MAX_LOSSES:
         closest = min(range(1, len(points) - 1), key=lambda i: positions[i + 1] - positions[i - 1])
@@ -89,14 +89,14 @@ class PeerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """How many of this node's records the peer lacked when last seen, or None if this node cannot tell."""
 
 
-class AuthorStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """An author and the number of its contributions that are in the merged model."""
+class WorkerShare(msgspec.Struct, frozen=True, kw_only=True):
+    """A worker and the number of its updates that are in the merged model."""
 
     id: str
-    num_contributions: int
+    num_updates: int
 
 
-class VolunteerStatistics(msgspec.Struct, frozen=True, kw_only=True):
+class WorkerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The training status of a node. Losses are in nats per byte, or in the user's unit for an attached model."""
 
     state: str
@@ -191,16 +191,16 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """Digest (hash) of all of this node's records."""
     num_parameters: int
     num_records: int
-    num_contributions: int
-    num_own_contributions: int
+    num_updates: int
+    num_own_updates: int
     num_tokens: int = 0
-    """Number of tokens that the authors of all contributions report having trained on."""
-    num_authors: int
+    """Number of tokens that the workers of all updates report having trained on."""
+    num_workers: int
     num_peers: int
     peers: tuple[PeerStatistics, ...] = ()
     """The reachable peers, followed by those seen most recently."""
-    authors: tuple[AuthorStatistics, ...] = ()
-    """The authors with the most contributions."""
+    workers: tuple[WorkerShare, ...] = ()
+    """The workers with the most updates."""
     num_diverged: int
     """Number of peers that have the same records as this node but a different accumulator."""
     num_rejected: int
@@ -230,12 +230,12 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """How many of the newest updates still have their deltas here. On the admin's node, a rollback reaches this far."""
     reversible_since_s: float | None = None
     """When the oldest of these updates was signed, as Unix time."""
-    authors_missing_deltas: tuple[str, ...] = ()
-    """Authors of contributions that are not applied yet, because their deltas are unavailable."""
-    excluded_contributions: tuple[str, ...] = ()
-    """This node's newest contributions that the admin has retracted, each as its record id in hex."""
+    signers_missing_deltas: tuple[str, ...] = ()
+    """Workers of updates that are not applied yet, because their deltas are unavailable."""
+    retracted_updates: tuple[str, ...] = ()
+    """This node's newest updates that the admin has retracted, each as its record id in hex."""
     buckets: tuple[BucketStatistics, ...] = ()
-    volunteer: VolunteerStatistics | None = None
+    worker: WorkerStatistics | None = None
     dataset: DatasetStatistics | None = None
     exit_in_s: float | None = None
     """Seconds until the node exits, if it has a time limit."""

@@ -8,8 +8,8 @@ from typing import Protocol
 
 from spikemesh.utils.files.scratch import Blob
 
-HEAD_KEY = "head"
-"""The key under which a node stores its head, as an encoded manifest."""
+MANIFEST_KEY = "manifest"
+"""The key under which a node stores its manifest, as an encoded manifest."""
 
 
 class BlobStorage(Protocol):

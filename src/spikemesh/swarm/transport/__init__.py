@@ -5,19 +5,19 @@ object store. `RateLimiter` caps the upload rate.
 """
 
 from spikemesh.swarm.transport.base import (
-    ContributorCheck,
+    ActiveMemberCheck,
     Handler,
     Limits,
     PeerAddress,
     Transport,
     TransportStatistics,
-    no_contributors,
+    no_active_members,
 )
 from spikemesh.swarm.transport.rate_limit import RateLimiter
 from spikemesh.swarm.transport.slots import FairSlots
 
 __all__ = [
-    "ContributorCheck",
+    "ActiveMemberCheck",
     "FairSlots",
     "Handler",
     "Limits",
@@ -25,5 +25,5 @@ __all__ = [
     "RateLimiter",
     "Transport",
     "TransportStatistics",
-    "no_contributors",
+    "no_active_members",
 ]

@@ -30,15 +30,15 @@ Handler = Callable[[bytes, bytes], Awaitable[bytes]]
 """`await handler(peer_id, request)` returns the reply. Its exceptions are logged locally and not sent to the peer."""
 
 
-ContributorCheck = Callable[[bytes], bool]
+ActiveMemberCheck = Callable[[bytes], bool]
 """Return whether a peer ID belongs to a contributor.
 
 A share of a node's connections and request capacity is reserved for contributors.
 """
 
 
-def no_contributors(_peer_id: bytes) -> bool:
-    """Treat no peer as a contributor. This is the default `ContributorCheck`."""
+def no_active_members(_peer_id: bytes) -> bool:
+    """Treat no peer as a contributor. This is the default `ActiveMemberCheck`."""
     return False
 
 

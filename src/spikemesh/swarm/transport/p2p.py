@@ -20,13 +20,13 @@ from iroh.iroh_ffi import EndpointBuilder, RelayMode
 
 from spikemesh.errors import PeerUnreachable, TransportError
 from spikemesh.swarm.transport.base import (
-    ContributorCheck,
+    ActiveMemberCheck,
     Handler,
     Limits,
     PeerAddress,
     TransportStatistics,
     check_request,
-    no_contributors,
+    no_active_members,
 )
 from spikemesh.swarm.transport.binding import IROH_ERRORS, speed_up_writes
 from spikemesh.swarm.transport.connection import MAX_DIALED_ADDRESSES, Connection, WireBytes, accept_connection
@@ -60,7 +60,7 @@ class P2PTransport:
             contacts any other relay, even if a peer advertises one.
         dial_timeout_s: The time allowed for establishing a connection.
         limits: Bounds on the resources that peers can consume.
-        is_contributor: Returns whether a peer has contributed to the model. Part of the capacity in `limits` is
+        is_active_member: Returns whether a peer has contributed to the model. Part of the capacity in `limits` is
             reserved for such peers.
         limiter: Caps the upload rate. The default is unlimited.
     """
@@ -74,7 +74,7 @@ class P2PTransport:
         relay_url: str | None = None,
         dial_timeout_s: float = 5.0,
         limits: Limits | None = None,
-        is_contributor: ContributorCheck = no_contributors,
+        is_active_member: ActiveMemberCheck = no_active_members,
         limiter: RateLimiter | None = None,
     ) -> None:
         if len(secret_key) != 32:
@@ -85,7 +85,7 @@ class P2PTransport:
         self._relay_mode, self._relay_url = _parse_relay(relay_url)
         self._dial_timeout_s = dial_timeout_s
         self._limits = limits or Limits()
-        self._is_contributor = is_contributor
+        self._is_active_member = is_active_member
         self._limiter = limiter or RateLimiter()
         self._pool = ConnectionPool(self._limits, self._register, limiter=self._limiter, relay_url=self._relay_url)
         self._requests = InFlightRequests()
@@ -129,7 +129,7 @@ class P2PTransport:
             raise ValueError("a transport can be started only once")
         self._endpoint = await self._bind_endpoint()
         self._pool.endpoint = self._endpoint
-        self._dispatcher = Dispatcher(handler, self._limits, self._is_contributor)
+        self._dispatcher = Dispatcher(handler, self._limits, self._is_active_member)
         self._spawn(self._accept())
         self._spawn(self._close_idle())
 
@@ -209,7 +209,7 @@ class P2PTransport:
             connection.close(b"closed")
             return
         self._pool.add(connection)
-        self._pool.evict_excess(self._is_contributor)
+        self._pool.evict_excess(self._is_active_member)
         self._spawn(self._serve_until_closed(connection))
 
     async def _serve_until_closed(self, connection: Connection) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from spikemesh.errors import OtherProtocol, PeerUnreachable
-from spikemesh.swarm.transport.base import ContributorCheck, Limits, PeerAddress
+from spikemesh.swarm.transport.base import ActiveMemberCheck, Limits, PeerAddress
 from spikemesh.swarm.transport.binding import IROH_ERRORS
 from spikemesh.swarm.transport.connection import Connection, WireBytes, to_iroh_address
 from spikemesh.swarm.transport.inflight import retrieve_exception
@@ -105,7 +105,7 @@ class ConnectionPool:
         for old in connections[: -self._limits.max_connections_per_peer]:
             self.remove(old, b"too many connections")
 
-    def evict_excess(self, is_contributor: ContributorCheck) -> None:
+    def evict_excess(self, is_active_member: ActiveMemberCheck) -> None:
         """Close the oldest connections until the pool is within its limit.
 
         While non-contributors hold more than a third of the connections, this closes only their connections, so that a
@@ -114,7 +114,7 @@ class ConnectionPool:
         """
         while len(self) > self._limits.max_connections:
             connections = sorted(self.all(), key=lambda connection: connection.opened_s)
-            others = [connection for connection in connections if not is_contributor(connection.peer_id)]
+            others = [connection for connection in connections if not is_active_member(connection.peer_id)]
             candidates = others if 3 * len(others) > len(connections) else connections
             self.remove(candidates[0], b"too many connections")
 

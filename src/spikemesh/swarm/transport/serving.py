@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from spikemesh.swarm.transport.base import ContributorCheck, FrameKind, Handler, Limits, no_contributors
+from spikemesh.swarm.transport.base import ActiveMemberCheck, FrameKind, Handler, Limits, no_active_members
 from spikemesh.swarm.transport.slots import FairSlots
 
 log = logging.getLogger("spikemesh.swarm.transport")
@@ -17,14 +17,14 @@ log = logging.getLogger("spikemesh.swarm.transport")
 class PeerSlots:
     """Limits concurrent work both in total and per peer. Each unit of work holds one slot.
 
-    Some slots are reserved for peers that have contributed to the model, as decided by `is_contributor`. See
+    Some slots are reserved for peers that have contributed to the model, as decided by `is_active_member`. See
     `FairSlots`.
     """
 
-    def __init__(self, max_total: int, max_per_peer: int, is_contributor: ContributorCheck) -> None:
+    def __init__(self, max_total: int, max_per_peer: int, is_active_member: ActiveMemberCheck) -> None:
         self._slots = FairSlots(max_total)
         self._max_per_peer = max_per_peer
-        self._is_contributor = is_contributor
+        self._is_active_member = is_active_member
         self._per_peer: dict[bytes, asyncio.Semaphore] = {}
         self._num_users: Counter[bytes] = Counter()
         self.num_taken = 0
@@ -39,7 +39,7 @@ class PeerSlots:
         peer_semaphore = self._per_peer.setdefault(peer, asyncio.Semaphore(self._max_per_peer))
         self._num_users[peer] += 1
         try:
-            async with peer_semaphore, self._slots.slot(is_contributor=self._is_contributor(peer)):
+            async with peer_semaphore, self._slots.slot(is_active_member=self._is_active_member(peer)):
                 self.num_taken += 1
                 try:
                     yield
@@ -59,11 +59,13 @@ class Dispatcher:
     that uploads slowly therefore occupies no handler slot and cannot delay small requests.
     """
 
-    def __init__(self, handler: Handler, limits: Limits, is_contributor: ContributorCheck = no_contributors) -> None:
+    def __init__(
+        self, handler: Handler, limits: Limits, is_active_member: ActiveMemberCheck = no_active_members
+    ) -> None:
         self._handler = handler
         self._limits = limits
-        self.read_slots = PeerSlots(limits.max_requests, limits.max_requests_per_peer, is_contributor)
-        self.handler_slots = PeerSlots(limits.max_requests, limits.max_requests_per_peer, is_contributor)
+        self.read_slots = PeerSlots(limits.max_requests, limits.max_requests_per_peer, is_active_member)
+        self.handler_slots = PeerSlots(limits.max_requests, limits.max_requests_per_peer, is_active_member)
 
     async def dispatch(self, peer: bytes, request: bytes) -> tuple[FrameKind, bytes]:
         """Return `(REPLY, reply)`, or `(FAILED, b"")` if the handler fails. The error is only logged locally."""

@@ -20,7 +20,7 @@ from spikemesh.utils.files.os_errors import check_writable
 
 SHAREABLE_EVENTS = frozenset(
     {
-        "contribution_excluded",
+        "update_retracted",
         "device_chosen",
         "guest_update_judged",
         "loss_regressed",

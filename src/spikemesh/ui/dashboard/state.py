@@ -157,8 +157,8 @@ class _Cached(Generic[Value]):
 
 
 def _describe_node(stats: NodeStatistics, health: HealthText, *, is_running: bool) -> NodeSection:
-    volunteer = stats.volunteer
-    training = volunteer if is_running and volunteer and volunteer.state == "training" else None
+    worker = stats.worker
+    training = worker if is_running and worker and worker.state == "training" else None
     return NodeSection(
         health=health,
         is_running=is_running,
@@ -169,15 +169,15 @@ def _describe_node(stats: NodeStatistics, health: HealthText, *, is_running: boo
         is_attached=stats.is_attached,
         num_parameters=stats.num_parameters,
         digest=stats.digest[:ID_DIGITS],
-        num_updates=stats.num_contributions,
-        num_own_updates=stats.num_own_contributions,
+        num_updates=stats.num_updates,
+        num_own_updates=stats.num_own_updates,
         num_tokens=stats.num_tokens,
         num_peers=stats.num_peers if is_running else 0,
         has_bucket=bool(stats.buckets),
         loss_unit="" if stats.is_attached else "bits per byte",
         loss_scale=1.0 if stats.is_attached else nats_to_bits(1.0),
-        round=volunteer.round if volunteer else None,
-        num_rounds=volunteer.num_rounds if volunteer else None,
+        round=worker.round if worker else None,
+        num_rounds=worker.num_rounds if worker else None,
         eta_s=training.eta_s if training else None,
         tokens_per_s=training.tokens_per_s if training else None,
         sent_bytes=stats.sent_bytes,

@@ -56,7 +56,7 @@ def render_table(rows: Sequence[Row]) -> Table:
     """Render one line per volunteer. A digest doubles as the color of its swatch, so equal digests look alike."""
     table = Table("volunteer", "state", "", "round", "loss (bpb)", "tokens/s", "digest", box=None, header_style="dim")
     for name, is_running, statistics in rows:
-        if statistics is None or (status := statistics.volunteer) is None:
+        if statistics is None or (status := statistics.worker) is None:
             table.add_row(name, Text("starting", "yellow") if is_running else Text("offline", "red"))
             continue
         table.add_row(
@@ -73,7 +73,7 @@ def render_table(rows: Sequence[Row]) -> Table:
 
 def summarize(rows: Sequence[Row]) -> str:
     """Describe all volunteers in one line, with the round of the fastest and the mean training loss."""
-    statuses = [row.statistics.volunteer for row in rows if row.statistics and row.statistics.volunteer]
+    statuses = [row.statistics.worker for row in rows if row.statistics and row.statistics.worker]
     parts = [f"{sum(row.is_running for row in rows)} volunteers"]
     if statuses:
         parts.append(f"round {max(status.round for status in statuses)}/{statuses[0].num_rounds}")

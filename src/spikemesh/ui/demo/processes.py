@@ -19,7 +19,7 @@ STOP_TIMEOUT_S = 30.0
 POLL_S = 0.25
 
 
-class VolunteerProcess:
+class NodeProcess:
     """A `spikemesh join` subprocess and its folder. `program` is the part of the command line before `join`."""
 
     def __init__(
@@ -109,10 +109,10 @@ class VolunteerProcess:
 class LocalSwarm:
     """The volunteers of one demo. On exit from the `with` block, those still running are stopped."""
 
-    def __init__(self, volunteers: list[VolunteerProcess]) -> None:
+    def __init__(self, volunteers: list[NodeProcess]) -> None:
         self.volunteers = volunteers
 
-    def __iter__(self) -> Iterator[VolunteerProcess]:
+    def __iter__(self) -> Iterator[NodeProcess]:
         return iter(self.volunteers)
 
     def __enter__(self) -> LocalSwarm:
@@ -133,5 +133,5 @@ class LocalSwarm:
 def have_converged(statistics: list[NodeStatistics | None]) -> bool:
     """Return whether all volunteers have finished training, received the same updates and computed the same weights."""
     known = [s for s in statistics if s is not None]
-    done = all(s.volunteer is not None and s.volunteer.state == "done" for s in known)
+    done = all(s.worker is not None and s.worker.state == "done" for s in known)
     return len(known) == len(statistics) and done and len({(s.set_digest, s.digest) for s in known}) == 1

@@ -74,7 +74,7 @@ def evaluate_demo(folder: Path, state: DemoState, corpus: Corpus, progress: Prog
         raise SpikemeshError(f"the volunteers did not all stop with the same digest. See the logs in {folder}.")
     records, tokens = list(read_records(folder / FOUNDER)), Counter[str]()
     for record in records:
-        tokens[record.body.credited.hex()] += record.body.num_tokens
+        tokens[record.body.worker.hex()] += record.body.num_tokens
     update_bytes = sum(len(record.wire) + record.body.delta_bytes for record in records) / len(records)
     download_bytes = sum(n.received_bytes for n in nodes.values()) / sum(n.num_deltas_fetched for n in nodes.values())
     model, num_parameters = load_model_file(folder / FOUNDER), nodes[FOUNDER].num_parameters

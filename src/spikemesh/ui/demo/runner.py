@@ -21,7 +21,7 @@ from spikemesh.errors import SpikemeshError, StoreCorrupt
 from spikemesh.lm.create import create_run
 from spikemesh.lm.data import Corpus
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.volunteer import TrainingSetup, load_dataset
+from spikemesh.lm.worker import TrainingSetup, load_dataset
 from spikemesh.run.config.node_config import NodeConfig, encode_path
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder

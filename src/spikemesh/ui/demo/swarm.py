@@ -13,7 +13,7 @@ from spikemesh.errors import SpikemeshError
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.pause import Pause, write_pause
 from spikemesh.ui.demo.live import Row, show_swarm
-from spikemesh.ui.demo.processes import POLL_S, LocalSwarm, VolunteerProcess, have_converged
+from spikemesh.ui.demo.processes import POLL_S, LocalSwarm, NodeProcess, have_converged
 from spikemesh.ui.demo.state import DemoState
 from spikemesh.ui.display.progress import show_progress
 
@@ -40,14 +40,14 @@ def train_swarm(folder: Path, state: DemoState) -> None:
     Raises:
         SpikemeshError: If a volunteer exits, or the digests still differ `AGREE_TIMEOUT_S` after all have finished.
     """
-    volunteers = {name: _make_volunteer(folder, name, state) for name in NAMES}
+    volunteers = {name: _make_worker(folder, name, state) for name in NAMES}
     with LocalSwarm([*volunteers.values()]):
         ticket = _start_together([volunteers[name] for name in find_running(state.num_events)])
         deadline_s = None
         with show_swarm() as display:
             while True:
                 display.update(rows := [_poll(volunteer) for volunteer in volunteers.values()])
-                statuses = [row.statistics.volunteer for row in rows if row.statistics and row.statistics.volunteer]
+                statuses = [row.statistics.worker for row in rows if row.statistics and row.statistics.worker]
                 if state.num_events < len(SCHEDULE):
                     due_at, name, text = SCHEDULE[state.num_events]
                     if any(status.progress >= due_at for status in statuses):
@@ -72,16 +72,16 @@ def find_running(num_events: int) -> list[str]:
     return sorted(running)
 
 
-def _make_volunteer(folder: Path, name: str, state: DemoState) -> VolunteerProcess:
+def _make_worker(folder: Path, name: str, state: DemoState) -> NodeProcess:
     index = NAMES.index(name)
     options = ["--name", name, "--data-shard", f"{index % NUM_SHARDS}/{NUM_SHARDS}"]
     options += ["--seed", str(state.seed * 1000 + index), "--bind", "127.0.0.1:0", "--threads", "1"]
     if state.data_path is not None:
         options += ["--data", str(state.data_path)]
-    return VolunteerProcess(RunFolder(folder / name), options)
+    return NodeProcess(RunFolder(folder / name), options)
 
 
-def _start_together(volunteers: Sequence[VolunteerProcess]) -> str:
+def _start_together(volunteers: Sequence[NodeProcess]) -> str:
     """Start the founder, then all others at once, and return the founder's ticket.
 
     The founder is paused meanwhile. Otherwise it would train the first rounds alone, and the others would skip them.
@@ -102,14 +102,14 @@ def _start_together(volunteers: Sequence[VolunteerProcess]) -> str:
     return ticket
 
 
-def _kill_or_start(volunteer: VolunteerProcess, ticket: str) -> None:
+def _kill_or_start(volunteer: NodeProcess, ticket: str) -> None:
     if volunteer.pid is None:
         volunteer.start(ticket)
     else:
         volunteer.kill()
 
 
-def _poll(volunteer: VolunteerProcess) -> Row:
+def _poll(volunteer: NodeProcess) -> Row:
     """Return a volunteer's row. Until a new process has written its ticket, the statistics on disk are stale."""
     volunteer.check()
     is_running = volunteer.pid is not None
@@ -118,7 +118,7 @@ def _poll(volunteer: VolunteerProcess) -> Row:
 
 
 def _describe_disagreement(folder: Path, rows: Sequence[Row]) -> str:
-    digests = ", ".join(f"{name}: {s.digest[:12]} from {s.num_contributions} updates" for name, _, s in rows if s)
+    digests = ", ".join(f"{name}: {s.digest[:12]} from {s.num_updates} updates" for name, _, s in rows if s)
     return (
         f"the volunteers' digests still differ {AGREE_TIMEOUT_S:.0f} s after training ended ({digests}). "
         f"See the logs in {folder}."

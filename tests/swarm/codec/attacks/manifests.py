@@ -11,7 +11,7 @@ from spikemesh.swarm.codec import records
 from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES
 from spikemesh.swarm.codec.manifests import DOMAIN, MAX_MANIFEST_BYTES, MAX_PAGE_BYTES
 from spikemesh.swarm.crdt.manifest import pack_records
-from tests.swarm.codec.examples import ADMIN_KEY, BODY, CONTRIBUTION, INVITE_KEY, KEY, MANIFEST, PAGE
+from tests.swarm.codec.examples import ADMIN_KEY, BODY, INVITE_KEY, KEY, MANIFEST, PAGE, UPDATE
 
 LOW, HIGH = bytes(32), b"\xff" * 32
 VALID: dict[str, Any] = msgspec.msgpack.decode(MANIFEST.wire[64:])
@@ -19,7 +19,7 @@ VALID: dict[str, Any] = msgspec.msgpack.decode(MANIFEST.wire[64:])
 INVALID_VALUES: dict[str, tuple[Any, ...]] = {
     "run_id": (LOW, b"", None),
     "revision": (0, -1, (1 << 48) + 1, 1.0),
-    "epoch": (-1, (1 << 48) + 1),
+    "rollback_id": (-1, (1 << 48) + 1),
     "admin_node": (LOW[1:], None),
     "invites": ([["", LOW, True]], [["x" * 33, LOW, True]], [["a", LOW[1:], True]], [["a", LOW]], [["a", LOW, 1]]),
     **dict.fromkeys(("admitted", "banned"), ([HIGH, LOW], [LOW, LOW], [LOW[1:]], None)),
@@ -60,9 +60,9 @@ def attacks() -> Iterator[tuple[str, bytes]]:
 
 def page_attacks() -> Iterator[tuple[str, bytes]]:
     """Yield pages that do not fit `MANIFEST`, whose history has two records."""
-    one = pack_records([CONTRIBUTION])
+    one = pack_records([UPDATE])
     yield "three records", PAGE + one
     yield "trailing byte", PAGE + b"\0"
     yield "empty record", one + b"\0\0"
-    yield "overstated length", one + (len(CONTRIBUTION.wire) + 1).to_bytes(2, "little") + CONTRIBUTION.wire
+    yield "overstated length", one + (len(UPDATE.wire) + 1).to_bytes(2, "little") + UPDATE.wire
     yield "another run", one + pack_records([records.sign_record(msgspec.structs.replace(BODY, run_id=LOW), KEY)])

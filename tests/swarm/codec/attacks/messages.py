@@ -19,7 +19,7 @@ def attacks() -> Iterator[tuple[str, bytes]]:
     yield "nothing", b""
     yield "nil", b"\xc0"
     yield "no type", msgspec.msgpack.encode({"run_id": HASH})
-    yield "record as a message", msgspec.msgpack.encode({"type": "contribution"})
+    yield "record as a message", msgspec.msgpack.encode({"type": "update"})
     yield "two messages", msgspec.msgpack.encode({"type": "get_genesis", "run_id": HASH}) * 2
     yield "five megabytes", msgspec.msgpack.encode({"type": "blob", "data": bytes(5 * MIB), "total_bytes": 5 * MIB})
     yield "a million peers", b"\x82\xa4type\xa7welcome\xa5peers\xdd\x00\x10\x00\x00" + b"\x80" * MIB

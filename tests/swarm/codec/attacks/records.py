@@ -10,17 +10,17 @@ import msgspec
 
 from spikemesh.swarm.codec import sign_proof
 from spikemesh.swarm.codec.records import DOMAIN
-from spikemesh.swarm.crdt import Contribution
+from spikemesh.swarm.crdt import Update
 from tests.swarm.codec.examples import (
     ADMIN,
     AUTHOR,
-    CONTRIBUTION,
-    GUEST_CONTRIBUTION,
+    GUEST_UPDATE,
     INVITE,
     INVITE_KEY,
     KEY,
     PROOF,
     RUN_ID,
+    UPDATE,
 )
 
 OTHER_ID = b"\xb1" * 32
@@ -28,9 +28,7 @@ OTHER_ID = b"\xb1" * 32
 GROUP_ORDER = 2**252 + 27742317777372353535851937790883648493
 """The Ed25519 group order. Adding it to `s` gives a non-canonical signature (RFC 8032, section 8.4)."""
 
-VALID: dict[str, Any] = dict(
-    zip(Contribution.__struct_fields__, msgspec.msgpack.decode(CONTRIBUTION.wire[64:]), strict=True)
-)
+VALID: dict[str, Any] = dict(zip(Update.__struct_fields__, msgspec.msgpack.decode(UPDATE.wire[64:]), strict=True))
 
 
 def sign(body: bytes) -> bytes:
@@ -52,7 +50,7 @@ def _list_invalid_values() -> dict[str, tuple[Any, ...]]:
     not_ids, not_counters = (b"", bytes(31), bytes(33), None, "x" * 32, 5), (-1, (1 << 48) + 1, 1.0, True, None, "3")
     return {
         "run_id": (*not_ids, OTHER_ID),
-        "author": (*not_ids, OTHER_ID),
+        "signer": (*not_ids, OTHER_ID),
         "proof": (
             sign_proof(RUN_ID, OTHER_ID, INVITE_KEY),  # It was copied from another member's record.
             sign_proof(OTHER_ID, AUTHOR, INVITE_KEY),
@@ -69,19 +67,19 @@ def _list_invalid_values() -> dict[str, tuple[Any, ...]]:
         "delta_bytes": (0, -1, 1 << 40),
         "seq": (0, *not_counters),
         "round": (0, (1 << 20) + 1),
-        **dict.fromkeys(("epoch", "clock", "num_tokens", "time_s"), not_counters),
+        **dict.fromkeys(("rollback_id", "clock", "num_tokens", "time_s"), not_counters),
         "name": ("x" * 33, b"x", None),
         "loss_change": (math.nan, math.inf, -math.inf, 1, "1"),
     }
 
 
 def _encoding_attacks() -> Iterator[tuple[str, bytes]]:
-    valid, body = CONTRIBUTION.wire, CONTRIBUTION.wire[64:]
+    valid, body = UPDATE.wire, UPDATE.wire[64:]
     yield "nothing", b""
     yield "only a signature", valid[:64]
     yield "signature of another message", KEY.sign(body) + body
     yield "no signature", bytes(64) + body
-    yield "signature of another record", GUEST_CONTRIBUTION.wire[:64] + body
+    yield "signature of another record", GUEST_UPDATE.wire[:64] + body
     s = int.from_bytes(valid[32:64], "little") + GROUP_ORDER
     yield "the same signature, unreduced", valid[:32] + s.to_bytes(32, "little") + body
     yield "trailing byte, signed", sign(body + b"\0")

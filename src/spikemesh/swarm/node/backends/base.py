@@ -29,13 +29,13 @@ class SyncBackend(Protocol):
         """Sync until canceled. Let local disk errors propagate, but handle every error that another node causes."""
 
     def announce(self, records: Sequence[Record]) -> None:
-        """Schedule newly inserted records to be sent to other nodes soon. Without records, the head has changed."""
+        """Schedule newly inserted records to be sent to other nodes soon. Without records, the manifest has changed."""
 
     async def submit(self, record: Record) -> Verdict | None:
         """Submit a guest's update to the admin's node, and return the verdict so far. None means unreachable."""
 
     def has_delivered(self, rank: Rank) -> bool:
-        """Return whether another node or a bucket is known to have a head of at least this rank."""
+        """Return whether another node or a bucket is known to have a manifest of at least this rank."""
 
 
 class Validator(Protocol):
@@ -81,4 +81,4 @@ class NodeContext:
     @property
     def is_member(self) -> bool:
         """Whether this node may publish updates."""
-        return self.ledger.head.is_member(self.identity.id, self.proof)
+        return self.ledger.manifest.is_member(self.identity.id, self.proof)

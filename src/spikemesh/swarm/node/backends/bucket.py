@@ -32,7 +32,7 @@ from blake3 import blake3
 from spikemesh.errors import InvalidData, TransportError
 from spikemesh.swarm.codec import MAX_RECORD_BYTES, Verdict
 from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
-from spikemesh.swarm.crdt import Head, Manifest, Rank, Record, SignedManifest
+from spikemesh.swarm.crdt import Manifest, ManifestBody, Rank, Record, SignedManifest
 from spikemesh.swarm.crdt.manifest import PAGE_RECORDS, describe_page
 from spikemesh.swarm.crdt.records import MAX_COUNTER
 from spikemesh.swarm.node.backends.base import NodeContext
@@ -125,7 +125,7 @@ class BucketBackend:
 
     def announce(self, records: Sequence[Record]) -> None:
         """Trigger an upload of this node's own records without waiting for the next poll."""
-        if not records:  # A record that did not count under the old head may count now.
+        if not records:  # A record that did not count under the old manifest may count now.
             for name, retry in self._retries.items():
                 if name.startswith("updates/"):
                     self._retries[name] = _Retry(retry.num_failures, due_poll=0)
@@ -180,9 +180,9 @@ class BucketBackend:
         """
         return await self._run_guarded(self._poll_lock, lambda: self._poll(upload_all))
 
-    async def upload_head(self) -> bool:
+    async def upload_manifest(self) -> bool:
         """Upload this node's manifest now. Return False if the bucket is unavailable."""
-        return await self._run_guarded(self._upload_lock, lambda: self._upload_manifest(self._ledger.head))
+        return await self._run_guarded(self._upload_lock, lambda: self._upload_manifest(self._ledger.manifest))
 
     async def _run_guarded(self, lock: asyncio.Lock, work: Callable[[], Awaitable[None]]) -> bool:
         async with lock:
@@ -215,7 +215,7 @@ class BucketBackend:
     async def _download_manifests(self) -> None:
         async with self._upload_lock:
             newest = await self._refresh_newest("manifests")
-        if newest is None or newest.rank <= self._ledger.head.rank:
+        if newest is None or newest.rank <= self._ledger.manifest.rank:
             return
         snapshot = await self._refresh_newest("snapshots")
         for signed in filter(None, (snapshot, newest)):  # A snapshot saves downloading the deltas that precede it.
@@ -318,28 +318,28 @@ class BucketBackend:
 
     async def _upload_own(self) -> None:
         own_id = self._context.identity.id
-        head = self._ledger.head
-        await self._upload_records(record for record in self._find_absent() if record.body.author == own_id)
-        if head.manifest.admin_node == own_id:
-            await self._upload_manifest(head)
+        manifest = self._ledger.manifest
+        await self._upload_records(record for record in self._find_absent() if record.body.signer == own_id)
+        if manifest.body.admin_node == own_id:
+            await self._upload_manifest(manifest)
 
     async def _upload_absent(self, upload_all: bool) -> None:
         await self._upload_own()
         absent = self._find_absent()
-        head = self._ledger.head
+        manifest = self._ledger.manifest
         await self._upload_records(record for record in absent if upload_all or record.id in self._absent_last_poll)
-        if upload_all or head.signed.id in self._absent_last_poll:
-            await self._upload_manifest(head)
+        if upload_all or manifest.signed.id in self._absent_last_poll:
+            await self._upload_manifest(manifest)
         self._absent_last_poll = {record.id for record in absent}
-        if not self.has_delivered(head.rank):
-            self._absent_last_poll.add(head.signed.id)
-        elif head.manifest.admin_node == self._context.identity.id:
-            await self._delete_sealed(head)
+        if not self.has_delivered(manifest.rank):
+            self._absent_last_poll.add(manifest.signed.id)
+        elif manifest.body.admin_node == self._context.identity.id:
+            await self._delete_sealed(manifest)
 
-    async def _delete_sealed(self, head: Head) -> None:
-        """Delete the objects in `updates/` that the history of `head` contains."""
+    async def _delete_sealed(self, manifest: Manifest) -> None:
+        """Delete the objects in `updates/` that the history of `manifest` contains."""
         with contextlib.suppress(TransportError):  # If deleting is forbidden, listings only get longer.
-            for key in sorted(self._listed & head.positions.keys()):
+            for key in sorted(self._listed & manifest.positions.keys()):
                 await self._client.delete(_name_update(key))
 
     def _find_absent(self) -> list[Record]:
@@ -353,37 +353,37 @@ class BucketBackend:
                 self._uploaded_deltas.add(record.id)
                 self.num_uploaded += 1
 
-    async def _upload_manifest(self, head: Head) -> None:
-        """Upload `head`, unless the bucket has it, together with all that a node needs to adopt it."""
-        if not head.signed.wire or self.has_delivered(head.rank):
+    async def _upload_manifest(self, manifest: Manifest) -> None:
+        """Upload `manifest`, unless the bucket has it, together with all that a node needs to adopt it."""
+        if not manifest.signed.wire or self.has_delivered(manifest.rank):
             return
         newest = self._newest["manifests"]
-        previous = Head.initial(self._ledger.genesis, self._ledger.run_id).manifest if newest is None else newest.body
-        new_pages = (page.hash for page in head.manifest.pages if page not in previous.pages)
+        previous = Manifest.initial(self._ledger.genesis, self._ledger.run_id).body if newest is None else newest.body
+        new_pages = (page.hash for page in manifest.body.pages if page not in previous.pages)
         if not await self._upload_blobs(new_pages):
-            return  # The head has changed meanwhile.
-        new = (record for record in head.history[previous.num_updates :] if record.id not in self._uploaded_deltas)
-        has_deltas = await self._upload_blobs(record.body.delta_hash for record in new if record.id in head.sealed)
-        is_reachable = has_deltas and _only_seals(previous, head)
-        if not is_reachable and not await self._upload_snapshot(head):
+            return  # The manifest has changed meanwhile.
+        new = (record for record in manifest.history[previous.num_updates :] if record.id not in self._uploaded_deltas)
+        has_deltas = await self._upload_blobs(record.body.delta_hash for record in new if record.id in manifest.sealed)
+        is_reachable = has_deltas and _only_seals(previous, manifest)
+        if not is_reachable and not await self._upload_snapshot(manifest):
             return
-        await self._client.put(f"manifests/{format_rank(head.rank)}", head.signed.wire)
-        self._newest["manifests"] = head.signed
-        self._uploaded_deltas -= head.positions.keys()
-        if is_reachable and await self._is_snapshot_due(head):
-            await self._upload_snapshot(head)
+        await self._client.put(f"manifests/{format_rank(manifest.rank)}", manifest.signed.wire)
+        self._newest["manifests"] = manifest.signed
+        self._uploaded_deltas -= manifest.positions.keys()
+        if is_reachable and await self._is_snapshot_due(manifest):
+            await self._upload_snapshot(manifest)
 
-    async def _is_snapshot_due(self, head: Head) -> bool:
+    async def _is_snapshot_due(self, manifest: Manifest) -> bool:
         snapshot = await self._refresh_newest("snapshots")
         num_in_snapshot = 0 if snapshot is None else snapshot.body.num_updates
-        delta_bytes = sum(record.body.delta_bytes for record in head.history[num_in_snapshot:])
-        chunk_bytes = sum(chunk.num_bytes for chunk in head.manifest.chunks)
+        delta_bytes = sum(record.body.delta_bytes for record in manifest.history[num_in_snapshot:])
+        chunk_bytes = sum(chunk.num_bytes for chunk in manifest.body.chunks)
         return delta_bytes > SNAPSHOT_RATIO * chunk_bytes
 
-    async def _upload_snapshot(self, head: Head) -> bool:
-        if not await self._upload_blobs(chunk.hash for chunk in head.manifest.chunks if chunk.num_bytes):
+    async def _upload_snapshot(self, manifest: Manifest) -> bool:
+        if not await self._upload_blobs(chunk.hash for chunk in manifest.body.chunks if chunk.num_bytes):
             return False
-        await self._client.put(f"snapshots/{format_rank(head.rank)}", head.signed.wire)
+        await self._client.put(f"snapshots/{format_rank(manifest.rank)}", manifest.signed.wire)
         return True
 
     async def _upload_blobs(self, digests: Iterable[bytes]) -> bool:
@@ -415,11 +415,11 @@ def _name_update(record_id: bytes) -> str:
     return f"updates/{record_id.hex()}"
 
 
-def _only_seals(previous: Manifest, head: Head) -> bool:
-    """Return whether the sealed updates of `head` are those of `previous`, followed by newer ones."""
+def _only_seals(previous: ManifestBody, manifest: Manifest) -> bool:
+    """Return whether the sealed updates of `manifest` are those of `previous`, followed by newer ones."""
     num_full = previous.num_updates // PAGE_RECORDS
-    partial = head.history[num_full * PAGE_RECORDS : previous.num_updates]
-    pages = head.manifest.pages[:num_full]
+    partial = manifest.history[num_full * PAGE_RECORDS : previous.num_updates]
+    pages = manifest.body.pages[:num_full]
     if partial:
         pages += (describe_page(partial),)
-    return previous.pages == pages and previous.removals == head.manifest.removals
+    return previous.pages == pages and previous.removals == manifest.body.removals

@@ -2,8 +2,8 @@
 
 Received records go to `Admission`, which validates and stores them, and downloads their deltas.
 
-New records and heads are *pushed* to a few peers immediately. In addition, once per period the node *reconciles* with a
-random peer: the two compare all of their records and exchange what is missing (anti-entropy). Both a push and a
+New records and manifests are *pushed* to a few peers immediately. In addition, once per period the node *reconciles*
+with a random peer: the two compare all of their records and exchange what is missing (anti-entropy). Both a push and a
 reconciliation are an *exchange* of messages with one peer, as defined in `crdt.sync`. See Demers et al., "Epidemic
 algorithms for replicated database maintenance" (1987).
 
@@ -38,10 +38,10 @@ GREET_PROBABILITY = 0.5
 DISCOVERY_PROBABILITY = 0.25
 """Chance per period of also greeting a peer that is not yet known to be reachable."""
 
-MIN_CONTRIBUTORS = 2
+MIN_ACTIVE_MEMBERS = 2
 """A contributor includes at least this many other contributors in each push's recipients, if it knows enough."""
 
-CONTRIBUTOR_PROBABILITY = 0.5
+ACTIVE_MEMBER_PROBABILITY = 0.5
 """Chance that a contributor picks its reconciliation partner from the other contributors instead of all peers."""
 
 REDIAL_TIMEOUT_S = 2.0
@@ -107,7 +107,7 @@ class GossipBackend:
         self._events = context.events
         self._has_news = asyncio.Event()
         self._new_records: list[Record] = []
-        self._has_new_head = False
+        self._has_new_manifest = False
         self._comparing: dict[bytes, asyncio.Event] = {}  # Each event is set when the comparison with that peer ends.
         self._inbound: asyncio.Queue[tuple[Peer, tuple[bytes, ...], bool]] = asyncio.Queue()
         self._inbox_slots = FairSlots(MAX_INBOX)
@@ -115,20 +115,20 @@ class GossipBackend:
         self.diverged: set[bytes] = set()
 
     def announce(self, records: Sequence[Record]) -> None:
-        """Schedule a push of `records`, or of the head if there are none."""
+        """Schedule a push of `records`, or of the manifest if there are none."""
         self._new_records += records
         if not records:
-            self._has_new_head = True
+            self._has_new_manifest = True
         self._has_news.set()
 
     def has_delivered(self, rank: Rank) -> bool:
         # Anyone can report a rank, so a stranger's report is no evidence that the run has the manifest.
-        head = self._ledger.head
-        members = (peer for peer in self._peers.reachable() if head.is_member(peer.address.id, peer.proof))
+        manifest = self._ledger.manifest
+        members = (peer for peer in self._peers.reachable() if manifest.is_member(peer.address.id, peer.proof))
         return any(peer.rank is not None and peer.rank >= rank for peer in members)
 
     async def submit(self, record: Record) -> Verdict | None:
-        admin_node = self._peers.get(self._ledger.head.manifest.admin_node)
+        admin_node = self._peers.get(self._ledger.manifest.body.admin_node)
         if admin_node is None:
             return None
         if not admin_node.is_reachable and not admin_node.is_due(self._clock.monotonic_s()):
@@ -155,33 +155,33 @@ class GossipBackend:
             while True:
                 await self._has_news.wait()
                 self._has_news.clear()
-                # With a new head, records that did not count before may count, so the tails are compared as well.
-                records = () if self._has_new_head else self._new_records[:MAX_PUSHED_RECORDS]
+                # With a new manifest, records that did not count before may count, so the tails are compared as well.
+                records = () if self._has_new_manifest else self._new_records[:MAX_PUSHED_RECORDS]
                 self._new_records = []
-                self._has_new_head = False
-                for peer in self._pick_peers(self._config.fanout, MIN_CONTRIBUTORS):
+                self._has_new_manifest = False
+                for peer in self._pick_peers(self._config.fanout, MIN_ACTIVE_MEMBERS):
                     exchanges.create_task(self.exchange(peer, records))
 
-    def _pick_peers(self, count: int, min_contributors: int) -> list[Peer]:
+    def _pick_peers(self, count: int, min_active_members: int) -> list[Peer]:
         """Pick up to `count` random peers.
 
-        If this node is a contributor, the result includes at least `min_contributors` other contributors, provided that
-        enough are known. Without this rule, an attacker's fake identities could make up the whole sample. A contributor
-        that has been slow to deliver deltas does not count toward the minimum.
+        If this node is a contributor, the result includes at least `min_active_members` other contributors, provided
+        that enough are known. Without this rule, an attacker's fake identities could make up the whole sample. A
+        contributor that has been slow to deliver deltas does not count toward the minimum.
         """
         chosen = self._peers.choose(count)
-        if not self._ledger.is_contributor(self._own_id):
+        if not self._ledger.is_active_member(self._own_id):
             return chosen
-        contributors = [peer for peer in chosen if self._is_fast_contributor(peer)]
-        if len(contributors) < min_contributors:
-            candidates = [peer for peer in self._peers.reachable() if self._is_fast_contributor(peer)]
-            contributors = self._rng.sample(candidates, min(min_contributors, len(candidates)))
+        contributors = [peer for peer in chosen if self._is_fast_active_member(peer)]
+        if len(contributors) < min_active_members:
+            candidates = [peer for peer in self._peers.reachable() if self._is_fast_active_member(peer)]
+            contributors = self._rng.sample(candidates, min(min_active_members, len(candidates)))
         others = [peer for peer in chosen if peer not in contributors]
         return (contributors + others)[:count]
 
-    def _is_fast_contributor(self, peer: Peer) -> bool:
+    def _is_fast_active_member(self, peer: Peer) -> bool:
         peer_id = peer.address.id
-        return self._ledger.is_contributor(peer_id) and peer_id not in self._admission.downlink.slow_peers
+        return self._ledger.is_active_member(peer_id) and peer_id not in self._admission.downlink.slow_peers
 
     async def _reconcile_forever(self) -> None:
         async with asyncio.TaskGroup() as exchanges:
@@ -193,8 +193,8 @@ class GossipBackend:
     def _choose_partners(self) -> list[tuple[Peer, float | None]]:
         """Return this period's reconciliation partners, each with a greeting timeout (None: no greeting)."""
         chosen: dict[bytes, tuple[Peer, float | None]] = {}
-        min_contributors = 1 if self._flip_coin(CONTRIBUTOR_PROBABILITY) else 0
-        for peer in self._pick_peers(1, min_contributors):
+        min_active_members = 1 if self._flip_coin(ACTIVE_MEMBER_PROBABILITY) else 0
+        for peer in self._pick_peers(1, min_active_members):
             greet_timeout_s = REQUEST_TIMEOUT_S if self._flip_coin(GREET_PROBABILITY) else None
             chosen[peer.address.id] = (peer, greet_timeout_s)
         if self._flip_coin(DISCOVERY_PROBABILITY):
@@ -219,15 +219,15 @@ class GossipBackend:
     async def _admit_forever(self) -> None:
         """Admit the records that peers pushed. A peer that is slow to deliver deltas does not delay the others."""
 
-        async def admit(peer: Peer, wires: tuple[bytes, ...], is_contributor: bool) -> None:
-            async with self._admission_slots.slot(is_contributor=is_contributor):
-                self._inbox_slots.release(is_contributor=is_contributor)
+        async def admit(peer: Peer, wires: tuple[bytes, ...], is_active_member: bool) -> None:
+            async with self._admission_slots.slot(is_active_member=is_active_member):
+                self._inbox_slots.release(is_active_member=is_active_member)
                 await self._admission.admit(wires, peer.address)
 
         async with asyncio.TaskGroup() as admissions:
             while True:
-                peer, wires, is_contributor = await self._inbound.get()
-                admissions.create_task(admit(peer, wires, is_contributor))
+                peer, wires, is_active_member = await self._inbound.get()
+                admissions.create_task(admit(peer, wires, is_active_member))
 
     async def greet(self, address: PeerAddress, timeout_s: float = REQUEST_TIMEOUT_S) -> bool:
         """Send this node's address to a peer and learn of other peers. Return False if the greeting fails."""
@@ -250,8 +250,8 @@ class GossipBackend:
     async def exchange(self, peer: Peer, records: Sequence[Record] = ()) -> None:
         """Push `records` to a peer. Without records, compare all records with it and exchange the differences.
 
-        Either way, the side with the newer head sends it. If the peer is new, or the last request to it failed, it may
-        not know this node and is greeted first.
+        Either way, the side with the newer manifest sends it. If the peer is new, or the last request to it failed, it
+        may not know this node and is greeted first.
         """
         if records:
             await self._exchange(peer, lambda: make_push(self._ledger.replica, records, is_full=self._ledger.is_full))
@@ -294,13 +294,13 @@ class GossipBackend:
     async def _take_turns(self, peer: Peer, message: SyncMessage) -> None:
         """Send `message`, and respond to each reply until there is nothing left to send."""
         for _ in range(MAX_TURNS):
-            timeout_s = REQUEST_TIMEOUT_S + len(self._ledger.head.signed.wire) / MIN_BYTES_PER_S
+            timeout_s = REQUEST_TIMEOUT_S + len(self._ledger.manifest.signed.wire) / MIN_BYTES_PER_S
             reply = await call_peer(self._transport, peer.address, message, SyncMessage, timeout_s, self._offload)
             await self._read_state(peer, reply)
             await self._admission.admit(reply.records, peer.address)
-            has_sent_head = bool(message.manifest)
+            has_sent_manifest = bool(message.manifest)
             message = self._respond(drop_unasked(reply, message))
-            if message.is_empty or has_sent_head:  # The peer needs time to adopt the head.
+            if message.is_empty or has_sent_manifest:  # The peer needs time to adopt the manifest.
                 return
 
     async def handle_sync(self, peer_id: bytes, message: SyncMessage) -> Message:
@@ -312,11 +312,11 @@ class GossipBackend:
             return Refusal(reason="busy", text="you recently sent invalid data; try again in a minute")
         await self._read_state(peer, message)
         if message.records:
-            is_contributor = self._ledger.is_contributor(peer_id)
-            if not self._inbox_slots.is_available(is_contributor=is_contributor):
+            is_active_member = self._ledger.is_active_member(peer_id)
+            if not self._inbox_slots.is_available(is_active_member=is_active_member):
                 return Refusal(reason="busy", text="too many records are awaiting admission; try again")
-            self._inbox_slots.acquire_nowait(is_contributor=is_contributor)
-            self._inbound.put_nowait((peer, message.records, is_contributor))
+            self._inbox_slots.acquire_nowait(is_active_member=is_active_member)
+            self._inbound.put_nowait((peer, message.records, is_active_member))
         return self._respond(message)
 
     def _respond(self, message: SyncMessage) -> SyncMessage:
@@ -329,7 +329,7 @@ class GossipBackend:
         peer.set_digest = message.set_digest
         peer.digest = message.accumulator_digest
         self._compare_digests(peer, message)
-        if message.manifest and message.rank > self._ledger.head.rank:
+        if message.manifest and message.rank > self._ledger.manifest.rank:
             try:
                 signed = await self._catch_up.verify(message.manifest)
                 self._catch_up.offer(signed, peer.address)

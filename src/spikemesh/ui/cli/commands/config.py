@@ -71,7 +71,7 @@ def _replace_key(folder: Path) -> None:
     from spikemesh.swarm.node import Identity
 
     run = RunFolder.open_existing(folder)
-    admin_node = read_records(folder).head.manifest.admin_node
+    admin_node = read_records(folder).manifest.body.admin_node
     old_identity = Identity.load_or_create(folder)
     old_key_path, new_identity = renew_identity(run)
     print(f"{folder} now has the identity {new_identity.id.hex()}. Its old key is saved as {old_key_path.name}")

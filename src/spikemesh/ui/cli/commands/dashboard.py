@@ -31,7 +31,7 @@ def dashboard(
 ) -> None:
     """Show a node live in a web page, or save that page.
 
-    The page shows the node's health, the loss, whether the replicas agree, the members' contributions and samples from
+    The page shows the node's health, the loss, whether the replicas agree, the members' updates and samples from
     the model. It is read-only and needs no internet access. The node may be stopped, and the page follows it when it
     starts again. Prometheus metrics are at /metrics.
 

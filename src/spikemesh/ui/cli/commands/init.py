@@ -82,8 +82,8 @@ def init(
     rounds: Annotated[
         int | None,
         typer.Option(
-            help="Number of rounds that each volunteer trains. A round is a fixed number of optimizer steps, after "
-            "which the volunteer shares its weight update. Same as --set train.num_rounds=N. Default: the preset's."
+            help="Number of rounds that each worker trains. A round is a fixed number of optimizer steps, after "
+            "which the worker shares its weight update. Same as --set train.num_rounds=N. Default: the preset's."
         ),
     ] = None,
     bucket: Annotated[list[str] | None, typer.Option(metavar="URL", help=BUCKET_HELP)] = None,
@@ -99,13 +99,13 @@ def init(
 ) -> None:
     """Create a new training run.
 
-    In a run, several participants (volunteers) train one model together. Each volunteer starts a training process,
+    In a run, several participants (workers) train one model together. Each worker starts a training process,
     called a node.
 
     This command sets the model's architecture, training hyperparameters and initial weights, none of which can be
     changed later. It does not start training. To start the first node, use `spikemesh join FOLDER` afterward.
 
-    You become the run's admin, who can invite and ban volunteers and undo their updates. Back up the admin key, whose
+    You become the run's admin, who can invite and ban workers and undo their updates. Back up the admin key, whose
     path this command prints.
 
     \b

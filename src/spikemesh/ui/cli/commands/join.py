@@ -1,4 +1,4 @@
-"""`spikemesh join`: run a volunteer node, either in a new folder from a ticket or in an existing folder."""
+"""`spikemesh join`: run a worker node, either in a new folder from a ticket or in an existing folder."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from spikemesh.lm.model_functions import SPIKING_MODEL
-from spikemesh.lm.volunteer import prepare_training
+from spikemesh.lm.worker import prepare_training
 from spikemesh.run.config.node_config import MAX_KEEP_GB, MAX_NICENESS, encode_path
 from spikemesh.run.config.parsing import (
     MAX_SEED,
@@ -194,7 +194,7 @@ def join(
     quiet: Annotated[bool, _option(OUTPUT, "Print only errors.", "--quiet")] = False,
     json_lines: Annotated[bool, _option(OUTPUT, "Print every event as a line of JSON.", "--json-lines")] = False,
 ) -> None:
-    """Join a run and train with other volunteers.
+    """Join a run and train with other workers.
 
     This starts a node, which trains on your data in rounds of a fixed number of steps. After each round, the node sends
     its weight update to the other nodes (its peers) and merges their updates into its model. Press Ctrl-C to stop, and
@@ -203,7 +203,7 @@ def join(
     Options for data, compute, schedule, network and TensorBoard are saved in the node's folder and reused on later
     starts. Use `spikemesh config FOLDER` to show or reset them.
 
-    Under `torchrun`, all processes form one volunteer and split each batch between them.
+    Under `torchrun`, all processes form one worker and split each batch between them.
 
     \b
     Examples:

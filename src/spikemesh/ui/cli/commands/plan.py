@@ -126,7 +126,7 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     yield "disk", f"{format_bytes(plan.disk_bytes)}, or {format_bytes(plan.follower_disk_bytes)} without training"
     yield "  without updates", format_bytes(size.folder_bytes)
     traffic = format_bytes(plan.traffic_bytes)
-    update = format_bytes(size.contribution_bytes)
+    update = format_bytes(size.update_bytes)
     yield "traffic per round", f"{traffic} down and on average as much up ({update} per update)"
     duration = format_duration(plan.join_s) if math.isfinite(plan.join_s) else "never catches up"
     yield "time to join", f"{duration} ({format_bytes(plan.join_bytes)} at the end of the run)"

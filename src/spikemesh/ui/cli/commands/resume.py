@@ -34,7 +34,7 @@ def _describe_training(run: RunFolder) -> str:
     reason = role_reason or PausePolicy(run.path, config.hours).get_reason()
     if reason:
         return f"your pause has ended, but training stays paused {reason}"
-    is_done = stats is not None and stats.volunteer is not None and stats.volunteer.state == "done"
+    is_done = stats is not None and stats.worker is not None and stats.worker.state == "done"
     if is_done or not config.train:
         return "your pause has ended, but this node has nothing to train"
     return "training resumed"

@@ -30,9 +30,9 @@ from spikemesh.utils.units import format_bytes, format_duration, format_loss, na
 NAME_COLUMNS = 15
 """The width of the label column. A 64-digit hash still fits next to a label on an 80-column terminal."""
 
-MAX_AUTHORS = 5
+MAX_WORKERS = 5
 MAX_PEERS = 8
-"""The text output lists at most `MAX_AUTHORS` authors and `MAX_PEERS` peers. `--json` lists more."""
+"""The text output lists at most `MAX_WORKERS` workers and `MAX_PEERS` peers. `--json` lists more."""
 
 ROLES = {
     "admin": "admin; this node seals updates",
@@ -97,12 +97,12 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     yield "node", stats.id
     yield "role", ROLES[stats.role].format(invite=stats.invite)
     yield "digest", stats.digest
-    num_authors = format_count(stats.num_authors, "author")
-    yield "contributions", f"{stats.num_contributions} by {num_authors}, {stats.num_own_contributions} yours"
-    if stats.authors:
-        total = stats.num_contributions
-        shares = {author.id: format_percent(author.num_contributions / total, 0) for author in stats.authors}
-        yield "", ", ".join(f"{names.get(id, id[:10])} {share}" for id, share in islice(shares.items(), MAX_AUTHORS))
+    num_workers = format_count(stats.num_workers, "worker")
+    yield "updates", f"{stats.num_updates} by {num_workers}, {stats.num_own_updates} yours"
+    if stats.workers:
+        total = stats.num_updates
+        shares = {worker.id: format_percent(worker.num_updates / total, 0) for worker in stats.workers}
+        yield "", ", ".join(f"{names.get(id, id[:10])} {share}" for id, share in islice(shares.items(), MAX_WORKERS))
     yield "peers", f"{stats.num_peers} reachable, {stats.num_diverged} diverged, {stats.num_rejected} records rejected"
     for peer in stats.peers[:MAX_PEERS]:
         yield "", _describe_peer(peer, names[peer.id], age_s)
@@ -142,22 +142,22 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
         yield "paused", f"{request.describe(now_s)}. To continue, run spikemesh resume {quote_path(folder)}"
     elif is_running and isinstance(activity, health.Paused):
         yield "paused", activity.reason
-    if (volunteer := stats.volunteer) is not None:
-        has_speed = is_running and volunteer.state == "training" and volunteer.tokens_per_s
-        speed = f", {volunteer.tokens_per_s:.0f} tokens/s" if has_speed else ""
-        loss = "" if volunteer.loss_nats is None else f", loss {show(volunteer.loss_nats)}"
-        state = f"{volunteer.state}, " if is_running or volunteer.state == "done" else ""
-        total = "" if volunteer.num_rounds is None else f" of {volunteer.num_rounds}"
-        yield "training", f"{state}round {volunteer.round}{total}{speed}{loss}"
-        if stats.is_attached and volunteer.merged_loss_nats is not None:
-            yield "merged model", f"held-out loss {show(volunteer.merged_loss_nats)}"
+    if (worker := stats.worker) is not None:
+        has_speed = is_running and worker.state == "training" and worker.tokens_per_s
+        speed = f", {worker.tokens_per_s:.0f} tokens/s" if has_speed else ""
+        loss = "" if worker.loss_nats is None else f", loss {show(worker.loss_nats)}"
+        state = f"{worker.state}, " if is_running or worker.state == "done" else ""
+        total = "" if worker.num_rounds is None else f" of {worker.num_rounds}"
+        yield "training", f"{state}round {worker.round}{total}{speed}{loss}"
+        if stats.is_attached and worker.merged_loss_nats is not None:
+            yield "merged model", f"held-out loss {show(worker.merged_loss_nats)}"
     if stats.dataset is not None and stats.dataset.num_steps:
         yield "dataset", _describe_dataset(stats.dataset)
         if losses := [nats_to_bits(point.loss_nats) for point in stats.dataset.loss_history_nats]:
             curve = f"\n{line}" if can_print(line := draw_sparkline(losses)) else ""
             yield "merged model", f"held-out loss {losses[-1]:.3f} bpb, initially {losses[0]:.3f}{curve}"
-    if volunteer is not None:
-        for regression in volunteer.regressions:
+    if worker is not None:
+        for regression in worker.regressions:
             yield "regression", _describe_regression(regression, show)
     if isinstance(activity, health.Finished):
         export = f"spikemesh export {folder} -o model.safetensors"
@@ -178,26 +178,26 @@ def _build_budget_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
     yield "disk budget", f"{free} of {total} left for updates that the admin's node has not sealed (`join --keep-gb`)"
     if stats.reversible_since_s is not None:
         age = format_duration(max(0.0, time.time() - stats.reversible_since_s))
-        is_all = stats.num_reversible >= stats.num_contributions
+        is_all = stats.num_reversible >= stats.num_updates
         reach = "all updates" if is_all else f"the last {format_count(stats.num_reversible, 'update')}"
         yield "rollback", f"this node has the data to undo {reach}, back to {age} ago"
 
 
 def _build_unmerged_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
     """Yield a row for each kind of update that is not in the merged model."""
-    if stats.excluded_contributions:
-        yield "retracted", f"your updates {_format_ids(stats.excluded_contributions)}"
-    if stats.authors_missing_deltas:
-        yield "waiting", f"for updates by {_format_ids(stats.authors_missing_deltas)}. No reachable peer has them"
-    if stats.volunteer is not None and stats.volunteer.num_unpublished:
-        count = format_count(stats.volunteer.num_unpublished, "update")
-        yield "not merged", f"{count} of yours. The last one was {stats.volunteer.unpublished_reason}"
+    if stats.retracted_updates:
+        yield "retracted", f"your updates {_format_ids(stats.retracted_updates)}"
+    if stats.signers_missing_deltas:
+        yield "waiting", f"for updates by {_format_ids(stats.signers_missing_deltas)}. No reachable peer has them"
+    if stats.worker is not None and stats.worker.num_unpublished:
+        count = format_count(stats.worker.num_unpublished, "update")
+        yield "not merged", f"{count} of yours. The last one was {stats.worker.unpublished_reason}"
 
 
 def _describe_regression(regression: Regression, show: Callable[[float], str]) -> str:
-    """Describe a rise in the held-out loss, and name the contributions that were merged just before it."""
-    names = _format_ids(regression.contributions)
-    count = format_count(regression.num_contributions, "new contribution")
+    """Describe a rise in the held-out loss, and name the updates that were merged just before it."""
+    names = _format_ids(regression.updates)
+    count = format_count(regression.num_updates, "new update")
     before = show(regression.loss_before_nats)
     after = show(regression.loss_after_nats)
     return f"held-out loss rose from {before} to {after} after {count}: {names}"

@@ -30,7 +30,7 @@ def log(
         typer.Option(
             "--measure",
             help="Measure how each listed update changed the held-out loss. Use this to find a harmful update, because "
-            "its author can report any number.",
+            "its worker can report any number.",
         ),
     ] = False,
     as_json: Annotated[bool, JSON_OPTION] = False,
@@ -62,19 +62,19 @@ def _print_entries(entries: Sequence[LogEntry], *, is_attached: bool, measure: b
         numbers.append("loss (bpb)")
     convert = float if is_attached else nats_to_bits
     rows = [_format_row(entry, convert, measure=measure) for entry in entries]
-    print_table(("update", "time", "author", "name", "invite", *numbers, ""), rows, right=numbers)
-    if any(entry.loss_source == "author" for entry in entries):
+    print_table(("update", "time", "worker", "name", "invite", *numbers, ""), rows, right=numbers)
+    if any(entry.loss_source == "worker" for entry in entries):
         hint = "" if measure or is_attached else "; --measure checks it"
-        print(f"\n* as reported by the author{hint}")
+        print(f"\n* as reported by the worker{hint}")
 
 
 def _format_row(entry: LogEntry, convert: Callable[[float], float], *, measure: bool) -> tuple[object, ...]:
-    mark = "*" if entry.loss_source == "author" else " "
+    mark = "*" if entry.loss_source == "worker" else " "
     loss = "" if entry.loss_nats is None else f"{convert(entry.loss_nats):.4g}"
     return (
         entry.id[:ID_DIGITS],
         time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(entry.time_s, YEAR_3000_S))),
-        entry.author[:ID_DIGITS],
+        entry.worker[:ID_DIGITS],
         entry.name,
         "(guest)" if entry.is_guest else entry.invite,
         "" if entry.is_guest else entry.round,

@@ -15,7 +15,7 @@ from spikemesh.utils.units import format_duration
 
 
 def members(folder: Annotated[Path, FOLDER_ARGUMENT], as_json: Annotated[bool, JSON_OPTION] = False) -> None:
-    """List a run's members, their contributions and the invites.
+    """List a run's members, their updates and the invites.
 
     A node appears here once it has published an update. It chooses its name and reports its tokens itself, so identify
     a person by their invite.

@@ -25,7 +25,7 @@ def rollback(
     """Return the run to its state before an update.
 
     This removes the update and all later ones. The command first shows how much work would be lost, and the held-out
-    loss either way. Volunteers continue from the earlier state on their own. If someone did harm on purpose, ban them
+    loss either way. Workers continue from the earlier state on their own. If someone did harm on purpose, ban them
     first. Only the run's admin can roll back, and `spikemesh status` shows how far.
 
     \b

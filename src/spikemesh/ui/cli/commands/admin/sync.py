@@ -33,7 +33,7 @@ def sync(
     """Exchange updates with peers and buckets once, and exit.
 
     On the admin's node, this also validates the updates that guests have left in a bucket, and seals all updates, which
-    frees the volunteers' disk budgets. If your run uses only a bucket and your node is rarely running, run this
+    frees the workers' disk budgets. If your run uses only a bucket and your node is rarely running, run this
     command regularly, for example from cron.
 
     \b

@@ -35,7 +35,7 @@ def run_benchmark(
         device=device.value,
         precision=precision.value,
         micro_batch=micro_batch,
-        is_volunteer=False,
+        is_worker=False,
     )
     with show_progress(hidden=as_json) as progress:
         text = Corpus.load(None).train_text

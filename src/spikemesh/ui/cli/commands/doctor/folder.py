@@ -99,7 +99,7 @@ def check_training_state(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
 def check_dataset(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Check that the node's dataset, if it has one, is usable and is the one that the node last trained on."""
-    from spikemesh.lm.volunteer import TrainingSetup, load_dataset
+    from spikemesh.lm.worker import TrainingSetup, load_dataset
 
     config = run.read_config()
     if config.train and config.data and not genesis.is_attached:
@@ -109,7 +109,7 @@ def check_dataset(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
 def check_capacity(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Check that the run's model fits in this machine's memory and on its disk."""
-    from spikemesh.lm.volunteer import TrainingSetup
+    from spikemesh.lm.worker import TrainingSetup
     from spikemesh.run.capacity import check_join
 
     if run.is_running:  # Its own memory would count as unavailable.

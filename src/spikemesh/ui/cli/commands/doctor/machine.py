@@ -25,7 +25,7 @@ from spikemesh.utils.units import format_bytes
 
 BASE_MEMORY_BYTES = 500_000_000
 BASE_DISK_BYTES = 64 << 20
-"""What a volunteer needs for the smallest model. `folder.check_capacity` checks the needs of a particular run."""
+"""What a worker needs for the smallest model. `folder.check_capacity` checks the needs of a particular run."""
 
 SLOW_SYNC_S = 0.1
 SLOW_DISK_BYTES_PER_S = 5e6

@@ -23,7 +23,7 @@ from spikemesh.swarm.node.statistics import (
     DatasetStatistics,
     LossPoint,
     ThroughputMeter,
-    VolunteerStatistics,
+    WorkerStatistics,
     downsample_losses,
 )
 
@@ -73,18 +73,18 @@ class _StepTotals:
 class _RoundStart(NamedTuple):
     """The moment at which training started a round or continued it."""
 
-    epoch: int = -1
+    rollback_id: int = -1
     round: int = 0
     num_steps: int = 0
     num_tokens: int = 0
     time_s: float = 0.0
 
 
-class Volunteer:
+class Worker:
     """Serves one training loop.
 
     Args:
-        loop: Runs the training loop with this volunteer. It returns once `rounds` is finished or stopping.
+        loop: Runs the training loop with this worker. It returns once `rounds` is finished or stopping.
         folder: The node's folder, where the optimizer state is saved.
         dataset: The dataset statistics from the node's previous sessions.
         get_pause_reason: Returns a human-readable reason while training should pause, and "" otherwise.
@@ -94,7 +94,7 @@ class Volunteer:
         self,
         *,
         node: Node,
-        loop: Callable[[Volunteer], Awaitable[None]],
+        loop: Callable[[Worker], Awaitable[None]],
         plan: TrainingPlan,
         folder: Path,
         dataset: DatasetStatistics | None = None,
@@ -135,11 +135,11 @@ class Volunteer:
         """Wait until the admin rolls the run back, which may leave rounds to train again."""
         await self._node.admission.wait_for(lambda: self.rounds.is_rolled_back)
 
-    def statistics(self) -> VolunteerStatistics:
+    def statistics(self) -> WorkerStatistics:
         rounds = self.rounds
         totals = self._totals
         remaining_steps = (rounds.num_rounds - rounds.num_completed) * self.plan.inner_steps
-        return VolunteerStatistics(
+        return WorkerStatistics(
             state="paused" if rounds.pause_reason else self._state,
             pause_reason=rounds.pause_reason,
             round=rounds.num_completed,
@@ -175,14 +175,16 @@ class Volunteer:
         """Note that training starts a round or continues it. Once per round, record the merged model's loss."""
         self._state = "training"
         records = self.rounds.records
-        epoch = records.head.manifest.epoch
-        is_new_round = epoch != self._round_start.epoch or self.rounds.num_completed != self._round_start.round
+        rollback_id = records.manifest.body.rollback_id
+        is_new_round = (
+            rollback_id != self._round_start.rollback_id or self.rounds.num_completed != self._round_start.round
+        )
         loss = evaluate() if is_new_round else None
         if loss is not None:
             self._detector.record_loss(loss, records)
             self._losses = downsample_losses((*self._losses, LossPoint(records.num_visible, loss)))
         self._round_start = _RoundStart(
-            epoch=epoch,
+            rollback_id=rollback_id,
             round=self.rounds.num_completed,
             num_steps=self._totals.num_steps,
             num_tokens=self._totals.num_tokens,

@@ -8,7 +8,7 @@ from spikemesh.utils.files.scratch import Blob
 
 
 @dataclass(frozen=True, kw_only=True)
-class Update:
+class RoundResult:
     """The compressed result of one round, ready to be published."""
 
     delta: Blob

@@ -30,7 +30,7 @@ from spikemesh.run.monitor.events import (
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.node import DatasetStatistics, SystemClock, TrainingPlan, Volunteer, make_low_priority_thread
+from spikemesh.swarm.node import DatasetStatistics, SystemClock, TrainingPlan, Worker, make_low_priority_thread
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
 from spikemesh.utils.progress import SILENT, Progress
 
@@ -50,7 +50,7 @@ RESTORE_DATASET_HINT = (
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingSetup:
-    """The dataset and the options that a volunteer trains with."""
+    """The dataset and the options that a worker trains with."""
 
     config: NodeConfig
     corpus: Corpus | None = None
@@ -85,8 +85,8 @@ class TrainingSetup:
     def accept_run(self, genesis: Genesis) -> TrainingSetup | None:
         return None if genesis.is_attached else plan_device(self, genesis)
 
-    async def make_volunteer(self, session: NodeSession) -> Volunteer:
-        return await make_volunteer(session, self)
+    async def make_worker(self, session: NodeSession) -> Worker:
+        return await make_worker(session, self)
 
 
 def prepare_training(
@@ -163,20 +163,20 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     return replace(training, plan=plan, state_bytes=estimate_state_bytes(graph, train_config))
 
 
-async def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
-    """Build the trainer in a thread of its own, and return the volunteer that runs its loop in that thread."""
+async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
+    """Build the trainer in a thread of its own, and return the worker that runs its loop in that thread."""
     config = training.config
     thread = make_low_priority_thread(config.nice)
     trainer = await asyncio.wrap_future(thread.submit(build_trainer, session, training))
 
-    async def run_loop(volunteer: Volunteer) -> None:
-        hook = StepHook(trainer, volunteer)
+    async def run_loop(worker: Worker) -> None:
+        hook = StepHook(trainer, worker)
         await asyncio.wrap_future(thread.submit(trainer.run, hook))
 
     idle = IdleDetector(SystemClock()) if config.only_idle else None
     pauses = PausePolicy(session.folder.path, config.hours, idle)
     train_config = trainer.train_config
-    return Volunteer(
+    return Worker(
         node=session.node,
         loop=run_loop,
         plan=TrainingPlan(num_rounds=train_config.num_rounds, inner_steps=train_config.inner_steps),

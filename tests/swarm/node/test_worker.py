@@ -18,21 +18,21 @@ from blake3 import blake3
 from spikemesh.errors import DuplicateKey, UpdateWithheld
 from spikemesh.swarm.codec import LazyTensor
 from spikemesh.swarm.codec.records import MAX_ROUNDS
-from spikemesh.swarm.crdt import Head, RecordSet
+from spikemesh.swarm.crdt import Manifest, RecordSet
 from spikemesh.swarm.crdt.moderation import BanKey
-from spikemesh.swarm.node import Node, Volunteer, make_low_priority_thread
+from spikemesh.swarm.node import Node, Worker, make_low_priority_thread
 from spikemesh.swarm.node.clock import NICENESS, run_in_thread
 from spikemesh.swarm.node.events import ImportantFailure, OwnUpdateWithheld
 from spikemesh.swarm.node.participation import estimate_completed_rounds, estimate_participation
 from spikemesh.swarm.node.rounds import never_pause
-from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution, make_identity
+from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_identity, make_update
 from tests.swarm.node.cluster import Cluster, NumpyTrainer, get_digests, make_virtual_volunteer, run_in_cluster
 from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
 
 
-def make_volunteer(
+def make_worker(
     cluster: Cluster, node: Node, number: int, *, num_rounds: int = 4, get_pause_reason: Callable[[], str] = never_pause
-) -> tuple[Volunteer, NumpyTrainer]:
+) -> tuple[Worker, NumpyTrainer]:
     trainer = NumpyTrainer(number)
     folder = cluster.folder / f"node-{number}"
     return make_virtual_volunteer(node, trainer, folder, num_rounds, get_pause_reason=get_pause_reason), trainer
@@ -61,9 +61,9 @@ async def resume(node: Node, trainer: NumpyTrainer, folder: Path) -> None:
 def test_rounds_are_published_and_change_the_merged_weights(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
-        worker, trainer = make_volunteer(cluster, node, 1)
+        worker, trainer = make_worker(cluster, node, 1)
         await worker.run()
-        assert [contribution.round for contribution in node.ledger.records.visible.values()] == [1, 2, 3, 4]
+        assert [update.round for update in node.ledger.records.visible.values()] == [1, 2, 3, 4]
         assert worker.statistics().state == "done"
         assert worker.statistics().num_tokens == 4 * 3 * 2
         theta = node.ledger.materialize(node.ledger.replica.accumulator)
@@ -77,7 +77,7 @@ def test_two_volunteers_converge_and_count_each_other_as_authors(tmp_path: Path)
     async def scenario(cluster: Cluster) -> None:
         first = await cluster.start(1)
         second = await cluster.start(2, first)
-        workers = [make_volunteer(cluster, first, 1), make_volunteer(cluster, second, 2)]
+        workers = [make_worker(cluster, first, 1), make_worker(cluster, second, 2)]
         await asyncio.gather(*(worker.run() for worker, _ in workers))
         await cluster.wait_until_equal(first, second)
         assert {n for _, trainer in workers for n, _ in trainer.updates} <= {1, 2}
@@ -86,11 +86,11 @@ def test_two_volunteers_converge_and_count_each_other_as_authors(tmp_path: Path)
     run_in_cluster(tmp_path, scenario)
 
 
-def test_regression_lists_the_new_contributions(tmp_path: Path) -> None:
+def test_regression_lists_the_new_updates(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
-        worker, trainer = make_volunteer(cluster, node, 1)
-        bad, delta = make_contribution(5, 1)
+        worker, trainer = make_worker(cluster, node, 1)
+        bad, delta = make_update(5, 1)
 
         def spoil_in_the_second_round() -> None:
             if trainer.step == 6:
@@ -102,8 +102,8 @@ def test_regression_lists_the_new_contributions(tmp_path: Path) -> None:
         await worker.run()
         (regression,) = worker.statistics().regressions
         assert (regression.loss_before_nats, regression.loss_after_nats) == (2.0, 3.0)
-        assert bad.id.hex() in regression.contributions
-        assert regression.num_contributions == len(regression.contributions) == 2
+        assert bad.id.hex() in regression.updates
+        assert regression.num_updates == len(regression.updates) == 2
 
     run_in_cluster(tmp_path, scenario)
 
@@ -111,8 +111,8 @@ def test_regression_lists_the_new_contributions(tmp_path: Path) -> None:
 def test_rebase_between_steps_preserves_the_local_update(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
-        worker, trainer = make_volunteer(cluster, node, 1)
-        record, delta = make_contribution(5, 1)
+        worker, trainer = make_worker(cluster, node, 1)
+        record, delta = make_update(5, 1)
         local_updates = []
 
         def receive_in_the_first_step() -> None:
@@ -136,13 +136,13 @@ def test_rebase_between_steps_preserves_the_local_update(tmp_path: Path) -> None
 def test_constant_stream_of_updates_leaves_time_for_steps(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
-        worker, trainer = make_volunteer(cluster, node, 1, num_rounds=1)
+        worker, trainer = make_worker(cluster, node, 1, num_rounds=1)
         rebase = trainer.rebase
 
         def rebase_and_receive(theta: Any) -> None:
             rebase(theta)
             assert len(trainer.rebased_on) <= 3 + trainer.step
-            record, delta = make_contribution(5, len(trainer.rebased_on))
+            record, delta = make_update(5, len(trainer.rebased_on))
             node.ledger.insert([record], {record.body.delta_hash: delta})
 
         trainer.rebase = rebase_and_receive  # type: ignore[method-assign]
@@ -155,7 +155,7 @@ def test_constant_stream_of_updates_leaves_time_for_steps(tmp_path: Path) -> Non
 def test_stop_during_compression_still_publishes_the_round(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
-        worker, trainer = make_volunteer(cluster, node, 1)
+        worker, trainer = make_worker(cluster, node, 1)
         compute_update = trainer.compute_update
 
         def stop_and_compute(*participation: Any) -> Any:
@@ -177,7 +177,7 @@ def test_restart_resumes_after_the_last_published_round(tmp_path: Path, lost: st
 
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
-        worker, trainer = make_volunteer(cluster, node, 1, num_rounds=3)
+        worker, trainer = make_worker(cluster, node, 1, num_rounds=3)
         if lost == "the record of the last round":
             await _fail_to_publish(node, worker, after=2)
         else:
@@ -188,7 +188,7 @@ def test_restart_resumes_after_the_last_published_round(tmp_path: Path, lost: st
         if lost == "the newest state":
             (tmp_path / "node-1" / "optimizer" / f"0-{published}.safetensors").unlink()
         node = await cluster.start(1)
-        worker, restarted = make_volunteer(cluster, node, 1, num_rounds=5)
+        worker, restarted = make_worker(cluster, node, 1, num_rounds=5)
         await resume(node, restarted, tmp_path / "node-1")
         assert restarted.step == {"nothing": 9, "the record of the last round": 6, "the newest state": 0}[lost]
         if lost == "nothing":
@@ -201,7 +201,7 @@ def test_restart_resumes_after_the_last_published_round(tmp_path: Path, lost: st
 
 def test_folder_holds_two_optimizer_states_during_a_save_and_one_at_rest(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
-        worker, trainer = make_volunteer(cluster, await cluster.start(1), 1, num_rounds=3)
+        worker, trainer = make_worker(cluster, await cluster.start(1), 1, num_rounds=3)
         folder, get_state, before_saves = tmp_path / "node-1" / "optimizer", trainer.state, []
         folder.mkdir()
         (folder / "7-1.safetensors").write_bytes(b"saved before a rollback")
@@ -222,7 +222,7 @@ class Died(BaseException):
     """Simulates a kill. No `except Exception` clause catches it."""
 
 
-async def _fail_to_publish(node: Node, worker: Volunteer, *, after: int) -> None:
+async def _fail_to_publish(node: Node, worker: Worker, *, after: int) -> None:
     """Publish `after` rounds, then crash before the next record reaches the disk."""
     real_publish = node.publish
 
@@ -242,13 +242,13 @@ async def _fail_to_publish(node: Node, worker: Volunteer, *, after: int) -> None
 def test_diverged_state_does_not_replace_the_last_published_one(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
-        worker, trainer = make_volunteer(cluster, node, 1, get_pause_reason=lambda: "now" if trainer.step > 3 else "")
+        worker, trainer = make_worker(cluster, node, 1, get_pause_reason=lambda: "now" if trainer.step > 3 else "")
         task = asyncio.ensure_future(worker.run())
         await cluster.clock.sleep(3600.0)
         trainer.live[0] = np.nan
         task.cancel()
         await asyncio.wait({task})
-        worker, restarted = make_volunteer(cluster, node, 1, num_rounds=1)
+        worker, restarted = make_worker(cluster, node, 1, num_rounds=1)
         await worker.run()
         assert restarted.step == 3 and np.isfinite(restarted.live).all()
 
@@ -258,7 +258,7 @@ def test_diverged_state_does_not_replace_the_last_published_one(tmp_path: Path) 
 def test_clean_shutdown_resumes_mid_round(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
-        worker, trainer = make_volunteer(cluster, node, 1, num_rounds=2)
+        worker, trainer = make_worker(cluster, node, 1, num_rounds=2)
 
         def cancel_after_two_steps() -> None:
             if trainer.step == 2:
@@ -272,7 +272,7 @@ def test_clean_shutdown_resumes_mid_round(tmp_path: Path) -> None:
         assert len(node.ledger.records) == 0
         await cluster.stop(1)
         node = await cluster.start(1)
-        worker, restarted = make_volunteer(cluster, node, 1, num_rounds=1)
+        worker, restarted = make_worker(cluster, node, 1, num_rounds=1)
         await resume(node, restarted, tmp_path / "node-1")
         assert restarted.round_steps == restarted.step == 2
         np.testing.assert_allclose(restarted.live, trainer.live, atol=1e-8)
@@ -286,7 +286,7 @@ def test_clean_shutdown_resumes_mid_round(tmp_path: Path) -> None:
 def test_pause_stops_between_steps_and_resumes_there(tmp_path: Path, restart: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
         node, reason = await cluster.start(1), ""
-        worker, trainer = make_volunteer(cluster, node, 1, num_rounds=2, get_pause_reason=lambda: reason)
+        worker, trainer = make_worker(cluster, node, 1, num_rounds=2, get_pause_reason=lambda: reason)
 
         def pause_after_two_steps() -> None:
             nonlocal reason
@@ -301,7 +301,7 @@ def test_pause_stops_between_steps_and_resumes_there(tmp_path: Path, restart: bo
         if restart:
             task.cancel()
             await asyncio.wait({task})
-            worker, trainer = make_volunteer(cluster, node, 1, num_rounds=2)
+            worker, trainer = make_worker(cluster, node, 1, num_rounds=2)
             task = asyncio.ensure_future(worker.run())
         reason = ""
         await task
@@ -316,9 +316,9 @@ def test_late_joiner_skips_completed_rounds(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         first = await cluster.start(1)
         for seq in range(1, 4):
-            await first.publish(*make_contribution(1, seq))
+            await first.publish(*make_update(1, seq))
         late = await cluster.start(2, first)
-        worker, trainer = make_volunteer(cluster, late, 2, num_rounds=5)
+        worker, trainer = make_worker(cluster, late, 2, num_rounds=5)
         await worker.run()
         assert len(trainer.updates) == 2
         assert worker.statistics().round == 5
@@ -334,10 +334,10 @@ def test_attacker_cannot_end_training_early(tmp_path: Path, seqs: Sequence[int])
 
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
-        worker, trainer = make_volunteer(cluster, node, 1)
+        worker, trainer = make_worker(cluster, node, 1)
 
         def attack() -> None:
-            for record, delta in [make_contribution(9, seq) for seq in seqs]:
+            for record, delta in [make_update(9, seq) for seq in seqs]:
                 node.ledger.insert([record], {blake3(delta).digest(): delta})
 
         after_each_step(trainer, attack)
@@ -350,14 +350,14 @@ def test_attacker_cannot_end_training_early(tmp_path: Path, seqs: Sequence[int])
 def test_completed_rounds_are_the_median_of_reachable_authors(tmp_path: Path) -> None:
     gone, present, attacker = 1, (2, 3), 4
     ended = {gone: 40, 2: 8, 3: 9, attacker: MAX_ROUNDS}
-    records = RecordSet(Head.initial(GENESIS, RUN_ID)).insert(
-        make_contribution(author, seq)[0] for author, last in ended.items() for seq in (1, last)
+    records = RecordSet(Manifest.initial(GENESIS, RUN_ID)).insert(
+        make_update(signer, seq)[0] for signer, last in ended.items() for seq in (1, last)
     )
-    assert estimate_completed_rounds(records, {make_identity(author).id for author in (*present, attacker)}) == 9
+    assert estimate_completed_rounds(records, {make_identity(signer).id for signer in (*present, attacker)}) == 9
     assert estimate_completed_rounds(records, set()) == estimate_completed_rounds(records, {make_identity(5).id}) == 9
     assert (
         estimate_completed_rounds(
-            RecordSet(Head.initial(GENESIS, RUN_ID)).insert([make_contribution(attacker, MAX_ROUNDS)[0]]),
+            RecordSet(Manifest.initial(GENESIS, RUN_ID)).insert([make_update(attacker, MAX_ROUNDS)[0]]),
             {make_identity(attacker).id},
         )
         == 0
@@ -387,9 +387,9 @@ def test_participation_counts_authors_and_staleness(
 
 
 def test_training_peers_count_until_a_whole_round_has_shown_who_is_active() -> None:
-    """Otherwise the k-th volunteer to finish the first round would count only k authors, and all would overshoot."""
-    assert estimate_participation([{}, {}], {b"you": 1}, b"me", 7).num_authors == 8
-    assert estimate_participation([{}, {b"me": 1}], {b"me": 1, b"you": 1}, b"me", 7).num_authors == 2
+    """Otherwise the k-th volunteer to finish the first round would count only k signers, and all would overshoot."""
+    assert estimate_participation([{}, {}], {b"you": 1}, b"me", 7).num_workers == 8
+    assert estimate_participation([{}, {b"me": 1}], {b"me": 1, b"you": 1}, b"me", 7).num_workers == 2
 
 
 def test_only_the_training_thread_has_low_priority() -> None:
@@ -431,7 +431,7 @@ def test_canceled_offload_waits_for_its_work() -> None:
 def test_withheld_update_changes_no_model_and_resets_the_optimizer(tmp_path: Path, backend: str) -> None:
     async def scenario(mesh: Mesh) -> None:
         admin, _ = await mesh.join(0), await mesh.join(1)
-        volunteer, trainer = mesh.make_volunteer(1, tmp_path, 3)
+        volunteer, trainer = mesh.make_worker(1, tmp_path, 3)
         compute_update = trainer.compute_update
 
         def diverge_in_the_second_round(*participation: Any) -> Any:
@@ -466,9 +466,9 @@ def test_copied_key_is_detected_and_both_copies_count(tmp_path: Path, backend: s
             await mesh.settle(2)
             await mesh.decide(BanKey(make_identity(2).id, retract=True))
         await mesh.settle(1)
-        task = asyncio.ensure_future(mesh.make_volunteer(1, tmp_path, 8)[0].run())
+        task = asyncio.ensure_future(mesh.make_worker(1, tmp_path, 8)[0].run())
         await mesh.wait_until(lambda: mesh.nodes[1].ledger.records.num_visible == 2, timeout_s=2 * ROUND_S)
-        copied, delta = make_contribution(1, 2)
+        copied, delta = make_update(1, 2)
         await admin.publish(copied, delta)
         await asyncio.wait([task])
         assert isinstance(task.exception(), DuplicateKey) == has_open_invite
@@ -486,7 +486,7 @@ def test_restored_backup_continues_after_its_last_published_round(tmp_path: Path
         admin, folder, backup = await mesh.join(0), tmp_path / "node-1", tmp_path / "backup"
         for num_rounds in (2, 4, 6):
             await mesh.join(1)
-            await mesh.make_volunteer(1, tmp_path, num_rounds)[0].run()
+            await mesh.make_worker(1, tmp_path, num_rounds)[0].run()
             await mesh.settle(num_rounds)
             await mesh.stop(1)
             if num_rounds == 2:
@@ -503,7 +503,7 @@ def test_restored_backup_continues_after_its_last_published_round(tmp_path: Path
 def test_banned_volunteer_pauses_and_reports_why(tmp_path: Path, backend: str) -> None:
     async def scenario(mesh: Mesh) -> None:
         _, node = await mesh.join(0), await mesh.join(1)
-        volunteer, _ = mesh.make_volunteer(1, tmp_path, 100)
+        volunteer, _ = mesh.make_worker(1, tmp_path, 100)
         task = asyncio.ensure_future(volunteer.run())
         await mesh.settle(2)
         await mesh.decide(BanKey(node.id))

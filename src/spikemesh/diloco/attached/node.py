@@ -37,7 +37,7 @@ from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.node import Event, StepReport, TrainingPlan, Volunteer
+from spikemesh.swarm.node import Event, StepReport, TrainingPlan, Worker
 from spikemesh.swarm.node import events as node_events
 from spikemesh.utils.config import BaseConfig
 
@@ -87,7 +87,7 @@ class Settings(BaseConfig, frozen=True, kw_only=True):
     public: bool
 
 
-class Worker:
+class AttachedNode:
     """A running node that serves the user's loop. Use it from the user's thread.
 
     The constructor creates or joins the run, and loads the run's weights into the model. The worker is also the node's
@@ -108,7 +108,7 @@ class Worker:
         self._has_reported_failure = False
         with contextlib.ExitStack() as undo:
             undo.callback(self._losses.close)
-            self._node = self._join(run, folder) if _is_ticket(run) else self._create_or_resume(Path(run))
+            self._thread = self._join(run, folder) if _is_ticket(run) else self._create_or_resume(Path(run))
             undo.callback(self.abort)
             self._start_training()
             logger.warning("spikemesh: %s", self._summary)  # Otherwise a mistyped folder would go unnoticed.
@@ -164,14 +164,14 @@ class Worker:
     def _start_training(self) -> None:
         """Wait until the node has caught up with the run, and load the merged weights into the model."""
         while self._latest_jobs is None:
-            if self._node.done.done():
+            if self._thread.done.done():
                 raise self._explain_failed_start()
             time.sleep(POLL_S)
         jobs = self._latest_jobs
         ledger = self._session.node.ledger
         accumulator = ledger.replica.accumulator
         self.digest = accumulator.digest.hex()
-        sync_every = jobs.volunteer.plan.inner_steps
+        sync_every = jobs.worker.plan.inner_steps
         theta = ledger.materialize(accumulator)
         self.learner = AttachedLearner(self._model, self._session, theta, sync_every, self._losses.ask)
         self._is_ready = True
@@ -179,11 +179,11 @@ class Worker:
 
     def _start_hook(self, jobs: JobThread) -> None:
         self._jobs = jobs
-        self._hook = StepHook(self.learner, jobs.volunteer, jobs.start)
+        self._hook = StepHook(self.learner, jobs.worker, jobs.start)
         self._hook.start()
 
     def _explain_failed_start(self) -> BaseException:
-        if self._node.ended.done() and (error := self._node.ended.exception()):
+        if self._thread.ended.done() and (error := self._thread.ended.exception()):
             return error
         return TicketError("the ticket has no invite. Ask the run's admin for a ticket from `spikemesh admin invite`.")
 
@@ -202,7 +202,7 @@ class Worker:
         self._wait_while(is_incomplete)
 
     def _is_running(self) -> bool:
-        return not self._node.ended.done()
+        return not self._thread.ended.done()
 
     def _wait_while(self, should_wait: Callable[[], bool], poll_s: float = IDLE_POLL_S) -> None:
         """Keep the hook going without taking steps, while the node runs and `should_wait()` is true."""
@@ -228,7 +228,7 @@ class Worker:
         """Return whether the loop must wait for a job before it takes another step."""
         learner = self.learner
         max_steps = int(MAX_LAG * learner.sync_every) if self._hook.is_publishing else learner.sync_every
-        return learner.round_steps >= max_steps and not self._jobs.volunteer.rounds.is_blocked
+        return learner.round_steps >= max_steps and not self._jobs.worker.rounds.is_blocked
 
     def log(self, loss: float | Tensor | None, num_tokens: int) -> None:
         self.learner.num_tokens += num_tokens
@@ -243,10 +243,10 @@ class Worker:
         self._wait_while(lambda: self._is_too_far_ahead() and time.monotonic() < end_s, POLL_S)
         if not self._is_running() and not self._has_reported_failure:
             self._has_reported_failure = True
-            reason = self._node.ended.exception() or "it has reached its time limit"
+            reason = self._thread.ended.exception() or "it has reached its time limit"
             logger.error("spikemesh: training continues alone, because the node has stopped: %s", reason)
 
-    def close(self) -> Worker:
+    def close(self) -> AttachedNode:
         """Publish the last round, stop the node and load the merged weights. See `Swarm.close`."""
         learner = self.learner
         timeout_s = self._settings.exit_timeout_s
@@ -260,11 +260,11 @@ class Worker:
             is_flushed = self._publish_last_round(timeout_s)
             if is_flushed and self._is_running():
                 self._wait_for_delivery(timeout_s)
-            self._node.request_stop()
+            self._thread.request_stop()
             self._wait_while(lambda: True)
         finally:
             self.abort()
-        self._node.ended.result()
+        self._thread.ended.result()
         if is_flushed:
             ledger = self._session.node.ledger
             learner.reset(ledger.materialize(ledger.replica.accumulator))
@@ -283,7 +283,7 @@ class Worker:
             return self._hook.job is None and not self._hook.is_done and not self.learner.is_round_over
 
         def has_timed_out() -> bool:
-            return self._jobs.volunteer.rounds.is_blocked and time.monotonic() > end_s
+            return self._jobs.worker.rounds.is_blocked and time.monotonic() > end_s
 
         self._sync()
         self._wait_while(lambda: not (is_flushed() or has_timed_out()))
@@ -291,7 +291,7 @@ class Worker:
 
     def _wait_for_delivery(self, timeout_s: float) -> None:
         work = self._session.node.finish_training(wait_for_others=self._settings.workers > 1)
-        delivery = self._node.submit(work)
+        delivery = self._thread.submit(work)
         start_s = time.monotonic()
         self._wait_while(lambda: not delivery.done() and time.monotonic() < start_s + min(timeout_s, QUIET_EXIT_S))
         if not delivery.done() and timeout_s > QUIET_EXIT_S:
@@ -307,9 +307,9 @@ class Worker:
 
     def abort(self) -> None:
         """Stop the node without touching the model."""
-        self._node.request_stop()
+        self._thread.request_stop()
         self._losses.close()
-        self._node.ended.exception()
+        self._thread.ended.exception()
 
     # --- In the node's threads
 
@@ -325,15 +325,15 @@ class Worker:
     state_bytes = 0
     """An attached model saves no training state."""
 
-    def accept_run(self, genesis: Genesis) -> Worker:
+    def accept_run(self, genesis: Genesis) -> AttachedNode:
         self._description.check_matches(genesis)
         return self
 
-    async def make_volunteer(self, session: NodeSession) -> Volunteer:
+    async def make_worker(self, session: NodeSession) -> Worker:
         self._session = session
         pauses = PausePolicy(session.folder.path)
         run_config = AttachConfig.from_dict(session.node.ledger.genesis.train)
-        return Volunteer(
+        return Worker(
             node=session.node,
             loop=self._serve_loop,
             plan=TrainingPlan(num_rounds=None, inner_steps=self._settings.sync_every or run_config.sync_every),
@@ -341,8 +341,8 @@ class Worker:
             get_pause_reason=lambda: "" if self.learner.is_finishing else pauses.get_reason(),
         )
 
-    async def _serve_loop(self, volunteer: Volunteer) -> None:
-        self._latest_jobs = JobThread(volunteer)
+    async def _serve_loop(self, worker: Worker) -> None:
+        self._latest_jobs = JobThread(worker)
         await self._latest_jobs.serve()
 
 
