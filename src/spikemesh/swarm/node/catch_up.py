@@ -218,7 +218,7 @@ class CatchUp:
         await self._admission.download(page.hash, page.num_bytes, sources)
 
     def _are_deltas_cheaper(self, start: Manifest, manifest: Manifest) -> bool:
-        """Return whether the deltas from `start` to `manifest` cost less to download than the chunks that they yield."""
+        """Return whether the deltas from `start` to `manifest` are a smaller download than the chunks they yield."""
         ledger = self._ledger
         needed = ledger.find_missing_chunks(manifest)
         lacking = ledger.find_missing_chunks(start)
@@ -246,8 +246,8 @@ class CatchUp:
                 await self._admission.change(ledger.archive_delta, body.delta_hash, blob)
 
         try:
-            for start in range(0, len(terms), TERMS_PER_PASS):
-                await _for_each(terms[start : start + TERMS_PER_PASS], load)
+            for first in range(0, len(terms), TERMS_PER_PASS):
+                await _for_each(terms[first : first + TERMS_PER_PASS], load)
                 total = await self._offload(total.accumulate, batch)
                 batch.clear()
         except (TransportError, InvalidData):
