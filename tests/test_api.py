@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 
 import spikemesh
+from spikemesh.diloco.outer import OuterOptimizer
+from spikemesh.lm import train
 from spikemesh.lm.train import Trainer
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
@@ -59,20 +61,26 @@ def test_three_processes_train_one_model(tmp_path: Path) -> None:
 
 
 def test_one_thread_builds_and_uses_the_trainer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    names = {"__init__", "rebase", "evaluate", "train_step", "compute_update", "state"}
-    threads: dict[str, set[int]] = {name: set() for name in names}
+    names = {
+        Trainer: ["__init__", "evaluate", "train_step", "state"],
+        OuterOptimizer: ["rebase", "compute_update"],
+        train: ["plan_training"],
+    }
+    threads: dict[str, set[int]] = {}
 
-    def record_thread(name: str) -> None:
-        method = getattr(Trainer, name)
+    def record_thread(owner: object, name: str) -> None:
+        function = getattr(owner, name)
+        threads[name] = set()
 
         def call(*args: Any, **kwargs: Any) -> Any:
             threads[name].add(threading.get_ident())
-            return method(*args, **kwargs)
+            return function(*args, **kwargs)
 
-        monkeypatch.setattr(Trainer, name, call)
+        monkeypatch.setattr(owner, name, call)
 
-    for name in names:
-        record_thread(name)
+    for owner, functions in names.items():
+        for name in functions:
+            record_thread(owner, name)
     spikemesh.create(tmp_path / "run", preset="tiny", rounds=2, overrides={"train.inner_steps": 2})
     with spikemesh.join(tmp_path / "run", **OPTIONS) as run:
         run.wait()

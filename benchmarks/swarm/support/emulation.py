@@ -48,7 +48,8 @@ class Worker(Protocol):
     outer_optimizer: OuterOptimizer
 
     def train(self, num_steps: int, progress: float) -> object: ...
-    def compute_update(self, num_workers: int, staleness: float = 0.0) -> RoundResult: ...
+    def end_round(self) -> None: ...
+    def set_num_workers(self, num_workers: int) -> None: ...
 
 
 class TransformerWorker:
@@ -56,7 +57,6 @@ class TransformerWorker:
 
     def __init__(self, model: Transformer, config: TrainConfig, outer: OuterConfig, text: Text, seed: int) -> None:
         self.outer_optimizer = OuterOptimizer(ParameterVector(model), outer)
-        self.compute_update = self.outer_optimizer.compute_update
         self.model = model
         groups = [
             {"params": [values for values in model.parameters() if values.ndim == 2], "weight_decay": 0.1},
@@ -72,6 +72,10 @@ class TransformerWorker:
     def train(self, num_steps: int, progress: float) -> None:
         for index in range(num_steps):
             self._step(progress + index / self._config.num_steps)
+
+    def end_round(self) -> None: ...
+
+    def set_num_workers(self, num_workers: int) -> None: ...
 
     def _step(self, progress: float) -> None:
         """Take one step, with linear warmup and cosine decay."""
@@ -184,7 +188,9 @@ class Volunteer:
     def end_round(self, key: bytes, num_peers: int) -> RoundResult:
         participation = estimate_participation(self.round_starts, self.activity, key, num_peers)
         self.round_starts = self.round_starts[1], dict(self.activity)
-        return self.worker.compute_update(*participation)
+        self.worker.end_round()
+        self.worker.set_num_workers(participation.num_workers)
+        return self.worker.outer_optimizer.compute_update(*participation)
 
 
 def stagger(workers: Sequence[Worker], inner_steps: int) -> list[Volunteer]:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from spikemesh.errors import UpdateWithheld
 
 if TYPE_CHECKING:
+    from spikemesh.diloco.outer import OuterOptimizer
     from spikemesh.swarm.codec import Tensors
     from spikemesh.swarm.codec.round_result import RoundResult
     from spikemesh.swarm.node import StepReport, Worker
@@ -29,10 +30,13 @@ StartJob = Callable[[Job], "Future[bool] | asyncio.Future[bool]"]
 
 
 class Learner(Protocol):
-    """A model with its inner and outer optimizers.
+    """A model with its inner optimizer. The hook itself calls the outer optimizer, which changes the weights."""
 
-    The hook calls the first four members in the loop's thread, and never during a job. Jobs call the others.
-    """
+    @property
+    def outer_optimizer(self) -> OuterOptimizer:
+        """The outer optimizer of the model's weights, or of a copy of them."""
+
+    # --- In the loop's thread, and never during a job
 
     @property
     def round_steps(self) -> int:
@@ -42,19 +46,21 @@ class Learner(Protocol):
     def is_round_over(self) -> bool: ...
 
     def end_round(self) -> None:
-        """Copy what `compute_update` needs from the model, if the loop trains on while that runs."""
+        """Give the outer optimizer what it needs to compute this round's update, and start counting steps again."""
 
     def update_model(self) -> None:
         """Bring the changes of the last job into the model, unless the outer optimizer works on the model itself."""
 
-    def rebase(self, theta: Vector) -> None:
-        """Switch to the merged weights `theta`, and keep the unpublished changes on top of them."""
+    # --- In jobs
 
-    def reset(self, theta: Vector) -> None:
-        """Switch to the merged weights `theta`, and forget the unpublished changes and the inner optimizer's state."""
+    def set_num_workers(self, num_workers: int) -> None:
+        """Note how many workers took part in the round that has just ended, including this one."""
 
-    def compute_update(self, num_workers: int, staleness: float) -> RoundResult:
-        """Remove the update to publish from the weights, and return it. See `OuterOptimizer.compute_update`."""
+    def record_update(self, update: RoundResult) -> None:
+        """Note that `update` has passed the self-check, and is about to be published."""
+
+    def reset_training_state(self) -> None:
+        """Forget the inner optimizer's state and this round's steps, because the unpublished changes are gone."""
 
     def evaluate(self) -> float | None:
         """Return the held-out loss of the merged weights, or None if there is none."""
@@ -74,7 +80,7 @@ def run_now(job: Job) -> Future[bool]:
 
 
 class StepHook:
-    """Rebases a learner and ends its rounds, between the steps of a training loop.
+    """Rebases a learner's weights and ends its rounds, between the steps of a training loop.
 
     Args:
         start_job: Starts a job and returns its future.
@@ -93,6 +99,7 @@ class StepHook:
 
     def __init__(self, learner: Learner, worker: Worker, start_job: StartJob = run_now) -> None:
         self._learner = learner
+        self._outer = learner.outer_optimizer
         self._worker = worker
         self._rounds = worker.rounds
         self._start_job = start_job
@@ -153,9 +160,9 @@ class StepHook:
     async def _resume(self) -> bool:
         if not self._rounds.is_started:
             theta = self._rounds.start()
-            self._learner.rebase(theta)
+            self._outer.rebase(theta)
             if not self._rounds.restore_state(self._learner.load_state):
-                self._learner.reset(theta)
+                self._reset(theta)
             del theta  # Otherwise these weights would be kept for as long as training is paused.
         return await self._start_round()
 
@@ -189,12 +196,14 @@ class StepHook:
         """Compute the update and publish it, even if the node begins to stop. The round would otherwise be lost."""
         rounds = self._rounds
         participation = await self._worker.call(rounds.measure_participation())
+        self._learner.set_num_workers(participation.num_workers)
         try:
-            update = self._learner.compute_update(participation.num_workers, participation.staleness)
+            update = self._outer.compute_update(participation.num_workers, participation.staleness)
         except UpdateWithheld as error:
             await self._worker.call(rounds.withhold(str(error)))
             self._take_merged_weights(discard_changes=True)
         else:
+            self._learner.record_update(update)
             rounds.save_next_state(self._learner.state())
             await self._worker.call(rounds.publish(update))
 
@@ -203,6 +212,11 @@ class StepHook:
             return
         merged = self._rounds.take_weights()
         if discard_changes or merged.is_rolled_back:
-            self._learner.reset(merged.theta)
+            self._reset(merged.theta)
         else:
-            self._learner.rebase(merged.theta)
+            self._outer.rebase(merged.theta)
+
+    def _reset(self, theta: Vector) -> None:
+        """Continue from the merged weights `theta` like a worker that has just joined."""
+        self._outer.reset(theta)
+        self._learner.reset_training_state()

@@ -25,7 +25,8 @@ class Ranks:
 
     def __init__(self) -> None:
         is_initialized = dist.is_available() and dist.is_initialized()
-        self.rank, self.size = (dist.get_rank(), dist.get_world_size()) if is_initialized else (0, 1)
+        self.rank = dist.get_rank() if is_initialized else 0
+        self.size = dist.get_world_size() if is_initialized else 1
         self._group = dist.new_group(backend="gloo", timeout=TIMEOUT) if self.size > 1 else None
 
     def broadcast_(self, tensor: Tensor) -> Tensor:
@@ -43,5 +44,6 @@ class Ranks:
 
     def receive(self, kind: type[T]) -> T:
         """Return the value that rank 0 sends next."""
-        data = torch.empty(int(self.broadcast_(torch.tensor([0]))), dtype=torch.uint8)
-        return msgspec.msgpack.decode(self.broadcast_(data).numpy().data, type=kind)
+        num_bytes = self.broadcast_(torch.tensor([0]))
+        data = self.broadcast_(torch.empty(int(num_bytes), dtype=torch.uint8))
+        return msgspec.msgpack.decode(data.numpy().data, type=kind)

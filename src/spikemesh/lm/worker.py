@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Iterator
+from concurrent.futures import Executor
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -63,6 +64,8 @@ class TrainingSetup:
     """The size of one saved training state, once `plan_device` has estimated it."""
     ranks: Ranks | None = None
     """The processes of `torchrun` that share each batch with this one."""
+    thread: Executor | None = None
+    """The only thread that uses the device, once something has needed it. The training loop runs in it."""
     is_data_explicit: bool = True
     """True if the user passed the dataset's path at this start, and False if the path comes from the saved options.
 
@@ -73,6 +76,9 @@ class TrainingSetup:
     @property
     def data(self) -> Path | None:
         return decode_path(self.config.data) if self.config.data else None
+
+    def get_or_make_thread(self) -> Executor:
+        return self.thread or make_low_priority_thread(self.config.nice)
 
     def get_shard(self) -> Text:
         """Return this node's part of the training text."""
@@ -117,7 +123,9 @@ def load_dataset(training: TrainingSetup, progress: Progress = SILENT) -> Traini
     if training.config.device not in ("auto", "cpu"):
         from spikemesh.lm.train.device import select_device
 
-        select_device(training.config.device)
+        thread = training.get_or_make_thread()
+        thread.submit(select_device, training.config.device).result()
+        training = replace(training, thread=thread)
     from spikemesh.lm.data import Corpus
 
     config = training.config
@@ -153,20 +161,24 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     config = training.config
     graph = read_model_config(genesis).graph
     train_config = TrainConfig.from_dict(genesis.train)
-    plan = plan_training(
+    thread = training.get_or_make_thread()
+    planning = thread.submit(
+        plan_training,
         graph,
         train_config,
         device=config.device,
         precision=config.precision,
         micro_batch=config.micro_batch,
     )
-    return replace(training, plan=plan, state_bytes=estimate_state_bytes(graph, train_config))
+    return replace(
+        training, plan=planning.result(), thread=thread, state_bytes=estimate_state_bytes(graph, train_config)
+    )
 
 
 async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
     """Build the trainer in a thread of its own, and return the worker that runs its loop in that thread."""
     config = training.config
-    thread = make_low_priority_thread(config.nice)
+    thread = training.get_or_make_thread()
     trainer = await asyncio.wrap_future(thread.submit(build_trainer, session, training))
 
     async def run_loop(worker: Worker) -> None:

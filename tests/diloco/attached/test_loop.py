@@ -254,6 +254,13 @@ def test_error_in_evaluate_is_raised_in_the_loop(tmp_path: Path) -> None:
     loop.attach(tmp_path).close()
 
 
+def test_error_in_evaluate_is_named_as_the_reason(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    loop = Loop()
+    with pytest.raises(ZeroDivisionError), loop.attach(tmp_path, evaluate=lambda: 1 / 0):
+        loop.train(3)
+    assert "`evaluate` failed with ZeroDivisionError: division by zero" in caplog.text
+
+
 def test_interrupt_publishes_the_partial_round(tmp_path: Path) -> None:
     loop = Loop()
     with pytest.raises(KeyboardInterrupt), loop.attach(tmp_path):

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import safetensors.torch
@@ -17,6 +18,7 @@ from torch.nn.utils import prune
 
 import spikemesh
 from spikemesh.diloco.attached import swarm as swarm_module
+from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.errors import ModelMismatch, SpikemeshError, StoreBusy, TicketError
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
@@ -237,16 +239,22 @@ def test_banned_worker_keeps_its_own_weights(tmp_path: Path, caplog: pytest.LogC
     assert torch.equal(loop.weights, plain.weights) and "keeps this worker's own weights" in caplog.text
 
 
-def test_worker_that_is_banned_in_its_last_round_keeps_its_own_weights(tmp_path: Path) -> None:
+def test_worker_that_is_banned_in_its_last_round_keeps_its_own_weights(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     loop = Loop()
+    compute_update = Mock(side_effect=AssertionError)
     with (
         Loop().attach(tmp_path / "admin") as swarm,
         loop.attach(swarm.invite("eve"), folder=tmp_path / "eve", exit_timeout_s=0) as other,
     ):
         loop.train(5)
         trained = loop.weights
+        monkeypatch.setattr(OuterOptimizer, "compute_update", compute_update)
         swarm.run.ban(invite="eve")
         hang.wait_until(lambda: other.run.statistics().role in ("revoked", "banned"), other.run.statistics)
+    assert not compute_update.called, "a banned node ends no round"
+    assert "keeps this worker's own weights" in caplog.text
     torch.testing.assert_close(loop.weights, trained, rtol=0, atol=1e-6)
 
 

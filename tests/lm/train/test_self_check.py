@@ -19,7 +19,7 @@ from spikemesh.lm.train import TrainConfig, Trainer
 from spikemesh.lm.train.adamw import AdamW
 from spikemesh.swarm.codec import WEIGHT_ONE
 from spikemesh.swarm.codec.round_result import RoundResult
-from tests.lm.train.test_trainer import get_live_weights, make_remote_update, round_trip_state
+from tests.lm.train.test_trainer import finish_round, get_live_weights, make_remote_update, round_trip_state
 from tests.support.deltas import decode_delta
 
 MakeTrainer = Callable[..., Trainer]
@@ -36,11 +36,12 @@ def train_round(trainer: Trainer, number: int) -> RoundResult | None:
     config, base = trainer.train_config, trainer.outer_optimizer.merged.copy()
     trainer.train(config.inner_steps, number / config.num_rounds)
     try:
-        update = trainer.compute_update(num_workers=1)
+        update = finish_round(trainer, num_workers=1)
     except UpdateWithheld:
-        trainer.reset(base)
+        trainer.outer_optimizer.reset(base)
+        trainer.reset_training_state()
         return None
-    trainer.rebase(apply_update(base, update))
+    trainer.outer_optimizer.rebase(apply_update(base, update))
     return update
 
 
@@ -113,7 +114,7 @@ def test_round_that_spans_a_restart_is_not_withheld(make_trainer: MakeTrainer, t
     first, second = make_trainer(), make_trainer()
     first.train(train_config.inner_steps, 0.3)
     second.load_state(round_trip_state(first))
-    assert second.compute_update(1) == first.compute_update(1)
+    assert finish_round(second, 1) == finish_round(first, 1)
 
 
 @pytest.mark.parametrize(("value", "reason"), [(np.nan, "finite"), (np.inf, "finite"), (5.5, "rate explains at most")])
@@ -123,7 +124,7 @@ def test_one_broken_row_is_withheld(make_trainer: MakeTrainer, value: float, rea
     with torch.no_grad():
         trainer.model.get_parameter("embedding")[-1] = value
     with pytest.raises(UpdateWithheld, match=reason):
-        trainer.compute_update(1)
+        finish_round(trainer, 1)
 
 
 def test_gradient_ascent_is_withheld_only_with_an_evaluator(
@@ -136,17 +137,17 @@ def test_gradient_ascent_is_withheld_only_with_an_evaluator(
     multiply_learning_rate(monkeypatch, -1)
     for trainer in (unchecked, checked):
         trainer.train(2 * config.inner_steps, 0.25)
-    assert unchecked.compute_update(1).loss_change is None
+    assert finish_round(unchecked, 1).loss_change is None
     with pytest.raises(UpdateWithheld, match=r"raise the held-out loss .* likely cause"):
-        checked.compute_update(1)
+        finish_round(checked, 1)
 
 
 def test_update_reports_the_change_of_loss_that_merging_it_causes(make_trainer: MakeTrainer, text: Bytes) -> None:
     trainer = make_trainer(held_out=text)
     before, base = trainer.evaluate(), trainer.outer_optimizer.merged.copy()
     trainer.train(3, 0.3)
-    update = trainer.compute_update(num_workers=2)
-    trainer.rebase(apply_update(base, update))
+    update = finish_round(trainer, num_workers=2)
+    trainer.outer_optimizer.rebase(apply_update(base, update))
     after = trainer.evaluate()
     assert before is not None and after is not None and after < before
     assert update.loss_change == pytest.approx(after - before, abs=1e-5)
@@ -158,16 +159,17 @@ def test_reset_leaves_no_trace_of_earlier_training(make_trainer: MakeTrainer, tr
     trainers = [make_trainer(train_config=config) for _ in range(2)]
     theta = trainers[0].outer_optimizer.merged + make_remote_update(trainers[0], 1)
     for seed, trainer in enumerate(trainers):
-        trainer.rebase(theta + 10 * make_remote_update(trainer, seed))
+        trainer.outer_optimizer.rebase(theta + 10 * make_remote_update(trainer, seed))
         train_round(trainer, 1)
         trainer.train(2, 0.5)
     ParameterVector(trainers[1].model).copy_(np.full_like(theta, np.nan))
     for trainer in trainers:
-        trainer.reset(theta)
+        trainer.outer_optimizer.reset(theta)
+        trainer.reset_training_state()
         assert trainer.round_steps == 0 and np.array_equal(get_live_weights(trainer), theta)
     steps: list[Any] = []
     for trainer in trainers:
         steps += trainer.train(3, 0.5)
-    first, second = (trainer.compute_update(1) for trainer in trainers)
+    first, second = (finish_round(trainer, 1) for trainer in trainers)
     assert first == second and first.num_tokens == 3 * config.batch_size * config.seq_len
     assert (steps[0].step, steps[0].learning_rate) == (6, 0.0), "it reads new batches, and warms up again"

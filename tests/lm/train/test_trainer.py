@@ -14,6 +14,7 @@ from spikemesh.lm.data import take_eval_sequences
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.train import TrainConfig, Trainer, evaluate_loss
 from spikemesh.swarm.codec import read_tensor_file, write_tensors
+from spikemesh.swarm.codec.round_result import RoundResult
 from tests.support.deltas import decode_delta
 
 MakeTrainer = Callable[..., Trainer]
@@ -28,6 +29,13 @@ def round_trip_state(trainer: Trainer) -> dict[str, np.ndarray]:
     return read_tensor_file(write_tensors(trainer.state()))
 
 
+def finish_round(trainer: Trainer, num_workers: int) -> RoundResult:
+    """End the round and compute its update, as the step hook does."""
+    trainer.end_round()
+    trainer.set_num_workers(num_workers)
+    return trainer.outer_optimizer.compute_update(num_workers)
+
+
 def make_remote_update(trainer: Trainer, seed: int) -> np.ndarray:
     rng = np.random.default_rng(seed)
     return (rng.standard_normal(trainer.outer_optimizer.num_coordinates) * 0.01).astype(np.float32)
@@ -39,7 +47,7 @@ def test_rebase_preserves_local_update(make_trainer: MakeTrainer) -> None:
     local_update = get_live_weights(trainer) - trainer.outer_optimizer.merged
     assert np.count_nonzero(local_update) > len(local_update) // 2
     merged = trainer.outer_optimizer.merged + make_remote_update(trainer, 1)
-    trainer.rebase(merged)
+    trainer.outer_optimizer.rebase(merged)
     assert np.array_equal(trainer.outer_optimizer.merged, merged)
     np.testing.assert_allclose(get_live_weights(trainer) - merged, local_update, atol=1e-6)
 
@@ -48,7 +56,7 @@ def test_merged_weights_apply_to_the_next_step(make_trainer: MakeTrainer) -> Non
     trainer, isolated = make_trainer(), make_trainer()
     merged = trainer.outer_optimizer.merged + make_remote_update(trainer, 2)
     losses = trainer.train(1, 0.1)
-    trainer.rebase(merged)
+    trainer.outer_optimizer.rebase(merged)
     losses += trainer.train(2, 0.1)
     isolated_losses = isolated.train(1, 0.1) + isolated.train(2, 0.1)
     assert losses[0].loss == isolated_losses[0].loss and losses[1].loss != isolated_losses[1].loss
@@ -64,7 +72,7 @@ def test_compute_update_sends_top_k(make_trainer: MakeTrainer, train_config: Tra
         trainer.outer_optimizer.merged.copy(),
         get_live_weights(trainer) - trainer.outer_optimizer.merged,
     )
-    update = trainer.compute_update(num_workers=4)
+    update = finish_round(trainer, num_workers=4)
     assert (update.num_tokens, update.weight) == (3 * 4 * 32, compute_update_weight(0.25, 4))
     delta = decode_delta(update.delta, num_coordinates=len(base))
     assert len(delta.indices) == update.num_sent == -(-len(base) // 4)
@@ -78,14 +86,14 @@ def test_compute_update_sends_top_k(make_trainer: MakeTrainer, train_config: Tra
     error = np.linalg.norm(sent_values - local_update[delta.indices]) / np.linalg.norm(local_update[delta.indices])
     assert error < 0.1
     with pytest.raises(ValueError, match=r"call train\(\) first"):
-        trainer.compute_update(num_workers=4)
+        finish_round(trainer, num_workers=4)
 
 
 def test_first_round_uses_swarm_beta1(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
     trainers = [make_trainer(train_config=train_config.replace(**{name: 0.5})) for name in ("beta1", "swarm_beta1")]
     for trainer in trainers:
         trainer.train(3, 0.0)
-    assert trainers[0].compute_update(4).delta == trainers[1].compute_update(4).delta
+    assert finish_round(trainers[0], 4).delta == finish_round(trainers[1], 4).delta
 
 
 @pytest.mark.parametrize("num_workers", [1, 4])
@@ -94,30 +102,30 @@ def test_swarm_beta1_applies_only_with_peers_and_survives_restart(
 ) -> None:
     first = make_trainer()
     first.train(1, 0.4)
-    first.compute_update(num_workers)
+    finish_round(first, num_workers)
     deltas = []
     for swarm_beta1 in (0.0, 0.7):
         trainer = make_trainer(train_config=train_config.replace(swarm_beta1=swarm_beta1))
         trainer.load_state(round_trip_state(first))
         trainer.train(2, 0.5)
-        deltas.append(trainer.compute_update(num_workers).delta)
+        deltas.append(finish_round(trainer, num_workers).delta)
     assert (deltas[0] == deltas[1]) == (num_workers == 1)
 
 
 def test_resume_is_bit_exact(make_trainer: MakeTrainer) -> None:
     first = make_trainer()
     first.train(3, 0.0)
-    first.compute_update(2)
-    first.rebase(first.outer_optimizer.merged + make_remote_update(first, 3))
+    finish_round(first, 2)
+    first.outer_optimizer.rebase(first.outer_optimizer.merged + make_remote_update(first, 3))
     first.train(2, 0.25)  # mid-round: live and base differ
     state = round_trip_state(first)
     resumed = make_trainer()
     for trainer in (first, resumed):
-        trainer.rebase(first.outer_optimizer.merged)  # A node that starts does this first.
+        trainer.outer_optimizer.rebase(first.outer_optimizer.merged)  # A node that starts does this first.
     resumed.load_state(state)
     for trainer in (first, resumed):
         trainer.train(2, 0.4)
-    updates = first.compute_update(2), resumed.compute_update(2)
+    updates = finish_round(first, 2), finish_round(resumed, 2)
     assert updates[0] == updates[1]
     for trainer in (first, resumed):
         trainer.train(1, 0.6)
@@ -133,7 +141,7 @@ def test_evaluate_measures_the_merged_weights_without_side_effects(make_trainer:
         assert evaluating.evaluate() == evaluate_loss(merged.model, sequences)
         for trainer in (evaluating, other):
             trainer.train(2, 0.1)
-            trainer.compute_update(1)
+            finish_round(trainer, 1)
     assert write_tensors(evaluating.state()) == write_tensors(other.state())
 
 

@@ -8,12 +8,13 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import numpy.typing as npt
 
 from spikemesh.diloco.hook import StepHook
+from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta
 from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.swarm.crdt import Genesis
@@ -134,7 +135,7 @@ class FakeStepReport:
 
 
 class NumpyTrainer:
-    """A fake `Learner` that adds seeded noise to its weights and records the calls that it receives."""
+    """A fake `Learner` that is its own outer optimizer. It adds seeded noise to its weights, and records calls."""
 
     def __init__(self, seed: int, inner_steps: int = 3) -> None:
         self.seed = seed
@@ -148,6 +149,10 @@ class NumpyTrainer:
         self.progress: list[float] = []
         self.loss: float | None = None
 
+    @property
+    def outer_optimizer(self) -> OuterOptimizer:
+        return cast(OuterOptimizer, self)
+
     def evaluate(self) -> float | None:
         return self.loss
 
@@ -156,7 +161,11 @@ class NumpyTrainer:
         self.rebased_on.append(theta[:])
 
     def reset(self, theta: Vector) -> None:
-        self.live, self.base, self.round_steps = theta[:], theta[:], 0
+        self.live = theta[:]
+        self.base = theta[:]
+
+    def reset_training_state(self) -> None:
+        self.round_steps = 0
         self.num_resets += 1
 
     def train_step(self, progress: float) -> FakeStepReport:
@@ -175,7 +184,13 @@ class NumpyTrainer:
 
     def update_model(self) -> None: ...
 
+    def set_num_workers(self, num_workers: int) -> None:
+        self.num_workers = num_workers
+
+    def record_update(self, update: RoundResult) -> None: ...
+
     def compute_update(self, num_workers: int, staleness: float) -> RoundResult:
+        assert num_workers == self.num_workers
         self.updates.append((num_workers, staleness))
         update = self.live - self.base
         indices = select_top_k(update, 0.25)

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -157,9 +158,11 @@ def test_stop_during_compression_still_publishes_the_round(tmp_path: Path) -> No
         node = await cluster.start(1)
         worker, trainer = make_worker(cluster, node, 1)
         compute_update = trainer.compute_update
+        update_model = Mock()
 
         def stop_and_compute(*participation: Any) -> Any:
             task.cancel()
+            trainer.update_model = update_model  # type: ignore[method-assign]
             return compute_update(*participation)
 
         trainer.compute_update = stop_and_compute  # type: ignore[method-assign, assignment]
@@ -167,6 +170,7 @@ def test_stop_during_compression_still_publishes_the_round(tmp_path: Path) -> No
         await asyncio.wait({task})
         assert task.cancelled()
         assert (len(node.ledger.records), trainer.step) == (1, 3)
+        assert not update_model.called, "the outer optimizer lacks the update, so the model keeps its own weights"
 
     run_in_cluster(tmp_path, scenario)
 

@@ -24,6 +24,7 @@ REFUSALS = {
     "doctor --bench --bind 127.0.0.1:0": "--bind cannot be combined with --bench",
     "generate run -o a.svg": "--out/-o applies only with --watch",
     "generate run --force": "--force applies only with --watch",
+    "generate run --watch --force": "--force applies only with --out/-o",
     "generate run --length 0": "--length 0 applies only with --watch",
     "generate run --watch --prompts -": "--prompts cannot be combined with --watch",
     "generate run --watch --stop x": "--stop cannot be combined with --watch",

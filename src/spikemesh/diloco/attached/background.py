@@ -94,6 +94,9 @@ class LossRequests:
             request = self._requests.get()
             try:
                 request.loss.set_result(compute_loss(request.theta))
+            except Exception as error:
+                request.loss.set_exception(DataError(f"`evaluate` failed with {type(error).__name__}: {error}"))
+                raise
             finally:
                 if not request.loss.done():
                     request.loss.set_exception(make_loop_error())

@@ -17,7 +17,7 @@ from spikemesh.diloco.attached.mirror import count_weights, read_flat, read_mask
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.tensors import unwrap
 from spikemesh.diloco.outer import OuterConfig
-from spikemesh.diloco.outer.step import MAX_SENT_VALUE
+from spikemesh.diloco.outer.step import MAX_SENT_VALUE, Floats
 from spikemesh.run.attached_model import AttachConfig, ModelDescription
 from spikemesh.run.create import write_run_folder
 from spikemesh.run.folder import RunFolder
@@ -111,16 +111,14 @@ def create_attached_run(
     Raises:
         ValueError: If a weight is not finite.
     """
-    masks, parts = read_masks(model), []
-    for name in model.tensors.trainable:
-        parts.append(read_flat(model, name, masks).float().numpy())
-        if not np.isfinite(parts[-1]).all():
-            raise ValueError(f"{name} contains infinity or NaN, so a run cannot start from it")
-    theta, total_lr = np.concatenate(parts), find_peak_lr(model.optimizers) * sync_every
+    masks = read_masks(model)
+    theta = _read_initial_weights(model, masks)
+    total_lr = find_peak_lr(model.optimizers) * sync_every
     if max_change is None:
         is_adam = all("betas" in optimizer.defaults for optimizer in model.optimizers)
         max_change = (ADAM_MARGIN if is_adam else RANGE_MARGIN) * total_lr
-        largest = min(RANGE_MARGIN * total_lr, MAX_RELATIVE_CHANGE * max(1.0, theta.max(), -theta.min()))
+        weight_scale = max(1.0, theta.max(), -theta.min())
+        largest = min(RANGE_MARGIN * total_lr, MAX_RELATIVE_CHANGE * weight_scale)
     else:
         largest = RANGE_MARGIN / ADAM_MARGIN * max_change
     fields = {
@@ -130,9 +128,25 @@ def create_attached_run(
         "outer": outer_config.to_dict(),
         "tensors": description.tensors,
         "local_tensors": description.local_tensors,
-        "fixed_point_exponent": min(0, max(-64, math.ceil(math.log2(largest / MAX_SENT_VALUE)))),
+        "fixed_point_exponent": _choose_exponent(largest),
     }
     arrays = {MASK_PREFIX + name: np.packbits(mask.numpy().reshape(-1)) for name, mask in masks.items()}
     data = write_tensors(arrays | {INITIAL_WEIGHTS_KEY: theta})
     name = folder.path.absolute().name
     write_run_folder(folder, name, fields, lambda store: store.blobs.put(data), node_options, public=public)
+
+
+def _read_initial_weights(model: AttachedModel, masks: Mapping[str, Tensor]) -> Floats:
+    parts = []
+    for name in model.tensors.trainable:
+        values = read_flat(model, name, masks).float().numpy()
+        if not np.isfinite(values).all():
+            raise ValueError(f"{name} contains infinity or NaN, so a run cannot start from it")
+        parts.append(values)
+    return np.concatenate(parts)
+
+
+def _choose_exponent(largest_change: float) -> int:
+    """Return the smallest fixed-point exponent with which an update can hold `largest_change`, from -64 to 0."""
+    exponent = math.ceil(math.log2(largest_change / MAX_SENT_VALUE))
+    return min(0, max(-64, exponent))

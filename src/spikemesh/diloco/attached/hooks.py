@@ -26,15 +26,16 @@ class Hooks:
     def __init__(self, model: AttachedModel, after_step: Callable[[], None]) -> None:
         self._model, self._after_step = model, after_step
         self._before_load: list[Tensor] | None = None
-        self._is_stepping = self._has_warned = False
+        self._is_stepping = False
+        self._has_warned = False
         self._modules = [module for module in model.module.modules() if [*module.parameters(recurse=False)]]
         # A compiled `optimizer.step` would try to trace its hooks.
-        before, after = map(torch.compiler.disable, (self._begin_step, self._end_step))
-        self._handles = [
-            *(optimizer.register_step_pre_hook(before) for optimizer in model.optimizers),
-            model.optimizers[-1].register_step_post_hook(after),
-            *(module.register_load_state_dict_pre_hook(_on_load) for module in self._modules),  # type: ignore[no-untyped-call]
-        ]
+        before = torch.compiler.disable(self._begin_step)  # type: ignore[no-untyped-call]
+        after = torch.compiler.disable(self._end_step)  # type: ignore[no-untyped-call]
+        self._handles = [optimizer.register_step_pre_hook(before) for optimizer in model.optimizers]
+        self._handles.append(model.optimizers[-1].register_step_post_hook(after))
+        for module in self._modules:
+            self._handles.append(module.register_load_state_dict_pre_hook(_on_load))  # type: ignore[no-untyped-call]
         _HOOKS_BY_MODULE.update(dict.fromkeys(self._modules, self))
 
     def remove(self) -> None:
@@ -50,8 +51,12 @@ class Hooks:
             self._before_load = self._model.copy_shards()
 
     def _undo_load(self) -> None:
-        weights, self._before_load = self._before_load, None
-        if weights is not None and self._model.restore_shards(weights) and not self._has_warned:
+        weights = self._before_load
+        if weights is None:
+            return
+        self._before_load = None
+        had_changed = self._model.restore_shards(weights)
+        if had_changed and not self._has_warned:
             self._has_warned = True
             logger.warning(
                 "spikemesh: discarded the weights from load_state_dict, because an attached model follows its run. "
@@ -75,5 +80,6 @@ def is_attached(model: nn.Module) -> bool:
 
 def _on_load(module: nn.Module, *_: object) -> None:
     # Unlike a bound method, a plain function lets the model be pickled and deep-copied, and ignores the copies.
-    if (hooks := _HOOKS_BY_MODULE.get(module)) is not None:
+    hooks = _HOOKS_BY_MODULE.get(module)
+    if hooks is not None:
         hooks.before_load()

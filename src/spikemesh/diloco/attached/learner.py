@@ -20,7 +20,6 @@ from spikemesh.diloco.attached.local_state import LocalState
 from spikemesh.diloco.attached.mirror import Mirror
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.outer import LrMultiplier, OuterConfig, OuterOptimizer
-from spikemesh.errors import UpdateOutOfScale
 from spikemesh.run.attached_model import AttachConfig, unpack_masks
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import Tensors
@@ -72,7 +71,7 @@ class AttachedLearner:
         masks = unpack_masks(genesis, session.initial_weights)
         self.mirror = Mirror(model, {name: torch.from_numpy(mask) for name, mask in masks.items()}, theta)
         multipliers = zip(self.mirror.spans.values(), find_lr_multipliers(model), strict=True)
-        self._outer = OuterOptimizer(
+        self.outer_optimizer = OuterOptimizer(
             self.mirror.values,
             OuterConfig.from_dict(genesis.outer),
             fixed_point_exponent=genesis.fixed_point_exponent,
@@ -80,6 +79,7 @@ class AttachedLearner:
             evaluate=partial(ask_for_loss, self.mirror.values) if model.can_evaluate else None,
             merged=theta,
             scratch_folder=session.folder.path,
+            max_change_advice="To allow it, start a new run with a larger `max_change`",
         )
         self.mirror.write_masks()
         self.mirror.overwrite_model()
@@ -130,10 +130,12 @@ class AttachedLearner:
     def end_round(self) -> None:
         self.update_model()
         num_rounds = max(self.round_steps, self.sync_every) / self._config.sync_every
-        self._outer.max_change = self._config.max_change * num_rounds * self._peak_lr / self._initial_lr
+        self.outer_optimizer.max_change = self._config.max_change * num_rounds * self._peak_lr / self._initial_lr
+        if self.is_finishing:  # There is no later round in which to send the rest.
+            self.outer_optimizer.config = OuterConfig(topk_fraction=1.0)
         self._local.check_frozen()
         self._last_round = _RoundEnd(step=self.step, is_last=self.is_finishing, buffers=self._model.read_buffers())
-        self._outer.num_tokens = self.num_tokens
+        self.outer_optimizer.num_tokens = self.num_tokens
         self.num_tokens = 0
         self._round_start = self.step
 
@@ -144,26 +146,20 @@ class AttachedLearner:
 
     # --- In jobs
 
-    def rebase(self, theta: Vector) -> None:
-        self._outer.rebase(theta)
+    def set_num_workers(self, num_workers: int) -> None:
+        """Do nothing. The user's optimizer does not depend on the swarm."""
 
-    def reset(self, theta: Vector) -> None:
-        self._outer.reset(theta)
+    def reset_training_state(self) -> None:
+        """Leave the reset to `update_model`, which runs in the user's thread."""
         self._is_reset = True
 
     def evaluate(self) -> float | None:
         if not self._model.can_evaluate:
             return None
-        loss = self._ask_for_loss(self._outer.merged)
+        loss = self._ask_for_loss(self.outer_optimizer.merged)
         return loss if math.isfinite(loss) else None
 
-    def compute_update(self, num_workers: int, staleness: float) -> RoundResult:
-        if self._last_round.is_last:  # There is no later round in which to send the rest.
-            self._outer.config = OuterConfig(topk_fraction=1.0)
-        try:
-            update = self._outer.compute_update(num_workers, staleness)
-        except UpdateOutOfScale as error:
-            raise UpdateOutOfScale(f"{error}. To allow it, start a new run with a larger `max_change`") from error
+    def record_update(self, update: RoundResult) -> None:
         if update.is_clipped and not self._has_clipped:
             self._has_clipped = True
             logger.warning(
@@ -172,7 +168,6 @@ class AttachedLearner:
                 self._config.max_change,
             )
         self._local.save_buffers(self._last_round.buffers, self._last_round.step)
-        return update
 
     def state(self) -> Tensors:
         """Return nothing. Saving the unsent changes in every round would take longer than publishing the rest."""

@@ -71,7 +71,8 @@ class Mirror:
     def overwrite_model(self) -> None:
         """Load the copy into the model, and discard the model's changes since the last exchange."""
         for name, part in self._parts.items():
-            self._write(name, self._last_seen[name].copy_(part))
+            self._last_seen[name].copy_(part)
+            self._write(name, self._last_seen[name])
 
     @contextmanager
     def lend(self, theta: Vector) -> Iterator[None]:
@@ -109,4 +110,6 @@ def read_masks(model: AttachedModel) -> dict[str, Tensor]:
 
 def to_numpy(tensor: Tensor) -> np.ndarray:
     """View a CPU tensor as an array. Low-precision floats, which NumPy may lack, are converted to float32."""
-    return (tensor.float() if tensor.is_floating_point() and tensor.element_size() < 4 else tensor).numpy()
+    if tensor.is_floating_point() and tensor.element_size() < 4:
+        tensor = tensor.float()
+    return tensor.numpy()

@@ -57,8 +57,11 @@ class AttachedModel:
             "evaluate": lambda _: self.evaluate(),
             "reset": lambda _: self.reset_training_state(),
         }
-        while (command := self.ranks.receive(tuple[Operation, str]))[0] != "release":
-            operations[command[0]](command[1])
+        while True:
+            operation, name = self.ranks.receive(tuple[Operation, str])
+            if operation == "release":
+                return
+            operations[operation](name)
 
     def release(self) -> None:
         """On rank 0, let the other ranks return from `follow`."""
@@ -163,13 +166,14 @@ class AttachedModel:
 @contextmanager
 def _preserve_module_state(model: nn.Module) -> Iterator[None]:
     """Restore each module's mode, and the state of its neurons (snnTorch's buffers, SpikingJelly's memories)."""
+    was_training = model.training
     modes = [(module, module.training) for module in model.modules()]
     tables = [vars(module).get(name, {}) for module in model.modules() for name in ("_buffers", "_memories")]
-    copies = [*map(dict, tables)]
+    copies = [dict(table) for table in tables]
     try:
         yield
     finally:
-        model.train(modes[0][1])  # Some modules do more in `train` than set the flag.
+        model.train(was_training)  # Some modules do more in `train` than set the flag.
         for module, is_training in modes:
             module.training = is_training
         for table, copy in zip(tables, copies, strict=True):

@@ -90,7 +90,7 @@ class Settings(BaseConfig, frozen=True, kw_only=True):
 class AttachedNode:
     """A running node that serves the user's loop. Use it from the user's thread.
 
-    The constructor creates or joins the run, and loads the run's weights into the model. The worker is also the node's
+    The constructor creates or joins the run, and loads the run's weights into the model. This object is also the node's
     `run.join.Training`, whose methods the node's threads call.
     """
 
@@ -108,18 +108,17 @@ class AttachedNode:
         self._has_reported_failure = False
         with contextlib.ExitStack() as undo:
             undo.callback(self._losses.close)
-            self._thread = self._join(run, folder) if _is_ticket(run) else self._create_or_resume(Path(run))
+            if _is_ticket(run):
+                self._thread = self._join(run, folder)
+            else:
+                self._thread = self._create_or_resume(Path(run))
             undo.callback(self.abort)
             self._start_training()
             logger.warning("spikemesh: %s", self._summary)  # Otherwise a mistyped folder would go unnoticed.
-            try:
-                self.ticket = get_current_ticket(self.folder)
-            except ModerationError:  # A member can outlive its invite.
-                self.ticket = get_current_ticket(self.folder, invite=False)
+            self.ticket = _read_ticket(self.folder)
             self._wait_for_workers()
             undo.pop_all()
-        seed = blake3(self._session.node.id + self.learner.step.to_bytes(8)).digest(4)
-        self.data_seed = int.from_bytes(seed) >> 2  # 30 bits, so that adding an epoch or a rank cannot overflow int32.
+        self.data_seed = _derive_data_seed(self._session.node.id, self.learner.step)
 
     def _create_or_resume(self, path: Path) -> NodeThread:
         settings, self.folder = self._settings, RunFolder(path)
@@ -183,7 +182,8 @@ class AttachedNode:
         self._hook.start()
 
     def _explain_failed_start(self) -> BaseException:
-        if self._thread.ended.done() and (error := self._thread.ended.exception()):
+        error = self._thread.ended.exception() if self._thread.ended.done() else None
+        if error is not None:
             return error
         return TicketError("the ticket has no invite. Ask the run's admin for a ticket from `spikemesh admin invite`.")
 
@@ -266,13 +266,17 @@ class AttachedNode:
             self.abort()
         self._thread.ended.result()
         if is_flushed:
-            ledger = self._session.node.ledger
-            learner.reset(ledger.materialize(ledger.replica.accumulator))
-            learner.mirror.overwrite_model()
-            self.digest = ledger.replica.accumulator.digest.hex()
+            self._load_merged_weights()
         else:
             logger.warning("spikemesh: the last round was not published, so the model keeps this worker's own weights")
         return self
+
+    def _load_merged_weights(self) -> None:
+        ledger = self._session.node.ledger
+        accumulator = ledger.replica.accumulator
+        self.learner.outer_optimizer.reset(ledger.materialize(accumulator))
+        self.learner.mirror.overwrite_model()
+        self.digest = accumulator.digest.hex()
 
     def _publish_last_round(self, timeout_s: float) -> bool:
         """Return whether all training has been published, or was discarded by a rollback or the self-check."""
@@ -293,10 +297,14 @@ class AttachedNode:
         work = self._session.node.finish_training(wait_for_others=self._settings.workers > 1)
         delivery = self._thread.submit(work)
         start_s = time.monotonic()
-        self._wait_while(lambda: not delivery.done() and time.monotonic() < start_s + min(timeout_s, QUIET_EXIT_S))
+
+        def wait_until(end_s: float) -> None:
+            self._wait_while(lambda: not delivery.done() and time.monotonic() < end_s)
+
+        wait_until(start_s + min(timeout_s, QUIET_EXIT_S))
         if not delivery.done() and timeout_s > QUIET_EXIT_S:
             logger.warning("spikemesh: waiting up to %g s for workers that are still training or offline", timeout_s)
-        self._wait_while(lambda: not delivery.done() and time.monotonic() < start_s + timeout_s)
+        wait_until(start_s + timeout_s)
         if delivery.cancel():
             logger.warning(
                 "spikemesh: stopped waiting for the other workers after %g s. To exchange the remaining updates, run "
@@ -359,6 +367,19 @@ def _check_arguments(run: str | Path, folder: Path | None, settings: Settings) -
         run_folder.require_new()
 
 
+def _read_ticket(folder: RunFolder) -> str:
+    try:
+        return get_current_ticket(folder)
+    except ModerationError:  # A member can outlive its invite.
+        return get_current_ticket(folder, invite=False)
+
+
+def _derive_data_seed(node_id: bytes, step: int) -> int:
+    """Return a seed of 30 bits, so that adding an epoch or a rank to it cannot overflow int32."""
+    digest = blake3(node_id + step.to_bytes(8)).digest(4)
+    return int.from_bytes(digest) >> 2
+
+
 def _is_ticket(run: str | Path) -> bool:
     """Return whether `run` looks like a ticket, even a damaged one, and not like a folder such as "spikemesh-run"."""
     text = "".join(str(run).split()).lower()
@@ -367,10 +388,16 @@ def _is_ticket(run: str | Path) -> bool:
 
 def _iter_default_folders(ticket: str) -> Iterator[Path]:
     name = decode_ticket(ticket).run_id.hex()[:12]
-    return (Path("runs", name if number == 1 else f"{name}-{number}") for number in itertools.count(1))
+    yield Path("runs", name)
+    for number in itertools.count(2):
+        yield Path("runs", f"{name}-{number}")
 
 
 def _log_event(event: Event) -> None:
-    is_problem = event.is_important and not isinstance(event, ROUTINE_EVENTS)
-    level = logging.WARNING if is_problem else logging.INFO if event.is_important else logging.DEBUG
+    if not event.is_important:
+        level = logging.DEBUG
+    elif isinstance(event, ROUTINE_EVENTS):
+        level = logging.INFO
+    else:
+        level = logging.WARNING
     logger.log(level, "spikemesh: %s", event)

@@ -91,7 +91,8 @@ def attach(
         (60, 2)
     """
     errors.require_extras("node", what="attach")
-    optimizers = [*map(_unwrap_optimizer, optimizer if isinstance(optimizer, Sequence) else [optimizer])]
+    wrapped_optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer]
+    optimizers = [_unwrap_optimizer(wrapped) for wrapped in wrapped_optimizers]
     if not isinstance(model, nn.Module) or not optimizers:
         raise ValueError(f"expected a torch.nn.Module and an optimizer, got {type(model).__name__} and {optimizer!r}")
     if not isinstance(run, str | os.PathLike) or not str(run).strip():
@@ -112,13 +113,15 @@ def attach(
         public=public,
     )
     attached = AttachedModel(model, optimizers, evaluate)
-    return Swarm(attached, lambda: AttachedNode(attached, run, None if folder is None else Path(folder), settings))
+    folder_path = None if folder is None else Path(folder)
+    return Swarm(attached, lambda: AttachedNode(attached, run, folder_path, settings))
 
 
 def _unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
     """Return the optimizer inside the wrappers of libraries such as Accelerate and Lightning."""
     if type(optimizer).__name__ == "LightningOptimizer" or not hasattr(optimizer, "_optimizer_step_post_hooks"):
-        if not isinstance(inner := getattr(optimizer, "optimizer", None), Optimizer):
+        inner = getattr(optimizer, "optimizer", None)
+        if not isinstance(inner, Optimizer):
             raise ValueError(f"expected a torch.optim.Optimizer, got {type(optimizer).__name__}")
         return _unwrap_optimizer(inner)
     return optimizer
@@ -163,19 +166,23 @@ class Swarm:
         ranks, status = self._model.ranks, _Status()
         if ranks.rank:
             self._model.follow()
-            if (status := ranks.receive(_Status)).error:
+            status = ranks.receive(_Status)
+            if status.error:
                 raise errors.SpikemeshError(f"rank 0 failed: {status.error}")
         else:
             try:
-                worker = work()
-                status = _Status(worker.learner.step, worker.data_seed, worker.digest, worker.ticket)
+                node = work()
+                status = _Status(node.learner.step, node.data_seed, node.digest, node.ticket)
             except BaseException as error:
                 status = _Status(error=f"{type(error).__name__}: {error}")
                 raise
             finally:
                 self._model.release()
                 ranks.send(status)
-        self.step, self.data_seed, self.digest, self._ticket, _ = status
+        self.step = status.step
+        self.data_seed = status.data_seed
+        self.digest = status.digest
+        self._ticket = status.ticket
 
     def _after_step(self) -> None:
         self.step += 1
@@ -231,7 +238,8 @@ class Swarm:
             self._run_on_rank_0(lambda: self._node.close())  # type: ignore[union-attr]
 
     def _detach(self) -> bool:
-        hooks, self._hooks = self._hooks, None
+        hooks = self._hooks
+        self._hooks = None
         _OPEN_SWARMS.discard(self)
         if hooks is not None:
             hooks.remove()

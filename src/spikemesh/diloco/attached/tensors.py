@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -51,28 +51,12 @@ class ModelTensors:
             ValueError: If the optimizers do not train this model, or if a parameter cannot be shared.
         """
         optimized = {id(p): p for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]}
-        modules, tensors, first_names = [*_iter_modules(model)], cls(), dict[int, str]()
-        parameters = {
-            prefix + attribute: parameter
-            for prefix, module in modules
-            for attribute, parameter in module.named_parameters(recurse=False, remove_duplicate=False)
-        }
-        for name, parameter in sorted(parameters.items()):
-            _check_parameter(name, parameter)
-            if first_names.setdefault(id(parameter), name) != name:
-                tensors.tied[name] = first_names[id(parameter)]
-            elif parameter.requires_grad and id(parameter) in optimized and parameter.numel():
-                tensors.trainable[name] = parameter
-            else:
-                tensors.frozen[name] = parameter
-        for prefix, module in modules:
-            for attribute, _ in module.named_buffers(recurse=False, remove_duplicate=False):
-                pruned = f"{prefix}{attribute.removesuffix('_mask')}_orig"
-                if attribute.endswith("_mask") and pruned in tensors.trainable:
-                    tensors.masks[pruned] = Buffer(module, attribute)
-                elif attribute not in module._non_persistent_buffers_set:
-                    tensors.buffers[prefix + attribute] = Buffer(module, attribute)
-        if foreign := [p for key, p in optimized.items() if key not in first_names and p.requires_grad]:
+        tensors = cls()
+        tensors._add_parameters(model, optimized_ids=optimized.keys())
+        tensors._add_buffers(model)
+        known_ids = {id(parameter) for parameter in (tensors.trainable | tensors.frozen).values()}
+        foreign = [p for p in optimized.values() if id(p) not in known_ids and p.requires_grad]
+        if foreign:
             raise ValueError(
                 f"the optimizer has a parameter of shape {[*foreign[0].shape]} that is not in the model. Pass a module "
                 "that contains everything that you train, such as nn.ModuleList([encoder, head]). With FSDP2, create "
@@ -82,6 +66,32 @@ class ModelTensors:
             raise ValueError("there is nothing to train: none of the optimizer's parameters requires a gradient")
         return tensors
 
+    def _add_parameters(self, model: nn.Module, optimized_ids: Container[int]) -> None:
+        parameters = {
+            prefix + attribute: parameter
+            for prefix, module in _iter_modules(model)
+            for attribute, parameter in module.named_parameters(recurse=False, remove_duplicate=False)
+        }
+        first_names: dict[int, str] = {}
+        for name, parameter in sorted(parameters.items()):
+            _check_parameter(name, parameter)
+            first_name = first_names.setdefault(id(parameter), name)
+            if first_name != name:
+                self.tied[name] = first_name
+            elif parameter.requires_grad and id(parameter) in optimized_ids and parameter.numel():
+                self.trainable[name] = parameter
+            else:
+                self.frozen[name] = parameter
+
+    def _add_buffers(self, model: nn.Module) -> None:
+        for prefix, module in _iter_modules(model):
+            for attribute, _ in module.named_buffers(recurse=False, remove_duplicate=False):
+                pruned = f"{prefix}{attribute.removesuffix('_mask')}_orig"
+                if attribute.endswith("_mask") and pruned in self.trainable:
+                    self.masks[pruned] = Buffer(module, attribute)
+                elif attribute not in module._non_persistent_buffers_set:
+                    self.buffers[prefix + attribute] = Buffer(module, attribute)
+
 
 def unwrap(module: nn.Module) -> nn.Module:
     """Remove the wrappers around `module`, such as DDP and `torch.compile`."""
@@ -90,12 +100,16 @@ def unwrap(module: nn.Module) -> nn.Module:
     children = dict(module.named_children())
     if "_fsdp_wrapped_module" in children:
         raise ValueError("FullyShardedDataParallel is not supported. Use torch.distributed.fsdp.fully_shard (FSDP2)")
-    return next((unwrap(children[name]) for name in WRAPPED_CHILDREN if name in children), module)
+    for name in WRAPPED_CHILDREN:
+        if name in children:
+            return unwrap(children[name])
+    return module
 
 
 def _iter_modules(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module]]:
     """Yield every module with its state dict prefix. Unlike `named_children`, this repeats a shared module."""
-    yield prefix, (module := unwrap(module))
+    module = unwrap(module)
+    yield prefix, module
     for name, child in module._modules.items():
         if child is not None:
             yield from _iter_modules(child, f"{prefix}{name}.")

@@ -75,6 +75,13 @@ class LrMultiplier(NamedTuple):
     factor: float
 
 
+class _ChangeSize(NamedTuple):
+    scaled_rms: float
+    """The root mean square of the changes, each divided by its learning-rate multiplier."""
+    largest: float
+    """The largest magnitude of a change."""
+
+
 class OuterOptimizer:
     """Asynchronous DiLoCo (Douillard et al. 2023) with top-k sparsification and error reset, for one worker.
 
@@ -88,6 +95,7 @@ class OuterOptimizer:
             its multiplier. Otherwise the changes to a tensor with a small learning rate would rarely be sent.
         max_change: The largest plausible root-mean-square change of the parameters in one round, after dividing each
             by its learning-rate multiplier. A larger update is withheld.
+        max_change_advice: A sentence that tells the user how to raise `max_change`, if that is possible.
         evaluate: Returns the held-out loss of the live weights. If given, a clearly harmful update is withheld.
         merged: The merged weights [A], as for `rebase`. By default, a copy of the live weights.
         scratch_folder: Where large temporary files go (see `Scratch`).
@@ -107,6 +115,7 @@ class OuterOptimizer:
         fixed_point_exponent: int = -26,
         lr_multipliers: Sequence[LrMultiplier] = (),
         max_change: float = math.inf,
+        max_change_advice: str = "",
         evaluate: Callable[[], float] | None = None,
         merged: Vector | None = None,
         scratch_folder: Path | None = None,
@@ -117,6 +126,7 @@ class OuterOptimizer:
         # A factor of 0 means a frozen tensor, which has no changes to rescale.
         self._lr_multipliers = [multiplier for multiplier in lr_multipliers if multiplier.factor]
         self._exponent = fixed_point_exponent
+        self._max_change_advice = max_change_advice
         self._evaluate = evaluate
         self._scratch_folder = scratch_folder
         self.max_change = max_change
@@ -187,14 +197,8 @@ class OuterOptimizer:
         size = self.num_coordinates
         weight = compute_update_weight(fraction, num_workers, staleness)
         top_k = TiledTopK(fraction)
-        sum_of_squares = 0.0
-        largest = 0.0
-        for span, local_update in self._iter_local_update():
-            scores = self._divide_by_lr(local_update, span)
-            top_k.count(scores)
-            sum_of_squares += _sum_squares(scores)
-            largest = max(largest, local_update.max(), -local_update.min())
-        self._check_scale(math.sqrt(sum_of_squares / size) - self._kept_change)
+        change = self._measure_local_update(top_k)
+        self._check_scale(change.scaled_rms - self._kept_change)
         self._num_rounds += 1
         momentum = compute_momentum(fraction, num_workers, self._num_rounds)
         encoded = encode_tiles(self._extract_tiles(top_k, momentum), size, self._scratch_folder)
@@ -207,7 +211,7 @@ class OuterOptimizer:
             weight=weight,
             num_tokens=num_tokens,
             num_sent=int(delta.num_sent.sum()),
-            is_clipped=bool(largest > math.ldexp(MAX_SENT_VALUE, self._exponent)),
+            is_clipped=bool(change.largest > math.ldexp(MAX_SENT_VALUE, self._exponent)),
             loss_change=loss_change,
         )
 
@@ -215,6 +219,17 @@ class OuterOptimizer:
         """Yield each tile's slice, and a new array with `live - merged` for it."""
         for span in iter_tiles(self.num_coordinates):
             yield span, self.live[span] - self._merged[span]
+
+    def _measure_local_update(self, top_k: TiledTopK) -> _ChangeSize:
+        """Return the size of the local update. The same pass lets `top_k` count the values, to find its threshold."""
+        sum_of_squares = 0.0
+        largest = 0.0
+        for span, local_update in self._iter_local_update():
+            scores = self._divide_by_lr(local_update, span)
+            top_k.count(scores)
+            sum_of_squares += _sum_squares(scores)
+            largest = max(largest, local_update.max(), -local_update.min())
+        return _ChangeSize(scaled_rms=math.sqrt(sum_of_squares / self.num_coordinates), largest=largest)
 
     def _extract_tiles(self, top_k: TiledTopK, momentum: float) -> Iterator[QuantizedDelta]:
         """Yield what each tile sends, and leave the rest of its local update in the live weights."""
@@ -246,9 +261,11 @@ class OuterOptimizer:
                 "in fp16 or faulty hardware"
             )
         if change > self.max_change + ROUNDING_TOLERANCE:
+            advice = f". {self._max_change_advice}" if self._max_change_advice else ""
             raise UpdateOutOfScale(
                 f"the weights changed by {change:.2g}, but the run's learning rate explains at most "
                 f"{self.max_change:.2g}. The likely cause is an optimizer with a higher learning rate than the run's"
+                + advice
             )
 
     def _check_loss(self, delta: PackedDelta, weight: int) -> float | None:
@@ -257,11 +274,7 @@ class OuterOptimizer:
             return None
         with self.use_merged_weights():
             before = self._evaluate()
-            for span in iter_tiles(self.num_coordinates):
-                sent = delta.get_tile(span).unpack()
-                updated = self.live[span]
-                updated[sent.indices] += sent.dequantize(self._exponent) * np.float32(weight / WEIGHT_ONE)
-                self.live[span] = updated
+            self._add_to_live(delta, weight)
             after = self._evaluate()
         if not math.isfinite(before):
             return None  # The merged model is broken already, so there is nothing to compare with.
@@ -272,6 +285,14 @@ class OuterOptimizer:
                 "learning rate that is too high, or training data that differs greatly from the held-out data"
             )
         return after - before
+
+    def _add_to_live(self, delta: PackedDelta, weight: int) -> None:
+        factor = np.float32(weight / WEIGHT_ONE)
+        for span in iter_tiles(self.num_coordinates):
+            sent = delta.get_tile(span).unpack()
+            updated = self.live[span]
+            updated[sent.indices] += sent.dequantize(self._exponent) * factor
+            self.live[span] = updated
 
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
         """Return the local update and the counters. The node stores the merged weights.
@@ -326,5 +347,6 @@ def check_state(state: State, spec: StateSpec) -> None:
         raise InvalidData(f"the saved training state may be from another run: expected {expected}, got {actual}")
     for name in expected:
         values = state[name]
-        if not is_finite(values) or (values.dtype == np.int64 and values[:].min() < 0):
+        has_negative_counter = values.dtype == np.int64 and values[:].min() < 0
+        if has_negative_counter or not is_finite(values):
             raise InvalidData(f"the saved training state is damaged: {name} has non-finite values or negative counters")

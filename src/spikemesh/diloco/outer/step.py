@@ -86,7 +86,8 @@ def compute_momentum(topk_fraction: float, num_workers: int, num_rounds: int) ->
     low, because the direction of descent changes quickly in the first rounds.
     """
     warmup = num_rounds / (num_rounds + MOMENTUM_WARMUP_ROUNDS)
-    return min(1 - 1 / math.cbrt(estimate_senders(topk_fraction, num_workers)), warmup, MAX_MOMENTUM)
+    num_senders = estimate_senders(topk_fraction, num_workers)
+    return min(1 - 1 / math.cbrt(num_senders), warmup, MAX_MOMENTUM)
 
 
 def compress(
@@ -96,8 +97,11 @@ def compress(
     codebook = DENSE if topk_fraction == 1 else TOP_K
     floor, limit = np.ldexp([MIN_SENT_VALUE, MAX_SENT_VALUE], fixed_point_exponent).astype(np.float32)
     selected = np.clip(values[indices], -limit, limit)
-    if codebook is TOP_K and not (is_sent := np.abs(selected) >= floor).all():
-        indices, selected = indices[is_sent], selected[is_sent]
+    if codebook is TOP_K:
+        is_sent = np.abs(selected) >= floor
+        if not is_sent.all():
+            indices = indices[is_sent]
+            selected = selected[is_sent]
     return QuantizedDelta.from_values(selected, indices, len(values), codebook, fixed_point_exponent)
 
 

@@ -141,7 +141,7 @@ class Trainer:
 
     @property
     def round_steps(self) -> int:
-        """The number of inner steps since the last `compute_update`."""
+        """The number of inner steps since the last `end_round`."""
         return self._round_steps
 
     @property
@@ -174,17 +174,12 @@ class Trainer:
 
         return self._accumulator.run_within_memory(self.model, compute_loss)
 
-    def reset(self, theta: Vector) -> None:
-        """Continue from the merged weights `theta` [A] like a worker that has just joined, but with new batches."""
-        self.outer_optimizer.reset(theta)
+    def reset_training_state(self) -> None:
+        """Restart AdamW and the round, like a worker that has just joined, but with new batches."""
         self._optimizer.reset()
         self._runner.reset()
         self._round_steps = 0
         self._round_lr = 0.0
-
-    def rebase(self, theta: Vector) -> None:
-        """Switch to the merged weights `theta` [A], and keep this worker's unpublished changes on top of them."""
-        self.outer_optimizer.rebase(theta)
 
     def train(self, num_steps: int, progress: float) -> list[StepStatistics]:
         """Take `num_steps` steps without a node. `progress` is that of the first step."""
@@ -209,31 +204,26 @@ class Trainer:
         )
 
     def end_round(self) -> None:
-        """Do nothing. The loop waits for `compute_update`, which reads the model itself."""
-
-    def update_model(self) -> None:
-        """Do nothing, because the outer optimizer works on the model itself."""
-
-    def compute_update(self, num_workers: int, staleness: float = 0.0) -> RoundResult:
-        """End the round and return the update to publish.
-
-        Args:
-            num_workers: The expected number of workers in this round, including this one. The more workers there are,
-                the less each update counts.
-            staleness: How much slower this worker was than the others. It is 2.0 if they each published three updates
-                during this one round. A stale update counts less.
+        """Set the limit of the outer optimizer's scale check from this round's learning rates.
 
         Raises:
             ValueError: If no step was taken in this round.
-            UpdateWithheld: If the update is not finite, far out of scale or clearly harmful. Call `reset` afterward.
         """
         if self._round_steps == 0:
             raise ValueError("there is no update to publish: call train() first")
         self.outer_optimizer.max_change = self.train_config.compute_max_change(self._round_lr)
         self._round_steps = 0
         self._round_lr = 0.0
+
+    def update_model(self) -> None:
+        """Do nothing, because the outer optimizer works on the model itself."""
+
+    def set_num_workers(self, num_workers: int) -> None:
+        """Choose AdamW's beta1 for the next round."""
         self._optimizer.in_swarm = num_workers > 1
-        return self.outer_optimizer.compute_update(num_workers, staleness)
+
+    def record_update(self, update: RoundResult) -> None:
+        """Do nothing, because `state` has everything that must be saved."""
 
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
         """Return the step counters and the states of the outer optimizer and AdamW. The arrays are not copies."""

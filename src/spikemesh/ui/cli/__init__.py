@@ -116,7 +116,8 @@ def main() -> None:
         expected = first_expected_error(error) or translate_os_error(error)
         if expected is None:
             raise
-        if message := format_error(expected):
+        message = format_error(expected)
+        if message:
             # Escape control characters, because the message may quote untrusted files.
             text = "\n".join(map(escape_name, message.split("\n")))
             with contextlib.suppress(OSError):  # If stderr cannot be written, the exit code still reports the error.
@@ -127,8 +128,10 @@ def main() -> None:
 def _find_subcommand() -> str | None:
     """Return the first argument, from the command line or from the line that a shell asks to complete."""
     words = sys.argv
-    if instruction := os.environ.get("_SPIKEMESH_COMPLETE"):
-        words = os.environ.get("COMP_WORDS" if instruction == "complete_bash" else "_TYPER_COMPLETE_ARGS", "").split()
+    instruction = os.environ.get("_SPIKEMESH_COMPLETE")
+    if instruction:
+        variable = "COMP_WORDS" if instruction == "complete_bash" else "_TYPER_COMPLETE_ARGS"
+        words = os.environ.get(variable, "").split()
     return words[1] if len(words) > 1 else None
 
 

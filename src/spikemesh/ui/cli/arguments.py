@@ -9,7 +9,7 @@ import os
 import re
 import stat
 import textwrap
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -51,18 +51,23 @@ class Subcommand(TyperCommand):
         return [piece.strip("{}") for piece in super().collect_usage_pieces(ctx)]
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
-        rows = [
-            (getattr(param, "rich_help_panel", None) or f"{param.param_type_name.capitalize()}s", _simplify(*row))
-            for param in self.get_params(ctx)
-            if (row := param.get_help_record(ctx)) is not None
-        ]
-        _write_sections(formatter, rows)
+        sections: dict[str, list[tuple[str, str]]] = {}
+        for param in self.get_params(ctx):
+            row = param.get_help_record(ctx)
+            if row is None:
+                continue
+            heading = getattr(param, "rich_help_panel", None) or f"{param.param_type_name.capitalize()}s"
+            sections.setdefault(heading, []).append(_simplify(*row))
+        for heading, rows in sections.items():
+            with formatter.section(heading):
+                formatter.write_dl(rows)
 
     def shell_complete(self, ctx: Any, incomplete: str) -> list[Any]:
         """Shorten each option's description. Typer wraps a long one, and fish would offer each line as a candidate."""
         items = super().shell_complete(ctx, incomplete)
         for item in items:
-            item.help = textwrap.shorten((item.help or "").partition(". ")[0], 50, placeholder="...")
+            first_sentence, _, _ = (item.help or "").partition(". ")
+            item.help = textwrap.shorten(first_sentence, 50, placeholder="...")
         return items
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -72,10 +77,12 @@ class Subcommand(TyperCommand):
             return remaining
         raw_values, _, _ = self.make_parser(ctx).parse_args(args=original_args)
         for parameter in self.params:
-            if parameter.type.name in PATH_TYPES and "" in _as_sequence(raw_values.get(parameter.name or "")):
+            is_path = parameter.type.name in PATH_TYPES
+            if is_path and "" in _as_sequence(raw_values.get(parameter.name or "")):
                 raise typer.BadParameter(EMPTY_PATH_ERROR, ctx=ctx, param=parameter)
             for value in _as_sequence(ctx.params.get(parameter.name or "")):
-                if problem := find_problem(value, is_path=parameter.type.name in PATH_TYPES):
+                problem = find_problem(value, is_path=is_path)
+                if problem:
                     raise typer.BadParameter(problem, ctx=ctx, param=parameter)
         return remaining
 
@@ -123,16 +130,6 @@ def without_column_option() -> Iterator[None]:
 def _simplify(name: str, text: str) -> tuple[str, str]:
     """Shorten an option's help: show `<int range>` as `<int>`, and omit huge bounds, such as those of a seed."""
     return name.replace(" range>", ">"), re.sub(r"; 0<=x<=\d{17,}|  \[0<=x<=\d{17,}\]", "", text)
-
-
-def _write_sections(formatter: Any, rows: Iterable[tuple[str, tuple[str, str]]]) -> None:
-    """Write `(heading, (name, help))` rows grouped by heading, in order of first appearance."""
-    sections: dict[str, list[tuple[str, str]]] = {}
-    for heading, row in rows:
-        sections.setdefault(heading, []).append(row)
-    for heading, section in sections.items():
-        with formatter.section(heading):
-            formatter.write_dl(section)
 
 
 def _as_sequence(value: object) -> Sequence[object]:

@@ -69,7 +69,11 @@ class Quantization(StrEnum):
     @property
     def weight_format(self) -> Literal["float", "int8", "int4"]:
         """The inference engine's name for this choice."""
-        return "int8" if self is Quantization.INT8 else "int4" if self is Quantization.INT4 else "float"
+        if self is Quantization.INT8:
+            return "int8"
+        if self is Quantization.INT4:
+            return "int4"
+        return "float"
 
 
 QUANTIZE_OPTION = typer.Option(help="Quantize the weights to 8 or 4 bits for inference, with one scale per neuron.")

@@ -80,7 +80,11 @@ def translate_os_error(error: BaseException) -> SpikemeshError | None:
     A broken pipe gets an empty message, because it is normal for a reader such as `head` to exit early.
     """
     if isinstance(error, BaseExceptionGroup):
-        return next((known for inner in error.exceptions if (known := translate_os_error(inner)) is not None), None)
+        for inner in error.exceptions:
+            known = translate_os_error(inner)
+            if known is not None:
+                return known
+        return None
     if isinstance(error, BrokenPipeError):
         return SpikemeshError()
     if isinstance(error, OSError):

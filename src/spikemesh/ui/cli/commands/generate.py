@@ -111,7 +111,9 @@ def generate(
         refuse_options(context, ["prompts", "stop", "top_k", "top_p", "as_json"], "cannot be combined with --watch")
         from spikemesh.ui.cli.render.spikes import print_spikes, save_spikes
 
-        if out is not None:
+        if out is None:
+            refuse_options(context, ["force"], "applies only with --out/-o")
+        else:
             require_new_file(out, force=force)
             require_extras("plot", what="saving an image")
         num_bytes = DEFAULT_WATCH_LENGTH if length is None else length
@@ -184,6 +186,7 @@ def _stream_text(prompt: bytes, completion: Iterator[int]) -> None:
     decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
     sanitize = sanitize_text if sys.stdout.isatty() else str
     for part in chain([prompt], (bytes([byte]) for byte in completion)):
-        if characters := decoder.decode(part):
+        characters = decoder.decode(part)
+        if characters:
             print(sanitize(characters), end="", flush=True)
     print(sanitize(decoder.decode(b"", final=True)))

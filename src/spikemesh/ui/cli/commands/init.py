@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -32,6 +33,20 @@ from spikemesh.ui.cli.options import (
 from spikemesh.ui.cli.render.node import describe_ticket
 from spikemesh.ui.cli.render.text import escape_name, format_model_size
 from spikemesh.ui.display.progress import show_progress
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Options:
+    """The parsed options of `init` that apply both to a new model and to a trained one."""
+
+    name: str
+    data: Path | None
+    column: str | None
+    eval_data: Path | None
+    preset: str | None
+    overrides: Mapping[str, object]
+    buckets: Sequence[str]
+    public: bool
 
 
 def init(
@@ -126,84 +141,64 @@ def init(
     run = RunFolder(folder)
     buckets = parse_bucket_urls(bucket)
     run.require_new()
-    from spikemesh.run.capacity import check_initial_weights_fit
     from spikemesh.utils.files.hub import check_dataset_exists
 
     check_dataset_exists(data)
     check_dataset_exists(eval_data)
-    if model is not None:
-        _create_from_model(
-            run,
-            model,
-            data,
-            column=column,
-            eval_data=eval_data,
-            buckets=buckets,
-            preset=preset,
-            overrides=overrides,
-            name=name,
-            public=public,
-        )
+    options = _Options(
+        name=name,
+        data=data,
+        column=column,
+        eval_data=eval_data,
+        preset=preset,
+        overrides=overrides,
+        buckets=buckets,
+        public=public,
+    )
+    if model is None:
+        _create_from_scratch(run, seed, options)
     else:
-        preset = preset or DEFAULT_PRESET
-        column = column or "text"
-        configs = parse_option(partial(load_preset, overrides=overrides), preset)
-        check_initial_weights_fit(folder, configs.model.graph.num_parameters)
-        _create_from_scratch(
-            run,
-            data,
-            column=column,
-            preset=preset,
-            overrides=overrides,
-            name=name,
-            seed=seed,
-            options={**make_eval_options(eval_data, column), "bucket": buckets},
-            public=public,
-        )
-    print(f"run {run.read_run_id().hex()} in {folder}")
-    graph = read_model_config(run.read_genesis()).graph
-    print(f"the model has {format_model_size(graph.num_weights, graph.num_parameters)}")
+        _create_from_model(run, model, options)
+    _print_summary(run, options)
+
+
+def _print_summary(run: RunFolder, options: _Options) -> None:
     from spikemesh.run.keys import get_admin_key_path
 
-    print(f"the admin key is {escape_name(get_admin_key_path(run.read_genesis().admin))}")
+    genesis = run.read_genesis()
+    print(f"run {run.read_run_id().hex()} in {run.path}")
+    graph = read_model_config(genesis).graph
+    print(f"the model has {format_model_size(graph.num_weights, graph.num_parameters)}")
+    print(f"the admin key is {escape_name(get_admin_key_path(genesis.admin))}")
     print("back it up and keep it secret: whoever has it controls the run, and it cannot be replaced")
-    if public:
+    if options.public:
         saved = run.read_config()
         text = saved.eval_data or f"the held-out part of {saved.data or 'the standard library'}"
         print(f"the run is public. Your node will validate guests' updates on {escape_name(text)} (see --eval-data)")
-    print(f"start the run's first node with: spikemesh join {quote_path(folder)}")
-    if buckets:
+    print(f"start the run's first node with: spikemesh join {quote_path(run.path)}")
+    if options.buckets:
         print(describe_ticket(run))
 
 
-def _create_from_model(
-    run: RunFolder,
-    source: Path,
-    data: Path | None,
-    *,
-    column: str | None,
-    eval_data: Path | None,
-    buckets: Sequence[str],
-    preset: str | None,
-    overrides: Mapping[str, object],
-    name: str,
-    public: bool,
-) -> None:
+def _create_from_model(run: RunFolder, source: Path, options: _Options) -> None:
     from spikemesh.lm.create import PretrainedModel, create_run_from_model, inherit_options
 
-    model = parse_option(partial(PretrainedModel.read, preset=preset, overrides=overrides), source)
+    read_model = partial(PretrainedModel.read, preset=options.preset, overrides=options.overrides)
+    model = parse_option(read_model, source)
     with show_progress() as progress:
-        options, corpus = inherit_options(source, data, column, eval_data, progress)
+        inherited, corpus = inherit_options(source, options.data, options.column, options.eval_data, progress)
+        node_options = {**inherited, "bucket": options.buckets}
         create_run_from_model(
-            run, model, name=name, node_options={**options, "bucket": buckets}, public=public, progress=progress
+            run, model, name=options.name, node_options=node_options, public=options.public, progress=progress
         )
     if corpus is not None:
         _print_dataset(describe_dataset(corpus))
-    dataset = options.get("data", "Python's standard library, unless you pass --data to `spikemesh join`")
+    dataset = inherited.get("data", "Python's standard library, unless you pass --data to `spikemesh join`")
     print(escape_name(f"the node will train on {dataset}"))
-    if others := [option for option in options if option not in ("data", "column", "keep-gb")]:
+    others = [option for option in inherited if option not in ("data", "column", "keep-gb")]
+    if others:
         print(f"its other options are {', '.join(others)} (see `spikemesh config {quote_path(run.path)}`)")
-    if preset is None and model.preset is not None:
+    if options.preset is None and model.preset is not None:
         print(f"the training hyperparameters are those of the closest preset, {model.preset} (see --preset)")
 
 
@@ -211,35 +206,32 @@ def _print_dataset(dataset: DatasetLoaded) -> None:
     print("\n".join(map(escape_name, str(dataset).split("\n"))))
 
 
-def _create_from_scratch(
-    run: RunFolder,
-    data: Path | None,
-    *,
-    column: str,
-    preset: str,
-    overrides: Mapping[str, object],
-    name: str,
-    seed: int,
-    options: Mapping[str, object],
-    public: bool,
-) -> None:
+def _create_from_scratch(run: RunFolder, seed: int, options: _Options) -> None:
+    from spikemesh.run.capacity import check_initial_weights_fit
+
+    preset = options.preset or DEFAULT_PRESET
+    column = options.column or "text"
+    configs = parse_option(partial(load_preset, overrides=options.overrides), preset)
+    check_initial_weights_fit(run.path, configs.model.graph.num_parameters)
+    eval_options = make_eval_options(options.eval_data, column)
     from spikemesh.lm.data import Corpus
 
     with show_progress() as progress:
-        corpus = Corpus.load(data, column=column, progress=progress)
-    if data is not None:
+        corpus = Corpus.load(options.data, column=column, progress=progress)
+    if options.data is not None:
         _print_dataset(describe_dataset(corpus))
     from spikemesh.lm.create import create_run
 
+    dataset_options = make_dataset_options(options.data, column)
     with show_progress() as progress:
         create_run(
             run,
             data=corpus,
-            name=name,
+            name=options.name,
             preset=preset,
             seed=seed,
-            overrides=overrides,
-            node_options={**options, **make_dataset_options(data, column)},
-            public=public,
+            overrides=options.overrides,
+            node_options={**eval_options, "bucket": options.buckets, **dataset_options},
+            public=options.public,
             progress=progress,
         )

@@ -76,7 +76,6 @@ def _describe_model(path: Path) -> dict[str, Any] | None:
 
 
 def _build_json(report: InspectReport) -> dict[str, object]:
-    recipe = report.recipe
     return {
         **select_fields(report, "path", "content_hash", "checksum", "size_bytes", "num_elements", "density"),
         "non_finite": report.num_non_finite,
@@ -92,17 +91,22 @@ def _build_json(report: InspectReport) -> dict[str, object]:
             for tensor in report.tensors
         ],
         "ignored": report.ignored,
-        "merged": None
-        if recipe is None
-        else {
-            **select_fields(recipe, "method", "dtype", "base", "mask"),
-            **recipe.get_options(),
-            "unchanged": report.unchanged,
-            "sources": [
-                {"content_hash": s.content_hash, "weight": s.weight, "path": report.source_paths[s.content_hash]}
-                for s in report.sources
-            ],
-        },
+        "merged": _build_recipe_json(report),
+    }
+
+
+def _build_recipe_json(report: InspectReport) -> dict[str, object] | None:
+    recipe = report.recipe
+    if recipe is None:
+        return None
+    return {
+        **select_fields(recipe, "method", "dtype", "base", "mask"),
+        **recipe.get_options(),
+        "unchanged": report.unchanged,
+        "sources": [
+            {"content_hash": s.content_hash, "weight": s.weight, "path": report.source_paths[s.content_hash]}
+            for s in report.sources
+        ],
     }
 
 
@@ -111,8 +115,10 @@ def _format_table(report: InspectReport) -> Iterator[str]:
     rows = [HEADINGS, *map(_format_row, report.tensors)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        columns = enumerate(zip(row, widths, strict=True))
-        cells = [cell.ljust(width) if i < NUM_LEFT_ALIGNED else cell.rjust(width) for i, (cell, width) in columns]
+        cells = []
+        for column, cell in enumerate(row):
+            align = cell.ljust if column < NUM_LEFT_ALIGNED else cell.rjust
+            cells.append(align(widths[column]))
         yield "  ".join(cells).rstrip()
 
 

@@ -151,7 +151,12 @@ def join(
     ] = None,
     duration: Annotated[
         str | None,
-        _option(SCHEDULE, "Exit after this long, such as 2h or 1h30m. Default: no limit.", "--for", metavar="DURATION"),
+        _option(
+            SCHEDULE,
+            "Exit after this long, such as 2h or 1h30m. The minimum is 1m. Default: no limit.",
+            "--for",
+            metavar="DURATION",
+        ),
     ] = None,
     bind: Annotated[
         str | None, _option(NETWORK, "UDP address to listen on. Default: 0.0.0.0:0 (any free port).", metavar="IP:PORT")

@@ -7,7 +7,6 @@ import textwrap
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import islice
 from pathlib import Path
 from typing import Annotated
 
@@ -18,7 +17,13 @@ from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.monitor import health
 from spikemesh.run.monitor.status import read_statistics
 from spikemesh.run.pause import read_pause
-from spikemesh.swarm.node.statistics import DatasetStatistics, NodeStatistics, PeerStatistics, Regression
+from spikemesh.swarm.node.statistics import (
+    DatasetStatistics,
+    NodeStatistics,
+    PeerStatistics,
+    Regression,
+    WorkerStatistics,
+)
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
 from spikemesh.ui.cli.render.text import escape_name, format_count, format_names, print_json
 from spikemesh.ui.cli.streams import can_print
@@ -85,42 +90,57 @@ def describe_state(state: health.Health) -> str:
 
 def _format_row(name: str, text: str) -> str:
     columns = max(40, shutil.get_terminal_size().columns) - NAME_COLUMNS
-    lines = [part for line in text.split("\n") for part in textwrap.wrap(escape_name(line), columns) or [""]]
-    labels = [name, *[""] * (len(lines) - 1)]
-    return "\n".join(f"{label:<{NAME_COLUMNS}}{line}" for label, line in zip(labels, lines, strict=True))
+    lines = []
+    for paragraph in text.split("\n"):
+        lines += textwrap.wrap(escape_name(paragraph), columns) or [""]
+    next_line = "\n" + " " * NAME_COLUMNS
+    return name.ljust(NAME_COLUMNS) + next_line.join(lines)
 
 
 def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s: float) -> Iterator[tuple[str, str]]:
     """Yield the `(label, text)` rows of the output. `age_s` is the time since `stats` was saved."""
-    names = {peer.id: f"{peer.id[:10]} {peer.name}".strip() for peer in stats.peers} | {stats.id: "you"}
     yield "run", f"{stats.run_name}\n{stats.run_id}"
     yield "node", stats.id
     yield "role", ROLES[stats.role].format(invite=stats.invite)
     yield "digest", stats.digest
-    num_workers = format_count(stats.num_workers, "worker")
-    yield "updates", f"{stats.num_updates} by {num_workers}, {stats.num_own_updates} yours"
-    if stats.workers:
-        total = stats.num_updates
-        shares = {worker.id: format_percent(worker.num_updates / total, 0) for worker in stats.workers}
-        yield "", ", ".join(f"{names.get(id, id[:10])} {share}" for id, share in islice(shares.items(), MAX_WORKERS))
-    yield "peers", f"{stats.num_peers} reachable, {stats.num_diverged} diverged, {stats.num_rejected} records rejected"
-    for peer in stats.peers[:MAX_PEERS]:
-        yield "", _describe_peer(peer, names[peer.id], age_s)
+    yield from _build_swarm_rows(stats, age_s)
     yield from _build_unmerged_rows(stats)
     if is_running:
         for problem in health.find_problems(stats):
             text = describe_health(problem, quote_path(folder))
             yield text.level, f"{text.summary} {text.advice}"
+    yield from _build_resource_rows(stats)
+    yield from _build_training_rows(folder, stats, is_running=is_running)
+    if is_running and stats.exit_in_s is not None:
+        yield "exits", f"in {format_duration(stats.exit_in_s - age_s)} (set by `join --for`)"
+
+
+def _build_swarm_rows(stats: NodeStatistics, age_s: float) -> Iterator[tuple[str, str]]:
+    names = {peer.id: f"{peer.id[:10]} {peer.name}".strip() for peer in stats.peers}
+    names[stats.id] = "you"
+    num_workers = format_count(stats.num_workers, "worker")
+    yield "updates", f"{stats.num_updates} by {num_workers}, {stats.num_own_updates} yours"
+    if stats.workers:
+        shares = []
+        for worker in stats.workers[:MAX_WORKERS]:
+            name = names.get(worker.id, worker.id[:10])
+            share = format_percent(worker.num_updates / stats.num_updates, 0)
+            shares.append(f"{name} {share}")
+        yield "", ", ".join(shares)
+    yield "peers", f"{stats.num_peers} reachable, {stats.num_diverged} diverged, {stats.num_rejected} records rejected"
+    for peer in stats.peers[:MAX_PEERS]:
+        yield "", _describe_peer(peer, names[peer.id], age_s)
+
+
+def _build_resource_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
     limit = f" (at most {stats.max_mbit:g} Mbit/s)" if stats.max_mbit else ""
     yield "traffic", f"{format_bytes(stats.sent_bytes)} sent{limit}, {format_bytes(stats.received_bytes)} received"
     yield "disk, memory", f"{format_bytes(stats.stored_bytes)} stored, {format_bytes(stats.peak_rss_bytes)} peak RSS"
     yield from _build_budget_rows(stats)
     for bucket in stats.buckets:
         counts = f"{bucket.num_uploaded} records uploaded, {bucket.num_downloaded} downloaded"
-        yield "bucket", f"{bucket.url}: {counts}{f'; {bucket.error}' if bucket.error else ''}"
-    yield from _build_training_rows(folder, stats, is_running=is_running)
-    if is_running and stats.exit_in_s is not None:
-        yield "exits", f"in {format_duration(stats.exit_in_s - age_s)} (set by `join --for`)"
+        error = f"; {bucket.error}" if bucket.error else ""
+        yield "bucket", f"{bucket.url}: {counts}{error}"
 
 
 def _describe_peer(peer: PeerStatistics, name: str, age_s: float) -> str:
@@ -142,26 +162,37 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
         yield "paused", f"{request.describe(now_s)}. To continue, run spikemesh resume {quote_path(folder)}"
     elif is_running and isinstance(activity, health.Paused):
         yield "paused", activity.reason
-    if (worker := stats.worker) is not None:
-        has_speed = is_running and worker.state == "training" and worker.tokens_per_s
-        speed = f", {worker.tokens_per_s:.0f} tokens/s" if has_speed else ""
-        loss = "" if worker.loss_nats is None else f", loss {show(worker.loss_nats)}"
-        state = f"{worker.state}, " if is_running or worker.state == "done" else ""
-        total = "" if worker.num_rounds is None else f" of {worker.num_rounds}"
-        yield "training", f"{state}round {worker.round}{total}{speed}{loss}"
+    worker = stats.worker
+    if worker is not None:
+        yield "training", _describe_training(worker, show, is_running=is_running)
         if stats.is_attached and worker.merged_loss_nats is not None:
             yield "merged model", f"held-out loss {show(worker.merged_loss_nats)}"
     if stats.dataset is not None and stats.dataset.num_steps:
         yield "dataset", _describe_dataset(stats.dataset)
-        if losses := [nats_to_bits(point.loss_nats) for point in stats.dataset.loss_history_nats]:
-            curve = f"\n{line}" if can_print(line := draw_sparkline(losses)) else ""
-            yield "merged model", f"held-out loss {losses[-1]:.3f} bpb, initially {losses[0]:.3f}{curve}"
+        if stats.dataset.loss_history_nats:
+            yield "merged model", _describe_loss_history(stats.dataset)
     if worker is not None:
         for regression in worker.regressions:
             yield "regression", _describe_regression(regression, show)
     if isinstance(activity, health.Finished):
         export = f"spikemesh export {folder} -o model.safetensors"
         yield "next steps", f"spikemesh generate {folder}\n{export}\nspikemesh init NEW --from {folder}"
+
+
+def _describe_training(worker: WorkerStatistics, show: Callable[[float], str], *, is_running: bool) -> str:
+    has_speed = is_running and worker.state == "training" and worker.tokens_per_s
+    speed = f", {worker.tokens_per_s:.0f} tokens/s" if has_speed else ""
+    loss = "" if worker.loss_nats is None else f", loss {show(worker.loss_nats)}"
+    state = f"{worker.state}, " if is_running or worker.state == "done" else ""
+    total = "" if worker.num_rounds is None else f" of {worker.num_rounds}"
+    return f"{state}round {worker.round}{total}{speed}{loss}"
+
+
+def _describe_loss_history(dataset: DatasetStatistics) -> str:
+    losses = [nats_to_bits(point.loss_nats) for point in dataset.loss_history_nats]
+    summary = f"held-out loss {losses[-1]:.3f} bpb, initially {losses[0]:.3f}"
+    curve = draw_sparkline(losses)
+    return f"{summary}\n{curve}" if can_print(curve) else summary
 
 
 def _describe_dataset(dataset: DatasetStatistics) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from fractions import Fraction
@@ -42,9 +42,12 @@ def _print_inputs(weights: Mapping[str, Fraction], copies: Mapping[str, str]) ->
 
 
 def _print_tensors(tensors: Sequence[PlannedTensor]) -> None:
-    for (action, sources), count in Counter((tensor.action, tensor.sources) for tensor in tensors).items():
-        names = [tensor.name for tensor in tensors if (tensor.action, tensor.sources) == (action, sources)]
-        print(f"{count} {action}, from {', '.join(map(escape_name, sources))}: {format_names(names)}.")
+    groups = defaultdict(list)
+    for tensor in tensors:
+        groups[tensor.action, tensor.sources].append(tensor.name)
+    for (action, sources), names in groups.items():
+        origins = ", ".join(map(escape_name, sources))
+        print(f"{len(names)} {action}, from {origins}: {format_names(names)}.")
 
 
 def _print_plan(plan: Preview) -> None:

@@ -78,7 +78,8 @@ def _iter_notes(report: MergeReport) -> Iterator[str]:
         yield f"Renamed tensors of {escape_name(path)}: {describe_renaming(renaming)}."
     if report.weights_rounded:
         yield "The merge weights had too many digits for exact arithmetic and were rounded to the values above."
-    if partial := report.partial_tensors:
+    partial = report.partial_tensors
+    if partial:
         total = format_count(report.num_tensors, "tensor")
         yield f"Kept {len(partial)} of {total} although some inputs lack them: {format_names(partial)}."
     if report.from_base:

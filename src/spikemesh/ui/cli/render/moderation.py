@@ -39,10 +39,13 @@ def make_confirm(*, dry_run: bool, yes: bool, as_json: bool) -> Confirm:
     def confirm(preview: Outcome) -> bool:
         if not dry_run and not preview.removed_updates:
             return True
-        if not (as_json and (dry_run or yes)):
+        will_ask = not (dry_run or yes)
+        if will_ask or not as_json:
             print("\n".join(_describe_preview(preview)), file=sys.stderr if as_json else sys.stdout, flush=True)
-        if dry_run or yes:
-            return not dry_run
+        if dry_run:
+            return False
+        if yes:
+            return True
         if not sys.stdin.isatty():
             raise ModerationError("nothing was changed, because there is no terminal to confirm on. Pass --yes.")
         try:

@@ -61,15 +61,23 @@ def print_events(folder: RunFolder, *, json_lines: bool, verbose: bool, quiet: b
         verbose: Print all events, not only the important ones.
         quiet: Print nothing.
     """
+
+    def filter_events(show: Listener) -> Listener:
+        def listen(event: Event) -> None:
+            if verbose or event.is_important:
+                show(event)
+
+        return listen
+
     if json_lines:
         yield lambda event: _write(encode_event(event).decode())
     elif quiet:
         yield lambda event: None
     elif sys.stdout.isatty() and os.environ.get("TERM") != "dumb":
         with _print_with_status_line(folder) as show:
-            yield lambda event: show(event) if verbose or event.is_important else None
+            yield filter_events(show)
     else:
-        yield lambda event: _write(_format_event(event, folder) + "\n") if verbose or event.is_important else None
+        yield filter_events(lambda event: _write(_format_event(event, folder) + "\n"))
 
 
 @contextlib.contextmanager
@@ -83,7 +91,8 @@ def _print_with_status_line(folder: RunFolder) -> Iterator[Listener]:
         while not stopped.wait(REFRESH_S):
             # Ignore read errors here. The node runs into the same errors, and it reports them.
             with contextlib.suppress(OSError, SpikemeshError):
-                if (statistics := folder.read_statistics()) is not None:
+                statistics = folder.read_statistics()
+                if statistics is not None:
                     line.show(ProgressUpdate.from_statistics(statistics).parts)
 
     def show(event: Event) -> None:

@@ -37,8 +37,12 @@ def format_names(names: Collection[str]) -> str:
 
 def describe_renaming(renaming: Renaming) -> str:
     """Describe how a checkpoint's tensors were renamed, as in `removed prefix 'module.'`."""
-    parts = [f"removed prefix {renaming.old!r}"] if renaming.old and renaming.old != renaming.new else []
-    parts += [f"added prefix {renaming.new!r}"] if renaming.new and renaming.old != renaming.new else []
+    parts = []
+    if renaming.old != renaming.new:
+        if renaming.old:
+            parts.append(f"removed prefix {renaming.old!r}")
+        if renaming.new:
+            parts.append(f"added prefix {renaming.new!r}")
     parts += [f"replaced {old!r} with {new!r}" for old, new in renaming.suffixes]
     return ", ".join(parts)
 

@@ -128,23 +128,31 @@ def _run_checks(run: str | None, folder: Path | None, bind: str | None) -> Itera
 
 def _resolve_target(run: str | None, folder: Path | None) -> tuple[RunFolder, Contacts]:
     """Return the node's folder and the peers, buckets and relay that the node would contact."""
-    from spikemesh.swarm.codec import decode_ticket
-    from spikemesh.swarm.node import to_peer_address
     from spikemesh.ui.cli.commands.doctor.network import Contacts
 
     if run is None:
         return RunFolder(folder or Path()), Contacts(run_id=None)
-    if (path := find_folder(run)) is not None:
-        run_folder = RunFolder.open_existing(path)
-        node_config = run_folder.read_config()
-        return run_folder, Contacts(
-            run_id=_read_run_id(run_folder),
-            peers=[peer for peer in run_folder.read_peers() if peer.addresses or peer.relay_url],
-            buckets=node_config.bucket,
-            relay_url=node_config.relay or None,
-            has_run=True,
-        )
-    ticket = decode_ticket(str(check_ticket_prefix(run)))
+    path = find_folder(run)
+    if path is None:
+        return _resolve_ticket(run, folder)
+    run_folder = RunFolder.open_existing(path)
+    node_config = run_folder.read_config()
+    contacts = Contacts(
+        run_id=_read_run_id(run_folder),
+        peers=[peer for peer in run_folder.read_peers() if peer.addresses or peer.relay_url],
+        buckets=node_config.bucket,
+        relay_url=node_config.relay or None,
+        has_run=True,
+    )
+    return run_folder, contacts
+
+
+def _resolve_ticket(text: str, folder: Path | None) -> tuple[RunFolder, Contacts]:
+    from spikemesh.swarm.codec import decode_ticket
+    from spikemesh.swarm.node import to_peer_address
+    from spikemesh.ui.cli.commands.doctor.network import Contacts
+
+    ticket = decode_ticket(str(check_ticket_prefix(text)))
     run_id = ticket.run_id
     peers = tuple(map(to_peer_address, ticket.peers))
     run_folder = RunFolder(folder or Path("runs") / run_id.hex()[:12])
@@ -167,7 +175,9 @@ def _print_findings(findings: list[Finding]) -> None:
     table.add_column(no_wrap=True, style="bold")
     table.add_column(overflow="fold")
     for finding in findings:
-        text = escape_name(finding.message) + (f"\n{escape_name(finding.advice)}" if finding.advice else "")
+        text = escape_name(finding.message)
+        if finding.advice:
+            text += f"\n{escape_name(finding.advice)}"
         state = Text(finding.state, style=STATE_COLORS[finding.state])
         table.add_row(state, Text(escape_name(finding.name)), Text(text))
     Console().print(table)

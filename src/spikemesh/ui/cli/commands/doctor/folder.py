@@ -35,7 +35,8 @@ def check_keys(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     from spikemesh.run.keys import describe_lost_identity, load_admin_key
     from spikemesh.swarm.node import Identity
 
-    if (reason := describe_lost_identity(run)) is not None:
+    reason = describe_lost_identity(run)
+    if reason is not None:
         yield note("keys", reason, "")
     Identity.load(run.invite_path)
     load_admin_key(genesis)
@@ -45,9 +46,11 @@ def check_membership(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Report why the node cannot contribute or seal updates. This only reads the statistics that it last saved."""
     from spikemesh.run.keys import get_admin_key_path
 
-    if (statistics := run.read_statistics()) is None:
+    statistics = run.read_statistics()
+    if statistics is None:
         return
-    if statistics.admin_node == statistics.id and not (path := get_admin_key_path(genesis.admin)).exists():
+    path = get_admin_key_path(genesis.admin)
+    if statistics.admin_node == statistics.id and not path.exists():
         message = f"this is the admin's node, but there is no admin key at {path}"
         yield note("membership", message, "Copy the key there from your backup, and restart the node.")
     if statistics.role == "banned":

@@ -13,6 +13,7 @@ import secrets
 import socket
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from spikemesh.errors import (
     InvalidData,
@@ -63,6 +64,22 @@ class ProbeResult:
     has_other_protocol: bool = False
 
 
+class _Address(NamedTuple):
+    host: str
+    port: int
+
+    @classmethod
+    def parse(cls, text: str) -> _Address:
+        """Parse IP:PORT, where an IPv6 address is in brackets."""
+        host, _, port = text.rpartition(":")
+        return cls(host.strip("[]"), int(port))
+
+    def open_socket(self) -> socket.socket:
+        """Return an unbound UDP socket of this address's family."""
+        family = socket.AF_INET6 if ":" in self.host else socket.AF_INET
+        return socket.socket(family, socket.SOCK_DGRAM)
+
+
 async def check_network(
     bind: str, contacts: Contacts, *, last_port: int = 0, is_running: bool = False
 ) -> list[Finding]:
@@ -70,12 +87,13 @@ async def check_network(
 
     `last_port` is the port that the node used last. If the node `is_running`, that port is expected to be in use.
     """
-    findings = [check_socket(bind, last_port, is_running=is_running)]
-    if findings[0].state == "error" or missing_packages("node"):  # check_version reports missing packages.
+    socket_finding = check_socket(bind, last_port, is_running=is_running)
+    findings = [socket_finding]
+    if socket_finding.state == "error" or missing_packages("node"):  # check_version reports missing packages.
         return findings
     from spikemesh.swarm.transport.p2p import P2PTransport
 
-    host = bind.rpartition(":")[0]
+    host, _, _ = bind.rpartition(":")
     transport = P2PTransport(secret_key=secrets.token_bytes(32), bind=f"{host}:0", relay_url=contacts.relay_url)
 
     async def refuse(_peer: bytes, _request: bytes) -> bytes:
@@ -84,7 +102,7 @@ async def check_network(
     try:
         await transport.start(refuse)
         if contacts.peers or not contacts.buckets:  # A node that only uses buckets does not need to be reachable.
-            findings.append(check_nat(address.rpartition(":")[0] for address in transport.address.addresses))
+            findings.append(check_nat(_Address.parse(address).host for address in transport.address.addresses))
         if contacts.relay_url is not None:
             is_relayed = await transport.is_relayed(timeout_s=RELAY_TIMEOUT_S)
             findings.append(report_relay(contacts.relay_url, is_relayed=is_relayed))
@@ -103,16 +121,14 @@ async def check_network(
 
 def check_socket(bind: str, last_port: int = 0, *, is_running: bool = False) -> Finding:
     """Check that a UDP socket can be bound to the node's address."""
-    host, _, requested_port = bind.rpartition(":")
-    host = host.strip("[]")
-    port = int(requested_port) or last_port
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+    requested = _Address.parse(bind)
+    port = requested.port or last_port
+    with requested.open_socket() as probe:
         try:
-            probe.bind((host, port))
+            probe.bind((requested.host, port))
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
-                return _report_port_in_use(port, is_running=is_running, is_requested=bool(int(requested_port)))
+                return _report_port_in_use(port, is_running=is_running, is_requested=bool(requested.port))
             return problem(
                 "socket",
                 TransportError(f"cannot bind a UDP socket to {bind} ({error.strerror})"),
@@ -191,12 +207,13 @@ async def _probe_bucket(url: str, run_id: bytes) -> ProbeResult:
 
 def _explain_no_reply(peer: PeerAddress, transport: Transport) -> str:
     """Return the most specific explanation available for why `peer` did not reply."""
-    reasons = {reason for address in peer.addresses if (reason := _find_send_error(address)) is not None}
-    if peer.addresses and len(reasons) == 1 and all(map(_find_send_error, peer.addresses)):
-        return reasons.pop()
+    send_errors = {_find_send_error(address) for address in peer.addresses}
+    common_error = send_errors.pop() if len(send_errors) == 1 else None
+    if common_error is not None:
+        return common_error
     if peer.relay_url is not None and peer.relay_url == transport.address.relay_url:
         return "no reply, either directly or through the relay. The peer is not running, or its address has changed"
-    hosts = [ipaddress.ip_address(address.rpartition(":")[0].strip("[]")) for address in peer.addresses]
+    hosts = [ipaddress.ip_address(_Address.parse(address).host) for address in peer.addresses]
     if hosts and all(host.is_loopback for host in hosts):
         return "it listens only on loopback, so other machines cannot reach it"
     if hosts and all(host.is_private for host in hosts):
@@ -206,12 +223,10 @@ def _explain_no_reply(peer: PeerAddress, transport: Transport) -> str:
 
 def _find_send_error(address: str) -> str | None:
     """Return why this machine cannot send a UDP packet to `address`, or None if it can."""
-    host, _, port = address.rpartition(":")
-    host = host.strip("[]")
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    target = _Address.parse(address)
     try:
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.sendto(b"", (host, int(port)))
+        with target.open_socket() as probe:
+            probe.sendto(b"", target)
     except OSError as error:
         if error.errno in FORBIDDEN:
             return "a firewall on this machine blocks UDP to that address"
@@ -221,15 +236,16 @@ def _find_send_error(address: str) -> str | None:
     return None
 
 
+def _report_probe(result: ProbeResult) -> Finding:
+    if result.problem is None:
+        return ok(result.name, "is reachable and has the run")
+    return note(result.name, result.problem, "")
+
+
 def report_peers(results: Sequence[ProbeResult], contacts: Contacts) -> list[Finding]:
     """Return a finding for each peer and bucket, and a summary. One reachable contact is enough to join."""
     num_reached = sum(result.problem is None for result in results)
-    findings = [
-        ok(result.name, "is reachable and has the run")
-        if result.problem is None
-        else note(result.name, result.problem, "")
-        for result in results
-    ]
+    findings = [_report_probe(result) for result in results]
     if not results and not contacts.has_run:
         error = TicketError("this ticket has no address, because its run is in a bucket, such as a shared folder")
         return [problem("peers", error, "Ask where the bucket is, and run `spikemesh join TICKET --bucket PATH`.")]
