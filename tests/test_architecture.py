@@ -42,7 +42,7 @@ def _layer(reason: str, layers: str = "", packages: str = "", lazy_packages: str
 
 
 UTILITIES = frozenset({"advice", "errors", "utils.progress", "utils.system", "utils.units"})
-"""Small modules that need only the standard library. Every layer may import them, but `crdt` only `errors`."""
+"""Small modules that need only the standard library. Every layer may import them, but `crdt` only the first two."""
 
 UTILS = "utils.config utils.coordinates utils.files utils.hardware"
 SWARM = "swarm.crdt swarm.codec swarm.store swarm.transport swarm.node"
@@ -277,7 +277,7 @@ def _may_import(layer: str, module: str) -> bool:
     if module == "spikemesh.__version__":
         return True
     target = find_layer(module.removeprefix("spikemesh."))
-    utilities = {"errors"} if layer == "swarm.crdt" else UTILITIES
+    utilities = {"advice", "errors"} if layer == "swarm.crdt" else UTILITIES
     return target in {layer, *utilities, *LAYERS[layer].layers}
 
 

@@ -35,21 +35,25 @@ import re
 from collections.abc import Mapping
 from os import PathLike
 
-from spikemesh.advice import Interface, Remedy, describe_remedies
+from spikemesh.advice import Advised, Interface, Remedy, add_advice
 
 
 class AdvisedError(Exception):
     """An error whose advice can be worded for Python or for the command line.
 
     Attributes:
-        problem: What is wrong. If there are remedies, this ends with a complete sentence.
+        problem: What is wrong.
         remedies: Alternative ways to fix it.
     """
 
     def __init__(self, problem: str = "", *remedies: Remedy) -> None:
         self.problem = problem
         self.remedies = remedies
-        super().__init__(describe_error(self, Interface.PYTHON))
+        super().__init__(self.word_for(Interface.PYTHON))
+
+    def word_for(self, interface: Interface) -> str:
+        """Return the message, with the remedies worded for `interface`."""
+        return add_advice(self.problem, self.remedies, interface)
 
 
 class InvalidOption(AdvisedError, ValueError):
@@ -172,11 +176,17 @@ class PeerRefused(PeerUnreachable):
 
 def describe_error(error: BaseException, interface: Interface) -> str:
     """Return the error's message, with its remedies worded for `interface`."""
-    if not isinstance(error, AdvisedError):
-        return str(error)
-    if not error.remedies:
-        return error.problem
-    return f"{error.problem} {describe_remedies(error.remedies, interface)}"
+    return error.word_for(interface) if isinstance(error, Advised) else str(error)
+
+
+def get_problem(error: BaseException) -> str:
+    """Return the error's message without its remedies. Use this and `get_remedies` to wrap one error in another."""
+    return error.problem if isinstance(error, AdvisedError) else str(error)
+
+
+def get_remedies(error: BaseException) -> tuple[Remedy, ...]:
+    """Return the remedies of any error."""
+    return error.remedies if isinstance(error, AdvisedError) else ()
 
 
 def check_is_list(value: object, what: str) -> None:

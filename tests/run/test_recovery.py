@@ -103,8 +103,8 @@ def test_doctor_and_join_name_a_truncated_key(
 
 def test_lost_identity_is_reported(folder: Path, doctor: Any) -> None:
     (folder / "identity.key").unlink()
-    for message in (doctor()[1], read_log(folder)):
-        assert "identity.key was deleted or changed" in message and "--take-over" in message
+    for message, advice in ((doctor()[1], "--take-over"), (read_log(folder), "sync(take_over=True)")):
+        assert "identity.key was deleted or changed" in message and advice in message
 
 
 def test_renewed_identity_is_not_reported(folder: Path, run: Run) -> None:  # noqa: F811

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NoReturn
 
+from spikemesh.advice import Remedy, Task
 from spikemesh.diloco.outer.config import OuterConfig
 from spikemesh.diloco.outer.step import compute_update_weight
 from spikemesh.errors import ModelMismatch
@@ -23,7 +24,8 @@ def refuse_attached_model(*_: object) -> NoReturn:
     """Raise the error for an operation that needs the model's code."""
     raise ModelMismatch(
         "this needs one of spikemesh's own spiking models, but the run trains a PyTorch model through "
-        "`spikemesh.attach`. Save its weights with `spikemesh export`, and load them in your own code."
+        "`spikemesh.attach`. Only your own code can load its weights.",
+        Remedy("save them", Task.EXPORT_ATTACHED),
     )
 
 

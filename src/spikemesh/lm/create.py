@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from spikemesh.advice import Remedy
 from spikemesh.diloco.outer import OuterConfig
 from spikemesh.errors import DataError
 from spikemesh.lm.data import Corpus, take_spaced_sequences
@@ -169,7 +170,10 @@ def inherit_options(
         if data is not None:
             raise
         raise DataError(
-            f"{error}\nThat is the dataset of {source}. Restore it, or pass another with --data."
+            f"{error.problem}\nThat is the dataset of {source}.",
+            *error.remedies,
+            Remedy("restore it"),
+            Remedy("pass another", data=...),
         ) from error
 
 

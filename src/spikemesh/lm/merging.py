@@ -19,6 +19,7 @@ from typing import Any, TypeVar, cast
 import numpy as np
 
 from spikemesh import checkpoint
+from spikemesh.advice import Remedy, Task
 from spikemesh.checkpoint.conversion import Conversion
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorView
 from spikemesh.errors import CheckpointError, InvalidData
@@ -92,7 +93,7 @@ def _describe_blocks(configs: Configs) -> tuple[str, ...]:
         return ()
     return (
         f"{files} connect different neurons, because their shuffle_seed or density differs. Unless they descend from "
-        "the same model, their merge is likely to be worse than either. Check it with `spikemesh eval`. The output is "
+        "the same model, their merge is likely to be worse than either. Evaluate it before you use it. The output is "
         "a dense file, which loads as a model with density 1.",
     )
 
@@ -124,8 +125,8 @@ def _convert(file: Checkpoint, *, dense: bool) -> Checkpoint:
         return file
     if len(file.files) != 1:
         raise CheckpointError(
-            f"{file.path} is a compact model in several shards, which cannot be expanded. Join the shards first: "
-            f"spikemesh merge {file.path} --no-expand -o model.safetensors"
+            f"{file.path} is a compact model in several shards, which cannot be expanded.",
+            Remedy("join the shards first", Task.JOIN_SHARDS, path=file.path),
         )
     reader = _Reader(read_model_file(file.files[0].path), dense=dense)
     if not file.files[0].is_unchanged:

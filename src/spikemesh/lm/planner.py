@@ -172,10 +172,9 @@ def _estimate_training_s(num_parameters: int, steps_s: float, num_volunteers: fl
 
 
 def _list_inputs(scenario: Scenario, footprint: Footprint, tokens_per_s: float) -> tuple[Input, ...]:
-    speed = Input("training speed", tokens_per_s, "bytes/s", "measured", "from `--tokens-per-s`")
+    speed = Input("training speed", tokens_per_s, "bytes/s", "measured", "as given")
     if scenario.tokens_per_s is None:
-        note = "a tenth of a T4's peak; pass the speed from `spikemesh doctor --bench` as `--tokens-per-s`"
-        speed = msgspec.structs.replace(speed, origin="assumed", note=note)
+        speed = msgspec.structs.replace(speed, origin="assumed", note="a tenth of a T4's peak")
     per_parameter = "ns per parameter"
     return (
         speed,

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from spikemesh.advice import Remedy, end_sentence
 from spikemesh.diloco.hook import StepHook
 from spikemesh.errors import DataError, require_extras
 from spikemesh.lm.dataset import describe_dataset, describe_shard, is_same_dataset, make_fingerprint
@@ -44,9 +45,8 @@ if TYPE_CHECKING:
 MIN_SHARD_BYTES = 1000
 """The size of the smallest usable data shard, enough for a few training sequences."""
 
-RESTORE_DATASET_HINT = (
-    "This node is set to train on that dataset and will not use another. Restore the dataset, or pass a new --data."
-)
+KEEPS_DATASET = "This node is set to train on that dataset and will not use another."
+DATASET_REMEDIES = (Remedy("restore the dataset"), Remedy("pass a new one", data=...))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -135,18 +135,23 @@ def load_dataset(training: TrainingSetup, progress: Progress = SILENT) -> Traini
     except DataError as error:
         if training.is_data_explicit or training.data is None:
             raise
-        raise DataError(f"{error}. {RESTORE_DATASET_HINT}") from error
+        problem = f"{end_sentence(error.problem)} {KEEPS_DATASET}"
+        raise DataError(problem, *error.remedies, *DATASET_REMEDIES) from error
     index, num_shards = parse_data_shard(config.data_shard)
     num_bytes = len(corpus.get_shard(index, num_shards))
     if num_bytes < MIN_SHARD_BYTES:
-        advice = "pass more with --data" if num_shards == 1 else "pass more with --data, or use fewer data shards"
-        raise DataError(f"expected at least {MIN_SHARD_BYTES} bytes of text to train on, got {num_bytes}; {advice}")
+        remedies = [Remedy("pass more", data=...)]
+        if num_shards > 1:
+            remedies.append(Remedy("use fewer data shards", data_shard=...))
+        raise DataError(f"expected at least {MIN_SHARD_BYTES} bytes of text to train on, got {num_bytes}.", *remedies)
     if fingerprint is None or training.data is None or fingerprint.data != config.data:
         return replace(training, corpus=corpus, fingerprint=None)
     if is_same_dataset(fingerprint, corpus):
         return replace(training, corpus=corpus)
     if not training.is_data_explicit:
-        raise DataError(f"{training.data} now holds a different dataset than before. {RESTORE_DATASET_HINT}")
+        raise DataError(
+            f"{training.data} now holds a different dataset than before. {KEEPS_DATASET}", *DATASET_REMEDIES
+        )
     return replace(training, corpus=corpus, fingerprint=None)
 
 

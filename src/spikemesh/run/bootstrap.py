@@ -112,7 +112,7 @@ async def load_or_fetch_initial_weights(
         if contact is not None:
             sources.append(partial(_fetch_weights_from_peers, transport, contact, *blob_ref, parts, store.folder))
         if not sources:
-            raise StoreCorrupt(f"The initial weights are missing from {store.folder}. {advise_download(store.folder)}")
+            raise StoreCorrupt(f"The initial weights are missing from {store.folder}.", advise_download(store.folder))
         events.emit(DownloadingInitialWeights(num_bytes=genesis.init_bytes))
         await run_in_thread(store.blobs.put_verified, genesis.init_hash, await _try_in_order(*sources))
     await parts.clear()

@@ -19,7 +19,8 @@ import msgspec
 import numpy as np
 from msgspec import Meta
 
-from spikemesh.errors import InsufficientMemory, InvalidData, StoreFull
+from spikemesh.advice import Remedy
+from spikemesh.errors import InsufficientMemory, InvalidData, StoreFull, get_problem, get_remedies
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta, max_delta_bytes
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.node.ledger import MIN_BUDGET_DELTAS
@@ -145,12 +146,13 @@ def check_new_run(folder: Path, footprint: Footprint, *, num_rounds: int, traini
         logger.warning("warning: %s", error)
     available_bytes = available_memory_bytes()
     if training_bytes > available_bytes:
-        logger.warning(
-            "warning: training this model on a CPU needs about %s of memory, but only %s is available. Start the node "
-            "with a GPU, or with --no-train.",
-            format_bytes(training_bytes),
-            format_bytes(available_bytes),
+        shortage = InsufficientMemory(
+            f"training this model on a CPU needs about {format_bytes(training_bytes)} of memory, but only "
+            f"{format_bytes(available_bytes)} is available.",
+            Remedy("start the node on a machine with a GPU"),
+            Remedy("join without training", train=False),
         )
+        logger.warning("warning: %s", shortage)
 
 
 class _UpdateSettings(msgspec.Struct, frozen=True):
@@ -168,7 +170,7 @@ def _read_update_settings(genesis: Genesis) -> _UpdateSettings:
     try:
         return msgspec.convert({**genesis.train, **genesis.outer}, _UpdateSettings)
     except msgspec.ValidationError as error:
-        raise InvalidData(f"the run's config is invalid: {error}") from error
+        raise InvalidData(f"the run's config is invalid: {get_problem(error)}", *get_remedies(error)) from error
 
 
 def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, keep_gb: float) -> None:
@@ -203,8 +205,10 @@ def _check_disk(folder: Path, footprint: Footprint, *, num_rounds: int, keep_gb:
         return
     node = "a node that does not train" if footprint.state_bytes is None else "a worker"
     if least_bytes > usable_bytes:
-        advice = " A node with --no-train needs less." if footprint.state_bytes else ""
-        raise StoreFull(_describe_shortage(f"in this run, {node} needs", least_bytes, folder, usable_bytes) + advice)
+        problem = _describe_shortage(f"in this run, {node} needs", least_bytes, folder, usable_bytes)
+        if footprint.state_bytes:
+            raise StoreFull(problem, Remedy("to need less, join without training", train=False))
+        raise StoreFull(problem)
     subject = f"if this run has {LARGE_SWARM} workers, {node} needs"
     logger.warning("warning: %s", _describe_shortage(subject, most_bytes, folder, usable_bytes))
 

@@ -35,10 +35,18 @@ from pathlib import Path
 
 import msgspec
 
-from spikemesh.advice import Remedy
-from spikemesh.errors import InvalidData, StoreBusy, StoreCorrupt, TicketError, UnsupportedFormat
+from spikemesh.advice import Remedy, Task
+from spikemesh.errors import (
+    InvalidData,
+    StoreBusy,
+    StoreCorrupt,
+    TicketError,
+    UnsupportedFormat,
+    get_problem,
+    get_remedies,
+)
 from spikemesh.run.config.node_config import NodeConfig, read_node_config, write_node_config
-from spikemesh.run.config.parsing import quote_path, suggest_run_folder
+from spikemesh.run.config.parsing import suggest_run_folder
 from spikemesh.run.dataset import DatasetFingerprint
 from spikemesh.run.monitor.status import FILE_NAME as STATUS
 from spikemesh.run.monitor.status import read_statistics, write_statistics
@@ -74,8 +82,11 @@ class RunFolder:
             folder._refuse_lost_genesis()
             problem = f"{path} has no genesis.msgpack" if path.exists() else f"there is no folder {path}"
             raise TicketError(
-                f"{problem}{suggest_run_folder(path)}. Pass a run's folder, which `spikemesh init`, `spikemesh join` "
-                "or `spikemesh.attach` creates."
+                f"{problem}{suggest_run_folder(path)}.",
+                Remedy("pass a run's folder"),
+                Remedy("create a run", Task.CREATE),
+                Remedy("join one", Task.JOIN),
+                Remedy("call `spikemesh.attach` in a training script"),
             )
         with contextlib.suppress(StoreCorrupt):  # Damage is reported later, by the code that needs the genesis.
             folder.read_genesis()
@@ -85,8 +96,9 @@ class RunFolder:
         """Raise `TicketError` unless a run can be created here without overwriting anything."""
         if self.has_genesis:
             raise TicketError(
-                f"{self.path} already holds a run. Start its node with `spikemesh join {quote_path(self.path)}`, or "
-                "choose another folder."
+                f"{self.path} already holds a run.",
+                Remedy("start its node", Task.START, path=self.path),
+                Remedy("choose another folder"),
             )
         self._refuse_foreign_files()
         self._refuse_lost_genesis()
@@ -165,7 +177,7 @@ class RunFolder:
         try:
             return decode_genesis(data)
         except UnsupportedFormat as error:
-            raise TicketError(f"{self.path}: {error}") from error
+            raise TicketError(f"{self.path}: {get_problem(error)}", *get_remedies(error)) from error
         except InvalidData as error:
             raise StoreCorrupt(f"{self.genesis_path} is damaged ({error}). Delete it. {RESTORE_GENESIS}") from error
 
@@ -267,6 +279,6 @@ class FolderCleanup:
                     folder.rmdir()
 
 
-def advise_download(folder: Path) -> str:
-    """Return the advice for a folder that lacks data which other nodes have."""
-    return f"To download what is missing, run `spikemesh join TICKET --folder {quote_path(folder)}`."
+def advise_download(folder: Path) -> Remedy:
+    """Return the remedy for a folder that lacks data which other nodes have."""
+    return Remedy("download what is missing", Task.JOIN, path=folder)

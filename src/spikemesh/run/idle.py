@@ -13,6 +13,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from spikemesh.advice import Remedy
+from spikemesh.errors import InvalidOption
 from spikemesh.swarm.node import Clock
 
 SAMPLE_PERIOD_S = 10.0
@@ -30,7 +32,10 @@ STAT, TASKS = Path("/proc/stat"), Path("/proc/self/task")
 def check_idle_supported(only_idle: bool) -> bool:
     """Return `only_idle`, or raise `ValueError` if it is true on a system without idle detection."""
     if only_idle and not STAT.is_file():
-        raise ValueError("idle detection needs /proc/stat, which only Linux provides. Use --hours instead")
+        raise InvalidOption(
+            "idle detection needs /proc/stat, which only Linux provides.",
+            Remedy("train during fixed hours instead", hours=...),
+        )
     return only_idle
 
 

@@ -10,10 +10,11 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from spikemesh.advice import Remedy, Task
 from spikemesh.errors import ModerationError, StoreCorrupt, TicketError
-from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
+from spikemesh.run.monitor.events import IdentityLost
 from spikemesh.swarm.codec import decode_ticket, encode_ticket, is_portable_url
 from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS, Contact
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis
@@ -73,20 +74,14 @@ def renew_identity(folder: RunFolder) -> tuple[Path, Identity]:
     return backup, new
 
 
-def describe_lost_identity(folder: RunFolder) -> str | None:
-    """Describe the problem if the key that the node last ran with is gone. `renew_identity` keeps the old key."""
+def find_lost_identity(folder: RunFolder) -> IdentityLost | None:
+    """Return an event if the key that the node last ran with is gone. `renew_identity` keeps the old key."""
     key, stats = Identity.load(path := folder.path / KEY_FILE_NAME), folder.read_statistics()
     if stats is None or (key is not None and key.id.hex() == stats.id):
         return None
     if (folder.path / f"identity-{stats.id[:NAME_DIGITS]}.key").exists():
         return None
-    take_over = (
-        f", or run `spikemesh admin sync {quote_path(folder.path)} --take-over`" if stats.role == "admin" else ""
-    )
-    return (
-        f"{path} was deleted or changed, so peers will treat this node as a new one. Restore the file from a "
-        f"backup{take_over}."
-    )
+    return IdentityLost(key_file=str(path), folder=str(folder.path), was_admin=stats.role == "admin")
 
 
 def make_ticket(folder: RunFolder, peers: Sequence[Contact], invite: Identity | None) -> str:
@@ -119,8 +114,8 @@ def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
     if others or folder.read_config().bucket:
         return make_ticket(folder, others or [PeerAddress(id=Identity.load_or_create(folder.path).id)], key)
     raise TicketError(
-        f"no node is running in {folder.path}, so a ticket would lead nowhere. Start the node with "
-        f"`spikemesh join {quote_path(folder.path)}`."
+        f"no node is running in {folder.path}, so a ticket would lead nowhere.",
+        Remedy("start the node", Task.START, path=folder.path),
     )
 
 
@@ -135,7 +130,9 @@ def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
     invites, own = read_records(folder.path).manifest.invites, Identity.load(folder.invite_path)
     if isinstance(name, str):
         if (invite := next((item for item in invites.values() if item.name == name), None)) is None:
-            raise ModerationError(f"there is no invite named {name!r}. `spikemesh admin invite` creates one.")
+            raise ModerationError(
+                f"there is no invite named {name!r}.", Remedy("create one", Task.INVITE, path=folder.path)
+            )
         is_own = own is not None and own.id == invite.key
         key = own if is_own else require_admin_key(folder.read_genesis()).derive_invite(name)
     else:
@@ -145,7 +142,8 @@ def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
             key = require_admin_key(genesis).derive_invite(DEFAULT_INVITE)
     if key is not None and key.id in invites and not invites[key.id].is_open:
         raise ModerationError(
-            f"the invite {invites[key.id].name!r} has been closed, so its ticket would admit nobody. The admin can "
-            "create another with `spikemesh admin invite`. For a ticket that only follows the run, pass --no-invite."
+            f"the invite {invites[key.id].name!r} has been closed, so its ticket would admit nobody.",
+            Remedy("have the admin create another", Task.INVITE),
+            Remedy("get a ticket that only follows the run", Task.FOLLOWER_TICKET, path=folder.path),
         )
     return key

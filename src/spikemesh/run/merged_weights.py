@@ -121,12 +121,10 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
     path, shapes = _blob_path(folder, genesis.init_hash), get_initial_shapes(genesis.tensors)
     layout = TensorFileLayout.from_shapes(shapes)
     if not path.is_file():
-        raise StoreCorrupt(f"The initial weights are missing from {folder}. {advise_download(folder)}")
+        raise StoreCorrupt(f"The initial weights are missing from {folder}.", advise_download(folder))
     with os_errors("reading", path), path.open("rb") as file:
         if (data := read_verified(path, genesis.init_hash)) is None:
-            raise StoreCorrupt(
-                f"The initial weights in {path} are damaged. Delete that file. {advise_download(folder)}"
-            )
+            raise StoreCorrupt(f"The initial weights in {path} are damaged. Delete that file.", advise_download(folder))
         if len(data) != layout.num_bytes or data[: len(layout.header)] != layout.header:
             raise InvalidData(f"the initial weights in {path} do not have the tensors that the run's genesis lists")
         arrays = {}

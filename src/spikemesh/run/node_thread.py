@@ -129,7 +129,7 @@ class NodeThread:
             case TrainingFinished() if not self.done.done():  # Training finishes again after a rollback.
                 self.done.set_result(None)
             case NotAdmitted() | NeedsTrainingScript() if not self.done.done():
-                self.done.set_exception(SpikemeshError(str(event)))
+                self.done.set_exception(SpikemeshError(event.describe(), *event.get_remedies()))
 
     async def _run_until_stopped(self, work: Coroutine[None, None, None]) -> None:
         task, loop = asyncio.ensure_future(work), asyncio.get_running_loop()

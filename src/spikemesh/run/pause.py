@@ -10,12 +10,15 @@ import contextlib
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, assert_never
 
 import msgspec
 from msgspec import Meta
 
+from spikemesh.advice import Remedy, Task
 from spikemesh.run.config.parsing import MAX_DURATION_S, find_next_start, format_timestamp, parse_hours
+from spikemesh.swarm.node import pauses
+from spikemesh.swarm.node.pauses import PauseReason
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
 
@@ -24,6 +27,13 @@ if TYPE_CHECKING:
 
 FILE_NAME = "pause.json"
 YEAR_3000_S = 32_503_680_000
+
+ROLE_PHRASES = {
+    "follower": "because this node's ticket has no invite",
+    "invited": "until this node receives the admin's confirmation of its invite",
+    "revoked": "because the admin has closed this node's invite",
+    "banned": "because the admin has banned this node",
+}
 
 
 class Pause(msgspec.Struct, frozen=True):
@@ -76,11 +86,48 @@ class PausePolicy:
     ) -> None:
         self._folder, self._hours, self._idle, self._now_s = folder, parse_hours(hours) if hours else (), idle, now_s
 
-    def get_reason(self) -> str:
-        """Return why training is paused, such as "until 22:00", or "" if it may run. Call this between steps."""
+    def get_reason(self) -> PauseReason | None:
+        """Return why training is paused, or None if it may run. Call this between steps."""
         now_s = self._now_s()
         if (pause := read_pause(self._folder, now_s)) is not None:
-            return pause.describe(now_s)
+            return pauses.Requested(pause.since_s, pause.for_s)
         if self._hours and (start := find_next_start(self._hours, now_s)) is not None:
-            return f"until {start}"
-        return "while the machine is busy" if self._idle is not None and self._idle.is_busy() else ""
+            return pauses.OutsideHours(start)
+        if self._idle is not None and self._idle.is_busy():
+            return pauses.MachineBusy()
+        return None
+
+
+def describe_pause(reason: PauseReason, now_s: float) -> str:
+    """Return a phrase that follows the word "paused", such as `until 22:00`."""
+    match reason:
+        case pauses.Requested():
+            return Pause(reason.since_s, reason.for_s).describe(now_s)
+        case pauses.OutsideHours():
+            return f"until {reason.next_start}"
+        case pauses.MachineBusy():
+            return "while the machine is busy"
+        case pauses.NotMember():
+            return ROLE_PHRASES[reason.role]
+        case pauses.BudgetFull():
+            return "because this node's disk budget is full of updates that the admin's node has not sealed yet"
+        case pauses.AwaitingVerdict():
+            phrase = "until the admin's node validates the last update"
+            detail = reason.answer if reason.is_admin_reachable else "it is unreachable"
+            return f"{phrase} ({detail})" if detail else phrase
+        case _:
+            assert_never(reason)
+
+
+def get_pause_remedies(reason: PauseReason, folder: str | Path) -> list[Remedy]:
+    """Return what the user can do to end a pause of the node in `folder`."""
+    match reason:
+        case pauses.Requested():
+            return [Remedy("continue", Task.RESUME, path=folder)]
+        case pauses.NotMember(role="follower" | "revoked"):
+            return [Remedy("ask the run's admin for a new ticket with an invite")]
+        case pauses.NotMember(role="banned"):
+            return [Remedy("get a new ticket and replace the node's key", Task.NEW_IDENTITY, path=folder)]
+        case pauses.BudgetFull():
+            return [Remedy("wait until the admin's node is back"), Remedy("raise the budget", keep_gb=...)]
+    return []

@@ -27,7 +27,7 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_duration
 from spikemesh.run.folder import FolderCleanup, RunFolder, advise_download, explain_foreign_records
 from spikemesh.run.keys import (
-    describe_lost_identity,
+    find_lost_identity,
     get_admin_key_path,
     get_shared_invite,
     load_admin_key,
@@ -62,7 +62,6 @@ from spikemesh.swarm.node import (
     Validation,
     Worker,
 )
-from spikemesh.swarm.node.events import ImportantFailure
 from spikemesh.swarm.node.service import DeferredHandler
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.store.database import FILE_NAME as DATABASE_NAME
@@ -190,8 +189,8 @@ async def open_node(
             events.emit(RequestingRun(peer=", ".join((*config.bucket, *map(str, contact.dialable_peers[:1])))))
         if contact is not None and contact.invite is not None:
             contact.invite.save(folder.invite_path)
-        if (reason := describe_lost_identity(folder)) is not None:
-            events.emit(ImportantFailure(summary="continuing with a new key", reason=reason))
+        if (lost := find_lost_identity(folder)) is not None:
+            events.emit(lost)
         identity = Identity.load_or_create(folder.path)
         # The transport needs the node's request handler, but the node cannot be built until the transport has
         # downloaded the genesis. `deferred_handler` stands in until `deferred_handler.bind` is called below.
@@ -274,7 +273,8 @@ def _refuse_lost_database(folder: RunFolder) -> None:
     if not (path := folder.path / DATABASE_NAME).exists() and not folder.read_peers():
         raise StoreCorrupt(
             f"{path} is missing, and this node knows no peer that has the run. Starting it would discard the trained "
-            f"model, so restore the file from a backup. {advise_download(folder.path)}"
+            f"model, so restore the file from a backup.",
+            advise_download(folder.path),
         )
 
 
@@ -301,8 +301,10 @@ def _make_evaluator(
             evaluate(theta[:])
         except DataError as error:
             raise DataError(
-                f"this run is public, so this node needs text on which to validate guests' updates, but {error}. Pass "
-                "such text with --eval-data."
+                f"this run is public, so this node needs text on which to validate guests' updates, but "
+                f"{error.problem}",
+                *error.remedies,
+                Remedy("pass such text", eval_data=...),
             ) from error
     return evaluate
 

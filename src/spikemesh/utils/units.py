@@ -38,7 +38,13 @@ def format_duration(seconds: float) -> str:
 
 def format_loss(loss: float, *, is_attached: bool) -> str:
     """Format a loss in nats per byte as bits per byte. An attached model's loss has an unknown unit, and is kept."""
-    return f"{loss:.4g}" if is_attached else f"{nats_to_bits(loss):.3f} bpb"
+    value = format_loss_value(loss, is_attached=is_attached)
+    return value if is_attached else f"{value} bpb"
+
+
+def format_loss_value(loss: float, *, is_attached: bool) -> str:
+    """Format a loss like `format_loss`, but without its unit."""
+    return f"{loss:.4g}" if is_attached else f"{nats_to_bits(loss):.3f}"
 
 
 def nats_to_bits(nats: float) -> float:

@@ -210,10 +210,10 @@ def test_commands_use_the_unit_of_the_loss_or_say_what_they_need(tmp_path: Path,
 
 
 def test_run_that_cannot_be_joined_is_explained(tmp_path: Path) -> None:
-    with pytest.raises(ModelMismatch, match="spikemesh join"):
+    with pytest.raises(ModelMismatch, match=r"spikemesh\.join\(TICKET"):
         Loop().attach(create_fake_run(tmp_path / "builtin").path)
     with (loop := Loop()).attach(tmp_path / "first") as swarm:
-        with pytest.raises(StoreBusy, match="spikemesh ticket"):
+        with pytest.raises(StoreBusy, match=r"spikemesh\.open\(.*\)\.ticket"):
             Loop().attach(tmp_path / "first")
         with pytest.raises(TicketError, match="no invite"):
             Loop().attach(swarm.run.get_ticket(invite=False), folder=tmp_path / "second")

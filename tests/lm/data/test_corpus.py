@@ -273,7 +273,7 @@ def test_skipped_files_are_reported_with_reasons(tmp_path: Path) -> None:
         "noise.txt": "binary",
         "utf16.txt": "iconv -f UTF-16BE",
         "utf16le.txt": "iconv -f UTF-16LE",
-        "rows.jsonl": "(its columns are 'body'). Select one with --column",
+        "rows.jsonl": "(its columns are 'body')",
         ".netrc": "hidden",
         "deep/.git": "hidden",
         "runs/mine": "a spikemesh node folder",

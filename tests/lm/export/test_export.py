@@ -127,7 +127,7 @@ def test_force_replaces_only_an_export(
     spikemesh.export_hf(source, out := tmp_path / "out")
     files = read_files(tmp_path)
     (out / "README.md").write_text("edited")
-    with pytest.raises(CheckpointError, match="--force"):
+    with pytest.raises(CheckpointError, match="force=True"):
         spikemesh.export_hf(source, out)
     spikemesh.export_hf(source, out, force=True)
     assert read_files(tmp_path) == files

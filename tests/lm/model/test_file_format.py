@@ -62,7 +62,7 @@ def test_saved_model_loads_trains_and_saves_onto_its_own_file(config: ModelConfi
         loaded.delay_mix[0, 0] = torch.nan
     with pytest.raises(InvalidData, match="finite weights in delay_mix"):
         loaded.save_pretrained(path)
-    with pytest.raises(CheckpointError, match="spikemesh export"):
+    with pytest.raises(CheckpointError, match=r"spikemesh\.open\(FOLDER\)\.load_model"):
         SpikingLM.from_pretrained(tmp_path)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from spikemesh.run.monitor.events import EventLog, NoPeersReachable, TrainingFinished
+from spikemesh.run.monitor.events import EventLog, NoPeersReachable, TrainingFinished, encode_event
 from spikemesh.swarm.node.events import PeerDiverged
 
 
@@ -31,4 +31,9 @@ def test_event_log_ignores_write_errors(tmp_path: Path) -> None:
 def test_finished_message_notes_when_others_trained_all_rounds() -> None:
     assert "by other nodes, so none is left for you" in str(TrainingFinished(folder="my run", num_own_updates=0))
     message = str(TrainingFinished(folder="my run", num_own_updates=3))
-    assert "by other nodes" not in message and "`spikemesh generate 'my run'`" in message
+    assert "by other nodes" not in message and "`spikemesh.generate('my run')`" in message
+
+
+def test_logged_event_is_worded_for_the_command_line() -> None:
+    entry = json.loads(encode_event(TrainingFinished(folder="my run", num_own_updates=3)))
+    assert "`spikemesh generate 'my run'`" in entry["message"]

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from spikemesh.run.monitor import health
-from spikemesh.run.pause import Pause
+from spikemesh.swarm.node.pauses import OutsideHours, PauseReason, Requested
 from tests.ui.demo.statistics import make_statistics
 
 
@@ -19,10 +19,9 @@ def test_all_problems_are_found_and_the_most_serious_one_is_the_diagnosis() -> N
     assert isinstance(health.diagnose(stats, is_running=False, now_s=0), health.Stopped)
 
 
-@pytest.mark.parametrize("reason", ["since 12:00", "until 22:00"])
-@pytest.mark.parametrize("requested_pause", [None, Pause(0)])
-def test_requested_pause_is_not_inferred_from_the_wording(reason: str, requested_pause: Pause | None) -> None:
+@pytest.mark.parametrize("reason", [Requested(0), OutsideHours("22:00")])
+def test_diagnosis_has_the_reason_for_a_pause(reason: PauseReason) -> None:
     stats = make_statistics()
     stats = replace(stats, worker=replace(stats.worker, state="paused", pause_reason=reason))
-    state = health.diagnose(stats, is_running=True, now_s=0, requested_pause=requested_pause)
-    assert state == health.Paused(reason, is_requested=requested_pause is not None)
+    state = health.diagnose(stats, is_running=True, now_s=0)
+    assert state == health.Paused(reason)

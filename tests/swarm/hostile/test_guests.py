@@ -19,6 +19,7 @@ from spikemesh.swarm.crdt import WEIGHT_ONE
 from spikemesh.swarm.crdt.moderation import BanKey, Retract, Rollback
 from spikemesh.swarm.node import BucketConfig
 from spikemesh.swarm.node.guests import MAX_QUEUED, TOLERANCE_NATS
+from spikemesh.swarm.node.pauses import AwaitingVerdict, NotMember
 from spikemesh.swarm.node.rounds import QUIET_WAIT_S
 from tests.support.sim.fixtures import peer_id
 from tests.swarm.hostile import runs
@@ -181,7 +182,7 @@ def test_banned_guest_is_refused_and_told(backend: Backend, tmp_path: Path) -> N
         guest = Guest(run, tmp_path, [HELPFUL])
         with pytest.raises(TimeoutError):
             await guest.train(timeout_s=5)
-        assert "banned" in guest.worker.statistics().pause_reason
+        assert guest.worker.statistics().pause_reason == NotMember("banned")
 
     run_public(scenario, backend)
 
@@ -285,7 +286,7 @@ def test_guest_waits_for_an_absent_admin_while_members_train(backend: Backend, t
         async with (guest := Guest(run, tmp_path, [HELPFUL, make_step(-0.05, seed=901)])).training():
             await run.cluster.clock.sleep(QUIET_WAIT_S + 10)
             await run.train()
-            assert "until the admin's node validates" in guest.worker.statistics().pause_reason
+            assert isinstance(guest.worker.statistics().pause_reason, AwaitingVerdict)
             assert run.nodes[1].ledger.records.visible.keys() == run.honest_ids
             await run.start(0)
         assert len(run.list_guest_updates()) == 2

@@ -20,6 +20,7 @@ from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.node import BUDGET_BYTES, Identity, Ledger, Node, TrainingPlan, Worker
 from spikemesh.swarm.node.clock import Offload, run_inline
+from spikemesh.swarm.node.pauses import PauseReason
 from spikemesh.swarm.node.rounds import never_pause
 from spikemesh.swarm.node.storage import NodeStorage
 from spikemesh.swarm.store import Store
@@ -217,7 +218,7 @@ def make_virtual_volunteer(
     num_rounds: int,
     *,
     spend_round: Callable[[], Awaitable[None]] | None = None,
-    get_pause_reason: Callable[[], str] = never_pause,
+    get_pause_reason: Callable[[], PauseReason | None] = never_pause,
 ) -> Worker:
     """Return a volunteer whose loop uses the real step hook, but runs in the node's event loop instead of a thread.
 

@@ -27,6 +27,7 @@ from spikemesh.swarm.node import (
 )
 from spikemesh.swarm.node.backends.bucket_client import ObjectStore
 from spikemesh.swarm.node.clock import run_inline
+from spikemesh.swarm.node.pauses import PauseReason
 from spikemesh.swarm.node.rounds import never_pause
 from tests.support.deltas import decode_delta, to_fixed_point
 from tests.support.sim import run_in_virtual_time
@@ -156,7 +157,11 @@ class Mesh(Cluster):
         await admin.apply(decision)
 
     def make_worker(
-        self, number: int, folder: Path, num_rounds: int, get_pause_reason: Callable[[], str] = never_pause
+        self,
+        number: int,
+        folder: Path,
+        num_rounds: int,
+        get_pause_reason: Callable[[], PauseReason | None] = never_pause,
     ) -> tuple[Worker, NumpyTrainer]:
         """Return a volunteer whose rounds have three steps and take `ROUND_S`."""
         trainer = NumpyTrainer(number)

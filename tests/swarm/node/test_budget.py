@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from spikemesh.errors import ModerationError
 from spikemesh.swarm.crdt.moderation import Retract, Rollback, Seal
 from spikemesh.swarm.node import Ledger
-from spikemesh.swarm.node.rounds import FULL_PAUSE
+from spikemesh.swarm.node.pauses import BudgetFull
 from spikemesh.swarm.store import Store
 from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0
 from tests.swarm.node.cluster import get_digests
@@ -129,7 +129,7 @@ def test_members_train_without_the_admin_until_the_budget_is_full(tmp_path: Path
         await mesh.clock.sleep(num_rounds * ROUND_S)
         for number, node in mesh.nodes.items():
             statistics = volunteers[number].statistics()
-            assert (statistics.state, statistics.pause_reason) == ("paused", FULL_PAUSE)
+            assert (statistics.state, statistics.pause_reason) == ("paused", BudgetFull())
             assert node.ledger.manifest.body.revision == 0 and len(node.ledger.records.counts) == 3
             check_archive(node.ledger)
         published = {record.id for node in mesh.nodes.values() for record in node.ledger.records}

@@ -23,8 +23,9 @@ from spikemesh.swarm.crdt import Manifest, RecordSet
 from spikemesh.swarm.crdt.moderation import BanKey
 from spikemesh.swarm.node import Node, Worker, make_low_priority_thread
 from spikemesh.swarm.node.clock import NICENESS, run_in_thread
-from spikemesh.swarm.node.events import ImportantFailure, OwnUpdateWithheld
+from spikemesh.swarm.node.events import KeyInUse, OwnUpdateWithheld
 from spikemesh.swarm.node.participation import estimate_completed_rounds, estimate_participation
+from spikemesh.swarm.node.pauses import NotMember, PauseReason, Requested
 from spikemesh.swarm.node.rounds import never_pause
 from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_identity, make_update
 from tests.swarm.node.cluster import Cluster, NumpyTrainer, get_digests, make_virtual_volunteer, run_in_cluster
@@ -32,7 +33,12 @@ from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
 
 
 def make_worker(
-    cluster: Cluster, node: Node, number: int, *, num_rounds: int = 4, get_pause_reason: Callable[[], str] = never_pause
+    cluster: Cluster,
+    node: Node,
+    number: int,
+    *,
+    num_rounds: int = 4,
+    get_pause_reason: Callable[[], PauseReason | None] = never_pause,
 ) -> tuple[Worker, NumpyTrainer]:
     trainer = NumpyTrainer(number)
     folder = cluster.folder / f"node-{number}"
@@ -52,7 +58,7 @@ def after_each_step(trainer: NumpyTrainer, action: Callable[[], None]) -> None:
 
 async def resume(node: Node, trainer: NumpyTrainer, folder: Path) -> None:
     """Let `trainer` load the saved state, without training."""
-    paused = make_virtual_volunteer(node, trainer, folder, 100, get_pause_reason=lambda: "by a test")
+    paused = make_virtual_volunteer(node, trainer, folder, 100, get_pause_reason=lambda: Requested(0))
     task = asyncio.ensure_future(paused.run())
     await asyncio.sleep(1.0)
     task.cancel()
@@ -246,7 +252,9 @@ async def _fail_to_publish(node: Node, worker: Worker, *, after: int) -> None:
 def test_diverged_state_does_not_replace_the_last_published_one(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
-        worker, trainer = make_worker(cluster, node, 1, get_pause_reason=lambda: "now" if trainer.step > 3 else "")
+        worker, trainer = make_worker(
+            cluster, node, 1, get_pause_reason=lambda: Requested(0) if trainer.step > 3 else None
+        )
         task = asyncio.ensure_future(worker.run())
         await cluster.clock.sleep(3600.0)
         trainer.live[0] = np.nan
@@ -289,28 +297,29 @@ def test_clean_shutdown_resumes_mid_round(tmp_path: Path) -> None:
 @pytest.mark.parametrize("restart", [False, True], ids=["resumed", "restarted while paused"])
 def test_pause_stops_between_steps_and_resumes_there(tmp_path: Path, restart: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
-        node, reason = await cluster.start(1), ""
+        node = await cluster.start(1)
+        reason: PauseReason | None = None
         worker, trainer = make_worker(cluster, node, 1, num_rounds=2, get_pause_reason=lambda: reason)
 
         def pause_after_two_steps() -> None:
             nonlocal reason
-            reason = "since noon" if trainer.step == 2 else ""
+            reason = Requested(0) if trainer.step == 2 else None
 
         after_each_step(trainer, pause_after_two_steps)
         task = asyncio.ensure_future(worker.run())
         await cluster.clock.sleep(3600.0)
         statistics = worker.statistics()
-        assert (trainer.step, statistics.state, statistics.pause_reason) == (2, "paused", "since noon")
+        assert (trainer.step, statistics.state, statistics.pause_reason) == (2, "paused", Requested(0))
         assert not trainer.updates
         if restart:
             task.cancel()
             await asyncio.wait({task})
             worker, trainer = make_worker(cluster, node, 1, num_rounds=2)
             task = asyncio.ensure_future(worker.run())
-        reason = ""
+        reason = None
         await task
         statistics = worker.statistics()
-        assert (trainer.step, len(trainer.updates), statistics.state, statistics.pause_reason) == (6, 2, "done", "")
+        assert (trainer.step, len(trainer.updates), statistics.state, statistics.pause_reason) == (6, 2, "done", None)
         assert trainer.progress[-4:] == pytest.approx([2 / 6, 3 / 6, 4 / 6, 5 / 6])  # The schedule resumes too.
 
     run_in_cluster(tmp_path, scenario)
@@ -476,8 +485,7 @@ def test_copied_key_is_detected_and_both_copies_count(tmp_path: Path, backend: s
         await admin.publish(copied, delta)
         await asyncio.wait([task])
         assert isinstance(task.exception(), DuplicateKey) == has_open_invite
-        warnings = [event.summary for event in mesh.find_events(1, ImportantFailure)]
-        assert ("another node uses this node's key" in warnings) != has_open_invite
+        assert bool(mesh.find_events(1, KeyInUse)) != has_open_invite
         await mesh.settle()
         assert [body.seq for body in admin.ledger.records.visible.values()].count(2) == 2
 
@@ -513,7 +521,7 @@ def test_banned_volunteer_pauses_and_reports_why(tmp_path: Path, backend: str) -
         await mesh.decide(BanKey(node.id))
         await mesh.clock.sleep(10 * ROUND_S)
         await mesh.settle(2)
-        assert volunteer.statistics().pause_reason.startswith("because the admin has banned this node")
+        assert volunteer.statistics().pause_reason == NotMember("banned")
         task.cancel()
 
     run_in_mesh(backend, scenario)

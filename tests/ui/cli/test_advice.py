@@ -109,7 +109,8 @@ def test_wrong_folder_leads_to_the_run(run: Run, node: RunFolder, folder: str) -
 
 
 def test_missing_folder_names_every_way_to_create_one(run: Run, node: RunFolder) -> None:
-    assert "`spikemesh join` or `spikemesh.attach` creates" in run("ticket", "other")[2]
+    err = run("ticket", "other")[2]
+    assert "`spikemesh init " in err and "`spikemesh join " in err and "`spikemesh.attach`" in err
     assert "there is no folder 'runs/adam'" in run("doctor", "runs/adam")[2]
     assert "hf download" not in run("inspect", "runs/other")[2]
 

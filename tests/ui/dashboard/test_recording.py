@@ -18,8 +18,8 @@ from spikemesh.run.monitor import history
 from spikemesh.run.monitor.agreement import GRACE_S, AgreementTracker
 from spikemesh.run.monitor.health import diagnose
 from spikemesh.run.monitor.history import NUM_OLDER, NUM_RECENT, HistoryWriter, Sample, read_history, thin_samples
-from spikemesh.run.pause import Pause
 from spikemesh.swarm.node import Event, Node
+from spikemesh.swarm.node.pauses import Requested
 from spikemesh.swarm.node.statistics import BucketStatistics, Regression
 from spikemesh.ui.display.health import describe_health
 from spikemesh.utils.files import lock
@@ -136,7 +136,7 @@ BROKEN_BUCKET = BucketStatistics(url="s3://canary", num_uploaded=0, num_download
         ({}, {"spike_rate": 0.0}, "warning", "stopped firing"),
         ({}, {"regressions": (REGRESSION,), "merged_loss_nats": 2.0}, "warning", "spikemesh admin log RUN"),
         ({}, {"regressions": (REGRESSION,), "merged_loss_nats": 1.0}, "ok", "training"),
-        ({}, {"state": "paused", "pause_reason": "since 12:00"}, "idle", "spikemesh resume RUN"),
+        ({}, {"state": "paused", "pause_reason": Requested(0)}, "idle", "spikemesh resume RUN"),
     ],
 )
 def test_health_names_the_worst_problem_and_its_remedy(
@@ -146,7 +146,7 @@ def test_health_names_the_worst_problem_and_its_remedy(
     assert stats.worker is not None
     healthy = {"time_s": 0, "num_peers": 2, "buckets": (), "free_bytes": 10**12}
     stats = replace(stats, worker=replace(stats.worker, **{"state": "training"} | volunteer), **healthy | node)
-    health = describe_health(diagnose(stats, is_running=True, now_s=0, requested_pause=Pause(0)), "RUN")
+    health = describe_health(diagnose(stats, is_running=True, now_s=0), "RUN")
     assert health.level == level and phrase in f"{health.summary} {health.advice}"
     assert level in ("ok", "idle") or health.advice
     assert "canary" not in health.summary  # Reports include the summary.

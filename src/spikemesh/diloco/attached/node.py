@@ -15,6 +15,7 @@ from blake3 import blake3
 from msgspec import Meta
 from torch import Tensor
 
+from spikemesh.advice import Interface, Remedy, Task, format_task
 from spikemesh.diloco.attached.background import JobThread, LossRequests, make_loop_error
 from spikemesh.diloco.attached.description import create_attached_run, describe_model
 from spikemesh.diloco.attached.learner import AttachedLearner
@@ -27,7 +28,7 @@ from spikemesh.diloco.outer.optimizer import Floats
 from spikemesh.errors import ModerationError, StoreBusy, TicketError
 from spikemesh.run.attached_model import AttachConfig
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.config.parsing import find_folder, quote_path, suggest_run_folder
+from spikemesh.run.config.parsing import find_folder, suggest_run_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare_join
 from spikemesh.run.keys import get_current_ticket
@@ -139,8 +140,8 @@ class AttachedNode:
             return self._start_node(path, None)
         except StoreBusy as error:
             raise StoreBusy(
-                f"{error} Each worker needs its own folder, so attach a second worker with the "
-                f"ticket that `spikemesh ticket {quote_path(path)}` prints."
+                f"{error.problem} Each worker needs its own folder.",
+                Remedy("get the ticket for a second worker", Task.TICKET, path=path),
             ) from error
 
     def _join(self, ticket: str | Path, folder: Path | None) -> NodeThread:
@@ -185,7 +186,7 @@ class AttachedNode:
         error = self._thread.ended.exception() if self._thread.ended.done() else None
         if error is not None:
             return error
-        return TicketError("the ticket has no invite. Ask the run's admin for a ticket from `spikemesh admin invite`.")
+        return TicketError("the ticket has no invite. Ask the run's admin for a ticket with an invite.")
 
     def _wait_for_workers(self) -> None:
         def is_incomplete() -> bool:
@@ -194,10 +195,12 @@ class AttachedNode:
             return 1 + num_others < self._settings.workers and not node.ledger.records.num_visible
 
         if is_incomplete() and self._session.node.role == "admin":
+            # The script is blocked here, so the user needs a command for another terminal.
+            command = format_task(Task.TICKET, Interface.COMMAND_LINE, self.folder.path)
             logger.warning(
-                "spikemesh: waiting until %d workers have joined. `spikemesh ticket %s` prints their ticket",
+                "spikemesh: waiting until %d workers have joined. %s prints their ticket",
                 self._settings.workers,
-                quote_path(self.folder.path),
+                command,
             )
         self._wait_while(is_incomplete)
 
@@ -308,9 +311,9 @@ class AttachedNode:
         if delivery.cancel():
             logger.warning(
                 "spikemesh: stopped waiting for the other workers after %g s. To exchange the remaining updates, run "
-                "`spikemesh admin sync %s` while one of them is running",
+                "%s while one of them is running",
                 timeout_s,
-                quote_path(self.folder.path),
+                format_task(Task.SYNC, Interface.COMMAND_LINE, self.folder.path),  # The script is exiting.
             )
 
     def abort(self) -> None:
@@ -346,7 +349,7 @@ class AttachedNode:
             loop=self._serve_loop,
             plan=TrainingPlan(num_rounds=None, inner_steps=self._settings.sync_every or run_config.sync_every),
             folder=session.folder.path,
-            get_pause_reason=lambda: "" if self.learner.is_finishing else pauses.get_reason(),
+            get_pause_reason=lambda: None if self.learner.is_finishing else pauses.get_reason(),
         )
 
     async def _serve_loop(self, worker: Worker) -> None:

@@ -96,7 +96,7 @@ def attach(
     if not isinstance(model, nn.Module) or not optimizers:
         raise ValueError(f"expected a torch.nn.Module and an optimizer, got {type(model).__name__} and {optimizer!r}")
     if not isinstance(run, str | os.PathLike) or not str(run).strip():
-        raise ValueError(f"expected a folder or a ticket, got {run!r}. `spikemesh ticket` needs a running worker")
+        raise ValueError(f"expected a folder or a ticket, got {run!r}. A run has a ticket only while a worker runs")
     if is_attached(model):
         raise ValueError("this model is attached already. Call close() on its Swarm first")
     if evaluate is not None and not callable(evaluate):

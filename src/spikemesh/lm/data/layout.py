@@ -69,5 +69,5 @@ def find_unused(sizes: Mapping[str, int], splits: Mapping[str, str], *, for_scor
     if for_scoring:
         scored = TEST if TEST in splits.values() else VALIDATION
         return unused | {name: f"not in the {scored} split" for name in others if splits and splits.get(name) != scored}
-    unused |= {name: "the test split, which is left for `spikemesh eval`" for name in splits if splits[name] == TEST}
+    unused |= {name: "the test split, which is left for evaluation" for name in splits if splits[name] == TEST}
     return unused | {name: "not in any of the dataset's splits" for name in others if splits and name not in splits}

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from spikemesh.advice import Remedy
 from spikemesh.errors import DataError
 from spikemesh.lm.data.documents import FileSlice
 from spikemesh.lm.data.extraction import import_pyarrow
@@ -30,7 +31,7 @@ def read_column(rows: Iterable[object], column: str) -> Iterator[str]:
     for number, row in enumerate(rows, 1):
         text = _to_text(row.get(column, _NOT_TEXT) if isinstance(row, Mapping) else row)
         if text is None:
-            raise DataError(f"row {number} has no text in the column {column!r}{_suggest_column(row)}")
+            raise _explain_missing_text(row, number, column)
         yield text
 
 
@@ -53,16 +54,19 @@ def _format_item(item: Mapping[str, object]) -> str | None:
     return _to_text(item.get("text")) if "type" in item or "text" in item else None
 
 
-def _suggest_column(row: object) -> str:
+def _explain_missing_text(row: object, number: int, column: str) -> DataError:
+    problem = f"row {number} has no text in the column {column!r}"
     if not isinstance(row, Mapping):
-        return ". Each row must be an object with a text field."
-    names = f" (its columns are {', '.join(map(repr, list(row)[:MAX_LISTED_COLUMNS]))})"
+        return DataError(f"{problem}. Each row must be an object with a text field.")
+    names = ", ".join(map(repr, list(row)[:MAX_LISTED_COLUMNS]))
+    problem = f"{problem} (its columns are {names})."
     lengths = {name: len(text) for name, value in row.items() if (text := _to_text(value))}
     if lengths:
-        return f"{names}. Select one with --column, such as {max(lengths, key=lengths.__getitem__)!r}."
+        longest = max(lengths, key=lengths.__getitem__)
+        return DataError(problem, Remedy(f"select one, such as {longest!r}", column=...))
     if "input_ids" in row:
-        return f"{names}. The dataset is tokenized, but the models read bytes. Use the original text."
-    return f"{names}. Select a column of strings or chat turns with --column."
+        return DataError(f"{problem} The dataset is tokenized, but the models read bytes. Use the original text.")
+    return DataError(problem, Remedy("select a column of strings or chat turns", column=...))
 
 
 def _iter_json_lines(text: FileSlice) -> Iterator[object]:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from spikemesh import __version__
+from spikemesh.advice import Interface, Task, format_task
 from spikemesh.lm.evaluation import Evaluation
 from spikemesh.lm.model import ModelWeights
 from spikemesh.run.admin.history import list_members
@@ -83,13 +84,14 @@ def _iter_front_matter(title: str, measurement: Measurement | None) -> Iterator[
 
 
 def _describe_measurement(measurement: Measurement | None) -> str:
+    command = format_task(Task.EVALUATE, Interface.COMMAND_LINE, "MODEL")
     if measurement is None:
-        return "The loss was not measured. `spikemesh export --data` measures it."
+        return f"The loss was not measured. {command} measures it."
     dataset, result = measurement
     return (
         "| dataset | documents | bytes | loss (bits per byte) |\n|---|--:|--:|--:|\n"
         f"| `{_sanitize(dataset)}` | {result.num_documents:,} | {result.num_bytes:,} | {result.bits_per_byte:.4f} |\n\n"
-        "These weights were scored as by `spikemesh eval`: each document starts from a newline, and the state is "
+        f"These weights were scored as by {command}: each document starts from a newline, and the state is "
         "carried to its end. Overlap with the training data was not checked."
     )
 

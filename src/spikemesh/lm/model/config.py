@@ -25,6 +25,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from spikemesh.advice import Remedy
 from spikemesh.errors import UnsupportedFormat
 from spikemesh.kernels.spiking.fast_weights import HEAD_DIM
 from spikemesh.kernels.spiking.ngrams import LINE, WORD
@@ -199,7 +200,8 @@ def parse_model_config(values: Mapping[str, object]) -> ModelConfig:
     unknown = sorted(values.keys() - ModelConfig.__struct_fields__)
     if unknown:
         raise UnsupportedFormat(
-            f"unknown model config key {unknown[0][:40]!r}. Upgrade spikemesh, or join the run with --no-train to "
-            "store and relay updates without training."
+            f"unknown model config key {unknown[0][:40]!r}.",
+            Remedy("upgrade spikemesh"),
+            Remedy("join the run without training, to store and forward updates", train=False),
         )
     return ModelConfig.from_dict(values)

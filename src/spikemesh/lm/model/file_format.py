@@ -15,7 +15,8 @@ from typing import Any, cast, get_args
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.errors import CheckpointError, InvalidData, UnsupportedFormat
+from spikemesh.advice import Remedy, Task
+from spikemesh.errors import CheckpointError, InvalidData, UnsupportedFormat, get_problem, get_remedies
 from spikemesh.lm.model.config import ModelConfig
 from spikemesh.lm.model.metadata import build_model_metadata, parse_model_metadata
 from spikemesh.lm.model.quantization import SCALE_SUFFIX, QuantizedTensor, WeightFormat, get_stored_shapes
@@ -45,8 +46,8 @@ def read_model_file(path: Path) -> ModelWeights:
     file_path = path / MODEL_FILE_NAME if path.is_dir() else path
     if not file_path.is_file():
         raise CheckpointError(
-            f"there is no model file at {file_path}. For a run's folder, call spikemesh.open(FOLDER).load_model(), "
-            f"or save its model first: spikemesh export FOLDER -o {MODEL_FILE_NAME}"
+            f"there is no model file at {file_path}.",
+            Remedy("if this is a run's folder, save its model first", Task.EXPORT),
         )
     with os_errors("reading", file_path), file_path.open("rb") as file:
         data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if file.peek(1) else b"")
@@ -57,7 +58,9 @@ def read_model_file(path: Path) -> ModelWeights:
             return ModelWeights.from_dense(config, arrays)
         return _parse_compact(config, arrays, metadata[WEIGHT_FORMAT_KEY])
     except InvalidData as error:
-        raise InvalidData(f"{file_path} does not contain a usable model: {error}") from error
+        raise InvalidData(
+            f"{file_path} does not contain a usable model: {get_problem(error)}", *get_remedies(error)
+        ) from error
 
 
 def _parse_compact(config: ModelConfig, arrays: Mapping[str, npt.NDArray[Any]], weight_format: str) -> ModelWeights:

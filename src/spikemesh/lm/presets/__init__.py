@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from spikemesh.errors import InvalidData
+from spikemesh.advice import Remedy, Task
+from spikemesh.errors import InvalidData, InvalidOption, get_problem, get_remedies
 from spikemesh.utils.files.os_errors import os_errors
 
 if TYPE_CHECKING:
@@ -77,7 +78,8 @@ def load_preset(preset: str | Path, overrides: Mapping[str, object] = {}) -> Pre
     except ValueError as error:
         if preset in _FILES:
             raise
-        raise ValueError(f"{preset}{' with the overrides' if overrides else ''}: {error}") from error
+        source = f"{preset} with the overrides" if overrides else preset
+        raise InvalidOption(f"{source}: {get_problem(error)}", *get_remedies(error)) from error
 
 
 def find_closest_preset(model: ModelConfig) -> str:
@@ -147,7 +149,9 @@ def build_preset(values: Mapping[str, object]) -> Preset:
     sections: dict[str, dict[str, object]] = {section: {} for section in classes}
     for key, value in values.items():
         if key not in valid_keys:
-            raise ValueError(f"unknown config key {key!r}; {_suggest_key(key, valid_keys)}")
+            raise InvalidOption(
+                f"unknown config key {key!r}{_suggest_key(key, valid_keys)}", Remedy("list all keys", Task.SHOW_PRESET)
+            )
         section, _, name = key.partition(".")
         sections[section][name] = value
     try:
@@ -158,12 +162,11 @@ def build_preset(values: Mapping[str, object]) -> Preset:
 
 
 def _suggest_key(key: str, valid_keys: Sequence[str]) -> str:
-    """Return advice for an unknown key. Sections are ignored, because they would make unrelated keys look similar."""
+    """Suggest a similar key, if any. Sections are ignored, because they would make unrelated keys look similar."""
     name = key.rpartition(".")[2]
     keys_by_name = {valid.partition(".")[2]: valid for valid in valid_keys}
     matches = difflib.get_close_matches(COMMON_NAMES.get(name, name), keys_by_name, n=1, cutoff=0.7)
-    hint = f"did you mean {keys_by_name[matches[0]]}? " if matches else ""
-    return f"{hint}`spikemesh init --show PRESET` lists all keys"
+    return f"; did you mean {keys_by_name[matches[0]]}?" if matches else ""
 
 
 def _read_toml(preset: str | Path) -> str:
@@ -172,9 +175,10 @@ def _read_toml(preset: str | Path) -> str:
     with os_errors("reading", Path(preset)):
         if Path(preset).is_file():
             return Path(preset).read_text(encoding="utf-8", errors="replace")
-    raise ValueError(
-        f"unknown preset {str(preset)!r}. Choose one of {', '.join(PRESET_NAMES)}, or pass a TOML file like the output "
-        "of `spikemesh init --show nano`"
+    raise InvalidOption(
+        f"unknown preset {str(preset)!r}.",
+        Remedy(f"choose one of {', '.join(PRESET_NAMES)}"),
+        Remedy("pass a TOML file like the one that you get", Task.SHOW_PRESET),
     )
 
 

@@ -19,6 +19,7 @@ from typing import NamedTuple, TypeVar
 import torch
 from torch import Tensor, nn
 
+from spikemesh.advice import Remedy
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.model import ModelState, SpikingLM
 from spikemesh.lm.train.device import DevicePlan
@@ -29,7 +30,7 @@ LOSS_SCALE_GROWTH_STEPS = 2000
 """The loss scale doubles after this many steps without an overflow. Both values are those of `torch.amp.GradScaler`."""
 MAX_NON_FINITE_STEPS = 20
 """Training stops after this many consecutive batches whose gradient is not finite at any loss scale."""
-ADVICE = "Close other programs, or choose another --device."
+MEMORY_REMEDIES = (Remedy("close other programs"), Remedy("choose another device", device=...))
 
 T = TypeVar("T")
 
@@ -136,7 +137,7 @@ class GradientAccumulator:
                     raise
                 if (smaller := self.plan.shrink()) is None:
                     raise InsufficientMemory(
-                        f"out of memory with the smallest settings ({self.plan}). {ADVICE}"
+                        f"out of memory with the smallest settings ({self.plan}).", *MEMORY_REMEDIES
                     ) from error
             # Free memory outside the `except` block, because the traceback refers to the activations.
             model.zero_grad()
@@ -155,12 +156,14 @@ class GradientAccumulator:
     def _record_failure(self) -> None:
         self._non_finite_steps += 1
         if self._non_finite_steps == MAX_NON_FINITE_STEPS:
-            remedy = (
-                "Pass --precision fp32" if self.plan.precision == "fp16" else "Start a run with a lower learning rate"
-            )
+            if self.plan.precision == "fp16":
+                remedy = Remedy("train in full precision", precision="fp32")
+            else:
+                remedy = Remedy("start a run with a lower learning rate")
             raise SpikemeshError(
                 f"training has diverged: the gradient was not finite for {MAX_NON_FINITE_STEPS} batches in a row. "
-                f"These batches did not change the weights. {remedy}."
+                "These batches did not change the weights.",
+                remedy,
             )
 
 
@@ -172,7 +175,9 @@ def explain_out_of_memory() -> Iterator[None]:
     except (RuntimeError, MemoryError) as error:
         if not _is_out_of_memory(error):
             raise
-        raise InsufficientMemory(f"the model's weights and optimizer state do not fit in memory. {ADVICE}") from error
+        raise InsufficientMemory(
+            f"the model's weights and optimizer state do not fit in memory.", *MEMORY_REMEDIES
+        ) from error
 
 
 def _is_out_of_memory(error: Exception) -> bool:

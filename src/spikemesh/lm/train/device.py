@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 
 import torch
 
+from spikemesh.advice import Remedy
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.layers.functional import find_fused_lif_problem
 from spikemesh.lm.model import Graph
@@ -117,17 +118,19 @@ def plan_training(
             return candidate
     if device == "cuda" and needed_bytes > free_bytes:
         needs = f"{format_bytes(needed_bytes)} of GPU memory, but only {format_bytes(free_bytes)} is usable"
-        advice = "Close other programs that use the GPU, or pass --device cpu."
+        remedies = [Remedy("close other programs that use the GPU"), Remedy("train on the CPU", device="cpu")]
     else:
         total_bytes = host_bytes + (0 if device == "cuda" else needed_bytes)
         usable_bytes = available_bytes if device == "cuda" else host_bytes + free_bytes
         needs = f"{format_bytes(total_bytes)} of memory, but only {format_bytes(usable_bytes)} is available"
-        advice = "Close other programs."
+        remedies = [Remedy("close other programs")]
     if is_worker:
-        advice += " With --no-train, a node only forwards updates and needs less."
+        remedies.append(Remedy("only forward updates, which needs less", train=False))
     raise InsufficientMemory(
         f"this model has {graph.describe_size()}. Training it on one sequence of {config.seq_len} bytes at a time "
-        f"needs about {needs}. {advice} To try anyway, pass --micro-batch 1."
+        f"needs about {needs}.",
+        *remedies,
+        Remedy("try anyway", micro_batch=1),
     )
 
 
@@ -158,7 +161,7 @@ def select_device(name: str, graph: Graph | None = None) -> str:
     if name != "cpu" and not _has_device(name):
         kind = "NVIDIA" if name == "cuda" else "Apple"
         raise SpikemeshError(
-            f"torch {torch.__version__} found no usable {kind} GPU; pass --device cpu to train on the CPU"
+            f"torch {torch.__version__} found no usable {kind} GPU.", Remedy("train on the CPU", device="cpu")
         )
     return name
 
@@ -177,7 +180,9 @@ def select_precision(name: str, device: str, graph: Graph) -> str:
     if name == "auto":
         return "bf16" if _has_native_bf16(device) else "fp32" if device == "cpu" else "fp16"
     if name == "bf16" and device == "cuda" and not _has_native_bf16(device):
-        raise SpikemeshError(f"the {torch.cuda.get_device_name()} does not support bf16; pass --precision fp16")
+        raise SpikemeshError(
+            f"the {torch.cuda.get_device_name()} does not support bf16.", Remedy("use fp16", precision="fp16")
+        )
     return name
 
 

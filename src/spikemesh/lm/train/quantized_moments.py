@@ -17,6 +17,7 @@ from typing import cast
 import torch
 from torch import Tensor
 
+from spikemesh.advice import Remedy
 from spikemesh.errors import MissingPackage, SpikemeshError
 from spikemesh.lm.train.memory import MOMENT_BLOCK_SIZE
 
@@ -32,7 +33,9 @@ def import_kernels(device: str) -> ModuleType:
     """
     what = "training with 8-bit Adam moments (train.moment_bits = 8)"
     if device not in ("cpu", "cuda", "meta"):
-        raise SpikemeshError(f"{what} is not supported on the {device} device; pass --device cpu")
+        raise SpikemeshError(
+            f"{what} is not supported on the {device} device.", Remedy("train on the CPU", device="cpu")
+        )
     try:
         from bitsandbytes import functional
     except ModuleNotFoundError as error:

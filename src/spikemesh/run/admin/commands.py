@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from msgspec.structs import replace
 
-from spikemesh.errors import BlobMissing, ModerationError, check_is_list, first_expected_error, require_extras
+from spikemesh.errors import BlobMissing, check_is_list, first_expected_error, require_extras
 from spikemesh.run.admin.execution import Command, Outcome, Reply, execute, send_command
 from spikemesh.run.admin.history import check_update_prefix, find_key, find_update, measure_removal
 from spikemesh.run.config.parsing import check_invite_name
@@ -22,6 +22,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import make_ticket, require_admin_key
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.run.model_functions import ModelFunctions
+from spikemesh.run.monitor.events import IdentityLost
 from spikemesh.run.session import connect_to_run, open_node
 from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.crdt.moderation import (
@@ -36,7 +37,7 @@ from spikemesh.swarm.crdt.moderation import (
     decide,
 )
 from spikemesh.swarm.node import Event, Identity
-from spikemesh.swarm.node.admin import BEYOND_ARCHIVE
+from spikemesh.swarm.node.admin import make_beyond_archive_error
 from spikemesh.swarm.node.events import BucketWasEmpty, DecisionsLost, ImportantFailure
 from spikemesh.swarm.store import get_blob_path
 
@@ -121,11 +122,11 @@ def _preview(folder: RunFolder, model: ModelFunctions, records: RecordSet, decis
     preview = Outcome.compare(merged.records, decide(merged.records, decision))
     bodies = [merged.records.visible[bytes.fromhex(record_id)] for record_id in preview.removed_updates]
     if not all(get_blob_path(folder.path / "blobs", body.delta_hash).exists() for body in bodies):
-        raise ModerationError(BEYOND_ARCHIVE)
+        raise make_beyond_archive_error()
     try:
         loss_before, loss_after = measure_removal(folder, model, merged, bodies)
     except BlobMissing as error:
-        raise ModerationError(BEYOND_ARCHIVE) from error
+        raise make_beyond_archive_error() from error
     return replace(preview, loss_before_nats=loss_before, loss_after_nats=loss_after)
 
 
@@ -163,5 +164,5 @@ async def _start_and_execute(folder: RunFolder, model: ModelFunctions, command: 
 
 
 def _warn(event: Event) -> None:
-    if isinstance(event, BucketWasEmpty | DecisionsLost | ImportantFailure):
+    if isinstance(event, BucketWasEmpty | DecisionsLost | IdentityLost | ImportantFailure):
         logging.getLogger(__name__).warning("%s", event)

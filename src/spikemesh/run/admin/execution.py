@@ -13,11 +13,12 @@ import os
 import secrets
 import time
 from pathlib import Path
-from typing import cast
+from typing import NamedTuple, cast
 
 import msgspec
 
-from spikemesh.errors import ModerationError
+from spikemesh.advice import Remedy, Task
+from spikemesh.errors import ModerationError, get_problem, get_remedies
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import PeerInfo
 from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS
@@ -182,13 +183,46 @@ async def serve_commands(node: Node, folder: RunFolder) -> None:
             await node.clock.sleep(2 * POLL_S)
 
 
+class _SentRemedy(NamedTuple):
+    """A `Remedy` in a form that msgpack can encode. It has the task's name, and the string "..." for `...`."""
+
+    action: str
+    task: str | None
+    options: dict[str, object]
+
+
+class _Refusal(NamedTuple):
+    """The error of a command, on its way to the process that sent the command and will word the remedies."""
+
+    problem: str
+    remedies: list[_SentRemedy]
+
+
+def _to_refusal(error: Exception) -> _Refusal:
+    remedies = []
+    for remedy in get_remedies(error):
+        task = None if remedy.task is None else remedy.task.name
+        options = {name: "..." if value is ... else value for name, value in remedy.options.items()}
+        remedies.append(_SentRemedy(remedy.action, task, options))
+    return _Refusal(get_problem(error), remedies)
+
+
+def _to_error(refusal: _Refusal) -> ModerationError:
+    remedies = []
+    for sent in refusal.remedies:
+        task = None if sent.task is None else Task[sent.task]
+        options = {name: ... if value == "..." else value for name, value in sent.options.items()}
+        remedies.append(Remedy(sent.action, task, **options))
+    return ModerationError(refusal.problem, *remedies)
+
+
 async def _answer(node: Node, running: Path, request: bytes) -> None:
-    reply: Reply | str
+    reply: Reply | _Refusal
     try:
         reply = await execute(node, msgspec.msgpack.decode(request, type=Command))
     except (ModerationError, msgspec.DecodeError) as error:
-        reply = str(error)
-    write_file_atomic(running.with_suffix(".reply"), msgspec.msgpack.encode(reply))
+        reply = _to_refusal(error)
+    write_file_atomic(running.with_suffix(".reply"), msgspec.msgpack.encode(reply, enc_hook=str))
     running.unlink(missing_ok=True)
 
 
@@ -210,15 +244,16 @@ def send_command(folder: RunFolder, command: Command) -> Reply | None:
                 _touch(request)
                 time.sleep(POLL_S)
             if reply.exists():
-                result = msgspec.msgpack.decode(reply.read_bytes(), type=Reply | str)
-                if isinstance(result, str):
-                    raise ModerationError(result)
+                result = msgspec.msgpack.decode(reply.read_bytes(), type=Reply | _Refusal)
+                if isinstance(result, _Refusal):
+                    raise _to_error(result)
                 return cast("Reply", result)
             if request.exists():
                 return None
             raise ModerationError(
-                "the node stopped while it was executing the command. `spikemesh admin log` and "
-                "`spikemesh admin members` show whether the command took effect."
+                "the node stopped while it was executing the command.",
+                Remedy("check whether it took effect", Task.LOG, path=folder.path),
+                Remedy("check the members", Task.MEMBERS, path=folder.path),
             )
         finally:
             for path in (request, running, reply):

@@ -10,6 +10,7 @@ from typing import Literal
 import msgspec
 import numpy as np
 
+from spikemesh.advice import Remedy, Task
 from spikemesh.errors import BlobMissing, DataError, InvalidData, ModerationError
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import MergedWeights, read_merged_weights, read_records, read_stored_delta
@@ -235,14 +236,14 @@ def check_update_prefix(prefix: str) -> None:
     """Raise `ModerationError` if `prefix` cannot be the start of any update's id."""
     if len(prefix) < MIN_PREFIX_DIGITS or prefix.lower().strip("0123456789abcdef"):
         raise ModerationError(
-            f"expected at least the first {MIN_PREFIX_DIGITS} hex digits of the update, got {prefix!r:.80}. "
-            "`spikemesh admin log` lists the updates."
+            f"expected at least the first {MIN_PREFIX_DIGITS} hex digits of the update, got {prefix!r:.80}.",
+            Remedy("list the updates", Task.LOG),
         )
 
 
 def find_update(records: RecordSet, prefix: str) -> bytes:
     """Return the id of the only update whose id starts with the hex digits `prefix`."""
-    return _find_by_prefix([record.id for record in records], prefix, "update", "log")
+    return _find_by_prefix([record.id for record in records], prefix, "update", Task.LOG)
 
 
 def find_key(records: RecordSet, prefix: str) -> bytes:
@@ -250,7 +251,7 @@ def find_key(records: RecordSet, prefix: str) -> bytes:
     manifest = records.manifest
     if any(invite.name == prefix for invite in manifest.body.invites):
         raise ModerationError(
-            f"{prefix!r} is the name of an invite and not a key. Pass it with --invite, or invite= in Python."
+            f"{prefix!r} is the name of an invite and not a key.", Remedy("pass it as an invite", invite=...)
         )
     # A node could name itself after another's key, so anything that looks like a key is treated as one.
     is_hex = not prefix.lower().strip("0123456789abcdef")
@@ -259,11 +260,11 @@ def find_key(records: RecordSet, prefix: str) -> bytes:
     if len(prefix) == 64 and is_hex:
         return bytes.fromhex(prefix)
     return _find_by_prefix(
-        {*manifest.admitted, *manifest.banned, *(r.body.worker for r in records)}, prefix, "key", "members"
+        {*manifest.admitted, *manifest.banned, *(r.body.worker for r in records)}, prefix, "key", Task.MEMBERS
     )
 
 
-def _find_by_prefix(values: Collection[bytes], prefix: str, noun: str, command: str) -> bytes:
+def _find_by_prefix(values: Collection[bytes], prefix: str, noun: str, listing: Task) -> bytes:
     matches = [value for value in values if value.hex().startswith(prefix.lower())]
     if len(prefix) < MIN_PREFIX_DIGITS:
         problem = f"expected at least the first {MIN_PREFIX_DIGITS} hex digits of the {noun}, got {prefix!r}"
@@ -271,4 +272,4 @@ def _find_by_prefix(values: Collection[bytes], prefix: str, noun: str, command: 
         problem = f"{len(matches) or 'no'} {noun}s start with {prefix!r:.80}"
     else:
         return matches[0]
-    raise ModerationError(f"{problem}. `spikemesh admin {command}` lists the {noun}s.")
+    raise ModerationError(problem, Remedy(f"list the {noun}s", listing))

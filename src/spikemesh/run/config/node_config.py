@@ -17,7 +17,8 @@ import msgspec
 import tomli_w
 from msgspec import Meta, field
 
-from spikemesh.errors import StoreError
+from spikemesh.advice import end_sentence
+from spikemesh.errors import InvalidOption, StoreError, get_problem, get_remedies
 from spikemesh.run.config.parsing import (
     check_bind,
     check_name,
@@ -39,7 +40,7 @@ from spikemesh.utils.files.os_errors import os_errors
 VERSION = 1
 FILE_NAME = "config.toml"
 HEADER = """\
-# Saved options of `spikemesh join`. They apply at every start until you change them.
+# Saved options of this node. They apply at every start until you change them.
 # Lines that start with # show the default value.
 """
 
@@ -167,7 +168,7 @@ def _validate_options(options: Mapping[str, object]) -> dict[str, Any]:
         except ValueError as error:
             may_hold_secret = name in ("bucket", "relay") and any(mark in str(value) for mark in "@?")
             entry = name if may_hold_secret else f"{name} = {value!r:.80}"
-            raise ValueError(f"{entry}: {error}") from error
+            raise InvalidOption(f"{entry}: {get_problem(error)}", *get_remedies(error)) from error
     return dict(options)
 
 
@@ -226,8 +227,8 @@ def read_node_config(folder: Path) -> NodeConfig:
             raise ValueError(f"version = {version!r}, but this spikemesh reads version {VERSION}; install a newer one")
         return NodeConfig().with_options(options)
     except (ValueError, RecursionError) as error:
-        reason = str(error).removesuffix(".")
-        raise StoreError(f"{path} is invalid: {reason}. Correct that line or comment it out with #.") from error
+        reason = end_sentence(get_problem(error))
+        raise StoreError(f"{path} is invalid: {reason} Correct that line or comment it out with #.") from error
 
 
 def write_node_config(folder: Path, config: NodeConfig) -> None:

@@ -18,6 +18,7 @@ from numbers import Integral
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from spikemesh.advice import Remedy, Task
 from spikemesh.errors import DataError, TicketError, check_is_list
 
 MAX_QUOTED_CHARS = 200
@@ -83,8 +84,8 @@ def check_ticket_prefix(run: str | Path) -> str | Path:
     if not "".join(str(run)[:MAX_QUOTED_CHARS].split()).lower().startswith("spikemesh"):
         raise TicketError(
             f"there is no folder {str(run)[:MAX_QUOTED_CHARS]!r} here{suggest_run_folder(Path(run))}, and it is not a "
-            "ticket either. A ticket is one long word that starts with spikemesh; `spikemesh ticket FOLDER` prints the "
-            "ticket of a running node."
+            "ticket either. A ticket is one long word that starts with spikemesh.",
+            Remedy("get the ticket of a running node", Task.TICKET),
         )
     return run
 

@@ -5,16 +5,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from functools import partial
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import ClassVar
 
-from spikemesh.run.config.parsing import quote_path
+from spikemesh.advice import Remedy, Task
 from spikemesh.run.monitor import health
-from spikemesh.run.pause import read_pause
+from spikemesh.run.pause import describe_pause, get_pause_remedies
 from spikemesh.swarm.node import Event, NodeStatistics
-from spikemesh.utils.units import format_bytes, format_duration, format_loss
+from spikemesh.swarm.node.pauses import PauseReason
+from spikemesh.utils.units import format_bytes, format_duration, format_loss, format_loss_value
 
 POLLS_PER_PROGRESS_UPDATE = 120
 """The node calls `AlertMonitor.poll` twice a second, so this gives one progress line per minute."""
@@ -31,7 +31,7 @@ class ProgressUpdate(Event, frozen=True):
     def from_statistics(cls, stats: NodeStatistics) -> ProgressUpdate:
         return cls(parts=tuple(_describe_progress(stats)))
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return ", ".join(self.parts)
 
 
@@ -39,13 +39,15 @@ class TrainingPaused(Event, frozen=True):
     """Training was paused. The node keeps serving its peers."""
 
     is_important: ClassVar[bool] = True
-    reason: str
+    reason: PauseReason
     folder: str
-    """The node's folder, for the `spikemesh resume` hint. Empty if the pause ends without the user's action."""
+    time_s: float
 
-    def __str__(self) -> str:
-        hint = f"; run `spikemesh resume {quote_path(self.folder)}` to continue" if self.folder else ""
-        return f"training is paused {self.reason}{hint}. The node keeps serving its peers"
+    def describe(self) -> str:
+        return f"training is paused {describe_pause(self.reason, self.time_s)}. The node keeps serving its peers"
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        return get_pause_remedies(self.reason, self.folder)
 
 
 class TrainingResumed(Event, frozen=True):
@@ -53,7 +55,7 @@ class TrainingResumed(Event, frozen=True):
 
     is_important: ClassVar[bool] = True
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return "training resumed"
 
 
@@ -63,7 +65,7 @@ class UpdateRetracted(Event, frozen=True):
     is_important: ClassVar[bool] = True
     id: str
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"the admin has retracted your update {self.id[:10]}"
 
 
@@ -74,8 +76,11 @@ class UpdatesRemoved(Event, frozen=True):
     num_removed: int
     """The number of all updates that have been removed from the run so far."""
 
-    def __str__(self) -> str:
-        return f"the admin has removed updates from the model; {self.num_removed} in all (see `spikemesh admin log`)"
+    def describe(self) -> str:
+        return f"the admin has removed updates from the model; {self.num_removed} in all"
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        return [Remedy("list them", Task.LOG)]
 
 
 class MembershipEnded(Event, frozen=True):
@@ -84,7 +89,7 @@ class MembershipEnded(Event, frozen=True):
     is_important: ClassVar[bool] = True
     role: str
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         cause = "banned this node" if self.role == "banned" else "closed this node's invite"
         return f"the admin has {cause}, so it can only follow the run"
 
@@ -95,11 +100,11 @@ class LowSpikeRate(Event, frozen=True):
     is_important: ClassVar[bool] = True
     rate: float
 
-    def __str__(self) -> str:
-        return (
-            f"the spike rate has dropped to {self.rate:.4f} per neuron per token, and silent neurons do not learn. "
-            "Continue in a new run (`spikemesh init --from`) with a lower train.learning_rate"
-        )
+    def describe(self) -> str:
+        return f"the spike rate has dropped to {self.rate:.4f} per neuron per token, and silent neurons do not learn"
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        return [Remedy("continue at a lower train.learning_rate in a new run", Task.CONTINUE_RUN)]
 
 
 class LowDiskSpace(Event, frozen=True):
@@ -108,8 +113,11 @@ class LowDiskSpace(Event, frozen=True):
     is_important: ClassVar[bool] = True
     free_bytes: int
 
-    def __str__(self) -> str:
-        return f"the disk is nearly full: {format_bytes(self.free_bytes)} left. Free some space or lower --keep-gb"
+    def describe(self) -> str:
+        return f"the disk is nearly full: {format_bytes(self.free_bytes)} left"
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        return [Remedy("free some space"), Remedy("lower the node's disk budget", keep_gb=...)]
 
 
 class AlertMonitor:
@@ -157,18 +165,20 @@ class AlertMonitor:
                     yield LowSpikeRate(rate=problem.spike_rate)
 
     def _poll_pause(self, stats: NodeStatistics) -> Iterator[Event]:
-        activity = health.find_activity(stats, read_pause(self._folder, stats.time_s))
+        activity = health.find_activity(stats)
         was_paused = self._was_paused
         self._was_paused = isinstance(activity, health.Paused)
         if isinstance(activity, health.Paused) and not was_paused:
-            yield TrainingPaused(reason=activity.reason, folder=str(self._folder) if activity.is_requested else "")
+            yield TrainingPaused(reason=activity.reason, folder=str(self._folder), time_s=stats.time_s)
         elif was_paused and not self._was_paused:
             yield TrainingResumed()
 
 
 def _describe_progress(stats: NodeStatistics) -> Iterator[str]:
     if (worker := stats.worker) is not None:
-        state = f"{worker.state} {worker.pause_reason}".strip()
+        state = worker.state
+        if worker.pause_reason is not None:
+            state = f"paused {describe_pause(worker.pause_reason, stats.time_s)}"
         total = "" if worker.num_rounds is None else f" of {worker.num_rounds}"
         yield f"round {worker.round + 1}{total}" if worker.state == "training" else state
         if worker.state == "training" and worker.eta_s is not None:
@@ -177,10 +187,10 @@ def _describe_progress(stats: NodeStatistics) -> Iterator[str]:
         yield f"stopping in {format_duration(stats.exit_in_s)}"
     if worker is not None:
         if worker.loss_nats is not None:
-            show = partial(format_loss, is_attached=stats.is_attached)
-            merged_nats = worker.merged_loss_nats
-            merged = "" if merged_nats is None else f" (merged {show(merged_nats).removesuffix(' bpb')})"
-            yield f"loss {show(worker.loss_nats)}{merged}"
+            summary = f"loss {format_loss(worker.loss_nats, is_attached=stats.is_attached)}"
+            if worker.merged_loss_nats is not None:
+                summary += f" (merged {format_loss_value(worker.merged_loss_nats, is_attached=stats.is_attached)})"
+            yield summary
         if worker.state == "training" and worker.tokens_per_s:
             yield f"{worker.tokens_per_s:.0f} tokens/s"
     yield "1 peer" if stats.num_peers == 1 else f"{stats.num_peers} peers"

@@ -13,8 +13,8 @@ from typing import ClassVar
 
 import msgspec
 
+from spikemesh.advice import Interface, Remedy, Task
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.config.parsing import quote_path
 from spikemesh.swarm.node import Event
 from spikemesh.utils.units import format_bytes, format_duration
 
@@ -31,7 +31,7 @@ class RequestingRun(Event, frozen=True):
 
     is_important: ClassVar[bool] = True
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"requesting the run from {self.peer}"
 
 
@@ -41,7 +41,7 @@ class DownloadingInitialWeights(Event, frozen=True):
     is_important: ClassVar[bool] = True
     num_bytes: int
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"downloading the initial weights ({format_bytes(self.num_bytes)})"
 
 
@@ -53,7 +53,7 @@ class NodeStarted(Event, frozen=True):
     node: str
     relay: str | None
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         relay = "" if self.relay is None else f"\nrelay  {self.relay}"
         return f"run    {self.run}\nnode   {self.node}{relay}"
 
@@ -64,7 +64,7 @@ class AdminKeyMissing(Event, frozen=True):
     is_important: ClassVar[bool] = True
     path: str
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return (
             f"this is the admin's node, but there is no admin key at {self.path}. Without it, nobody seals updates, "
             "and all workers pause once their disk budget is full. Copy the key there and restart this node"
@@ -76,11 +76,11 @@ class NotAdmitted(Event, frozen=True):
 
     is_important: ClassVar[bool] = True
 
-    def __str__(self) -> str:
-        return (
-            "the ticket has no invite, so this node follows the run and does not train. To train, ask the run's admin "
-            "for a ticket from `spikemesh admin invite`, and join with it using the same --folder"
-        )
+    def describe(self) -> str:
+        return "the ticket has no invite, so this node follows the run and does not train"
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        return [Remedy("ask the run's admin for a ticket with an invite, and join in the same folder", Task.JOIN)]
 
 
 class NeedsTrainingScript(Event, frozen=True):
@@ -88,7 +88,7 @@ class NeedsTrainingScript(Event, frozen=True):
 
     is_important: ClassVar[bool] = True
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return (
             "this run's model is trained with `spikemesh.attach`, so this node only stores and forwards updates. To "
             "train, pass the ticket or folder to `attach` in the run's training script"
@@ -101,11 +101,29 @@ class IdentityRenewed(Event, frozen=True):
     is_important: ClassVar[bool] = True
     old_key_file: str
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return (
             "another node is training with this node's key, probably from a copy of its folder. This node restarts "
             f"with a new key. All updates still count, and the old key is saved as {self.old_key_file}"
         )
+
+
+class IdentityLost(Event, frozen=True):
+    """The file with the key that the node last ran with is gone, so the node gets a new key."""
+
+    is_important: ClassVar[bool] = True
+    key_file: str
+    folder: str
+    was_admin: bool
+
+    def describe(self) -> str:
+        return f"{self.key_file} was deleted or changed, so peers will treat this node as a new one"
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        remedies = [Remedy("restore the file from a backup")]
+        if self.was_admin:
+            remedies.append(Remedy("make this the admin's node again", Task.TAKE_OVER, path=self.folder))
+        return remedies
 
 
 class LimitsActive(Event, frozen=True):
@@ -126,18 +144,21 @@ class LimitsActive(Event, frozen=True):
         )
         return [phrase for is_set, phrase in limits if is_set]
 
-    def __str__(self) -> str:
-        return f"this node {'; '.join(self.limits)} (see `spikemesh config {quote_path(self.folder)}`)"
+    def describe(self) -> str:
+        return f"this node {'; '.join(self.limits)}"
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        return [Remedy("see its saved options", Task.CONFIG, path=self.folder)]
 
 
 class TimeLimitReached(Event, frozen=True):
-    """The node has run for the duration given with `--for`."""
+    """The node has run for the duration in its option `for`."""
 
     is_important: ClassVar[bool] = True
     duration: str
 
-    def __str__(self) -> str:
-        return f"reached the time limit of {self.duration} (--for); stopping"
+    def describe(self) -> str:
+        return f"reached the time limit of {self.duration}; stopping"
 
 
 class DatasetLoaded(Event, frozen=True):
@@ -152,19 +173,20 @@ class DatasetLoaded(Event, frozen=True):
     """Maps each reason for skipping files to the file names. The reasons, and each list, are cut to `MAX_LISTED`."""
     has_validation_split: bool = False
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         total, held_out = format_bytes(self.num_bytes + self.num_held_out_bytes), format_bytes(self.num_held_out_bytes)
         lines = [f"data   {total}, of which {held_out} held out; documents: {self.num_documents}"]
         if self.has_validation_split:
             lines.append("       The held-out text is the dataset's validation split.")
-        if self.num_bytes < SMALL_DATASET_BYTES:
-            lines.append(
-                "       This dataset is small, so the model will soon memorize it. Pass more text with --data."
-            )
         if self.num_skipped:
             lines.append(f"       items skipped: {self.num_skipped}, such as")
         lines += [f"       {', '.join(names)}: {reason}" for reason, names in self.skipped.items()]
+        if self.num_bytes < SMALL_DATASET_BYTES:
+            lines.append("       This dataset is small, so the model will soon memorize it.")
         return "\n".join(lines)
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        return [Remedy("pass more text", data=...)] if self.num_bytes < SMALL_DATASET_BYTES else []
 
 
 class DeviceChosen(Event, frozen=True):
@@ -175,7 +197,7 @@ class DeviceChosen(Event, frozen=True):
     plan: str
     """The device, precision and micro-batch size."""
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"model  {self.size}\ndevice {self.plan}"
 
 
@@ -185,7 +207,7 @@ class RanOutOfMemory(Event, frozen=True):
     is_important: ClassVar[bool] = True
     plan: str
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"ran out of memory; repeating the step with: {self.plan}"
 
 
@@ -204,7 +226,7 @@ class TrainingStarted(Event, frozen=True):
     changed_documents: Sequence[str]
     """Examples of documents that were removed, or whose beginning changed, since the node last trained."""
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         size = f"{format_bytes(self.num_bytes)} of {format_bytes(self.num_dataset_bytes)}"
         source = self.data or "Python's standard library"
         message = f"training on {size} from {source}, shard {self.data_shard}"
@@ -221,11 +243,11 @@ class DuplicateDataShard(Event, frozen=True):
     is_important: ClassVar[bool] = True
     folder: str
 
-    def __str__(self) -> str:
-        return (
-            f"the node in {self.folder} trains on the same data as this node. Give each node its own shard, such as "
-            "--data-shard 0/2 and --data-shard 1/2"
-        )
+    def describe(self) -> str:
+        return f"the node in {self.folder} trains on the same data as this node"
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        return [Remedy("give each node its own shard, such as 0/2 and 1/2", data_shard=...)]
 
 
 class UnreliableLocks(Event, frozen=True):
@@ -234,7 +256,7 @@ class UnreliableLocks(Event, frozen=True):
     is_important: ClassVar[bool] = True
     filesystem: str
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return (
             f"this folder is on a file system ({self.filesystem}) whose locks other machines may not see. Do not run a "
             "second node in this folder: the two nodes would damage each other's files"
@@ -247,7 +269,7 @@ class NodeReturned(Event, frozen=True):
     is_important: ClassVar[bool] = True
     offline_s: float
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"this node was offline for {format_duration(self.offline_s)}"
 
 
@@ -256,7 +278,7 @@ class NoPeersReachable(Event, frozen=True):
 
     is_important: ClassVar[bool] = True
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return "no peers are reachable yet; continuing alone and listening for connections"
 
 
@@ -270,15 +292,22 @@ class TrainingFinished(Event, frozen=True):
     num_unpublished: int = 0
     """The number of its updates that were withheld or refused."""
 
-    def __str__(self) -> str:
-        note = " by other nodes, so none is left for you (`spikemesh init --from` continues in a new run)"
-        if self.num_unpublished:
-            note = ", but none of your updates was merged (`spikemesh status` shows why)"
-        return (
-            f"all rounds have been trained{'' if self.num_own_updates else note}; still serving peers, press "
-            f"Ctrl-C to stop\nto try the model, run "
-            f"`spikemesh generate {quote_path(self.folder)}`"
-        )
+    def describe(self) -> str:
+        if self.num_own_updates:
+            note = ""
+        elif self.num_unpublished:
+            note = ", but none of your updates was merged"
+        else:
+            note = " by other nodes, so none is left for you"
+        return f"all rounds have been trained{note}; still serving peers"
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        remedies = [Remedy("try the model", Task.GENERATE, path=self.folder)]
+        if not self.num_own_updates and self.num_unpublished:
+            remedies.append(Remedy("see why none was merged", Task.STATUS, path=self.folder))
+        elif not self.num_own_updates:
+            remedies.append(Remedy("continue in a new run", Task.CONTINUE_RUN, path=self.folder))
+        return [*remedies, Remedy("stop the node", Task.STOP, path=self.folder)]
 
 
 class NodeStopped(Event, frozen=True):
@@ -289,7 +318,7 @@ class NodeStopped(Event, frozen=True):
     digest: str
     """The hash of the sum of all updates. Nodes with the same digest have the same merged weights."""
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"stopped with {self.num_updates} updates, digest {self.digest}"
 
 
@@ -314,7 +343,10 @@ class EventLog:
 
 
 def encode_event(event: Event) -> bytes:
-    """Encode an event as one line of JSON, with the current time in UTC, its importance and its log line added."""
+    """Encode an event as one line of JSON, with the current time in UTC, its importance and its log line added.
+
+    The log line is worded for the command line, because the dashboard shows it.
+    """
     now = datetime.datetime.now(datetime.UTC).isoformat(timespec="milliseconds")
-    extra = {"is_important": event.is_important, "message": str(event)}
+    extra = {"is_important": event.is_important, "message": event.word_for(Interface.COMMAND_LINE)}
     return msgspec.json.encode({"time": now, **msgspec.to_builtins(event), **extra}) + b"\n"

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from spikemesh.run.pause import Pause
+from spikemesh.swarm.node.pauses import PauseReason
 from spikemesh.swarm.node.statistics import NodeStatistics, Role, WorkerStatistics
 
 STALE_AFTER_S = 60.0
@@ -128,10 +128,7 @@ class Training(_State, frozen=True):
 
 
 class Paused(_State, frozen=True):
-    reason: str
-    """A phrase that follows the word "paused", for display only."""
-    is_requested: bool
-    """Whether the user has asked for a pause, and can therefore end it."""
+    reason: PauseReason
 
 
 class Finished(_State, frozen=True):
@@ -162,7 +159,6 @@ def diagnose(
     *,
     is_running: bool,
     now_s: float,
-    requested_pause: Pause | None = None,
     has_stopped_cleanly: bool = False,
 ) -> Health:
     """Return the node's most serious problem, or else what it is doing."""
@@ -180,7 +176,7 @@ def diagnose(
     if abs(age_s) >= STALE_AFTER_S:
         return Unresponsive(age_s)
     problems = find_problems(stats)
-    return problems[0] if problems else find_activity(stats, requested_pause)
+    return problems[0] if problems else find_activity(stats)
 
 
 def find_problems(stats: NodeStatistics) -> list[Problem]:
@@ -223,15 +219,15 @@ def _iter_training_problems(worker: WorkerStatistics) -> Iterator[Problem]:
             yield LossRisen()
 
 
-def find_activity(stats: NodeStatistics, requested_pause: Pause | None) -> Activity:
+def find_activity(stats: NodeStatistics) -> Activity:
     """Return what a running node is doing, whether or not it has problems."""
     worker = stats.worker
     if worker is None:
         return Following(num_peers=stats.num_peers, has_bucket=bool(stats.buckets))
     if worker.state == "done":
         return Finished(is_attached=stats.is_attached)
-    if worker.state == "paused":
-        return Paused(reason=worker.pause_reason, is_requested=requested_pause is not None)
+    if worker.pause_reason is not None:
+        return Paused(worker.pause_reason)
     if worker.state == "starting":
         return AboutToTrain()
     return Training(

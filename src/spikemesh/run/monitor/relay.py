@@ -6,9 +6,10 @@ to reconnect to a lost relay. Without the events in this module, the user would 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from typing import ClassVar, Protocol
 
+from spikemesh.advice import Remedy
 from spikemesh.swarm.node import Clock, Event, EventBus
 
 PERIOD_S = 30.0
@@ -21,11 +22,11 @@ class RelayUnreachable(Event, frozen=True):
 
     is_important: ClassVar[bool] = True
 
-    def __str__(self) -> str:
-        return (
-            f"the relay {self.peer} is unreachable, so only peers with a direct connection can reach you. Retrying; if "
-            "this persists, check the URL or join with another --relay"
-        )
+    def describe(self) -> str:
+        return f"the relay {self.peer} is unreachable, so only peers with a direct connection can reach you. Retrying"
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        return [Remedy("check the URL if this persists"), Remedy("use another relay", relay=...)]
 
 
 class RelayReconnected(Event, frozen=True):
@@ -33,7 +34,7 @@ class RelayReconnected(Event, frozen=True):
 
     is_important: ClassVar[bool] = True
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"reconnected to the relay {self.peer}"
 
 

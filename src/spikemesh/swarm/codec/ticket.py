@@ -26,6 +26,7 @@ import msgspec
 from blake3 import blake3
 from msgspec import Meta
 
+from spikemesh.advice import Remedy, Task
 from spikemesh.errors import InvalidData, TicketError
 from spikemesh.swarm.codec.canonical import Hash, Id, encode, parse
 from spikemesh.swarm.codec.messages import MAX_ADDRESSES, Address, PeerInfo, Relay, check_peer
@@ -119,8 +120,8 @@ def decode_ticket(text: str) -> Ticket:
     compact = "".join(text[: 2 * MAX_TICKET_CHARS].split()).lower()
     if not compact.startswith(PREFIX) or len(text) > MAX_TICKET_CHARS:
         raise TicketError(
-            f"{text[:40]!r} is not a ticket. A ticket is one long word that starts with {PREFIX}. "
-            "`spikemesh ticket FOLDER` prints one."
+            f"{text[:40]!r} is not a ticket. A ticket is one long word that starts with {PREFIX}.",
+            Remedy("get one", Task.TICKET),
         )
     data = _decode_base32(compact.removeprefix(PREFIX))
     checksum = data[:CHECKSUM_BYTES]

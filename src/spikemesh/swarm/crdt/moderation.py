@@ -12,6 +12,7 @@ from blake3 import blake3
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
+from spikemesh.advice import Remedy, Task
 from spikemesh.errors import ModerationError
 from spikemesh.swarm.crdt.manifest import (
     PAGE_RECORDS,
@@ -221,9 +222,7 @@ def _ban_key(manifest: Manifest, decision: BanKey) -> ManifestBody:
 def _ban_invite(manifest: Manifest, decision: BanInvite) -> ManifestBody:
     invite = next((invite for invite in manifest.body.invites if invite.name == decision.name), None)
     if invite is None:
-        raise ModerationError(
-            f"there is no invite named {decision.name!r}. `spikemesh admin members` lists the invites."
-        )
+        raise ModerationError(f"there is no invite named {decision.name!r}.", Remedy("list the invites", Task.MEMBERS))
     keys = find_invite_users(manifest.history).get(invite.key, set()) - {manifest.body.admin_node}
     return replace(
         _retract_work(manifest, keys if decision.retract else set()),
@@ -257,7 +256,7 @@ def _find_position(manifest: Manifest, record_id: bytes) -> int:
             if record_id in manifest.removed
             else "is not in the model"
         )
-        raise ModerationError(f"update {record_id.hex()[:10]} {state}. `spikemesh admin log` lists the updates.")
+        raise ModerationError(f"update {record_id.hex()[:10]} {state}.", Remedy("list the updates", Task.LOG))
     return manifest.positions[record_id]
 
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from spikemesh.advice import Remedy, Task
 from spikemesh.errors import BlobMissing, ModerationError, StoreCorrupt
 from spikemesh.swarm.codec import sign_manifest
 from spikemesh.swarm.crdt import Manifest, RecordSet
@@ -36,11 +37,6 @@ MAX_BACKLOG_WAIT_S = 600.0
 After an absence, the admin's node receives updates in no particular order. Sealing them together puts them in the order
 in which they build on each other, which a rollback relies on.
 """
-
-BEYOND_ARCHIVE = (
-    "this node no longer has the deltas of all updates that would have to be subtracted, so nothing was changed. "
-    "`spikemesh status` shows how far a rollback can reach. To reach further in the future, raise `join --keep-gb`."
-)
 
 
 @dataclass(frozen=True)
@@ -88,7 +84,7 @@ class Admin:
         try:
             manifest = replace(draft.body, chunks=ledger.seal(draft))
         except (BlobMissing, StoreCorrupt) as error:
-            raise ModerationError(BEYOND_ARCHIVE) from error
+            raise make_beyond_archive_error() from error
         return Manifest(sign_manifest(manifest, ledger.genesis, self._key.private_key), draft.history)
 
     async def run(self) -> None:
@@ -126,3 +122,12 @@ class Admin:
         decisions = tuple(find_lost_decisions(old, new))
         if decisions:
             self._context.events.emit(DecisionsLost(peer=new.signed.id.hex(), decisions=decisions))
+
+
+def make_beyond_archive_error() -> ModerationError:
+    """Return the error for removing updates whose deltas this node has deleted."""
+    return ModerationError(
+        "this node no longer has the deltas of all updates that would have to be subtracted, so nothing was changed.",
+        Remedy("see how far a rollback can reach", Task.STATUS),
+        Remedy("raise the node's disk budget to reach further in the future", keep_gb=...),
+    )

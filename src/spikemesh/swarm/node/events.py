@@ -10,11 +10,12 @@ from __future__ import annotations
 import math
 import re
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import ClassVar
 
 import msgspec
 
+from spikemesh.advice import Interface, Remedy, Task, add_advice
 from spikemesh.swarm.node.clock import Clock
 from spikemesh.utils.units import format_bytes, format_loss
 
@@ -30,7 +31,10 @@ def _to_snake_case(class_name: str) -> str:
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="event", tag=_to_snake_case):
-    """Base class of events. `str(event)` is the log line. In JSON, "event" holds the class name in snake case."""
+    """Base class of events. `str(event)` is the log line. In JSON, "event" holds the class name in snake case.
+
+    A subclass defines `describe`, and also `get_remedies` if the user can do something about the event.
+    """
 
     is_important: ClassVar[bool] = False
     """Whether the event is shown without `--verbose`."""
@@ -40,6 +44,21 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="event", tag=_t
     count: int = 1
     """How many occurrences this event stands for, including earlier ones that the rate limit dropped."""
 
+    def describe(self) -> str:
+        """Say what happened, without naming a flag or a subcommand."""
+        raise NotImplementedError
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        """Return what the user can do next, as alternatives."""
+        return ()
+
+    def word_for(self, interface: Interface) -> str:
+        """Return the log line, with the remedies worded for `interface`."""
+        return add_advice(self.describe(), self.get_remedies(), interface)
+
+    def __str__(self) -> str:
+        return self.word_for(Interface.PYTHON)
+
 
 class PeerConnected(Event, frozen=True):
     """A peer became reachable."""
@@ -47,7 +66,7 @@ class PeerConnected(Event, frozen=True):
     is_important: ClassVar[bool] = True
     name: str
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         suffix = f" ({self.name})" if self.name else ""
         return f"connected to peer {_shorten_id(self.peer)}{suffix}"
 
@@ -55,7 +74,7 @@ class PeerConnected(Event, frozen=True):
 class PeerLost(Event, frozen=True):
     """A peer stopped responding."""
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"peer {_shorten_id(self.peer)} stopped responding"
 
 
@@ -65,7 +84,7 @@ class AccumulatorUpdated(Event, frozen=True):
     num_updates: int
     digest: str
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"{self.num_updates} updates, digest {self.digest[:12]}"
 
 
@@ -76,7 +95,7 @@ class RecordRejected(Event, frozen=True):
     kind: str
     reason: str
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"rejected a {self.kind} from {_shorten_id(self.peer)}: {self.reason}"
 
 
@@ -85,7 +104,7 @@ class DeltaMissing(Event, frozen=True):
 
     reason: str
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"records from {_shorten_id(self.peer)} are waiting for a delta: {self.reason}"
 
 
@@ -94,7 +113,7 @@ class PeerDiverged(Event, frozen=True):
 
     is_important: ClassVar[bool] = True
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"peer {_shorten_id(self.peer)} has the same records as this node but different merged weights"
 
 
@@ -104,7 +123,7 @@ class Recomputed(Event, frozen=True):
     is_important: ClassVar[bool] = True
     was_corrected: bool
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         if self.was_corrected:
             return "this node's merged weights were wrong and have been recomputed. Its memory may be faulty"
         return "recomputed the merged weights and found no error"
@@ -119,13 +138,13 @@ class LossRegressed(Event, frozen=True):
     num_updates: int
     is_attached: bool = False
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         before = format_loss(self.loss_before_nats, is_attached=self.is_attached)
         after = format_loss(self.loss_after_nats, is_attached=self.is_attached)
-        return (
-            f"the merged model's held-out loss rose from {before} to {after} after {self.num_updates} new "
-            f"updates; run `spikemesh admin log{'' if self.is_attached else ' --measure'}` to find the cause"
-        )
+        return f"the merged model's held-out loss rose from {before} to {after} after {self.num_updates} new updates"
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        return [Remedy("find the cause", Task.LOG if self.is_attached else Task.MEASURE_UPDATES)]
 
 
 class DownloadingSnapshot(Event, frozen=True):
@@ -133,7 +152,7 @@ class DownloadingSnapshot(Event, frozen=True):
 
     num_bytes: int
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"downloading a {format_bytes(self.num_bytes)} snapshot from {_shorten_id(self.peer)}"
 
 
@@ -142,7 +161,7 @@ class BucketWasEmpty(Event, frozen=True):
 
     is_important: ClassVar[bool] = True
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"the run was not in {self.peer}, so this node uploaded it. For a shared disk, check that it is mounted"
 
 
@@ -152,7 +171,7 @@ class DecisionsLost(Event, frozen=True):
     is_important: ClassVar[bool] = True
     decisions: tuple[str, ...]
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return (
             "the admin key also signed on another machine, and that machine's manifest has won. These decisions were "
             f"lost and must be repeated: {', '.join(self.decisions)}"
@@ -165,7 +184,7 @@ class RolledBack(Event, frozen=True):
     is_important: ClassVar[bool] = True
     round: int
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"the admin rolled the run back; continuing after round {self.round} with a fresh optimizer state"
 
 
@@ -175,7 +194,7 @@ class OwnUpdateWithheld(Event, frozen=True):
     is_important: ClassVar[bool] = True
     reason: str
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"withheld this round's update and went back to the merged weights, because {self.reason}"
 
 
@@ -185,8 +204,20 @@ class OwnUpdateRefused(Event, frozen=True):
     is_important: ClassVar[bool] = True
     reason: str
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"the admin's node refused this round's update: {self.reason}"
+
+
+class KeyInUse(Event, frozen=True):
+    """Another node publishes with this node's key, and this node has no invite with which to admit a new key."""
+
+    is_important: ClassVar[bool] = True
+
+    def describe(self) -> str:
+        return "another node uses this node's key"
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        return [Remedy("stop one of the two"), Remedy("get a new ticket and replace the key", Task.NEW_IDENTITY)]
 
 
 class GuestUpdateJudged(Event, frozen=True):
@@ -195,7 +226,7 @@ class GuestUpdateJudged(Event, frozen=True):
     state: str
     reason: str
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         suffix = f": {self.reason}" if self.reason else ""
         return f"{self.state} an update from guest {_shorten_id(self.peer)}{suffix}"
 
@@ -206,7 +237,7 @@ class Failure(Event, frozen=True):
     summary: str
     reason: str
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
         return f"{self.summary}: {self.reason}"
 
 

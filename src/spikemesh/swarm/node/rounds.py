@@ -29,7 +29,7 @@ from spikemesh.swarm.codec import Tensors, sign_record
 from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.swarm.codec.tensors import are_finite
 from spikemesh.swarm.crdt import Record, Replica, Update
-from spikemesh.swarm.node.events import ImportantFailure, OwnUpdateRefused, OwnUpdateWithheld, RolledBack
+from spikemesh.swarm.node.events import ImportantFailure, KeyInUse, OwnUpdateRefused, OwnUpdateWithheld, RolledBack
 from spikemesh.swarm.node.node import Node
 from spikemesh.swarm.node.participation import (
     Activity,
@@ -38,8 +38,8 @@ from spikemesh.swarm.node.participation import (
     estimate_completed_rounds,
     estimate_participation,
 )
+from spikemesh.swarm.node.pauses import AwaitingVerdict, BudgetFull, PauseReason, find_role_pause
 from spikemesh.swarm.node.saved_state import SavedStates, open_state
-from spikemesh.swarm.node.statistics import Role
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files.atomic import make_folder
 from spikemesh.utils.files.os_errors import os_errors
@@ -55,19 +55,6 @@ MAX_UNCONFIRMED_VERDICTS = 30
 
 QUIET_WAIT_S = 30.0
 """A guest reports waiting for a verdict as a pause only after this long."""
-
-ROLE_PAUSES: Mapping[Role, str] = {
-    "follower": "because this node's ticket has no invite. Ask the admin for a ticket from `spikemesh admin invite`",
-    "invited": "until this node receives the admin's confirmation of its invite",
-    "revoked": "because the admin has closed this node's invite. Ask the run's admin for a new ticket",
-    "banned": "because the admin has banned this node. A new ticket works only after "
-    "`spikemesh config FOLDER --new-identity`",
-}
-
-FULL_PAUSE = (
-    "because this node's disk budget is full of updates that the admin's node has not sealed yet. Training resumes "
-    "when that node is back, or when you raise --keep-gb"
-)
 
 REBASE_COORDINATES_PER_S = 5_000_000
 """Within a round, new merged weights are picked up at most once per second for every this many parameters.
@@ -91,9 +78,9 @@ class Unpublished(NamedTuple):
     round: int = -1
 
 
-def never_pause() -> str:
-    """Return an empty pause reason, which means that training continues."""
-    return ""
+def never_pause() -> PauseReason | None:
+    """Return no pause reason, which means that training continues."""
+    return None
 
 
 class RoundManager:
@@ -102,7 +89,7 @@ class RoundManager:
     Args:
         num_rounds: Total number of rounds in the run. A node that joins late skips those already completed.
         folder: The node's folder. The optimizer state is saved in its `optimizer` subfolder.
-        get_pause_reason: Returns a human-readable reason while training should pause, and "" otherwise.
+        get_pause_reason: Returns the reason while training should pause, and None otherwise.
     """
 
     def __init__(
@@ -111,7 +98,7 @@ class RoundManager:
         node: Node,
         num_rounds: int,
         folder: Path,
-        get_pause_reason: Callable[[], str] = never_pause,
+        get_pause_reason: Callable[[], PauseReason | None] = never_pause,
     ) -> None:
         self._node = node
         self._ledger = node.ledger
@@ -120,8 +107,8 @@ class RoundManager:
         self._get_user_pause_reason = get_pause_reason
         self.is_started = False
         self.is_stopping = False
-        self.pause_reason = ""
-        """Why training is paused, or "" if it is not."""
+        self.pause_reason: PauseReason | None = None
+        """Why training is paused, or None if it is not."""
         self.records = node.ledger.records
         """The records whose deltas make up the weights that training last took."""
         self.num_completed = 0
@@ -177,12 +164,12 @@ class RoundManager:
         """Completed fraction of the run, from 0 to 1."""
         return self.num_completed / self.num_rounds
 
-    def get_pause_reason(self) -> str:
-        """Return why training cannot continue now, as a phrase that follows the word "paused", or ""."""
+    def get_pause_reason(self) -> PauseReason | None:
+        """Return why training cannot continue now, or None if it can."""
         return self._get_run_pause_reason() or self._get_user_pause_reason()
 
-    def _get_run_pause_reason(self) -> str:
-        return ROLE_PAUSES.get(self._node.role) or (FULL_PAUSE if self._ledger.is_full else "")
+    def _get_run_pause_reason(self) -> PauseReason | None:
+        return find_role_pause(self._node.role) or (BudgetFull() if self._ledger.is_full else None)
 
     def start(self) -> Vector:
         """Find this node's position in the run, and return the merged weights."""
@@ -263,7 +250,7 @@ class RoundManager:
         while not self.is_finished and (reason := self.get_pause_reason()):
             self.pause_reason = reason
             await self._node.clock.sleep(PAUSE_POLL_S)
-        self.pause_reason = ""
+        self.pause_reason = None
 
     async def measure_participation(self) -> Participation:
         """End the round, and estimate who took part in it. Call `publish` or `withhold` next."""
@@ -338,8 +325,8 @@ class RoundManager:
             if num_accepted > MAX_UNCONFIRMED_VERDICTS:
                 break
             if node.clock.monotonic_s() - start_s > QUIET_WAIT_S:
-                detail = "it is unreachable" if verdict is None else verdict.reason
-                self.pause_reason = f"until the admin's node validates the last update{detail and f' ({detail})'}"
+                answer = "" if verdict is None else verdict.reason
+                self.pause_reason = AwaitingVerdict(is_admin_reachable=verdict is not None, answer=answer)
             if is_open():
                 await node.clock.sleep(wait_s)
                 wait_s = min(2 * wait_s, PAUSE_POLL_S)
@@ -358,8 +345,7 @@ class RoundManager:
         if any(record.body.seq >= first_seq and record.id not in self._published for record in own):
             if self._node.can_replace_key:
                 raise DuplicateKey(f"another node also publishes updates with the key {self._node.id.hex()[:10]}")
-            reason = "stop one of the two, or get a new ticket and run `spikemesh config FOLDER --new-identity`"
-            self._node.events.emit(ImportantFailure(summary="another node uses this node's key", reason=reason))
+            self._node.events.emit(KeyInUse())
 
     def save_progress(self, state: Tensors) -> None:
         """Save the unfinished round. If it has diverged, keep the state of the last published round instead."""

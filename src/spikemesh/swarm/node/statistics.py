@@ -9,6 +9,8 @@ from typing import Literal
 
 import msgspec
 
+from spikemesh.swarm.node.pauses import PauseReason
+
 Role = Literal["admin", "member", "guest", "follower", "invited", "revoked", "banned"]
 """A node's role. "invited" means that its manifest does not list its invite yet, and "revoked" that it is closed."""
 
@@ -108,8 +110,8 @@ class WorkerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     tokens_per_s: float
     progress: float
     """Completed fraction of the run, from 0 to 1."""
-    pause_reason: str = ""
-    """A phrase that follows the word "paused", such as "until 22:00". It is empty if not paused."""
+    pause_reason: PauseReason | None = None
+    """Why training is paused. It is None in the other states."""
     step: int = 0
     loss_nats: float | None = None
     """Moving average of the training loss on this node's data shard."""

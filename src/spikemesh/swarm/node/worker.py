@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from spikemesh.errors import DuplicateKey
 from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.node.node import Node
+from spikemesh.swarm.node.pauses import PauseReason
 from spikemesh.swarm.node.regressions import RegressionDetector
 from spikemesh.swarm.node.rounds import RoundManager, never_pause
 from spikemesh.swarm.node.statistics import (
@@ -87,7 +88,7 @@ class Worker:
         loop: Runs the training loop with this worker. It returns once `rounds` is finished or stopping.
         folder: The node's folder, where the optimizer state is saved.
         dataset: The dataset statistics from the node's previous sessions.
-        get_pause_reason: Returns a human-readable reason while training should pause, and "" otherwise.
+        get_pause_reason: Returns the reason while training should pause, and None otherwise.
     """
 
     def __init__(
@@ -98,7 +99,7 @@ class Worker:
         plan: TrainingPlan,
         folder: Path,
         dataset: DatasetStatistics | None = None,
-        get_pause_reason: Callable[[], str] = never_pause,
+        get_pause_reason: Callable[[], PauseReason | None] = never_pause,
     ) -> None:
         self._node = node
         self._loop = loop

@@ -16,7 +16,6 @@ from typing import Any
 import typer
 from typer.core import TyperCommand
 
-from spikemesh.errors import DataError
 from spikemesh.ui.cli.render.text import escape_name, format_error
 
 PATH_TYPES = ("path", "file", "directory")
@@ -113,18 +112,6 @@ def usage_errors(option: str | None = None) -> Iterator[None]:
         yield
     except ValueError as error:
         raise typer.BadParameter(format_error(error), param_hint=option) from error
-
-
-@contextlib.contextmanager
-def without_column_option() -> Iterator[None]:
-    """Correct a dataset error that recommends `--column`, for a subcommand that does not have this option."""
-    try:
-        yield
-    except DataError as error:
-        if "--column" not in str(error):
-            raise
-        problem = str(error).rpartition(". ")[0]  # The advice is the last sentence.
-        raise DataError(f"{problem}. This command reads only the column 'text', so rename yours.") from error
 
 
 def _simplify(name: str, text: str) -> tuple[str, str]:

@@ -16,7 +16,6 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.monitor import history, model_sample, roster
 from spikemesh.run.monitor.events import LOG_NAME, ROTATED_LOG_NAME
 from spikemesh.run.monitor.health import diagnose
@@ -24,7 +23,6 @@ from spikemesh.run.monitor.history import ID_DIGITS, Sample, decode_lines, read_
 from spikemesh.run.monitor.model_sample import ModelSample
 from spikemesh.run.monitor.roster import Roster, read_json
 from spikemesh.run.monitor.status import FILE_NAME as STATUS_NAME
-from spikemesh.run.pause import read_pause
 from spikemesh.swarm.node.statistics import NodeStatistics
 from spikemesh.ui.display.formatting import sanitize_line, sanitize_text
 from spikemesh.ui.display.health import HealthText, describe_health
@@ -118,10 +116,9 @@ class StateReader:
             stats,
             is_running=is_running,
             now_s=now_s,
-            requested_pause=read_pause(self.folder, now_s),
             has_stopped_cleanly=any(event.event == "node_stopped" for event in sections["events"][:1]),
         )
-        text = describe_health(diagnosis, quote_path(self.folder))
+        text = describe_health(diagnosis, self.folder)
         health = HealthText(text.level, _clean_message(text.summary), _clean_message(text.advice))
         node = NodeSection(health=health) if stats is None else _describe_node(stats, health, is_running=is_running)
         return {"node": node, **sections}

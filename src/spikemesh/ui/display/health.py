@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import time
+from pathlib import Path
 from typing import Literal, assert_never
 
 import msgspec
 
+from spikemesh.advice import Interface, describe_remedies
+from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.monitor import health
+from spikemesh.run.pause import describe_pause, get_pause_remedies
 from spikemesh.utils.units import format_bytes, format_duration
 
 
@@ -21,8 +26,9 @@ class HealthText(msgspec.Struct, frozen=True):
     advice: str = ""
 
 
-def describe_health(state: health.Health, folder: str) -> HealthText:
-    """Describe `state`. `folder` is the node's folder, quoted for use in commands."""
+def describe_health(state: health.Health, path: str | Path) -> HealthText:
+    """Describe `state`. `path` is the node's folder."""
+    folder = quote_path(path)
     match state:
         case health.NeverStarted():
             return HealthText("idle", "This node has not started yet.", f"Run `spikemesh join {folder}` to start it.")
@@ -43,8 +49,9 @@ def describe_health(state: health.Health, folder: str) -> HealthText:
             summary = f"This node is training {_describe_company(state)}, and has contributed {merged}."
             return HealthText("ok", summary, _suggest_inviting(state, folder))
         case health.Paused():
-            advice = f"Run `spikemesh resume {folder}` to continue." if state.is_requested else ""
-            return HealthText("idle", f"Training is paused {state.reason}.", advice)
+            remedies = get_pause_remedies(state.reason, path)
+            advice = describe_remedies(remedies, Interface.COMMAND_LINE) if remedies else ""
+            return HealthText("idle", f"Training is paused {describe_pause(state.reason, time.time())}.", advice)
         case health.Finished():
             summary = "Training is complete, and this node keeps serving its peers."
             return HealthText("ok", summary, _suggest_model_use(state, folder))

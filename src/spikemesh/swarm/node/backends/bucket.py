@@ -118,9 +118,8 @@ class BucketBackend:
         return str(self._client)
 
     def statistics(self) -> BucketStatistics:
-        url = str(self).removeprefix("bucket ")
         return BucketStatistics(
-            url=url, num_uploaded=self.num_uploaded, num_downloaded=self.num_downloaded, error=self.error
+            url=self._client.url, num_uploaded=self.num_uploaded, num_downloaded=self.num_downloaded, error=self.error
         )
 
     def announce(self, records: Sequence[Record]) -> None:

@@ -42,6 +42,8 @@ class ObjectStore(Protocol):
     page, pass the last name as `after`. `get` returns None if the object does not exist.
     """
 
+    url: str
+
     def list_page(self, folder: str, *, after: str = "", limit: int = 1000) -> list[tuple[str, int]]: ...
     def get(self, name: str, *, max_bytes: int) -> bytes | None: ...
     def read_range(self, name: str, offset: int, length: int) -> bytes: ...
@@ -64,6 +66,7 @@ class BucketClient:
     ) -> None:
         self._scratch_folder = scratch_folder
         self._objects = objects
+        self.url = objects.url
         self._offload = offload
         self._rate_limiter = rate_limiter or RateLimiter()
 

@@ -7,10 +7,9 @@ from typing import Annotated
 
 import typer
 
-from spikemesh.errors import require_extras
+from spikemesh.errors import DataError, require_extras
 from spikemesh.lm.presets import DEFAULT_PRESET, load_preset
 from spikemesh.run.config.parsing import MAX_SEED
-from spikemesh.ui.cli.arguments import without_column_option
 from spikemesh.ui.cli.options import (
     DASHBOARD_BIND_HELP,
     DATA_HELP,
@@ -72,7 +71,11 @@ def demo(
     if fresh or not (folder / "report.json").exists():  # Reject bad options before anything is deleted or written.
         parse_option(load_preset, preset, "--preset")
         url = start_dashboard(context, folder / FOUNDER, dashboard_bind) if dashboard else None
-    with without_column_option():
+    try:
         run_demo(
             folder, data=data, seed=seed, preset=preset, fresh=fresh, full=full, compare=compare, dashboard_url=url
         )
+    except DataError as error:
+        if any("column" in remedy.options for remedy in error.remedies):  # The demo has no such option.
+            raise DataError(f"{error.problem} This command reads only the column 'text', so rename yours.") from error
+        raise

@@ -10,6 +10,7 @@ from typing import Annotated
 
 import typer
 
+from spikemesh.advice import Interface
 from spikemesh.errors import require_extras
 from spikemesh.lm.dataset import describe_dataset
 from spikemesh.lm.evaluator import make_eval_options
@@ -203,7 +204,7 @@ def _create_from_model(run: RunFolder, source: Path, options: _Options) -> None:
 
 
 def _print_dataset(dataset: DatasetLoaded) -> None:
-    print("\n".join(map(escape_name, str(dataset).split("\n"))))
+    print("\n".join(map(escape_name, dataset.word_for(Interface.COMMAND_LINE).split("\n"))))
 
 
 def _create_from_scratch(run: RunFolder, seed: int, options: _Options) -> None:

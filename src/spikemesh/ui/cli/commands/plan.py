@@ -150,3 +150,5 @@ def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
 def _iter_input_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     for item in plan.inputs:
         yield item.name, f"{item.origin:<10}{item.quantity}, {item.note}"
+    if plan.scenario.tokens_per_s is None:
+        yield "", "To replace the assumed speed, pass that of `spikemesh doctor --bench` as `--tokens-per-s`."

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 from typing import Annotated
 
+from spikemesh.advice import Interface, add_advice
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.pause import PausePolicy
-from spikemesh.swarm.node.rounds import ROLE_PAUSES
+from spikemesh.run.pause import PausePolicy, describe_pause, get_pause_remedies
+from spikemesh.swarm.node.pauses import find_role_pause
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT
 from spikemesh.ui.cli.render.text import escape_name
 
@@ -30,10 +32,11 @@ def _describe_training(run: RunFolder) -> str:
     """Describe what a running node does now that the requested pause has ended."""
     stats = run.read_statistics()
     config = run.read_config()
-    role_reason = None if stats is None else ROLE_PAUSES.get(stats.role)
+    role_reason = None if stats is None else find_role_pause(stats.role)
     reason = role_reason or PausePolicy(run.path, config.hours).get_reason()
     if reason:
-        return f"your pause has ended, but training stays paused {reason}"
+        text = f"your pause has ended, but training stays paused {describe_pause(reason, time.time())}"
+        return add_advice(text, get_pause_remedies(reason, escape_name(run.path)), Interface.COMMAND_LINE)
     is_done = stats is not None and stats.worker is not None and stats.worker.state == "done"
     if is_done or not config.train:
         return "your pause has ended, but this node has nothing to train"

@@ -12,11 +12,12 @@ from typing import Annotated
 
 import msgspec
 
+from spikemesh.advice import Interface, add_advice
 from spikemesh.errors import TicketError
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.monitor import health
 from spikemesh.run.monitor.status import read_statistics
-from spikemesh.run.pause import read_pause
+from spikemesh.run.pause import describe_pause, get_pause_remedies, read_pause
 from spikemesh.swarm.node.statistics import (
     DatasetStatistics,
     NodeStatistics,
@@ -107,7 +108,7 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     yield from _build_unmerged_rows(stats)
     if is_running:
         for problem in health.find_problems(stats):
-            text = describe_health(problem, quote_path(folder))
+            text = describe_health(problem, folder)
             yield text.level, f"{text.summary} {text.advice}"
     yield from _build_resource_rows(stats)
     yield from _build_training_rows(folder, stats, is_running=is_running)
@@ -157,11 +158,12 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
     show = partial(format_loss, is_attached=stats.is_attached)
     now_s = time.time()
     request = read_pause(folder, now_s)
-    activity = health.find_activity(stats, request)
+    activity = health.find_activity(stats)
     if request is not None:  # It also holds while the node is stopped.
         yield "paused", f"{request.describe(now_s)}. To continue, run spikemesh resume {quote_path(folder)}"
     elif is_running and isinstance(activity, health.Paused):
-        yield "paused", activity.reason
+        remedies = get_pause_remedies(activity.reason, folder)
+        yield "paused", add_advice(describe_pause(activity.reason, now_s), remedies, Interface.COMMAND_LINE)
     worker = stats.worker
     if worker is not None:
         yield "training", _describe_training(worker, show, is_running=is_running)

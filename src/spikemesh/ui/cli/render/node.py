@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 
+from spikemesh.advice import Interface
 from spikemesh.errors import ModerationError, SpikemeshError
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
@@ -131,7 +132,7 @@ def describe_ticket(folder: RunFolder) -> str:
 
 
 def _format_event(event: Event, folder: RunFolder) -> str:
-    text = "\n".join(map(escape_name, str(event).split("\n")))
+    text = "\n".join(map(escape_name, event.word_for(Interface.COMMAND_LINE).split("\n")))
     return f"{text}\n{describe_ticket(folder)}" if isinstance(event, NodeStarted) else text
 
 

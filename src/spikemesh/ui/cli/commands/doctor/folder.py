@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
+from spikemesh.advice import Interface
 from spikemesh.errors import InvalidData, SpikemeshError, StoreBusy, StoreError, TicketError, missing_packages
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.crdt import Genesis
@@ -32,12 +33,12 @@ def check_folder(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
 def check_keys(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Check the node's key, its invite and the admin key."""
-    from spikemesh.run.keys import describe_lost_identity, load_admin_key
+    from spikemesh.run.keys import find_lost_identity, load_admin_key
     from spikemesh.swarm.node import Identity
 
-    reason = describe_lost_identity(run)
-    if reason is not None:
-        yield note("keys", reason, "")
+    lost = find_lost_identity(run)
+    if lost is not None:
+        yield note("keys", lost.word_for(Interface.COMMAND_LINE), "")
     Identity.load(run.invite_path)
     load_admin_key(genesis)
 
