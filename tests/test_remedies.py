@@ -188,5 +188,5 @@ def test_remedies_survive_the_reply_of_a_running_node() -> None:
 def test_logged_warning_is_worded_for_the_command_line(run: Run, capsys: pytest.CaptureFixture[str]) -> None:  # noqa: F811
     run("--version")
     error = CheckpointError("it exists.", Remedy("replace it", force=True))
-    logging.Logger("without handlers").warning("warning: %s", error)  # noqa: LOG001 - pytest handles all other loggers
+    logging.Logger("without handlers").warning("warning: %s", error)
     assert "warning: it exists. Replace it (--force)." in capsys.readouterr().err

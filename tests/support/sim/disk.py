@@ -80,6 +80,8 @@ class MemoryStore:
 class MemoryBucket:
     """A bucket in memory. See `spikemesh.swarm.transport.bucket.Bucket` for the methods."""
 
+    url = "in memory"
+
     def __init__(self) -> None:
         self.objects: dict[str, bytes] = {}
 

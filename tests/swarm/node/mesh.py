@@ -51,6 +51,8 @@ def add_bucket(node: Node, objects: ObjectStore, seed: int) -> None:
 class MemoryBucket:
     """An `ObjectStore` in memory. It serves a blob only if `serves` returns True for its hash."""
 
+    url = "in memory"
+
     def __init__(self, serves: Callable[[bytes], bool]) -> None:
         self.objects, self._serves = dict[str, bytes](), serves
 

@@ -35,6 +35,7 @@ class FaultyBucket:
 
     def __init__(self, inner: Bucket, rng: random.Random, rate: float = 0.0) -> None:
         self.inner, self.rng, self.rate = inner, rng, rate
+        self.url = inner.url
         self.log: list[tuple[str, str]] = []
         self.bytes_read = 0
         self._old: dict[tuple[str, str], list[tuple[str, int]]] = {}

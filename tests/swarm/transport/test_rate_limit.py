@@ -86,6 +86,8 @@ def test_unlimited_rate_never_waits():
 
 def test_bucket_uploads_are_limited():
     class Objects:
+        url = "in memory"
+
         def put(self, name, data):
             written.append((asyncio.get_running_loop().time(), name))
 

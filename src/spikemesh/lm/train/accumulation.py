@@ -176,7 +176,7 @@ def explain_out_of_memory() -> Iterator[None]:
         if not _is_out_of_memory(error):
             raise
         raise InsufficientMemory(
-            f"the model's weights and optimizer state do not fit in memory.", *MEMORY_REMEDIES
+            "the model's weights and optimizer state do not fit in memory.", *MEMORY_REMEDIES
         ) from error
 
 
