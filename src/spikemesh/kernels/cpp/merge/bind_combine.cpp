@@ -11,6 +11,7 @@
 #include "combine.hpp"
 #include "../dispatch.hpp"
 #include "dtypes.hpp"
+#include "methods.hpp"
 
 namespace spikemesh {
 namespace {
@@ -18,7 +19,7 @@ namespace {
 nb::tuple combine(int method, const std::vector<In<uint8_t>>& inputs, const std::vector<int64_t>& weights, int64_t divisor,
                   std::optional<In<uint8_t>> base, std::optional<In<uint8_t>> mask, int dtype, int out_dtype, Out<uint8_t> out) {
     const Format in = get_format(dtype), result = get_format(out_dtype);
-    require(method >= ACTIVE_MEAN && method <= MAX_MAGNITUDE, "unknown merge method");
+    require(method >= 0 && method < kNumMethods, "unknown merge method");
     require(in.size && result.size, "unknown dtype");
     require(!inputs.empty() && inputs.size() <= kMaxInputs, "expected 1 to 256 inputs");
     require(inputs.size() == weights.size(), "expected one weight per input");

@@ -17,15 +17,12 @@
 
 namespace spikemesh {
 
-// Must match Method in kernels/merge/combine.py.
-enum Method : int { ACTIVE_MEAN = 0, MEAN = 1, SUM = 2, TRIMMED_MEAN = 3, SIGN_ELECT = 4, MAX_MAGNITUDE = 5 };
-
 constexpr int kMaxInputs = 256;
 constexpr int64_t kNone = -1;
 constexpr int64_t kMaxWeight = int64_t{1} << 28;  // limit on the total weight, so that weight * float is exact in a double
 
 struct CombineJob {
-    int method;
+    int method;  // a Method of methods.hpp
     int num_inputs;
     const uint8_t* const* inputs;  // raw elements of type `dtype`
     const int64_t* weights;        // positive

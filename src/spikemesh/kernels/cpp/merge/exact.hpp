@@ -1,6 +1,4 @@
 // Slow but always exact fallback of the tensor merge `combine`. It merges a single element with big integers.
-//
-// `base` is the value that the inputs were fine-tuned from. An input is *active* if its value differs from `base`.
 #pragma once
 #include "combine.hpp"
 
@@ -14,8 +12,14 @@ struct ExactResult {
     bool underflowed;  // the exact result is nonzero, but `value` is zero
 };
 
-// Returns how many active values the trimmed mean drops at each end: about a quarter (Yin et al. 2018).
-static inline int num_trimmed(int num_active) { return num_active < 3 ? 0 : num_active < 8 ? 1 : num_active / 4; }
+// The term weight * value, with |weight| < 2^31.
+struct Term {
+    int64_t weight;
+    double value;
+};
+
+// Returns the sign of the exact sum of the terms: -1, 0 or 1.
+int sign_of_sum(const Term* terms, int count);
 
 // Applies the job's merge method to `values` [num_inputs], which must be finite. `masked` makes every input active.
 ExactResult combine_exact(const CombineJob& job, const double* values, double base, bool masked);

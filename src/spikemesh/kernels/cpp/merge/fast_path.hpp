@@ -13,6 +13,7 @@
 
 #include "combine.hpp"
 #include "convert.hpp"
+#include "methods.hpp"
 
 namespace spikemesh::ISA {
 namespace {
