@@ -85,7 +85,7 @@ def render_config() -> Iterator[str]:
     yield (
         "A preset defines a run's model, inner optimizer and outer optimizer. Change one value with "
         "`spikemesh init FOLDER --set train.batch_size=8`, or save a preset to a file, edit it, and pass the file to "
-        "`--preset`. The values are fixed once the run exists, and all volunteers use the same ones."
+        "`--preset`. The values are fixed once the run exists, and all workers use the same ones."
     )
     yield f"This is the output of `spikemesh init --show nano`:\n\n```toml\n{preset}```"
 

@@ -11,7 +11,7 @@ from spikemesh.lm.planner import RunPlan, Scenario, plan_run
 from spikemesh.lm.presets import load_preset
 from spikemesh.run.config.node_config import NodeConfig
 
-SCENARIO = Scenario(num_volunteers=200, mbit=50, data_gb=100, keep_gb=NodeConfig().keep_gb)
+SCENARIO = Scenario(num_workers=200, mbit=50, data_gb=100, keep_gb=NodeConfig().keep_gb)
 
 COLUMNS: Mapping[str, Callable[[RunPlan], str]] = {
     "traffic per round (GB)": lambda plan: f"{plan.traffic_bytes / 1e9:,.1f}",
@@ -31,8 +31,8 @@ def on_page_markdown(markdown: str, **_: Any) -> str:
 def render_node() -> str:
     plan = _plan()
     rows = (
-        ("Volunteer with a GPU", plan.size.gpu_bytes, plan.size.gpu_host_bytes, plan.disk_bytes),
-        ("Volunteer on a CPU", 0, plan.size.train_bytes, plan.disk_bytes),
+        ("Worker with a GPU", plan.size.gpu_bytes, plan.size.gpu_host_bytes, plan.disk_bytes),
+        ("Worker on a CPU", 0, plan.size.train_bytes, plan.disk_bytes),
         ("Node with `--no-train`", 0, plan.size.follower_bytes, plan.follower_disk_bytes),
     )
     cells = ((name, *(f"{size / 1e9:.1f}" if size else "" for size in sizes)) for name, *sizes in rows)
@@ -40,17 +40,15 @@ def render_node() -> str:
 
 
 def render_swarm() -> str:
-    plans = {f"{count:,}": _plan(num_volunteers=count) for count in (10, 30, 100, 300, 1000, 3000, 10_000)}
+    plans = {f"{count:,}": _plan(num_workers=count) for count in (10, 30, 100, 300, 1000, 3000, 10_000)}
     caption = f"These runs train on {SCENARIO.data_gb:g} GB of text, with connections of {SCENARIO.mbit:g} Mbit/s."
-    return f"{caption}\n\n{_format_plans('volunteers', plans)}"
+    return f"{caption}\n\n{_format_plans('workers', plans)}"
 
 
 def render_saturation() -> str:
-    limits = {mbit: _plan(mbit=mbit).max_volunteers for mbit in (10, 20, 50, 100, 1000)}
+    limits = {mbit: _plan(mbit=mbit).max_workers for mbit in (10, 20, 50, 100, 1000)}
     rows = ((f"{mbit:,}", f"{limit['network']:,}", f"{limit['merging']:,}") for mbit, limit in limits.items())
-    return _format_table(
-        ("connection (Mbit/s)", "volunteers that saturate it", "volunteers that saturate a core"), rows
-    )
+    return _format_table(("connection (Mbit/s)", "workers that saturate it", "workers that saturate a core"), rows)
 
 
 def render_settings() -> str:

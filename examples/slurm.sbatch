@@ -1,9 +1,9 @@
 #!/bin/bash
-# Contribute a SLURM allocation to a run as one volunteer. Submit it with: sbatch slurm.sbatch FOLDER
+# Contribute a SLURM allocation to a run as one worker. Submit it with: sbatch slurm.sbatch FOLDER
 #
 # FOLDER is a node's folder from `spikemesh init`, or from an earlier `spikemesh join TICKET`. If the compute nodes
 # cannot reach the internet, give the run a bucket on the shared file system, and let `spikemesh join --no-train` relay
-# between that bucket and the other volunteers from a login node.
+# between that bucket and the other workers from a login node.
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
 #SBATCH --gpus-per-node=2

@@ -125,6 +125,13 @@ def test_nodes_converge_through_the_sync_backend_alone(project: Project, tmp_pat
     run_in_cluster(None, scenario)
 
 
+def test_merge_method_changes_three_source_files_and_appears_in_the_help(project: Project) -> None:
+    section = GUIDE.read_text().partition("## Add a merge method")[2].partition("\n## ")[0]
+    source_files = [name for name, _, _ in EDIT.findall(section) if name.startswith("src/")]
+    assert len(source_files) == 3
+    assert "unanimous" in project.run_cli("merge", "--help")
+
+
 @pytest.mark.long
 def test_compiled_merge_method_matches_the_oracle(project: Project, tmp_path: Path) -> None:
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet"]

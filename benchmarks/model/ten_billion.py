@@ -161,7 +161,7 @@ class Experiment:
         wait("rounds", "the rest of the training", lambda: count_rounds(volunteer) >= NUM_ROUNDS)
         run_command("admin", "sync", path)
         self._record_phase("second_seal", "`spikemesh admin sync`")
-        revision = read_records(path).head.manifest.revision
+        revision = read_records(path).manifest.body.revision
         wait("follow", "until the follower has adopted the last manifest", lambda: has_followed(revision))
 
     def measure_file(self, weight_format: str) -> Path:
@@ -204,7 +204,7 @@ class Experiment:
 
 
 def _plan(preset: Preset) -> RunPlan:
-    return plan_run(preset, Scenario(num_volunteers=1, mbit=50, keep_gb=NodeConfig().keep_gb))
+    return plan_run(preset, Scenario(num_workers=1, mbit=50, keep_gb=NodeConfig().keep_gb))
 
 
 def _link_or_copy(source: str, target: str) -> None:

@@ -66,7 +66,7 @@ def create(
         seed: The random seed of the initial weights.
         rounds: The number of rounds that each worker trains. This is shorthand for the override
             `"train.num_rounds"`.
-        buckets: Shared folders or object storage URLs to upload the run to. Workers can join through a bucket even
+        buckets: Shared folders or object storage URLs to upload the run to. Volunteers can join through a bucket even
             when no node is running.
         public: Whether anybody may contribute as a guest. Your node validates each guest's update before it counts.
         eval_data: Private text on which your node judges updates. The default is the held-out part of its dataset.
@@ -190,7 +190,7 @@ def join(
         bind: The `ip:port` to listen on. Port 0 picks a free port. The default is `"0.0.0.0:0"`.
         buckets: Shared folders or object storage URLs to exchange updates through, in addition to the saved buckets.
         relay: The URL of a relay server, for peers that cannot connect directly. The default is the ticket's relay.
-        name: The name that other workers see for this node.
+        name: The name that other volunteers see for this node.
         keep_bytes: The disk budget for updates. The default is 4 GB, and 16 GB for the node that created the run.
         options: Any other option, under the name that `spikemesh config` shows, such as `{"hours": "22-7"}`.
         on_event: A function that receives each event as it happens. It is called in the node's threads, so it must be
@@ -213,7 +213,7 @@ def join(
         ...     run.ticket[:10]
         'spikemesh3'
 
-        With that ticket, another worker joins and trains on the second half of their own data:
+        With that ticket, another volunteer joins and trains on the second half of their own data:
 
         >>> with spikemesh.join(ticket, "runs/theirs", data="books/", data_shard=(1, 2)) as run:  # doctest: +SKIP
         ...     run.wait()

@@ -13,8 +13,9 @@ from typing import Any
 from hypothesis import strategies as st
 
 from spikemesh.checkpoint import MergeReport, merge
-from spikemesh.checkpoint.recipe import DTYPES, METHODS
+from spikemesh.checkpoint.recipe import DTYPES
 from spikemesh.kernels import ALL_DTYPES
+from spikemesh.kernels.merge.methods import METHODS
 from tests.checkpoint.files import Raw, Tensors, write_safetensors
 from tests.checkpoint.reference import FORMATS
 

@@ -17,9 +17,10 @@ from hypothesis import HealthCheck, Phase, event, find, given, settings
 from hypothesis import strategies as st
 
 from spikemesh.checkpoint import MergeReport
-from spikemesh.checkpoint.recipe import DTYPES, METHODS
+from spikemesh.checkpoint.recipe import DTYPES
 from spikemesh.errors import CheckpointError
 from spikemesh.kernels import ALL_DTYPES, DType, Method, combine
+from spikemesh.kernels.merge.methods import METHODS
 from tests.checkpoint import reference
 from tests.checkpoint.conftest import temp_folder
 from tests.checkpoint.files import to_torch_tensors, write_shards, write_torch

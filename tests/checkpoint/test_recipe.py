@@ -15,10 +15,11 @@ from hypothesis import strategies as st
 from spikemesh.checkpoint import MergeRecipe, MergeReport, merge
 from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from spikemesh.checkpoint.plan.weights import fit_weights, to_fraction, to_integer_weights
-from spikemesh.checkpoint.recipe import CHECKSUM_KEY, DTYPES, METADATA_KEY, METHODS, Source, parse_weight, read_recipe
+from spikemesh.checkpoint.recipe import CHECKSUM_KEY, DTYPES, METADATA_KEY, Source, parse_weight, read_recipe
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.kernels import MAX_WEIGHT
 from spikemesh.kernels.merge.combine import MAX_INPUTS
+from spikemesh.kernels.merge.methods import METHODS
 from tests.checkpoint.files import f32, read_metadata, read_safetensors, values, write_safetensors
 from tests.checkpoint.strategies import WEIGHTS
 

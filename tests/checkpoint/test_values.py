@@ -12,9 +12,10 @@ from hypothesis import event, given, settings
 
 from spikemesh.checkpoint import MergeReport, merge, verify
 from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
-from spikemesh.checkpoint.recipe import DTYPES, METHODS
+from spikemesh.checkpoint.recipe import DTYPES
 from spikemesh.errors import CheckpointError
 from spikemesh.kernels import ALL_DTYPES
+from spikemesh.kernels.merge.methods import METHODS
 from tests.checkpoint import reference
 from tests.checkpoint.conftest import temp_folder
 from tests.checkpoint.files import Raw, Tensors, f32, i64, read_safetensors, values, write_safetensors

@@ -19,7 +19,7 @@ from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this proc
 
 
 def plan(preset: str = "10b", overrides: Mapping[str, object] = {}, **changes: float) -> RunPlan:
-    scenario = Scenario(**{"num_volunteers": 200, "mbit": 50, "data_gb": 100, "keep_gb": 4, **changes})
+    scenario = Scenario(**{"num_workers": 200, "mbit": 50, "data_gb": 100, "keep_gb": 4, **changes})
     return plan_run(load_preset(preset, overrides), scenario)
 
 
@@ -27,17 +27,17 @@ def test_every_node_downloads_every_other_update() -> None:
     result = plan()
     assert result.traffic_bytes == pytest.approx(199 * result.size.update_bytes * (1 + PROTOCOL_OVERHEAD))
     assert result.busy_s["network"] == pytest.approx(8 * result.traffic_bytes / 50e6)
-    assert plan(num_volunteers=1).traffic_bytes == 0
+    assert plan(num_workers=1).traffic_bytes == 0
 
 
 @pytest.mark.parametrize(("resource", "mbit"), [("network", 50), ("merging", 10_000)])
 def test_the_bottleneck_changes_at_the_saturation_point(resource: str, mbit: float) -> None:
-    limit = plan(mbit=mbit).max_volunteers[resource]
-    assert [plan(mbit=mbit, num_volunteers=count).bottleneck for count in (limit, limit + 1)] == ["training", resource]
+    limit = plan(mbit=mbit).max_workers[resource]
+    assert [plan(mbit=mbit, num_workers=count).bottleneck for count in (limit, limit + 1)] == ["training", resource]
 
 
-def test_more_volunteers_help_only_until_saturation() -> None:
-    small, double, saturated, huge = (plan(num_volunteers=count) for count in (50, 100, 2000, 4000))
+def test_more_workers_help_only_until_saturation() -> None:
+    small, double, saturated, huge = (plan(num_workers=count) for count in (50, 100, 2000, 4000))
     assert double.duration_s == pytest.approx(small.duration_s / 2, rel=0.01)
     assert huge.duration_s == pytest.approx(saturated.duration_s, rel=0.05)
     assert 8 * small.join_bytes / 50e6 < small.join_s < double.join_s < saturated.join_s == math.inf
@@ -52,13 +52,13 @@ def test_the_admin_may_be_away_until_the_budget_is_full() -> None:
 
 
 @pytest.mark.parametrize("preset", ["1b", "10b"])
-def test_large_presets_suit_200_volunteers_at_home(preset: str) -> None:
+def test_large_presets_suit_200_workers_at_home(preset: str) -> None:
     assert plan(preset, mbit=20).bottleneck == "training"
     assert plan(preset, {"outer.topk_fraction": 0.25}).bottleneck == "network"
 
 
 def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:  # noqa: F811
-    command = "plan", "--preset", "10b", "--volunteers", "5000", "--data-gb", "100"
+    command = "plan", "--preset", "10b", "--workers", "5000", "--data-gb", "100"
     code, out, _ = run(*command)
     words = " ".join(out.split())
     assert code == 0 and "bottleneck network" in words and "never catches up" in words

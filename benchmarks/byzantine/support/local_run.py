@@ -103,7 +103,7 @@ class LocalRun:
         write_pause(node.folder.path, Pause(time.time()))
         node.start(self.admin.wait_for_ticket() if self._is_public else self.command("admin invite", name)["ticket"])
         self.volunteers.append(node)
-        self._swarm.volunteers.append(node)
+        self._swarm.workers.append(node)
 
     def wait_until(self, condition: Callable[[], bool]) -> None:
         deadline_s = time.monotonic() + HANG_S

@@ -23,7 +23,7 @@ class JobContext(ExitStack):
     The context also holds the *file index*, a local cache of the paths and hashes of checkpoints.
 
     Args:
-        num_threads: Number of worker threads. None chooses a number based on the available cores.
+        num_threads: Number of threads. None chooses a number based on the available cores.
         dry_run: If true, `compute_hash` hashes only a small sample of a checkpoint instead of reading all of it.
         converter: Converts the sources of the merge before it is planned.
     """

@@ -1,15 +1,12 @@
 """The merge engine: read each input tensor once, hash it, combine it with the others, and send the result to a sink.
 
-A *sink* receives the output bytes, for example to write them to a file. Besides its inputs, a merge can read a *base*
-(the model that the inputs were fine-tuned from) and a *mask* file. The default merge method skips an input's value if
-the value is zero. With a base, it instead skips values that equal the base's value. The mask marks the elements at
-which no value is skipped.
+A *sink* receives the output bytes, for example to write them to a file. Besides its inputs, a merge can read a base and
+a *mask* file. The default merge method skips an input's value if the value is zero. With a base, it instead skips
+values that equal the base's value. The mask marks the elements at which no value is skipped.
 
-The engine also computes the hash of all tensors in each file that it reads (the file's *content hash*). The output's
-metadata uses these hashes to record which files were merged.
+The engine also computes the content hash of each file that it reads, for the output's recipe.
 
-Tensors are processed in *tiles*, which are contiguous ranges of elements. Each worker thread holds one tile per input,
-so memory use does not depend on the size of the model.
+Each thread holds one tile per input, so memory use does not depend on the size of the model.
 """
 
 from __future__ import annotations
@@ -61,7 +58,7 @@ class MergeStats:
 
 
 class Sink(Protocol):
-    """A receiver of output bytes. Worker threads call it concurrently and in any order."""
+    """A receiver of output bytes. Threads call it concurrently and in any order."""
 
     def get_page_offset(self, name: str, start: int) -> int:
         """Return the memory alignment that the sink prefers for the `data` of `write(name, start, data)`.
@@ -89,7 +86,7 @@ class Engine:
         self.checksum = TreeHash({tensor.name: tensor.result for tensor in engine_inputs.tensors}, CHECKSUM)
 
     def run(self, num_threads: int | None = None) -> None:
-        """Merge all tensors. Call this only once. An error in a worker thread is re-raised in the calling thread."""
+        """Merge all tensors. Call this only once. An error in any thread is re-raised in the calling thread."""
         parallel_for_each(self._iter_tasks(), lambda task, buffers: task(buffers), num_threads=num_threads)
 
     def _iter_tasks(self) -> Iterator[Callable[[Buffers], None]]:

@@ -1,8 +1,8 @@
-"""Find checkpoints on this machine by their content hash, which is a hash of their tensors.
+"""Find checkpoints on this machine by their content hash.
 
-A merged file stores a *recipe*, which describes the merge and names the original checkpoints only by content hash. To
-repeat or verify the merge, those hashes must be turned back into paths. The *file index* does that. It is a small
-SQLite database in the user's cache folder, with the path and hash of each checkpoint that this machine has hashed.
+A merged file's recipe names its sources only by content hash. To repeat or verify the merge, those hashes must be
+turned back into paths. The *file index* does that. It is a small SQLite database in the user's cache folder, with the
+path and hash of each checkpoint that this machine has hashed.
 
 The index is only a cache and may be deleted at any time. An entry is used only while the file's size and timestamps are
 unchanged. A file could be modified and still keep its size and timestamps, so a merge also hashes each model again

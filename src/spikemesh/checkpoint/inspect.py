@@ -1,7 +1,4 @@
-"""Compute per-tensor statistics of a checkpoint in a single pass and in bounded memory.
-
-Tensors are read in *tiles*, which are contiguous ranges of bytes.
-"""
+"""Compute per-tensor statistics of a checkpoint in a single pass and in bounded memory."""
 
 from __future__ import annotations
 

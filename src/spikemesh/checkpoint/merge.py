@@ -1,9 +1,8 @@
 """Merge checkpoints, or preview a merge.
 
-Every output stores a *recipe* in its metadata. The recipe lists the options and the *sources*, which are the original
-checkpoints, each identified by the hash of its tensors (its *content hash*). When an output is an input to another
-merge, the new merge uses that output's sources in its place. Order, repetition and grouping therefore do not
-matter. For example, merge(merge(a, b), c) and merge(c, b, a, a) give the same bytes.
+Every output stores its recipe in its metadata. When an output is an input to another merge, the new merge uses that
+output's sources in its place. Order, repetition and grouping therefore do not matter. For example, merge(merge(a, b),
+c) and merge(c, b, a, a) give the same bytes.
 """
 
 from __future__ import annotations

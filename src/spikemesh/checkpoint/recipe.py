@@ -1,8 +1,7 @@
-"""The merge recipe: a record of everything that determines the output of a merge.
+"""The merge recipe: everything that determines the output of a merge.
 
-A recipe lists the sources, their merge weights, the merge method and the options. A *source* is an original checkpoint,
-identified by the hash of its tensors (its *content hash*). A recipe can also name a *base*, the model that the sources
-were fine-tuned from. Every merged file stores its recipe in its metadata.
+A recipe lists the sources, their merge weights, the merge method and the options. It names the sources and any base by
+content hash. Every merged file stores its recipe in its metadata.
 
 When a merged file is an input to another merge, the new merge uses that file's sources in its place. The new recipe
 lists the union of all sources, as in a set CRDT. Order, repetition and grouping therefore do not matter. For example,
@@ -21,7 +20,8 @@ import msgspec
 
 from spikemesh.advice import Remedy
 from spikemesh.errors import CheckpointError, InvalidData, InvalidOption
-from spikemesh.kernels import MAX_WEIGHT, Method
+from spikemesh.kernels import MAX_WEIGHT
+from spikemesh.kernels.merge.methods import METHODS
 
 METADATA_KEY = "spikemesh.merge"
 """The metadata key that holds the recipe."""
@@ -32,8 +32,6 @@ FORMAT = 1
 DTYPES: Mapping[str, str] = {"bf16": "BF16", "f16": "F16", "f32": "F32"}
 """Maps each output dtype option, other than "keep", to its safetensors name."""
 
-METHODS: Mapping[str, Method] = {method.name.lower().replace("_", "-"): method for method in Method}
-"""The merge methods by name."""
 TASK_ARITHMETIC = "task-arithmetic"
 """An alias for the method "sum" with a base. Recipes record it as "sum"."""
 

@@ -1,8 +1,6 @@
 """Repeat a merge from its recipe.
 
-A *recipe* is the description of a merge that is stored in the output's metadata. It identifies each file by the hash of
-its tensors (its *content hash*). The *file index* is a local cache that maps content hashes to the paths where this
-machine last read the files.
+The recipe names each file by its content hash, and `file_index` finds its path on this machine.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Verify a merged checkpoint by repeating the merge and comparing every bit.
-
-The checkpoint's metadata holds its *recipe*, which lists the merge options and identifies the input files by hash.
-"""
+"""Verify a merged checkpoint by repeating the merge and comparing every bit."""
 
 from __future__ import annotations
 

@@ -8,25 +8,6 @@ The kernels do not depend on torch, and run only on a CPU. `spikemesh.lm.layers`
 kernels for other devices. The tests compare each kernel with an independent implementation.
 """
 
-from spikemesh.kernels.dispatch import instruction_set, native
-from spikemesh.kernels.merge.combine import MAX_WEIGHT, Method, combine, scan
-from spikemesh.kernels.merge.dtypes import ALL_DTYPES, DType
-from spikemesh.kernels.spiking.calibration import MAX_BURST
-from spikemesh.kernels.spiking.currents import currents_backward, currents_forward
-from spikemesh.kernels.spiking.lif import lif_backward, lif_forward
+import lazy_loader
 
-__all__ = [
-    "ALL_DTYPES",
-    "MAX_BURST",
-    "MAX_WEIGHT",
-    "DType",
-    "Method",
-    "combine",
-    "currents_backward",
-    "currents_forward",
-    "instruction_set",
-    "lif_backward",
-    "lif_forward",
-    "native",
-    "scan",
-]
+__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

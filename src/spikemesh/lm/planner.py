@@ -1,8 +1,8 @@
-"""Estimate what a run asks of each volunteer, how long it takes, and what limits its size.
+"""Estimate what a run asks of each worker, how long it takes, and what limits its size.
 
 Every node receives and merges every update. A node's traffic and merge time per round therefore grow with the number of
-volunteers, while its training time does not. A resource *saturates* at the swarm size at which one round's updates
-take longer than a round. All volunteers are assumed to be alike and always online. This module does not need torch.
+workers, while its training time does not. A resource *saturates* at the swarm size at which one round's updates
+take longer than a round. All workers are assumed to be alike and always online. This module does not need torch.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.node.admin import SEAL_DELTAS, SEAL_RECORDS
 
 GPU_FLOPS = 6.5e12
-"""The assumed speed of a volunteer: a tenth of the fp16 peak of a T4. No GPU has been measured."""
+"""The assumed speed of a worker: a tenth of the fp16 peak of a T4. No GPU has been measured."""
 FLOPS_PER_PARAMETER = 6
 """The forward and the backward pass of one token."""
 PROTOCOL_OVERHEAD = 0.1
@@ -34,23 +34,23 @@ MERGES_PER_UPDATE = 2
 PUBLISH_S_PER_PARAMETER = 150e-9
 """Computing an update and saving the training state, once per round."""
 REBASE_PASSES, REBASE_INTERVAL_S_PER_PARAMETER = 2, 200e-9
-"""Training stops to apply the other volunteers' updates, but at most once per interval."""
+"""Training stops to apply the other workers' updates, but at most once per interval."""
 
 Resource = Literal["training", "network", "merging"]
 
 
 class Scenario(msgspec.Struct, frozen=True, kw_only=True):
-    """The volunteers of a planned run.
+    """The workers of a planned run.
 
     Attributes:
-        num_volunteers: The number of volunteers.
-        mbit: The speed of the slower direction of each volunteer's connection, in Mbit/s.
-        data_gb: The text that all volunteers together train on. None trains for the preset's number of rounds.
-        tokens_per_s: Each volunteer's measured training speed. None derives a speed from `GPU_FLOPS`.
+        num_workers: The number of workers.
+        mbit: The speed of the slower direction of each worker's connection, in Mbit/s.
+        data_gb: The text that all workers together train on. None trains for the preset's number of rounds.
+        tokens_per_s: Each worker's measured training speed. None derives a speed from `GPU_FLOPS`.
         keep_gb: Each node's disk budget for updates.
     """
 
-    num_volunteers: int
+    num_workers: int
     mbit: float
     data_gb: float | None = None
     tokens_per_s: float | None = None
@@ -78,7 +78,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     size: SizeEstimate
     """The model's size, and the memory that each kind of node needs."""
     disk_bytes: int
-    """The peak size of a volunteer's folder, including the stored updates."""
+    """The peak size of a worker's folder, including the stored updates."""
     follower_disk_bytes: int
     traffic_bytes: int
     """What a node downloads per round. On average it uploads as much, because each download is a peer's upload."""
@@ -86,28 +86,28 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The time for which one round occupies each resource. The three work in parallel."""
     bottleneck: Resource
     round_s: float
-    """The time of the bottleneck. If that is not training, volunteers must slow down to it, or they fall behind."""
-    max_volunteers: dict[Resource, int]
+    """The time of the bottleneck. If that is not training, workers must slow down to it, or they fall behind."""
+    max_workers: dict[Resource, int]
     """The largest swarm with which the network, and one core that merges, keep up with training."""
     join_bytes: int
     """What a node downloads if it joins at the end of the run: initial weights, a snapshot and the unsealed updates."""
     join_s: float
     admin_away_s: float
-    """The time until volunteers pause, if the admin's node stops just before it would have sealed."""
+    """The time until workers pause, if the admin's node stops just before it would have sealed."""
     budget_bytes: int
     """The disk budget for updates. A node raises `keep_gb` to this if it is too small for the model."""
     num_rounds: int
     text_bytes: int
-    """What all volunteers together train on."""
+    """What all workers together train on."""
     duration_s: float
     inputs: tuple[Input, ...]
 
 
 def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
-    """Estimate the costs of training `preset` with the volunteers of `scenario`."""
+    """Estimate the costs of training `preset` with the workers of `scenario`."""
     footprint = estimate_footprint(preset)
     config = preset.train
-    num_volunteers = scenario.num_volunteers
+    num_workers = scenario.num_workers
     num_parameters = footprint.num_parameters
     round_tokens = config.inner_steps * config.batch_size * config.seq_len
     tokens_per_s = scenario.tokens_per_s or GPU_FLOPS / (FLOPS_PER_PARAMETER * num_parameters)
@@ -117,9 +117,9 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     download_s = footprint.update_bytes / payload_bytes_per_s
     merge_s = num_parameters * (PASS_S_PER_PARAMETER / MERGE_BATCH + MERGE_S_PER_VALUE * footprint.topk_fraction)
     busy_s: dict[Resource, float] = {
-        "training": _estimate_training_s(num_parameters, round_tokens / tokens_per_s, num_volunteers),
-        "network": (num_volunteers - 1) * download_s,
-        "merging": num_volunteers * MERGES_PER_UPDATE * merge_s,
+        "training": _estimate_training_s(num_parameters, round_tokens / tokens_per_s, num_workers),
+        "network": (num_workers - 1) * download_s,
+        "merging": num_workers * MERGES_PER_UPDATE * merge_s,
     }
     bottleneck = max(busy_s, key=busy_s.__getitem__)
     round_s = busy_s[bottleneck]
@@ -127,8 +127,8 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
 
     num_rounds = config.num_rounds
     if scenario.data_gb is not None:
-        num_rounds = math.ceil(scenario.data_gb * 1e9 / (num_volunteers * round_tokens))
-    num_updates, keep_gb = num_volunteers * num_rounds, scenario.keep_gb
+        num_rounds = math.ceil(scenario.data_gb * 1e9 / (num_workers * round_tokens))
+    num_updates, keep_gb = num_workers * num_rounds, scenario.keep_gb
 
     largest_bytes = max_delta_bytes(num_parameters)
     unsealed_bytes = min(SEAL_DELTAS * largest_bytes, SEAL_RECORDS * footprint.update_bytes)
@@ -138,7 +138,7 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     backlog_bytes = footprint.estimate_snapshot_bytes(num_updates) + min(
         unsealed_bytes, num_updates * footprint.update_bytes
     )
-    spare_share = 1 - num_volunteers * download_s / round_s
+    spare_share = 1 - num_workers * download_s / round_s
     catch_up_s = backlog_bytes / (spare_share * payload_bytes_per_s) if spare_share > 0 else math.inf
 
     return RunPlan(
@@ -146,17 +146,17 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
         size=estimate_size(preset),
         disk_bytes=footprint.estimate_folder_bytes(num_updates, keep_gb=keep_gb),
         follower_disk_bytes=replace(footprint, state_bytes=None).estimate_folder_bytes(num_updates, keep_gb=keep_gb),
-        traffic_bytes=round((num_volunteers - 1) * footprint.update_bytes * (1 + PROTOCOL_OVERHEAD)),
+        traffic_bytes=round((num_workers - 1) * footprint.update_bytes * (1 + PROTOCOL_OVERHEAD)),
         busy_s=busy_s,
         bottleneck=bottleneck,
         round_s=round_s,
-        max_volunteers={
+        max_workers={
             "network": 1 + math.floor(large_swarm_round_s / download_s),
             "merging": math.floor(large_swarm_round_s / (MERGES_PER_UPDATE * merge_s)),
         },
         join_bytes=footprint.initial_bytes + backlog_bytes,
         join_s=footprint.initial_bytes / payload_bytes_per_s + catch_up_s,
-        admin_away_s=spare_updates / num_volunteers * round_s,
+        admin_away_s=spare_updates / num_workers * round_s,
         budget_bytes=footprint.get_budget_bytes(keep_gb),
         num_rounds=num_rounds,
         text_bytes=num_updates * round_tokens,
@@ -165,9 +165,9 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     )
 
 
-def _estimate_training_s(num_parameters: int, steps_s: float, num_volunteers: float) -> float:
+def _estimate_training_s(num_parameters: int, steps_s: float, num_workers: float) -> float:
     """Add the time for publishing and for applying the others' updates to the time of one round's steps."""
-    num_rebases = min(num_volunteers - 1, steps_s / (REBASE_INTERVAL_S_PER_PARAMETER * num_parameters))
+    num_rebases = min(num_workers - 1, steps_s / (REBASE_INTERVAL_S_PER_PARAMETER * num_parameters))
     return steps_s + num_parameters * (PUBLISH_S_PER_PARAMETER + num_rebases * REBASE_PASSES * PASS_S_PER_PARAMETER)
 
 

@@ -55,7 +55,7 @@ class Run(Moderation):
 
     @property
     def ticket(self) -> str:
-        """The ticket that other workers pass to `join`.
+        """The ticket that other volunteers pass to `join`.
 
         It is a secret: it carries this node's invite, so any holder becomes a member and can change the model. In
         a public run it carries no invite, and makes its holder a guest. See also `get_ticket` and `invite`.

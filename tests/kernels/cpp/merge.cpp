@@ -4,6 +4,7 @@
 
 #include "driver.hpp"
 #include "merge/dtypes.hpp"
+#include "merge/methods.hpp"
 
 namespace driver {
 namespace {

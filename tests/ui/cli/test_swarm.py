@@ -224,7 +224,7 @@ def test_demo_stops_cleanly_resumes_and_compares(tmp_path: Path, text: Path) -> 
     preset.write_text(spikemesh("init", "--show", "tiny", *overrides).stdout)
     command = [sys.executable, "-m", "spikemesh", "demo", "--preset", str(preset), "--data", str(text), "--folder"]
     process = subprocess.Popen([*command, str(tmp_path / "demo")], stdout=subprocess.PIPE, text=True)
-    first = RunFolder(tmp_path / "demo" / "volunteer-1")
+    first = RunFolder(tmp_path / "demo" / "worker-1")
     await_progress(
         process, lambda: (statistics := first.read_statistics()) is not None and statistics.num_own_updates >= 2
     )

@@ -1,4 +1,4 @@
-"""Made-up statistics of a volunteer."""
+"""Made-up statistics of a worker."""
 
 from __future__ import annotations
 

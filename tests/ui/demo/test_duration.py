@@ -29,6 +29,6 @@ def test_very_slow_machine_trains_minimum_rounds() -> None:
     assert make_workload(60.0, full_rounds=2).choose_rounds() == 2
 
 
-def test_cores_help_until_each_volunteer_has_one() -> None:
+def test_cores_help_until_each_worker_has_one() -> None:
     one, two, five, many = (make_workload(0.2, num_cores).choose_rounds() for num_cores in (1, 2, 5, 64))
     assert one < two < five == many < 48

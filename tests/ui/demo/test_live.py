@@ -10,10 +10,10 @@ from spikemesh.ui.demo.live import Row, SwarmDisplay, render_table
 from tests.ui.demo.statistics import OTHER, make_statistics
 
 ROWS = [
-    Row("volunteer-1", True, make_statistics()),
-    Row("volunteer-2", False, None),
-    Row("volunteer-3", True, make_statistics(OTHER, loss=None, progress=0.0)),
-    Row("volunteer-4", True, None),
+    Row("worker-1", True, make_statistics()),
+    Row("worker-2", False, None),
+    Row("worker-3", True, make_statistics(OTHER, loss=None, progress=0.0)),
+    Row("worker-4", True, None),
 ]
 
 
@@ -22,8 +22,8 @@ def test_table_fits_80_columns_and_colors_digests() -> None:
     console.print(render_table(ROWS))
     html = console.export_html(clear=False)
     _, training, offline, fresh, starting = console.export_text().splitlines()
-    assert all(value in training for value in ("volunteer-1", "training", "12/24", "2.741", "10.4k", "3f9a5b"))
-    assert offline.split() == ["volunteer-2", "offline"] and starting.split() == ["volunteer-4", "starting"]
+    assert all(value in training for value in ("worker-1", "training", "12/24", "2.741", "10.4k", "3f9a5b"))
+    assert offline.split() == ["worker-2", "offline"] and starting.split() == ["worker-4", "starting"]
     assert "–" in fresh and "#3f9a5b" in html and "#d41e60" in html
 
 
@@ -33,6 +33,6 @@ def test_log_has_periodic_lines_and_events() -> None:
     for _ in range(15):
         display.update(ROWS)
         now_s += 1
-    display.log("volunteer-2 was restarted")
-    summary = "3 volunteers · round 12/24 · loss 2.741 bpb"
-    assert file.getvalue() == f"[  0:00] {summary}\n[  0:10] {summary}\n[  0:15] volunteer-2 was restarted\n"
+    display.log("worker-2 was restarted")
+    summary = "3 workers · round 12/24 · loss 2.741 bpb"
+    assert file.getvalue() == f"[  0:00] {summary}\n[  0:10] {summary}\n[  0:15] worker-2 was restarted\n"

@@ -12,7 +12,7 @@ from spikemesh.lm.data import Corpus
 from spikemesh.lm.data.discovery import Document
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.demo.baselines import Baseline, Baselines
-from spikemesh.ui.demo.results import Results, VolunteerResult, describe_results, evaluate_demo
+from spikemesh.ui.demo.results import Results, WorkerResult, describe_results, evaluate_demo
 from spikemesh.ui.demo.state import DemoState
 from spikemesh.ui.demo.swarm import LATE, NAMES
 from tests.ui.cli.conftest import Run, run  # noqa: F401
@@ -24,9 +24,7 @@ RESULTS = Results(
     full_rounds=48,
     num_parameters=1000,
     density=0.25,
-    volunteers=[
-        VolunteerResult(name=name, digest=EQUAL, num_tokens=9, num_starts=1, peak_rss_bytes=1) for name in NAMES
-    ],
+    workers=[WorkerResult(name=name, digest=EQUAL, num_tokens=9, num_starts=1, peak_rss_bytes=1) for name in NAMES],
     loss_nats=1.25,
     bigram_loss_nats=2.5,
     encoded_bytes_per_parameter=0.25,

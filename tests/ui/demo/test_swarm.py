@@ -1,4 +1,4 @@
-"""Tests of the demo's schedule and saved state, with fake volunteers. tests/ui/cli/test_swarm.py runs the real demo."""
+"""Tests of the demo's schedule and saved state, with fake workers. tests/ui/cli/test_swarm.py runs the real demo."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class FakeRun:
         self.history: list[tuple[int, str, str]] = []
 
 
-class FakeVolunteer:
+class FakeWorker:
     def __init__(self, run: FakeRun, path: Path) -> None:
         self._run, self.folder, self.name = run, RunFolder(path), path.name
         self.pid: int | None = None
@@ -59,13 +59,13 @@ class FakeVolunteer:
 @pytest.fixture
 def run(monkeypatch: pytest.MonkeyPatch) -> FakeRun:
     run = FakeRun()
-    monkeypatch.setattr(swarm, "NodeProcess", lambda folder, _: FakeVolunteer(run, folder.path))
+    monkeypatch.setattr(swarm, "NodeProcess", lambda folder, _: FakeWorker(run, folder.path))
     monkeypatch.setattr(swarm, "POLL_S", 0.0)
     monkeypatch.setattr(swarm, "AGREE_TIMEOUT_S", 0.0)
     return run
 
 
-def test_killed_volunteer_stays_down_for_a_tenth_of_the_run(run: FakeRun, tmp_path: Path) -> None:
+def test_killed_worker_stays_down_for_a_tenth_of_the_run(run: FakeRun, tmp_path: Path) -> None:
     train_swarm(tmp_path, DemoState(seed=0))
     assert run.history[:4] == [(0, "start", name) for name in NAMES[:4]]
     assert run.history[4:] == [(40, "kill", KILLED), (50, "start", KILLED), (60, "start", LATE)]

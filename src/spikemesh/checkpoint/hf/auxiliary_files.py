@@ -1,12 +1,11 @@
 """Find the auxiliary files of a checkpoint and choose which ones to copy into a merged model.
 
-*Auxiliary files* are the files next to the weights: config, tokenizer, chat templates, custom code and licenses. They
-are all copied from one folder, so that they are consistent with each other. Every file that is not copied is reported
-with a reason.
+These files are the config, tokenizer, chat templates, custom code and licenses. They are all copied from one folder, so
+that they are consistent with each other. Every file that is not copied is reported with a reason.
 
-The caller can name a preferred folder. Normally that is the folder of the *base*, the model that the inputs were
-fine-tuned from. Without a preferred folder, the files come from the input with the largest merge coefficient. Ties go
-to the input whose files have the smallest hash, so the choice does not depend on the order of the inputs.
+The caller can name a preferred folder. Normally it is the folder of the base. Without a preferred folder, the files
+come from the input with the largest merge coefficient. Ties go to the input whose files have the smallest hash, so the
+choice does not depend on the order of the inputs.
 
 A malicious folder could try to leak a private file into the output or to fill the disk. Therefore:
 

@@ -1,7 +1,7 @@
 """Process tensors tile by tile on all CPU cores, in bounded memory.
 
-A *tile* is a contiguous range of a flattened tensor. Worker threads take tiles in order, so file access is nearly
-sequential. Reading, hashing, merging and writing all release the GIL.
+Threads take tiles in order, so file access is nearly sequential. Reading, hashing, merging and writing all release the
+GIL.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ PAGE_BYTES = 4096
 
 
 class Buffers:
-    """Reusable scratch memory for one worker thread.
+    """Reusable scratch memory for one thread.
 
     Each buffer has a *slot*, an arbitrary integer that the caller chooses. Requesting the same slot again reuses the
     memory, so buffers that are needed at the same time must have different slots.
@@ -64,7 +64,7 @@ class Buffers:
 
 
 def get_default_num_threads() -> int:
-    """Return twice the number of available cores, because about half of the workers are waiting for the disk."""
+    """Return twice the number of available cores, because about half of the threads are waiting for the disk."""
     return 2 * usable_cores()
 
 
@@ -73,7 +73,7 @@ def parallel_for_each(
 ) -> None:
     """Call `work(item, buffers)` for every item on a thread pool.
 
-    The first exception, or Ctrl-C, stops all workers and is re-raised. No worker is still running when this function
+    The first exception, or Ctrl-C, stops all threads and is re-raised. No thread is still running when this function
     returns or raises.
     """
     pending = iter(items)
@@ -92,8 +92,8 @@ def parallel_for_each(
     count = num_threads or get_default_num_threads()
     with ThreadPoolExecutor(count) as pool:
         try:
-            workers = [pool.submit(loop) for _ in range(count)]
-            for worker in as_completed(workers):
-                worker.result()
+            futures = [pool.submit(loop) for _ in range(count)]
+            for future in as_completed(futures):
+                future.result()
         finally:
             stop.set()

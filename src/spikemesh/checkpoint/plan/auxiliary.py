@@ -1,7 +1,6 @@
 """Choose the folder that a merge copies its auxiliary files (config, tokenizer and so on) from.
 
-The candidates are the folders of the *sources* (the distinct checkpoints being merged) and of the *base* (the model
-that they were fine-tuned from). The chosen config must describe all layers of the output.
+The candidates are the folders of the sources and of the base. The chosen config must describe all layers of the output.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Reject merges that would run without error but produce a meaningless model.
 
-The *base* is the model that the inputs were fine-tuned from. An output head is *tied* if it shares its weight matrix
-with the input embedding.
+An output head is *tied* if it shares its weight matrix with the input embedding.
 """
 
 from __future__ import annotations

@@ -1,12 +1,8 @@
 """Open the files of a merge, work out the merge weight of each original checkpoint, and check the result.
 
-An *input* is a file that the user passed, and its *position* is its place in the argument list. A *source* is a
-distinct original checkpoint, identified by the hash of its tensors (its *content hash*). Duplicate inputs become a
-single source.
-
-A *merged input* is the output of an earlier merge. It stores a *recipe*, which lists the sources and options of that
-merge. A merged input is *expanded*, which means that it is replaced by those sources. If the user did not also pass
-those sources, they are found in the *file index*, a local cache that maps content hashes to paths.
+An input's *position* is its place in the argument list. Duplicate inputs become a single source. A merged input is
+*expanded*, which means that it is replaced by the sources in its recipe. If the user did not also pass those sources,
+`file_index` finds them.
 
 Every error that can be detected without merging the tensor data is raised here.
 """

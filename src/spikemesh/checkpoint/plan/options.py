@@ -1,8 +1,4 @@
-"""The options of a merge, and the parser for take rules.
-
-The *base* is the model that the inputs were fine-tuned from. A *merged input* is an input that is itself the output of
-an earlier merge. By default it is replaced by its *sources*, the original checkpoints that it was merged from.
-"""
+"""The options of a merge, and the parser for take rules."""
 
 from __future__ import annotations
 
@@ -16,8 +12,9 @@ from typing import TypedDict
 
 from spikemesh.checkpoint.hf.tensor_names import compile_patterns
 from spikemesh.checkpoint.plan.weights import to_integer_weights
-from spikemesh.checkpoint.recipe import BASE, DTYPES, INTEGER_POLICIES, METHODS, TASK_ARITHMETIC
+from spikemesh.checkpoint.recipe import BASE, DTYPES, INTEGER_POLICIES, TASK_ARITHMETIC
 from spikemesh.errors import check_is_list
+from spikemesh.kernels.merge.methods import METHODS
 from spikemesh.utils.files.hub import resolve_model_path, shorten_cache_paths
 
 Patterns = Sequence[str]
@@ -55,7 +52,7 @@ class MergeOptions:
     """
 
     method: str | None = None
-    """The merge method: one of `recipe.METHODS`, or "task-arithmetic". The default is "active-mean".
+    """The merge method: one of `METHODS`, or "task-arithmetic". The default is "active-mean".
 
     "task-arithmetic" is the same as "sum", but requires a base.
     """

@@ -1,12 +1,8 @@
 """Translate the user's merge options, which refer to input files, into weights and rules for the original checkpoints.
 
-An *input* is a file that the user passed, and is identified by its *position* in the argument list. A *source* is a
-distinct original checkpoint. It is identified by its *index* in the list of sources, or by the hash of its tensors (its
-*content hash*). A plain input is one source, and duplicate inputs share one source. A *merged input* is the output of
-an earlier merge. It stands for the sources in its *recipe*, the stored description of that merge.
-
-A *take rule* says that the tensors whose names match a pattern come only from certain sources, or from the
-*base* (the model that the sources were fine-tuned from).
+An input is identified by its *position* in the argument list, and a source by its *index* in the list of sources or
+by its content hash. A plain input is one source, and duplicate inputs share one source. A merged input stands for the
+sources in its recipe.
 """
 
 from __future__ import annotations

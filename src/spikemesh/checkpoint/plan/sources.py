@@ -1,9 +1,4 @@
-"""The opened sources of a merge, and how they relate to the inputs that the user passed.
-
-A *source* is a distinct original checkpoint, identified by the hash of its tensors (its *content hash*). Duplicate
-inputs share one source. A *merged input* is the output of an earlier merge, and stands for the sources in its *recipe*,
-the stored description of that merge. The *base* is the model that the sources were fine-tuned from.
-"""
+"""The opened sources of a merge, and how they relate to the inputs that the user passed."""
 
 from __future__ import annotations
 
@@ -153,7 +148,7 @@ def require_inputs_used(
     """Raise `CheckpointError` if an input has no effect on the output.
 
     `canceled` lists the sources whose weights add up to 0. No output tensor uses these sources. The inputs that hold
-    them are still accepted, because each of those inputs cancels the contribution of another input.
+    them are still accepted, because each of those inputs cancels another input.
     """
     used = {index for tensor in prepared.plan.tensors for index, _ in tensor.sources}
     used_positions = {position for index in used - {BASE_INDEX} for position in prepared.sources[index].positions}

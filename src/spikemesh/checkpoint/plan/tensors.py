@@ -1,13 +1,9 @@
 """Plan a merge: decide how to produce each output tensor from the names, dtypes and shapes of the inputs.
 
-In this module, the *inputs* are the distinct original checkpoints. Duplicates have already been removed, and outputs of
-earlier merges have been replaced by the checkpoints that they were merged from. The *base* is the model that the inputs
-were fine-tuned from. The default merge method skips some values, such as zeros. The *mask* file marks the elements at
-which no value is skipped.
+The inputs in this module are the merge's sources, and a weight is always a merge coefficient. The default merge method
+skips some values, such as zeros. The *mask* file marks the elements at which no value is skipped.
 
-A *table* holds one checkpoint's tensors, renamed so that corresponding tensors have the same name in all tables. A
-*take rule* says that the tensors whose names match a pattern come only from certain inputs. A *weight* is
-always a merge coefficient here, never a model parameter.
+A *table* holds one checkpoint's tensors, renamed so that corresponding tensors have the same name in all tables.
 """
 
 from __future__ import annotations
@@ -30,9 +26,10 @@ from spikemesh.checkpoint.hf.tensor_names import (
 from spikemesh.checkpoint.hf.tied_and_pruned import MASK_SUFFIX, add_tied_aliases, apply_pruning_masks, find_pruned
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorInfo
 from spikemesh.checkpoint.plan.options import ResolvedOptions
-from spikemesh.checkpoint.recipe import DTYPES, METHODS
+from spikemesh.checkpoint.recipe import DTYPES
 from spikemesh.errors import CheckpointError
 from spikemesh.kernels import ALL_DTYPES, DType, Method
+from spikemesh.kernels.merge.methods import METHODS
 
 MASK_NAMES = ("{}", "{}_mask", "{}.mask")
 """The names that a tensor's mask may have in a mask file. `torch.nn.utils.prune` writes `weight_mask`."""

@@ -1,15 +1,13 @@
 """Merge (`combine`) or inspect (`scan`) one tile of a tensor.
 
-A *tile* is a slice of consecutive tensor elements, passed as raw bytes. A *coordinate* is an index into a tile. The
-*inputs* of a merge are the same tile from several checkpoints, and each input has an integer *weight* (its merge
-coefficient). The optional *base* is that tile from the model that the inputs were fine-tuned from.
+Tiles are passed as raw bytes. Here, a coordinate is an index into a tile, and a weight is an input's integer merge
+coefficient.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from enum import IntEnum
 from typing import Any
 
 import numpy as np
@@ -17,40 +15,13 @@ import numpy.typing as npt
 
 from spikemesh.kernels.dispatch import native
 from spikemesh.kernels.merge.dtypes import DType
+from spikemesh.kernels.merge.methods import Method
 
 Bytes = npt.NDArray[np.uint8]
 
 MAX_INPUTS = 256
 MAX_WEIGHT = 1 << 28
 """Limit on `sum(weights) + divisor` in `combine`. It ensures that a weight times a float32 is exact in a double."""
-
-
-class Method(IntEnum):
-    """A way to merge the values that several inputs have at one coordinate.
-
-    Every method merges the differences between the inputs and the base, and adds the result to the base. If no base is
-    given, the base is taken to be zero. An input is *active* at a coordinate if it differs from the base there, or if
-    the `mask` argument of `combine` is set there. A coordinate with no active input keeps the base value.
-    """
-
-    ACTIVE_MEAN = 0
-    """Weighted mean of the active inputs, so inactive inputs do not dilute the result."""
-    MEAN = 1
-    """Weighted mean of all inputs, including the inactive ones."""
-    SUM = 2
-    """Weighted sum. With a base, this is task arithmetic (Ilharco et al. 2023)."""
-    TRIMMED_MEAN = 3
-    """Weighted mean of the active inputs, after dropping the lowest and the highest quarter (Yin et al. 2018).
-
-    With three or more active inputs, at least one is dropped from each end. With fewer, none is dropped.
-    """
-    SIGN_ELECT = 4
-    """Weighted mean of the differences that agree with the elected sign (TIES, Yadav et al. 2023).
-
-    The elected sign is the sign of the weighted sum of all differences.
-    """
-    MAX_MAGNITUDE = 5
-    """The active value furthest from the base. Ties go to the larger value, and weights are ignored."""
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ Tokens = npt.NDArray[np.int64]
 def copy_head_forward(
     tokens: Tokens, weight: Floats, decay: Floats, prior: float, gain: float, *, logits: Floats
 ) -> None:
-    """Write the copy head's contribution to the logits.
+    """Write the copy head's share of the logits.
 
     Args:
         tokens: Token history [T, B], with -1 as padding before the start of a sequence.

@@ -102,13 +102,13 @@ def _describe_run(run: MergedWeights) -> str:
         f"- Digest: `{run.digest.hex()}`",
         f"- Updates: {run.records.num_visible:,}",
     ]
-    if contributors := [member for member in list_members(run.records) if member.num_updates]:
+    if workers := [member for member in list_members(run.records) if member.num_updates]:
         lines += [
-            "\nContributors choose their own names and report their own token counts.\n",
-            "| contributor | key | updates | tokens |\n|---|---|--:|--:|",
+            "\nWorkers choose their own names and report their own token counts.\n",
+            "| worker | key | updates | tokens |\n|---|---|--:|--:|",
             *(
                 f"| `{_sanitize(m.name)}` | `{m.key[:KEY_DIGITS]}` | {m.num_updates:,} | {m.num_tokens:,} |"
-                for m in contributors
+                for m in workers
             ),
         ]
     return "\n".join(lines)

@@ -129,7 +129,7 @@ class TracingSession(Session):
         return {name: np.stack(spikes) for name, spikes in self._spikes.items()}
 
     def copy_logits(self) -> Floats | None:
-        """Return the copy head's contributions [L, L], or None if the model has no copy head.
+        """Return the copy head's additions to the logits [L, L], or None if the model has no copy head.
 
         Entry [t, s] is how much the copy head favored copying the byte at position s to position t + 1. This amount
         was added to that byte's logit.

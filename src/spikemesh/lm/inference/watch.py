@@ -44,7 +44,7 @@ class SpikeTrace:
     spikes: Mapping[str, npt.NDArray[np.uint8]] = field(repr=False)
     """Spike counts [L, N] by population name, in execution order."""
     copy_logits: npt.NDArray[np.float32] | None = field(repr=False)
-    """The copy head's contributions [L, L], or None if the model has no copy head.
+    """The copy head's additions to the logits [L, L], or None if the model has no copy head.
 
     Entry [t, s] is how much the copy head favored copying `text[s]` to position t. This amount was added to the logit
     of the byte value `text[s]`.

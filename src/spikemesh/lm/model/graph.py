@@ -1,11 +1,8 @@
 """A framework-independent description of a model's structure.
 
 The torch module, the inference engine, the initializer and the Hugging Face export are all built from one `Graph`. The
-terms come from PyNN (Davison et al. 2009):
-
-- A *population* is a layer of spiking neurons, and a *current* is a real-valued input to such a layer.
-- A *projection* is a block-sparse weight matrix (see `snn.BlockSparseLinear`).
-- A *synapse* is a trainable weight of a projection. The *fan-in* of a row is its number of synapses.
+terms population, projection and synapse come from PyNN (Davison et al. 2009). The *fan-in* of a projection's row is
+its number of synapses.
 
 To process a token, compute the residual stream and then run `Graph.parts` in order:
 

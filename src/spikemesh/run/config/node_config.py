@@ -74,7 +74,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     bucket: Annotated[tuple[str, ...], Meta(description="shared folders or URLs to exchange updates through")] = ()
     relay: Annotated[str, Meta(description="relay server for peers that cannot connect directly")] = ""
     max_mbit: Annotated[float, Meta(description="upload limit in Mbit/s; 0 is unlimited", ge=0)] = 0.0
-    name: Annotated[str, Meta(description="name that other workers see")] = ""
+    name: Annotated[str, Meta(description="name that other volunteers see")] = ""
     keep_gb: Annotated[float, Meta(description="disk budget for updates, in GB", ge=0, le=MAX_KEEP_GB)] = 4.0
     tensorboard: Annotated[str, Meta(description="folder to write TensorBoard logs to")] = ""
 

@@ -84,7 +84,7 @@ def decode_stored_manifest(
     return Manifest(signed, tuple(history))
 
 
-def decode_page(data: Blob, manifest: ManifestBody, index: int) -> tuple[Record, ...]:
+def decode_page(data: Blob, body: ManifestBody, index: int) -> tuple[Record, ...]:
     """Decode page `index` of a manifest's history. The caller must have checked the page's hash.
 
     Raises:
@@ -97,9 +97,9 @@ def decode_page(data: Blob, manifest: ManifestBody, index: int) -> tuple[Record,
         end = start + 2 + record_bytes
         if end > len(data):
             raise InvalidData(f"the record at byte {start} of page {index} is truncated")
-        records.append(decode_stored_record(bytes(data[start + 2 : end]), run_id=manifest.run_id))
+        records.append(decode_stored_record(bytes(data[start + 2 : end]), run_id=body.run_id))
         start = end
-    expected = min(PAGE_RECORDS, manifest.num_updates - index * PAGE_RECORDS)
+    expected = min(PAGE_RECORDS, body.num_updates - index * PAGE_RECORDS)
     if len(records) != expected:
         raise InvalidData(f"page {index} of the history must have {expected} records, got {len(records)}")
     return tuple(records)

@@ -1,7 +1,6 @@
 """Encode, sign and validate records and the genesis.
 
-A record consists of a body, which is an update, and a signature. The body may include a *proof*, which shows that
-the signer holds an invite.
+A record's body is an `Update`. It may include a *proof*, which shows that the signer holds an invite.
 
 The encoding is canonical MessagePack, in which each value has exactly one encoding:
 

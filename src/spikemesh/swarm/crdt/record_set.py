@@ -46,7 +46,7 @@ class RecordSet:
         return RecordSet(self.manifest, {**self.tail, **new}) if new else self
 
     def with_manifest(self, manifest: Manifest) -> RecordSet:
-        """Return the set under `manifest`, or this set itself if `manifest` does not outrank the current manifest.
+        """Return the set under `manifest`, or this set itself if `manifest` does not outrank the current one.
 
         If the admin key has signed on two machines, `manifest` may lack updates that the current manifest seals. Those
         updates return to the tail.

@@ -111,10 +111,10 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
 
     Attributes:
         run_id: Hash of the run's genesis.
-        signer: Public key of the signer.
+        signer: The public key that signs this update.
         proof: The signer's invite, if it has one.
         guest: Set if the signer is the admin's node, which has validated this update on behalf of a guest.
-        rollback_id: That of the manifest under which the round started. Each rollback changes it.
+        rollback_id: The rollback id of the manifest under which the round started.
         weight: Multiplier of the delta, in units of `1 / WEIGHT_ONE`.
         delta_hash: BLAKE3 hash of the encoded delta, which is transferred separately.
         delta_bytes: Size of the encoded delta.
@@ -152,7 +152,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """An update whose signatures have been verified.
+    """An update with its signed encoding, whose signatures have been verified.
 
     Attributes:
         id: BLAKE3 hash of `wire`.

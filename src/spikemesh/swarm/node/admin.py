@@ -82,10 +82,10 @@ class Admin:
         ledger = self._ledger
         draft = decide(ledger.records, decision)
         try:
-            manifest = replace(draft.body, chunks=ledger.seal(draft))
+            body = replace(draft.body, chunks=ledger.seal(draft))
         except (BlobMissing, StoreCorrupt) as error:
             raise make_beyond_archive_error() from error
-        return Manifest(sign_manifest(manifest, ledger.genesis, self._key.private_key), draft.history)
+        return Manifest(sign_manifest(body, ledger.genesis, self._key.private_key), draft.history)
 
     async def run(self) -> None:
         """Seal the tail whenever it has grown large. Run until canceled."""

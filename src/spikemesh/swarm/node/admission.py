@@ -9,9 +9,9 @@ Records come from peers or from buckets. Each record is *admitted* in these step
 3. Write the delta and the record to disk.
 4. Add the record to the node's in-memory replica. Only now can it be forwarded to other peers.
 
-A *wire* is the signed, encoded form of a record, and its BLAKE3 hash is the record's id. The *announcer* of a record is
-the peer or bucket that sent the record to this node. The *sender* of a delta is the source that this node expects to
-deliver the delta, which is normally the announcer.
+A record's *wire* is its bytes, and their BLAKE3 hash is the record's id. The *announcer* of a record is the peer or
+bucket that sent the record to this node. The *sender* of a delta is the source that this node expects to deliver the
+delta, which is normally the announcer.
 
 Each delta download has a deadline, based on the delta's size and this node's estimated download speed. A download that
 misses its deadline is *overdue* but keeps running, and the peer that it is waiting for is marked as *slow*.
@@ -158,7 +158,7 @@ class Admission:
         self._rejected: OrderedDict[bytes, None] = OrderedDict()
         self._part_cache = MemoryPartCache()
         self.manifest_listeners: list[Callable[[Manifest, Manifest], None]] = []
-        """Called with the old and the new manifest after each change of the manifest."""
+        """Called with the old and the new manifest whenever the node adopts one."""
         self.buckets: list[BlobSource] = []
         self.missing_deltas = dict[bytes, bytes]()
         """The latest updates whose deltas could not be downloaded, as a map from record id to signer."""
@@ -394,7 +394,7 @@ class Admission:
 
     def _is_backed_up(self) -> bool:
         """Return whether too many downloaded deltas are waiting to be inserted."""
-        downloaded = list(self._downloaded)  # A worker thread may be taking items from the queue.
+        downloaded = list(self._downloaded)  # A background thread may be taking items from the queue.
         return sum(len(blob) for _, blob in downloaded) > MAX_DOWNLOADED_BYTES
 
     def _report_missing_delta(self, record: Record, error: TransportError) -> None:

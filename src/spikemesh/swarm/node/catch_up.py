@@ -283,10 +283,10 @@ async def _for_each(items: Sequence[Item], process: Callable[[Item], Awaitable[N
             await process(item)
 
     # In Python 3.11, a `TaskGroup` would swallow a cancellation that arrives while it handles an error.
-    workers = [asyncio.ensure_future(work()) for _ in items[:MAX_DOWNLOADS]]
+    tasks = [asyncio.ensure_future(work()) for _ in items[:MAX_DOWNLOADS]]
     try:
-        await asyncio.gather(*workers)
+        await asyncio.gather(*tasks)
     finally:
-        for worker in workers:
-            worker.cancel()
-        await asyncio.gather(*workers, return_exceptions=True)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,4 +1,4 @@
-"""The clock and the worker threads of a node. Both are injected, so that the simulator can replace them."""
+"""The clock and the background threads of a node. Both are injected, so that the simulator can replace them."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class Offload(Protocol):
 
 
 async def run_in_thread(work: Callable[..., Result], /, *args: Any) -> Result:
-    """Run `work` in a worker thread.
+    """Run `work` in a background thread.
 
     If the caller is canceled, the cancellation is delayed until `work` has finished. A thread cannot be interrupted, so
     without this delay `work` could still be changing the node's state while the caller moves on.

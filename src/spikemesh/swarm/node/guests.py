@@ -46,7 +46,7 @@ class Validation:
     """What a node needs to validate guests.
 
     Attributes:
-        evaluate: Returns the held-out loss of a flat float32 parameter vector, in nats. It runs in a worker thread.
+        evaluate: Returns the held-out loss of a flat float32 parameter vector, in nats. It runs in a background thread.
         compute_weight: Returns the weight of a member's update, given the number of active workers.
     """
 

@@ -2,9 +2,9 @@
 
 The state is a `Replica`. See docs/design/membership.md for its parts, and docs/design/store.md for crash safety.
 
-On disk, the database holds the manifest and the records of the tail. Everything large is a blob: the pages of the
-history, the chunks of the sealed accumulator, and the deltas. The sum of the sealed accumulator and the tail is rebuilt
-at startup, and is kept in a `ChunkPool`.
+On disk, the database holds the current manifest and the records of the tail. Everything large is a blob: the pages of
+the history, the chunks of the sealed accumulator, and the deltas. The sum of the sealed accumulator and the tail is
+rebuilt at startup, and is kept in a `ChunkPool`.
 
 Blobs are written first, then the database, and the in-memory replica, which is what peers see, is updated last. A new
 manifest takes effect in one transaction, so a crash leaves either the old state or the new one.

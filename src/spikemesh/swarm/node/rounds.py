@@ -264,13 +264,13 @@ class RoundManager:
         self._round_starts = (starts[1], activity)
         return estimate_participation(starts, activity, own, num_training_peers, is_guest=self._is_guest)
 
-    async def publish(self, update: RoundResult) -> None:
+    async def publish(self, result: RoundResult) -> None:
         """Sign the round's update, and publish or submit it. Call `save_next_state` first."""
         node = self._node
-        record = sign_record(self._make_update(update), node.context.identity.private_key)
+        record = sign_record(self._make_update(result), node.context.identity.private_key)
         if self._is_guest:
-            await node.admission.change(self._ledger.set_submission, record, update.delta)
-        elif await node.publish(record, update.delta):
+            await node.admission.change(self._ledger.set_submission, record, result.delta)
+        elif await node.publish(record, result.delta):
             self._published[record.id] = record.body.seq
         self._seq = record.body.seq
         await node.offload(self._states.delete_others, self._seq)
@@ -285,22 +285,22 @@ class RoundManager:
     def _count_unpublished(self, reason: str, round: int) -> None:
         self.unpublished = Unpublished(self.unpublished.num_updates + 1, reason, round)
 
-    def _make_update(self, update: RoundResult) -> Update:
+    def _make_update(self, result: RoundResult) -> Update:
         return Update(
             run_id=self._ledger.run_id,
             signer=self._node.id,
             proof=self._node.context.proof,
             rollback_id=self.records.manifest.body.rollback_id,
-            weight=update.weight,
-            delta_hash=blake3(update.delta).digest(),
-            delta_bytes=len(update.delta),
+            weight=result.weight,
+            delta_hash=blake3(result.delta).digest(),
+            delta_bytes=len(result.delta),
             seq=self._seq + 1,
             round=self.num_completed + 1,
             clock=self.records.next_clock,
-            num_tokens=update.num_tokens,
+            num_tokens=result.num_tokens,
             time_s=int(self._node.clock.time_s()),
             name=self._node.name,
-            loss_change=update.loss_change,
+            loss_change=result.loss_change,
         )
 
     async def _wait_for_verdict(self, record: Record) -> None:

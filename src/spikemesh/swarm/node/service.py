@@ -54,7 +54,8 @@ class DeferredHandler:
     def bind(self, handler: Handler, is_active_member: ActiveMemberCheck) -> None:
         """Forward all further requests to `handler`.
 
-        `is_active_member` returns whether a peer has contributed to the model. The transport gives such peers priority.
+        `is_active_member` returns whether a peer is a member with an update that counts. The transport gives such peers
+        priority.
         """
         self._handler = handler
         self.is_active_member = is_active_member

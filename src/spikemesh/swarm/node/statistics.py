@@ -233,7 +233,7 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     reversible_since_s: float | None = None
     """When the oldest of these updates was signed, as Unix time."""
     signers_missing_deltas: tuple[str, ...] = ()
-    """Workers of updates that are not applied yet, because their deltas are unavailable."""
+    """The signers of updates that are not applied yet, because their deltas are unavailable."""
     retracted_updates: tuple[str, ...] = ()
     """This node's newest updates that the admin has retracted, each as its record id in hex."""
     buckets: tuple[BucketStatistics, ...] = ()

@@ -9,7 +9,7 @@ from typing import Protocol
 from spikemesh.utils.files.scratch import Blob
 
 MANIFEST_KEY = "manifest"
-"""The key under which a node stores its manifest, as an encoded manifest."""
+"""The key under which a node stores its current manifest, encoded."""
 
 
 class BlobStorage(Protocol):

@@ -377,7 +377,7 @@ class _MultipartDownload:
         missing = await self._load_cached_parts(hashes)
         active = {peer.id: peer for peer in peers}
         while active and missing:
-            missing = await self._run_workers(active, hashes, missing)
+            missing = await self._download_from_all(active, hashes, missing)
         return not missing
 
     async def _load_cached_parts(self, hashes: tuple[bytes, ...]) -> list[int]:
@@ -391,13 +391,13 @@ class _MultipartDownload:
                 self._buffer.write(index * PART_BYTES, data)
         return missing
 
-    async def _run_workers(
+    async def _download_from_all(
         self, active: dict[bytes, PeerAddress], hashes: tuple[bytes, ...], missing: list[int]
     ) -> list[int]:
         """Download the `missing` parts from all `active` peers at once. Return the indices of those still missing."""
         requested_from: dict[int, set[bytes]] = {index: set() for index in missing}
         tasks = [
-            asyncio.ensure_future(self._run_worker(peer, active, hashes, requested_from))
+            asyncio.ensure_future(self._download_from_peer(peer, active, hashes, requested_from))
             for peer in [*active.values()]
             for _ in range(REQUESTS_PER_PEER)
         ]
@@ -416,7 +416,7 @@ class _MultipartDownload:
     def _get_part_bytes(self, index: int) -> int:
         return min(PART_BYTES, self._num_bytes - index * PART_BYTES)
 
-    async def _run_worker(
+    async def _download_from_peer(
         self,
         peer: PeerAddress,
         active: dict[bytes, PeerAddress],
@@ -425,7 +425,7 @@ class _MultipartDownload:
     ) -> None:
         """Download parts from `peer` until no part is missing or the peer fails.
 
-        The worker first requests parts that no peer has been asked for. When none are left, it requests parts that
+        This first requests parts that no peer has been asked for. When none are left, it requests parts that
         other peers have been asked for but have not delivered, so that a slow peer cannot stall the download.
 
         Args:

@@ -31,14 +31,14 @@ Handler = Callable[[bytes, bytes], Awaitable[bytes]]
 
 
 ActiveMemberCheck = Callable[[bytes], bool]
-"""Return whether a peer ID belongs to a contributor.
+"""Return whether a peer ID belongs to an active member.
 
-A share of a node's connections and request capacity is reserved for contributors.
+A share of a node's connections and request capacity is reserved for active members.
 """
 
 
 def no_active_members(_peer_id: bytes) -> bool:
-    """Treat no peer as a contributor. This is the default `ActiveMemberCheck`."""
+    """Treat no peer as an active member. This is the default `ActiveMemberCheck`."""
     return False
 
 

@@ -60,7 +60,7 @@ class P2PTransport:
             contacts any other relay, even if a peer advertises one.
         dial_timeout_s: The time allowed for establishing a connection.
         limits: Bounds on the resources that peers can consume.
-        is_active_member: Returns whether a peer has contributed to the model. Part of the capacity in `limits` is
+        is_active_member: Returns whether a peer is an active member. Part of the capacity in `limits` is
             reserved for such peers.
         limiter: Caps the upload rate. The default is unlimited.
     """

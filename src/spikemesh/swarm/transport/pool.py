@@ -108,9 +108,9 @@ class ConnectionPool:
     def evict_excess(self, is_active_member: ActiveMemberCheck) -> None:
         """Close the oldest connections until the pool is within its limit.
 
-        While non-contributors hold more than a third of the connections, this closes only their connections, so that a
-        flood of new peers cannot push out all contributors. Once non-contributors hold a third or less, this closes the
-        oldest connection of any peer, so that contributors cannot lock out new peers.
+        While other peers hold more than a third of the connections, this closes only their connections, so that a
+        flood of new peers cannot push out all active members. Once other peers hold a third or less, this closes the
+        oldest connection of any peer, so that active members cannot lock out new peers.
         """
         while len(self) > self._limits.max_connections:
             connections = sorted(self.all(), key=lambda connection: connection.opened_s)

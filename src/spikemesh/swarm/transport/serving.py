@@ -17,8 +17,7 @@ log = logging.getLogger("spikemesh.swarm.transport")
 class PeerSlots:
     """Limits concurrent work both in total and per peer. Each unit of work holds one slot.
 
-    Some slots are reserved for peers that have contributed to the model, as decided by `is_active_member`. See
-    `FairSlots`.
+    Some slots are reserved for active members, as decided by `is_active_member`. See `FairSlots`.
     """
 
     def __init__(self, max_total: int, max_per_peer: int, is_active_member: ActiveMemberCheck) -> None:

@@ -1,4 +1,4 @@
-"""A semaphore that shares its capacity fairly between contributors and all other peers."""
+"""A semaphore that shares its capacity fairly between active members and all other peers."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from contextlib import asynccontextmanager
 
 
 class FairSlots:
-    """Limits concurrent work for peers to `num_slots`. Neither contributors nor non-contributors can take every slot.
+    """Limits concurrent work for peers to `num_slots`. Neither active members nor other peers can take every slot.
 
-    A third of the slots is reserved for contributors. Without this reserve, an attacker could take every slot by
-    connecting under many new peer IDs. Another third is reserved for non-contributors, because a new peer must download
+    A third of the slots is reserved for active members. Without this reserve, an attacker could take every slot by
+    connecting under many new peer IDs. Another third is reserved for other peers, because a new peer must download
     the model before it can contribute. The remaining slots are first come, first served.
     """
 
@@ -23,7 +23,7 @@ class FairSlots:
         self._waiting: dict[bool, deque[asyncio.Future[None]]] = {True: deque(), False: deque()}
 
     def is_available(self, *, is_active_member: bool) -> bool:
-        """Return whether a contributor, or a non-contributor if `is_active_member` is false, can take a slot now."""
+        """Return whether an active member, or another peer if `is_active_member` is false, can take a slot now."""
         reserved_for_others = max(0, self._num_reserved - self._num_taken[not is_active_member])
         return sum(self._num_taken.values()) + reserved_for_others < self._num_slots
 

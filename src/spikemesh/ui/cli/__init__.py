@@ -153,7 +153,7 @@ def _check_environment() -> None:
     """Exit with a usage error if the `SPIKEMESH_KERNELS` environment variable is invalid."""
     if os.environ.get("SPIKEMESH_KERNELS"):
         try:
-            import_module("spikemesh.kernels")
+            import_module("spikemesh.kernels.dispatch")
         except ValueError as error:
             print(f"spikemesh: {escape_name(str(error))}", file=sys.stderr)
             sys.exit(get_exit_code(error))

@@ -58,12 +58,8 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     run_name: str = ""
     run_id: str = ""
     is_attached: bool = False
-    num_parameters: int = 0
     max_sampled_parameters: int = model_sample.MAX_PARAMETERS
     digest: str = ""
-    num_updates: int = 0
-    num_own_updates: int = 0
-    num_tokens: int = 0
     num_peers: int = 0
     has_bucket: bool = False
     loss_unit: str = ""
@@ -72,13 +68,8 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     num_rounds: int | None = None
     eta_s: float | None = None
     tokens_per_s: float | None = None
-    sent_bytes: int = 0
-    received_bytes: int = 0
-    stored_bytes: int = 0
-    unsealed_bytes: int = 0
-    budget_bytes: int = 0
-    free_bytes: int | None = None
-    peak_rss_bytes: int = 0
+    numbers: dict[str, float] = {}
+    """The numeric fields of `NodeStatistics`, by name."""
 
 
 class MemberRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -164,11 +155,7 @@ def _describe_node(stats: NodeStatistics, health: HealthText, *, is_running: boo
         run_name=sanitize_line(stats.run_name),
         run_id=stats.run_id[:ID_DIGITS],
         is_attached=stats.is_attached,
-        num_parameters=stats.num_parameters,
         digest=stats.digest[:ID_DIGITS],
-        num_updates=stats.num_updates,
-        num_own_updates=stats.num_own_updates,
-        num_tokens=stats.num_tokens,
         num_peers=stats.num_peers if is_running else 0,
         has_bucket=bool(stats.buckets),
         loss_unit="" if stats.is_attached else "bits per byte",
@@ -177,14 +164,15 @@ def _describe_node(stats: NodeStatistics, health: HealthText, *, is_running: boo
         num_rounds=worker.num_rounds if worker else None,
         eta_s=training.eta_s if training else None,
         tokens_per_s=training.tokens_per_s if training else None,
-        sent_bytes=stats.sent_bytes,
-        received_bytes=stats.received_bytes,
-        stored_bytes=stats.stored_bytes,
-        unsealed_bytes=stats.unsealed_bytes,
-        budget_bytes=stats.budget_bytes,
-        free_bytes=stats.free_bytes,
-        peak_rss_bytes=stats.peak_rss_bytes,
+        numbers=_select_numbers(stats),
     )
+
+
+def _select_numbers(stats: NodeStatistics) -> dict[str, float]:
+    """Return the numeric fields. They need no sanitizing, so a new one reaches the page without a change here."""
+    fields = msgspec.structs.asdict(stats)
+    del fields["time_s"]  # It always changes, so an idle node's section would be sent again and again.
+    return {name: value for name, value in fields.items() if type(value) in (int, float)}
 
 
 def _read_roster(path: Path) -> State:

@@ -1,13 +1,13 @@
 """The two baselines of `spikemesh demo --compare`, which train with plain AdamW in this process.
 
 Both start from the run's initial weights, and stretch its learning rate schedule over their own number of steps. Their
-token budgets come from the records of the merged updates, so they include the late volunteer's work. They exclude work
+token budgets come from the records of the merged updates, so they include the late worker's work. They exclude work
 that was never merged, such as the round that the kill interrupted.
 
 - The *centralized* baseline trains on the whole dataset with four times the batch size, as a cluster would. It gets the
-  tokens of all volunteers together.
-- The *single-worker* baseline is one volunteer that trains alone on its data shard. It gets the tokens of the busiest
-  volunteer.
+  tokens of all workers together.
+- The *single-worker* baseline is one worker that trains alone on its data shard. It gets the tokens of the busiest
+  worker.
 """
 
 from __future__ import annotations
@@ -44,13 +44,13 @@ class Baselines(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def train_baselines(
-    founder: RunFolder, corpus: Corpus, volunteer_tokens: Collection[int], *, seed: int, progress: Progress = SILENT
+    founder: RunFolder, corpus: Corpus, worker_tokens: Collection[int], *, seed: int, progress: Progress = SILENT
 ) -> Baselines:
-    """Train both baselines for the run in `founder`. `volunteer_tokens` has each volunteer's merged tokens."""
+    """Train both baselines for the run in `founder`. `worker_tokens` has each worker's merged tokens."""
     run_config = TrainConfig.from_dict(founder.read_genesis().train)
 
     def train(name: str, num_shards: int, num_tokens: int) -> Baseline:
-        """Train on `num_shards` of the volunteers' data shards, with one volunteer's batch size for each."""
+        """Train on `num_shards` of the workers' data shards, with one worker's batch size for each."""
         config, model = run_config.replace(batch_size=num_shards * run_config.batch_size), load_initial_model(founder)
         runner = TBPTTRunner(corpus.get_shard(0, NUM_SHARDS // num_shards), config, seed=BASELINE_SEED + seed)
         optimizer, step_tokens = AdamW(model, config), config.batch_size * config.seq_len
@@ -62,8 +62,8 @@ def train_baselines(
         return Baseline(loss_nats=held_out_loss(model, corpus, progress), num_tokens=num_steps * step_tokens)
 
     return Baselines(
-        single_worker=train("single-worker", 1, max(volunteer_tokens)),
-        centralized=train("centralized", NUM_SHARDS, sum(volunteer_tokens)),
+        single_worker=train("single-worker", 1, max(worker_tokens)),
+        centralized=train("centralized", NUM_SHARDS, sum(worker_tokens)),
     )
 
 

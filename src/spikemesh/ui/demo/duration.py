@@ -17,13 +17,13 @@ BUDGET_S = 230.0
 """The limit on the estimated wall time. It is a little under four minutes, because the estimate is approximate."""
 
 MIN_ROUNDS = 5
-"""With fewer rounds, there is no time to kill one volunteer and to add another."""
+"""With fewer rounds, there is no time to kill one worker and to add another."""
 
 OVERHEAD = 1.3
 """The factor by which cache contention, exchanging updates and disk I/O slow training down on two cores."""
 
 FIXED_S = 25.0
-"""The time for creating the run, starting the volunteers and evaluating the merged model."""
+"""The time for creating the run, starting the workers and evaluating the merged model."""
 
 WARM_UP_STEPS, MEASURED_STEPS, MAX_MEASUREMENT_S = 2, 9, 10.0
 
@@ -38,10 +38,10 @@ class Workload:
     num_cores: int
 
     def estimate_s(self, num_rounds: int) -> float:
-        """Estimate the wall time without the baselines. The killed volunteer finishes last, by its downtime."""
-        volunteers_per_core = max(1.0, (NUM_SHARDS + 1 - LATE_AT) / self.num_cores)
+        """Estimate the wall time without the baselines. The killed worker finishes last, by its downtime."""
+        workers_per_core = max(1.0, (NUM_SHARDS + 1 - LATE_AT) / self.num_cores)
         round_s = OVERHEAD * self.step_s * self.inner_steps
-        return FIXED_S + num_rounds * round_s * (volunteers_per_core + RESTART_AT - KILL_AT)
+        return FIXED_S + num_rounds * round_s * (workers_per_core + RESTART_AT - KILL_AT)
 
     def choose_rounds(self) -> int:
         """Return as many of the rounds as fit into `BUDGET_S`, but at least `MIN_ROUNDS`."""

@@ -1,4 +1,4 @@
-"""Show the demo's volunteers: as a live table on a terminal, and as a line every ten seconds otherwise."""
+"""Show the demo's workers: as a live table on a terminal, and as a line every ten seconds otherwise."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from spikemesh.ui.display.progress import LINE_PERIOD_S
 
 
 class Row(NamedTuple):
-    """One volunteer. `statistics` is None while it is offline or starting."""
+    """One worker. `statistics` is None while it is offline or starting."""
 
     name: str
     is_running: bool
@@ -46,15 +46,15 @@ class SwarmDisplay:
 
 @contextmanager
 def show_swarm() -> Iterator[SwarmDisplay]:
-    """Display the volunteers on stdout during the block. The last table remains visible."""
+    """Display the workers on stdout during the block. The last table remains visible."""
     console = Console()
     with Live(console=console, auto_refresh=False) if console.is_terminal else nullcontext() as live:
         yield SwarmDisplay(console, live)
 
 
 def render_table(rows: Sequence[Row]) -> Table:
-    """Render one line per volunteer. A digest doubles as the color of its swatch, so equal digests look alike."""
-    table = Table("volunteer", "state", "", "round", "loss (bpb)", "tokens/s", "digest", box=None, header_style="dim")
+    """Render one line per worker. A digest doubles as the color of its swatch, so equal digests look alike."""
+    table = Table("worker", "state", "", "round", "loss (bpb)", "tokens/s", "digest", box=None, header_style="dim")
     for name, is_running, statistics in rows:
         if statistics is None or (status := statistics.worker) is None:
             table.add_row(name, Text("starting", "yellow") if is_running else Text("offline", "red"))
@@ -72,9 +72,9 @@ def render_table(rows: Sequence[Row]) -> Table:
 
 
 def summarize(rows: Sequence[Row]) -> str:
-    """Describe all volunteers in one line, with the round of the fastest and the mean training loss."""
+    """Describe all workers in one line, with the round of the fastest and the mean training loss."""
     statuses = [row.statistics.worker for row in rows if row.statistics and row.statistics.worker]
-    parts = [f"{sum(row.is_running for row in rows)} volunteers"]
+    parts = [f"{sum(row.is_running for row in rows)} workers"]
     if statuses:
         parts.append(f"round {max(status.round for status in statuses)}/{statuses[0].num_rounds}")
     if losses := [status.loss_nats for status in statuses if status.loss_nats is not None]:

@@ -1,4 +1,4 @@
-"""Management of volunteers that run as local `spikemesh join` subprocesses."""
+"""Management of workers that run as local `spikemesh join` subprocesses."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ class NodeProcess:
         return None if process is None else process.pid
 
     def start(self, run: str) -> None:
-        """Start the process. `run` is a ticket (another node's invitation) or this volunteer's own folder.
+        """Start the process. `run` is a ticket (another node's invitation) or this worker's own folder.
 
-        The process gets its own Unix session, so that Ctrl-C in the terminal reaches the demo but not the volunteer.
+        The process gets its own Unix session, so that Ctrl-C in the terminal reaches the demo but not the worker.
 
-        The volunteer never outlives the demo. Its stdin is a pipe from the demo. This pipe closes when the demo exits
-        or crashes, and `--exit-on-eof` then stops the volunteer.
+        The worker never outlives the demo. Its stdin is a pipe from the demo. This pipe closes when the demo exits
+        or crashes, and `--exit-on-eof` then stops the worker.
         """
         self.folder.ticket_path.unlink(missing_ok=True)
         command = [*self._program, "join", run, "--exit-on-eof", *self._options]
@@ -107,13 +107,13 @@ class NodeProcess:
 
 
 class LocalSwarm:
-    """The volunteers of one demo. On exit from the `with` block, those still running are stopped."""
+    """The workers of one demo. On exit from the `with` block, those still running are stopped."""
 
-    def __init__(self, volunteers: list[NodeProcess]) -> None:
-        self.volunteers = volunteers
+    def __init__(self, workers: list[NodeProcess]) -> None:
+        self.workers = workers
 
     def __iter__(self) -> Iterator[NodeProcess]:
-        return iter(self.volunteers)
+        return iter(self.workers)
 
     def __enter__(self) -> LocalSwarm:
         return self
@@ -124,14 +124,14 @@ class LocalSwarm:
         self.stop()
 
     def stop(self) -> None:
-        for volunteer in self.volunteers:
-            volunteer.request_stop()
-        for volunteer in self.volunteers:
-            volunteer.wait_until_stopped()
+        for worker in self.workers:
+            worker.request_stop()
+        for worker in self.workers:
+            worker.wait_until_stopped()
 
 
 def have_converged(statistics: list[NodeStatistics | None]) -> bool:
-    """Return whether all volunteers have finished training, received the same updates and computed the same weights."""
+    """Return whether all workers have finished training, received the same updates and computed the same weights."""
     known = [s for s in statistics if s is not None]
     done = all(s.worker is not None and s.worker.state == "done" for s in known)
     return len(known) == len(statistics) and done and len({(s.set_digest, s.digest) for s in known}) == 1

@@ -1,4 +1,4 @@
-"""Evaluate a finished demo from the volunteers' folders, and describe its results."""
+"""Evaluate a finished demo from the workers' folders, and describe its results."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ SAMPLE_PROMPT, SAMPLE_BYTES, SAMPLE_TEMPERATURE = b"def ", 200, 0.6
 FP32_BYTES = 4
 
 
-class VolunteerResult(msgspec.Struct, frozen=True, kw_only=True):
-    """One volunteer's final state. `num_tokens` counts the tokens of its updates in the merged model."""
+class WorkerResult(msgspec.Struct, frozen=True, kw_only=True):
+    """One worker's final state. `num_tokens` counts the tokens of its updates in the merged model."""
 
     name: str
     digest: str
@@ -53,7 +53,7 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
     full_rounds: int
     num_parameters: int
     density: float
-    volunteers: list[VolunteerResult]
+    workers: list[WorkerResult]
     loss_nats: float
     bigram_loss_nats: float
     encoded_bytes_per_parameter: float
@@ -64,14 +64,14 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def evaluate_demo(folder: Path, state: DemoState, corpus: Corpus, progress: Progress = SILENT) -> Results:
-    """Evaluate the merged model of the demo in `folder`, whose volunteers have finished and stopped.
+    """Evaluate the merged model of the demo in `folder`, whose workers have finished and stopped.
 
     Raises:
-        SpikemeshError: If the volunteers do not all have the same digest.
+        SpikemeshError: If the workers do not all have the same digest.
     """
     nodes = {name: node for name in NAMES if (node := RunFolder(folder / name).read_statistics())}
     if len(nodes) < len(NAMES) or len({node.digest for node in nodes.values()}) > 1:
-        raise SpikemeshError(f"the volunteers did not all stop with the same digest. See the logs in {folder}.")
+        raise SpikemeshError(f"the workers did not all stop with the same digest. See the logs in {folder}.")
     records, tokens = list(read_records(folder / FOUNDER)), Counter[str]()
     for record in records:
         tokens[record.body.worker.hex()] += record.body.num_tokens
@@ -87,8 +87,8 @@ def evaluate_demo(folder: Path, state: DemoState, corpus: Corpus, progress: Prog
         full_rounds=state.full_rounds,
         num_parameters=num_parameters,
         density=model.graph.density,
-        volunteers=[
-            VolunteerResult(
+        workers=[
+            WorkerResult(
                 name=name,
                 digest=node.digest,
                 num_tokens=tokens[node.id],
@@ -107,15 +107,15 @@ def evaluate_demo(folder: Path, state: DemoState, corpus: Corpus, progress: Prog
 
 def describe_results(results: Results) -> list[tuple[str, str]]:
     """Return (label, text) rows for the terminal and the HTML report."""
-    tokens = format_count(sum(volunteer.num_tokens for volunteer in results.volunteers))
-    digest, encoded = results.volunteers[0].digest[:12], results.encoded_bytes_per_parameter
+    tokens = format_count(sum(worker.num_tokens for worker in results.workers))
+    digest, encoded = results.workers[0].digest[:12], results.encoded_bytes_per_parameter
     loss, bigram = format_bpb(results.loss_nats), format_bpb(results.bigram_loss_nats)
     return [
         ("Model", f"{results.num_parameters:,} trainable parameters"),
         ("Training", f"{results.num_rounds} of {results.full_rounds} rounds, {tokens} tokens"),
         ("Wall time", format_duration(results.wall_s)),
         ("Churn", f"{KILLED} was killed and restarted, and {LATE} joined late"),
-        ("Agreement", f"all {len(results.volunteers)} volunteers have the same weights (digest {digest})"),
+        ("Agreement", f"all {len(results.workers)} workers have the same weights (digest {digest})"),
         ("Update size", f"{encoded:.2f} bytes per parameter, {FP32_BYTES / encoded:.0f} times smaller than fp32"),
         ("Held-out loss", f"{loss} bits per byte (bpb); a bigram model has {bigram}"),
         *(_describe_baselines(results.loss_nats, results.baselines) if results.baselines else []),

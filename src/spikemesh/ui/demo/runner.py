@@ -1,4 +1,4 @@
-"""The demo's main flow: create a run, train it with local volunteers, evaluate it, and write a report.
+"""The demo's main flow: create a run, train it with local workers, evaluate it, and write a report.
 
 Progress is saved in the demo's folder, so an interrupted demo can resume.
 """
@@ -52,7 +52,7 @@ def run_demo(
     """Run or resume the demo and print its results. The parts that are already complete are skipped.
 
     Args:
-        folder: Holds the volunteers' folders, the saved state and the report.
+        folder: Holds the workers' folders, the saved state and the report.
         data: The dataset. None means that of the demo in `folder`, or else Python's standard library.
         seed: Seeds the initial weights and the batch order.
         preset: A preset name or the path of a TOML file.
@@ -98,14 +98,14 @@ def _train(folder: Path, state: DemoState, preset: str, *, full: bool, dashboard
 
 def _compare(folder: Path, state: DemoState, results: Results) -> Results:
     keep_freed_memory()
-    founder, tokens = RunFolder(folder / FOUNDER), [volunteer.num_tokens for volunteer in results.volunteers]
+    founder, tokens = RunFolder(folder / FOUNDER), [worker.num_tokens for worker in results.workers]
     with show_progress() as progress:
         baselines = train_baselines(founder, _load_corpus(state.data), tokens, seed=state.seed, progress=progress)
     return msgspec.structs.replace(results, baselines=baselines)
 
 
 def _load_corpus(data: str) -> Corpus:
-    """Load the dataset at the encoded path `data`, and reject it if a volunteer's shard would be too small."""
+    """Load the dataset at the encoded path `data`, and reject it if a worker's shard would be too small."""
     corpus = load_dataset(TrainingSetup(config=NodeConfig(data=data, data_shard=f"0/{NUM_SHARDS}"))).corpus
     assert corpus is not None
     return corpus
@@ -115,7 +115,7 @@ def _create_run(founder: RunFolder, state: DemoState, corpus: Corpus, preset: st
     """Create the run with as many rounds as this machine has time for, and record their number in `state`.
 
     The number of rounds is part of the genesis, the run's immutable description. Rewriting the genesis is safe here,
-    because no volunteer has started yet.
+    because no worker has started yet.
     """
     config = load_preset(preset).train
     with show_progress() as progress:
@@ -165,7 +165,7 @@ def _print_results(folder: Path, results: Results) -> None:
 
 @contextlib.contextmanager
 def _stop_cleanly(folder: Path) -> Iterator[None]:
-    """Treat SIGTERM and SIGHUP like Ctrl-C, so that the volunteers save their state, and explain how to resume."""
+    """Treat SIGTERM and SIGHUP like Ctrl-C, so that the workers save their state, and explain how to resume."""
     numbers = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
     for number in numbers:
         signal.signal(number, signal.default_int_handler)

@@ -1,6 +1,6 @@
-"""Train the demo's model with local volunteer processes, of which one is killed and one joins late.
+"""Train the demo's model with local worker processes, of which one is killed and one joins late.
 
-The first volunteer's folder holds the new run, and the others join with its ticket.
+The first worker's folder holds the new run, and the others join with its ticket.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from spikemesh.ui.demo.state import DemoState
 from spikemesh.ui.display.progress import show_progress
 
 NUM_SHARDS = 4
-"""The number of volunteers that train from the start. The late volunteer shares the founder's data shard."""
+"""The number of workers that train from the start. The late worker shares the founder's data shard."""
 
-NAMES = tuple(f"volunteer-{number}" for number in range(1, NUM_SHARDS + 2))
+NAMES = tuple(f"worker-{number}" for number in range(1, NUM_SHARDS + 2))
 FOUNDER, KILLED, LATE = NAMES[0], NAMES[1], NAMES[-1]
 
 KILL_AT, RESTART_AT, LATE_AT = 0.4, 0.5, 0.6
@@ -29,29 +29,29 @@ SCHEDULE = (
     (RESTART_AT, KILLED, "was restarted"),
     (LATE_AT, LATE, "joins late"),
 )
-"""At each fraction of the run, a volunteer is killed if it is running, and started otherwise."""
+"""At each fraction of the run, a worker is killed if it is running, and started otherwise."""
 
 AGREE_TIMEOUT_S = 120.0
 
 
 def train_swarm(folder: Path, state: DemoState) -> None:
-    """Run the volunteers until all have finished with equal digests. Save `state` after each scheduled event.
+    """Run the workers until all have finished with equal digests. Save `state` after each scheduled event.
 
     Raises:
-        SpikemeshError: If a volunteer exits, or the digests still differ `AGREE_TIMEOUT_S` after all have finished.
+        SpikemeshError: If a worker exits, or the digests still differ `AGREE_TIMEOUT_S` after all have finished.
     """
-    volunteers = {name: _make_worker(folder, name, state) for name in NAMES}
-    with LocalSwarm([*volunteers.values()]):
-        ticket = _start_together([volunteers[name] for name in find_running(state.num_events)])
+    workers = {name: _make_worker(folder, name, state) for name in NAMES}
+    with LocalSwarm([*workers.values()]):
+        ticket = _start_together([workers[name] for name in find_running(state.num_events)])
         deadline_s = None
         with show_swarm() as display:
             while True:
-                display.update(rows := [_poll(volunteer) for volunteer in volunteers.values()])
+                display.update(rows := [_poll(worker) for worker in workers.values()])
                 statuses = [row.statistics.worker for row in rows if row.statistics and row.statistics.worker]
                 if state.num_events < len(SCHEDULE):
                     due_at, name, text = SCHEDULE[state.num_events]
                     if any(status.progress >= due_at for status in statuses):
-                        _kill_or_start(volunteers[name], ticket)
+                        _kill_or_start(workers[name], ticket)
                         state.num_events += 1
                         state.save(folder)
                         display.log(f"{name} {text}")
@@ -65,7 +65,7 @@ def train_swarm(folder: Path, state: DemoState) -> None:
 
 
 def find_running(num_events: int) -> list[str]:
-    """Return the names of the volunteers that run after the first `num_events` events of `SCHEDULE`."""
+    """Return the names of the workers that run after the first `num_events` events of `SCHEDULE`."""
     running = set(NAMES[:NUM_SHARDS])
     for _, name, _ in SCHEDULE[:num_events]:
         running ^= {name}
@@ -81,45 +81,45 @@ def _make_worker(folder: Path, name: str, state: DemoState) -> NodeProcess:
     return NodeProcess(RunFolder(folder / name), options)
 
 
-def _start_together(volunteers: Sequence[NodeProcess]) -> str:
+def _start_together(workers: Sequence[NodeProcess]) -> str:
     """Start the founder, then all others at once, and return the founder's ticket.
 
     The founder is paused meanwhile. Otherwise it would train the first rounds alone, and the others would skip them.
     """
-    founder, *others = volunteers
+    founder, *others = workers
     write_pause(founder.folder.path, Pause(since_s=time.time()))
     try:
         with show_progress() as progress:
-            progress.begin("starting the volunteers", 0)
+            progress.begin("starting the workers", 0)
             founder.start(str(founder.folder.path))
             ticket = founder.wait_for_ticket()
-            for volunteer in others:
-                volunteer.start(ticket)
-            for volunteer in others:
-                volunteer.wait_for_ticket()
+            for worker in others:
+                worker.start(ticket)
+            for worker in others:
+                worker.wait_for_ticket()
     finally:
         write_pause(founder.folder.path, None)
     return ticket
 
 
-def _kill_or_start(volunteer: NodeProcess, ticket: str) -> None:
-    if volunteer.pid is None:
-        volunteer.start(ticket)
+def _kill_or_start(worker: NodeProcess, ticket: str) -> None:
+    if worker.pid is None:
+        worker.start(ticket)
     else:
-        volunteer.kill()
+        worker.kill()
 
 
-def _poll(volunteer: NodeProcess) -> Row:
-    """Return a volunteer's row. Until a new process has written its ticket, the statistics on disk are stale."""
-    volunteer.check()
-    is_running = volunteer.pid is not None
-    is_ready = is_running and volunteer.folder.ticket_path.exists()
-    return Row(volunteer.name, is_running, volunteer.statistics() if is_ready else None)
+def _poll(worker: NodeProcess) -> Row:
+    """Return a worker's row. Until a new process has written its ticket, the statistics on disk are stale."""
+    worker.check()
+    is_running = worker.pid is not None
+    is_ready = is_running and worker.folder.ticket_path.exists()
+    return Row(worker.name, is_running, worker.statistics() if is_ready else None)
 
 
 def _describe_disagreement(folder: Path, rows: Sequence[Row]) -> str:
     digests = ", ".join(f"{name}: {s.digest[:12]} from {s.num_updates} updates" for name, _, s in rows if s)
     return (
-        f"the volunteers' digests still differ {AGREE_TIMEOUT_S:.0f} s after training ended ({digests}). "
+        f"the workers' digests still differ {AGREE_TIMEOUT_S:.0f} s after training ended ({digests}). "
         f"See the logs in {folder}."
     )

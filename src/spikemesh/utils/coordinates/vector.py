@@ -1,4 +1,4 @@
-"""Access a flat parameter vector one *tile* at a time, so that the whole vector need not be in memory."""
+"""Access a flat parameter vector one tile at a time, so that the whole vector need not be in memory."""
 
 from __future__ import annotations
 

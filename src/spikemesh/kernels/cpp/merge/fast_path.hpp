@@ -1,9 +1,5 @@
 // Fast path of the tensor merge `combine` for the common case: means and sums of float32, bfloat16 or float16. It
-// processes one vector of floats at a time. Only combine.cpp includes this file.
-//
-// A *coordinate* is an element index, and a *weight* is an input's integer merge coefficient. The *base* is the tensor
-// that the inputs were fine-tuned from, or zero. An input is *active* at a coordinate if it differs from the base
-// there.
+// processes one vector of floats at a time. Only combine.cpp includes this file. combine.hpp defines the terms.
 //
 // The inputs usually have similar magnitudes at a coordinate, so their sum is exact in a double. The fast path tests
 // this by comparing their exponents. It stops at the first vector that fails the test or contains a tiny, huge or
@@ -141,7 +137,7 @@ struct MeanOfPair {
 // A weighted sum of any inputs, computed in doubles. The sum is exact if every partial sum fits in a double's 53 bits.
 // Every term is a multiple of u, the unit in the last place of the smallest nonzero value. No partial sum exceeds M,
 // the largest value times the total weight. The sum is therefore exact if M <= 2^53 * u. The comment at the top of
-// combine.cpp shows why dividing an exact sum gives a correctly rounded mean.
+// vector_methods.hpp shows why dividing an exact sum gives a correctly rounded mean.
 template <int dtype, int out_dtype>
 struct WeightedSum {
     static constexpr int kTiny = (127 - 74) << 23;  // bits of 2^-74; smaller inputs could give a subnormal quotient

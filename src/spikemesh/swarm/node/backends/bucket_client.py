@@ -52,7 +52,7 @@ class ObjectStore(Protocol):
 
 
 class BucketClient:
-    """Runs each `ObjectStore` call in a worker thread with a timeout, so a hanging store cannot block the node.
+    """Runs each `ObjectStore` call in a background thread with a timeout, so a hanging store cannot block the node.
 
     Large downloads are buffered in `scratch_folder` (see `Scratch`).
     """

@@ -7,7 +7,7 @@ with a random peer: the two compare all of their records and exchange what is mi
 reconciliation are an *exchange* of messages with one peer, as defined in `crdt.sync`. See Demers et al., "Epidemic
 algorithms for replicated database maintenance" (1987).
 
-Contributors get priority over other peers, because an attacker can create any number of identities that contribute
+Active members get priority over other peers, because an attacker can create any number of identities that contribute
 nothing.
 """
 
@@ -39,10 +39,10 @@ DISCOVERY_PROBABILITY = 0.25
 """Chance per period of also greeting a peer that is not yet known to be reachable."""
 
 MIN_ACTIVE_MEMBERS = 2
-"""A contributor includes at least this many other contributors in each push's recipients, if it knows enough."""
+"""An active member includes at least this many other active members in each push's recipients, if it knows enough."""
 
 ACTIVE_MEMBER_PROBABILITY = 0.5
-"""Chance that a contributor picks its reconciliation partner from the other contributors instead of all peers."""
+"""Chance that an active member picks its reconciliation partner from the other active members instead of all peers."""
 
 REDIAL_TIMEOUT_S = 2.0
 """Timeout for greeting a peer that has stopped responding.
@@ -165,19 +165,19 @@ class GossipBackend:
     def _pick_peers(self, count: int, min_active_members: int) -> list[Peer]:
         """Pick up to `count` random peers.
 
-        If this node is a contributor, the result includes at least `min_active_members` other contributors, provided
-        that enough are known. Without this rule, an attacker's fake identities could make up the whole sample. A
-        contributor that has been slow to deliver deltas does not count toward the minimum.
+        If this node is an active member, the result includes at least `min_active_members` other active members,
+        provided that enough are known. Without this rule, an attacker's fake identities could make up the whole sample.
+        An active member that has been slow to deliver deltas does not count toward the minimum.
         """
         chosen = self._peers.choose(count)
         if not self._ledger.is_active_member(self._own_id):
             return chosen
-        contributors = [peer for peer in chosen if self._is_fast_active_member(peer)]
-        if len(contributors) < min_active_members:
+        active_members = [peer for peer in chosen if self._is_fast_active_member(peer)]
+        if len(active_members) < min_active_members:
             candidates = [peer for peer in self._peers.reachable() if self._is_fast_active_member(peer)]
-            contributors = self._rng.sample(candidates, min(min_active_members, len(candidates)))
-        others = [peer for peer in chosen if peer not in contributors]
-        return (contributors + others)[:count]
+            active_members = self._rng.sample(candidates, min(min_active_members, len(candidates)))
+        others = [peer for peer in chosen if peer not in active_members]
+        return (active_members + others)[:count]
 
     def _is_fast_active_member(self, peer: Peer) -> bool:
         peer_id = peer.address.id

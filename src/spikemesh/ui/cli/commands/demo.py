@@ -1,4 +1,4 @@
-"""`spikemesh demo`: train one model with several volunteer processes on this machine."""
+"""`spikemesh demo`: train one model with several worker processes on this machine."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def demo(
         Path | None,
         typer.Option(
             file_okay=False,
-            help="Folder for the volunteers and the report. Default: runs/demo, or runs/demo-SEED for a nonzero seed.",
+            help="Folder for the workers and the report. Default: runs/demo, or runs/demo-SEED for a nonzero seed.",
         ),
     ] = None,
     data: Annotated[Path | None, typer.Option(help=f"Dataset to train on. {DATA_HELP}")] = None,
@@ -41,18 +41,18 @@ def demo(
     compare: Annotated[
         bool, typer.Option("--compare", help="Also train two baselines. A finished demo is not trained again.")
     ] = False,
-    dashboard: Annotated[bool, typer.Option(help="Serve a live dashboard while the volunteers train.")] = True,
+    dashboard: Annotated[bool, typer.Option(help="Serve a live dashboard while the workers train.")] = True,
     dashboard_bind: Annotated[str | None, typer.Option(help=DASHBOARD_BIND_HELP, metavar="IP:PORT")] = None,
 ) -> None:
-    """Train a model with four volunteers on this machine.
+    """Train a model with four workers on this machine.
 
-    Each volunteer is a separate process that trains on a quarter of the dataset, and a dashboard shows the run live.
-    Partway through, one volunteer is killed and later restarted, and a fifth joins. At the end, the demo checks that
-    all volunteers have the same weights, evaluates the model, and writes report.html and report.json. On a slow
+    Each worker is a separate process that trains on a quarter of the dataset, and a dashboard shows the run live.
+    Partway through, one worker is killed and later restarted, and a fifth joins. At the end, the demo checks that
+    all workers have the same weights, evaluates the model, and writes report.html and report.json. On a slow
     machine, it trains fewer rounds to finish in about 4 minutes.
 
-    With --compare, the demo then trains two baselines. One trains on all data, for as many tokens as all volunteers
-    together. The other trains on a quarter of the data, for as many tokens as the busiest volunteer.
+    With --compare, the demo then trains two baselines. One trains on all data, for as many tokens as all workers
+    together. The other trains on a quarter of the data, for as many tokens as the busiest worker.
 
     Press Ctrl-C to stop. Run the same command again to resume.
 

@@ -115,7 +115,7 @@ def init(
 ) -> None:
     """Create a new training run.
 
-    In a run, several participants (workers) train one model together. Each worker starts a training process,
+    In a run, several volunteers train one model together. Each volunteer starts a training process,
     called a node.
 
     This command sets the model's architecture, training hyperparameters and initial weights, none of which can be

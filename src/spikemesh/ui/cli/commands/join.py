@@ -1,4 +1,4 @@
-"""`spikemesh join`: run a worker node, either in a new folder from a ticket or in an existing folder."""
+"""`spikemesh join`: run a node, either in a new folder from a ticket or in an existing folder."""
 
 from __future__ import annotations
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from spikemesh.kernels.merge.methods import METHODS, SUMMARIES
 from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.ui.cli.render.dry_run import print_dry_run
 from spikemesh.ui.cli.render.merge import print_merge_report
@@ -28,6 +29,15 @@ OUTPUT = "Output"
 METHOD = "Merge method"
 TENSORS = "Individual tensors"
 REPLAY = "Previous merges"
+
+
+def _describe_methods() -> str:
+    """Return the help of `--method`."""
+    summaries = " ".join(f"`{name}`: {SUMMARIES[method]}." for name, method in METHODS.items())
+    return (
+        f"How to combine the inputs' values of each parameter. {summaries} "
+        "`task-arithmetic`: another name for `sum` with --base. Default: active-mean."
+    )
 
 
 def parse_size(text: str) -> int:
@@ -76,17 +86,7 @@ def merge(
     force: Annotated[bool, _option(OUTPUT, "Replace an existing checkpoint at --out.", "--force")] = False,
     dry_run: Annotated[bool, _option(OUTPUT, "Print the merge plan without writing anything.", "--dry-run")] = False,
     as_json: Annotated[bool, _option(OUTPUT, "Print the report as JSON.", "--json")] = False,
-    method: Annotated[
-        str | None,
-        _option(
-            METHOD,
-            "How to combine the inputs' values of each parameter. `active-mean` (default): the mean of the nonzero "
-            "values. `mean`: the mean, including zeros. `sum`: the sum. `task-arithmetic`: another name for `sum` with "
-            "--base. `trimmed-mean`: like `active-mean`, without the lowest and highest quarter of the values. "
-            "`sign-elect`: the mean of the values that have the same sign as the sum, as in TIES. `max-magnitude`: the "
-            "value farthest from zero.",
-        ),
-    ] = None,
+    method: Annotated[str | None, _option(METHOD, _describe_methods())] = None,
     base: Annotated[
         Path | None,
         _option(

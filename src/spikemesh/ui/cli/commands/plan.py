@@ -1,4 +1,4 @@
-"""`spikemesh plan`: estimate what a run asks of each volunteer, and how long it takes."""
+"""`spikemesh plan`: estimate what a run asks of each worker, and how long it takes."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ _number_option = partial(typer.Option, min=1e-6, max=1e9, callback=_reject_nan)
 def plan(
     preset: Annotated[str, typer.Option(help=PRESET_HELP, autocompletion=complete_preset)] = DEFAULT_PRESET,
     assignments: Annotated[list[str] | None, SET_OPTION] = None,
-    volunteers: Annotated[int, typer.Option(min=1, max=10**9, help="Number of volunteers.")] = 10,
+    workers: Annotated[int, typer.Option(min=1, max=10**9, help="Number of workers.")] = 10,
     mbit: Annotated[
         float,
-        _number_option(help="Speed of a volunteer's connection in Mbit/s. Give the slower direction, usually upload."),
+        _number_option(help="Speed of a worker's connection in Mbit/s. Give the slower direction, usually upload."),
     ] = 50,
     data_gb: Annotated[
         float | None,
-        _number_option(help="GB of text that all volunteers together train on. Default: the preset's rounds."),
+        _number_option(help="GB of text that all workers together train on. Default: the preset's rounds."),
     ] = None,
     tokens_per_s: Annotated[
         float | None,
         _number_option(
-            help="A volunteer's speed in bytes/s, as `spikemesh doctor --bench` prints it. Default: a guess for a T4."
+            help="A worker's speed in bytes/s, as `spikemesh doctor --bench` prints it. Default: a guess for a T4."
         ),
     ] = None,
     keep_gb: Annotated[
@@ -61,22 +61,20 @@ def plan(
     \b
     Examples:
       spikemesh plan --preset base
-      spikemesh plan --preset 10b --volunteers 200 --mbit 50 --data-gb 100
+      spikemesh plan --preset 10b --workers 200 --mbit 50 --data-gb 100
       spikemesh plan --preset 1b --set train.inner_steps=512 --tokens-per-s 4000 --json
     """
     from spikemesh.lm.planner import Scenario, plan_run
 
     overrides = parse_option(parse_overrides, assignments or (), "--set")
     configs = parse_option(partial(load_preset, overrides=overrides), preset)
-    scenario = Scenario(
-        num_volunteers=volunteers, mbit=mbit, data_gb=data_gb, tokens_per_s=tokens_per_s, keep_gb=keep_gb
-    )
+    scenario = Scenario(num_workers=workers, mbit=mbit, data_gb=data_gb, tokens_per_s=tokens_per_s, keep_gb=keep_gb)
     result = plan_run(configs, scenario)
     if as_json:
         print_json({"preset": preset, **msgspec.to_builtins(result)})
         return
     size = format_model_size(result.size.num_weights, result.size.num_parameters)
-    print(f"{escape_name(preset)}: {size}, {format_count(volunteers, 'volunteer')} at {mbit:g} Mbit/s")
+    print(f"{escape_name(preset)}: {size}, {format_count(workers, 'worker')} at {mbit:g} Mbit/s")
     sections = {
         "The model": _iter_model_rows,
         "Each node": _iter_node_rows,
@@ -136,8 +134,8 @@ def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     shares = ", ".join(f"{name} {busy_s / plan.round_s:.0%}" for name, busy_s in plan.busy_s.items())
     yield "round", format_duration(plan.round_s)
     yield "bottleneck", f"{plan.bottleneck} (busy: {shares})"
-    for name, count in plan.max_volunteers.items():
-        yield f"{name} saturates", f"above {count:,} volunteers"
+    for name, count in plan.max_workers.items():
+        yield f"{name} saturates", f"above {count:,} workers"
     away = format_duration(plan.admin_away_s)
     budget_gb = plan.budget_bytes / 1e9
     yield "admin may be away", f"{away} (more if every node's --keep-gb is above {budget_gb:.3g})"

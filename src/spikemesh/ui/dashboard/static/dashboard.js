@@ -63,10 +63,11 @@ function labelNode(tag, id, name) {
 
 function showNode() {
   const { node } = state;
+  const { numbers } = node; // This is empty until the node has started.
   const { level, summary, advice } = node.health;
   document.title = `${level === "ok" || level === "idle" ? "" : "⚠ "}${node.run_name || "run"} · spikemesh`;
   setText("run-name", node.run_name);
-  setText("identity", node.id && `run ${node.run_id} · ${formatCount(node.num_parameters)} trainable parameters`);
+  setText("identity", node.id && `run ${node.run_id} · ${formatCount(numbers.num_parameters)} trainable parameters`);
   byId("health").style.setProperty("--level", `var(--${level})`);
   setText("summary", summary);
   const parts = advice.split("`");
@@ -85,19 +86,19 @@ function showNode() {
       lossDetail.filter(Boolean).join(" "),
     ],
     node.round != null && ["Rounds", round, node.eta_s && `${formatDuration(node.eta_s)} left`],
-    ["Merged updates", whole.format(node.num_updates), `${whole.format(node.num_own_updates)} yours`],
-    node.num_tokens && ["Merged tokens", formatCount(node.num_tokens)],
+    ["Merged updates", whole.format(numbers.num_updates ?? 0), `${whole.format(numbers.num_own_updates ?? 0)} yours`],
+    numbers.num_tokens && ["Merged tokens", formatCount(numbers.num_tokens)],
     node.tokens_per_s && ["Speed", formatCount(node.tokens_per_s), "tokens/s"],
     node.is_running && ["Peers", whole.format(node.num_peers), node.has_bucket && "and a bucket"],
     ["Digest", element("code", {}, node.digest || NO_VALUE)],
   ]);
   showFacts("resources", [
-    ["Sent", formatBytes(node.sent_bytes)],
-    ["Received", formatBytes(node.received_bytes)],
-    ["Stored", formatBytes(node.stored_bytes)],
-    ["Unsealed updates", formatBytes(node.unsealed_bytes), `of ${formatBytes(node.budget_bytes)}`],
-    ["Free disk", formatBytes(node.free_bytes)],
-    ["Peak memory", formatBytes(node.peak_rss_bytes)],
+    ["Sent", formatBytes(numbers.sent_bytes)],
+    ["Received", formatBytes(numbers.received_bytes)],
+    ["Stored", formatBytes(numbers.stored_bytes)],
+    ["Unsealed updates", formatBytes(numbers.unsealed_bytes), `of ${formatBytes(numbers.budget_bytes)}`],
+    ["Free disk", formatBytes(numbers.free_bytes)],
+    ["Peak memory", formatBytes(numbers.peak_rss_bytes)],
   ]);
   byId("model-section").hidden = node.is_attached || (state.frozen_s && !state.model);
 }
@@ -132,7 +133,7 @@ function showLoss(samples) {
   setText("loss-title", node.loss_unit ? `Loss in ${node.loss_unit}` : "Loss");
   setText("loss-note", hasLoss ? explanation : `No loss has been recorded. ${why}`);
   byId("loss-charts").hidden = !hasLoss;
-  byId("loss-by-tokens").parentElement.hidden = !node.num_tokens;
+  byId("loss-by-tokens").parentElement.hidden = !node.numbers.num_tokens;
   charts.byTime.show(rowsOverTime(samples, getLosses));
   const lastOfEach = keepAscending(samples.map((sample) => [sample.num_tokens, sample])).map(([, sample]) => sample);
   charts.byTokens.show(
@@ -205,7 +206,7 @@ function showModel() {
   const { model, node } = state;
   byId("model").hidden = !model;
   if (!model) {
-    const isLarge = node.num_parameters > node.max_sampled_parameters;
+    const isLarge = node.numbers.num_parameters > node.max_sampled_parameters;
     const note = isLarge
       ? "This model is too large to sample here. Use spikemesh generate, with --watch for its spikes."
       : "No sample yet.";

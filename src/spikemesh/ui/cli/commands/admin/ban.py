@@ -26,7 +26,7 @@ def ban(
     yes: Annotated[bool, YES_OPTION] = False,
     as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
-    """Stop a worker from contributing. Their earlier updates stay.
+    """Stop a worker from contributing. Its earlier updates stay.
 
     Banning a key also closes its invite, because the banned person could otherwise return with a new key. The other
     keys that have published under that invite stay members. If the invite belongs to one person, ban the invite.

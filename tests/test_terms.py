@@ -1,0 +1,54 @@
+"""The source and the docs use one term per concept. See docs/decisions/051-terms.md."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parent.parent
+SUFFIXES = (".py", ".pyi", ".md", ".js", ".html", ".cpp", ".hpp")
+DECISION = "docs/decisions/051-terms.md"
+
+SWARM = ("src/spikemesh/swarm", "src/spikemesh/run", "docs/design/membership.md", "docs/design/wire-format.md")
+"""Elsewhere, a model has heads and training has epochs."""
+
+RETIRED = [
+    ("contributions?", "update", ("src", "docs")),
+    ("contributors?", "active member", ("src", "docs")),
+    ("rollback.count", "rollback id", ("src", "docs")),
+    ("worker.threads?", "background thread", ("src", "docs")),
+    ("authors?", "signer or worker", ("src", "docs/design", "docs/concepts", "docs/how-to", "docs/reference")),
+    ("epochs?", "rollback id", SWARM),
+    ("heads?", "manifest", SWARM),
+    ("volunteers?", "worker", ("src/spikemesh/swarm", "src/spikemesh/diloco", "src/spikemesh/lm", "docs/design")),
+]
+"""A pattern, the term to use instead, and the places where the pattern must not appear."""
+
+
+def list_files(place: str) -> list[Path]:
+    path = ROOT / place
+    files = sorted(path.rglob("*")) if path.is_dir() else [path]
+    return [
+        file for file in files if file.suffix in SUFFIXES and "vendor" not in file.parts and file != ROOT / DECISION
+    ]
+
+
+@pytest.mark.parametrize(("pattern", "term", "places"), RETIRED, ids=[term for _, term, _ in RETIRED])
+def test_retired_word_is_not_used(pattern: str, term: str, places: tuple[str, ...]) -> None:
+    word = re.compile(rf"(?<![a-z]){pattern}(?![a-z])", re.IGNORECASE)
+    uses = [
+        f"{file.relative_to(ROOT)}:{number}"
+        for place in places
+        for file in list_files(place)
+        for number, line in enumerate(file.read_text().splitlines(), start=1)
+        if word.search(line)
+    ]
+    assert not uses, f"write {term!r} instead"
+
+
+def test_glossary_defines_each_term_once_in_order() -> None:
+    glossary = (ROOT / "docs" / "reference" / "glossary.md").read_text()
+    terms = re.findall(r"^- \*\*(.+?)\*\*", glossary.lower(), re.MULTILINE)
+    assert terms == sorted(set(terms))
