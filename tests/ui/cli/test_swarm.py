@@ -265,7 +265,7 @@ def test_volunteers_exit_when_demo_is_killed(tmp_path: Path, text: Path) -> None
     """After SIGKILL the demo cannot stop its volunteers, so they must exit on their own and release their folders."""
     command = [sys.executable, "-m", "spikemesh", "demo", "--preset", "tiny", "--data", str(text), "--folder"]
     process = subprocess.Popen([*command, str(tmp_path / "demo")], stdout=subprocess.DEVNULL)
-    folders = [RunFolder(tmp_path / "demo" / f"volunteer-{number}") for number in (1, 2, 3, 4)]
+    folders = [RunFolder(tmp_path / "demo" / f"worker-{number}") for number in (1, 2, 3, 4)]
     await_progress(process, lambda: None not in [folder.read_statistics() for folder in folders])  # All have started.
     process.kill()
     process.wait()
