@@ -54,7 +54,7 @@ def get_error_line(stderr: str) -> str:
 
 @pytest.fixture(scope="module")
 def finished_run(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Iterator[Path]:
-    """Train a run with three volunteers, of which one is killed and restarted, and a fourth that joins late."""
+    """Train a run with three workers, of which one is killed and restarted, and a fourth that joins late."""
     root = tmp_path_factory.mktemp("run")
     create_tiny_run(root / "node-0", text, rounds=16)
     members = [make_worker(root, number, text) for number in range(4)]
@@ -88,7 +88,7 @@ def test_models_are_identical_after_kill_and_late_join(finished_run: Path) -> No
     assert len(set(models)) == 1
 
 
-def test_honest_volunteers_withhold_nothing(finished_run: Path) -> None:
+def test_honest_workers_withhold_nothing(finished_run: Path) -> None:
     logs = [path.read_text() for path in finished_run.glob("*/events.jsonl")]
     assert len(logs) == 4 and not any("withheld" in log for log in logs)
 
@@ -240,13 +240,13 @@ def test_demo_stops_cleanly_resumes_and_compares(tmp_path: Path, text: Path) -> 
     assert again.returncode == 0, again.stderr
     assert "http://" not in again.stdout and f"spikemesh dashboard {first.path}" in again.stdout
     report = json.loads((tmp_path / "demo" / "report.json").read_text())
-    volunteers = report["volunteers"]
-    assert len(volunteers) == 5 and report["baselines"] is None
-    assert {volunteer["digest"] for volunteer in volunteers} == {read_merged_weights(first.path).digest.hex()}
-    assert {record.body.name for record in read_records(first.path)} <= {volunteer["name"] for volunteer in volunteers}
+    workers = report["workers"]
+    assert len(workers) == 5 and report["baselines"] is None
+    assert {worker["digest"] for worker in workers} == {read_merged_weights(first.path).digest.hex()}
+    assert {record.body.name for record in read_records(first.path)} <= {worker["name"] for worker in workers}
     assert "Held-out loss" in (tmp_path / "demo" / "report.html").read_text()
 
-    # The baselines need neither the options of the first command nor another start of the volunteers.
+    # The baselines need neither the options of the first command nor another start of the workers.
     status = first.status_path.read_bytes()
     compared = spikemesh("demo", "--folder", str(tmp_path / "demo"), "--compare")
     assert compared.returncode == 0, compared.stderr
@@ -254,15 +254,15 @@ def test_demo_stops_cleanly_resumes_and_compares(tmp_path: Path, text: Path) -> 
     assert after | {"baselines": None} == report and first.status_path.read_bytes() == status
     merged_tokens = sum(record.body.num_tokens for record in read_records(first.path))
     assert after["baselines"]["centralized"]["num_tokens"] == merged_tokens
-    assert after["baselines"]["single_worker"]["num_tokens"] == max(volunteer["num_tokens"] for volunteer in volunteers)
+    assert after["baselines"]["single_worker"]["num_tokens"] == max(worker["num_tokens"] for worker in workers)
     assert "Centralized" in compared.stdout and "Centralized" in (tmp_path / "demo" / "report.html").read_text()
     assert not [path for path in (tmp_path / "demo").glob("*/events.jsonl") if "withheld" in path.read_text()]
     files = [path for path in (tmp_path / "demo").rglob("*") if path.is_file() and path.suffix != ".key"]
     assert_no_secrets(first, out, again.stdout, again.stderr, *files)
 
 
-def test_volunteers_exit_when_demo_is_killed(tmp_path: Path, text: Path) -> None:
-    """After SIGKILL the demo cannot stop its volunteers, so they must exit on their own and release their folders."""
+def test_workers_exit_when_demo_is_killed(tmp_path: Path, text: Path) -> None:
+    """After SIGKILL the demo cannot stop its workers, so they must exit on their own and release their folders."""
     command = [sys.executable, "-m", "spikemesh", "demo", "--preset", "tiny", "--data", str(text), "--folder"]
     process = subprocess.Popen([*command, str(tmp_path / "demo")], stdout=subprocess.DEVNULL)
     folders = [RunFolder(tmp_path / "demo" / f"worker-{number}") for number in (1, 2, 3, 4)]
