@@ -56,7 +56,7 @@ class Learner(Protocol):
     def set_num_workers(self, num_workers: int) -> None:
         """Note how many workers took part in the round that has just ended, including this one."""
 
-    def record_update(self, update: RoundResult) -> None:
+    def record_update(self, result: RoundResult) -> None:
         """Note that `update` has passed the self-check, and is about to be published."""
 
     def reset_training_state(self) -> None:
@@ -198,14 +198,14 @@ class StepHook:
         participation = await self._worker.call(rounds.measure_participation())
         self._learner.set_num_workers(participation.num_workers)
         try:
-            update = self._outer.compute_update(participation.num_workers, participation.staleness)
+            result = self._outer.compute_update(participation.num_workers, participation.staleness)
         except UpdateWithheld as error:
             await self._worker.call(rounds.withhold(str(error)))
             self._take_merged_weights(discard_changes=True)
         else:
-            self._learner.record_update(update)
+            self._learner.record_update(result)
             rounds.save_next_state(self._learner.state())
-            await self._worker.call(rounds.publish(update))
+            await self._worker.call(rounds.publish(result))
 
     def _take_merged_weights(self, *, discard_changes: bool = False) -> None:
         if not (discard_changes or self._rounds.has_new_weights):

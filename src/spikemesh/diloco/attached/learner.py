@@ -159,8 +159,8 @@ class AttachedLearner:
         loss = self._ask_for_loss(self.outer_optimizer.merged)
         return loss if math.isfinite(loss) else None
 
-    def record_update(self, update: RoundResult) -> None:
-        if update.is_clipped and not self._has_clipped:
+    def record_update(self, result: RoundResult) -> None:
+        if result.is_clipped and not self._has_clipped:
             self._has_clipped = True
             logger.warning(
                 "spikemesh: some weights changed by more than this run's updates can hold, so the merged model will "

@@ -103,7 +103,7 @@ class OuterOptimizer:
     Example:
         outer = OuterOptimizer(ParameterVector(model), OuterConfig())
         train_one_round(model)
-        update = outer.compute_update(num_workers=4)  # Publish this.
+        result = outer.compute_update(num_workers=4)  # Publish this.
         outer.rebase(merged_weights)  # Repeat whenever new merged weights are available.
     """
 

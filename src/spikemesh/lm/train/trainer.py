@@ -222,7 +222,7 @@ class Trainer:
         """Choose AdamW's beta1 for the next round."""
         self._optimizer.in_swarm = num_workers > 1
 
-    def record_update(self, update: RoundResult) -> None:
+    def record_update(self, result: RoundResult) -> None:
         """Do nothing, because `state` has everything that must be saved."""
 
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
