@@ -35,4 +35,8 @@ def ticket(
         raise typer.BadParameter("pass either --invite or --no-invite, not both")
     from spikemesh.run.keys import get_current_ticket
 
-    print(get_current_ticket(RunFolder.open_existing(folder), not no_invite if invite is None else invite))
+    run = RunFolder.open_existing(folder)
+    if invite is None:
+        print(get_current_ticket(run, invite=not no_invite))
+    else:
+        print(get_current_ticket(run, invite=invite))
