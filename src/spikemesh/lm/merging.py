@@ -143,8 +143,10 @@ class _Reader:
     def __init__(self, weights: ModelWeights, *, dense: bool) -> None:
         graph = weights.config.graph
         self.shapes = graph.tensor_shapes if dense else graph.compact_shapes
-        self._weights, self._is_dense = weights, dense
-        self._lock, self._open_cached = threading.Lock(), lru_cache(2)(self._open)
+        self._weights = weights
+        self._is_dense = dense
+        self._lock = threading.Lock()
+        self._open_cached = lru_cache(2)(self._open)
 
     def _open(self, name: str) -> Callable[[int, int], Floats]:
         """Return a function that maps (start, stop) to those rows of the tensor."""

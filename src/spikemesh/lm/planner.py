@@ -128,7 +128,8 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     num_rounds = config.num_rounds
     if scenario.data_gb is not None:
         num_rounds = math.ceil(scenario.data_gb * 1e9 / (num_workers * round_tokens))
-    num_updates, keep_gb = num_workers * num_rounds, scenario.keep_gb
+    num_updates = num_workers * num_rounds
+    keep_gb = scenario.keep_gb
 
     largest_bytes = max_delta_bytes(num_parameters)
     unsealed_bytes = min(SEAL_DELTAS * largest_bytes, SEAL_RECORDS * footprint.update_bytes)

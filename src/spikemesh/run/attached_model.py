@@ -35,7 +35,8 @@ Arrays = dict[str, npt.NDArray[Any]]
 LORA_SCALING_KEYS = ("lora_alpha", "alpha_pattern", "use_rslora")
 """The settings that change what an adapter's weights mean without changing their shapes."""
 
-ADAPTER_WEIGHTS, ADAPTER_CONFIG = "adapter_model.safetensors", "adapter_config.json"
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
+ADAPTER_CONFIG = "adapter_config.json"
 
 _ADAPTER_NAME = re.compile(
     r"\.modules_to_save\.[^.]+"
@@ -132,7 +133,8 @@ def read_state_dict(folder: RunFolder, merged: MergedWeights) -> Arrays:
     Raises:
         ModelMismatch: If the model has such tensors, but no worker has trained in this folder.
     """
-    genesis, local = folder.read_genesis(), read_local_file(folder.frozen_path) | read_local_file(folder.buffers_path)
+    genesis = folder.read_genesis()
+    local = read_local_file(folder.frozen_path) | read_local_file(folder.buffers_path)
     for tensor in genesis.local_tensors:
         if tensor.kind != "tied" and tensor.name not in local:
             kind = "buffer" if tensor.kind == "buffer" else "frozen parameter"
@@ -147,7 +149,9 @@ def read_state_dict(folder: RunFolder, merged: MergedWeights) -> Arrays:
 def _read_trainable(folder: RunFolder, merged: MergedWeights) -> Arrays:
     genesis, theta, *_ = merged
     names = [MASK_PREFIX + spec.name for spec in genesis.tensors if spec.masked]
-    masks, state, start = unpack_masks(genesis, read_initial_tensors(folder.path, genesis, names)), {}, 0
+    masks = unpack_masks(genesis, read_initial_tensors(folder.path, genesis, names))
+    state = {}
+    start = 0
     for spec in genesis.tensors:
         values = theta[start : (start := start + spec.num_coordinates)]
         if spec.masked:

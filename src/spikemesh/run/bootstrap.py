@@ -135,7 +135,8 @@ async def _fetch_weights_from_peers(
             others = (await greet(transport, peer, hello)).peers
             break
     else:
-        peer, others = contact.peers[0], ()
+        peer = contact.peers[0]
+        others = ()
     return await fetch_blob(transport, [peer, *map(to_peer_address, others)], digest, num_bytes, parts, folder=folder)
 
 

@@ -26,7 +26,8 @@ BUSY_CORES = 0.25
 QUIET_S = 60.0
 """How long the load must stay low before the machine counts as idle again."""
 
-STAT, TASKS = Path("/proc/stat"), Path("/proc/self/task")
+STAT = Path("/proc/stat")
+TASKS = Path("/proc/self/task")
 
 
 def check_idle_supported(only_idle: bool) -> bool:
@@ -56,8 +57,10 @@ class IdleDetector:
     """Samples the CPU load at most once per `SAMPLE_PERIOD_S`, however often it is queried."""
 
     def __init__(self, clock: Clock, read_cpu_s: Callable[[], float] = read_other_cpu_s) -> None:
-        self._clock, self._read_cpu_s = clock, read_cpu_s
-        self._sampled_at_s, self._cpu_s = clock.monotonic_s(), read_cpu_s()
+        self._clock = clock
+        self._read_cpu_s = read_cpu_s
+        self._sampled_at_s = clock.monotonic_s()
+        self._cpu_s = read_cpu_s()
         self._busy_until_s = -math.inf
 
     def is_busy(self) -> bool:
@@ -67,5 +70,6 @@ class IdleDetector:
             cpu_s = self._read_cpu_s()
             if cpu_s - self._cpu_s > BUSY_CORES * elapsed_s:
                 self._busy_until_s = now_s + QUIET_S
-            self._sampled_at_s, self._cpu_s = now_s, cpu_s
+            self._sampled_at_s = now_s
+            self._cpu_s = cpu_s
         return now_s < self._busy_until_s

@@ -116,7 +116,8 @@ def prepare_join(
         config = run_folder.read_config()
     else:
         ticket = decode_ticket(str(check_ticket_prefix(run)))
-        run_id, invite = ticket.run_id, None if ticket.invite is None else Identity(ticket.invite)
+        run_id = ticket.run_id
+        invite = None if ticket.invite is None else Identity(ticket.invite)
         contact = Contact(run_id, tuple(map(to_peer_address, ticket.peers)), invite)
         run_folder = RunFolder(folder or Path("runs") / run_id.hex()[:12])
         run_folder.require_joinable(run_id)
@@ -177,7 +178,8 @@ async def run_node(
         until: An async function that runs the node's main coroutine, and cancels that coroutine to stop the node.
         listeners: Callbacks that receive the node's events.
     """
-    contact, training = plan.contact, plan.training
+    contact = plan.contact
+    training = plan.training
 
     def accept_run(genesis: Genesis) -> None:
         nonlocal training
@@ -209,7 +211,8 @@ async def run_node(
                 )
                 return
         session.node.events.emit(IdentityRenewed(old_key_file=renew_identity(plan.folder)[0].name))
-        lifetime, contact = _Lifetime(was_admin=session.node.role == "admin"), None
+        lifetime = _Lifetime(was_admin=session.node.role == "admin")
+        contact = None
 
 
 async def _upload_last_updates(node: Node) -> None:
@@ -272,7 +275,8 @@ async def _run_tasks(
                 await worker.run()
                 await asyncio.gather(*(bucket.upload_own() for bucket in node.buckets))
                 session.write_status(worker)
-                folder, num_own = str(session.folder.path), node.ledger.records.counts.get(node.id, 0)
+                folder = str(session.folder.path)
+                num_own = node.ledger.records.counts.get(node.id, 0)
                 num_unpublished = worker.statistics().num_unpublished
                 node.events.emit(
                     TrainingFinished(folder=folder, num_own_updates=num_own, num_unpublished=num_unpublished)

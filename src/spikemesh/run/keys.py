@@ -68,7 +68,8 @@ def renew_identity(folder: RunFolder) -> tuple[Path, Identity]:
         StoreBusy: If the node is running.
     """
     with Store.open(folder.path, create=False):
-        old, new = Identity.load_or_create(folder.path), Identity.generate()
+        old = Identity.load_or_create(folder.path)
+        new = Identity.generate()
         old.save(backup := folder.path / f"identity-{old.short_id}.key")
         new.save(folder.path / KEY_FILE_NAME)
     return backup, new
@@ -127,7 +128,8 @@ def _read_own_addresses(folder: RunFolder) -> Sequence[Contact]:
 
 
 def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
-    invites, own = read_records(folder.path).manifest.invites, Identity.load(folder.invite_path)
+    invites = read_records(folder.path).manifest.invites
+    own = Identity.load(folder.invite_path)
     if isinstance(name, str):
         if (invite := next((item for item in invites.values() if item.name == name), None)) is None:
             raise ModerationError(
@@ -136,7 +138,8 @@ def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
         is_own = own is not None and own.id == invite.key
         key = own if is_own else require_admin_key(folder.read_genesis()).derive_invite(name)
     else:
-        key, genesis = get_shared_invite(folder), folder.read_genesis()
+        key = get_shared_invite(folder)
+        genesis = folder.read_genesis()
         is_founder = (identity := Identity.load(folder.path / KEY_FILE_NAME)) and identity.id == genesis.founder
         if is_founder and not genesis.guest_slots and (key is None or key.id not in invites):  # invite.key is damaged.
             key = require_admin_key(genesis).derive_invite(DEFAULT_INVITE)

@@ -87,7 +87,9 @@ def read_merged_weights(folder: Path) -> MergedWeights:
 
 def _read_consistently(folder: Path, genesis: Genesis, read: Callable[[RecordSet], Result]) -> Result:
     """Call `read` with the node's records, and start over if a new manifest has made the node delete a blob."""
-    run_id, failed_at, damaged = compute_run_id(genesis), set[tuple[bytes, bytes]](), set[bytes]()
+    run_id = compute_run_id(genesis)
+    failed_at = set[tuple[bytes, bytes]]()
+    damaged = set[bytes]()
     for _ in range(MAX_ATTEMPTS):
         try:
             with open_store_view(folder) as view:
@@ -118,7 +120,8 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
         StoreCorrupt: If the file is missing or damaged.
         InvalidData: If the file does not have the tensors that the genesis lists.
     """
-    path, shapes = _blob_path(folder, genesis.init_hash), get_initial_shapes(genesis.tensors)
+    path = _blob_path(folder, genesis.init_hash)
+    shapes = get_initial_shapes(genesis.tensors)
     layout = TensorFileLayout.from_shapes(shapes)
     if not path.is_file():
         raise StoreCorrupt(f"The initial weights are missing from {folder}.", advise_download(folder))
@@ -136,7 +139,8 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
 
 def _compute_weights(folder: Path, genesis: Genesis, records: RecordSet) -> MergedWeights:
     theta = read_initial_tensors(folder, genesis, [INITIAL_WEIGHTS_KEY])[INITIAL_WEIGHTS_KEY]
-    size, chunks = genesis.num_coordinates, records.manifest.body.chunks
+    size = genesis.num_coordinates
+    chunks = records.manifest.body.chunks
     tail = ((read_stored_delta(folder, r.body.delta_hash, size), r.body.weight) for r in records.tail.values())
     total = ChunkPool(None).open_sealed(size, chunks, partial(_read_blob, folder)).accumulate(tail)
     for span in iter_tiles(size):
@@ -156,7 +160,8 @@ class _UnusableBlob(BlobMissing):
 
 
 def _read_blob(folder: Path, digest: bytes) -> Blob:
-    path, data = _blob_path(folder, digest), None
+    path = _blob_path(folder, digest)
+    data = None
     with os_errors("reading", path), contextlib.suppress(FileNotFoundError):
         data = read_verified(path, digest)
     if data is None:

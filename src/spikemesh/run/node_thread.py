@@ -47,8 +47,10 @@ class NodeThread:
     def __init__(self, plan: JoinPlan, on_event: Callable[[Event], None] | None, *, is_attached: bool = False) -> None:
         """Start the thread and block until the node is listening. Re-raise any startup error."""
         self._listeners = [self._handle_event] if on_event is None else [on_event, self._handle_event]
-        self.folder, self.is_attached = RunFolder(plan.folder.path.absolute()), is_attached
-        self._plan, self._key = replace(plan, folder=self.folder), self.folder.path.resolve()
+        self.folder = RunFolder(plan.folder.path.absolute())
+        self.is_attached = is_attached
+        self._plan = replace(plan, folder=self.folder)
+        self._key = self.folder.path.resolve()
         self._start_s = time.time()
         self._started: Future[None] = Future()
         self.ended: Future[None] = Future()
@@ -77,7 +79,8 @@ class NodeThread:
 
     def wait(self, timeout_s: float | None, on_progress: Callable[[str], None] | None) -> None:
         """Wait until training has finished. See `Run.wait`."""
-        end_s, reported = time.monotonic() + (math.inf if timeout_s is None else timeout_s), None
+        end_s = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+        reported = None
         while True:
             is_done = wait([self.done], min(PROGRESS_PERIOD_S, end_s - time.monotonic())).done
             stats = None if on_progress is None else self.folder.read_statistics()
@@ -132,12 +135,14 @@ class NodeThread:
                 self.done.set_exception(SpikemeshError(event.describe(), *event.get_remedies()))
 
     async def _run_until_stopped(self, work: Coroutine[None, None, None]) -> None:
-        task, loop = asyncio.ensure_future(work), asyncio.get_running_loop()
+        task = asyncio.ensure_future(work)
+        loop = asyncio.get_running_loop()
 
         def request_stop() -> None:
             loop.call_soon_threadsafe(task.cancel)
 
-        self._request_stop, self._loop = request_stop, loop
+        self._request_stop = request_stop
+        self._loop = loop
         if self._stop_requested.is_set():
             task.cancel()
         with contextlib.suppress(asyncio.CancelledError):

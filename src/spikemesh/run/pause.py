@@ -84,7 +84,10 @@ class PausePolicy:
     def __init__(
         self, folder: Path, hours: str = "", idle: IdleDetector | None = None, now_s: Callable[[], float] = time.time
     ) -> None:
-        self._folder, self._hours, self._idle, self._now_s = folder, parse_hours(hours) if hours else (), idle, now_s
+        self._folder = folder
+        self._hours = parse_hours(hours) if hours else ()
+        self._idle = idle
+        self._now_s = now_s
 
     def get_reason(self) -> PauseReason | None:
         """Return why training is paused, or None if it may run. Call this between steps."""

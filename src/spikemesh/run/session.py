@@ -194,7 +194,8 @@ async def open_node(
         identity = Identity.load_or_create(folder.path)
         # The transport needs the node's request handler, but the node cannot be built until the transport has
         # downloaded the genesis. `deferred_handler` stands in until `deferred_handler.bind` is called below.
-        deferred_handler, rate_limiter = DeferredHandler(), RateLimiter.from_mbit(config.max_mbit)
+        deferred_handler = DeferredHandler()
+        rate_limiter = RateLimiter.from_mbit(config.max_mbit)
         transport = P2PTransport(
             secret_key=identity.secret,
             bind=config.bind,

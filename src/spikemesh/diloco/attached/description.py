@@ -40,7 +40,8 @@ MAX_RELATIVE_CHANGE = 16.0
 
 def describe_model(model: AttachedModel) -> ModelDescription:
     """Return what must be equal for two workers to train the same model. This reads all frozen parameters."""
-    tensors, masks = model.tensors, read_masks(model)
+    tensors = model.tensors
+    masks = read_masks(model)
     local = [
         *(LocalTensor(name, "frozen", compute_fingerprint(model.read(name))) for name in tensors.frozen),
         *(LocalTensor(name, "tied", first_name) for name, first_name in tensors.tied.items()),

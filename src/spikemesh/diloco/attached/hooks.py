@@ -24,7 +24,8 @@ class Hooks:
     """
 
     def __init__(self, model: AttachedModel, after_step: Callable[[], None]) -> None:
-        self._model, self._after_step = model, after_step
+        self._model = model
+        self._after_step = after_step
         self._before_load: list[Tensor] | None = None
         self._is_stepping = False
         self._has_warned = False

@@ -33,10 +33,13 @@ class AttachedModel:
     def __init__(
         self, module: nn.Module, optimizers: Sequence[Optimizer], evaluate: Callable[[], float | Tensor] | None
     ) -> None:
-        self.module, self.optimizers, self._evaluate = module, optimizers, evaluate
+        self.module = module
+        self.optimizers = optimizers
+        self._evaluate = evaluate
         self._sharded_modules = [child for child in module.modules() if isinstance(child, FSDPModule)]
         self._reshard()
-        self.tensors, self.ranks = ModelTensors.from_model(module, optimizers), Ranks()
+        self.tensors = ModelTensors.from_model(module, optimizers)
+        self.ranks = Ranks()
         self._parameters = self.tensors.trainable | self.tensors.frozen
         self._initial_buffers = self.read_buffers()
         self._stash: list[Tensor] = []

@@ -122,7 +122,8 @@ class AttachedNode:
         self.data_seed = _derive_data_seed(self._session.node.id, self.learner.step)
 
     def _create_or_resume(self, path: Path) -> NodeThread:
-        settings, self.folder = self._settings, RunFolder(path)
+        settings = self._settings
+        self.folder = RunFolder(path)
         is_new = not self.folder.has_genesis
         self._summary = f"created a new run in {path}{suggest_run_folder(path)}" if is_new else f"resumed {path}"
         try:

@@ -150,7 +150,8 @@ class Swarm:
     """
 
     def __init__(self, model: AttachedModel, start_node: Callable[[], AttachedNode]) -> None:
-        self._model, self._pid = model, os.getpid()
+        self._model = model
+        self._pid = os.getpid()
         self._node: AttachedNode | None = None
 
         def start() -> AttachedNode:
@@ -163,7 +164,8 @@ class Swarm:
 
     def _run_on_rank_0(self, work: Callable[[], AttachedNode]) -> None:
         """Call `work` on rank 0, and share its outcome with the other ranks."""
-        ranks, status = self._model.ranks, _Status()
+        ranks = self._model.ranks
+        status = _Status()
         if ranks.rank:
             self._model.follow()
             status = ranks.receive(_Status)

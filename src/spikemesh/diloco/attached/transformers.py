@@ -36,7 +36,8 @@ class SwarmCallback(TrainerCallback):
     """
 
     def __init__(self, run: str | Path, **options: Any) -> None:
-        self._run, self._options = run, options
+        self._run = run
+        self._options = options
         self.swarm: Swarm | None = None
 
     def on_train_begin(  # type: ignore[override]

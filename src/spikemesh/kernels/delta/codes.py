@@ -63,7 +63,8 @@ def pack_codes(codes: Bytes) -> Bytes:
 def unpack_codes(packed: Bytes, num_sent: int) -> Bytes:
     """Unpack the first `num_sent` codes from the output of `pack_codes`."""
     codes = np.empty((len(packed), 2), np.uint8)
-    codes[:, 0], codes[:, 1] = packed & 15, packed >> 4
+    codes[:, 0] = packed & 15
+    codes[:, 1] = packed >> 4
     return codes.reshape(-1)[:num_sent]
 
 

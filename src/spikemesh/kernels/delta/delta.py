@@ -90,7 +90,8 @@ def quantize(
     """
     values = np.ascontiguousarray(values, np.float32)
     groups = num_groups(num_sent)
-    codes, scales = np.empty(len(values), np.uint8), np.empty(int(groups.sum()), np.uint8)
+    codes = np.empty(len(values), np.uint8)
+    scales = np.empty(int(groups.sum()), np.uint8)
     shift = max(-MAX_SHIFT, min(shift, MAX_SHIFT))
     value_start = group_start = 0
     for num_values, chunk_groups in zip(num_sent.tolist(), groups.tolist(), strict=True):
@@ -98,7 +99,8 @@ def quantize(
         group_part = slice(group_start, group_start + chunk_groups)
         if not native.quantize(values[part], levels, nearest, shift, codes[part], scales[group_part]):
             return None
-        value_start, group_start = part.stop, group_part.stop
+        value_start = part.stop
+        group_start = group_part.stop
     return codes, scales
 
 

@@ -162,7 +162,8 @@ def calibrate_bursts(
     x = currents.reshape(len(currents), config.num_steps, config.num_sequences)
     levels = [np.float32(k) * thresholds[:, None] for k in range(1, MAX_BURST + 1)]
     fired = np.zeros((MAX_BURST, *x.shape), np.bool_)
-    v, leak = np.zeros_like(x[:, 0]), np.float32(config.leak)
+    v = np.zeros_like(x[:, 0])
+    leak = np.float32(config.leak)
     for t in range(config.num_steps):
         u = leak * v + x[:, t]
         for level_spikes, level in zip(fired, levels, strict=True):

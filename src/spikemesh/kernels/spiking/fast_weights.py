@@ -21,7 +21,8 @@ from spikemesh.kernels.dispatch import flat_view, native
 
 Floats = npt.NDArray[np.float32]
 
-NUM_KEY_GROUPS, KEYS_PER_GROUP = 8, 8
+NUM_KEY_GROUPS = 8
+KEYS_PER_GROUP = 8
 NUM_KEYS = NUM_KEY_GROUPS * KEYS_PER_GROUP
 HEAD_DIM = 32
 """Values per row. Each head drives this many neurons."""
@@ -58,7 +59,8 @@ def step_fast_weights(x: Floats, state: Floats) -> Floats:
     heads = np.arange(len(x))[:, None]
     rows = state[:, : NUM_KEYS * HEAD_DIM].reshape(-1, NUM_KEYS, HEAD_DIM)
     winner_flags = state[:, NUM_KEYS * HEAD_DIM :]
-    last, current = _find_winners(winner_flags), _find_winners(x[:, :NUM_KEYS])
+    last = _find_winners(winner_flags)
+    current = _find_winners(x[:, :NUM_KEYS])
     gate = np.float32(1) + x[:, NUM_KEYS + HEAD_DIM :]
     error = x[:, NUM_KEYS : NUM_KEYS + HEAD_DIM] - _sum_rows(rows[heads, last]) / np.float32(NUM_KEY_GROUPS)
     strength = np.float32(1) / (np.float32(1) + gate * gate)

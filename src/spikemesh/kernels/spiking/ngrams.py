@@ -75,7 +75,8 @@ def line_rows(history: Any, context: int) -> Any:
     The first `context - 1` tokens of `history` only provide context and get no result. A token with no newline before
     it gets the value `context`, because the start of its line is unknown.
     """
-    count, window = (history != ord("\n")) * 1, 1
+    count = (history != ord("\n")) * 1
+    window = 1
     while window < context:  # `count` is capped at `window` so far, and each pass raises that cap by `extension`
         extension = min(window, context - window)
         count = count[extension:] + (count[extension:] == window) * (count[:-extension] + extension - window)

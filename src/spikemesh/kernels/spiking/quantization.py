@@ -92,7 +92,8 @@ def quantize_blocks(blocks: Floats, dtype: WeightDType) -> QuantizedTensor:
     8-bit weights use absmax scaling. With 4 bits, the largest of a thousand weights would leave few levels for the
     others, so each output is clipped at the one of `CLIP_RATIOS` that gives the least squared error.
     """
-    values, scales = [], []
+    values = []
+    scales = []
     for block in blocks:
         largest = np.maximum(block.max(axis=0), -block.min(axis=0))
         scale = _search_scale(block, largest) if dtype is WeightDType.INT4 else _compute_scale(largest, dtype)

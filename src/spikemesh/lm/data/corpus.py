@@ -90,7 +90,8 @@ class Corpus:
         if path is None:
             return cls.standard_library()
         scan = find_documents(path, column, progress)
-        train, validation = _sort_non_empty(scan.documents), _sort_non_empty(scan.validation)
+        train = _sort_non_empty(scan.documents)
+        validation = _sort_non_empty(scan.validation)
         if train and validation:
             return cls(train, validation, scan.skipped, has_validation_split=True)
         return cls.from_documents(scan.documents, scan.skipped)
@@ -199,7 +200,8 @@ def _find_span(num_bytes: int, span_bytes: int, seed: int, number: int) -> int:
     num_spans = max(1, num_bytes // span_bytes - 1)  # The bytes that are left over let the boundaries move.
     epoch, index = divmod(number, num_spans)
     rng = np.random.default_rng([seed, epoch])
-    shift, first = int(rng.integers(num_bytes - num_spans * span_bytes + 1)), int(rng.integers(num_spans))
+    shift = int(rng.integers(num_bytes - num_spans * span_bytes + 1))
+    first = int(rng.integers(num_spans))
     stride = int(num_spans / GOLDEN_RATIO)  # This spreads any run of consecutive spans evenly over the text.
     while math.gcd(stride, num_spans) != 1:
         stride += 1
@@ -257,7 +259,8 @@ def _split(documents: Sequence[Document]) -> _Split:
     split_names = {d.name for d in documents if len(d.text) > MAX_UNSPLIT_BYTES}
     small = sorted((d for d in documents if d.name not in split_names), key=lambda d: _hash_name(d.name))
     candidates = [d for d in small if _is_held_out(d.name)] or ([] if split_names else small[:1])
-    whole_names, budget = set[str](), num_bytes * MAX_HELD_OUT_PERCENT // 100
+    whole_names = set[str]()
+    budget = num_bytes * MAX_HELD_OUT_PERCENT // 100
     budget -= sum(len(d.text) - _get_split_offset(d) for d in documents if d.name in split_names)
     for document in candidates:
         if len(document.text) <= budget:

@@ -77,7 +77,8 @@ def find_documents(path: str | os.PathLike[str], column: str, progress: Progress
     Raises:
         DataError: If `path` does not exist, or if most of its text cannot be used.
     """
-    skipped, scratch = dict[str, str](), ScratchFile()
+    skipped = dict[str, str]()
+    scratch = ScratchFile()
 
     def read(reader: Reader) -> tuple[list[Document], int]:
         documents = list(reader(scratch))
@@ -150,7 +151,9 @@ def _scan(
     splits = layout.find_splits(sizes)
     unused = layout.find_unused(sizes, splits, for_scoring=for_scoring)
     skipped |= unused
-    results, used_sizes, failed_sizes = dict[str, T](), dict[str, int](), dict[str, int]()
+    results = dict[str, T]()
+    used_sizes = dict[str, int]()
+    failed_sizes = dict[str, int]()
     remedies: dict[str, tuple[Remedy, ...]] = {}
     progress.begin("scanning the dataset", len(readers) - len(unused), "files")
     for name in (name for name in readers if name not in unused):

@@ -69,7 +69,9 @@ class FileSlice:
 
     def _read(self, file: IO[bytes]) -> bytes:
         """Read the range with `pread`, which has no shared file position that concurrent readers could disturb."""
-        parts, remaining, offset = [], self.num_bytes, self.start
+        parts = []
+        remaining = self.num_bytes
+        offset = self.start
         while remaining and (part := os.pread(file.fileno(), remaining, offset)):
             parts.append(part)
             remaining, offset = remaining - len(part), offset + len(part)

@@ -59,7 +59,8 @@ def iter_utf8_blocks(blocks: Iterator[bytes]) -> Iterator[bytes]:
 def check_text(sample: bytes) -> None:
     """Raise `DataError` unless `sample`, which may be cut from anywhere in a file, looks like UTF-8 text."""
     # In UTF-16 text, zero bytes are frequent, and either nearly all are at even offsets or nearly all at odd offsets.
-    even_nulls, odd_nulls = sample[::2].count(0), sample[1::2].count(0)
+    even_nulls = sample[::2].count(0)
+    odd_nulls = sample[1::2].count(0)
     if max(even_nulls, odd_nulls) > len(sample) / 8 > 16 * min(even_nulls, odd_nulls):
         encoding = "UTF-16LE" if odd_nulls > even_nulls else "UTF-16BE"
         raise DataError(f"UTF-16 without a byte order mark; convert it with `iconv -f {encoding} -t UTF-8 OLD > NEW`")

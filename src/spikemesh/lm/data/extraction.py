@@ -64,11 +64,13 @@ class ScratchFile:
                 num_bytes += len(buffer[-1][1])
             if num_bytes > READ_BYTES:
                 yield from self._flush_rows(buffer)
-                buffer, num_bytes = [], 0
+                buffer = []
+                num_bytes = 0
         yield from self._flush_rows(buffer)
 
     def _flush_rows(self, rows: list[tuple[int, bytes]]) -> Iterator[tuple[int, FileSlice]]:
-        file_slice, offset = self.append([b"".join(text for _, text in rows)] if rows else []), 0
+        file_slice = self.append([b"".join(text for _, text in rows)] if rows else [])
+        offset = 0
         for row_number, text in rows:
             yield row_number, file_slice[offset : offset + len(text)]
             offset += len(text)

@@ -12,7 +12,9 @@ from pathlib import PurePosixPath
 
 from spikemesh.lm.data.tables import TABLE_SUFFIXES
 
-TRAIN, VALIDATION, TEST = "train", "validation", "test"
+TRAIN = "train"
+VALIDATION = "validation"
+TEST = "test"
 SPLITS_BY_WORD = {
     **dict.fromkeys(("train", "training"), TRAIN),
     **dict.fromkeys(("validation", "valid", "val", "dev"), VALIDATION),

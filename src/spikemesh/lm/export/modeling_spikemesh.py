@@ -25,8 +25,14 @@ from spikemesh.kernels.spiking.ngrams import lookup_rows
 Tensors = dict[str, Tensor]
 
 MAX_BURST = 3
-NUM_KEY_GROUPS, NUM_KEYS, HEAD_DIM, ROW_DECAY = 8, 64, 32, 63 / 64
-COPY_WINDOW, COPY_GAIN_SCALE, MAX_MATCH_LOGIT, MIN_LOG_PRIOR = 4096, 8.0, 40.0, -20.0
+NUM_KEY_GROUPS = 8
+NUM_KEYS = 64
+HEAD_DIM = 32
+ROW_DECAY = 63 / 64
+COPY_WINDOW = 4096
+COPY_GAIN_SCALE = 8.0
+MAX_MATCH_LOGIT = 40.0
+MIN_LOG_PRIOR = -20.0
 IGNORED_LABEL = -100
 
 
@@ -121,7 +127,8 @@ class SpikemeshForCausalLM(PreTrainedModel, GenerationMixin):  # type: ignore[no
         is_text = (torch.ones_like(tokens) if attention_mask is None else attention_mask[:, -length:]).bool()
         weights = {name: tensor.float() for name, tensor in self.named_parameters()} | dict(self.named_buffers())
         cache = cache or SpikemeshCache(_make_initial_state(self.config, len(tokens), tokens.device), 0)
-        state, outputs = cache.tensors, []
+        state = cache.tensors
+        outputs = []
         for token, rows, is_unpadded in zip(tokens.T, is_text.T, is_text.all(0).tolist(), strict=True):
             new = _step(self.config, weights, state, token, num_generated)
             state = new if is_unpadded else {name: _select_rows(rows, new[name], state[name]) for name in state}
@@ -189,7 +196,8 @@ def _make_initial_state(config: SpikemeshConfig, batch_size: int, device: torch.
 def _step(config: SpikemeshConfig, weights: Tensors, state: Tensors, token: Tensor, num_generated: int) -> Tensors:
     """Return the state after reading `token` [B]. The functions below replace their entries in a copy of the state."""
     state = state | {"history": torch.cat([state["history"][:, 1:], token[:, None]], 1)}
-    currents, spikes = {"stream": _embed(config, weights, state["history"])}, Tensors()
+    currents = {"stream": _embed(config, weights, state["history"])}
+    spikes = Tensors()
     for part in config.parts:
         if part["type"] == "population":
             spikes[part["name"]] = _run_population(part, weights, state, currents[part["current"]])
@@ -210,7 +218,8 @@ def _embed(config: SpikemeshConfig, weights: Tensors, history: Tensor) -> Tensor
     embeddings = weights["embedding"][recent] * (recent >= 0)[:, :, None]
     stream = (weights["delay_mix"] * embeddings).sum(1)
     for table in config.ngrams:
-        values, first = weights[table["name"]], table["first_channel"]
+        values = weights[table["name"]]
+        first = table["first_channel"]
         (rows,) = lookup_rows(table["order"], len(values), history.T, length=1)
         stream[:, first : first + values.shape[1]] += values[rows]
     return stream
@@ -244,10 +253,12 @@ def _run_fast_weights(name: str, state: Tensors, x: Tensor) -> Tensor:
     scores, value, gate = torch.split(x, [NUM_KEYS, HEAD_DIM, 1], 2)
     groups = scores.reshape(*x.shape[:2], NUM_KEY_GROUPS, -1)
     winners = F.one_hot(groups.argmax(3), groups.shape[3]).flatten(2)[..., None].float()
-    rows, previous = state[f"{name}.rows"], state[f"{name}.winners"]
+    rows = state[f"{name}.rows"]
+    previous = state[f"{name}.winners"]
     update = (value - (previous * rows).sum(2) / NUM_KEY_GROUPS) / (1 + (1 + gate).square())
     rows = torch.where(previous > 0, ROW_DECAY * rows + update[:, :, None], rows)
-    state[f"{name}.rows"], state[f"{name}.winners"] = rows, winners
+    state[f"{name}.rows"] = rows
+    state[f"{name}.winners"] = winners
     return (winners * rows).sum(2).flatten(1) * (2 / NUM_KEY_GROUPS)
 
 
@@ -256,7 +267,8 @@ def _run_copy_head(weights: Tensors, state: Tensors, num_generated: int) -> Tens
 
     `match_lengths` [B, W] counts the final bytes that the text has in common with itself at the distances 1 to W.
     """
-    recent, agreement = state["history"][:, -COPY_WINDOW - 1 :].flip(1), weights["recall.agreement"]
+    recent = state["history"][:, -COPY_WINDOW - 1 :].flip(1)
+    agreement = weights["recall.agreement"]
     lengths = (state["match_lengths"] + 1).clamp_max(len(agreement)) * (recent[:, 1:] == recent[:, :1])
     state["match_lengths"] = lengths
     if num_generated:

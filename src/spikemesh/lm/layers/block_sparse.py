@@ -59,8 +59,10 @@ class BlockSparseLinear(nn.Module):
                 "in_features and out_features must be positive multiples of num_groups, "
                 f"got {in_features}, {out_features} and {num_groups}"
             )
-        self.in_features, self.out_features = in_features, out_features
-        self.num_groups, self.interleave = num_groups, interleave
+        self.in_features = in_features
+        self.out_features = out_features
+        self.num_groups = num_groups
+        self.interleave = interleave
         self.shuffle = None if seed is None else Shuffle(in_features, seed=seed)
         self.weight = nn.Parameter(torch.empty(num_groups, in_features // num_groups, out_features // num_groups))
         self.reset_parameters()
@@ -79,14 +81,16 @@ class BlockSparseLinear(nn.Module):
         Raises:
             ValueError: The inputs have the wrong sizes.
         """
-        sizes, groups = [x.shape[-1] for x in inputs], self.num_groups
+        sizes = [x.shape[-1] for x in inputs]
+        groups = self.num_groups
         if sum(sizes) != self.in_features or any(size % groups for size in sizes):
             raise ValueError(f"expected {self.in_features} input features in multiples of {groups}, got {sizes}")
         if self.shuffle is not None:
             if len(inputs) > 1:
                 raise ValueError("a layer with a shuffle takes one input; concatenate the inputs or pass seed=None")
             inputs = (self.shuffle(inputs[0]),)
-        dtype, leading_shape = get_compute_dtype(self.weight), inputs[0].shape[:-1]
+        dtype = get_compute_dtype(self.weight)
+        leading_shape = inputs[0].shape[:-1]
         # The output gets the memory format of the inputs, so that the CPU's neuron kernels need no transposes.
         feature_major = all(map(_has_features_outermost, inputs))
         parts = [x.to(get_compute_dtype(x)).movedim(-1, 0).reshape(groups, x.shape[-1] // groups, -1) for x in inputs]
@@ -129,7 +133,8 @@ class _BlockProduct(torch.autograd.Function):
     def forward(ctx: Any, weight: Tensor, dtype: torch.dtype, feature_major: bool, *parts: Tensor) -> Tensor:
         blocks = [block.to(dtype) for block in torch.split(weight, [x.shape[1] for x in parts], 1)]
         ctx.save_for_backward(*blocks, *parts)
-        ctx.feature_major, ctx.weight_dtype = feature_major, weight.dtype
+        ctx.feature_major = feature_major
+        ctx.weight_dtype = weight.dtype
         products = (_multiply(block.mT, x, feature_major) for block, x in zip(blocks, parts, strict=True))
         return reduce(Tensor.add_, products)
 
@@ -137,8 +142,10 @@ class _BlockProduct(torch.autograd.Function):
     @once_differentiable
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
         saved = ctx.saved_tensors
-        blocks, parts = saved[: len(saved) // 2], saved[len(saved) // 2 :]
-        sizes, grad_weight = [x.shape[1] for x in parts], None
+        blocks = saved[: len(saved) // 2]
+        parts = saved[len(saved) // 2 :]
+        sizes = [x.shape[1] for x in parts]
+        grad_weight = None
         if ctx.needs_input_grad[0]:
             grad_weight = grad.new_empty(len(grad), sum(sizes), grad.shape[1], dtype=ctx.weight_dtype)
             for grad_block, x in zip(torch.split(grad_weight, sizes, 1), parts, strict=True):
@@ -168,7 +175,8 @@ class Shuffle(nn.Module):
 
     def __init__(self, size: int, *, seed: int = 0, name: str = "") -> None:
         super().__init__()
-        self.size, self.seed = size, seed
+        self.size = size
+        self.seed = seed
         # These are not buffers, because `to_empty` would erase buffers that no state dict restores.
         self.permutation = torch.from_numpy(sample_permutation(size, seed=seed, name=name))
         self.inverse = self.permutation.argsort()

@@ -84,12 +84,14 @@ class CompiledLif(torch.autograd.Function):
         x = x if is_feature_major(x) else x.contiguous()
         v0, beta = _match_state_format(v0, x), beta.contiguous()
         threshold = None if threshold is None else threshold.contiguous()
-        y, v = empty_like(x), _empty_state(x)
+        y = empty_like(x)
+        v = _empty_state(x)
         inputs = _as_numpy(x), _maybe_numpy(v0), _as_numpy(beta), _maybe_numpy(threshold)
         lif_forward(*inputs, bursts=bursts, y=_as_numpy(y), v=_as_numpy(v), num_threads=torch.get_num_threads())
         ctx.save_for_backward(x, v0, beta, threshold)
         ctx.set_materialize_grads(False)
-        ctx.surrogate_slope, ctx.bursts = surrogate_slope, bursts
+        ctx.surrogate_slope = surrogate_slope
+        ctx.bursts = bursts
         return y, v
 
     @staticmethod
@@ -131,7 +133,8 @@ class InputCurrents(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, history: Tensor, embedding: Tensor, mix: Tensor, extra: Tensor | None) -> Tensor:
         history, embedding, mix = history.contiguous(), embedding.contiguous(), mix.contiguous()
-        (conv_size, channels), (length, batch) = mix.shape, history.shape
+        (conv_size, channels) = mix.shape
+        (length, batch) = history.shape
         u = empty_feature_major((length - conv_size + 1, batch, channels), embedding)
         inputs = history.numpy(), _as_numpy(embedding), _as_numpy(mix)
         currents_forward(*inputs, u=_as_matrix(u), num_threads=torch.get_num_threads())
@@ -145,7 +148,8 @@ class InputCurrents(torch.autograd.Function):
     @once_differentiable
     def backward(ctx: Any, grad_u: Tensor) -> tuple[Tensor | None, ...]:
         history, embedding, mix = ctx.saved_tensors
-        grad_embedding, grad_mix = torch.empty_like(embedding), torch.empty_like(mix)
+        grad_embedding = torch.empty_like(embedding)
+        grad_mix = torch.empty_like(mix)
         inputs = history.numpy(), _as_numpy(embedding), _as_numpy(mix), _as_matrix(to_feature_major(grad_u))
         threads = torch.get_num_threads()
         currents_backward(

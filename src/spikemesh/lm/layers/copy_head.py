@@ -64,11 +64,13 @@ class CopyHead(nn.Module):
         distances = torch.arange(1, max(1, min(COPY_WINDOW, len(tokens) - 1)) + 1, device=tokens.device)
         weight = torch.cat([self.agreement.new_zeros(1), torch.exp(self.agreement.clamp_max(MAX_MATCH_LOGIT))])
         decay = torch.sigmoid(self.decay_logit) ** distances
-        prior, gain = torch.exp(self.prior.clamp_min(MIN_LOG_PRIOR)), COPY_GAIN_SCALE * self.gain
+        prior = torch.exp(self.prior.clamp_min(MIN_LOG_PRIOR))
+        gain = COPY_GAIN_SCALE * self.gain
         if has_kernels(weight) and not num_generated:
             logits: Tensor = CompiledCopyHead.apply(tokens, num_steps, weight, decay, prior, gain)  # type: ignore[no-untyped-call]
             return logits
-        first, args = len(tokens) - num_steps, (num_generated, weight, decay, prior, gain)
+        first = len(tokens) - num_steps
+        args = (num_generated, weight, decay, prior, gain)
         ends = [*range(first + CHUNK_TOKENS, len(tokens), CHUNK_TOKENS), len(tokens)]
         chunks = [(tokens[:end], (end - first - 1) % CHUNK_TOKENS + 1) for end in ends]
         return torch.cat([call_with_recomputation(_forward_torch, *chunk, *args) for chunk in chunks])
@@ -77,7 +79,8 @@ class CopyHead(nn.Module):
 def _forward_torch(tokens: Tensor, num_steps: int, num_generated: int, *params: Tensor) -> Tensor:
     """Compute the logits in plain torch, for all steps and distances at once."""
     weight, decay, prior, gain = params
-    max_match, batch = len(weight) - 1, tokens.shape[1]
+    max_match = len(weight) - 1
+    batch = tokens.shape[1]
     # A match can start before the first step.
     history = _look_back(tokens, min(len(tokens), num_steps + max_match - 1), len(decay))
     match_lengths = _measure_matches(history, max_match)
@@ -101,9 +104,11 @@ def _look_back(tokens: Tensor, num_positions: int, max_distance: int) -> Tensor:
 
 def _measure_matches(history: Tensor, max_match: int) -> Tensor:
     """Return the match lengths n[t, d] as int16 [positions, D, B], given the result of `_look_back`."""
-    current, earlier = history[:, :1], history[:, 1:]
+    current = history[:, :1]
+    earlier = history[:, 1:]
     is_equal = (earlier == current) & (current >= 0)
-    match_lengths, still_matching = is_equal.to(torch.int16), is_equal
+    match_lengths = is_equal.to(torch.int16)
+    still_matching = is_equal
     for shift in range(1, min(max_match, len(history))):
         still_matching = is_equal[shift:] & still_matching[:-1]
         match_lengths[shift:] += still_matching

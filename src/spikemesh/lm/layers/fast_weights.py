@@ -66,7 +66,8 @@ def fast_weights(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
     if has_kernels(x):
         y, state = _CompiledFastWeights.apply(x, state)  # type: ignore[no-untyped-call]
         return restore_format(y), state
-    outputs, device_type = [], x.device.type
+    outputs = []
+    device_type = x.device.type
     with torch.autocast(device_type, enabled=False) if torch.amp.is_autocast_available(device_type) else nullcontext():
         for part in torch.split(x, CHUNK_TOKENS):
             # A chunk's intermediate results are over ten times as large as its input, and take few kernels to compute.
@@ -96,7 +97,8 @@ def _forward_chunk(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
     # How much each row has decayed since the chunk began, [B, H, L, 64]. From token s to token t, a row is multiplied
     # by decay[t] / decay[s].
     decay = ROW_DECAY ** previous_keys.detach().cumsum(2)
-    read_keys, write_keys = previous_keys * decay / ROW_DECAY ** previous_keys.detach(), previous_keys / decay
+    read_keys = previous_keys * decay / ROW_DECAY ** previous_keys.detach()
+    write_keys = previous_keys / decay
     # update[t] = write_rate[t] * (value[t] - read of the initial rows - read of this chunk's earlier updates)
     coupling = (read_keys @ write_keys.mT).tril(-1) * write_rate / NUM_KEY_GROUPS
     initial_errors = write_rate * (values - read_keys @ rows / NUM_KEY_GROUPS)
@@ -126,7 +128,8 @@ class _CompiledFastWeights(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, state_in: Tensor) -> tuple[Tensor, Tensor]:
         length, batch, num_inputs = x.shape
-        y, state = x.new_empty(length, batch, num_inputs // HEAD_INPUTS * HEAD_DIM), state_in.detach().clone()
+        y = x.new_empty(length, batch, num_inputs // HEAD_INPUTS * HEAD_DIM)
+        state = state_in.detach().clone()
         fast_weights_forward(x.detach().numpy(), state.numpy(), y=y.numpy(), num_threads=torch.get_num_threads())
         ctx.save_for_backward(x, state_in)
         ctx.set_materialize_grads(False)
@@ -140,7 +143,8 @@ class _CompiledFastWeights(torch.autograd.Function):
         if grad_y is None:
             grad_y = x.new_zeros(*x.shape[:2], x.shape[2] // HEAD_INPUTS * HEAD_DIM)
         grad_state = torch.zeros_like(state_in) if grad_state is None else grad_state.clone()
-        inputs, threads = (x.numpy(), state_in.detach().numpy(), grad_y.contiguous().numpy()), torch.get_num_threads()
+        inputs = (x.numpy(), state_in.detach().numpy(), grad_y.contiguous().numpy())
+        threads = torch.get_num_threads()
         fast_weights_backward(*inputs, grad_state=grad_state.numpy(), grad_x=grad_x.numpy(), num_threads=threads)
         # The kernel wrote the gradient of the 0/1 winner flags. Pass it back through the softmax to the key scores.
         key_scores, grad_keys = (_split_groups(tensor.view(-1, HEAD_INPUTS)[:, :NUM_KEYS]) for tensor in (x, grad_x))

@@ -101,13 +101,15 @@ class _Lif(torch.autograd.Function):
         ctx: Any, x: Tensor, v0: Tensor, beta: Tensor, threshold: Tensor, surrogate_slope: float, bursts: bool = False
     ) -> tuple[Tensor, Tensor]:
         potentials = x.to(v0.dtype, copy=True)
-        v, zero = v0, v0.new_zeros(())
+        v = v0
+        zero = v0.new_zeros(())
         for u_t in potentials.unbind():
             u_t.addcmul_(beta, v)
             # Multiplying by a mask would turn a current that overflowed float16 into a NaN that never goes away.
             v = torch.where(u_t >= threshold, zero, u_t)
         ctx.save_for_backward(potentials, v0, beta, threshold)
-        ctx.surrogate_slope, ctx.bursts = surrogate_slope, bursts
+        ctx.surrogate_slope = surrogate_slope
+        ctx.bursts = bursts
         return _count_spikes(potentials, threshold, bursts, x.dtype), v.clone()
 
     @staticmethod
@@ -118,7 +120,8 @@ class _Lif(torch.autograd.Function):
         grad_u.mul_(grad_spikes)
         spikes = _count_spikes(potentials, threshold, ctx.bursts, torch.uint8)
         grad_threshold = -(grad_u * spikes.clamp_min_(1)).sum((0, 1))
-        silent, carry = potentials < threshold, grad_v
+        silent = potentials < threshold
+        carry = grad_v
         for g_t, silent_t in zip(reversed(grad_u.unbind()), reversed(silent.to(grad_u.dtype).unbind()), strict=True):
             carry = beta * g_t.addcmul_(silent_t, carry)
         previous = _shift_in(v0, potentials)
@@ -258,10 +261,13 @@ def _matches_reference(kernel: Any, device: torch.device, dtype: torch.dtype, ma
         """Draw multiples of 1/4, so that rounding cannot affect a threshold comparison."""
         return torch.randint(low, high, shape, generator=generator, device="cpu").float().div(4).to(device)
 
-    length, batch, neurons = 6, 3, 50
+    length = 6
+    batch = 3
+    neurons = 50
     x, grad_y = (draw(-4, 9, length, batch, neurons).to(dtype) for _ in range(2))
     v0, grad_v = (draw(-3, 4, batch, neurons) for _ in range(2))
-    beta, threshold = draw(0, 4, neurons), draw(1, 6, neurons)
+    beta = draw(0, 4, neurons)
+    threshold = draw(1, 6, neurons)
     if max_spikes:
         args = (x, v0, beta, threshold, 2.0, max_spikes > 1)
         actual, expected = (_run_both_passes(function, args, (grad_y, grad_v)) for function in (kernel, _Lif))
@@ -296,7 +302,8 @@ class _LeakyIntegral(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, y0: Tensor, beta: Tensor) -> Tensor:
-        y, last = x.to(y0.dtype, copy=True), y0
+        y = x.to(y0.dtype, copy=True)
+        last = y0
         for y_t in y.unbind():
             last = y_t.addcmul_(beta, last)
         ctx.save_for_backward(y, y0, beta)

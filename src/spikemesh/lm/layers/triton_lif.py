@@ -179,7 +179,8 @@ class TritonLif(torch.autograd.Function):
         x, v0, beta = x.contiguous(), v0.contiguous(), beta.contiguous()
         # The kernel always loads a threshold. If there is none, pass `beta` as a dummy, which the kernel then ignores.
         theta = beta if threshold is None else threshold.contiguous()
-        y, v = torch.empty_like(x, dtype=v0.dtype if threshold is None else x.dtype), torch.empty_like(v0)
+        y = torch.empty_like(x, dtype=v0.dtype if threshold is None else x.dtype)
+        v = torch.empty_like(v0)
         ctx.max_spikes = 0 if threshold is None else MAX_BURST if bursts else 1
         _launch(_forward, x, v0, beta, theta, y, v, max_spikes=ctx.max_spikes)
         ctx.save_for_backward(x, v0, beta, theta)
@@ -194,7 +195,8 @@ class TritonLif(torch.autograd.Function):
         potentials = grad_x if grad_x.dtype == v0.dtype else torch.empty_like(x, dtype=v0.dtype)
         arrays = (x, v0, beta, theta, grad_y.contiguous(), grad_v.contiguous(), potentials)
         grads = (grad_x, grad_v0, lane_grad_beta, lane_grad_threshold)
-        slope, height = math.pi / 2 * ctx.surrogate_slope, ctx.surrogate_slope / 2
+        slope = math.pi / 2 * ctx.surrogate_slope
+        height = ctx.surrogate_slope / 2
         _launch(_backward, *arrays, *grads, slope, height, max_spikes=ctx.max_spikes)
         grad_threshold = lane_grad_threshold.sum(0) if ctx.max_spikes else None
         return grad_x, grad_v0, lane_grad_beta.sum(0), grad_threshold, None, None

@@ -52,7 +52,8 @@ def read_model_file(path: Path) -> ModelWeights:
     with os_errors("reading", file_path), file_path.open("rb") as file:
         data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if file.peek(1) else b"")
     try:
-        arrays, metadata = view_weights(data), read_metadata(data)
+        arrays = view_weights(data)
+        metadata = read_metadata(data)
         config = parse_model_metadata(metadata)
         if WEIGHT_FORMAT_KEY not in metadata:
             return ModelWeights.from_dense(config, arrays)

@@ -206,7 +206,8 @@ class Graph:
         inside = all(0 <= table.first_channel < table.channels.stop <= self.d_model for table in self.ngrams)
         _require(inside, "an n-gram table extends beyond the residual stream")
         # Populations seen so far (a dict, to keep their order), and currents that already have an input.
-        defined, driven = dict[str, None](), {STREAM}
+        defined = dict[str, None]()
+        driven = {STREAM}
         for part in self.parts:
             if isinstance(part, Population):
                 _require(part.name not in {STREAM, READOUT, *defined}, f"the name {part.name!r} is already in use")

@@ -159,7 +159,10 @@ class _Initializer:
     def __init__(self, writer: WeightWriter, tokens: Tokens, window: StdpWindow) -> None:
         if tokens.ndim != 2 or tokens.size == 0:
             raise ValueError(f"expected a non-empty array of tokens [B, L], got shape {tokens.shape}")
-        self.graph, self.writer, self.tokens, self.window = writer.graph, writer, tokens, window
+        self.graph = writer.graph
+        self.writer = writer
+        self.tokens = tokens
+        self.window = window
 
     def write(self) -> None:
         """Write all tensors. A projection is calibrated together with the next population that reads its output."""
@@ -170,7 +173,8 @@ class _Initializer:
         last_readers = {name: projection for projection in calibrated for name in projection.sources}
         for part in self.graph.parts:
             if isinstance(part, Population):
-                currents, source = u if part.reads == STREAM else None, pending.pop(part.current, None)
+                currents = u if part.reads == STREAM else None
+                source = pending.pop(part.current, None)
                 if part.fast_weights and source is not None:
                     currents, source = self._init_fast_weights(*source), None
                 recorded[part.name] = self._init_population(part, currents, source)
@@ -192,7 +196,8 @@ class _Initializer:
 
     def _init_input(self) -> Floats:
         """Write the embeddings and the input convolution, and return the residual stream [D, L * B]."""
-        d_model, conv_size = self.graph.d_model, self.graph.conv_size
+        d_model = self.graph.d_model
+        conv_size = self.graph.conv_size
         channels = np.arange(d_model)
         embedding = self.writer.sample_normals(EMBEDDING, range(VOCAB_SIZE), d_model, 1.0)
         self.writer.put(EMBEDDING, 0, embedding)
@@ -222,7 +227,8 @@ class _Initializer:
         The population's input is `currents` [N, L * B] plus the output of the projection. `source` holds the projection
         and the spikes that the projection reads. Either `currents` or `source` can be None.
         """
-        calibration, size = _make_calibration_config(population, self.tokens, self.window), population.size
+        calibration = _make_calibration_config(population, self.tokens, self.window)
+        size = population.size
         num_levels = MAX_BURST if population.bursts else 1
         spikes = tuple(np.zeros(num_bit_bytes(size, calibration.num_tokens), np.uint8) for _ in range(num_levels))
         fan_in = 0 if source is None else source[0].fan_in

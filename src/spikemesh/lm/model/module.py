@@ -262,7 +262,9 @@ class SpikingLM(nn.Module):
 
     def _run_block(self, parts: Sequence[Population | Projection], inputs: _Activations, *_: Tensor) -> _Activations:
         """Run `parts` without modifying `inputs`, so that activation checkpointing can run them again."""
-        currents, outputs, state = {**inputs.currents}, {**inputs.spikes}, inputs.state
+        currents = {**inputs.currents}
+        outputs = {**inputs.spikes}
+        state = inputs.state
         for part in parts:
             if isinstance(part, Population):
                 # A current other than the residual stream has only one reader, so pop it to free memory.
@@ -290,7 +292,8 @@ class SpikingLM(nn.Module):
 
     def embed(self, tokens: Tensor, last_tokens: Tensor) -> tuple[Tensor, Tensor]:
         """Embed `tokens` [L, B] into the residual stream [L, B, D]. Also return the updated `last_tokens`."""
-        length, padding = tokens.shape[0], self.graph.conv_size - 1
+        length = tokens.shape[0]
+        padding = self.graph.conv_size - 1
         context = torch.cat([last_tokens, tokens])
         history = context[len(context) - length - padding :]
         embedding = self.embedding
@@ -314,7 +317,8 @@ class SpikingLM(nn.Module):
         """
         if not self.graph.ngrams:
             return None
-        end, total = max(table.channels.stop for table in self.graph.ngrams), self.delay_mix.new_zeros(())
+        end = max(table.channels.stop for table in self.graph.ngrams)
+        total = self.delay_mix.new_zeros(())
         for table in self.graph.ngrams:
             rows = F.embedding(table.lookup_rows(context, length), self.get_parameter(table.name))
             total = total + F.pad(rows, (table.first_channel, end - table.channels.stop))

@@ -68,7 +68,8 @@ def accumulate_gradients(
         The detached, unscaled result of `Batch.compute_loss`.
     """
     model.activation_checkpointing = plan.checkpointing
-    losses, states = [], []
+    losses = []
+    states = []
     for start in range(0, len(batch.tokens), plan.micro_batch):
         part = batch.select_rows(slice(start, start + plan.micro_batch))
         with plan.autocast():
@@ -89,7 +90,8 @@ class GradientAccumulator:
     """
 
     def __init__(self, plan: DevicePlan, on_shrink: Callable[[DevicePlan], None] | None = None) -> None:
-        self.plan, self._on_shrink = plan, on_shrink
+        self.plan = plan
+        self._on_shrink = on_shrink
         self.loss_scale = INITIAL_LOSS_SCALE if plan.precision == "fp16" else 1.0
         self._steps_at_scale = self._non_finite_steps = 0
 

@@ -36,7 +36,8 @@ class AdamW:
     """
 
     def __init__(self, model: SpikingLM, train_config: TrainConfig) -> None:
-        self._train_config, self._parameters = train_config, dict(sorted(model.named_parameters()))
+        self._train_config = train_config
+        self._parameters = dict(sorted(model.named_parameters()))
         self._groups: dict[_ParamGroup, list[str]] = {}
         self.exp_avg: dict[str, Tensor] = {}
         self.exp_avg_sq: dict[str, Tensor] = {}
@@ -129,7 +130,8 @@ class AdamW:
         num_steps, in_swarm = state["adam.counters"][0:2].tolist()
         if num_steps < 0:
             raise InvalidData(f"the saved training state is damaged: AdamW's step count is {num_steps}")
-        self.num_steps, self.in_swarm = num_steps, bool(in_swarm)
+        self.num_steps = num_steps
+        self.in_swarm = bool(in_swarm)
         for key, buffers in self._vectors.items():
             start = 0
             for buffer in buffers:

@@ -89,8 +89,11 @@ def measure_device(
     with explain_out_of_memory():
         agreements = _compare_with_cpu(make_model(config.replace(num_layers=1)), Batch(torch.from_numpy(sample)), plan)
         model = make_model(config).to(plan.device)
-        accumulator, optimizer = GradientAccumulator(plan), AdamW(model, train_config)
-    runner, losses, seconds = TBPTTRunner(text, train_config, seed=0, accumulator=accumulator), [], []
+        accumulator = GradientAccumulator(plan)
+        optimizer = AdamW(model, train_config)
+    runner = TBPTTRunner(text, train_config, seed=0, accumulator=accumulator)
+    losses = []
+    seconds = []
     progress.begin("training", 1 + num_steps, "steps")
     for step in range(1 + num_steps):
         start_s = time.perf_counter()
@@ -126,7 +129,8 @@ def _compare_with_cpu(model: SpikingLM, batch: Batch, plan: DevicePlan) -> tuple
                 for name, gradient in expected.items()
                 if gradient.numel() >= MIN_COMPARED_SIZE and gradient.any()
             }
-            worst, difference = max(errors, key=errors.__getitem__), nats_to_bits(loss - expected_loss)
+            worst = max(errors, key=errors.__getitem__)
+            difference = nats_to_bits(loss - expected_loss)
             agreements.append(
                 Agreement(
                     precision=precision,

@@ -35,7 +35,9 @@ class TBPTTRunner:
     def __init__(
         self, text: Text, config: TrainConfig, *, seed: int, accumulator: GradientAccumulator | None = None
     ) -> None:
-        self._text, self._config, self._seed = text, config, seed
+        self._text = text
+        self._config = config
+        self._seed = seed
         self._accumulator = accumulator or GradientAccumulator(DevicePlan(micro_batch=config.batch_size))
         self._states: dict[int, ModelState] = {}
         """The carried neuron states, keyed by the step that will continue from them."""

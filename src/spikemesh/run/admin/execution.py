@@ -79,7 +79,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def compare(cls, before: RecordSet, after: Manifest) -> Outcome:
         """Describe the step from the record set `before` to the manifest that a decision produced."""
-        old, users = before.manifest, find_invite_users(before)
+        old = before.manifest
+        users = find_invite_users(before)
         removed = [record for record in before if record.id in before.visible and record.id not in after.sealed]
         closed = [invite for invite in old.body.invites if invite.is_open and not after.invites[invite.key].is_open]
         left_out = {*old.admitted, *(key for invite in closed for key in users.get(invite.key, ()))} - after.admitted
@@ -113,7 +114,8 @@ async def execute(node: Node, command: Command) -> Reply:
     Raises:
         ModerationError: The decision cannot be carried out. Nothing was signed.
     """
-    decision, admin = command.decision, node.admin
+    decision = command.decision
+    admin = node.admin
     is_urgent = not isinstance(decision, Seal | TakeOver | None)
     # Proceed after a timeout, so that a member cannot delay its own ban by stalling the sync.
     with contextlib.suppress(TimeoutError):
@@ -235,7 +237,8 @@ def send_command(folder: RunFolder, command: Command) -> Reply | None:
     if not folder.is_running:
         return None
     request = folder.commands_path / f"{secrets.token_hex(8)}.request"
-    running, reply = request.with_suffix(".running"), request.with_suffix(".reply")
+    running = request.with_suffix(".running")
+    reply = request.with_suffix(".reply")
     with os_errors("writing", request):
         make_folder(request.parent)
         write_file_atomic(request, msgspec.msgpack.encode(command))

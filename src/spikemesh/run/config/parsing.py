@@ -227,5 +227,6 @@ def find_next_start(hours: Hours, now_s: float) -> str | None:
 
 def format_timestamp(time_s: float, now_s: float) -> str:
     """Format a Unix time as `14:02`, or as `21 Dec 14:02` if it is not on the same day as `now_s`."""
-    then, now = time.localtime(time_s), time.localtime(now_s)
+    then = time.localtime(time_s)
+    now = time.localtime(now_s)
     return time.strftime("%H:%M" if then[:3] == now[:3] else "%d %b %H:%M", then)

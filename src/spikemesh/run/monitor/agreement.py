@@ -53,7 +53,8 @@ class AgreementTracker:
 
     def _choose_peers(self) -> list[Peer]:
         """Prefer members, and then peers that are tracked already, so that newcomers cannot displace the rows."""
-        manifest, now_s = self._node.ledger.manifest, self._node.clock.monotonic_s()
+        manifest = self._node.ledger.manifest
+        now_s = self._node.clock.monotonic_s()
 
         def rank(peer: Peer) -> tuple[bool, bool, bytes]:
             key = peer.address.id
@@ -70,7 +71,8 @@ class AgreementTracker:
         if not is_current and (not peer.is_reachable or expected not in (None, peer.digest)):
             track.disagreeing_since_s = -math.inf
         elif is_current or (peer.digest == expected and peer.digest != track.agreed_digest):
-            track.agreed_digest, track.disagreeing_since_s = peer.digest, math.inf
+            track.agreed_digest = peer.digest
+            track.disagreeing_since_s = math.inf
         else:
             track.disagreeing_since_s = min(track.disagreeing_since_s, peer.last_seen_s)
         return peer.last_seen_s - track.disagreeing_since_s <= GRACE_S

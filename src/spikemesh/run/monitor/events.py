@@ -21,7 +21,8 @@ from spikemesh.utils.units import format_bytes, format_duration
 SMALL_DATASET_BYTES = 100_000
 MAX_LISTED = 5
 
-LOG_NAME, ROTATED_LOG_NAME = "events.jsonl", "events.older.jsonl"
+LOG_NAME = "events.jsonl"
+ROTATED_LOG_NAME = "events.older.jsonl"
 MAX_LOG_BYTES = 8 << 20
 """The size at which the event log is rotated."""
 
@@ -174,7 +175,8 @@ class DatasetLoaded(Event, frozen=True):
     has_validation_split: bool = False
 
     def describe(self) -> str:
-        total, held_out = format_bytes(self.num_bytes + self.num_held_out_bytes), format_bytes(self.num_held_out_bytes)
+        total = format_bytes(self.num_bytes + self.num_held_out_bytes)
+        held_out = format_bytes(self.num_held_out_bytes)
         lines = [f"data   {total}, of which {held_out} held out; documents: {self.num_documents}"]
         if self.has_validation_split:
             lines.append("       The held-out text is the dataset's validation split.")
@@ -329,7 +331,8 @@ class EventLog:
     """
 
     def __init__(self, folder: Path, max_bytes: int = MAX_LOG_BYTES) -> None:
-        self._path, self._rotated_path = folder / LOG_NAME, folder / ROTATED_LOG_NAME
+        self._path = folder / LOG_NAME
+        self._rotated_path = folder / ROTATED_LOG_NAME
         self._max_bytes = max_bytes
 
     def __call__(self, event: Event) -> None:

@@ -62,7 +62,8 @@ class HistoryWriter:
     """Appends samples to the history in `folder`. It raises `OSError` or `StoreError` if a write fails."""
 
     def __init__(self, folder: Path) -> None:
-        self._path, self._samples = folder / FILE_NAME, read_history(folder)
+        self._path = folder / FILE_NAME
+        self._samples = read_history(folder)
         self._is_intact = False  # A crash or a full disk can leave half a line, so the first write replaces the file.
 
     def append(self, stats: NodeStatistics, peers: tuple[PeerSample, ...] = ()) -> None:
@@ -95,7 +96,8 @@ def thin_samples(samples: Sequence[Sample]) -> list[Sample]:
 
     A sample that survives has survived all earlier calls too, so the older samples stay evenly spaced.
     """
-    older, recent = samples[:-NUM_RECENT], samples[-NUM_RECENT:]
+    older = samples[:-NUM_RECENT]
+    recent = samples[-NUM_RECENT:]
     stride = 1 << (recent[0].index // NUM_OLDER).bit_length() if older else 1
     return [*(sample for sample in older if sample.index % stride == 0), *recent]
 

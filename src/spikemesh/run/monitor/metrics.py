@@ -51,7 +51,8 @@ def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, st
     if worker.state == "paused":  # The model keeps changing, but its loss is not measured.
         return
     unit, scale = ("", 1.0) if stats.is_attached else ("_bits_per_byte", nats_to_bits(1.0))
-    loss, held_out = worker.loss_nats, worker.merged_loss_nats
+    loss = worker.loss_nats
+    held_out = worker.merged_loss_nats
     yield f"loss_train{unit}", loss and loss * scale, "Moving average of this node's training loss."
     yield f"loss_held_out{unit}", held_out and held_out * scale, "The merged model's loss on one held-out batch."
 

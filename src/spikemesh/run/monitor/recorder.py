@@ -28,7 +28,9 @@ from spikemesh.swarm.node.events import Failure, ImportantFailure
 from spikemesh.swarm.node.guests import MAX_REFUSED_GUESTS
 from spikemesh.utils.files import write_file_atomic
 
-HISTORY_PERIOD_S, ROSTER_PERIOD_S, MODEL_PERIOD_S = 1.0, 2.0, 10.0
+HISTORY_PERIOD_S = 1.0
+ROSTER_PERIOD_S = 2.0
+MODEL_PERIOD_S = 10.0
 
 MAX_CPU_FRACTION = 0.01
 """The roster and the model samples are each saved less often if they would otherwise take more of one core."""
@@ -85,12 +87,14 @@ class Recorder:
                 self._tensorboard.write(stats)
 
     async def _refresh_roster(self) -> float:
-        records, peers = self._node.ledger.records, self._describe_peers()
+        records = self._node.ledger.records
+        peers = self._describe_peers()
         return await _time_in_thread(lambda: self._save_roster(records, peers))
 
     def _describe_peers(self) -> Roster:
         """Return a roster without members. This reads state that only the event loop may touch."""
-        node, worker = self._node, self._get_statistics().worker
+        node = self._node
+        worker = self._get_statistics().worker
         refused = Counter({node.id.hex(): worker.num_unpublished if worker else 0})
         if node.context.validator is not None:
             refused.update({key.hex(): count for key, count in node.context.validator.num_refused.items()})
@@ -104,19 +108,23 @@ class Recorder:
         with self._logging_errors("the list of members"):
             if (new := msgspec.structs.replace(peers, members=members)) != self._roster:
                 write_file_atomic(self._folder / roster.FILE_NAME, msgspec.json.encode(new))
-            self._roster, self._listed_digest = new, records.digest
+            self._roster = new
+            self._listed_digest = records.digest
 
     async def _refresh_model_sample(self) -> float:
-        replica, worker = self._node.ledger.replica, self._get_statistics().worker
+        replica = self._node.ledger.replica
+        worker = self._get_statistics().worker
         if replica.accumulator.digest == self._sampled_digest or (worker and worker.state == "paused"):
             return 0.0
         self._sampled_digest = replica.accumulator.digest
         return await _time_in_thread(lambda: self._save_model_sample(replica))
 
     def _save_model_sample(self, replica: Replica) -> None:
-        ledger, accumulator = self._node.ledger, replica.accumulator
+        ledger = self._node.ledger
+        accumulator = replica.accumulator
         with self._logging_errors("a sample of the model"):
-            theta, num_updates = ledger.materialize(accumulator)[:], replica.records.num_visible
+            theta = ledger.materialize(accumulator)[:]
+            num_updates = replica.records.num_visible
             sample = self._model.sample(ledger.genesis, theta, accumulator.digest, num_updates)
             write_file_atomic(self._folder / model_sample.FILE_NAME, msgspec.json.encode(sample))
 

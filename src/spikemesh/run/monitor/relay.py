@@ -48,7 +48,10 @@ class RelayMonitor:
     """Probes the relay at `url` periodically and emits an event when its reachability changes."""
 
     def __init__(self, url: str | None, is_relayed: RelayProbe, clock: Clock, events: EventBus) -> None:
-        self._url, self._is_relayed, self._clock, self._events = url, is_relayed, clock, events
+        self._url = url
+        self._is_relayed = is_relayed
+        self._clock = clock
+        self._events = events
         self.unreachable_url = ""
         """The relay's URL while it is unreachable, and empty otherwise."""
 

@@ -43,8 +43,10 @@ class LifetimeTotals(msgspec.Struct, frozen=True):
 
 def collect_statistics(node: Node, totals: LifetimeTotals, worker: Worker | None) -> NodeStatistics:
     """Return the node's current statistics, with `totals` from its earlier starts added."""
-    replica, traffic = node.ledger.replica, node.transport.statistics()
-    manifest, proof = replica.records.manifest, node.context.proof
+    replica = node.ledger.replica
+    traffic = node.transport.statistics()
+    manifest = replica.records.manifest
+    proof = node.context.proof
     invite = None if proof is None else manifest.invites.get(proof.invite)
     return NodeStatistics(
         time_s=time.time(),

@@ -136,7 +136,8 @@ class _Gate:
     """
 
     def __init__(self, app: ASGIApp, token: str | None) -> None:
-        self._app, self._token = app, token
+        self._app = app
+        self._token = token
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         await (self._refuse(Request(scope)) or self._app)(scope, receive, send)
@@ -156,7 +157,8 @@ class _Gate:
 
 
 def _build_app(reader: StateReader, stopping: threading.Event) -> Starlette:
-    page, registry = render_page(), CollectorRegistry()
+    page = render_page()
+    registry = CollectorRegistry()
     registry.register(_NodeCollector(reader))
 
     async def get_page(_: Request) -> Response:
@@ -176,7 +178,8 @@ async def _stream_changes(reader: StateReader, stopping: threading.Event) -> Asy
     sent: State = {}
     is_last = False
     while not is_last:
-        is_last, state = stopping.is_set(), reader.read()
+        is_last = stopping.is_set()
+        state = reader.read()
         yield b"data: " + msgspec.json.encode(find_changes(sent, state)) + b"\n\n"
         sent = state
         if not stopping.is_set():
@@ -190,7 +193,8 @@ class _NodeCollector:
         self._reader = reader
 
     def collect(self) -> Iterator[Metric]:
-        stats, is_up = self._reader.read_statistics(), is_locked(self._reader.folder)
+        stats = self._reader.read_statistics()
+        is_up = is_locked(self._reader.folder)
         yield GaugeMetricFamily("spikemesh_up", "1 if the node is running.", is_up)
         if stats is not None and is_up:
             labels = {"run": stats.run_id, "node": stats.id, "role": stats.role, "version": __version__}

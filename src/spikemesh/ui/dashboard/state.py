@@ -32,7 +32,8 @@ from spikemesh.utils.units import nats_to_bits
 Value = TypeVar("Value")
 State = dict[str, Any]
 
-MAX_EVENTS, MAX_MESSAGE_CHARS = 50, 400
+MAX_EVENTS = 50
+MAX_MESSAGE_CHARS = 400
 LOG_TAIL_BYTES = 128 << 10
 
 ALSO_SHOWN_EVENTS = frozenset({"guest_update_judged"})
@@ -131,7 +132,8 @@ class _Cached(Generic[Value]):
     """Calls `read(path)` again only if the file was changed, replaced or deleted."""
 
     def __init__(self, path: Path, read: Callable[[Path], Value]) -> None:
-        self._path, self._read = path, read
+        self._path = path
+        self._read = read
         self._entry: tuple[object, Value] | None = None
 
     def __call__(self) -> Value:

@@ -51,9 +51,11 @@ def train_baselines(
 
     def train(name: str, num_shards: int, num_tokens: int) -> Baseline:
         """Train on `num_shards` of the workers' data shards, with one worker's batch size for each."""
-        config, model = run_config.replace(batch_size=num_shards * run_config.batch_size), load_initial_model(founder)
+        config = run_config.replace(batch_size=num_shards * run_config.batch_size)
+        model = load_initial_model(founder)
         runner = TBPTTRunner(corpus.get_shard(0, NUM_SHARDS // num_shards), config, seed=BASELINE_SEED + seed)
-        optimizer, step_tokens = AdamW(model, config), config.batch_size * config.seq_len
+        optimizer = AdamW(model, config)
+        step_tokens = config.batch_size * config.seq_len
         num_steps = math.ceil(num_tokens / step_tokens)
         progress.begin(f"training the {name} baseline", num_steps, "steps")
         for step in range(num_steps):

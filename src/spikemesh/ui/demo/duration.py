@@ -25,7 +25,9 @@ OVERHEAD = 1.3
 FIXED_S = 25.0
 """The time for creating the run, starting the workers and evaluating the merged model."""
 
-WARM_UP_STEPS, MEASURED_STEPS, MAX_MEASUREMENT_S = 2, 9, 10.0
+WARM_UP_STEPS = 2
+MEASURED_STEPS = 9
+MAX_MEASUREMENT_S = 10.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,7 +64,9 @@ class Workload:
 
 def measure_step_s(model: SpikingLM, config: TrainConfig) -> float:
     """Train `model` for a few single-threaded steps on random bytes, and return their median time in seconds."""
-    optimizer, rng, threads = AdamW(model, config), torch.Generator().manual_seed(0), torch.get_num_threads()
+    optimizer = AdamW(model, config)
+    rng = torch.Generator().manual_seed(0)
+    threads = torch.get_num_threads()
     batch = torch.randint(256, (config.batch_size, config.seq_len + 1), generator=rng)
     seconds = list[float]()
     torch.set_num_threads(1)

@@ -30,7 +30,9 @@ class SwarmDisplay:
     """Prints to `console`. With `live`, it redraws a table there instead of printing periodic lines."""
 
     def __init__(self, console: Console, live: Live | None, clock: Callable[[], float] = time.monotonic) -> None:
-        self._console, self._live, self._clock = console, live, clock
+        self._console = console
+        self._live = live
+        self._clock = clock
         self._start_s = self._next_line_s = clock()
 
     def update(self, rows: Sequence[Row]) -> None:

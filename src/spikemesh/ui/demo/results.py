@@ -21,7 +21,9 @@ from spikemesh.ui.display.formatting import format_bpb, format_count, format_per
 from spikemesh.utils.progress import SILENT, Progress
 from spikemesh.utils.units import format_duration
 
-SAMPLE_PROMPT, SAMPLE_BYTES, SAMPLE_TEMPERATURE = b"def ", 200, 0.6
+SAMPLE_PROMPT = b"def "
+SAMPLE_BYTES = 200
+SAMPLE_TEMPERATURE = 0.6
 FP32_BYTES = 4
 
 
@@ -72,12 +74,14 @@ def evaluate_demo(folder: Path, state: DemoState, corpus: Corpus, progress: Prog
     nodes = {name: node for name in NAMES if (node := RunFolder(folder / name).read_statistics())}
     if len(nodes) < len(NAMES) or len({node.digest for node in nodes.values()}) > 1:
         raise SpikemeshError(f"the workers did not all stop with the same digest. See the logs in {folder}.")
-    records, tokens = list(read_records(folder / FOUNDER)), Counter[str]()
+    records = list(read_records(folder / FOUNDER))
+    tokens = Counter[str]()
     for record in records:
         tokens[record.body.worker.hex()] += record.body.num_tokens
     update_bytes = sum(len(record.wire) + record.body.delta_bytes for record in records) / len(records)
     download_bytes = sum(n.received_bytes for n in nodes.values()) / sum(n.num_deltas_fetched for n in nodes.values())
-    model, num_parameters = load_model_file(folder / FOUNDER), nodes[FOUNDER].num_parameters
+    model = load_model_file(folder / FOUNDER)
+    num_parameters = nodes[FOUNDER].num_parameters
     progress.begin("generating a sample", 0)
     engine = EventEngine(*model.to_weights())
     sample = generate(engine, SAMPLE_PROMPT, num_bytes=SAMPLE_BYTES, temperature=SAMPLE_TEMPERATURE, seed=state.seed)
@@ -108,8 +112,10 @@ def evaluate_demo(folder: Path, state: DemoState, corpus: Corpus, progress: Prog
 def describe_results(results: Results) -> list[tuple[str, str]]:
     """Return (label, text) rows for the terminal and the HTML report."""
     tokens = format_count(sum(worker.num_tokens for worker in results.workers))
-    digest, encoded = results.workers[0].digest[:12], results.encoded_bytes_per_parameter
-    loss, bigram = format_bpb(results.loss_nats), format_bpb(results.bigram_loss_nats)
+    digest = results.workers[0].digest[:12]
+    encoded = results.encoded_bytes_per_parameter
+    loss = format_bpb(results.loss_nats)
+    bigram = format_bpb(results.bigram_loss_nats)
     return [
         ("Model", f"{results.num_parameters:,} trainable parameters"),
         ("Training", f"{results.num_rounds} of {results.full_rounds} rounds, {tokens} tokens"),
@@ -123,7 +129,8 @@ def describe_results(results: Results) -> list[tuple[str, str]]:
 
 
 def _describe_baselines(loss_nats: float, baselines: Baselines) -> list[tuple[str, str]]:
-    single, centralized = baselines.single_worker, baselines.centralized
+    single = baselines.single_worker
+    centralized = baselines.centralized
     rows = [
         (label, f"{format_bpb(baseline.loss_nats)} bpb on {format_count(baseline.num_tokens)} tokens, {setup}")
         for label, baseline, setup in (

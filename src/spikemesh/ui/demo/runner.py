@@ -66,7 +66,8 @@ def run_demo(
         if data is not None:  # Reject an unusable dataset before anything is deleted.
             _load_corpus(encode_path(data))
         _delete_demo(folder)
-    state, results = DemoState.load(folder, seed=seed, data=data, full=full), _read_results(folder)
+    state = DemoState.load(folder, seed=seed, data=data, full=full)
+    results = _read_results(folder)
     with _stop_cleanly(folder):
         if results is None:
             results = _train(folder, state, preset, full=full, dashboard_url=dashboard_url)
@@ -78,7 +79,8 @@ def run_demo(
 
 
 def _train(folder: Path, state: DemoState, preset: str, *, full: bool, dashboard_url: str | None) -> Results:
-    start_s, corpus = time.monotonic() - state.wall_s, _load_corpus(state.data)
+    start_s = time.monotonic() - state.wall_s
+    corpus = _load_corpus(state.data)
     folder.mkdir(parents=True, exist_ok=True)
     state.save(folder)
     if not state.num_rounds:
@@ -98,7 +100,8 @@ def _train(folder: Path, state: DemoState, preset: str, *, full: bool, dashboard
 
 def _compare(folder: Path, state: DemoState, results: Results) -> Results:
     keep_freed_memory()
-    founder, tokens = RunFolder(folder / FOUNDER), [worker.num_tokens for worker in results.workers]
+    founder = RunFolder(folder / FOUNDER)
+    tokens = [worker.num_tokens for worker in results.workers]
     with show_progress() as progress:
         baselines = train_baselines(founder, _load_corpus(state.data), tokens, seed=state.seed, progress=progress)
     return msgspec.structs.replace(results, baselines=baselines)
@@ -127,9 +130,11 @@ def _create_run(founder: RunFolder, state: DemoState, corpus: Corpus, preset: st
     workload = Workload(
         full_rounds=config.num_rounds, inner_steps=config.inner_steps, step_s=step_s, num_cores=usable_cores()
     )
-    genesis, num_rounds = founder.read_genesis(), config.num_rounds if full else workload.choose_rounds()
+    genesis = founder.read_genesis()
+    num_rounds = config.num_rounds if full else workload.choose_rounds()
     founder.write_genesis(msgspec.structs.replace(genesis, train={**genesis.train, "num_rounds": num_rounds}))
-    state.num_rounds, state.full_rounds = num_rounds, config.num_rounds
+    state.num_rounds = num_rounds
+    state.full_rounds = config.num_rounds
     print(workload.describe(num_rounds), flush=True)
 
 
@@ -149,7 +154,9 @@ def _write_results(folder: Path, results: Results) -> None:
 
 
 def _print_results(folder: Path, results: Results) -> None:
-    console, table, founder = Console(), Table.grid(padding=(0, 2)), quote_path(folder / FOUNDER)
+    console = Console()
+    table = Table.grid(padding=(0, 2))
+    founder = quote_path(folder / FOUNDER)
     for label, text in [*describe_results(results), ("Sample", results.sample.expandtabs(4).rstrip())]:
         table.add_row(Text(label, "bold"), Text(sanitize_text(text), overflow="fold"))
     console.print("", table, "")

@@ -40,7 +40,8 @@ class DemoState(msgspec.Struct, kw_only=True):
         Raises:
             SpikemeshError: If the saved demo contradicts the options. If `data` is None, any saved dataset is accepted.
         """
-        path, dataset = folder / "demo.json", encode_path(data) if data else ""
+        path = folder / "demo.json"
+        dataset = encode_path(data) if data else ""
         if not path.exists():
             return cls(seed=seed, data=dataset)
         try:

@@ -21,9 +21,13 @@ NUM_SHARDS = 4
 """The number of workers that train from the start. The late worker shares the founder's data shard."""
 
 NAMES = tuple(f"worker-{number}" for number in range(1, NUM_SHARDS + 2))
-FOUNDER, KILLED, LATE = NAMES[0], NAMES[1], NAMES[-1]
+FOUNDER = NAMES[0]
+KILLED = NAMES[1]
+LATE = NAMES[-1]
 
-KILL_AT, RESTART_AT, LATE_AT = 0.4, 0.5, 0.6
+KILL_AT = 0.4
+RESTART_AT = 0.5
+LATE_AT = 0.6
 SCHEDULE = (
     (KILL_AT, KILLED, "was killed with SIGKILL"),
     (RESTART_AT, KILLED, "was restarted"),

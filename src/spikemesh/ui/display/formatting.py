@@ -14,7 +14,8 @@ REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
 
 def format_count(count: float) -> str:
     """Format a count with at most three digits and a suffix: `999`, `1.23k`, `45.6M`."""
-    value, suffixes = float(count), ["", "k", "M", "G", "T"]
+    value = float(count)
+    suffixes = ["", "k", "M", "G", "T"]
     while value >= 999.5 and len(suffixes) > 1:
         value, suffixes = value / 1000, suffixes[1:]
     return f"{format_three_digits(value) if suffixes[0] else round(value)}{suffixes[0]}"
@@ -41,7 +42,8 @@ def format_three_digits(value: float) -> str:
 
 def draw_sparkline(values: Sequence[float]) -> str:
     """Draw one bar per value, scaled from the minimum to the maximum: `█▆▄▂▁`."""
-    low, high = min(values), max(values)
+    low = min(values)
+    high = max(values)
     scale = (len(BARS) - 1) / (high - low) if high > low else 0.0
     return "".join(BARS[round((value - low) * scale)] for value in values)
 

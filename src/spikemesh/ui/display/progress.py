@@ -35,16 +35,24 @@ class LineProgress:
     """
 
     def __init__(self, write: Callable[[str], None], clock: Clock = time.monotonic) -> None:
-        self._write, self._clock, self._lock = write, clock, threading.Lock()
+        self._write = write
+        self._clock = clock
+        self._lock = threading.Lock()
         self._start_s = self._label_start_s = clock()
         self._next_s = self._start_s + FIRST_LINE_DELAY_S
-        self._label, self._total, self._done, self._unit = "", 0, 0, ""
+        self._label = ""
+        self._total = 0
+        self._done = 0
+        self._unit = ""
 
     def begin(self, label: str, total: int, unit: str = "bytes") -> None:
         """Start a new task, which ends the previous one."""
         self.tick()
         with self._lock:
-            self._label, self._total, self._done, self._unit = sanitize_line(label), total, 0, unit
+            self._label = sanitize_line(label)
+            self._total = total
+            self._done = 0
+            self._unit = unit
             self._label_start_s = self._clock()
 
     def advance(self, amount: int) -> None:

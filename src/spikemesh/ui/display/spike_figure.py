@@ -24,7 +24,9 @@ from spikemesh.lm.inference.watch import SpikeTrace
 FORMATS = (".svg", ".png")
 """The supported file suffixes."""
 
-MARGIN, LABEL_WIDTH, RATE_WIDTH = 16.0, 106.0, 52.0
+MARGIN = 16.0
+LABEL_WIDTH = 106.0
+RATE_WIDTH = 52.0
 COLUMN_WIDTH, FONT_SIZE = 7.4, 10.5
 """The width of one byte's column, and the font size in which the byte is printed."""
 MAX_ROWS, ROW_HEIGHT = 40, 2.2
@@ -94,7 +96,8 @@ class SpikeFigure:
         if suffix not in FORMATS:
             raise ValueError(f"suffix must be '.svg' or '.png', got {suffix!r}")
         with matplotlib.rc_context(STYLE):
-            figure, data = _build_figure(self._trace), io.BytesIO()
+            figure = _build_figure(self._trace)
+            data = io.BytesIO()
             if suffix == ".png":
                 figure.savefig(data, format="png", dpi=PNG_DPI, facecolor=LIGHT["paper"])
                 return data.getvalue()
@@ -180,7 +183,8 @@ def _draw_arcs(axes: Axes, trace: SpikeTrace, arcs: Sequence[Arc], y: float) -> 
         path = Path([(start, y), (start, top), (end, top), (end, y)], [Path.MOVETO, *[Path.CURVE4] * 3])
         is_correct = trace.text[arc.start] == trace.text[arc.end]
         color, alpha = (LIGHT["accent"], 0.9) if is_correct else (LIGHT["muted"], 0.3)
-        width, zorder = 0.6 + 3 * arc.weight, 2 if is_correct else 1
+        width = 0.6 + 3 * arc.weight
+        zorder = 2 if is_correct else 1
         axes.add_patch(PathPatch(path, fill=False, edgecolor=color, alpha=alpha, linewidth=width, zorder=zorder))
     _draw_label(axes, y - 14, "copy head", "orange: correct copy")
 
