@@ -57,7 +57,7 @@ class Learner(Protocol):
         """Note how many workers took part in the round that has just ended, including this one."""
 
     def record_update(self, result: RoundResult) -> None:
-        """Note that `update` has passed the self-check, and is about to be published."""
+        """Note that the update in `result` has passed the self-check, and is about to be published."""
 
     def reset_training_state(self) -> None:
         """Forget the inner optimizer's state and this round's steps, because the unpublished changes are gone."""
