@@ -38,7 +38,7 @@ def test_every_method_with_one_worker_and_dense_updates_is_plain_training(task: 
 @pytest.mark.parametrize(("latency", "num_merges"), [(0.0, 5), (100.0, 2)])
 def test_updates_arrive_after_the_latency(task: Task, latency: float, num_merges: int) -> None:
     workers = replace(task, outer_config=OuterConfig()).make_workers(2)
-    volunteers = [emulation.Worker(worker, 1.0, time=index - 1.0) for index, worker in enumerate(workers)]
+    volunteers = [emulation.Volunteer(worker, 1.0, time=index - 1.0) for index, worker in enumerate(workers)]
     snapshots = [*emulation.run_swarm(volunteers, CONFIG, latency)]
     assert [snapshot.time for snapshot in snapshots] == [1, 2, 3, 4, 5, 6]
     assert volunteers[1].activity.total() == num_merges

@@ -24,7 +24,7 @@ from typing import Any
 from blake3 import blake3
 
 from spikemesh.diloco.hook import StepHook
-from spikemesh.lm import volunteer as training_side
+from spikemesh.lm import worker as training_side
 from spikemesh.lm.worker import TrainingSetup
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import save_admin_key
