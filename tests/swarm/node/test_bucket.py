@@ -216,6 +216,8 @@ def test_malicious_objects_are_ignored_and_retried_with_backoff(tmp_path: Path) 
 
 def test_failing_bucket_does_not_block_gossip(tmp_path: Path) -> None:
     class Refusing:
+        url = "refusing"
+
         def __getattr__(self, name: str) -> Callable[..., Any]:
             raise TransportError("access denied")
 

@@ -267,7 +267,7 @@ def test_impossible_commands_change_nothing(poisoned: PoisonedRun, run: Run) -> 
         ("invite", "alice"): "has been used already",
         ("invite", "default"): "has been used already",  # The ban has closed it.
         ("ban", "0123456789"): "no keys start with",
-        ("ban", "alice"): "Pass it with --invite",
+        ("ban", "alice"): "Pass it as an invite (--invite)",
         ("ban", admin_node): "cannot be banned",
         ("ban", KEYS[BOB]): "already banned",
         ("ban", "--invite", "nobody"): "no invite named 'nobody'",
