@@ -23,9 +23,9 @@ RECORDS = (
     *(make_update(2, seq)[0] for seq in range(1, 19)),  # enough for a comparison to split the tail into ranges
 )
 HISTORY = RECORDS[:2]
-MANIFEST = crdt.Manifest.initial(GENESIS, RUN_ID)
-REPLICA = crdt.Replica(crdt.RecordSet(MANIFEST).insert(RECORDS), crdt.Accumulator.zero(NUM_COORDINATES))
-MANIFEST = replace(MANIFEST.body, revision=1, num_updates=len(HISTORY), pages=(describe_page(HISTORY),))
+INITIAL_MANIFEST = crdt.Manifest.initial(GENESIS, RUN_ID)
+REPLICA = crdt.Replica(crdt.RecordSet(INITIAL_MANIFEST).insert(RECORDS), crdt.Accumulator.zero(NUM_COORDINATES))
+MANIFEST = replace(INITIAL_MANIFEST.body, revision=1, num_updates=len(HISTORY), pages=(describe_page(HISTORY),))
 PEER = codec.PeerInfo(id=peer_id(1), addresses=("10.0.0.1:80", "[fe80::1%2]:443"), relay_url="https://relay.example")
 
 
@@ -59,7 +59,7 @@ def make_manifests() -> list[bytes]:
         banned=tuple(sorted(map(peer_id, (2, 3)))),
         removals=(Removal(0, 1, "retracted"), Removal(1, 2, "rolled back")),
     )
-    return [encode(manifest) for manifest in (replace(MANIFEST.body, revision=1), MANIFEST, moderated)]
+    return [encode(manifest) for manifest in (replace(INITIAL_MANIFEST.body, revision=1), MANIFEST, moderated)]
 
 
 def make_pages() -> list[bytes]:

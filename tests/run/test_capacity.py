@@ -20,7 +20,7 @@ from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in thi
 
 TINY = estimate_footprint(load_preset("tiny"))
 ROUNDS = load_preset("tiny").train.num_rounds
-VOLUNTEER_BYTES = TINY.estimate_folder_bytes(ROUNDS, keep_gb=4)
+WORKER_BYTES = TINY.estimate_folder_bytes(ROUNDS, keep_gb=4)
 FOLLOWER_BYTES = Footprint(TINY.num_parameters, TINY.topk_fraction).estimate_folder_bytes(ROUNDS, keep_gb=4)
 
 
@@ -60,14 +60,14 @@ def test_init_refuses_only_if_the_initial_weights_do_not_fit(
     set_free_bytes(monkeypatch, TINY.initial_bytes)
     monkeypatch.setattr("spikemesh.run.capacity.available_memory_bytes", lambda: 100_000)
     assert run(*command)[0] == 0
-    assert f"a volunteer needs about {format_bytes(VOLUNTEER_BYTES)} of disk space" in caplog.text
+    assert f"a worker needs about {format_bytes(WORKER_BYTES)} of disk space" in caplog.text
     assert "of memory, but only 100 kB is available" in caplog.text
 
 
 @pytest.mark.parametrize(
     ("options", "free_bytes", "exit_code", "message"),
     [
-        ((), VOLUNTEER_BYTES - 1, 5, f"a volunteer needs about {format_bytes(VOLUNTEER_BYTES)}"),
+        ((), WORKER_BYTES - 1, 5, f"a worker needs about {format_bytes(WORKER_BYTES)}"),
         (("--no-train",), FOLLOWER_BYTES - 1, 5, f"does not train needs about {format_bytes(FOLLOWER_BYTES)}"),
         (("--no-train",), FOLLOWER_BYTES, 1, "of memory, but only 1.00 kB is available"),
     ],
@@ -96,7 +96,7 @@ def test_a_restart_counts_what_the_folder_holds(
 ) -> None:
     set_free_bytes(monkeypatch, FOLLOWER_BYTES - TINY.initial_bytes)
     check_join(founder.path, founder.read_genesis(), state_bytes=None, keep_gb=4)
-    assert "if this run has 100 volunteers" in caplog.text
+    assert "if this run has 100 workers" in caplog.text
     with pytest.raises(StoreFull):
         check_join(founder.path.with_name("new"), founder.read_genesis(), state_bytes=None, keep_gb=4)
 
@@ -104,7 +104,7 @@ def test_a_restart_counts_what_the_folder_holds(
 def test_the_disk_of_an_attached_run_is_checked(founder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     genesis = replace(founder.read_genesis(), is_attached=True, train={"sync_every": 5})
     set_free_bytes(monkeypatch, TINY.initial_bytes)
-    with pytest.raises(StoreFull, match=r"a volunteer needs .* another disk\.$"):
+    with pytest.raises(StoreFull, match=r"a worker needs .* another disk\.$"):
         check_join(founder.path, genesis, state_bytes=0, keep_gb=4)
 
 

@@ -29,7 +29,7 @@ MISSING_FOLDER = Path("/nonexistent")
 
 def make_statistics(*, spike_rate: float = 0.2, **changes: object) -> Any:
     """Return made-up statistics of a training node."""
-    volunteer = WorkerStatistics(
+    worker = WorkerStatistics(
         state="training",
         round=11,
         num_rounds=60,
@@ -41,7 +41,7 @@ def make_statistics(*, spike_rate: float = 0.2, **changes: object) -> Any:
         eta_s=720.0,
         spike_rate=spike_rate,
     )
-    fields = {"volunteer": volunteer, "num_records": 120, "num_updates": 120, "role": "member"}
+    fields = {"worker": worker, "num_records": 120, "num_updates": 120, "role": "member"}
     return replace(statistics.make_statistics(), **fields | changes)
 
 

@@ -62,7 +62,7 @@ def test_volunteer_shuts_down_gracefully(tmp_path: Path, text: Path, request_sto
 
 def start_join(code: str, *arguments: str, **options: object) -> subprocess.Popen[str]:
     """Start `spikemesh join` in a subprocess that first runs the Python source `code`."""
-    program = f"import sys, time\nfrom spikemesh.lm import volunteer\n{code}\nfrom spikemesh.ui.cli import main\nmain()"
+    program = f"import sys, time\nfrom spikemesh.lm import worker\n{code}\nfrom spikemesh.ui.cli import main\nmain()"
     command = [sys.executable, "-c", program, "join", *arguments, *BIND]
     pipes: dict[str, object] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "cwd": ROOT, "text": True}
     return subprocess.Popen(command, **{**pipes, **options})  # type: ignore[call-overload, no-any-return]
@@ -81,7 +81,7 @@ HANGS = "(lambda *_: print('now', flush=True) or time.sleep(3600))"
 def test_shutdown_does_not_wait_for_slow_startup(tmp_path: Path, text: Path) -> None:
     folder = create_fake_run(tmp_path / "node").path
     process = start_join(
-        f"volunteer.plan_device = lambda training, _: training; volunteer.build_trainer = {HANGS}",
+        f"worker.plan_device = lambda training, _: training; worker.build_trainer = {HANGS}",
         *(str(folder), "--data", str(text)),
     )
     read_until(process, "now")
@@ -93,7 +93,7 @@ def test_shutdown_does_not_wait_for_slow_startup(tmp_path: Path, text: Path) -> 
 def test_second_signal_exits_immediately(tmp_path: Path, text: Path) -> None:
     folder = create_fake_run(tmp_path / "node").path
     process = start_join(
-        "volunteer.plan_device = lambda training, _: training; volunteer.build_trainer = lambda *_: time.sleep(3600); "
+        "worker.plan_device = lambda training, _: training; worker.build_trainer = lambda *_: time.sleep(3600); "
         f"import spikemesh.swarm.transport.p2p; spikemesh.swarm.transport.p2p.P2PTransport.close = {HANGS}",
         *(str(folder), "--data", str(text)),
     )

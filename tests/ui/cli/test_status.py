@@ -38,7 +38,7 @@ def make_worst_case_statistics(time_s: float) -> NodeStatistics:
                 id=AUTHOR, name=name, version="v" * 32, is_reachable=True, since_last_seen_s=3.0, num_records_behind=2
             ),
         ),
-        signers=(
+        workers=(
             WorkerShare(id=AUTHOR, num_updates=12),
             WorkerShare(id="0" * 64, num_updates=36),
         ),
