@@ -94,7 +94,7 @@ def test_log_lists_updates_and_marks_unverified_losses(poisoned: PoisonedRun, ru
     entries = run_json(run, "admin", "log", poisoned.path)
     assert entries == to_json(spikemesh.open(poisoned.path).log())
     assert tuple(entry["id"] for entry in entries) == poisoned.ids
-    assert [entry["signer"] for entry in entries[2:]] == [*KEYS.values()]
+    assert [entry["worker"] for entry in entries[2:]] == [*KEYS.values()]
     assert entries[0]["loss_change_nats"] < 0 < entries[0]["time_s"] and entries[0]["num_bytes"] > 0
     assert run_json(run, "admin", "log", poisoned.path, "-n", "2") == entries[-2:]
     code, out, _ = run("admin", "log", poisoned.path)
