@@ -99,7 +99,7 @@ def test_log_lists_updates_and_marks_unverified_losses(poisoned: PoisonedRun, ru
     assert run_json(run, "admin", "log", poisoned.path, "-n", "2") == entries[-2:]
     code, out, _ = run("admin", "log", poisoned.path)
     row = next(line for line in out.splitlines() if line.startswith(poisoned.poison[:10]))
-    assert code == 0 and "alice" in row and "-0.721*" in row and "* as reported by the signer" in out
+    assert code == 0 and "alice" in row and "-0.721*" in row and "* as reported by the worker" in out
 
 
 def test_measured_log_exposes_the_lying_update(poisoned: PoisonedRun, run: Run) -> None:
