@@ -94,6 +94,7 @@ class PowerCutSimulation:
                 announce(records)
 
             session.node.gossip.announce = log_and_announce  # type: ignore[method-assign]
+            session.node.admission.manifest_listeners.insert(0, lambda *_: log())
             log()  # Peers can download the stored records from now on.
 
         LIBRARY.faults_trace(trace)

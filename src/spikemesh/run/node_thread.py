@@ -42,6 +42,7 @@ class NodeThread:
     Attributes:
         folder: The node's folder. Its path is absolute, because the program may change its working directory.
         is_attached: Whether the node belongs to a `Swarm`, which must be the one to stop it.
+        ended: Resolves when the node has stopped, with the error that stopped it if there was one.
     """
 
     def __init__(self, plan: JoinPlan, on_event: Callable[[Event], None] | None, *, is_attached: bool = False) -> None:
@@ -56,7 +57,7 @@ class NodeThread:
         self.ended: Future[None] = Future()
         self._stop_requested = threading.Event()
         self._request_stop: Callable[[], None] = lambda: None
-        self.done: Future[None] = Future()
+        self._trained: Future[None] = Future()  # Resolves when all rounds are trained, or when none can be.
         if (other := _RUNNING.setdefault(self._key, self)) is not self:
             raise other.make_busy_error()
         threading.Thread(target=self._run, name="spikemesh node", daemon=True).start()
@@ -65,6 +66,11 @@ class NodeThread:
         except KeyboardInterrupt:  # Nobody else could stop the node, which would keep its folder locked.
             self.request_stop()
             raise
+
+    @property
+    def may_train(self) -> bool:
+        """False once training has finished, or the node has stopped or found that it cannot train."""
+        return not self._trained.done()
 
     def make_busy_error(self) -> StoreBusy:
         """Return the error for another attempt to use this node's folder."""
@@ -82,7 +88,7 @@ class NodeThread:
         end_s = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
         reported = None
         while True:
-            is_done = wait([self.done], min(PROGRESS_PERIOD_S, end_s - time.monotonic())).done
+            is_done = wait([self._trained], min(PROGRESS_PERIOD_S, end_s - time.monotonic())).done
             stats = None if on_progress is None else self.folder.read_statistics()
             # Until the node has caught up with the run, the folder has the statistics of its previous start.
             if on_progress and stats and stats.time_s >= self._start_s and (worker := stats.worker):
@@ -91,7 +97,7 @@ class NodeThread:
                     on_progress(str(ProgressUpdate.from_statistics(stats)))
                 reported = position
             if is_done:
-                return self.done.result()
+                return self._trained.result()
             if time.monotonic() >= end_s:
                 raise TimeoutError(f"training has not finished within {timeout_s:g} s. The node is still running")
 
@@ -99,6 +105,10 @@ class NodeThread:
         """Stop the node and wait for it. Re-raise the error that stopped it, if any."""
         self.request_stop()
         self.ended.result()
+
+    def wait_until_ended(self) -> None:
+        """Wait until the node has stopped, without raising the error that stopped it."""
+        wait([self.ended])
 
     def submit(self, work: Coroutine[None, None, None]) -> Future[None]:
         """Run `work` in the node's event loop."""
@@ -117,7 +127,7 @@ class NodeThread:
                 error = error.exceptions[0]
             error = first_expected_error(error) or error
         del _RUNNING[self._key]
-        for future in (self._started, self.done):
+        for future in (self._started, self._trained):
             if not future.done():
                 future.set_exception(error or SpikemeshError("the node stopped before training finished"))
         if error is None:
@@ -129,10 +139,10 @@ class NodeThread:
         match event:
             case NodeStarted() if not self._started.done():  # The node starts again if it takes a new key.
                 self._started.set_result(None)
-            case TrainingFinished() if not self.done.done():  # Training finishes again after a rollback.
-                self.done.set_result(None)
-            case NotAdmitted() | NeedsTrainingScript() if not self.done.done():
-                self.done.set_exception(SpikemeshError(event.describe(), *event.get_remedies()))
+            case TrainingFinished() if not self._trained.done():  # Training finishes again after a rollback.
+                self._trained.set_result(None)
+            case NotAdmitted() | NeedsTrainingScript() if not self._trained.done():
+                self._trained.set_exception(SpikemeshError(event.describe(), *event.get_remedies()))
 
     async def _run_until_stopped(self, work: Coroutine[None, None, None]) -> None:
         task = asyncio.ensure_future(work)

@@ -85,6 +85,7 @@ async def run_session(folder: Path, seed: int, log_fd: int, announced: Sequence[
             os.write(log_fd, f"{ledger.manifest.body.revision} {' '.join(r.id.hex() for r in records)}\n".encode())
 
         node.gossip.announce = log  # type: ignore[method-assign]
+        node.gossip.announce_manifest = lambda: log(())  # type: ignore[method-assign]
         for signed in UPSTREAM.manifests:
             assert await node.catch_up.adopt(signed, [UPSTREAM])
         # With a new seed, a round that is trained twice yields two different updates.

@@ -23,7 +23,7 @@ from spikemesh.checkpoint.io.source import Tensor, TensorView
 from spikemesh.checkpoint.io.tiles import Bytes, iter_tiles
 from spikemesh.kernels import ALL_DTYPES
 
-VALUES_SUFFIX, MASK_SUFFIX = "_orig", "_mask"
+VALUES_SUFFIX, PRUNING_MASK_SUFFIX = "_orig", "_mask"
 """The suffixes that `torch.nn.utils.prune` appends to a weight's name. The weight is the product of the two tensors."""
 MAX_TIEABLE = 32
 """Tied weights are not detected if more than this many tensors are named like an embedding or an LM head.
@@ -65,7 +65,9 @@ def _has_submodel(table: TensorTable, name: str) -> bool:
 def find_pruned(table: TensorTable) -> list[str]:
     """Return the names of the weights that the table stores as values and a binary mask."""
     names = (name.removesuffix(VALUES_SUFFIX) for name in table.tensors if name.endswith(VALUES_SUFFIX))
-    pairs = {name: (table.tensors[name + VALUES_SUFFIX], table.tensors.get(name + MASK_SUFFIX)) for name in names}
+    pairs = {
+        name: (table.tensors[name + VALUES_SUFFIX], table.tensors.get(name + PRUNING_MASK_SUFFIX)) for name in names
+    }
     return [
         name
         for name, (values, mask) in pairs.items()
@@ -95,10 +97,12 @@ def apply_pruning_masks(tables: Sequence[TensorTable]) -> list[TensorTable]:
         tensors = dict(table.tensors)
         for name in find_pruned(table):
             values = tensors.pop(name + VALUES_SUFFIX)
-            mask = tensors.pop(name + MASK_SUFFIX)
+            mask = tensors.pop(name + PRUNING_MASK_SUFFIX)
             read = partial(_read_masked, values, mask)
             weight = TensorView(name=values.name, dtype=values.dtype, shape=values.shape, read=read)
-            tensors |= {name: weight} if name in names else {name + VALUES_SUFFIX: weight, name + MASK_SUFFIX: mask}
+            tensors |= (
+                {name: weight} if name in names else {name + VALUES_SUFFIX: weight, name + PRUNING_MASK_SUFFIX: mask}
+            )
         return replace(table, tensors=tensors)
 
     return [*map(apply_masks, tables)]

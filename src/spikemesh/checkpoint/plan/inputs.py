@@ -46,6 +46,7 @@ from spikemesh.checkpoint.plan.tensors import Plan, plan_merge
 from spikemesh.checkpoint.plan.weights import fit_weights
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY, TASK_ARITHMETIC, MergeRecipe, Source, read_recipe
 from spikemesh.errors import CheckpointError, InvalidOption
+from spikemesh.kernels.merge.methods import METHODS, UNWEIGHTED_METHODS
 
 PASS_EXTRA = {
     "base": Remedy("pass the base of that merge", base=...),
@@ -309,8 +310,8 @@ class InputResolver:
 def _fit_source_weights(sources: Sequence[SourceCheckpoint], method: str) -> tuple[list[SourceCheckpoint], bool]:
     """Return the sources with weights that fit the merge kernel, and whether the weights had to be rounded."""
     exact = [source.weight for source in sources]
-    if method == "max-magnitude" and len(set(exact)) > 1:
-        raise ValueError("max-magnitude selects one value instead of averaging, so it does not accept weights")
+    if METHODS[method] in UNWEIGHTED_METHODS and len(set(exact)) > 1:
+        raise ValueError(f"{method} selects one value instead of averaging, so it does not accept weights")
     weights, rounded = fit_weights(exact, absolute=method == "sum")
     return [replace(source, weight=weight) for source, weight in zip(sources, weights, strict=True)], rounded
 

@@ -1,7 +1,10 @@
 """Plan a merge: decide how to produce each output tensor from the names, dtypes and shapes of the inputs.
 
-The inputs in this module are the merge's sources, and a weight is always a merge coefficient. The default merge method
-skips some values, such as zeros. The *mask* file marks the elements at which no value is skipped.
+A tensor is copied if only one input may supply it, refused if its inputs conflict, and merged otherwise. The inputs in
+this module are the merge's sources, and a weight is always a merge coefficient.
+
+The default method, the active mean, averages only the inputs that have changed an element from the base, or from zero
+if there is no base. The optional mask file marks the elements at which all inputs count anyway.
 
 A *table* holds one checkpoint's tensors, renamed so that corresponding tensors have the same name in all tables.
 """
@@ -11,6 +14,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import compress
 
 from spikemesh.advice import Remedy
 from spikemesh.checkpoint.hf.quantization import find_integer_scale
@@ -23,13 +27,11 @@ from spikemesh.checkpoint.hf.tensor_names import (
     strip_nested_wrappers,
     unify_names,
 )
-from spikemesh.checkpoint.hf.tied_and_pruned import MASK_SUFFIX, add_tied_aliases, apply_pruning_masks, find_pruned
-from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorInfo
-from spikemesh.checkpoint.plan.options import ResolvedOptions
-from spikemesh.checkpoint.recipe import DTYPES
-from spikemesh.errors import CheckpointError
-from spikemesh.kernels import ALL_DTYPES, DType, Method
-from spikemesh.kernels.merge.methods import METHODS
+from spikemesh.checkpoint.hf.tied_and_pruned import PRUNING_MASK_SUFFIX, add_tied_aliases, apply_pruning_masks,
+find_pruned from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorInfo from
+spikemesh.checkpoint.plan.options import ResolvedOptions from spikemesh.checkpoint.recipe import DTYPES from
+spikemesh.errors import CheckpointError from spikemesh.kernels import ALL_DTYPES, DType, Method from
+spikemesh.kernels.merge.methods import METHODS
 
 MASK_NAMES = ("{}", "{}_mask", "{}.mask")
 """The names that a tensor's mask may have in a mask file. `torch.nn.utils.prune` writes `weight_mask`."""
@@ -147,8 +149,9 @@ def plan_merge(
     input_names = {name for table in tables for name in table.tensors}
     mask_table = None if mask is None else rename_to_match(mask, input_names, MASK_SUFFIXES)
     planner = _Planner(tables, base_table, mask_table, options)
-    masks = {name + MASK_SUFFIX for name in pruned}
-    planned = [_make_mask_union(tensor) if tensor.name in masks else tensor for tensor in planner.plan_tensors()]
+    pruning_masks = {name + PRUNING_MASK_SUFFIX for name in pruned}
+    planned = planner.plan_tensors()
+    planned = [_make_mask_union(tensor) if tensor.name in pruning_masks else tensor for tensor in planned]
     used_tables = [table for table in (*tables, base_table, mask_table) if table is not None]
     return Plan(
         tensors=planned,
@@ -182,20 +185,26 @@ def _make_mask_union(mask: MergedTensor) -> MergedTensor:
 
 
 def _make_average(tensor: MergedTensor) -> MergedTensor:
-    """Plan a running statistic as a weighted average, because extrapolation can make a variance negative.
+    """Plan a running statistic as a weighted average, because extrapolation can make a variance negative."""
+    is_positive = [weight > 0 for weight in tensor.weights]
+    if any(is_positive):
+        sources = tuple(compress(tensor.sources, is_positive))
+        tensor = replace(tensor, sources=sources, weights=tuple(compress(tensor.weights, is_positive)))
+    elif tensor.base is not None:  # Every input is subtracted, so the base's statistics are the best guess.
+        tensor = replace(tensor, sources=((BASE_INDEX, tensor.base),), weights=(1,), base=None)
+    else:
+        tensor = replace(tensor, weights=(1,) * len(tensor.sources))
+    return replace(tensor, method=_choose_averaging_method(tensor), is_statistic=True)
 
-    Inputs with negative weights are left out. A sum that only interpolates between the base and the inputs is already
-    such an average. As in "active-mean", an input that has not changed the base's statistics does not dilute the rest.
-    """
-    terms = [(source, weight) for source, weight in zip(tensor.sources, tensor.weights, strict=True) if weight > 0]
-    if not terms and tensor.base is not None:
-        terms = [((BASE_INDEX, tensor.base), 1)]
-        tensor = replace(tensor, base=None)
-    sources, weights = zip(*(terms or [(source, 1) for source in tensor.sources]), strict=True)
-    method = Method.MEAN if tensor.base is None or tensor.method == Method.MEAN else Method.ACTIVE_MEAN
-    if tensor.method == Method.SUM and tensor.base is not None and sum(weights) <= tensor.divisor:
-        method = Method.SUM
-    return replace(tensor, sources=sources, weights=weights, method=method, is_statistic=True)
+
+def _choose_averaging_method(tensor: MergedTensor) -> Method:
+    """Return a method whose result lies between the values of the inputs and the base, given positive weights."""
+    if tensor.base is None or tensor.method == Method.MEAN:
+        return Method.MEAN
+    only_interpolates = tensor.method == Method.SUM and sum(tensor.weights) <= tensor.divisor
+    if only_interpolates:
+        return Method.SUM
+    return Method.ACTIVE_MEAN  # An input that has kept the base's statistics must not dilute the others.
 
 
 class _Planner:
@@ -239,13 +248,15 @@ class _Planner:
         sources = [(i, table.tensors[name]) for i, table in enumerate(self._inputs) if name in table.tensors]
         base_tensor = self._base.tensors.get(name) if self._base is not None else None
         allowed = options.get_allowed_sources(name)
+        is_restricted = allowed is not None  # The user has said which inputs may supply this tensor.
         if allowed is not None:
             sources = [(index, tensor) for index, tensor in sources if index in allowed]
-        if base_tensor is not None and (allowed == ONLY_BASE or (not sources and allowed is None)):
+        is_from_base = allowed == ONLY_BASE if is_restricted else not sources
+        if base_tensor is not None and is_from_base:
             yield self._plan_copy(name, BASE_INDEX, base_tensor)
         elif not sources:
             self._conflicts.append(f"{name[:200]!r} is missing from the input that was selected for it")
-        elif len(sources) == 1 and allowed is not None:
+        elif len(sources) == 1 and is_restricted:
             yield self._plan_copy(name, *sources[0])
         elif self._check_compatible(name, sources, base_tensor):
             planned = self._plan_combination(name, sources, base_tensor)

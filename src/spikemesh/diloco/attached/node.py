@@ -1,4 +1,8 @@
-"""Start and stop the node of an attached model. With several ranks, only rank 0 has one."""
+"""Start and stop the node of an attached model. With several ranks, only rank 0 has one.
+
+Three threads take part. The user's thread trains, and calls `AttachedNode`. The node's thread talks to peers. A third
+thread runs the step hook's jobs, such as publishing a round, on the `Mirror`, which is a float32 copy of the weights.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,8 @@ logger = logging.getLogger("spikemesh")
 MAX_LAG = 0.25
 """The fraction of a round that the loop may train while the previous round is being published.
 
-The outer step's momentum assumes that training corrects it before the next update, so it must not arrive later.
+The outer step overshoots on purpose, by its momentum, and relies on the next round to correct that. Its result must
+therefore reach the model early in that round.
 """
 
 MAX_WAIT_S = 30.0
@@ -96,6 +101,8 @@ class AttachedNode:
     """
 
     learner: AttachedLearner
+    _session: NodeSession
+    """Set by the node's thread in `make_worker`. The constructor waits for that in `_start_training`."""
 
     def __init__(self, model: AttachedModel, run: str | Path, folder: Path | None, settings: Settings) -> None:
         _check_arguments(run, folder, settings)
@@ -165,7 +172,7 @@ class AttachedNode:
     def _start_training(self) -> None:
         """Wait until the node has caught up with the run, and load the merged weights into the model."""
         while self._latest_jobs is None:
-            if self._thread.done.done():
+            if not self._thread.may_train:
                 raise self._explain_failed_start()
             time.sleep(POLL_S)
         jobs = self._latest_jobs
@@ -187,13 +194,15 @@ class AttachedNode:
         error = self._thread.ended.exception() if self._thread.ended.done() else None
         if error is not None:
             return error
+        # The node is still running, so it has not failed. It may only follow the run.
         return TicketError("the ticket has no invite. Ask the run's admin for a ticket with an invite.")
 
     def _wait_for_workers(self) -> None:
         def is_incomplete() -> bool:
             node = self._session.node
             num_others = sum(peer.is_training for peer in node.find_members())
-            return 1 + num_others < self._settings.workers and not node.ledger.records.num_visible
+            has_run_started = node.ledger.records.num_visible > 0  # The others may have come and gone.
+            return 1 + num_others < self._settings.workers and not has_run_started
 
         if is_incomplete() and self._session.node.role == "admin":
             # The script is blocked here, so the user needs a command for another terminal.
@@ -219,7 +228,8 @@ class AttachedNode:
         self._losses.answer(self.learner.compute_loss)
         if not self.learner.is_mirror_intact:
             self._jobs.fail(make_loop_error())
-        elif self._latest_jobs is not None and self._latest_jobs is not self._jobs:  # The node has taken a new key.
+        elif self._latest_jobs is not None and self._latest_jobs is not self._jobs:
+            # The node has restarted with a new key, because a copy of its folder was using the old one.
             self._start_hook(self._latest_jobs)
         if not self._jobs.is_open:
             return
@@ -265,7 +275,7 @@ class AttachedNode:
             if is_flushed and self._is_running():
                 self._wait_for_delivery(timeout_s)
             self._thread.request_stop()
-            self._wait_while(lambda: True)
+            self._wait_while(self._is_running)  # Its last job may need a loss, which only this thread can measure.
         finally:
             self.abort()
         self._thread.ended.result()
@@ -288,7 +298,10 @@ class AttachedNode:
         end_s = time.monotonic() + timeout_s
 
         def is_flushed() -> bool:
-            return self._hook.job is None and not self._hook.is_done and not self.learner.is_round_over
+            is_publishing = self._hook.job is not None
+            has_unpublished_steps = self.learner.is_round_over  # While finishing, any step completes a round.
+            was_cut_short = self._hook.is_done
+            return not (is_publishing or has_unpublished_steps or was_cut_short)
 
         def has_timed_out() -> bool:
             return self._jobs.worker.rounds.is_blocked and time.monotonic() > end_s
@@ -321,7 +334,7 @@ class AttachedNode:
         """Stop the node without touching the model."""
         self._thread.request_stop()
         self._losses.close()
-        self._thread.ended.exception()
+        self._thread.wait_until_ended()
 
     # --- In the node's threads
 

@@ -49,7 +49,9 @@ def group_sizes(num_sent: Integers) -> Integers:
     groups = num_groups(num_sent)
     sizes = np.full(int(groups.sum()), GROUP_VALUES, np.int64)
     nonempty = groups > 0
-    sizes[np.cumsum(groups)[nonempty] - 1] = (num_sent - (groups - 1) * GROUP_VALUES)[nonempty]
+    last_groups = np.cumsum(groups) - 1  # Only the last group of a chunk can be smaller.
+    last_sizes = num_sent - (groups - 1) * GROUP_VALUES
+    sizes[last_groups[nonempty]] = last_sizes[nonempty]
     return sizes
 
 

@@ -40,6 +40,9 @@ class Method(IntEnum):
 METHODS: Mapping[str, Method] = {method.name.lower().replace("_", "-"): method for method in Method}
 """The merge methods by the name that options and recipes use."""
 
+UNWEIGHTED_METHODS = frozenset({Method.MAX_MAGNITUDE})
+"""The methods that select a value instead of averaging. A merge refuses weights for them."""
+
 SUMMARIES: Mapping[Method, str] = {
     Method.ACTIVE_MEAN: "the mean of the nonzero values",
     Method.MEAN: "the mean, including zeros",

@@ -1,7 +1,8 @@
 """The state dict hooks of `SpikingLM`.
 
-The blocks of a projection have the same shape for every `shuffle_seed`, but connect other neurons. A state dict
-therefore holds the seed as a scalar, and loading checks it. Dense matrices need no seed, because their zeros show it.
+The blocks of a projection have the same shape for every `shuffle_seed`, but connect different neurons. A state
+dict therefore holds the seed as a scalar, and loading checks it. A dense matrix needs no seed, because the positions of
+its nonzero weights say which neurons are connected.
 """
 
 from __future__ import annotations

@@ -74,10 +74,13 @@ class AdamW:
 
     def step(self, lr: float) -> None:
         """Update the parameters from their gradients, and then clear the gradients."""
+        beta1 = self._train_config.beta1
+        if self.in_swarm and self._train_config.swarm_beta1:  # The outer step then adds momentum of its own.
+            beta1 = self._train_config.swarm_beta1
         for group, names in self._groups.items():
             options = {
                 "lr": lr * group.lr_multiplier,
-                "beta1": (self.in_swarm and self._train_config.swarm_beta1) or self._train_config.beta1,
+                "beta1": beta1,
                 "beta2": self._train_config.beta2,
                 "eps": EPSILON,
                 "weight_decay": group.weight_decay,
@@ -165,8 +168,8 @@ def _get_param_group(name: str, graph: Graph, train_config: TrainConfig) -> _Par
         return _ParamGroup(1.0, 0.0)
     projection = graph.projections[name]
     multiplier = train_config.head_lr_mult if projection.target == READOUT else 1.0
-    if projection.target == STREAM:
+    if projection.target == STREAM:  # Every layer adds to the residual stream, so their changes add up.
         multiplier /= graph.num_layers**train_config.depth_lr_exponent
-    if train_config.lr_base_fan_in:
+    if train_config.lr_base_fan_in:  # As in muP, a wider layer needs smaller steps for the same change in its output.
         multiplier *= train_config.lr_base_fan_in / projection.fan_in
     return _ParamGroup(multiplier, train_config.weight_decay)

@@ -69,16 +69,16 @@ class Recorder:
                 if model_sample.can_sample(self._node.ledger.genesis):
                     group.create_task(_repeat(self._refresh_model_sample, MODEL_PERIOD_S))
                 while True:
-                    self._save_sample()
+                    self._save_statistics()
                     await asyncio.sleep(HISTORY_PERIOD_S)
         finally:
-            self._save_sample()
-            self._save_roster(self._node.ledger.records, self._describe_peers())
+            self._save_statistics()
+            self._save_roster(self._node.ledger.records, self._start_roster())
             if self._tensorboard is not None:
                 with self._logging_errors("the TensorBoard log"):
                     self._tensorboard.close()
 
-    def _save_sample(self) -> None:
+    def _save_statistics(self) -> None:
         stats = self._get_statistics()
         with self._logging_errors("the history"):
             self._history.append(stats, self._agreement.sample())
@@ -88,10 +88,10 @@ class Recorder:
 
     async def _refresh_roster(self) -> float:
         records = self._node.ledger.records
-        peers = self._describe_peers()
+        peers = self._start_roster()
         return await _time_in_thread(lambda: self._save_roster(records, peers))
 
-    def _describe_peers(self) -> Roster:
+    def _start_roster(self) -> Roster:
         """Return a roster without members. This reads state that only the event loop may touch."""
         node = self._node
         worker = self._get_statistics().worker

@@ -130,7 +130,7 @@ class Admission:
 
     Args:
         offload: Runs blocking work outside the event loop.
-        on_change: Called with the inserted records after each insert, and with no records after each new manifest.
+        on_insert: Called with the inserted records after each insert.
     """
 
     def __init__(
@@ -141,14 +141,14 @@ class Admission:
         peers: PeerTable,
         offload: Offload,
         events: EventBus,
-        on_change: Callable[[Sequence[Record]], None],
+        on_insert: Callable[[Sequence[Record]], None],
     ) -> None:
         self._ledger = ledger
         self._transport = transport
         self._peers = peers
         self._offload = offload
         self._events = events
-        self._on_change = on_change
+        self._on_insert = on_insert
         self._changed = asyncio.Condition()
         self._fetch_slots = FairSlots(MAX_FETCHES)
         self._sender_limits: WeakValueDictionary[tuple[bytes, bool], asyncio.Semaphore] = WeakValueDictionary()
@@ -203,7 +203,7 @@ class Admission:
         """Insert those of `records` that count, and return them. `deltas` holds their validated deltas by hash."""
         inserted = await self.change(self._ledger.insert, records, deltas)
         if inserted:
-            self._on_change(inserted)
+            self._on_insert(inserted)
         return inserted
 
     async def adopt(self, make_manifest: Callable[[], Manifest]) -> None:
@@ -219,7 +219,6 @@ class Admission:
             self.missing_deltas.clear()
             for listener in self.manifest_listeners:
                 listener(*manifests)
-            self._on_change(())
 
     async def download(
         self, digest: bytes, num_bytes: int, sources: Sequence[Source], *, ask_others: bool = True
@@ -326,7 +325,7 @@ class Admission:
                         continue
                     inserted = await self.change(self._insert_downloaded)
                     if inserted:
-                        self._on_change(inserted)
+                        self._on_insert(inserted)
             finally:
                 for fetch in fetches:
                     fetch.cancel()

@@ -20,7 +20,7 @@ from collections.abc import Sequence
 
 from spikemesh import __version__
 from spikemesh.swarm.codec import Hello, Verdict, sign_proof
-from spikemesh.swarm.crdt import Rank, Record
+from spikemesh.swarm.crdt import Manifest, Rank, Record
 from spikemesh.swarm.node.admin import Admin
 from spikemesh.swarm.node.admission import Admission
 from spikemesh.swarm.node.backends.base import NodeContext, SyncBackend
@@ -106,8 +106,9 @@ class Node:
             peers=self.peers,
             offload=offload,
             events=self.events,
-            on_change=self._on_change,
+            on_insert=self._announce_records,
         )
+        self.admission.manifest_listeners.append(self._announce_manifest)
         self.catch_up = CatchUp(ledger, self.admission, self.peers, clock, self.events, offload)
         self.context = NodeContext(
             identity=identity,
@@ -310,10 +311,17 @@ class Node:
             proof=self.context.proof,
         )
 
-    def _on_change(self, records: Sequence[Record]) -> None:
-        replica = self.ledger.replica
-        self.events.emit(
-            AccumulatorUpdated(num_updates=replica.records.num_visible, digest=replica.accumulator.digest.hex())
-        )
+    def _announce_records(self, records: Sequence[Record]) -> None:
+        self._report_digest()
         for backend in self.backends:
             backend.announce(records)
+
+    def _announce_manifest(self, _old: Manifest, _new: Manifest) -> None:
+        self._report_digest()
+        for backend in self.backends:
+            backend.announce_manifest()
+
+    def _report_digest(self) -> None:
+        replica = self.ledger.replica
+        digest = replica.accumulator.digest.hex()
+        self.events.emit(AccumulatorUpdated(num_updates=replica.records.num_visible, digest=digest))

@@ -211,7 +211,8 @@ async def fetch_blob(
     """
     errors: list[SpikemeshError] = []
     if num_bytes > PART_BYTES:
-        download = _MultipartDownload(transport, digest, num_bytes, cache or MemoryPartCache(0), errors, folder)
+        cache = cache or MemoryPartCache(max_bytes=0)  # It keeps nothing.
+        download = _MultipartDownload(transport, digest, num_bytes, cache, errors, folder)
         data = await download.fetch(sources)
     else:
         data = await _fetch_small(transport, digest, num_bytes, sources, errors, downlink or Downlink())

@@ -29,7 +29,10 @@ class SyncBackend(Protocol):
         """Sync until canceled. Let local disk errors propagate, but handle every error that another node causes."""
 
     def announce(self, records: Sequence[Record]) -> None:
-        """Schedule newly inserted records to be sent to other nodes soon. Without records, the manifest has changed."""
+        """Schedule newly inserted records to be sent to other nodes soon."""
+
+    def announce_manifest(self) -> None:
+        """Schedule this node's new manifest to be sent to other nodes soon."""
 
     async def submit(self, record: Record) -> Verdict | None:
         """Submit a guest's update to the admin's node, and return the verdict so far. None means unreachable."""

@@ -1,6 +1,7 @@
 """Sync through a bucket, for nodes that cannot reach any peer directly.
 
-docs/design/bucket.md is the specification. The run's folder in the bucket has this layout:
+docs/design/bucket.md is the specification, and `crdt.manifest` explains the history, its pages and a manifest's rank.
+The run's folder in the bucket has this layout:
 
     genesis               the run's description; its hash is the name of the run's folder
     blobs/<hash>          deltas, the initial weights, pages of the history and chunks of sealed accumulators
@@ -101,12 +102,14 @@ class BucketBackend:
         self._inbox = BucketInbox(context, client, rng)
         self._has_news = asyncio.Event()
         self._poll_lock = asyncio.Lock()
-        self._upload_lock = asyncio.Lock()  # It is separate, because a long download must not delay a ban.
+        self._upload_lock = asyncio.Lock()
+        """Held while uploading or listing, so that a listing never misses an upload. Downloads run without it."""
         self._listed: set[bytes] = set()
         """The ids in `updates/`."""
         self._uploaded_deltas: set[bytes] = set()
         """The ids of records whose deltas are in the bucket, until the bucket has a manifest that seals them."""
         self._absent_last_poll: set[bytes] = set()
+        """The ids of the records, and of the manifest, that this node had and the bucket lacked at the last poll."""
         self._newest: dict[str, SignedManifest | None] = {"manifests": None, "snapshots": None}
         self._retries: dict[str, _Retry] = {}  # By object name.
         self._num_polls = 0
@@ -124,10 +127,13 @@ class BucketBackend:
 
     def announce(self, records: Sequence[Record]) -> None:
         """Trigger an upload of this node's own records without waiting for the next poll."""
-        if not records:  # A record that did not count under the old manifest may count now.
-            for name, retry in self._retries.items():
-                if name.startswith("updates/"):
-                    self._retries[name] = _Retry(retry.num_failures, due_poll=0)
+        self._has_news.set()
+
+    def announce_manifest(self) -> None:
+        """Trigger an upload, and read the skipped records again, because they may count under the new manifest."""
+        for name, retry in self._retries.items():
+            if name.startswith("updates/"):
+                self._retries[name] = _Retry(retry.num_failures, due_poll=0)
         self._has_news.set()
 
     def has_delivered(self, rank: Rank) -> bool:
@@ -354,7 +360,8 @@ class BucketBackend:
 
     async def _upload_manifest(self, manifest: Manifest) -> None:
         """Upload `manifest`, unless the bucket has it, together with all that a node needs to adopt it."""
-        if not manifest.signed.wire or self.has_delivered(manifest.rank):
+        is_implied_by_genesis = not manifest.signed.wire
+        if is_implied_by_genesis or self.has_delivered(manifest.rank):
             return
         newest = self._newest["manifests"]
         previous = Manifest.initial(self._ledger.genesis, self._ledger.run_id).body if newest is None else newest.body
@@ -363,13 +370,13 @@ class BucketBackend:
             return  # The manifest has changed meanwhile.
         new = (record for record in manifest.history[previous.num_updates :] if record.id not in self._uploaded_deltas)
         has_deltas = await self._upload_blobs(record.body.delta_hash for record in new if record.id in manifest.sealed)
-        is_reachable = has_deltas and _only_seals(previous, manifest)
-        if not is_reachable and not await self._upload_snapshot(manifest):
+        follows_from_deltas = has_deltas and _only_seals(previous, manifest)
+        if not follows_from_deltas and not await self._upload_snapshot(manifest):
             return
         await self._client.put(f"manifests/{format_rank(manifest.rank)}", manifest.signed.wire)
         self._newest["manifests"] = manifest.signed
         self._uploaded_deltas -= manifest.positions.keys()
-        if is_reachable and await self._is_snapshot_due(manifest):
+        if follows_from_deltas and await self._is_snapshot_due(manifest):
             await self._upload_snapshot(manifest)
 
     async def _is_snapshot_due(self, manifest: Manifest) -> bool:
@@ -416,6 +423,7 @@ def _name_update(record_id: bytes) -> str:
 
 def _only_seals(previous: ManifestBody, manifest: Manifest) -> bool:
     """Return whether the sealed updates of `manifest` are those of `previous`, followed by newer ones."""
+    # Cut the new history to the old length. Its full pages are known, and only a partial last page must be hashed.
     num_full = previous.num_updates // PAGE_RECORDS
     partial = manifest.history[num_full * PAGE_RECORDS : previous.num_updates]
     pages = manifest.body.pages[:num_full]

@@ -115,10 +115,13 @@ class GossipBackend:
         self.diverged: set[bytes] = set()
 
     def announce(self, records: Sequence[Record]) -> None:
-        """Schedule a push of `records`, or of the manifest if there are none."""
+        """Schedule a push of `records`."""
         self._new_records += records
-        if not records:
-            self._has_new_manifest = True
+        self._has_news.set()
+
+    def announce_manifest(self) -> None:
+        """Schedule a push of the manifest."""
+        self._has_new_manifest = True
         self._has_news.set()
 
     def has_delivered(self, rank: Rank) -> bool:
