@@ -27,11 +27,18 @@ from spikemesh.checkpoint.hf.tensor_names import (
     strip_nested_wrappers,
     unify_names,
 )
-from spikemesh.checkpoint.hf.tied_and_pruned import PRUNING_MASK_SUFFIX, add_tied_aliases, apply_pruning_masks,
-find_pruned from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorInfo from
-spikemesh.checkpoint.plan.options import ResolvedOptions from spikemesh.checkpoint.recipe import DTYPES from
-spikemesh.errors import CheckpointError from spikemesh.kernels import ALL_DTYPES, DType, Method from
-spikemesh.kernels.merge.methods import METHODS
+from spikemesh.checkpoint.hf.tied_and_pruned import (
+    PRUNING_MASK_SUFFIX,
+    add_tied_aliases,
+    apply_pruning_masks,
+    find_pruned,
+)
+from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorInfo
+from spikemesh.checkpoint.plan.options import ResolvedOptions
+from spikemesh.checkpoint.recipe import DTYPES
+from spikemesh.errors import CheckpointError
+from spikemesh.kernels import ALL_DTYPES, DType, Method
+from spikemesh.kernels.merge.methods import METHODS
 
 MASK_NAMES = ("{}", "{}_mask", "{}.mask")
 """The names that a tensor's mask may have in a mask file. `torch.nn.utils.prune` writes `weight_mask`."""
