@@ -20,7 +20,7 @@ from spikemesh.errors import StoreBusy
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.node import Identity
-from spikemesh.swarm.node.storage import HEAD_KEY
+from spikemesh.swarm.node.storage import MANIFEST_KEY
 from spikemesh.swarm.store import Store
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from tests import hang
@@ -177,7 +177,7 @@ def await_progress(process: subprocess.Popen[str], condition: Callable[[], bool]
 
 def _corrupt_database(folder: Path) -> None:
     with Store.open(folder, create=False) as store:
-        wire = store.get_value(HEAD_KEY) or store.records()[0]
+        wire = store.get_value(MANIFEST_KEY) or store.records()[0]
     _flip(folder / "node.sqlite", wire)
 
 
