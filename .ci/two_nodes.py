@@ -98,6 +98,7 @@ def synchronize(founder: RunFolder, member: RunFolder, num_updates: int) -> byte
 def main(root: Path) -> None:
     assert find_spec("torch") is None, "run this script in an environment without torch"
     os.environ["SPIKEMESH_ADMIN_KEYS"] = str(root / "admin-keys")
+    os.environ["SPIKEMESH_PUBLIC_RELAYS"] = "none"
     founder = RunFolder(root / "founder")
     member = RunFolder(root / "member")
     create_run(founder, data=None, name="smoke", preset="tiny", seed=0)

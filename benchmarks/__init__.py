@@ -5,7 +5,11 @@ defines `main()`, which returns the exit code, and the first line of its docstri
 subfolders or in `common`. Committed measurements are in `results`.
 """
 
+import os
 from pathlib import Path
+
+# No benchmark may contact the public relays. Setting this here also covers a module that is run directly.
+os.environ["SPIKEMESH_PUBLIC_RELAYS"] = "none"
 
 ROOT = Path(__file__).parents[1]
 """The root of the repository."""

@@ -31,6 +31,9 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN and threading.current_threa
 os.environ["SPIKEMESH_ADMIN_KEYS"] = tempfile.mkdtemp(prefix="spikemesh-admin-keys-")
 atexit.register(shutil.rmtree, os.environ["SPIKEMESH_ADMIN_KEYS"], ignore_errors=True)
 
+# No test may contact the public relays. The processes that a test starts inherit this.
+os.environ["SPIKEMESH_PUBLIC_RELAYS"] = "none"
+
 # The pytest-xdist workers already use all cores. This must be set before torch is imported, also in subprocesses.
 if "PYTEST_XDIST_WORKER" in os.environ:
     os.environ.setdefault("OMP_NUM_THREADS", "1")

@@ -36,7 +36,6 @@ def test_unit_is_valid(tmp_path: Path) -> None:
     if verify := shutil.which("systemd-analyze"):
         (tmp_path / "spikemesh.service").write_text(UNIT.replace(program, sys.executable), encoding="utf-8")
         command = [verify, "--user", "--recursive-errors=no", "verify", tmp_path / "spikemesh.service"]
-        result = subprocess.run(
-            command, capture_output=True, text=True, timeout=HANG_S, env={"XDG_RUNTIME_DIR": str(tmp_path)}
-        )
+        environment = {"XDG_RUNTIME_DIR": str(tmp_path), "SPIKEMESH_PUBLIC_RELAYS": "none"}
+        result = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, env=environment)
         assert result.returncode == 0 and not result.stderr, result.stderr

@@ -1,0 +1,32 @@
+"""Tests, benchmarks and CI scripts turn the public relays off, because these are somebody else's servers."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.hang import HANG_S
+
+ROOT = Path(__file__).parent.parent
+VARIABLE = "SPIKEMESH_PUBLIC_RELAYS"
+
+
+def test_tests_turn_public_relays_off() -> None:
+    assert os.environ[VARIABLE] == "none"
+
+
+def test_benchmarks_turn_public_relays_off() -> None:
+    environment = {name: value for name, value in os.environ.items() if name != VARIABLE}
+    command = [sys.executable, "-c", f"import benchmarks, os; print(os.environ['{VARIABLE}'])"]
+    assert subprocess.check_output(command, cwd=ROOT, env=environment, text=True, timeout=HANG_S) == "none\n"
+
+
+@pytest.mark.parametrize("path", sorted((ROOT / ".ci").glob("[!_]*")), ids=lambda path: path.name)
+def test_ci_scripts_turn_public_relays_off(path: Path) -> None:
+    text = path.read_text()
+    if path.name != "step":  # It only shows the progress of an installation.
+        assert f"export {VARIABLE}=none\n" in text or f'os.environ["{VARIABLE}"] = "none"\n' in text
