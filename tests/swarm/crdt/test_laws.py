@@ -144,8 +144,17 @@ def test_false_clock_has_no_effect_once_it_is_sealed() -> None:
     assert (records.next_clock, apply(records, Seal()).next_clock) == (MAX_COUNTER, 2)
 
 
-def test_contributors_are_current_members_with_a_visible_update() -> None:
+def test_records_show_who_is_a_member() -> None:
     guests = make_record(FOUNDER, guest=Guest(CY, 0))
     records = apply(START, make_record(ADA), make_record(BO), guests, BanKey(BO))
-    assert [key for key in (FOUNDER, ADA, BO, CY, LAB) if records.is_active_member(key)] == [FOUNDER, ADA]
+    assert [key for key in (FOUNDER, ADA, BO, CY, LAB) if records.is_member(key)] == [FOUNDER, ADA]
     assert records.counts == {ADA: 1, BO: 1, CY: 1}
+
+
+def test_sealed_delta_does_not_count_again_in_any_order_of_arrival() -> None:
+    first = make_record(ADA)
+    repeat = make_record(BO, delta_hash=first.body.delta_hash)
+    sealed = apply(START, first, Seal())
+    early = START.insert([repeat, first])
+    assert early.num_visible == 2
+    assert early.with_manifest(sealed.manifest) == sealed.insert([repeat]) == sealed

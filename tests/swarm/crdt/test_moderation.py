@@ -80,7 +80,7 @@ def test_invite_admits_its_holders() -> None:
 def test_take_over_admits_the_node_and_moves_the_guests_to_it() -> None:
     records = apply(RUN, BanKey(CY), TakeOver(CY))
     assert can_publish(records, CY, None) and can_publish(records, FOUNDER, None)
-    assert [key for key in (FOUNDER, CY) if records.accepts(make_record(key, guest=Guest(FRESH, 0)))] == [CY]
+    assert [key for key in (FOUNDER, CY) if records.accepts(make_record(key, 9, guest=Guest(FRESH, 0)))] == [CY]
 
 
 @pytest.mark.parametrize(("retract", "visible"), [(False, [0, 1, 2, 3, 4]), (True, [0, 2, 3])])

@@ -48,6 +48,7 @@ def test_rollback_discards_the_unfinished_round_and_the_optimizer_state(
                 await mesh.stop(1)
             await mesh.join(1, is_connected=False)
             volunteer, trainer = mesh.make_worker(1, tmp_path, 5, lambda: "by a test" * is_held)
+            trainer.seed += 100  # This trainer ignores the weights, so it would repeat the delta of round 1.
             task = asyncio.ensure_future(volunteer.run())
             await mesh.clock.sleep(ROUND_S)
             assert trainer.round_steps == (2 if restart == "before the rollback arrives" else 0)

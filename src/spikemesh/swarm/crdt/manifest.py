@@ -154,9 +154,15 @@ class Manifest:
         return invite is not None and invite.is_open
 
     def admits(self, record: Record) -> bool:
-        """Return whether a record outside the history counts under this manifest. It is False for one inside."""
+        """Return whether a record outside the history counts under this manifest. It is False for one inside.
+
+        A record does not count if a sealed update has its delta. Replaying a delta costs no upload, and a rollback
+        across the replay would need that old delta, which is the next to be deleted.
+        """
         body = record.body
         if record.id in self.positions or body.rollback_id != self.body.rollback_id:
+            return False
+        if body.delta_hash in self.sealed_deltas:
             return False
         if not self.is_member(body.signer, body.proof):
             return False
@@ -204,6 +210,11 @@ class Manifest:
     def sealed(self) -> dict[bytes, Update]:
         """The updates in the history that count, by record id and in order."""
         return {record.id: record.body for record in self.history if record.id not in self.removed}
+
+    @cached_property
+    def sealed_deltas(self) -> frozenset[bytes]:
+        """The hashes of the sealed updates' deltas."""
+        return frozenset(body.delta_hash for body in self.sealed.values())
 
     @cached_property
     def counts(self) -> Counter[bytes]:

@@ -109,7 +109,7 @@ class RecordSet:
 
     @cached_property
     def tail_bytes(self) -> int:
-        """The total size of the tail's deltas."""
+        """The total size of the tail's deltas. A repeated delta counts each time, because each use must be merged."""
         return sum(record.body.delta_bytes for record in self.tail.values())
 
     @property
@@ -126,12 +126,11 @@ class RecordSet:
                 return record.body
         return self.manifest.by_delta.get(delta_hash)
 
-    def is_active_member(self, key: bytes) -> bool:
-        """Return whether `key` is a member that has a visible update, or is the admin's node."""
+    def is_member(self, key: bytes) -> bool:
+        """Return whether the records show that `key` is a member: by name, or by the proof in its latest update."""
         latest = self.latest.get(key)
-        if latest is None or latest.guest is not None:
-            return key == self.manifest.body.admin_node
-        return self.manifest.is_member(key, latest.proof)
+        proof = None if latest is None or latest.guest is not None else latest.proof
+        return self.manifest.is_member(key, proof)
 
     def find_tail_ids(self, prefix: str) -> list[bytes]:
         """Return the sorted ids in the tail that start with the hexadecimal digits `prefix`."""

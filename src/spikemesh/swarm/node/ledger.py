@@ -147,7 +147,7 @@ class Ledger:
 
     def is_active_member(self, key: bytes) -> bool:
         """Return whether `key` is a member that has a visible update, or is the admin's node."""
-        return self.records.is_active_member(key)
+        return self.records.is_member(key)
 
     def materialize(self, accumulator: Accumulator) -> WeightsView:
         """Return the initial weights plus `accumulator`. Each slice is computed when it is read."""
@@ -291,6 +291,7 @@ class Ledger:
         _ = (
             manifest.latest,
             manifest.counts,
+            manifest.sealed_deltas,
         )  # These are slow for a long history, so they are cached outside the event loop.
         self._set_replica(replica)
         self.collect_garbage()
@@ -350,7 +351,11 @@ class Ledger:
         manifests = [self.manifest] if self.staged is None else [self.manifest, self.staged]
         stored = set(self.store.blobs.hashes())
         bodies = (record.body for manifest in manifests for record in manifest.history)
-        self._archive = OrderedDict((body.delta_hash, body.delta_bytes) for body in bodies if body.delta_hash in stored)
+        self._archive = OrderedDict()
+        for body in bodies:
+            if body.delta_hash in stored:
+                self._archive[body.delta_hash] = body.delta_bytes
+                self._archive.move_to_end(body.delta_hash)  # A repeated delta is as new as its last use.
         self._archive_bytes = sum(self._archive.values())
         needed = {self.genesis.init_hash, *self._archive, *self._find_required_deltas()}
         for manifest in manifests:
@@ -368,15 +373,18 @@ class Ledger:
         return required
 
     def _trim_archive(self) -> None:
-        excess_bytes = self._archive_bytes + self.records.tail_bytes - self.budget_bytes
+        # Each delta counts once, or a member could empty the archive by naming one delta in many records.
+        tail_sizes = {record.body.delta_hash: record.body.delta_bytes for record in self.records.tail.values()}
+        tail_bytes = sum(num_bytes for digest, num_bytes in tail_sizes.items() if digest not in self._archive)
+        excess_bytes = self._archive_bytes + tail_bytes - self.budget_bytes
         if excess_bytes <= 0:
             return
         required = self._find_required_deltas()
         while self._archive and excess_bytes > 0:
             digest, num_bytes = self._archive.popitem(last=False)
             self._archive_bytes -= num_bytes
-            excess_bytes -= num_bytes
             if digest not in required:
+                excess_bytes -= num_bytes
                 self.store.blobs.delete(digest)
         self._count_reversible()
 

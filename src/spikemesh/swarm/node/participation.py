@@ -35,7 +35,7 @@ def count_activity(records: RecordSet) -> Activity:
     """Count the visible updates of each current member and each guest slot."""
     bodies = records.visible.values()
     counts = Counter(body.signer if body.guest is None else body.guest.slot for body in bodies)
-    return {source: n for source, n in counts.items() if isinstance(source, int) or records.is_active_member(source)}
+    return {source: n for source, n in counts.items() if isinstance(source, int) or records.is_member(source)}
 
 
 def estimate_completed_rounds(records: RecordSet, reachable_ids: Collection[bytes]) -> int:
@@ -47,7 +47,7 @@ def estimate_completed_rounds(records: RecordSet, reachable_ids: Collection[byte
     rounds = {
         key: body.round
         for key, body in records.latest.items()
-        if body.guest is None and records.counts[key] > 1 and records.is_active_member(key)
+        if body.guest is None and records.counts[key] > 1 and records.is_member(key)
     }
     if not rounds:
         return 0

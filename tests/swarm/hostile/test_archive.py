@@ -1,0 +1,80 @@
+"""A member cannot empty the archive, and so prevent a rollback, without uploading as much as it pushes out."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from spikemesh.swarm.codec.round_result import RoundResult
+from spikemesh.swarm.crdt.moderation import Rollback, Seal
+from tests.support.sim.fixtures import make_delta, make_update
+from tests.swarm.node.cluster import NumpyTrainer
+from tests.swarm.node.mesh import ROUND_S, Mesh, run_in_mesh
+
+
+def test_many_records_with_one_delta_push_out_only_one_delta() -> None:
+    """Case N2."""
+
+    async def scenario(mesh: Mesh) -> None:
+        admin = await mesh.join(0, budget_bytes=0)
+        honest = await mesh.publish(0, 10)
+        await mesh.decide(Seal())
+        delta = make_delta(7)
+        repeats = [make_update(1, seq, delta=delta)[0] for seq in range(1, 200)]
+        admin.ledger.store.blobs.put_verified(repeats[0].body.delta_hash, delta)
+        await admin.admission.admit([record.wire for record in repeats], admin.transport.address)
+        assert admin.ledger.is_full
+        await mesh.decide(Rollback(honest[0].id))
+        await mesh.settle(0)
+
+    run_in_mesh("gossip", scenario)
+
+
+def test_replaying_the_archive_does_not_block_a_rollback() -> None:
+    """If the replays counted, a rollback would need the oldest deltas, which the next honest updates push out."""
+
+    async def scenario(mesh: Mesh) -> None:
+        admin = await mesh.join(0, budget_bytes=0)
+        for _ in range(4):
+            await mesh.publish(0, 20)
+            await mesh.decide(Seal())
+        (target,) = await mesh.publish(0)
+        ledger = admin.ledger
+        archived = [ledger.read_blob(record.body.delta_hash) for record in ledger.manifest.history]
+        deltas = [bytes(delta) for delta in archived if delta is not None]
+        for seq, delta in enumerate(deltas[:-1], 1):
+            replay, _ = make_update(1, seq, delta=delta, clock=ledger.records.next_clock)
+            await admin.admission.admit([replay.wire], admin.transport.address)
+        await mesh.decide(Seal())
+        await mesh.publish(0, 10)
+        await mesh.decide(Seal())
+        await mesh.decide(Rollback(target.id))
+        await mesh.settle(80)
+
+    run_in_mesh("gossip", scenario)
+
+
+def test_worker_that_repeats_its_delta_finishes_without_an_error(tmp_path: Path) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        await mesh.join(0)
+        node = await mesh.join(1)
+        worker, trainer = mesh.make_worker(1, tmp_path, num_rounds=6)
+        untrained = NumpyTrainer(0)
+        untrained.set_num_workers(1)
+        all_zero = untrained.compute_update(1, 0.0)
+        compute_update = trainer.compute_update
+
+        def repeat(num_workers: int, staleness: float) -> RoundResult:
+            compute_update(num_workers, staleness)
+            return all_zero
+
+        trainer.compute_update = repeat  # type: ignore[method-assign]
+        training = asyncio.ensure_future(worker.run())
+        await mesh.clock.sleep(2.5 * ROUND_S)
+        await mesh.decide(Seal())
+        await training
+        await mesh.settle(2)
+        assert trainer.step == 6 * trainer.inner_steps
+        assert node.admission.num_rejected == 0
+
+    run_in_mesh("gossip", scenario)
