@@ -17,7 +17,7 @@ from spikemesh.lm.evaluator import make_eval_options
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.lm.presets import DEFAULT_PRESET, load_preset, with_rounds
 from spikemesh.run.config.node_config import encode_path, make_dataset_options
-from spikemesh.run.config.parsing import check_run_name, check_seed, normalize_bucket_urls
+from spikemesh.run.config.parsing import check_relay, check_run_name, check_seed, normalize_bucket_urls
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
 from spikemesh.run.node_thread import NodeThread
@@ -39,6 +39,7 @@ def create(
     seed: int = 0,
     rounds: int | None = None,
     buckets: Sequence[str | Path] = (),
+    relay: str | None = None,
     public: bool = False,
     eval_data: str | Path | None = None,
 ) -> Run:
@@ -68,6 +69,7 @@ def create(
             `"train.num_rounds"`.
         buckets: Shared folders or object storage URLs to upload the run to. Volunteers can join through a bucket even
             when no node is running.
+        relay: The run's relays: `"public"` (the default), `"none"`, or URLs separated by commas. Tickets pass them on.
         public: Whether anybody may contribute as a guest. Your node validates each guest's update before it counts.
         eval_data: Private text on which your node judges updates. The default is the held-out part of its dataset.
 
@@ -94,6 +96,9 @@ def create(
     run_folder, urls, name = RunFolder(Path(folder)), normalize_bucket_urls(buckets), check_run_name(name)
     run_folder.require_new()
     overrides = with_rounds(overrides, rounds)
+    network_options: dict[str, object] = {"bucket": urls}
+    if relay is not None:
+        network_options["relay"] = check_relay(relay)
     check_seed(seed)
     check_dataset_exists(data)
     check_dataset_exists(eval_data)
@@ -101,7 +106,7 @@ def create(
         source = init_from.path if isinstance(init_from, Run) else Path(init_from)
         model = PretrainedModel.read(source, preset, overrides)
         options, _ = inherit_options(source, _to_path(data), column, _to_path(eval_data))
-        create_run_from_model(run_folder, model, name=name, node_options={**options, "bucket": urls}, public=public)
+        create_run_from_model(run_folder, model, name=name, node_options={**options, **network_options}, public=public)
     else:
         column = column or "text"
         preset = preset or DEFAULT_PRESET
@@ -116,7 +121,7 @@ def create(
             preset=preset,
             seed=seed,
             overrides=overrides,
-            node_options={**options, "bucket": urls},
+            node_options={**options, **network_options},
             public=public,
         )
     return Run(run_folder, SPIKING_MODEL)
@@ -189,7 +194,8 @@ def join(
         micro_batch: The number of sequences per forward pass. The default, 0, uses as many as fit in memory.
         bind: The `ip:port` to listen on. Port 0 picks a free port. The default is `"0.0.0.0:0"`.
         buckets: Shared folders or object storage URLs to exchange updates through, in addition to the saved buckets.
-        relay: The URL of a relay server, for peers that cannot connect directly. The default is the ticket's relay.
+        relay: The relays for peers that cannot connect directly: `"public"`, `"none"`, or URLs separated by commas.
+            The default is what the ticket says, or else `"public"`.
         name: The name that other volunteers see for this node.
         keep_bytes: The disk budget for updates. The default is 4 GB, and 16 GB for the node that created the run.
         options: Any other option, under the name that `spikemesh config` shows, such as `{"hours": "22-7"}`.

@@ -1,7 +1,8 @@
 """A minimal iroh relay for tests, which forwards encrypted datagrams between its clients.
 
-`python -m tests.network.relay HOST:PORT` starts it and prints its URL. Port 0 picks a free port. It implements the
-relay protocol of iroh 1 over plain HTTP and has no limits, so do not use it in production.
+`python -m tests.network.relay HOST:PORT [IP=SECONDS ...]` starts it and prints its URL. Port 0 picks a free port. Each
+further argument makes the relay seem that far from one client. It implements the relay protocol of iroh 1 over plain
+HTTP and has no limits, so do not use it in production.
 
 A client opens a WebSocket on /relay and proves that it holds its key. Each frame starts with a type byte:
 
@@ -20,7 +21,7 @@ import asyncio
 import contextlib
 import os
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 
@@ -67,9 +68,14 @@ class Client:
 
 
 class Relay:
-    """The relay server. `num_forwarded` counts the frames passed from one client to another."""
+    """The relay server. `num_forwarded` counts the frames passed from one client to another.
 
-    def __init__(self) -> None:
+    Args:
+        ping_delays_s: How long to delay the latency probes from each IP address. A node picks its home relay by them.
+    """
+
+    def __init__(self, ping_delays_s: Mapping[str, float] = {}) -> None:
+        self._ping_delays_s = ping_delays_s
         self.num_forwarded = 0
         self._clients: dict[bytes, Client] = {}
 
@@ -80,7 +86,7 @@ class Relay:
     def application(self) -> web.Application:
         app = web.Application()
         app.router.add_get("/relay", self._serve_client)
-        app.router.add_get("/ping", _no_content)  # Latency probe.
+        app.router.add_get("/ping", self._answer_ping)
         app.router.add_get("/generate_204", _no_content)  # Captive portal check.
         return app
 
@@ -94,6 +100,10 @@ class Relay:
             yield f"http://{host}:{runner.addresses[0][1]}/"
         finally:
             await runner.cleanup()
+
+    async def _answer_ping(self, request: web.Request) -> web.Response:
+        await asyncio.sleep(self._ping_delays_s.get(request.remote or "", 0.0))
+        return web.Response(status=204)
 
     async def _serve_client(self, request: web.Request) -> web.WebSocketResponse:
         socket = web.WebSocketResponse(protocols=VERSIONS, max_msg_size=MAX_FRAME_BYTES)
@@ -158,12 +168,14 @@ async def _send(socket: web.WebSocketResponse, client: Client) -> None:
             await socket.send_bytes(await client.waiting.get())
 
 
-async def _serve(where: str) -> None:
+async def _serve(where: str, *distances: str) -> None:
+    pairs = (distance.split("=") for distance in distances)
+    ping_delays_s = {address: float(delay_s) for address, delay_s in pairs}
     host, _, port = where.rpartition(":")
-    async with Relay().listening(host, int(port)) as url:
+    async with Relay(ping_delays_s).listening(host, int(port)) as url:
         print(url, flush=True)  # noqa: T201
         await asyncio.Event().wait()
 
 
 if __name__ == "__main__":
-    asyncio.run(_serve(sys.argv[1]))
+    asyncio.run(_serve(*sys.argv[1:]))

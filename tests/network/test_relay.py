@@ -1,20 +1,23 @@
-"""Tests with two volunteers behind separate NATs and a public host that runs only a relay."""
+"""Tests with two volunteers behind separate NATs and public hosts that run only a relay."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from spikemesh.swarm.codec import decode_ticket
+from spikemesh.swarm.node import to_peer_address
 from spikemesh.ui.demo.processes import LocalSwarm
-from tests.network.lab import Host, Lab
+from tests.network.lab import Host, Lab, run
 from tests.network.test_doctor import run_doctor
 from tests.network.test_faults import make_workers, start_and_connect, wait_converged
-from tests.volunteers.processes import ROOT, ControlledVolunteer, train_more_rounds
+from tests.volunteers.join import create_fake_run
+from tests.volunteers.processes import ROOT, ControlledVolunteer, train_more_rounds, wait_for
 
 PORT = 3340
 
@@ -22,8 +25,8 @@ PORT = 3340
 class RelayProcess:
     """A relay process on a lab host."""
 
-    def __init__(self, host: Host) -> None:
-        self._command = [*host.prefix, sys.executable, "-m", "tests.network.relay", f"{host.public}:{PORT}"]
+    def __init__(self, host: Host, *distances: str) -> None:
+        self._command = [*host.prefix, sys.executable, "-m", "tests.network.relay", f"{host.public}:{PORT}", *distances]
 
     def start(self) -> None:
         self._process = subprocess.Popen(self._command, cwd=ROOT, stdout=subprocess.PIPE, text=True)
@@ -57,7 +60,7 @@ def crew(lab: Lab, relay: RelayProcess, tmp_path: Path) -> Iterator[list[Control
 
 def test_relay_is_passed_on_by_ticket(relay: RelayProcess, crew: list[ControlledVolunteer]) -> None:
     ticket = start_and_connect(crew)
-    assert decode_ticket(ticket).peers[0].relay_url == relay.url
+    assert decode_ticket(ticket).relays == relay.url
     wait_converged(crew)
     crew[1].kill()
     train_more_rounds(crew[:1])
@@ -90,8 +93,73 @@ def test_doctor_probes_through_relay(
     ticket = crew[0].wait_for_ticket()
     code, findings = run_doctor(visitor, ticket, tmp_path / "new")
     assert code == 0 and findings["relay"]["state"] == findings["peers"]["state"] == "ok"
+    assert any("is reachable (relayed)" in finding["message"] for finding in findings.values())
     relay.kill()
     code, findings = run_doctor(visitor, ticket, tmp_path / "new")
     assert code == 4 and findings["relay"]["state"] == "note" and "could not connect to" in findings["relay"]["message"]
     (peer,) = (finding for name, finding in findings.items() if name.startswith("peer "))
-    assert "either directly or through the relay" in peer["message"]
+    assert "either directly or through a relay" in peer["message"]
+
+
+def with_public_relays(host: Host, *urls: str) -> list[str]:
+    """Return the command prefix that runs a program on `host`, with `urls` in place of the public relays."""
+    return [*host.prefix, "env", f"SPIKEMESH_PUBLIC_RELAYS={','.join(urls)}"]
+
+
+def wait_for_homes(crew: list[ControlledVolunteer], relays: list[RelayProcess]) -> None:
+    """Wait until each volunteer's ticket names the relay at the same index as its home."""
+
+    def read_homes() -> list[str | None]:
+        return [decode_ticket(member.wait_for_ticket()).peers[0].relay_url for member in crew]
+
+    wait_for(lambda: read_homes() == [relay.url for relay in relays], crew)
+
+
+def test_homes_connect_without_options_and_after_moving(lab: Lab, tmp_path: Path) -> None:
+    """Neither NAT lets a packet in, and the two nodes never have the same home relay."""
+    homes = [lab.host("left", nat=True), lab.host("right", nat=True)]
+    left, right = (home.public.rpartition(".")[0] for home in homes)
+    # The last byte of a home's address is 2 at first, and rises with each move, which swaps the nearest relays. iroh
+    # remembers each relay's lowest latency, so a running node changes its home only for an even lower one.
+    east = RelayProcess(lab.host("east"), f"{left}.2=0.3", f"{right}.2=1.5", f"{left}.3=1.5", f"{right}.4=1.5")
+    west = RelayProcess(lab.host("west"), f"{right}.2=0.3", f"{left}.2=1.5", f"{right}.3=1.5", f"{left}.4=1.5")
+    with ExitStack() as stack:
+        for relay in (east, west):
+            relay.start()
+            stack.callback(relay.kill)
+        prefixes = {home.name: with_public_relays(home, east.url, west.url) for home in homes}
+        crew = [ControlledVolunteer(tmp_path / name, prefix=prefix) for name, prefix in prefixes.items()]
+        stack.enter_context(LocalSwarm(list(crew)))
+        founder, friend = crew
+        create_fake_run(founder.folder.path)
+        for member in crew:
+            member.hold()
+        founder.start(str(founder.folder.path))
+        ticket = founder.wait_for_ticket()
+        # With the same port, the private address in the ticket leads to the wrong node: the friend's own.
+        friend.folder.write_port(to_peer_address(decode_ticket(ticket).peers[0]))
+        wait_for_homes([founder], [east])
+        friend.start(ticket)
+        wait_for_homes(crew, [east, west])
+        train_more_rounds(crew)
+        wait_converged(crew, None)
+        status = [sys.executable, "-m", "spikemesh", "status", str(friend.folder.path)]
+        assert ", relayed: " in run(*status)
+
+        for home in homes:
+            lab.change_address(home)
+        wait_for_homes(crew, [west, east])
+        train_more_rounds(crew)
+        wait_converged(crew, None)
+
+        # After a move while both are stopped, every saved address and home relay is wrong.
+        wait_for(lambda: [m.folder.read_peers()[0].relay_url for m in crew] == [east.url, west.url], crew)
+        for member, home in zip(crew, homes, strict=True):
+            member.kill()
+            lab.change_address(home)
+        for member in crew:
+            member.start(str(member.folder.path), reset_status=False)
+        wait_for_homes(crew, [east, west])
+        train_more_rounds(crew)
+        wait_converged(crew, None)
+    assert [member.log_path.read_text().count("rate-limited") for member in crew] == [1, 1]

@@ -34,11 +34,12 @@ Tensors = Mapping[str, Vector]
 
 
 class Contact(NamedTuple):
-    """The run ID from a ticket, the addresses of the peers to download the run from, and the ticket's invite."""
+    """The run ID from a ticket, the addresses of the peers to download the run from, and its invite and relays."""
 
     run_id: bytes
     peers: tuple[PeerAddress, ...]
     invite: Identity | None = None
+    relays: str = ""
 
     @property
     def dialable_peers(self) -> list[PeerAddress]:

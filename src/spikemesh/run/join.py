@@ -19,9 +19,9 @@ from spikemesh.run.admin.execution import serve_commands
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.capacity import check_join
 from spikemesh.run.config.node_config import NodeConfig, decode_path
-from spikemesh.run.config.parsing import check_relay, check_ticket_prefix, find_folder
+from spikemesh.run.config.parsing import check_ticket_prefix, find_folder
 from spikemesh.run.folder import FolderCleanup, RunFolder
-from spikemesh.run.keys import renew_identity
+from spikemesh.run.keys import keep_ticket_current, renew_identity
 from spikemesh.run.model_functions import Evaluator, ModelFunctions
 from spikemesh.run.monitor.events import (
     IdentityRenewed,
@@ -93,7 +93,7 @@ def prepare_join(
         run: A ticket, or the folder of a run that was created or joined before.
         folder: The node's folder when `run` is a ticket. None means `runs/` plus the start of the run's ID.
         options: Values by their name in `config.toml`. They override the options saved in the folder. A ticket can
-            name a relay server, which overrides the saved relay but not a relay in `options`.
+            name relays, which override the saved ones but not those in `options`.
         prepare_training: Called with the node's folder and options, unless these say that the node does not train.
         model: The functions through which the node judges updates and samples the model.
 
@@ -118,12 +118,10 @@ def prepare_join(
         ticket = decode_ticket(str(check_ticket_prefix(run)))
         run_id = ticket.run_id
         invite = None if ticket.invite is None else Identity(ticket.invite)
-        contact = Contact(run_id, tuple(map(to_peer_address, ticket.peers)), invite)
+        contact = Contact(run_id, tuple(map(to_peer_address, ticket.peers)), invite, ticket.relays)
         run_folder = RunFolder(folder or Path("runs") / run_id.hex()[:12])
         run_folder.require_joinable(run_id)
-        relay = check_relay(ticket.peers[0].relay_url)
-        ticket_options = {"bucket": ticket.buckets, **({"relay": relay} if relay else {})}
-        config = run_folder.read_config().with_options(ticket_options)
+        config = run_folder.read_config().with_ticket(ticket)
         cleanup = FolderCleanup(run_folder)
     config = config.with_options(options)
     check_can_make_folder(run_folder.path)
@@ -131,7 +129,7 @@ def prepare_join(
     if config.tensorboard:
         require_extras("tensorboard", what="logging to TensorBoard")
         check_can_make_folder(decode_path(config.tensorboard))
-    if contact is not None and not (contact.dialable_peers or config.relay or config.bucket):
+    if contact is not None and not (contact.dialable_peers or config.bucket):
         raise TicketError(
             "this ticket contains no address: its run is in a bucket whose path differs between machines, such as a "
             "folder on a shared disk.",
@@ -257,6 +255,7 @@ async def _run_tasks(
         async with asyncio.TaskGroup() as group:
             group.create_task(_enforce_time_limit(session))
             group.create_task(session.relay.run())
+            group.create_task(keep_ticket_current(session.folder, node.transport))
             group.create_task(node.run())
             if not await connect_to_run(session, contact):
                 node.events.emit(NoPeersReachable())

@@ -6,12 +6,14 @@ keeps its own invite in its folder, and a ticket can carry one.
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import os
 from collections.abc import Sequence
 from pathlib import Path
 
 from spikemesh.advice import Remedy, Task
-from spikemesh.errors import ModerationError, StoreCorrupt, TicketError
+from spikemesh.errors import ModerationError, SpikemeshError, StoreCorrupt, TicketError
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.run.monitor.events import IdentityLost
@@ -20,11 +22,14 @@ from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS, Contact
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis
 from spikemesh.swarm.node.identity import KEY_FILE_NAME, NAME_DIGITS, Identity
 from spikemesh.swarm.store import Store
-from spikemesh.swarm.transport import PeerAddress
+from spikemesh.swarm.transport import PeerAddress, Transport
+from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
 
 ADMIN_KEYS_VARIABLE = "SPIKEMESH_ADMIN_KEYS"
 """The environment variable that overrides the folder of the admin keys."""
+
+ADDRESS_POLL_S = 1.0
 
 
 def get_admin_key_path(public_key: bytes) -> Path:
@@ -87,8 +92,29 @@ def find_lost_identity(folder: RunFolder) -> IdentityLost | None:
 
 def make_ticket(folder: RunFolder, peers: Sequence[Contact], invite: Identity | None) -> str:
     """Encode a ticket. It includes only the buckets whose URLs also work on other machines."""
-    buckets = tuple(filter(is_portable_url, folder.read_config().bucket))
-    return encode_ticket(folder.read_run_id(), peers, buckets, None if invite is None else invite.secret)
+    config = folder.read_config()
+    buckets = tuple(filter(is_portable_url, config.bucket))
+    secret = None if invite is None else invite.secret
+    return encode_ticket(folder.read_run_id(), peers, buckets, secret, config.relay)
+
+
+def write_ticket(folder: RunFolder, address: PeerAddress) -> None:
+    """Save the ticket of the running node, from which other processes learn its address."""
+    ticket = make_ticket(folder, [address], get_shared_invite(folder))
+    write_file_atomic(folder.ticket_path, ticket.encode() + b"\n", mode=0o600)
+
+
+async def keep_ticket_current(folder: RunFolder, transport: Transport) -> None:
+    """Save the ticket again whenever the node's address or home relay changes. Run until canceled."""
+    saved = transport.address
+    while True:
+        await asyncio.sleep(ADDRESS_POLL_S)
+        address = transport.address
+        if address != saved:
+            # The old ticket still works through the relays, so a half-edited config.toml must not stop the node.
+            with contextlib.suppress(OSError, SpikemeshError):
+                write_ticket(folder, address)
+                saved = address
 
 
 def get_shared_invite(folder: RunFolder) -> Identity | None:

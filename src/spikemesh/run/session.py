@@ -29,9 +29,8 @@ from spikemesh.run.folder import FolderCleanup, RunFolder, advise_download, expl
 from spikemesh.run.keys import (
     find_lost_identity,
     get_admin_key_path,
-    get_shared_invite,
     load_admin_key,
-    make_ticket,
+    write_ticket,
 )
 from spikemesh.run.model_functions import Evaluator, ModelFunctions
 from spikemesh.run.monitor.alerts import AlertMonitor
@@ -44,7 +43,7 @@ from spikemesh.run.monitor.events import (
     RequestingRun,
     UnreliableLocks,
 )
-from spikemesh.run.monitor.relay import RelayMonitor
+from spikemesh.run.monitor.relay import RelayMonitor, RelaysDiffer, UsingPublicRelays, is_cut_off
 from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics
 from spikemesh.swarm.codec import compute_run_id, is_portable_url
 from spikemesh.swarm.crdt import Genesis
@@ -67,7 +66,6 @@ from spikemesh.swarm.store import Store
 from spikemesh.swarm.store.database import FILE_NAME as DATABASE_NAME
 from spikemesh.swarm.transport import RateLimiter
 from spikemesh.utils.coordinates import Vector
-from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.lock import find_unsafe_filesystem
 
 STATUS_PERIOD_S = 0.5
@@ -104,7 +102,8 @@ class NodeSession:
             exit_in_s=self.exit_in_s,
             free_bytes=shutil.disk_usage(self.folder.path).free,
             max_mbit=self.config.max_mbit,
-            unreachable_relay=self.relay.unreachable_url,
+            unreachable_relay=self.relay.unreachable,
+            uses_public_relays=self.relay.relays.is_public,
         )
 
     @property
@@ -173,6 +172,7 @@ async def open_node(
         evaluator: Judges the updates of guests in a run with an attached model. Without it, they have to wait.
     """
     from spikemesh.swarm.transport.p2p import P2PTransport
+    from spikemesh.swarm.transport.relays import resolve_relays
 
     last_stats = folder.read_statistics()
     if last_stats is not None and contact is None and not config.bucket:
@@ -192,6 +192,12 @@ async def open_node(
         if (lost := find_lost_identity(folder)) is not None:
             events.emit(lost)
         identity = Identity.load_or_create(folder.path)
+        relays = resolve_relays(config.relay, config.bind)
+        if relays.is_public and not (last_stats is not None and last_stats.uses_public_relays):
+            events.emit(UsingPublicRelays())
+        if contact is not None and not set(resolve_relays(contact.relays, config.bind).urls) <= set(relays.urls):
+            events.emit(RelaysDiffer(ticket_relays=contact.relays or "public"))
+        ticket_peers = () if contact is None else contact.peers
         # The transport needs the node's request handler, but the node cannot be built until the transport has
         # downloaded the genesis. `deferred_handler` stands in until `deferred_handler.bind` is called below.
         deferred_handler = DeferredHandler()
@@ -200,7 +206,8 @@ async def open_node(
             secret_key=identity.secret,
             bind=config.bind,
             last_port=folder.read_port(),
-            relay_url=config.relay or None,
+            relay_urls=relays.urls,
+            contacts={peer.id for peer in (*ticket_peers, *folder.read_peers())},
             is_active_member=lambda peer: deferred_handler.is_active_member(peer),
             limiter=rate_limiter,
         )
@@ -244,7 +251,6 @@ async def open_node(
                 rng = random.Random(identity.id)
                 node.add_bucket(BucketBackend(context=node.context, client=client, rng=rng, config=polling))
             deferred_handler.bind(node.handler, ledger.is_active_member)
-            relay = transport.address.relay_url
             session = NodeSession(
                 folder=folder,
                 config=config,
@@ -252,12 +258,11 @@ async def open_node(
                 node=node,
                 initial_weights=initial_weights,
                 totals=LifetimeTotals.from_statistics(last_stats),
-                relay=RelayMonitor(relay, transport.is_relayed, clock, events),
+                relay=RelayMonitor(relays, transport.wait_for_relay, partial(is_cut_off, node), clock, events),
                 deadline_s=deadline_s,
             )
-            ticket = make_ticket(folder, [transport.address], get_shared_invite(folder))
-            write_file_atomic(folder.ticket_path, ticket.encode() + b"\n", mode=0o600)
-            events.emit(NodeStarted(run=ledger.run_id.hex(), node=node.id.hex(), relay=relay))
+            write_ticket(folder, transport.address)
+            events.emit(NodeStarted(run=ledger.run_id.hex(), node=node.id.hex(), relay=str(relays) or None))
             if admin_key is None and ledger.manifest.body.admin_node == node.id:
                 events.emit(AdminKeyMissing(path=str(get_admin_key_path(genesis.admin))))
             if limits := LimitsActive.describe_limits(config):

@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 
 from spikemesh.run.monitor.alerts import (
@@ -20,6 +21,7 @@ from spikemesh.run.monitor.alerts import (
 )
 from spikemesh.run.monitor.relay import PERIOD_S, RelayMonitor
 from spikemesh.swarm.node import EventBus, WorkerStatistics
+from spikemesh.swarm.transport.relays import Relays
 from spikemesh.ui.cli.render.node import CLEAR_LINE, StatusLine
 from tests.support.sim import VirtualClock, run_in_virtual_time
 from tests.ui.demo import statistics
@@ -76,21 +78,28 @@ def test_status_line_fits_the_terminal_and_stays_last() -> None:
     assert output == [f"{CLEAR_LINE}round 12 of 60, 3 p", f"{CLEAR_LINE}hello\nround 12 of 60, 3 p", CLEAR_LINE]
 
 
-def test_relay_outage_and_recovery_are_reported_once() -> None:
-    async def scenario() -> None:
-        clock, emitted, is_reachable = VirtualClock(), list[str](), False
+@pytest.mark.parametrize("is_public", [False, True])
+def test_relay_outage_and_recovery_are_reported_once(is_public: bool) -> None:
+    """Unreachable public relays are no outage until the node is cut off, because a run may be offline on purpose."""
 
-        async def is_relayed(*, timeout_s: float) -> bool:
+    async def scenario() -> None:
+        clock, emitted, is_reachable, is_cut_off = VirtualClock(), list[str](), False, False
+
+        async def wait_for_relay(*, timeout_s: float) -> bool:
             return is_reachable
 
         events = EventBus(clock, lambda event: emitted.append(str(event)))
-        monitor = RelayMonitor("http://relay/", is_relayed, clock, events)
+        relays = Relays(("http://relay/",), is_public)
+        monitor = RelayMonitor(relays, wait_for_relay, lambda: is_cut_off, clock, events)
         task = asyncio.ensure_future(monitor.run())
         await clock.sleep(4 * PERIOD_S)
-        assert len(emitted) == 1 and "the relay http://relay/ is unreachable" in emitted[0] and monitor.unreachable_url
+        assert bool(emitted) == bool(monitor.unreachable) == (not is_public)
+        is_cut_off = True
+        await clock.sleep(4 * PERIOD_S)
+        assert len(emitted) == 1 and f"cannot reach {relays}" in emitted[0] and monitor.unreachable
         is_reachable = True
         await clock.sleep(4 * PERIOD_S)
-        assert emitted[1:] == ["reconnected to the relay http://relay/"] and not monitor.unreachable_url
+        assert emitted[1:] == [f"reconnected to {relays}"] and not monitor.unreachable
         task.cancel()
 
     run_in_virtual_time(scenario())

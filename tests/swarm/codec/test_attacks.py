@@ -81,7 +81,7 @@ def reencode_ticket(data: bytes) -> bytes:
     compact = "".join(data.decode("latin-1").split()).lower()  # Tickets ignore whitespace and case.
     return (
         data
-        if encode_ticket(ticket.run_id, ticket.peers, ticket.buckets, ticket.invite) == compact
+        if encode_ticket(ticket.run_id, ticket.peers, ticket.buckets, ticket.invite, ticket.relays) == compact
         else b"another ticket"
     )
 

@@ -130,8 +130,8 @@ def test_golden_tickets() -> None:
 def test_largest_ticket_is_accepted() -> None:
     address = f"[{':'.join(['ffff'] * 8)}%999999999]:65535"
     peer = PeerInfo(id=AUTHOR, addresses=(address,) * 16, relay_url="https://".ljust(256, "x"))
-    ticket = Ticket(RUN_ID, (peer,) * 3, ("s3://".ljust(256, "x"),) * 4, HASH)
-    assert decode_ticket(encode_ticket(ticket.run_id, ticket.peers, ticket.buckets, ticket.invite)) == ticket
+    ticket = Ticket(RUN_ID, (peer,) * 3, ("s3://".ljust(256, "x"),) * 4, HASH, "https://".ljust(200, "x"))
+    assert decode_ticket(encode_ticket(**vars(ticket))) == ticket
 
 
 def test_invite_appears_neither_in_repr_nor_in_errors() -> None:
@@ -196,7 +196,15 @@ def test_ticket_allows_only_portable_bucket_urls() -> None:
         encode_ticket(RUN_ID, [PEER], buckets * 3)
 
 
+def test_ticket_carries_relays() -> None:
+    for relays in ("none", "public", "https://a.example,http://10.0.0.1:80/"):
+        assert decode_ticket(encode_ticket(RUN_ID, [PEER], relays=relays)).relays == relays
+    for bad in ("file:///etc", "none,http://a", "http://a,", "http://a b", "http://a\n", ",".join(["http://a"] * 5)):
+        with pytest.raises(ValueError, match="cannot create a ticket"):
+            encode_ticket(RUN_ID, [PEER], relays=bad)
+
+
 def test_extra_ticket_elements_are_ignored() -> None:
-    payload = msgspec.msgpack.encode([RUN_ID, [[AUTHOR, [], None]], [], None, {"more": b"x"}])
+    payload = msgspec.msgpack.encode([RUN_ID, [[AUTHOR, [], None]], [], None, "", {"more": b"x"}])
     text = base64.b32encode(_compute_checksum(payload) + payload).decode().rstrip("=").lower()
     assert decode_ticket(PREFIX + text) == Ticket(RUN_ID, (PeerInfo(id=AUTHOR),))

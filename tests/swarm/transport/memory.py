@@ -130,10 +130,6 @@ class MemoryTransport:
             wire_received_bytes=self._received_bytes,
         )
 
-    async def is_relayed(self, *, timeout_s: float) -> bool:
-        """Return False, because this network has no relay."""
-        return False
-
     async def close(self) -> None:
         self._closed = True
         if self._network.nodes.get(self._address.id) is self:

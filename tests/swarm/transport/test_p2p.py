@@ -50,7 +50,7 @@ def test_request_on_dead_connection_is_retried_on_new_one(p2p_world, run, spawn,
             assert (second.port == first.port) is same_port
             open_at_dial = []
             dial = a._pool.dial
-            a._pool.dial = lambda peer, timeout_s: open_at_dial.append(a._pool.newest(peer.id)) or dial(peer, timeout_s)
+            a._pool.dial = lambda peer: open_at_dial.append(a._pool.newest(peer.id)) or dial(peer)
             requests = [a.request(second.address, b"2", timeout_s=HANG_S, max_reply_bytes=9) for _ in range(20)]
             assert await asyncio.gather(*requests) == [b"2"] * 20
             assert open_at_dial and set(open_at_dial) == {None}

@@ -1,12 +1,18 @@
-"""Tests with peers that know only each other's key and relay. They may still discover a direct path."""
+"""Tests of which relays a node uses, and of dialing through them. Peers on loopback then find a direct path."""
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import AsyncExitStack
+
 import pytest
+from iroh.iroh_ffi import RelayMode
 
 from spikemesh.errors import PeerUnreachable
 from spikemesh.swarm.transport import PeerAddress
+from spikemesh.swarm.transport.dialing import NUM_PROMPT_SWEEPS, SWEEP_PERIOD_S, Dialer
 from spikemesh.swarm.transport.p2p import P2PTransport
+from spikemesh.swarm.transport.relays import PUBLIC_RELAYS_VARIABLE, Relays, resolve_relays
 from tests.hang import HANG_S
 from tests.network.relay import Relay
 
@@ -22,9 +28,9 @@ def test_request_through_relay(p2p_world, run):
 
         relay = Relay()
         async with relay.listening("127.0.0.1", 0) as url:
-            b = await world.start_node(handler, relay_url=url)
-            assert await b.is_relayed(timeout_s=HANG_S)
-            a = await world.start_node(relay_url=url)  # It dials before its own relay connection is ready.
+            b = await world.start_node(handler, relay_urls=[url])
+            assert await b.wait_for_relay(timeout_s=HANG_S)
+            a = await world.start_node(relay_urls=[url])  # It dials before its own relay connection is ready.
             message = world.rng.randbytes(1 << 20)
             reply = await a.request(relayed_address(url, b), message, timeout_s=HANG_S, max_reply_bytes=2 << 20)
             assert reply == a.address.id + message
@@ -33,14 +39,70 @@ def test_request_through_relay(p2p_world, run):
     run(p2p_world, scenario)
 
 
-def test_address_includes_unreachable_relay(p2p_world, run):
+def test_node_works_directly_while_its_relays_are_silent(p2p_world, run):
+    """This is a network without internet access. The relay never answers, so waiting for it would hang."""
+
     async def scenario(world):
-        node = await world.start_node(relay_url="HTTP://127.0.0.1:9")
-        assert node.address.relay_url == "http://127.0.0.1:9/"
-        assert not await node.is_relayed(timeout_s=0.1)
-        assert (await world.start_node()).address.relay_url is None
+        writers = []
+        server = await asyncio.start_server(lambda _, writer: writers.append(writer), "127.0.0.1", 0)
+        urls = [f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"]
+        a = await world.start_node(relay_urls=urls)
+        b = await world.start_node(relay_urls=urls)
+        assert b.address.relay_url is None
+        assert not await a.wait_for_relay(timeout_s=0.1)
+        assert await a.request(b.address, b"direct", timeout_s=HANG_S, max_reply_bytes=9) == b"direct"
+        assert a.statistics().routes == {b.address.id: "direct"}
+        server.close()
+        for writer in writers:
+            writer.close()
 
     run(p2p_world, scenario)
+
+
+def test_sweep_reaches_last_relay_after_request_has_given_up(p2p_world, run, eventually):
+    async def scenario(world):
+        async with AsyncExitStack() as stack:
+            urls = [await stack.enter_async_context(Relay().listening("127.0.0.1", 0)) for _ in range(4)]
+            b = await world.start_node(relay_urls=urls[-1:])
+            assert await b.wait_for_relay(timeout_s=HANG_S)
+            a = await world.start_node(relay_urls=urls, contacts={b.address.id})
+            moved = relayed_address(urls[0], b)
+            with pytest.raises(PeerUnreachable):
+                await a.request(moved, b"", timeout_s=0.1, max_reply_bytes=9)
+            await eventually(lambda: a.statistics().num_connections)
+            assert await a.request(moved, b"found", timeout_s=HANG_S, max_reply_bytes=9) == b"found"
+            assert a.statistics().num_connections_opened == 1
+
+    run(p2p_world, scenario)
+
+
+def test_other_node_at_peers_address_does_not_hide_peer(p2p_world, run):
+    """The other node answers first, because the peer's home relay is tried only after a delay."""
+
+    async def scenario(world):
+        async with Relay().listening("127.0.0.1", 0) as wrong_url, Relay().listening("127.0.0.1", 0) as url:
+            b = await world.start_node(relay_urls=[url])
+            assert await b.wait_for_relay(timeout_s=HANG_S)
+            other = await world.start_node()
+            a = await world.start_node(relay_urls=[wrong_url, url], contacts={b.address.id})
+            address = PeerAddress(id=b.address.id, addresses=other.address.addresses)
+            assert await a.request(address, b"found", timeout_s=HANG_S, max_reply_bytes=9) == b"found"
+
+    run(p2p_world, scenario)
+
+
+def test_sweeps_are_rare_and_only_for_known_peers():
+    known, invented = b"k" * 32, b"i" * 32
+    dialer = Dialer(["a", "b", "c"], lambda peer_id: peer_id == known, HANG_S)
+    assert dialer.choose_relays(PeerAddress(id=invented, relay_url="b"), 0) == ["b"]
+    assert dialer.choose_relays(PeerAddress(id=invented, relay_url="forged"), 0) == []
+    assert dialer.choose_relays(PeerAddress(id=known), 0) == []
+    peer = PeerAddress(id=known, relay_url="b")
+    choices = [dialer.choose_relays(peer, now_s) for now_s in range(round(10 * SWEEP_PERIOD_S))]
+    assert choices.count(["b", "a", "c"]) == NUM_PROMPT_SWEEPS + 9
+    assert choices.count(["b"]) == len(choices) - NUM_PROMPT_SWEEPS - 9
+    dialer.record_connection(known)
+    assert dialer.choose_relays(PeerAddress(id=known, relay_url="forged"), len(choices)) == ["a", "b", "c"]
 
 
 def test_only_own_relay_is_contacted(p2p_world, run):
@@ -49,8 +111,9 @@ def test_only_own_relay_is_contacted(p2p_world, run):
     async def scenario(world):
         own, other = Relay(), Relay()
         async with own.listening("127.0.0.1", 0) as own_url, other.listening("127.0.0.1", 0) as other_url:
-            a, b = await world.start_node(relay_url=own_url), await world.start_node(relay_url=other_url)
-            assert await a.is_relayed(timeout_s=HANG_S) and await b.is_relayed(timeout_s=HANG_S)
+            b = await world.start_node(relay_urls=[other_url])
+            a = await world.start_node(relay_urls=[own_url], contacts={b.address.id})
+            assert await a.wait_for_relay(timeout_s=HANG_S) and await b.wait_for_relay(timeout_s=HANG_S)
             with pytest.raises(PeerUnreachable):
                 await a.request(relayed_address(other_url, b), b"", timeout_s=2, max_reply_bytes=9)
             assert await a.request(b.address, b"direct", timeout_s=HANG_S, max_reply_bytes=9) == b"direct"
@@ -60,5 +123,41 @@ def test_only_own_relay_is_contacted(p2p_world, run):
 
 
 def test_invalid_relay_url_is_rejected():
-    with pytest.raises(ValueError, match="relay_url must be a URL such as"):
-        P2PTransport(secret_key=bytes(32), relay_url="http://")
+    with pytest.raises(ValueError, match="a relay must be a URL such as"):
+        P2PTransport(secret_key=bytes(32), relay_urls=["http://"])
+
+
+# `resolve_relays` only returns URLs, so these tests contact nothing.
+
+PUBLIC = tuple(RelayMode.default_mode().relay_map().urls())
+DISGUISED = PUBLIC[0].replace("./", ":443").replace("relay", "RELAY")
+OWN = "http://own.invalid/"
+
+
+@pytest.mark.parametrize(
+    ("setting", "bind", "variable", "expected"),
+    [
+        ("", "0.0.0.0:0", None, Relays(PUBLIC, is_public=True)),
+        ("public", "[::]:0", None, Relays(PUBLIC, is_public=True)),
+        ("none", "0.0.0.0:0", None, Relays()),
+        ("http://OWN.invalid", "0.0.0.0:0", None, Relays((OWN,))),
+        ("", "127.0.0.1:0", None, Relays()),
+        ("", "[::1]:0", OWN, Relays()),
+        (f"{PUBLIC[1]},{DISGUISED},{OWN}", "127.0.0.1:0", None, Relays((OWN,))),
+        ("", "0.0.0.0:0", OWN, Relays((OWN,), is_public=True)),
+        ("public", "0.0.0.0:0", "none", Relays()),
+        ("", "0.0.0.0:0", "", Relays()),
+        (f"{PUBLIC[1]},{DISGUISED},{OWN}", "0.0.0.0:0", "none", Relays((OWN,))),
+    ],
+)
+def test_relays_are_resolved(setting, bind, variable, expected, monkeypatch):
+    monkeypatch.delenv(PUBLIC_RELAYS_VARIABLE)
+    if variable is not None:
+        monkeypatch.setenv(PUBLIC_RELAYS_VARIABLE, variable)
+    assert resolve_relays(setting, bind) == expected
+
+
+def test_malformed_variable_is_rejected(monkeypatch):
+    monkeypatch.setenv(PUBLIC_RELAYS_VARIABLE, "off")
+    with pytest.raises(ValueError, match=PUBLIC_RELAYS_VARIABLE):
+        resolve_relays("", "0.0.0.0:0")

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.ui.demo.processes import LocalSwarm
 from tests.volunteers.join import create_fake_run
 from tests.volunteers.processes import ControlledVolunteer
 
-DEAD_RELAY, OTHER_RELAY = "http://127.0.0.1:9/", "https://relay.invalid/"
+DEAD_RELAY, OTHER_RELAY = "http://127.0.0.1:9/", "https://127.0.0.1:19/"
 """Unreachable relays. A node keeps retrying them and works without them."""
 
 
@@ -32,6 +34,9 @@ DEAD_RELAY, OTHER_RELAY = "http://127.0.0.1:9/", "https://relay.invalid/"
         "https://relay.example.org#x",
         "http://a b",
         "http://[::1",
+        "",
+        "none,http://relay.example.org",
+        ",".join(["http://relay.example.org"] * 5),
         "http://" + "x" * 300,
     ],
 )
@@ -41,30 +46,38 @@ def test_invalid_relay_url_is_rejected(run: Callable[..., tuple[int, str, str]],
     assert not [*tmp_path.iterdir()]
 
 
-def get_relay(ticket: str) -> str | None:
-    return decode_ticket(ticket).peers[0].relay_url
+def get_relays(volunteer: ControlledVolunteer) -> str:
+    return decode_ticket(volunteer.wait_for_ticket()).relays
 
 
-def test_most_recent_relay_is_saved(tmp_path: Path) -> None:
-    """The option overrides the ticket's relay. With neither, the saved relay is used."""
+def test_most_recent_relay_is_saved(run: Callable[..., tuple[int, str, str]], tmp_path: Path) -> None:
+    """The option overrides the ticket's relays, and these override the saved ones."""
     bind = ["--bind", "127.0.0.1:0"]
-    first = ControlledVolunteer(tmp_path / "first", [*bind, "--relay", DEAD_RELAY])
+    both = f"{DEAD_RELAY},{OTHER_RELAY}"
+    first = ControlledVolunteer(tmp_path / "first", [*bind, "--relay", DEAD_RELAY, "--relay", OTHER_RELAY])
     create_fake_run(first.folder.path)
-    follower, other = (
-        ControlledVolunteer(tmp_path / "follower", bind),
-        ControlledVolunteer(tmp_path / "other", [*bind, "--relay", OTHER_RELAY]),
-    )
+    follower = ControlledVolunteer(tmp_path / "follower", bind)
+    other = ControlledVolunteer(tmp_path / "other", [*bind, "--relay", "none"])
     with LocalSwarm([first, follower, other]):
         first.start(str(first.folder.path))
         ticket = first.wait_for_ticket()
         for member in (follower, other):
             member.start(ticket)
-        assert [get_relay(member.wait_for_ticket()) for member in (first, follower, other)] == [
-            DEAD_RELAY,
-            DEAD_RELAY,
-            OTHER_RELAY,
-        ]
+        assert [get_relays(member) for member in (first, follower, other)] == [both, both, "none"]
+        assert "turns relays off" in run("ticket", other.folder.path)[2]
+        assert both in run("ticket", first.folder.path)[2]
         follower.kill()
         follower.start(str(follower.folder.path))
-        assert get_relay(follower.wait_for_ticket()) == DEAD_RELAY
-    assert other.folder.read_config().relay == OTHER_RELAY
+        assert get_relays(follower) == both
+    assert "ticket's relays" in other.log_path.read_text()
+    assert "ticket's relays" not in follower.log_path.read_text()
+    saved = other.folder.read_config()
+    assert saved.relay == "none"
+    assert saved.with_ticket(decode_ticket(ticket)).relay == both
+    assert saved.with_ticket(replace(decode_ticket(ticket), relays="")).relay == "none"
+
+
+def test_init_saves_relay(run: Callable[..., tuple[int, str, str]], tmp_path: Path) -> None:
+    folder = RunFolder(tmp_path / "run")
+    assert run("init", folder.path, "--preset", "tiny", "--relay", "none")[0] == 0
+    assert folder.read_config().relay == "none"

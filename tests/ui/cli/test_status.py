@@ -35,7 +35,13 @@ def make_worst_case_statistics(time_s: float) -> NodeStatistics:
         run_name="\x1b[2J" + "n" * 60,
         peers=(
             PeerStatistics(
-                id=AUTHOR, name=name, version="v" * 32, is_reachable=True, since_last_seen_s=3.0, num_records_behind=2
+                id=AUTHOR,
+                name=name,
+                version="v" * 32,
+                is_reachable=True,
+                since_last_seen_s=3.0,
+                num_records_behind=2,
+                route="relayed",
             ),
         ),
         workers=(

@@ -23,6 +23,7 @@ from spikemesh.run.keys import make_ticket, require_admin_key
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.events import IdentityLost
+from spikemesh.run.monitor.relay import UsingPublicRelays
 from spikemesh.run.session import connect_to_run, open_node
 from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.crdt.moderation import (
@@ -164,5 +165,5 @@ async def _start_and_execute(folder: RunFolder, model: ModelFunctions, command: 
 
 
 def _warn(event: Event) -> None:
-    if isinstance(event, BucketWasEmpty | DecisionsLost | IdentityLost | ImportantFailure):
+    if isinstance(event, BucketWasEmpty | DecisionsLost | IdentityLost | ImportantFailure | UsingPublicRelays):
         logging.getLogger(__name__).warning("%s", event)

@@ -30,6 +30,7 @@ from spikemesh.run.config.parsing import (
     parse_hours,
 )
 from spikemesh.run.idle import check_idle_supported
+from spikemesh.swarm.codec import Ticket
 from spikemesh.swarm.node.clock import NICENESS
 from spikemesh.swarm.transport.rate_limit import check_max_mbit
 from spikemesh.utils.files import write_file_atomic
@@ -72,7 +73,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     )
     bind: Annotated[str, Meta(description="ip:port to listen on; port 0 picks a free port")] = "0.0.0.0:0"
     bucket: Annotated[tuple[str, ...], Meta(description="shared folders or URLs to exchange updates through")] = ()
-    relay: Annotated[str, Meta(description="relay server for peers that cannot connect directly")] = ""
+    relay: Annotated[str, Meta(description="public (the default), none, or URLs separated by commas")] = ""
     max_mbit: Annotated[float, Meta(description="upload limit in Mbit/s; 0 is unlimited", ge=0)] = 0.0
     name: Annotated[str, Meta(description="name that other volunteers see")] = ""
     keep_gb: Annotated[float, Meta(description="disk budget for updates, in GB", ge=0, le=MAX_KEEP_GB)] = 4.0
@@ -89,6 +90,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
         """
         values = msgspec.to_builtins(self) | _validate_options(options)
         return msgspec.convert(values | {"bucket": [*dict.fromkeys((*self.bucket, *values["bucket"]))]}, NodeConfig)
+
+    def with_ticket(self, ticket: Ticket) -> NodeConfig:
+        """Return a copy with the ticket's buckets added, and with the ticket's relays if it names any."""
+        return self.with_options({"bucket": ticket.buckets, "relay": ticket.relays or self.relay})
 
     def without_option(self, name: str) -> NodeConfig:
         """Return a copy with one option reset to its default.

@@ -24,8 +24,9 @@ from spikemesh.errors import DataError, TicketError, check_is_list
 MAX_QUOTED_CHARS = 200
 """The maximum length of an invalid ticket or folder name that an error message quotes."""
 
+MAX_RELAYS = 4
 MAX_RELAY_CHARS = 200
-"""A ticket has room for a relay URL of 256 characters, but the networking library (iroh) may lengthen the URL."""
+"""A ticket has room for this many relays, with this many characters in all."""
 
 MAX_DATA_SHARDS = 1_000_000
 """A sanity limit, far above the size of any swarm."""
@@ -102,26 +103,28 @@ def check_bind(text: str) -> str:
     return text
 
 
-def check_relay(text: str | None) -> str | None:
-    """Check that `text` is None or a relay URL of the form `http(s)://host[:port]`.
+def check_relay(text: str) -> str:
+    """Check that `text` is `none`, `public`, or URLs of the form `http(s)://host[:port]`, separated by commas."""
+    if text in ("none", "public"):
+        return text
+    urls = text.split(",")
+    if not all(map(_is_relay_url, urls)) or len(urls) > MAX_RELAYS or len(text) > MAX_RELAY_CHARS:
+        raise ValueError(
+            "expected a relay as http(s)://host or http(s)://host:port, with no path or credentials, or else only none "
+            f"or public. At most {MAX_RELAYS} relays with {MAX_RELAY_CHARS} characters in all are allowed"
+        )
+    return text
 
-    Credentials, paths and queries are rejected, because the URL is copied into tickets and must not leak a secret.
-    """
-    if text is None:
-        return None
+
+def _is_relay_url(text: str) -> bool:
+    """Reject credentials, paths and queries, because the URL is copied into tickets and must not leak a secret."""
     try:
         parts = urlsplit(text)
-        is_bare_url = parts.hostname and parts.port != 0 and "@" not in parts.netloc and parts.path in ("", "/")
+        is_bare = bool(parts.hostname) and parts.port != 0 and parts.path in ("", "/")
     except ValueError:
-        is_bare_url = False
-    if (
-        not is_bare_url
-        or parts.scheme not in ("http", "https")
-        or len(text) > MAX_RELAY_CHARS
-        or set("?# ") & set(text)
-    ):
-        raise ValueError("expected a relay as http(s)://host or http(s)://host:port, with no path or credentials")
-    return text
+        return False
+    is_plain = text.isascii() and text.isprintable() and not set("@?# ") & set(text)
+    return is_bare and is_plain and text.startswith(("http://", "https://"))
 
 
 def check_name(text: str) -> str:

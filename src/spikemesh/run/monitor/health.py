@@ -87,7 +87,7 @@ class BudgetNearlyFull(_State, frozen=True):
 
 
 class RelayDown(_State, frozen=True):
-    url: str
+    relays: str
 
 
 class LossNotFinite(_State, frozen=True):

@@ -1,68 +1,120 @@
-"""Report when the node's relay server is unreachable.
+"""Tell the user what the node's relays can see, and when they are unreachable.
 
-A relay forwards traffic between peers that cannot connect directly. The networking library, iroh, silently keeps trying
-to reconnect to a lost relay. Without the events in this module, the user would not notice the outage.
+The networking library, iroh, silently keeps trying to reconnect to a lost relay. Without the events in this module, the
+user would not notice the outage.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
-from typing import ClassVar, Protocol
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, ClassVar, Protocol
 
 from spikemesh.advice import Remedy
-from spikemesh.swarm.node import Clock, Event, EventBus
+from spikemesh.swarm.node import Clock, Event, EventBus, Node
+
+if TYPE_CHECKING:
+    from spikemesh.swarm.transport.relays import Relays
 
 PERIOD_S = 30.0
 TIMEOUT_S = 10.0
 """The time allowed for reaching the relay. It must exceed the 3 s that iroh spends probing the network at startup."""
 
 
-class RelayUnreachable(Event, frozen=True):
-    """The node cannot connect to its relay."""
+class UsingPublicRelays(Event, frozen=True):
+    """The node uses the public relays, and did not at its last start."""
 
     is_important: ClassVar[bool] = True
 
     def describe(self) -> str:
-        return f"the relay {self.peer} is unreachable, so only peers with a direct connection can reach you. Retrying"
+        return (
+            "peers that cannot connect directly meet through the public relays of the iroh project. These see IP "
+            "addresses, public keys and who talks to whom, but no content, and they are rate-limited"
+        )
 
     def get_remedies(self) -> Sequence[Remedy]:
-        return [Remedy("check the URL if this persists"), Remedy("use another relay", relay=...)]
+        return [Remedy("name your own relay", relay=...), Remedy("turn relays off", relay="none")]
+
+
+class RelaysDiffer(Event, frozen=True):
+    """The node's options leave out some of the ticket's relays."""
+
+    is_important: ClassVar[bool] = True
+    ticket_relays: str
+
+    def describe(self) -> str:
+        return "this node does not use all of the ticket's relays, so it may not reach peers that are behind NAT"
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        return [Remedy("use the ticket's", relay=self.ticket_relays)]
+
+
+class RelayUnreachable(Event, frozen=True):
+    """The node cannot connect to any of its relays."""
+
+    is_important: ClassVar[bool] = True
+    relays: str
+
+    def describe(self) -> str:
+        return f"cannot reach {self.relays}, so only peers with a direct connection can reach you. Retrying"
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        return [Remedy("check your network if this persists"), Remedy("use another relay", relay=...)]
 
 
 class RelayReconnected(Event, frozen=True):
-    """The node is connected to its relay again."""
+    """The node is connected to a relay again."""
 
     is_important: ClassVar[bool] = True
+    relays: str
 
     def describe(self) -> str:
-        return f"reconnected to the relay {self.peer}"
+        return f"reconnected to {self.relays}"
 
 
 class RelayProbe(Protocol):
-    """A function that returns whether the node is connected to its relay, waiting up to `timeout_s`."""
+    """A function that returns whether the node is connected to a relay, waiting up to `timeout_s`."""
 
     def __call__(self, *, timeout_s: float) -> Awaitable[bool]: ...
 
 
-class RelayMonitor:
-    """Probes the relay at `url` periodically and emits an event when its reachability changes."""
+def is_cut_off(node: Node) -> bool:
+    """Return whether the node knows peers, but has neither a reachable peer nor a bucket."""
+    return bool(node.peers.addresses()) and not node.peers.num_reachable() and not node.buckets
 
-    def __init__(self, url: str | None, is_relayed: RelayProbe, clock: Clock, events: EventBus) -> None:
-        self._url = url
-        self._is_relayed = is_relayed
+
+class RelayMonitor:
+    """Probes the relays periodically, and emits an event when an outage begins or ends.
+
+    Many runs have no internet access on purpose. Unreachable public relays therefore count as an outage only while
+    the node `is_cut_off`.
+    """
+
+    def __init__(
+        self, relays: Relays, wait_for_relay: RelayProbe, is_cut_off: Callable[[], bool], clock: Clock, events: EventBus
+    ) -> None:
+        self.relays = relays
+        self._wait_for_relay = wait_for_relay
+        self._is_cut_off = is_cut_off
         self._clock = clock
         self._events = events
-        self.unreachable_url = ""
-        """The relay's URL while it is unreachable, and empty otherwise."""
+        self._has_reported_outage = False
+
+    @property
+    def unreachable(self) -> str:
+        """The name of the relays during an outage, and empty otherwise."""
+        return str(self.relays) if self._has_reported_outage and self._are_needed() else ""
+
+    def _are_needed(self) -> bool:
+        return not self.relays.is_public or self._is_cut_off()
 
     async def run(self) -> None:
-        """Probe the relay until canceled. Return immediately if the node has no relay."""
-        while self._url is not None:
-            if not await self._is_relayed(timeout_s=TIMEOUT_S):
-                if not self.unreachable_url:
-                    self._events.emit(RelayUnreachable(peer=self._url))
-                self.unreachable_url = self._url
-            elif self.unreachable_url:
-                self._events.emit(RelayReconnected(peer=self._url))
-                self.unreachable_url = ""
+        """Probe the relays until canceled. Return immediately if the node has none."""
+        while self.relays.urls:
+            is_connected = await self._wait_for_relay(timeout_s=TIMEOUT_S)
+            if is_connected and self._has_reported_outage:
+                self._events.emit(RelayReconnected(relays=str(self.relays)))
+                self._has_reported_outage = False
+            elif not is_connected and not self._has_reported_outage and self._are_needed():
+                self._events.emit(RelayUnreachable(relays=str(self.relays)))
+                self._has_reported_outage = True
             await self._clock.sleep(PERIOD_S)

@@ -17,6 +17,7 @@ from spikemesh.swarm.crdt import Manifest
 from spikemesh.swarm.node import DatasetStatistics, Ledger, Node, NodeStatistics, PeerStatistics, Worker
 from spikemesh.swarm.node.peers import Peer
 from spikemesh.swarm.node.statistics import WorkerShare
+from spikemesh.swarm.transport import Route
 from spikemesh.utils.system import peak_rss_bytes
 
 MAX_LISTED = 16
@@ -65,7 +66,8 @@ def collect_statistics(node: Node, totals: LifetimeTotals, worker: Worker | None
         + sum(record.body.num_tokens for record in replica.records.tail.values()),
         num_workers=len(replica.records.counts),
         num_peers=node.peers.num_reachable(),
-        peers=tuple(_describe_peer(node, peer) for peer in node.peers.list_recent(MAX_LISTED)),
+        num_relayed=sum(traffic.routes.get(peer.address.id) == "relayed" for peer in node.peers.reachable()),
+        peers=tuple(_describe_peer(node, peer, traffic.routes) for peer in node.peers.list_recent(MAX_LISTED)),
         workers=_rank_workers(replica.records.counts),
         num_diverged=len(node.gossip.diverged),
         num_rejected=node.admission.num_rejected,
@@ -92,7 +94,7 @@ def collect_statistics(node: Node, totals: LifetimeTotals, worker: Worker | None
     )
 
 
-def _describe_peer(node: Node, peer: Peer) -> PeerStatistics:
+def _describe_peer(node: Node, peer: Peer, routes: Mapping[bytes, Route]) -> PeerStatistics:
     return PeerStatistics(
         id=peer.address.id.hex(),
         name=peer.name,
@@ -100,6 +102,7 @@ def _describe_peer(node: Node, peer: Peer) -> PeerStatistics:
         is_reachable=peer.is_reachable,
         since_last_seen_s=node.clock.monotonic_s() - peer.last_seen_s,
         num_records_behind=node.ledger.count_missing_from(peer.set_digest),
+        route=routes.get(peer.address.id) if peer.is_reachable else None,
     )
 
 

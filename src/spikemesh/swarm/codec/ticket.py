@@ -3,11 +3,11 @@
 A ticket can be pasted, emailed or read aloud. It has this structure:
 
     ticket  = "spikemesh3" + base32(checksum + payload), in lowercase and without padding
-    payload = MessagePack [run id, peers, bucket URLs, private key of an invite or nil]
-    peer    = [peer id, addresses, relay URL]
+    payload = MessagePack [run id, peers, bucket URLs, private key of an invite or nil, relays]
+    peer    = [peer id, addresses, URL of its home relay or nil]
 
 Each peer is a node of the run that a newcomer can contact. A ticket with an invite is a secret, because it makes its
-holder a member.
+holder a member. `relays` is the option `relay` of the node that made the ticket, and is left out if that is not set.
 
 The checksum is the first 4 bytes of a BLAKE3 hash. Later versions may append elements to the payload. This version
 ignores such extra elements.
@@ -50,6 +50,9 @@ _BUCKET_URL = re.compile(r"([a-z0-9]+)://[A-Za-z0-9._~/-]+")
 
 MAX_TICKET_PEERS = 3
 
+_RELAY_URL = r"https?://[!-+\--~]+"  # Any printable character except for spaces and commas.
+_RELAYS = re.compile(rf"|none|public|{_RELAY_URL}(,{_RELAY_URL}){{0,3}}")
+
 
 _Addresses = Annotated[tuple[Address, ...], Meta(max_length=MAX_ADDRESSES)]
 _Peer = tuple[Id, _Addresses, Relay | None]
@@ -61,16 +64,19 @@ class _Payload(msgspec.Struct, frozen=True, array_like=True):
     peers: Annotated[tuple[_Peer, ...], Meta(min_length=1, max_length=MAX_TICKET_PEERS)]
     buckets: Annotated[tuple[_BucketUrl, ...], Meta(max_length=MAX_BUCKETS)]
     invite: Id | None
+    relays: Annotated[str, Meta(max_length=200)] = ""
 
 
 @dataclass(frozen=True)
 class Ticket:
-    """A decoded ticket: the run id, the peers to contact, the run's buckets, and an invite's private key."""
+    """A decoded ticket: the run id, the peers to contact, the run's buckets and relays, and an invite's private key."""
 
     run_id: bytes
     peers: tuple[PeerInfo, ...]
     buckets: tuple[str, ...] = ()
     invite: bytes | None = field(default=None, repr=False)
+    relays: str = ""
+    """`none`, `public`, or up to four URLs separated by commas. Empty if the ticket does not say."""
 
 
 class Contact(Protocol):
@@ -94,7 +100,11 @@ def is_portable_url(url: str) -> bool:
 
 
 def encode_ticket(
-    run_id: bytes, peers: Sequence[Contact], buckets: tuple[str, ...] = (), invite: bytes | None = None
+    run_id: bytes,
+    peers: Sequence[Contact],
+    buckets: tuple[str, ...] = (),
+    invite: bytes | None = None,
+    relays: str = "",
 ) -> str:
     """Create a ticket for a run, with up to `MAX_TICKET_PEERS` nodes to contact and an invite's private key.
 
@@ -102,7 +112,8 @@ def encode_ticket(
         ValueError: If the run id, an address or a bucket URL is invalid.
     """
     contacts = tuple((peer.id, peer.addresses, peer.relay_url) for peer in peers)
-    payload = encode(_Payload(run_id, contacts, buckets, invite))
+    fields = (run_id, contacts, buckets, invite)
+    payload = encode((*fields, relays) if relays else fields)
     text = PREFIX + _encode_base32(_compute_checksum(payload) + payload)
     try:
         decode_ticket(text)
@@ -138,10 +149,12 @@ def _decode_payload(data: bytes) -> Ticket:
     payload = parse(_PAYLOAD_DECODER, data, "ticket")
     if not all(map(is_portable_url, payload.buckets)):
         raise InvalidData(f"expected plain bucket URLs ({', '.join(BUCKET_SCHEMES)}), got {payload.buckets}")
+    if not _RELAYS.fullmatch(payload.relays):
+        raise InvalidData(f"expected none, public or up to four http(s) URLs as relays, got {payload.relays!r}")
     peers = tuple(PeerInfo(id=key, addresses=addresses, relay_url=relay) for key, addresses, relay in payload.peers)
     for peer in peers:
         check_peer(peer)
-    return Ticket(payload.run_id, peers, payload.buckets, payload.invite)
+    return Ticket(payload.run_id, peers, payload.buckets, payload.invite, payload.relays)
 
 
 def _encode_base32(data: bytes) -> str:

@@ -10,6 +10,7 @@ from typing import Literal
 import msgspec
 
 from spikemesh.swarm.node.pauses import PauseReason
+from spikemesh.swarm.transport import Route
 
 Role = Literal["admin", "member", "guest", "follower", "invited", "revoked", "banned"]
 """A node's role. "invited" means that its manifest does not list its invite yet, and "revoked" that it is closed."""
@@ -89,6 +90,8 @@ class PeerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """Seconds since the peer's last message."""
     num_records_behind: int | None
     """How many of this node's records the peer lacked when last seen, or None if this node cannot tell."""
+    route: Route | None = None
+    """Whether the connection to the peer is "direct" or "relayed". None if there is no connection now."""
 
 
 class WorkerShare(msgspec.Struct, frozen=True, kw_only=True):
@@ -199,6 +202,8 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """Number of tokens that the workers of all updates report having trained on."""
     num_workers: int
     num_peers: int
+    num_relayed: int = 0
+    """The number of reachable peers whose connection goes through a relay."""
     peers: tuple[PeerStatistics, ...] = ()
     """The reachable peers, followed by those seen most recently."""
     workers: tuple[WorkerShare, ...] = ()
@@ -244,4 +249,5 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     max_mbit: float = 0.0
     """The upload limit in Mbit/s, or 0 for no limit."""
     unreachable_relay: str = ""
-    """The URL of this node's relay server if that server is down, or else "". A relay forwards traffic through NAT."""
+    """The name of this node's relays if it needs them and cannot reach any, or else ""."""
+    uses_public_relays: bool = False

@@ -12,10 +12,10 @@ that handles requests must therefore be idempotent, as CRDT operations are.
 from __future__ import annotations
 
 import struct
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Protocol
+from typing import Literal, Protocol
 
 from spikemesh.errors import PeerUnreachable
 
@@ -25,6 +25,9 @@ MAX_FRAME_BYTES = 2**32 - 1
 SMALL_MESSAGE_BYTES = 64 << 10
 """Messages up to this size count as small. They never wait in line behind large messages to be sent or read."""
 
+
+Route = Literal["direct", "relayed"]
+"""Whether the data of a connection goes straight to the peer, or through a relay."""
 
 Handler = Callable[[bytes, bytes], Awaitable[bytes]]
 """`await handler(peer_id, request)` returns the reply. Its exceptions are logged locally and not sent to the peer."""
@@ -49,7 +52,7 @@ class PeerAddress:
     Attributes:
         id: The 32-byte Ed25519 public key.
         addresses: Direct addresses as `ip:port` strings.
-        relay_url: The server that forwards traffic to the peer when no direct connection is possible, if any.
+        relay_url: The peer's home relay, if it has one.
     """
 
     id: bytes
@@ -105,6 +108,8 @@ class TransportStatistics:
     num_requests_open: int = 0
     wire_sent_bytes: int = 0
     wire_received_bytes: int = 0
+    routes: Mapping[bytes, Route] = field(default_factory=dict)
+    """The route to each peer that is connected now."""
 
 
 class Transport(Protocol):

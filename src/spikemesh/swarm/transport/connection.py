@@ -14,9 +14,15 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Any, NamedTuple
 
-from iroh.iroh_ffi import EndpointAddr, EndpointId
-
-from spikemesh.swarm.transport.base import HEADER, SMALL_MESSAGE_BYTES, FrameKind, Limits, PeerAddress, check_reply
+from spikemesh.swarm.transport.base import (
+    HEADER,
+    SMALL_MESSAGE_BYTES,
+    FrameKind,
+    Limits,
+    PeerAddress,
+    Route,
+    check_reply,
+)
 from spikemesh.swarm.transport.binding import IROH_ERRORS
 from spikemesh.swarm.transport.inflight import retrieve_exception
 from spikemesh.swarm.transport.rate_limit import STEP_BYTES, RateLimiter
@@ -31,9 +37,6 @@ RECEIVE_WINDOW_BYTES = 16 << 20
 Each stream can buffer 1.25 MB, and this limit leaves room for all streams at once (eight by default). With a smaller
 limit, requests that are waiting for a slot could fill the connection's buffer and stall the request being read.
 """
-
-MAX_DIALED_ADDRESSES = 16
-"""The maximum number of addresses tried per peer, so that a forged address list cannot make this node flood others."""
 
 STREAM_ABORTED = 1
 """The QUIC error code with which a stream is aborted."""
@@ -118,6 +121,13 @@ class Connection:
         """Send an empty datagram (30 bytes on the wire), which the peer's QUIC stack acknowledges automatically."""
         with suppress(*IROH_ERRORS):  # If the connection is closed, the pending request will report that error.
             self._quic.send_datagram(b"")
+
+    def find_route(self) -> Route | None:
+        """Return how the connection's data travels now, or None while iroh has not selected a path."""
+        for path in self._quic.paths():
+            if path.is_selected:
+                return "relayed" if path.is_relay else "direct"
+        return None
 
     def round_trip_s(self) -> float:
         return (self._quic.rtt() or 0) / 1000
@@ -277,14 +287,3 @@ async def accept_connection(incoming: Any, limits: Limits, limiter: RateLimiter,
         handshake = await incoming.accept()
         quic = await handshake.connect()
         return Connection(quic, limits, limiter)
-
-
-def to_iroh_address(peer: PeerAddress, relay_url: str | None) -> Any:
-    """Convert `peer` to an iroh address. This raises one of `IROH_ERRORS` if the ID is not a valid public key.
-
-    `relay_url` is this node's own relay. The peer's relay is included only if it has the same URL. Without this check,
-    a peer could make this node connect to an arbitrary URL.
-    """
-    addresses = list(peer.addresses[:MAX_DIALED_ADDRESSES])
-    shared_relay = relay_url if peer.relay_url == relay_url else None
-    return EndpointAddr(EndpointId.from_bytes(peer.id), shared_relay, addresses)

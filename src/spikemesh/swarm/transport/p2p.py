@@ -12,13 +12,12 @@ second. A live peer's QUIC stack acknowledges these datagrams, so a peer that is
 from __future__ import annotations
 
 import asyncio
-import ipaddress
+import secrets
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Any
 
-from iroh.iroh_ffi import EndpointBuilder, RelayMode
-
-from spikemesh.errors import PeerUnreachable, TransportError
+from spikemesh.errors import PeerUnreachable
 from spikemesh.swarm.transport.base import (
     ActiveMemberCheck,
     Handler,
@@ -29,10 +28,13 @@ from spikemesh.swarm.transport.base import (
     no_active_members,
 )
 from spikemesh.swarm.transport.binding import IROH_ERRORS, speed_up_writes
-from spikemesh.swarm.transport.connection import MAX_DIALED_ADDRESSES, Connection, WireBytes, accept_connection
+from spikemesh.swarm.transport.connection import Connection, WireBytes, accept_connection
+from spikemesh.swarm.transport.dialing import Dialer
+from spikemesh.swarm.transport.endpoint import bind_endpoint, find_address, refuse_all
 from spikemesh.swarm.transport.inflight import InFlightRequests
-from spikemesh.swarm.transport.pool import ALPN, ConnectionPool
+from spikemesh.swarm.transport.pool import ConnectionPool
 from spikemesh.swarm.transport.rate_limit import RateLimiter
+from spikemesh.swarm.transport.relays import normalize_urls
 from spikemesh.swarm.transport.serving import Dispatcher
 
 speed_up_writes()
@@ -41,7 +43,6 @@ STALE_AFTER_S = 1.0
 """This much silence during a request makes a connection stale. On slow links, the limit is four round trips."""
 
 CLOSE_WAIT_S = 0.5
-BIND_TIMEOUT_S = 10.0
 
 _SENT_COUNTERS = ("send_ipv4", "send_ipv6", "send_relay")
 _RECEIVED_COUNTERS = ("recv_data_ipv4", "recv_data_ipv6", "recv_data_relay")
@@ -56,8 +57,9 @@ class P2PTransport:
         bind: The `ip:port` to listen on. Port 0 means any free port. If a nonzero port is in use, `start` fails instead
             of picking another, because peers or a router's port forwarding may depend on the given port.
         last_port: The port that this node used last time. If the port in `bind` is 0, `last_port` is tried first.
-        relay_url: A relay for peers that cannot connect directly. The default is to use no relay. This node never
-            contacts any other relay, even if a peer advertises one.
+        relay_urls: The relays for peers that cannot connect directly, from `resolve_relays`. The default is none. This
+            node never contacts any other relay, even if a peer advertises one.
+        contacts: The IDs of the peers from a ticket or an earlier start. Like members, they are sought on all relays.
         dial_timeout_s: The time allowed for establishing a connection.
         limits: Bounds on the resources that peers can consume.
         is_active_member: Returns whether a peer is an active member. Part of the capacity in `limits` is
@@ -71,7 +73,8 @@ class P2PTransport:
         secret_key: bytes,
         bind: str = "0.0.0.0:0",
         last_port: int = 0,
-        relay_url: str | None = None,
+        relay_urls: Sequence[str] = (),
+        contacts: Collection[bytes] = (),
         dial_timeout_s: float = 5.0,
         limits: Limits | None = None,
         is_active_member: ActiveMemberCheck = no_active_members,
@@ -82,12 +85,13 @@ class P2PTransport:
         self._secret_key = secret_key
         self._bind = bind
         self._last_port = last_port
-        self._relay_mode, self._relay_url = _parse_relay(relay_url)
-        self._dial_timeout_s = dial_timeout_s
+        self._dialer = Dialer(
+            normalize_urls(relay_urls), lambda peer_id: peer_id in contacts or is_active_member(peer_id), dial_timeout_s
+        )
         self._limits = limits or Limits()
         self._is_active_member = is_active_member
         self._limiter = limiter or RateLimiter()
-        self._pool = ConnectionPool(self._limits, self._register, limiter=self._limiter, relay_url=self._relay_url)
+        self._pool = ConnectionPool(self._limits, self._register, limiter=self._limiter, dialer=self._dialer)
         self._requests = InFlightRequests()
         self._tasks: set[asyncio.Task[None]] = set()
         self._num_handshakes = 0
@@ -103,21 +107,10 @@ class P2PTransport:
             return self._final_address
         if self._endpoint is None:
             raise ValueError("the address is not available before start() is called")
-        sockets = self._endpoint.bound_sockets()
-        addresses = [socket for socket in sockets if not _parse_host(socket).is_unspecified]
-        addresses += self._endpoint.addr().direct_addresses()
-        if not addresses:
-            _, _, port = sockets[0].rpartition(":")
-            addresses = [f"127.0.0.1:{port}"]
-        # Include the relay even while it is down. It may be back by the time that a peer uses this address.
-        return PeerAddress(
-            id=self._endpoint.id().to_bytes(),
-            addresses=_select_advertised([*dict.fromkeys(addresses)]),
-            relay_url=self._relay_url,
-        )
+        return find_address(self._endpoint)
 
-    async def is_relayed(self, *, timeout_s: float) -> bool:
-        """Return whether the relay accepts this node within `timeout_s`. This requires `start` and a `relay_url`."""
+    async def wait_for_relay(self, *, timeout_s: float) -> bool:
+        """Return whether a relay accepts this node within `timeout_s`. This requires `start` and `relay_urls`."""
         try:
             await asyncio.wait_for(self._endpoint.online(), timeout_s)
             return True
@@ -127,32 +120,16 @@ class P2PTransport:
     async def start(self, handler: Handler) -> None:
         if self._endpoint is not None or self._closed:
             raise ValueError("a transport can be started only once")
-        self._endpoint = await self._bind_endpoint()
-        self._pool.endpoint = self._endpoint
+        relay_urls = self._dialer.relay_urls
+        self._endpoint = await bind_endpoint(self._bind, self._last_port, self._secret_key, relay_urls)
+        self._dialer.endpoint = self._endpoint
+        if relay_urls:
+            host, _, _ = self._bind.rpartition(":")
+            self._dialer.scout = await bind_endpoint(f"{host}:0", 0, secrets.token_bytes(32), ())
+            self._spawn(refuse_all(self._dialer.scout))
         self._dispatcher = Dispatcher(handler, self._limits, self._is_active_member)
         self._spawn(self._accept())
         self._spawn(self._close_idle())
-
-    async def _bind_endpoint(self) -> Any:
-        """Open the iroh endpoint, trying each set of sockets from `_list_bind_candidates` until one can be bound."""
-        failure: Exception | None = None
-        for sockets in _list_bind_candidates(self._bind, self._last_port):
-            builder = EndpointBuilder()
-            try:
-                builder.apply_minimal()
-                builder.secret_key(self._secret_key)
-                builder.alpns([ALPN])
-                builder.relay_mode(self._relay_mode)
-                for socket in sockets:
-                    builder.bind_addr(socket)
-                return await asyncio.wait_for(builder.bind(), BIND_TIMEOUT_S)
-            except (TimeoutError, *IROH_ERRORS) as error:
-                failure = error
-        _, _, port = self._bind.rpartition(":")
-        port_advice = "" if port == "0" else f" and a free port instead of {port} (0 picks any free port)"
-        raise TransportError(
-            f"cannot open a socket on {self._bind}. Use an address of this machine{port_advice}."
-        ) from failure
 
     def _spawn(self, work: Any) -> None:
         task = asyncio.ensure_future(work)
@@ -184,7 +161,7 @@ class P2PTransport:
                 self._drop_dead(connection)
         connection = self._pool.newest(peer.id)
         if connection is None:
-            connection = await self._pool.dial(peer, min(self._dial_timeout_s, timeout_s))
+            connection = await self._pool.dial(peer)
         try:
             return await _request_while_alive(connection, peer, message, max_reply_bytes, timeout_s)
         except _StaleConnection:
@@ -232,7 +209,7 @@ class P2PTransport:
     async def _finish_handshake(self, incoming: Any) -> None:
         try:
             with suppress(TimeoutError, *IROH_ERRORS):
-                connection = await accept_connection(incoming, self._limits, self._limiter, self._dial_timeout_s)
+                connection = await accept_connection(incoming, self._limits, self._limiter, self._dialer.timeout_s)
                 self._register(connection)
         finally:
             self._num_handshakes -= 1
@@ -266,6 +243,7 @@ class P2PTransport:
             num_requests_open=self._dispatcher.handler_slots.num_taken if self._dispatcher else 0,
             wire_sent_bytes=self._wire_bytes.sent,
             wire_received_bytes=self._wire_bytes.received,
+            routes=self._pool.find_routes(),
         )
 
     async def close(self) -> None:
@@ -278,15 +256,17 @@ class P2PTransport:
         self._pool.close()
         # `endpoint.close()` notifies connected peers at once, and then waits for pending connection attempts to end.
         # Those attempts no longer matter, so the timeout cuts that wait short.
-        with suppress(TimeoutError, *IROH_ERRORS):
-            await asyncio.wait_for(self._endpoint.close(), CLOSE_WAIT_S)
+        closings = [endpoint.close() for endpoint in (self._endpoint, self._dialer.scout) if endpoint is not None]
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.gather(*closings, return_exceptions=True), CLOSE_WAIT_S)
         for task in [*self._tasks]:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self.statistics()  # This saves the endpoint's counters.
         # iroh keeps the port until the last reference is gone.
         self._endpoint = None
-        self._pool.endpoint = None
+        self._dialer.endpoint = None
+        self._dialer.scout = None
 
 
 class _StaleConnection(Exception):
@@ -317,60 +297,6 @@ async def _request_while_alive(
             connection.ping()
     finally:
         task.cancel()
-
-
-def _parse_relay(url: str | None) -> tuple[Any, str | None]:
-    """Return iroh's relay mode and the normalized URL, which is the form that peers exchange and compare."""
-    if url is None:
-        return RelayMode.disabled(), None
-    try:
-        mode = RelayMode.custom_from_urls([url])
-        (normalized,) = mode.relay_map().urls()
-    except IROH_ERRORS as error:
-        raise ValueError(f"relay_url must be a URL such as https://relay.example.org, got {url!r}") from error
-    return mode, str(normalized)
-
-
-def _select_advertised(addresses: list[str]) -> tuple[str, ...]:
-    """Choose the addresses to give to peers, preferring public ones. Peers try at most `MAX_DIALED_ADDRESSES`."""
-    public_first = sorted(addresses, key=lambda address: not _parse_host(address).is_global)
-    best = public_first[:MAX_DIALED_ADDRESSES]
-    return tuple(address for address in addresses if address in best)
-
-
-def _parse_host(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
-    host, _, _ = address.rpartition(":")
-    return ipaddress.ip_address(host.strip("[]"))
-
-
-def _list_bind_candidates(bind: str, last_port: int) -> list[list[str]]:
-    """List the sets of sockets to try binding, in order of preference.
-
-    If the port in `bind` is 0, `last_port` is tried before an arbitrary free port. For each port, the first attempt
-    adds a second socket for the other IP version (IPv4 or IPv6), and the next attempt omits it. No second socket is
-    tried if `bind` is a non-loopback IPv4 address.
-    """
-    host, _, port = bind.rpartition(":")
-    try:
-        ip = _parse_host(bind)
-        port_number = int(port)
-    except ValueError:
-        raise ValueError(f"bind must be ip:port, such as 127.0.0.1:0, got {bind!r}") from None
-    second_socket = _choose_second_socket(ip)
-    candidates = []
-    for candidate_port in dict.fromkeys([port_number or last_port, port_number]):
-        socket = f"{host}:{candidate_port}"
-        if second_socket is not None:
-            candidates.append([socket, second_socket])
-        candidates.append([socket])
-    return candidates
-
-
-def _choose_second_socket(ip: ipaddress.IPv4Address | ipaddress.IPv6Address) -> str | None:
-    """Return the address to bind for the IP version that `ip` does not have, if any."""
-    if ip.version == 6:
-        return "127.0.0.1:0" if ip.is_loopback else "0.0.0.0:0"
-    return "[::1]:0" if ip.is_loopback else None
 
 
 def _sum_counters(counters: Any, names: tuple[str, ...]) -> int:

@@ -7,27 +7,33 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
 
-from spikemesh.errors import OtherProtocol, PeerUnreachable
-from spikemesh.swarm.transport.base import ActiveMemberCheck, Limits, PeerAddress
+from spikemesh.errors import PeerUnreachable
+from spikemesh.swarm.transport.base import ActiveMemberCheck, Limits, PeerAddress, Route
 from spikemesh.swarm.transport.binding import IROH_ERRORS
-from spikemesh.swarm.transport.connection import Connection, WireBytes, to_iroh_address
+from spikemesh.swarm.transport.connection import Connection, WireBytes
+from spikemesh.swarm.transport.dialing import Dialer
 from spikemesh.swarm.transport.inflight import retrieve_exception
 from spikemesh.swarm.transport.rate_limit import RateLimiter
 
-ALPN = b"spikemesh/3"
-"""The protocol name and version that both sides must agree on in the QUIC handshake."""
-NO_COMMON_PROTOCOL = "peer doesn't support any known protocol"
-
 
 class SharedDial:
-    """A connection attempt shared by several requests. The attempt is canceled once no request is waiting for it."""
+    """A connection attempt shared by several requests.
 
-    def __init__(self, task: asyncio.Task[Connection]) -> None:
+    The attempt is canceled once no request is waiting for it, unless it `is_sweep`. A sweep is rare, and a short
+    request must not end it before it has reached the last relay.
+    """
+
+    def __init__(self, task: asyncio.Task[Connection], *, is_sweep: bool) -> None:
         self._task = task
+        self._is_sweep = is_sweep
         self._num_waiting = 0
         task.add_done_callback(retrieve_exception)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the attempt has ended or is being canceled, so that another request needs a new one."""
+        return self._task.done() or self._task.cancelling() > 0
 
     async def wait(self, peer: PeerAddress) -> Connection:
         self._num_waiting += 1
@@ -35,7 +41,7 @@ class SharedDial:
             await asyncio.wait({self._task})
         finally:
             self._num_waiting -= 1
-            if not self._num_waiting:
+            if not self._num_waiting and not self._is_sweep:
                 self._task.cancel()
         if self._task.cancelled():
             raise PeerUnreachable(f"this node's transport was closed while connecting to peer {peer}")
@@ -54,10 +60,9 @@ class ConnectionPool:
         on_connect: Callable[[Connection], None],
         *,
         limiter: RateLimiter,
-        relay_url: str | None = None,
+        dialer: Dialer,
     ) -> None:
-        self.endpoint: Any = None
-        self._relay_url = relay_url
+        self._dialer = dialer
         self._limits = limits
         self._limiter = limiter
         self._on_connect = on_connect
@@ -102,6 +107,7 @@ class ConnectionPool:
         connections = self._connections.setdefault(connection.peer_id, [])
         connections.append(connection)
         self.num_opened += 1
+        self._dialer.record_connection(connection.peer_id)
         for old in connections[: -self._limits.max_connections_per_peer]:
             self.remove(old, b"too many connections")
 
@@ -148,32 +154,38 @@ class ConnectionPool:
             received=self._closed_received_bytes + sum(count.received for count in counts),
         )
 
-    async def dial(self, peer: PeerAddress, timeout_s: float) -> Connection:
+    def find_routes(self) -> dict[bytes, Route]:
+        """Return the route of the newest connection to each peer, where it is known."""
+        routes: dict[bytes, Route] = {}
+        for peer_id, connections in self._connections.items():
+            route = connections[-1].find_route() if self._dialer.relay_urls else "direct"
+            if route is not None:
+                routes[peer_id] = route
+        return routes
+
+    async def dial(self, peer: PeerAddress) -> Connection:
         """Connect to `peer` and pass the connection to `on_connect`. Raise `PeerUnreachable` on failure or timeout."""
         dial = self._dials.get(peer.id)
-        if dial is None:
-            task = asyncio.ensure_future(self._connect(peer, timeout_s))
-            dial = SharedDial(task)
+        if dial is None or dial.is_over:
+            relay_urls = self._dialer.choose_relays(peer, asyncio.get_running_loop().time())
+            task = asyncio.ensure_future(self._connect(peer, relay_urls))
+            dial = SharedDial(task, is_sweep=len(relay_urls) > 1)
             self._dials[peer.id] = dial
-            task.add_done_callback(lambda _: self._dials.pop(peer.id, None))
+            task.add_done_callback(lambda _: self._forget_dial(peer.id))
         return await dial.wait(peer)
 
-    async def _connect(self, peer: PeerAddress, timeout_s: float) -> Connection:
+    def _forget_dial(self, peer_id: bytes) -> None:
+        if peer_id in self._dials and self._dials[peer_id].is_over:
+            del self._dials[peer_id]
+
+    async def _connect(self, peer: PeerAddress, relay_urls: list[str]) -> Connection:
+        quic = await self._dialer.connect(peer, relay_urls)
         try:
-            async with asyncio.timeout(timeout_s):
-                quic = await self.endpoint.connect(to_iroh_address(peer, self._relay_url), ALPN)
-                connection = Connection(quic, self._limits, self._limiter)
-            self._on_connect(connection)
-            return connection
-        except TimeoutError:
-            raise PeerUnreachable(f"peer {peer} did not accept a connection within {timeout_s:g} s") from None
+            connection = Connection(quic, self._limits, self._limiter)
         except IROH_ERRORS as error:
-            if NO_COMMON_PROTOCOL in repr(error):
-                raise OtherProtocol(
-                    f"peer {peer} uses an incompatible version of the spikemesh protocol. Install the version that the "
-                    "run uses."
-                ) from error
-            raise PeerUnreachable(f"cannot connect to peer {peer}. Check its ID and address.") from error
+            raise PeerUnreachable(f"peer {peer} closed the connection") from error
+        self._on_connect(connection)
+        return connection
 
     def close(self) -> None:
         for dial in [*self._dials.values()]:

@@ -165,6 +165,17 @@ BUCKET_HELP = (
 )
 
 
+RELAY_HELP = (
+    "Server through which peers meet if they cannot connect directly. Can be repeated. Pass none to turn relays off, "
+    "or public for the public relays of the iroh project."
+)
+
+
+def parse_relays(values: list[str] | None) -> str | None:
+    """Validate the values of `--relay`, and return them in the form in which they are saved."""
+    return parse_option(parsing.check_relay, ",".join(values), "--relay") if values else None
+
+
 def parse_bucket_urls(urls: list[str] | None) -> tuple[str, ...]:
     """Validate the values of `--bucket` and make local paths absolute."""
     return parse_option(parsing.normalize_bucket_urls, urls or (), "--bucket")

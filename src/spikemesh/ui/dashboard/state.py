@@ -62,6 +62,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     max_sampled_parameters: int = model_sample.MAX_PARAMETERS
     digest: str = ""
     num_peers: int = 0
+    num_relayed: int = 0
     has_bucket: bool = False
     loss_unit: str = ""
     loss_scale: float = 1.0
@@ -159,6 +160,7 @@ def _describe_node(stats: NodeStatistics, health: HealthText, *, is_running: boo
         is_attached=stats.is_attached,
         digest=stats.digest[:ID_DIGITS],
         num_peers=stats.num_peers if is_running else 0,
+        num_relayed=stats.num_relayed if is_running else 0,
         has_bucket=bool(stats.buckets),
         loss_unit="" if stats.is_attached else "bits per byte",
         loss_scale=1.0 if stats.is_attached else nats_to_bits(1.0),

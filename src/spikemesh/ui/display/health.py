@@ -101,7 +101,7 @@ def _describe_problem(problem: health.Problem, folder: str) -> HealthText:
             advice = "Ask the admin to start their node, or restart this node with a higher `--keep-gb`."
         case health.RelayDown():
             summary = "The relay is unreachable, so only peers with a direct route can connect."
-            advice = f"Check the URL {problem.url}, or restart the node with another `--relay`."
+            advice = f"Check that this machine can reach {problem.relays}, or restart the node with another `--relay`."
         case health.LossNotFinite():
             summary = "The training loss is not finite."
             advice = "Check your dataset and lower the learning rate."

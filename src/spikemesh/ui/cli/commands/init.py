@@ -26,10 +26,12 @@ from spikemesh.ui.cli.options import (
     DATA_HELP,
     EVAL_DATA_HELP,
     PRESET_HELP,
+    RELAY_HELP,
     SET_OPTION,
     complete_preset,
     parse_bucket_urls,
     parse_option,
+    parse_relays,
 )
 from spikemesh.ui.cli.render.node import describe_ticket
 from spikemesh.ui.cli.render.text import escape_name, format_model_size
@@ -47,7 +49,14 @@ class _Options:
     preset: str | None
     overrides: Mapping[str, object]
     buckets: Sequence[str]
+    relay: str | None
     public: bool
+
+    @property
+    def network(self) -> dict[str, object]:
+        """The options of the first node that say how it reaches the others."""
+        relay = {} if self.relay is None else {"relay": self.relay}
+        return {"bucket": self.buckets, **relay}
 
 
 def init(
@@ -103,6 +112,7 @@ def init(
         ),
     ] = None,
     bucket: Annotated[list[str] | None, typer.Option(metavar="URL", help=BUCKET_HELP)] = None,
+    relay: Annotated[list[str] | None, typer.Option(metavar="URL", help=f"{RELAY_HELP} Default: public.")] = None,
     public: Annotated[
         bool,
         typer.Option(
@@ -154,6 +164,7 @@ def init(
         preset=preset,
         overrides=overrides,
         buckets=buckets,
+        relay=parse_relays(relay),
         public=public,
     )
     if model is None:
@@ -188,7 +199,7 @@ def _create_from_model(run: RunFolder, source: Path, options: _Options) -> None:
     model = parse_option(read_model, source)
     with show_progress() as progress:
         inherited, corpus = inherit_options(source, options.data, options.column, options.eval_data, progress)
-        node_options = {**inherited, "bucket": options.buckets}
+        node_options = {**inherited, **options.network}
         create_run_from_model(
             run, model, name=options.name, node_options=node_options, public=options.public, progress=progress
         )
@@ -232,7 +243,7 @@ def _create_from_scratch(run: RunFolder, seed: int, options: _Options) -> None:
             preset=preset,
             seed=seed,
             overrides=options.overrides,
-            node_options={**eval_options, "bucket": options.buckets, **dataset_options},
+            node_options={**eval_options, **options.network, **dataset_options},
             public=options.public,
             progress=progress,
         )

@@ -19,7 +19,6 @@ from spikemesh.run.config.parsing import (
     MAX_SEED,
     check_bind,
     check_name,
-    check_relay,
     parse_data_shard,
     parse_duration,
     parse_hours,
@@ -36,12 +35,14 @@ from spikemesh.ui.cli.options import (
     EVAL_DATA_HELP,
     MICRO_BATCH_HELP,
     PRECISION_HELP,
+    RELAY_HELP,
     Device,
     Precision,
     check_dashboard_options,
     check_threads,
     parse_bucket_urls,
     parse_option,
+    parse_relays,
     start_dashboard,
 )
 from spikemesh.ui.cli.render.node import print_events
@@ -162,13 +163,7 @@ def join(
         str | None, _option(NETWORK, "UDP address to listen on. Default: 0.0.0.0:0 (any free port).", metavar="IP:PORT")
     ] = None,
     relay: Annotated[
-        str | None,
-        _option(
-            NETWORK,
-            "Server that forwards traffic between peers that cannot connect directly. Default: the relay named in the "
-            "ticket, if any.",
-            metavar="URL",
-        ),
+        list[str] | None, _option(NETWORK, f"{RELAY_HELP} Default: the ticket's, or else public.", metavar="URL")
     ] = None,
     bucket: Annotated[list[str] | None, _option(NETWORK, BUCKET_HELP, metavar="URL")] = None,
     max_mbit: Annotated[float | None, _option(NETWORK, "Upload limit in Mbit/s. Default: 0 (no limit).", min=0)] = None,
@@ -241,7 +236,7 @@ def join(
         "micro-batch": micro_batch,
         "bind": bind and parse_option(check_bind, bind, "--bind"),
         "bucket": parse_bucket_urls(bucket),
-        "relay": parse_option(check_relay, relay, "--relay"),
+        "relay": parse_relays(relay),
         "max-mbit": max_mbit and parse_option(check_max_mbit, max_mbit, "--max-mbit"),
         "name": name and parse_option(check_name, name, "--name"),
         "keep-gb": keep_gb,

@@ -151,7 +151,8 @@ def _describe_peer(peer: PeerStatistics, name: str, age_s: float) -> str:
         behind = peer.num_records_behind
         sync_state = f"was {format_count(behind, 'record')} behind" if behind else "was in sync"
     age = format_duration(peer.since_last_seen_s + age_s)
-    return f"{name}, {peer.version or 'unknown version'}: {sync_state} {age} ago"
+    route = "" if peer.route is None else f", {peer.route}"
+    return f"{name}, {peer.version or 'unknown version'}{route}: {sync_state} {age} ago"
 
 
 def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: bool) -> Iterator[tuple[str, str]]:

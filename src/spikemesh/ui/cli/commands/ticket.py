@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -23,9 +24,9 @@ def ticket(
 ) -> None:
     """Print the ticket that lets others join your run.
 
-    Others pass a ticket to `spikemesh join`. It holds the run's ID and this node's address. A newcomer connects to that
-    address, so the node must be running. If the node uses shared storage (`join --bucket`), the ticket also holds the
-    storage's address, and works even while the node is stopped.
+    Others pass a ticket to `spikemesh join`. It holds the run's ID, and this node's address and relays. A newcomer
+    connects to this node, so it must be running. If the node uses shared storage (`join --bucket`), the ticket also
+    holds the storage's address, and works even while the node is stopped.
 
     The ticket is a secret. It includes this node's invite, so whoever has it can change the model. To give each person
     a ticket that you can revoke, use `spikemesh admin invite`. In a public run, the ticket includes no invite and
@@ -40,3 +41,8 @@ def ticket(
         print(get_current_ticket(run, invite=not no_invite))
     else:
         print(get_current_ticket(run, invite=invite))
+    relay = run.read_config().relay
+    if relay == "none":
+        print("This ticket turns relays off, so its holder can reach only peers with a direct route.", file=sys.stderr)
+    elif relay not in ("", "public"):
+        print(f"This ticket makes its holder use {relay} instead of the public relays.", file=sys.stderr)

@@ -61,6 +61,11 @@ function labelNode(tag, id, name) {
   );
 }
 
+function describeRoutes(node) {
+  const relayed = node.num_relayed && `${whole.format(node.num_relayed)} relayed`;
+  return [relayed, node.has_bucket && "and a bucket"].filter(Boolean).join(", ");
+}
+
 function showNode() {
   const { node } = state;
   const { numbers } = node; // This is empty until the node has started.
@@ -89,7 +94,7 @@ function showNode() {
     ["Merged updates", whole.format(numbers.num_updates ?? 0), `${whole.format(numbers.num_own_updates ?? 0)} yours`],
     numbers.num_tokens && ["Merged tokens", formatCount(numbers.num_tokens)],
     node.tokens_per_s && ["Speed", formatCount(node.tokens_per_s), "tokens/s"],
-    node.is_running && ["Peers", whole.format(node.num_peers), node.has_bucket && "and a bucket"],
+    node.is_running && ["Peers", whole.format(node.num_peers), describeRoutes(node)],
     ["Digest", element("code", {}, node.digest || NO_VALUE)],
   ]);
   showFacts("resources", [

@@ -14,7 +14,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from spikemesh.run.config.parsing import check_bind, check_relay, check_ticket_prefix, find_folder
+from spikemesh.run.config.parsing import check_bind, check_ticket_prefix, find_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.ui.cli.arguments import refuse_options
@@ -141,7 +141,7 @@ def _resolve_target(run: str | None, folder: Path | None) -> tuple[RunFolder, Co
         run_id=_read_run_id(run_folder),
         peers=[peer for peer in run_folder.read_peers() if peer.addresses or peer.relay_url],
         buckets=node_config.bucket,
-        relay_url=node_config.relay or None,
+        relay=node_config.relay,
         has_run=True,
     )
     return run_folder, contacts
@@ -157,11 +157,9 @@ def _resolve_ticket(text: str, folder: Path | None) -> tuple[RunFolder, Contacts
     peers = tuple(map(to_peer_address, ticket.peers))
     run_folder = RunFolder(folder or Path("runs") / run_id.hex()[:12])
     run_folder.require_joinable(run_id)
-    node_config = run_folder.read_config()
-    buckets = tuple(dict.fromkeys((*node_config.bucket, *ticket.buckets)))
-    relay_url = check_relay(peers[0].relay_url) or node_config.relay or None
-    dialable = [peer for peer in peers if peer.addresses or peer.relay_url or relay_url]
-    return run_folder, Contacts(run_id=run_id, peers=dialable, buckets=buckets, relay_url=relay_url)
+    node_config = run_folder.read_config().with_ticket(ticket)
+    dialable = [peer for peer in peers if peer.addresses or peer.relay_url]
+    return run_folder, Contacts(run_id=run_id, peers=dialable, buckets=node_config.bucket, relay=node_config.relay)
 
 
 def _read_run_id(run_folder: RunFolder) -> bytes | None:

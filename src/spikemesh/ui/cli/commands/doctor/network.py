@@ -13,7 +13,7 @@ import secrets
 import socket
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from spikemesh.errors import (
     InvalidData,
@@ -26,8 +26,12 @@ from spikemesh.errors import (
 )
 from spikemesh.swarm.codec import GenesisReply, GetGenesis
 from spikemesh.swarm.node.rpc import call_peer
-from spikemesh.swarm.transport import PeerAddress, Transport
+from spikemesh.swarm.transport import PeerAddress, Route, Transport
 from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok, problem
+
+if TYPE_CHECKING:
+    from spikemesh.swarm.transport.p2p import P2PTransport
+    from spikemesh.swarm.transport.relays import Relays
 
 PROBE_TIMEOUT_S = 8.0
 RELAY_TIMEOUT_S = 8.0
@@ -35,6 +39,9 @@ RELAY_TIMEOUT_S = 8.0
 
 If the relay does not support QUIC, iroh (the networking library) spends 3 s of this time on address discovery.
 """
+
+DIRECT_PATH_WAIT_S = 2.0
+"""A connection often starts through a relay. It gets this long to find a direct path."""
 
 MAX_PROBED_PEERS = 16
 FORBIDDEN = frozenset((errno.EPERM, errno.EACCES))
@@ -51,7 +58,8 @@ class Contacts:
     run_id: bytes | None
     peers: Sequence[PeerAddress] = ()
     buckets: Sequence[str] = ()
-    relay_url: str | None = None
+    relay: str = ""
+    """The node's option `relay`."""
     has_run: bool = False
 
 
@@ -62,6 +70,7 @@ class ProbeResult:
     name: str
     problem: str | None
     has_other_protocol: bool = False
+    route: Route | None = None
 
 
 class _Address(NamedTuple):
@@ -92,9 +101,16 @@ async def check_network(
     if socket_finding.state == "error" or missing_packages("node"):  # check_version reports missing packages.
         return findings
     from spikemesh.swarm.transport.p2p import P2PTransport
+    from spikemesh.swarm.transport.relays import resolve_relays
 
+    relays = resolve_relays(contacts.relay, bind)
     host, _, _ = bind.rpartition(":")
-    transport = P2PTransport(secret_key=secrets.token_bytes(32), bind=f"{host}:0", relay_url=contacts.relay_url)
+    transport = P2PTransport(
+        secret_key=secrets.token_bytes(32),
+        bind=f"{host}:0",
+        relay_urls=relays.urls,
+        contacts={peer.id for peer in contacts.peers},
+    )
 
     async def refuse(_peer: bytes, _request: bytes) -> bytes:
         raise InvalidData("spikemesh doctor does not serve requests")
@@ -102,16 +118,12 @@ async def check_network(
     try:
         await transport.start(refuse)
         if contacts.peers or not contacts.buckets:  # A node that only uses buckets does not need to be reachable.
-            findings.append(check_nat(_Address.parse(address).host for address in transport.address.addresses))
-        if contacts.relay_url is not None:
-            is_relayed = await transport.is_relayed(timeout_s=RELAY_TIMEOUT_S)
-            findings.append(report_relay(contacts.relay_url, is_relayed=is_relayed))
-        if contacts.run_id is not None:
-            results = await asyncio.gather(
-                *(_probe_peer(transport, peer, contacts.run_id) for peer in contacts.peers[:MAX_PROBED_PEERS]),
-                *(_probe_bucket(url, contacts.run_id) for url in contacts.buckets),
-            )
-            findings += report_peers(results, contacts)
+            hosts = [_Address.parse(address).host for address in transport.address.addresses]
+            findings.append(check_nat(hosts, has_relays=bool(relays.urls)))
+        relay_findings, peer_findings = await asyncio.gather(
+            _check_relays(transport, relays), _check_contacts(transport, contacts, relays)
+        )
+        findings += relay_findings + peer_findings
     except TransportError as error:
         findings.append(problem("socket", error))
     finally:
@@ -149,7 +161,7 @@ def _report_port_in_use(port: int, *, is_running: bool, is_requested: bool) -> F
     return note("socket", message, "The node will pick another port, so its earlier tickets will stop working.")
 
 
-def check_nat(hosts: Iterable[str]) -> Finding:
+def check_nat(hosts: Iterable[str], *, has_relays: bool = False) -> Finding:
     """Check whether peers could connect to this machine, judging by its own IP addresses."""
     addresses = sorted({ipaddress.ip_address(host.strip("[]")) for host in hosts}, key=str)
     listing = ", ".join(map(str, addresses)) or "none"
@@ -161,25 +173,39 @@ def check_nat(hosts: Iterable[str]) -> Finding:
             f"no address that another machine could use ({listing})",
             "Connect to a network and do not --bind to 127.0.0.1, unless all peers are on this machine.",
         )
+    if has_relays:
+        return ok("reachable", f"behind NAT ({listing}), so peers in other networks connect with a relay's help")
     return note(
         "reachable",
-        f"behind NAT: all addresses are private ({listing}), so peers in other networks cannot connect",
+        f"behind NAT ({listing}) and without relays, so peers in other networks cannot connect",
         "This is fine if this node can connect to at least one peer, because a connection works in both directions.",
     )
 
 
-def report_relay(url: str, *, is_relayed: bool) -> Finding:
-    if is_relayed:
-        return ok("relay", f"connected to {url}, so other users of this relay are reachable")
-    return note(
-        "relay",
-        f"could not connect to {url} within {RELAY_TIMEOUT_S:g} s",
-        "Check that the relay is running and that this machine can open HTTP connections to it, or choose another with "
-        "`spikemesh join --relay`. No relay is needed if a peer or bucket below is reachable without one.",
+async def _check_relays(transport: P2PTransport, relays: Relays) -> list[Finding]:
+    if not relays.urls:
+        return []
+    if await transport.wait_for_relay(timeout_s=RELAY_TIMEOUT_S):
+        kind = ", a public relay that sees addresses and public keys but no content" if relays.is_public else ""
+        return [ok("relay", f"connected to {transport.address.relay_url}{kind}")]
+    advice = (
+        "Check that this machine can open HTTP connections there, or choose another with `spikemesh join --relay`. "
+        "No relay is needed if a peer or bucket is reachable without one."
     )
+    return [note("relay", f"could not connect to {relays} within {RELAY_TIMEOUT_S:g} s", advice)]
 
 
-async def _probe_peer(transport: Transport, peer: PeerAddress, run_id: bytes) -> ProbeResult:
+async def _check_contacts(transport: Transport, contacts: Contacts, relays: Relays) -> list[Finding]:
+    if contacts.run_id is None:
+        return []
+    results = await asyncio.gather(
+        *(_probe_peer(transport, peer, contacts.run_id, relays) for peer in contacts.peers[:MAX_PROBED_PEERS]),
+        *(_probe_bucket(url, contacts.run_id) for url in contacts.buckets),
+    )
+    return report_peers(results, contacts)
+
+
+async def _probe_peer(transport: Transport, peer: PeerAddress, run_id: bytes, relays: Relays) -> ProbeResult:
     name = f"peer {peer.id.hex()[:8]}"
     try:
         await call_peer(transport, peer, GetGenesis(run_id=run_id), GenesisReply, PROBE_TIMEOUT_S)
@@ -191,8 +217,12 @@ async def _probe_peer(transport: Transport, peer: PeerAddress, run_id: bytes) ->
         reason = "it uses an incompatible version of the spikemesh protocol"
         return ProbeResult(name=name, problem=reason, has_other_protocol=True)
     except PeerUnreachable:
-        return ProbeResult(name=name, problem=_explain_no_reply(peer, transport))
-    return ProbeResult(name=name, problem=None)
+        return ProbeResult(name=name, problem=_explain_no_reply(peer, has_relays=bool(relays.urls)))
+    route = transport.statistics().routes.get(peer.id)
+    if route != "direct":
+        await asyncio.sleep(DIRECT_PATH_WAIT_S)
+        route = transport.statistics().routes.get(peer.id, route)
+    return ProbeResult(name=name, problem=None, route=route)
 
 
 async def _probe_bucket(url: str, run_id: bytes) -> ProbeResult:
@@ -205,17 +235,17 @@ async def _probe_bucket(url: str, run_id: bytes) -> ProbeResult:
     return ProbeResult(name=f"bucket {url}", problem=None)
 
 
-def _explain_no_reply(peer: PeerAddress, transport: Transport) -> str:
+def _explain_no_reply(peer: PeerAddress, *, has_relays: bool) -> str:
     """Return the most specific explanation available for why `peer` did not reply."""
     send_errors = {_find_send_error(address) for address in peer.addresses}
     common_error = send_errors.pop() if len(send_errors) == 1 else None
     if common_error is not None:
         return common_error
-    if peer.relay_url is not None and peer.relay_url == transport.address.relay_url:
-        return "no reply, either directly or through the relay. The peer is not running, or its address has changed"
     hosts = [ipaddress.ip_address(_Address.parse(address).host) for address in peer.addresses]
     if hosts and all(host.is_loopback for host in hosts):
         return "it listens only on loopback, so other machines cannot reach it"
+    if has_relays:
+        return "no reply, either directly or through a relay. It is not running, is offline, or uses other relays"
     if hosts and all(host.is_private for host in hosts):
         return "no reply. Its addresses are private, so it is reachable only inside its own network"
     return "no reply. It is not running, a firewall drops UDP, or its address has changed"
@@ -238,7 +268,8 @@ def _find_send_error(address: str) -> str | None:
 
 def _report_probe(result: ProbeResult) -> Finding:
     if result.problem is None:
-        return ok(result.name, "is reachable and has the run")
+        route = "" if result.route is None else f" ({result.route})"
+        return ok(result.name, f"is reachable{route} and has the run")
     return note(result.name, result.problem, "")
 
 

@@ -1,0 +1,138 @@
+"""Connect to a peer by every route at once: its direct addresses, its home relay, and the run's other relays.
+
+A peer can be reached only through its home relay, which changes when the peer moves. Any other relay stays silent, so
+the attempts overlap instead of waiting for each other to fail. Trying all relays is called a *sweep*.
+
+iroh lets the first answer decide a handshake, and remembers each address for a minute. If another node answers at one
+of the addresses, the peer is unreachable for that minute, even through a relay. This is easily the case, because many
+homes use the same private addresses. A node with relays therefore tries direct addresses from a second endpoint, the
+*scout*, and gives its main endpoint only the addresses at which the right peer has answered.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from iroh.iroh_ffi import EndpointAddr, EndpointId
+
+from spikemesh.errors import OtherProtocol, PeerUnreachable
+from spikemesh.swarm.transport.base import PeerAddress
+from spikemesh.swarm.transport.binding import IROH_ERRORS
+
+ALPN = b"spikemesh/3"
+"""The protocol name and version that both sides must agree on in the QUIC handshake."""
+NO_COMMON_PROTOCOL = "peer doesn't support any known protocol"
+
+MAX_DIALED_ADDRESSES = 16
+"""The maximum number of addresses tried per peer, so that a forged address list cannot make this node flood others."""
+
+STAGGER_S = 0.25
+"""The time between the attempts through two relays."""
+
+NUM_PROMPT_SWEEPS = 3
+SWEEP_PERIOD_S = 30.0
+"""After `NUM_PROMPT_SWEEPS` failures, a peer gets one sweep in this time, because public relays are rate-limited."""
+
+
+@dataclass(frozen=True)
+class _FailedSweeps:
+    count: int = 0
+    last_s: float = 0.0
+
+
+class Dialer:
+    """Opens QUIC connections. Set `endpoint` first, and also `scout` if there are relays.
+
+    Args:
+        relay_urls: The run's relays, normalized. No other URL is contacted, whatever a peer advertises.
+        deserves_sweep: Returns whether a peer is worth a sweep. Anybody can invent peers, so most are not.
+        timeout_s: The time allowed for establishing a connection.
+    """
+
+    def __init__(self, relay_urls: Sequence[str], deserves_sweep: Callable[[bytes], bool], timeout_s: float) -> None:
+        self.endpoint: Any = None
+        self.scout: Any = None
+        self.relay_urls = relay_urls
+        self.timeout_s = timeout_s
+        self._deserves_sweep = deserves_sweep
+        self._failed_sweeps: dict[bytes, _FailedSweeps] = {}
+
+    def choose_relays(self, peer: PeerAddress, now_s: float) -> list[str]:
+        """Return the relays through which to dial `peer` now, in order. A sweep counts as failed until it succeeds."""
+        advertised = [url for url in self.relay_urls if url == peer.relay_url]
+        others = [url for url in self.relay_urls if url != peer.relay_url]
+        is_placeholder = not peer.addresses and peer.relay_url is None  # As in a ticket that leads only to a bucket.
+        if not others or is_placeholder or not self._deserves_sweep(peer.id):
+            return advertised
+        failed = self._failed_sweeps.get(peer.id, _FailedSweeps())
+        if failed.count >= NUM_PROMPT_SWEEPS and now_s < failed.last_s + SWEEP_PERIOD_S:
+            return advertised
+        self._failed_sweeps[peer.id] = _FailedSweeps(failed.count + 1, now_s)
+        return advertised + others
+
+    def record_connection(self, peer_id: bytes) -> None:
+        """Note that there is a new connection to a peer, whichever side opened it."""
+        self._failed_sweeps.pop(peer_id, None)
+
+    async def connect(self, peer: PeerAddress, relay_urls: Sequence[str]) -> Any:
+        """Return an iroh connection to `peer`, directly or through one of `relay_urls`.
+
+        Raises:
+            PeerUnreachable: If all attempts fail, or none succeeds in time.
+        """
+        attempts = [asyncio.ensure_future(self._connect_directly(peer))]
+        for index, url in enumerate(relay_urls):
+            attempts.append(asyncio.ensure_future(self._connect_through(peer, url, index * STAGGER_S)))
+        winner = None
+        errors: list[Exception] = []
+        pending = set(attempts)
+        try:
+            async with asyncio.timeout(self.timeout_s):
+                while pending:
+                    done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+                    for attempt in done:
+                        try:
+                            winner = attempt.result()
+                            return winner
+                        except IROH_ERRORS as error:
+                            errors.append(error)
+        except TimeoutError as error:
+            errors.append(error)
+        finally:
+            for task in attempts:
+                task.cancel()
+                task.add_done_callback(lambda ended: _close_unless(ended, winner))
+        raise self._explain(peer, errors) from errors[0]
+
+    async def _connect_directly(self, peer: PeerAddress) -> Any:
+        peer_id = EndpointId.from_bytes(peer.id)
+        addresses = list(peer.addresses[:MAX_DIALED_ADDRESSES])
+        if self.scout is not None:
+            trial = await self.scout.connect(EndpointAddr(peer_id, None, addresses), ALPN)
+            addresses = [path.remote_addr for path in trial.paths() if path.is_ip] or addresses
+            trial.close(0, b"scouted")
+        return await self.endpoint.connect(EndpointAddr(peer_id, None, addresses), ALPN)
+
+    async def _connect_through(self, peer: PeerAddress, relay_url: str, delay_s: float) -> Any:
+        """Connect through a relay. iroh then looks for a direct path by itself."""
+        await asyncio.sleep(delay_s)
+        return await self.endpoint.connect(EndpointAddr(EndpointId.from_bytes(peer.id), relay_url, []), ALPN)
+
+    def _explain(self, peer: PeerAddress, errors: Sequence[Exception]) -> PeerUnreachable:
+        if any(NO_COMMON_PROTOCOL in repr(error) for error in errors):
+            return OtherProtocol(
+                f"peer {peer} uses an incompatible version of the spikemesh protocol. Install the version that the "
+                "run uses."
+            )
+        if any(isinstance(error, TimeoutError) for error in errors):
+            return PeerUnreachable(f"peer {peer} did not accept a connection within {self.timeout_s:g} s")
+        return PeerUnreachable(f"cannot connect to peer {peer}. Check its ID and address.")
+
+
+def _close_unless(attempt: asyncio.Future[Any], winner: Any) -> None:
+    """Close the connection of a finished attempt, unless it is the winner. Several attempts can succeed at once."""
+    if not attempt.cancelled() and attempt.exception() is None and attempt.result() is not winner:
+        attempt.result().close(0, b"duplicate")
