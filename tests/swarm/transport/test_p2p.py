@@ -253,6 +253,7 @@ def test_advertised_addresses_are_capped_and_prefer_public():
     transport._endpoint = Mock()
     transport._endpoint.bound_sockets.return_value = ["0.0.0.0:7"]
     transport._endpoint.addr().direct_addresses.return_value = [*local, *public]
+    transport._endpoint.addr().relay_url.return_value = None
     transport._endpoint.id().to_bytes.return_value = bytes(32)
     assert transport.address.addresses == (*local[:15], "8.8.8.8:7")
     encode_ticket(bytes(32), [to_peer_info(transport.address)])
