@@ -73,6 +73,7 @@ nav:
       - how-to/attach.md
       - how-to/dashboard.md
       - how-to/moderate.md
+      - how-to/restore.md
       - how-to/large-models.md
       - how-to/datasets.md
       - how-to/wikitext.md
@@ -103,6 +104,7 @@ nav:
           - design/membership.md
           - design/wire-format.md
           - design/store.md
+          - design/restore-points.md
           - design/model-file.md
           - design/bucket.md
           - design/limits.md

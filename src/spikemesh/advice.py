@@ -41,6 +41,7 @@ class Task(Enum):
     STOP = "spikemesh.open({path}).leave()", "Ctrl-C"
     RESUME = "spikemesh.open({path}).resume()", "spikemesh resume {path}"
     STATUS = None, "spikemesh status {path}"
+    RESTORE_POINTS = "spikemesh.open({path}).restore_points()", "spikemesh status {path}"
     CONFIG = None, "spikemesh config {path}"
     NEW_IDENTITY = None, "spikemesh config {path} --new-identity"
     TICKET = "spikemesh.open({path}).ticket", "spikemesh ticket {path}"
@@ -72,7 +73,7 @@ class Task(Enum):
 IRREGULAR_FLAGS = {"buckets": "--bucket", "search_dirs": "--search-dir", "shard_bytes": "--shard-size"}
 """The flags that differ from the option's name in Python by more than the dashes."""
 
-NODE_OPTIONS = frozenset({"eval_data", "hours", "keep_gb", "relay"})
+NODE_OPTIONS = frozenset({"eval_data", "hours", "keep_gb", "relay", "restore_gb"})
 """The options that Python callers pass to `join` and `attach` in the mapping `options`."""
 
 

@@ -58,9 +58,10 @@ def create(
             code of Python's standard library.
         column: The column of a table that holds the text or the chat turns. The default is `"text"`.
         name: A human-readable name for the run.
-        init_from: An earlier run or a model file that supplies the new run's weights and model config. An earlier run
-            also supplies its node's dataset and options, and the training config unless `preset` is given. A model
-            file gets the training config of the built-in preset that is closest to its model.
+        init_from: An earlier run, the path of one of its restore points, or a model file, which supplies the new run's
+            weights and model config. An earlier run also supplies its node's dataset and options, and the training
+            config unless `preset` is given. It may be one that was trained with `attach`. A model file gets the
+            training config of the built-in preset that is closest to its model.
         preset: The model and training config, as the name of a built-in preset or the path of a TOML file. The default
             is `"nano"`.
         overrides: Config values that replace the preset's, such as `{"model.d_model": 256}`.
@@ -92,6 +93,7 @@ def create(
     from spikemesh.lm.create import PretrainedModel, create_run, create_run_from_model, inherit_options
     from spikemesh.lm.data import Corpus
     from spikemesh.run.capacity import check_initial_weights_fit
+    from spikemesh.run.create import continue_attached_run, is_attached_source
 
     run_folder, urls, name = RunFolder(Path(folder)), normalize_bucket_urls(buckets), check_run_name(name)
     run_folder.require_new()
@@ -102,8 +104,12 @@ def create(
     check_seed(seed)
     check_dataset_exists(data)
     check_dataset_exists(eval_data)
-    if init_from is not None:
-        source = init_from.path if isinstance(init_from, Run) else Path(init_from)
+    source = init_from.path if isinstance(init_from, Run) else _to_path(init_from)
+    if source is not None and is_attached_source(source):
+        if any((data, column, preset, overrides, eval_data)):
+            raise ValueError(f"{source} is trained with `attach`, so its script chooses the data and the config")
+        continue_attached_run(run_folder, source, name=name, buckets=urls, public=public)
+    elif source is not None:
         model = PretrainedModel.read(source, preset, overrides)
         options, _ = inherit_options(source, _to_path(data), column, _to_path(eval_data))
         create_run_from_model(run_folder, model, name=name, node_options={**options, **network_options}, public=public)

@@ -14,6 +14,7 @@ from spikemesh.errors import InvalidData, StoreFull
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.size import estimate_footprint
 from spikemesh.run.capacity import Footprint, check_join
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.utils.units import format_bytes
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and a small dataset
@@ -95,17 +96,17 @@ def test_a_restart_counts_what_the_folder_holds(
     founder: RunFolder, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     set_free_bytes(monkeypatch, FOLLOWER_BYTES - TINY.initial_bytes)
-    check_join(founder.path, founder.read_genesis(), state_bytes=None, keep_gb=4)
+    check_join(founder.path, founder.read_genesis(), state_bytes=None, config=NodeConfig())
     assert "if this run has 100 workers" in caplog.text
     with pytest.raises(StoreFull):
-        check_join(founder.path.with_name("new"), founder.read_genesis(), state_bytes=None, keep_gb=4)
+        check_join(founder.path.with_name("new"), founder.read_genesis(), state_bytes=None, config=NodeConfig())
 
 
 def test_the_disk_of_an_attached_run_is_checked(founder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     genesis = replace(founder.read_genesis(), is_attached=True, train={"sync_every": 5})
     set_free_bytes(monkeypatch, TINY.initial_bytes)
     with pytest.raises(StoreFull, match=r"a worker needs .* another disk\.$"):
-        check_join(founder.path, genesis, state_bytes=0, keep_gb=4)
+        check_join(founder.path, genesis, state_bytes=0, config=NodeConfig())
 
 
 @pytest.mark.parametrize(
@@ -114,4 +115,4 @@ def test_the_disk_of_an_attached_run_is_checked(founder: RunFolder, monkeypatch:
 def test_invalid_settings_of_a_run_are_refused(founder: RunFolder, settings: dict[str, dict[str, object]]) -> None:
     genesis = replace(founder.read_genesis(), **settings)
     with pytest.raises(InvalidData, match="config is invalid"):
-        check_join(founder.path, genesis, state_bytes=None, keep_gb=4)
+        check_join(founder.path, genesis, state_bytes=None, config=NodeConfig())

@@ -22,7 +22,7 @@ from spikemesh.errors import DataError
 from spikemesh.lm.data import Corpus, take_spaced_sequences
 from spikemesh.lm.data.corpus import DEFAULT_COLUMN
 from spikemesh.lm.evaluator import make_eval_options
-from spikemesh.lm.loading import is_run_folder, read_model, read_model_config
+from spikemesh.lm.loading import read_model, read_model_config
 from spikemesh.lm.model import ModelConfig, ModelWeights, write_initial_weights, write_pretrained_weights
 from spikemesh.lm.presets import Preset, build_preset, find_closest_preset, flatten_sections, load_preset
 from spikemesh.lm.size import estimate_footprint
@@ -31,11 +31,11 @@ from spikemesh.lm.train.memory import estimate_cpu_worker_bytes
 from spikemesh.run.capacity import check_new_run
 from spikemesh.run.config.node_config import (
     decode_path,
-    get_changed_options,
     make_dataset_options,
 )
-from spikemesh.run.create import ADMIN_KEEP_GB, write_run_folder
+from spikemesh.run.create import ADMIN_KEEP_GB, read_inherited_options, write_run_folder
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.restore.points import get_run_folder
 from spikemesh.swarm.codec import TensorFileLayout
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes
@@ -112,7 +112,7 @@ class PretrainedModel:
         """Read a trained model and resolve the configs for continuing its training.
 
         Args:
-            source: A run's folder or a model file.
+            source: A run's folder, one of its restore points, or a model file.
             preset: The preset that supplies the training config. If None, the new run takes the training config of the
                 run in `source`, or that of the closest built-in preset if `source` is a model file.
             overrides: Config values to replace. They must not change the model's tensor layout.
@@ -123,11 +123,12 @@ class PretrainedModel:
             InvalidData: If the file does not contain a spikemesh model.
         """
         # Merging a run's weights is slow, so that waits until the preset and the overrides have been checked.
-        file_weights = None if RunFolder(source).has_genesis else read_model(source)
-        config = read_model_config(RunFolder(source).read_genesis()) if file_weights is None else file_weights.config
+        folder = RunFolder(get_run_folder(source))
+        file_weights = None if folder.has_genesis else read_model(source)
+        config = read_model_config(folder.read_genesis()) if file_weights is None else file_weights.config
         source_values = flatten_sections({"model": config.to_dict()})
-        if preset is None and is_run_folder(source):
-            genesis = RunFolder(source).read_genesis()
+        if preset is None and folder.has_genesis:
+            genesis = folder.read_genesis()
             source_values |= flatten_sections({"train": genesis.train, "outer": genesis.outer})
         else:
             preset = preset or find_closest_preset(config)
@@ -155,8 +156,8 @@ def inherit_options(
     Raises:
         DataError: If the dataset cannot be used.
     """
-    saved = get_changed_options(RunFolder(source).read_config()) if is_run_folder(source) else {}
-    dropped = ("bucket",) if data is None else ("bucket", "data", "column", "data-shard")
+    saved = read_inherited_options(source)
+    dropped = () if data is None else ("data", "column", "data-shard")
     options = {name: value for name, value in saved.items() if name not in dropped}
     if column is not None:
         options["column"] = column
@@ -210,7 +211,7 @@ def _check_capacity(folder: RunFolder, preset: Preset, node_options: Mapping[str
         estimate_footprint(preset),
         num_rounds=preset.train.num_rounds,
         training_bytes=estimate_cpu_worker_bytes(preset.model.graph, preset.train),
-        keep_gb=config.keep_gb,
+        config=config,
     )
 
 

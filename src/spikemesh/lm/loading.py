@@ -53,7 +53,7 @@ def read_model(source: Path, weight_format: WeightFormat = "float") -> ModelWeig
     """Read a model's config and tensors without importing torch.
 
     Args:
-        source: A run's folder, a model file, or a folder that holds `model.safetensors`.
+        source: A run's folder, one of its restore points, a model file, or a folder that holds `model.safetensors`.
         weight_format: The format to which the caller will quantize the model. It is only checked here.
 
     Raises:
@@ -70,6 +70,8 @@ def read_model_and_run(source: Path) -> tuple[ModelWeights, MergedWeights | None
     """Read a model as `read_model` does. For a run's folder, also return the digest and the updates of that model."""
     from spikemesh.lm.model import read_model_file
 
+    if source.suffix == ".zip" and _is_restore_point(source):
+        return _read_run_model(source)
     if not source.exists():
         raise TicketError(f"there is no model file or run folder at {source}{suggest_run_folder(source)}.")
     if is_run_folder(source) and (source / "config.json").exists() and not (source / "genesis.msgpack").exists():
@@ -80,12 +82,19 @@ def read_model_and_run(source: Path) -> tuple[ModelWeights, MergedWeights | None
     return _read_run_model(source) if is_run_folder(source) else (read_model_file(source), None)
 
 
+def _is_restore_point(source: Path) -> bool:
+    from spikemesh.run.restore.points import is_restore_point  # This is slow to import.
+
+    return is_restore_point(source)
+
+
 def _read_run_model(source: Path) -> tuple[ModelWeights, MergedWeights]:
     from spikemesh.lm.model import ModelWeights
     from spikemesh.run.folder import RunFolder  # These are slow to import.
     from spikemesh.run.merged_weights import read_merged_weights
+    from spikemesh.run.restore.points import get_run_folder
 
-    config = read_model_config(RunFolder.open_existing(source).read_genesis())
+    config = read_model_config(RunFolder.open_existing(get_run_folder(source)).read_genesis())
     merged = read_merged_weights(source)
     return ModelWeights.from_flat(config, merged.theta), merged
 

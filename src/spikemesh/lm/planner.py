@@ -48,6 +48,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
         data_gb: The text that all workers together train on. None trains for the preset's number of rounds.
         tokens_per_s: Each worker's measured training speed. None derives a speed from `GPU_FLOPS`.
         keep_gb: Each node's disk budget for updates.
+        restore_gb: Each node's disk budget for restore points.
     """
 
     num_workers: int
@@ -55,6 +56,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
     data_gb: float | None = None
     tokens_per_s: float | None = None
     keep_gb: float
+    restore_gb: float = 0.0
 
 
 class Input(msgspec.Struct, frozen=True):
@@ -78,8 +80,10 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     size: SizeEstimate
     """The model's size, and the memory that each kind of node needs."""
     disk_bytes: int
-    """The peak size of a worker's folder, including the stored updates."""
+    """The peak size of a worker's folder, including the stored updates and the restore points."""
     follower_disk_bytes: int
+    restore_bytes: int
+    """The part of both that a full set of restore points takes."""
     traffic_bytes: int
     """What a node downloads per round. On average it uploads as much, because each download is a peer's upload."""
     busy_s: dict[Resource, float]
@@ -142,11 +146,14 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     spare_share = 1 - num_workers * download_s / round_s
     catch_up_s = backlog_bytes / (spare_share * payload_bytes_per_s) if spare_share > 0 else math.inf
 
+    restore_bytes = footprint.estimate_restore_bytes(num_updates, scenario.restore_gb)
+    follower = replace(footprint, state_bytes=None)
     return RunPlan(
         scenario=scenario,
         size=estimate_size(preset),
-        disk_bytes=footprint.estimate_folder_bytes(num_updates, keep_gb=keep_gb),
-        follower_disk_bytes=replace(footprint, state_bytes=None).estimate_folder_bytes(num_updates, keep_gb=keep_gb),
+        disk_bytes=footprint.estimate_folder_bytes(num_updates, keep_gb=keep_gb) + restore_bytes,
+        follower_disk_bytes=follower.estimate_folder_bytes(num_updates, keep_gb=keep_gb) + restore_bytes,
+        restore_bytes=restore_bytes,
         traffic_bytes=round((num_workers - 1) * footprint.update_bytes * (1 + PROTOCOL_OVERHEAD)),
         busy_s=busy_s,
         bottleneck=bottleneck,

@@ -21,6 +21,9 @@ from msgspec import Meta
 
 from spikemesh.advice import Remedy
 from spikemesh.errors import InsufficientMemory, InvalidData, StoreFull, get_problem, get_remedies
+from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.restore.file import compute_max_sum_bytes
+from spikemesh.run.restore.points import FOLDER_NAME, Budget
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta, max_delta_bytes
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.node.ledger import MIN_BUDGET_DELTAS
@@ -33,6 +36,8 @@ WEIGHT_BYTES = 4
 BITMAP_BYTES = 1 / 8
 VALUE_BYTES = 5
 """A snapshot has one bit for each parameter, and a value for each parameter that an update has changed."""
+RECORD_BYTES = 330
+"""The typical size of a signed update, without its delta."""
 SEALED_COPIES = 2
 """The accumulators of the old and the new manifest are both on disk while a node switches between them."""
 FOLLOWER_LIVE_COPIES = 2
@@ -49,7 +54,7 @@ HOST_BYTES_PER_PARAMETER = 22
 MAX_HOST_BYTES = 220_000_000
 """The memory for merging and publishing updates stops growing here, because the accumulator is then kept on disk."""
 
-DATA_FOLDERS = "blobs", "pieces", "optimizer"
+DATA_FOLDERS = "blobs", "pieces", "optimizer", FOLDER_NAME
 """The parts of a node's folder that grow with the model."""
 SAMPLE_CHUNKS = 16
 """The number of chunks (fixed-size slices of an update) that are encoded to estimate an update's size."""
@@ -93,8 +98,14 @@ class Footprint:
         changed_fraction = 1 - math.pow(1 - self.topk_fraction, num_updates)
         return round(self.num_parameters * (BITMAP_BYTES + VALUE_BYTES * changed_fraction))
 
+    def estimate_restore_bytes(self, num_updates: float, restore_gb: float) -> int:
+        """Estimate the size of a full set of restore points, for a node with the option `restore-gb`."""
+        budget = Budget(round(restore_gb * 1e9), compute_max_sum_bytes(self.num_parameters))
+        records_bytes = min(RECORD_BYTES * num_updates, budget.max_records_bytes)
+        return round(budget.num_slots * (self.estimate_snapshot_bytes(num_updates) + records_bytes))
+
     def estimate_folder_bytes(self, num_updates: float = math.inf, *, keep_gb: float | None = None) -> int:
-        """Estimate the peak size of the node's folder. Without `keep_gb`, the stored updates are not counted."""
+        """Estimate the peak size of the node's folder, without restore points. Updates count only with `keep_gb`."""
         num_copies = SEALED_COPIES + (FOLLOWER_LIVE_COPIES if self.state_bytes is None else WORKER_LIVE_COPIES)
         num_bytes = self.initial_bytes + num_copies * self.estimate_snapshot_bytes(num_updates)
         num_bytes += STATE_COPIES * (self.state_bytes or 0)
@@ -128,20 +139,22 @@ def check_initial_weights_fit(folder: Path, num_parameters: int) -> None:
         raise StoreFull(_describe_shortage("the initial weights need", needed_bytes, folder, usable_bytes))
 
 
-def check_new_run(folder: Path, footprint: Footprint, *, num_rounds: int, training_bytes: int, keep_gb: float) -> None:
+def check_new_run(
+    folder: Path, footprint: Footprint, *, num_rounds: int, training_bytes: int, config: NodeConfig
+) -> None:
     """Check that `folder` can hold the initial weights. Log a warning if this machine could not also train them.
 
     Args:
         num_rounds: The number of rounds that each worker trains.
         training_bytes: All the memory of a worker that trains on a CPU.
-        keep_gb: The node's disk budget for updates.
+        config: The node's options, which include its disk budgets.
 
     Raises:
         StoreFull: The initial weights do not fit on the disk.
     """
     check_initial_weights_fit(folder, footprint.num_parameters)
     try:
-        _check_disk(folder, footprint, num_rounds=num_rounds, keep_gb=keep_gb)
+        _check_disk(folder, footprint, num_rounds=num_rounds, config=config)
     except StoreFull as error:
         logger.warning("warning: %s", error)
     available_bytes = available_memory_bytes()
@@ -173,12 +186,12 @@ def _read_update_settings(genesis: Genesis) -> _UpdateSettings:
         raise InvalidData(f"the run's config is invalid: {get_problem(error)}", *get_remedies(error)) from error
 
 
-def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, keep_gb: float) -> None:
+def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, config: NodeConfig) -> None:
     """Check that this machine can hold a node of a run. A worker checks the memory for training by itself.
 
     Args:
         state_bytes: The size of one saved training state, or None if the node does not train.
-        keep_gb: The node's disk budget for updates.
+        config: The node's options, which include its disk budgets.
 
     Raises:
         StoreFull: The disk is too small.
@@ -186,7 +199,7 @@ def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, keep_
     """
     settings = _read_update_settings(genesis)
     footprint = Footprint(genesis.num_coordinates, settings.topk_fraction, state_bytes)
-    _check_disk(folder, footprint, num_rounds=settings.num_rounds, keep_gb=keep_gb)
+    _check_disk(folder, footprint, num_rounds=settings.num_rounds, config=config)
     needed_bytes = estimate_host_bytes(genesis.num_coordinates)
     available_bytes = available_memory_bytes()
     if state_bytes is None and needed_bytes > available_bytes:
@@ -196,11 +209,15 @@ def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, keep_
         )
 
 
-def _check_disk(folder: Path, footprint: Footprint, *, num_rounds: int, keep_gb: float) -> None:
-    """Raise `StoreFull` if even a run of one worker would fill the disk, and warn if a large swarm would."""
-    least_bytes, most_bytes = (
-        footprint.estimate_folder_bytes(num_workers * num_rounds, keep_gb=keep_gb) for num_workers in (1, LARGE_SWARM)
-    )
+def _check_disk(folder: Path, footprint: Footprint, *, num_rounds: int, config: NodeConfig) -> None:
+    """Raise `StoreFull` if even a run of one worker would fill the disk, and warn if a large swarm would.
+
+    Only the warning counts restore points, because a node can run without them.
+    """
+    least_bytes = footprint.estimate_folder_bytes(num_rounds, keep_gb=config.keep_gb)
+    most_updates = LARGE_SWARM * num_rounds
+    most_bytes = footprint.estimate_folder_bytes(most_updates, keep_gb=config.keep_gb)
+    most_bytes += footprint.estimate_restore_bytes(most_updates, config.restore_gb)
     if most_bytes <= (usable_bytes := _get_usable_bytes(folder)):
         return
     node = "a node that does not train" if footprint.state_bytes is None else "a worker"

@@ -6,24 +6,36 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
+from spikemesh.run.capacity import check_initial_weights_fit
 from spikemesh.run.config.node_config import (
     NodeConfig,
+    get_changed_options,
 )
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import save_admin_key
+from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights
+from spikemesh.run.restore.points import get_run_folder
 from spikemesh.run.session import open_bucket
-from spikemesh.swarm.codec import compute_run_id
+from spikemesh.swarm.codec import compute_run_id, write_tensors
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis
 from spikemesh.swarm.node import Identity
 from spikemesh.swarm.store import Store
+from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, MASK_PREFIX
+from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.files.atomic import make_folder
+from spikemesh.utils.files.os_errors import os_errors
 
 GUEST_SLOTS = 4
 """In a public run, all guests together count as at most this many workers."""
 
 ADMIN_KEEP_GB = 16.0
 """The disk budget of the founder's node. It exceeds the default, because it limits how far a rollback can reach."""
+
+MODEL_FIELDS = ("is_attached", "model", "train", "outer", "tensors", "local_tensors", "fixed_point_exponent")
+"""The fields of a genesis that describe the model and its training."""
 
 
 def write_run_folder(
@@ -68,6 +80,58 @@ def write_run_folder(
         folder.write_config(config)
         folder.write_genesis(genesis)
         undo.pop_all()
+
+
+def read_inherited_options(source: Path) -> dict[str, object]:
+    """Return the options that a new run takes from a run's folder or a restore point. A model file has none.
+
+    The buckets are left out, because they do not hold the new run.
+    """
+    folder = RunFolder(get_run_folder(source))
+    if not folder.has_genesis:
+        return {}
+    options = get_changed_options(folder.read_config())
+    options.pop("bucket", None)
+    return options
+
+
+def is_attached_source(source: Path) -> bool:
+    """Return whether `source` is the folder or a restore point of a run that trains through `spikemesh.attach`."""
+    folder = RunFolder(get_run_folder(source))
+    return folder.has_genesis and folder.read_genesis().is_attached
+
+
+def continue_attached_run(folder: RunFolder, source: Path, *, name: str, buckets: Sequence[str], public: bool) -> None:
+    """Create a run in `folder` that starts from the weights of an attached run, and has its settings.
+
+    This does not need the model's code. The training script then attaches to `folder` as it did to the old one.
+
+    Args:
+        source: The old run's folder, or one of its restore points.
+    """
+    folder.require_new()
+    old_folder = RunFolder(get_run_folder(source))
+    genesis = old_folder.read_genesis()
+    check_initial_weights_fit(folder.path, genesis.num_coordinates)
+    options = read_inherited_options(source) | {"bucket": buckets}
+    mask_names = [MASK_PREFIX + spec.name for spec in genesis.tensors if spec.masked]
+    tensors = read_initial_tensors(old_folder.path, genesis, mask_names)
+    tensors[INITIAL_WEIGHTS_KEY] = read_merged_weights(source).theta
+
+    def store_weights(store: Store) -> bytes:
+        _copy_local_tensors(old_folder, folder)
+        return store.blobs.put(write_tensors(tensors))
+
+    description = {field: getattr(genesis, field) for field in MODEL_FIELDS}
+    write_run_folder(folder, name, description, store_weights, options, public=public)
+
+
+def _copy_local_tensors(old: RunFolder, new: RunFolder) -> None:
+    for old_path, new_path in ((old.buffers_path, new.buffers_path), (old.frozen_path, new.frozen_path)):
+        if old_path.exists():
+            with os_errors("copying", old_path):
+                make_folder(new_path.parent)
+                write_file_atomic(new_path, old_path.read_bytes())
 
 
 async def _upload_to_buckets(store: Store, genesis: Genesis, urls: Sequence[str]) -> None:

@@ -8,6 +8,7 @@ identity.key        The node's secret signing key.
 identity-*.key      Keys that have been replaced.
 invite.key          The secret invite that makes the node a member.
 node.sqlite blobs/  All nodes' weight updates, and the sum of these updates (see `spikemesh.swarm.store`).
+restore-points/     Older merged models (see `spikemesh.run.restore`).
 optimizer/          The local training state, saved each time the node publishes an update.
 local/              The buffers and frozen parameters of a model that is trained with `spikemesh.attach`.
 dataset.json        Hashes that identify the dataset that the node last trained on (its *fingerprint*).

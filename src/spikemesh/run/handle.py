@@ -13,6 +13,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.node_thread import NodeThread, find_node
 from spikemesh.run.pause import Pause
+from spikemesh.run.restore.points import RestorePoint, list_points, release_pins
 from spikemesh.swarm.node import NodeStatistics
 
 
@@ -73,6 +74,20 @@ class Run(Moderation):
             The statistics, which are at most half a second old while the node runs, or None if it has never run.
         """
         return self._folder.read_statistics()
+
+    def restore_points(self) -> list[RestorePoint]:
+        """Return the older merged models that this node has kept, oldest first.
+
+        The `path` of each can be passed to `rollback`, to `create` as `init_from`, and wherever a model file can.
+        """
+        return list_points(self.path)
+
+    def release_pins(self) -> list[RestorePoint]:
+        """Release the pinned restore points, so that the node can pin the next change, and return them.
+
+        They then rotate like the others, and are usually deleted when the next restore point is saved.
+        """
+        return release_pins(self.path)
 
     def load_model(self) -> Any:
         """Return the run's current merged model as a new `SpikingLM`. This also works while a node is training."""

@@ -183,7 +183,7 @@ async def run_node(
         nonlocal training
         training = training and training.accept_run(genesis)
         state_bytes = None if training is None else training.state_bytes
-        check_join(plan.folder.path, genesis, state_bytes=state_bytes, keep_gb=plan.config.keep_gb)
+        check_join(plan.folder.path, genesis, state_bytes=state_bytes, config=plan.config)
 
     lifetime = _Lifetime()
     while True:
@@ -257,6 +257,7 @@ async def _run_tasks(
             group.create_task(session.relay.run())
             group.create_task(keep_ticket_current(session.folder, node.transport))
             group.create_task(node.run())
+            group.create_task(session.restore_keeper.run())
             if not await connect_to_run(session, contact):
                 node.events.emit(NoPeersReachable())
             if lifetime.was_admin and node.admin is not None:

@@ -17,8 +17,10 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.errors import BlobMissing, InvalidData, StoreBusy, StoreCorrupt
+from spikemesh.errors import BlobMissing, InvalidData, ModerationError, StoreBusy, StoreCorrupt
 from spikemesh.run.folder import RunFolder, advise_download, explain_foreign_records
+from spikemesh.run.restore.file import open_sum, read_point_records
+from spikemesh.run.restore.points import get_run_folder, is_restore_point, open_point, read_summary
 from spikemesh.swarm.codec import (
     PackedDelta,
     TensorFileLayout,
@@ -27,7 +29,7 @@ from spikemesh.swarm.codec import (
     decode_stored_record,
     read_delta,
 )
-from spikemesh.swarm.crdt import Genesis, RecordSet
+from spikemesh.swarm.crdt import Accumulator, Genesis, Manifest, RecordSet
 from spikemesh.swarm.node.chunks import ChunkPool
 from spikemesh.swarm.node.storage import MANIFEST_KEY
 from spikemesh.swarm.store import get_blob_path, open_store_view
@@ -58,7 +60,8 @@ class MergedWeights(NamedTuple):
     digest: bytes
     """The digest of the accumulator, as `spikemesh status` shows it."""
     records: RecordSet
-    """The updates in `theta`."""
+    """The updates in `theta`. It is empty for a restore point whose list of updates is missing or damaged."""
+    num_updates: int
 
 
 def read_records(folder: Path) -> RecordSet:
@@ -71,18 +74,34 @@ def read_records(folder: Path) -> RecordSet:
     return _read_consistently(folder, RunFolder.open_existing(folder).read_genesis(), lambda records: records)
 
 
-def read_merged_weights(folder: Path) -> MergedWeights:
-    """Return weights that the node in `folder` had at some moment during this call, or when it stopped.
+def read_merged_weights(source: Path) -> MergedWeights:
+    """Return the weights of a restore point, or those that a folder's node had at some moment during this call.
 
     Only `theta` must fit in memory, because the sum of a large model's updates goes to a temporary file. Like a node
     that starts, this leaves out an update of the tail whose delta is damaged, and logs a warning.
 
     Raises:
-        TicketError: If `folder` does not hold a run.
+        TicketError: If `source` is neither a run's folder nor a restore point in one.
         StoreError: If the folder is incomplete, damaged or unreadable.
     """
+    folder = get_run_folder(source)
     genesis = RunFolder.open_existing(folder).read_genesis()
+    if is_restore_point(source):
+        return _read_restore_point(source, genesis)
     return _read_consistently(folder, genesis, partial(_compute_weights, folder, genesis))
+
+
+def _read_restore_point(path: Path, genesis: Genesis) -> MergedWeights:
+    """This does not open the node's database, which may be why the restore point is needed."""
+    with open_sum(path, genesis) as total:
+        theta = _materialize(get_run_folder(path), genesis, total)
+    try:
+        records = read_point_records(path, genesis)
+    except (ModerationError, StoreCorrupt):
+        records = RecordSet(Manifest.initial(genesis, compute_run_id(genesis)))
+    with open_point(path) as archive:
+        num_updates = read_summary(archive).num_updates
+    return MergedWeights(genesis, theta, total.digest, records, num_updates)
 
 
 def _read_consistently(folder: Path, genesis: Genesis, read: Callable[[RecordSet], Result]) -> Result:
@@ -138,14 +157,19 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
 
 
 def _compute_weights(folder: Path, genesis: Genesis, records: RecordSet) -> MergedWeights:
-    theta = read_initial_tensors(folder, genesis, [INITIAL_WEIGHTS_KEY])[INITIAL_WEIGHTS_KEY]
     size = genesis.num_coordinates
     chunks = records.manifest.body.chunks
     tail = ((read_stored_delta(folder, r.body.delta_hash, size), r.body.weight) for r in records.tail.values())
     total = ChunkPool(None).open_sealed(size, chunks, partial(_read_blob, folder)).accumulate(tail)
-    for span in iter_tiles(size):
+    theta = _materialize(folder, genesis, total)
+    return MergedWeights(genesis, theta, total.digest, records, records.num_visible)
+
+
+def _materialize(folder: Path, genesis: Genesis, total: Accumulator) -> Floats:
+    theta = read_initial_tensors(folder, genesis, [INITIAL_WEIGHTS_KEY])[INITIAL_WEIGHTS_KEY]
+    for span in iter_tiles(genesis.num_coordinates):
         theta[span] = total.materialize(theta, genesis.fixed_point_exponent, span)
-    return MergedWeights(genesis, theta, total.digest, records)
+    return theta
 
 
 def read_stored_delta(folder: Path, delta_hash: bytes, num_coordinates: int) -> PackedDelta:

@@ -45,6 +45,8 @@ from spikemesh.run.monitor.events import (
 )
 from spikemesh.run.monitor.relay import RelayMonitor, RelaysDiffer, UsingPublicRelays, is_cut_off
 from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics
+from spikemesh.run.restore.keeper import RestoreKeeper
+from spikemesh.run.restore.points import list_points
 from spikemesh.swarm.codec import compute_run_id, is_portable_url
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.node import (
@@ -93,6 +95,7 @@ class NodeSession:
     totals: LifetimeTotals
     """Counters, such as bytes sent, that carry over from the node's earlier starts."""
     relay: RelayMonitor
+    restore_keeper: RestoreKeeper
     deadline_s: float | None
     """The value of `Clock.boottime_s()` at which the node stops. None means no time limit."""
 
@@ -104,6 +107,7 @@ class NodeSession:
             max_mbit=self.config.max_mbit,
             unreachable_relay=self.relay.unreachable,
             uses_public_relays=self.relay.relays.is_public,
+            restore_point_numbers=tuple(point.number for point in list_points(self.folder.path)),
         )
 
     @property
@@ -259,6 +263,7 @@ async def open_node(
                 initial_weights=initial_weights,
                 totals=LifetimeTotals.from_statistics(last_stats),
                 relay=RelayMonitor(relays, transport.wait_for_relay, partial(is_cut_off, node), clock, events),
+                restore_keeper=RestoreKeeper(folder.path, node.context, round(config.restore_gb * 1e9), last_stats),
                 deadline_s=deadline_s,
             )
             write_ticket(folder, transport.address)

@@ -100,7 +100,7 @@ def _describe_run(run: MergedWeights) -> str:
     lines = [
         f"- Run ID: `{compute_run_id(run.genesis).hex()}`",
         f"- Digest: `{run.digest.hex()}`",
-        f"- Updates: {run.records.num_visible:,}",
+        f"- Updates: {run.num_updates:,}",
     ]
     if workers := [member for member in list_members(run.records) if member.num_updates]:
         lines += [

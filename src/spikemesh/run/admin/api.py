@@ -111,11 +111,12 @@ class Moderation:
 
         return commands.retract(self._folder, self._model, updates, lambda _: not dry_run)
 
-    def rollback(self, update: str, *, dry_run: bool = False) -> Outcome:
+    def rollback(self, update: str | Path, *, dry_run: bool = False) -> Outcome:
         """Return the run to its state before an update. Workers continue from there with a fresh optimizer state.
 
         Args:
-            update: The id of the first update to remove, from `log`. The first few hex digits suffice.
+            update: The id of the first update to remove, from `log`. The first few hex digits suffice. Or the path of
+                one of `restore_points`, to return to exactly that model even if the deltas since then are gone.
             dry_run: Only return how much work would be lost, and the held-out loss either way.
         """
         from spikemesh.run.admin import commands

@@ -11,12 +11,13 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 from msgspec.structs import replace
 
-from spikemesh.errors import BlobMissing, check_is_list, first_expected_error, require_extras
-from spikemesh.run.admin.execution import Command, Outcome, Reply, execute, send_command
-from spikemesh.run.admin.history import check_update_prefix, find_key, find_update, measure_removal
+from spikemesh.errors import BlobMissing, ModerationError, check_is_list, first_expected_error, require_extras
+from spikemesh.run.admin.execution import Command, Outcome, Reply, Restore, execute, send_command
+from spikemesh.run.admin.history import check_update_prefix, find_key, find_update, measure_removal, measure_restore
 from spikemesh.run.config.parsing import check_invite_name
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import make_ticket, require_admin_key
@@ -24,6 +25,8 @@ from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.events import IdentityLost
 from spikemesh.run.monitor.relay import UsingPublicRelays
+from spikemesh.run.restore.file import read_point_records
+from spikemesh.run.restore.points import FOLDER_NAME, is_restore_point
 from spikemesh.run.session import connect_to_run, open_node
 from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.crdt.moderation import (
@@ -36,6 +39,7 @@ from spikemesh.swarm.crdt.moderation import (
     Seal,
     TakeOver,
     decide,
+    decide_restore,
 )
 from spikemesh.swarm.node import Event, Identity
 from spikemesh.swarm.node.admin import make_beyond_archive_error
@@ -77,11 +81,34 @@ def retract(folder: RunFolder, model: ModelFunctions, updates: Sequence[str], co
     )
 
 
-def rollback(folder: RunFolder, model: ModelFunctions, update: str, confirm: Confirm) -> Outcome:
-    """Return to the state before the update whose id starts with these hex digits."""
+def rollback(folder: RunFolder, model: ModelFunctions, update: str | Path, confirm: Confirm) -> Outcome:
+    """Return to the state before the update whose id starts with these hex digits, or to a restore point."""
+    if isinstance(update, Path) or (isinstance(update, str) and is_restore_point(Path(update))):
+        return _restore(folder, model, Path(update), confirm)
     _check_ids([update])
     check_update_prefix(update)
     return _moderate(folder, model, lambda records: Rollback(find_update(records, update)), confirm)
+
+
+def _restore(folder: RunFolder, model: ModelFunctions, path: Path, confirm: Confirm) -> Outcome:
+    genesis = folder.read_genesis()
+    require_admin_key(genesis)
+    own_path = folder.path / FOLDER_NAME / path.name
+    if path.exists() and path.resolve() != own_path.resolve():  # No signature covers the sum in a restore point.
+        raise ModerationError(
+            f"{path} is not a restore point of the node in {folder.path}. If you trust the node that saved it, copy it "
+            f"into {own_path.parent} first."
+        )
+    earlier = read_point_records(own_path, genesis)
+    if not folder.is_running:
+        _send(folder, model, None)  # The preview must cover what happened while the node was stopped.
+    records = read_records(folder.path)
+    outcome = Outcome.compare(records, decide_restore(records, earlier))
+    loss_before, loss_after = measure_restore(folder, model, own_path)
+    details = {"restore_point": path.name, "loss_before_nats": loss_before, "loss_after_nats": loss_after}
+    if confirm(replace(outcome, **details)):
+        outcome = _send(folder, model, Restore(path.name)).outcome
+    return replace(outcome, **details)
 
 
 def sync(folder: RunFolder, model: ModelFunctions, *, take_over: bool = False) -> Outcome:
@@ -131,7 +158,7 @@ def _preview(folder: RunFolder, model: ModelFunctions, records: RecordSet, decis
     return replace(preview, loss_before_nats=loss_before, loss_after_nats=loss_after)
 
 
-def _send(folder: RunFolder, model: ModelFunctions, decision: Decision | None) -> Reply:
+def _send(folder: RunFolder, model: ModelFunctions, decision: Decision | Restore | None) -> Reply:
     require_extras("node")
     if (reply := send_command(folder, Command(decision))) is not None:
         return reply
@@ -157,7 +184,7 @@ async def _start_and_execute(folder: RunFolder, model: ModelFunctions, command: 
     ):
         running = group.create_task(session.node.run())
         await connect_to_run(session, None)
-        reply = await execute(session.node, command)
+        reply = await execute(session.node, folder, command)
         await session.node.wait_until_fetched()
         session.write_status(None)
         running.cancel()

@@ -18,13 +18,16 @@ from typing import NamedTuple, cast
 import msgspec
 
 from spikemesh.advice import Remedy, Task
-from spikemesh.errors import ModerationError, get_problem, get_remedies
+from spikemesh.errors import ModerationError, StoreCorrupt, TicketError, get_problem, get_remedies
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.restore.file import open_sum, read_point_records
+from spikemesh.run.restore.points import FOLDER_NAME
 from spikemesh.swarm.codec import PeerInfo
 from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS
-from spikemesh.swarm.crdt import Manifest, RecordSet
+from spikemesh.swarm.crdt import Manifest, RecordSet, Replica
 from spikemesh.swarm.crdt.moderation import Decision, Seal, TakeOver, find_invite_users
 from spikemesh.swarm.node import Node, to_peer_info
+from spikemesh.swarm.node.admin import Admin, Change
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
 from spikemesh.utils.files.os_errors import os_errors
@@ -54,6 +57,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         num_updates: The number of updates in the model afterward.
         removed_updates: The ids of the updates that the command removed from the model.
         num_removed_tokens: The number of tokens that these updates were trained on.
+        num_restored_updates: The number of updates that count again, because a restore point has them.
+        restore_point: The file name of the restore point that the command returned to, if any.
         closed_invites: The names of the invites that it closed.
         excluded_keys: The keys that it banned, or that lost their membership with their invite.
         admitted_keys: The keys that it admitted by name, so that they stay members although their invite was closed.
@@ -69,6 +74,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     num_updates: int
     removed_updates: tuple[str, ...] = ()
     num_removed_tokens: int = 0
+    num_restored_updates: int = 0
+    restore_point: str | None = None
     closed_invites: tuple[str, ...] = ()
     excluded_keys: tuple[str, ...] = ()
     admitted_keys: tuple[str, ...] = ()
@@ -89,16 +96,23 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             num_updates=len(after.sealed),
             removed_updates=tuple(record.id.hex() for record in removed),
             num_removed_tokens=sum(record.body.num_tokens for record in removed),
+            num_restored_updates=len(after.sealed.keys() - before.visible.keys()),
             closed_invites=tuple(invite.name for invite in closed),
             excluded_keys=tuple(key.hex() for key in sorted((after.banned | left_out) - old.banned)),
             admitted_keys=tuple(key.hex() for key in sorted(after.admitted - old.admitted)),
         )
 
 
+class Restore(msgspec.Struct, frozen=True, tag=True):
+    """Return to the restore point that has this file name."""
+
+    name: str
+
+
 class Command(msgspec.Struct, frozen=True):
     """Sync, then sign `decision`, if any, and deliver the manifest. `Seal` is skipped if it is not this node's job."""
 
-    decision: Decision | None = None
+    decision: Decision | Restore | None = None
 
 
 class Reply(msgspec.Struct, frozen=True):
@@ -108,7 +122,7 @@ class Reply(msgspec.Struct, frozen=True):
     peers: tuple[PeerInfo, ...]
 
 
-async def execute(node: Node, command: Command) -> Reply:
+async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
     """Carry out `command` on a node that has started.
 
     Raises:
@@ -130,7 +144,10 @@ async def execute(node: Node, command: Command) -> Reply:
     elif admin is None:
         raise ModerationError("the running node found no admin key when it started. Restart it, and try again.")
     else:
-        change = await admin.apply(decision)
+        if isinstance(decision, Restore):
+            change = await _restore(node, admin, folder.path / FOLDER_NAME / decision.name)
+        else:
+            change = await admin.apply(decision)
         outcome = Outcome.compare(change.before, change.after)
         for bucket in node.buckets:
             await bucket.upload_manifest()
@@ -149,6 +166,17 @@ async def execute(node: Node, command: Command) -> Reply:
     )
     addresses = [node.transport.address, *(peer.address for peer in node.find_members())]
     return Reply(outcome, tuple(map(to_peer_info, addresses[:MAX_TICKET_PEERS])))
+
+
+async def _restore(node: Node, admin: Admin, path: Path) -> Change:
+    genesis = node.ledger.genesis
+    try:
+        records = await node.offload(read_point_records, path, genesis)
+        with contextlib.ExitStack() as files:
+            total = await node.offload(files.enter_context, open_sum(path, genesis))
+            return await admin.restore(Replica(records, total))
+    except (StoreCorrupt, TicketError) as error:  # These must not stop a running node.
+        raise ModerationError(error.problem, *error.remedies) from error
 
 
 async def _sync_with_members(node: Node) -> None:
@@ -181,7 +209,7 @@ async def serve_commands(node: Node, folder: RunFolder) -> None:
                         path.unlink()
                     elif path.suffix == ".request":
                         running = path.rename(path.with_suffix(".running"))
-                        group.create_task(_answer(node, running, running.read_bytes()))
+                        group.create_task(_answer(node, folder, running, running.read_bytes()))
             await node.clock.sleep(2 * POLL_S)
 
 
@@ -218,10 +246,10 @@ def _to_error(refusal: _Refusal) -> ModerationError:
     return ModerationError(refusal.problem, *remedies)
 
 
-async def _answer(node: Node, running: Path, request: bytes) -> None:
+async def _answer(node: Node, folder: RunFolder, running: Path, request: bytes) -> None:
     reply: Reply | _Refusal
     try:
-        reply = await execute(node, msgspec.msgpack.decode(request, type=Command))
+        reply = await execute(node, folder, msgspec.msgpack.decode(request, type=Command))
     except (ModerationError, msgspec.DecodeError) as error:
         reply = _to_refusal(error)
     write_file_atomic(running.with_suffix(".reply"), msgspec.msgpack.encode(reply, enc_hook=str))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Collection, Iterable, Iterator
+from pathlib import Path
 from typing import Literal
 
 import msgspec
@@ -15,7 +16,7 @@ from spikemesh.errors import BlobMissing, DataError, InvalidData, ModerationErro
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import MergedWeights, read_merged_weights, read_records, read_stored_delta
 from spikemesh.run.model_functions import Evaluator, ModelFunctions
-from spikemesh.swarm.crdt import WEIGHT_ONE, Manifest, Record, RecordSet, Update
+from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Manifest, Record, RecordSet, Update
 from spikemesh.utils.progress import SILENT, Progress
 
 MIN_PREFIX_DIGITS = 4
@@ -207,17 +208,33 @@ def measure_removal(
     Raises:
         BlobMissing: If the node no longer has one of the deltas.
     """
-    if merged.genesis.is_attached:
-        return None, None
-    try:
-        evaluate = model.make_evaluator(merged.genesis, folder.read_config())
-    except (DataError, InvalidData) as error:
-        logging.getLogger(__name__).warning("cannot measure the held-out loss: %s", error)
+    evaluate = _find_evaluator(folder, model, merged.genesis)
+    if evaluate is None:
         return None, None
     with_updates = _to_finite(evaluate(merged.theta))
     for body in bodies:
         _subtract_(folder, merged, body)
     return with_updates, _to_finite(evaluate(merged.theta))
+
+
+def measure_restore(folder: RunFolder, model: ModelFunctions, point: Path) -> tuple[float, float] | tuple[None, None]:
+    """Return the held-out loss of the current model and of a restore point, or None twice without an evaluator."""
+    evaluate = _find_evaluator(folder, model, folder.read_genesis())
+    if evaluate is None:
+        return None, None
+    current = evaluate(read_merged_weights(folder.path).theta)
+    earlier = evaluate(read_merged_weights(point).theta)
+    return _to_finite(current), _to_finite(earlier)
+
+
+def _find_evaluator(folder: RunFolder, model: ModelFunctions, genesis: Genesis) -> Evaluator | None:
+    if genesis.is_attached:
+        return None
+    try:
+        return model.make_evaluator(genesis, folder.read_config())
+    except (DataError, InvalidData) as error:
+        logging.getLogger(__name__).warning("cannot measure the held-out loss: %s", error)
+        return None
 
 
 def _subtract_(folder: RunFolder, merged: MergedWeights, body: Update) -> None:

@@ -90,18 +90,24 @@ def decode_page(data: Blob, body: ManifestBody, index: int) -> tuple[Record, ...
     Raises:
         InvalidData: If a record is malformed, or if the page has the wrong number of records.
     """
+    records = unpack_records(data, body.run_id)
+    expected = min(PAGE_RECORDS, body.num_updates - index * PAGE_RECORDS)
+    if len(records) != expected:
+        raise InvalidData(f"page {index} of the history must have {expected} records, got {len(records)}")
+    return records
+
+
+def unpack_records(data: Blob, run_id: bytes) -> tuple[Record, ...]:
+    """Undo `pack_records`, without verifying signatures. Raise `InvalidData` if a record is malformed."""
     records = list[Record]()
     start = 0
     while start < len(data):
         record_bytes = int.from_bytes(data[start : start + 2], "little")
         end = start + 2 + record_bytes
         if end > len(data):
-            raise InvalidData(f"the record at byte {start} of page {index} is truncated")
-        records.append(decode_stored_record(bytes(data[start + 2 : end]), run_id=body.run_id))
+            raise InvalidData(f"the record at byte {start} is truncated")
+        records.append(decode_stored_record(bytes(data[start + 2 : end]), run_id=run_id))
         start = end
-    expected = min(PAGE_RECORDS, body.num_updates - index * PAGE_RECORDS)
-    if len(records) != expected:
-        raise InvalidData(f"page {index} of the history must have {expected} records, got {len(records)}")
     return tuple(records)
 
 

@@ -108,6 +108,22 @@ def decide(records: RecordSet, decision: Decision) -> Manifest:
     return _make_draft(body, sealed.history)
 
 
+def decide_restore(records: RecordSet, earlier: RecordSet) -> Manifest:
+    """Return a draft of the next manifest, in which exactly the visible updates of `earlier` count.
+
+    This is a rollback that needs no deltas, because the signer has the sum of `earlier`. Updates that were removed
+    since then count again. Bans and invites stay as they are.
+    """
+    unknown = [record for record in earlier if record.id in earlier.visible and record.id not in records]
+    draft = _seal_tail(records, unknown)
+    reasons: dict[int, RemovalReason] = {}
+    for position, record in enumerate(draft.history):
+        if record.id not in earlier.visible:
+            reasons[position] = draft.removed.get(record.id, "rolled back")
+    body = replace(draft.body, removals=_join_into_ranges(reasons))
+    return _make_draft(_change_rollback_id(body), draft.history)
+
+
 def find_lost_decisions(own: Manifest, winner: Manifest) -> Iterator[str]:
     """Describe each decision that `own` contains and that `winner`, signed on another machine, does not."""
     yield from _find_lost_invite_decisions(own, winner)
@@ -169,10 +185,10 @@ def _make_draft(body: ManifestBody, history: tuple[Record, ...]) -> Manifest:
     return Manifest(SignedManifest(b"", body, b""), history)
 
 
-def _seal_tail(records: RecordSet) -> Manifest:
-    """Return a draft of the next revision, whose history ends with the tail."""
+def _seal_tail(records: RecordSet, extra: Iterable[Record] = ()) -> Manifest:
+    """Return a draft of the next revision, whose history ends with the tail and then with `extra`."""
     old = records.manifest.body
-    history = tuple(records)
+    history = (*records, *extra)
     num_full_pages = old.num_updates // PAGE_RECORDS
     pages = list(old.pages[:num_full_pages])
     for start in range(num_full_pages * PAGE_RECORDS, len(history), PAGE_RECORDS):
@@ -190,7 +206,10 @@ def _take_over(manifest: Manifest, decision: TakeOver) -> ManifestBody:
 
 def _roll_back(manifest: Manifest, decision: Rollback) -> ManifestBody:
     first = _find_position(manifest, decision.id)
-    body = _remove(manifest, range(first, len(manifest.history)), "rolled back")
+    return _change_rollback_id(_remove(manifest, range(first, len(manifest.history)), "rolled back"))
+
+
+def _change_rollback_id(body: ManifestBody) -> ManifestBody:
     # Two machines that share the admin key must not pick the same id for different rollbacks.
     digest = blake3(encode(body)).digest(6)
     return replace(body, rollback_id=int.from_bytes(digest, "big"))

@@ -6,15 +6,17 @@ own initiative, so that a second machine with the key causes no conflicts. See d
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from msgspec.structs import replace
 
 from spikemesh.advice import Remedy, Task
 from spikemesh.errors import BlobMissing, ModerationError, StoreCorrupt
 from spikemesh.swarm.codec import sign_manifest
-from spikemesh.swarm.crdt import Manifest, RecordSet
-from spikemesh.swarm.crdt.moderation import Decision, Seal, decide, find_lost_decisions
+from spikemesh.swarm.crdt import BlobRef, Manifest, RecordSet, Replica
+from spikemesh.swarm.crdt.moderation import Decision, Seal, decide, decide_restore, find_lost_decisions
 from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.events import DecisionsLost, ImportantFailure
 from spikemesh.swarm.node.identity import Identity
@@ -54,6 +56,7 @@ class Admin:
         self._context = context
         self._ledger = context.ledger
         self._key = key
+        self._last_signed_id = b""
         context.admission.manifest_listeners.append(self._report_lost_decisions)
 
     @property
@@ -67,25 +70,40 @@ class Admin:
         Raises:
             ModerationError: The decision is invalid, or needs deltas that this node has deleted. Nothing is changed.
         """
+        return await self._adopt(partial(self._decide, decision))
+
+    async def restore(self, earlier: Replica) -> Change:
+        """Like `apply`, for returning to the model of a restore point."""
+        return await self._adopt(partial(self._decide_restore, earlier))
+
+    async def _adopt(self, make_manifest: Callable[[], Manifest]) -> Change:
         changes: list[Change] = []
 
         def sign() -> Manifest:
             before = self._ledger.records
-            manifest = self._sign(decision)
+            manifest = make_manifest()
+            self._last_signed_id = manifest.signed.id
             changes.append(Change(before, manifest))
             return manifest
 
         await self._context.admission.adopt(sign)
         return changes[0]
 
-    def _sign(self, decision: Decision) -> Manifest:
-        ledger = self._ledger
-        draft = decide(ledger.records, decision)
+    def _decide(self, decision: Decision) -> Manifest:
+        draft = decide(self._ledger.records, decision)
         try:
-            body = replace(draft.body, chunks=ledger.seal(draft))
+            chunks = self._ledger.seal(draft)
         except (BlobMissing, StoreCorrupt) as error:
             raise make_beyond_archive_error() from error
-        return Manifest(sign_manifest(body, ledger.genesis, self._key.private_key), draft.history)
+        return self._sign(draft, chunks)
+
+    def _decide_restore(self, earlier: Replica) -> Manifest:
+        draft = decide_restore(self._ledger.records, earlier.records)
+        return self._sign(draft, self._ledger.store_chunks(earlier.accumulator))
+
+    def _sign(self, draft: Manifest, chunks: tuple[BlobRef, ...]) -> Manifest:
+        body = replace(draft.body, chunks=chunks)
+        return Manifest(sign_manifest(body, self._ledger.genesis, self._key.private_key), draft.history)
 
     async def run(self) -> None:
         """Seal the tail whenever it has grown large. Run until canceled."""
@@ -119,6 +137,8 @@ class Admin:
         return is_large and self.is_active
 
     def _report_lost_decisions(self, old: Manifest, new: Manifest) -> None:
+        if new.signed.id == self._last_signed_id:  # Returning to a restore point undoes decisions on purpose.
+            return
         decisions = tuple(find_lost_decisions(old, new))
         if decisions:
             self._context.events.emit(DecisionsLost(peer=new.signed.id.hex(), decisions=decisions))
@@ -128,6 +148,6 @@ def make_beyond_archive_error() -> ModerationError:
     """Return the error for removing updates whose deltas this node has deleted."""
     return ModerationError(
         "this node no longer has the deltas of all updates that would have to be subtracted, so nothing was changed.",
-        Remedy("see how far a rollback can reach", Task.STATUS),
+        Remedy("roll back to one of the restore points, which you can list", Task.RESTORE_POINTS),
         Remedy("raise the node's disk budget to reach further in the future", keep_gb=...),
     )

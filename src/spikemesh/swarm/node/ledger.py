@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import takewhile
 from typing import NamedTuple
 
@@ -46,6 +46,8 @@ from spikemesh.swarm.crdt import (
 )
 from spikemesh.swarm.crdt.manifest import pack_records
 from spikemesh.swarm.node.chunks import ChunkPool, WeightsView
+from spikemesh.swarm.node.pins import find_pin_reason
+from spikemesh.swarm.node.statistics import PinReason
 from spikemesh.swarm.node.storage import MANIFEST_KEY, NodeStorage
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files.scratch import Blob
@@ -114,6 +116,8 @@ class Ledger:
         """The manifest whose chunks are being downloaded. Its blobs survive a restart."""
         self.num_reversible = 0
         """How many of the newest sealed updates still have their deltas in the archive."""
+        self.before_manifest: Callable[[Replica, PinReason | None], None] = lambda old, reason: None
+        """Called just before a new manifest takes effect, with the old replica and the reason to keep it, if any."""
         self._pool = ChunkPool(store.folder)
         self._archive: OrderedDict[bytes, int] = OrderedDict()  # Delta hash -> size, oldest first.
         self._archive_bytes = 0
@@ -278,10 +282,8 @@ class Ledger:
         missing = self.find_missing_chunks(manifest)
         if missing:
             raise BlobMissing(f"{len(missing)} chunks of the sealed accumulator are missing")
-        if _only_seals(old.records, records):  # The sum stays as it is, so the node need not compute it again.
-            replica = Replica(records, old.accumulator)
-        else:
-            replica = self._build_replica(records)
+        replica = self._build_replica(records, old.accumulator)
+        self.before_manifest(old, find_pin_reason(old, replica, self.store.blobs.has, self.load_delta))
         staged = self.staged if self.staged is not None and self.staged.rank > manifest.rank else None
         self._store_pages(manifest)
         tail_wires = (record.wire for record in replica.records.tail.values())
@@ -308,8 +310,11 @@ class Ledger:
     def _open_sealed(self, manifest: Manifest) -> Accumulator:
         return self._pool.open_sealed(self.num_coordinates, manifest.body.chunks, self.store.blobs.get)
 
-    def _build_replica(self, records: RecordSet) -> Replica:
-        """Add the tail to the stored sealed accumulator, dropping each record whose delta is unusable."""
+    def _build_replica(self, records: RecordSet, known: Accumulator | None = None) -> Replica:
+        """Add the tail to the stored sealed accumulator, dropping each record whose delta is unusable.
+
+        If the result equals `known`, as it does after a seal, that is used instead of a new copy.
+        """
         usable = list[Record]()
 
         def load_tail() -> Iterator[tuple[PackedDelta, int]]:
@@ -323,7 +328,8 @@ class Ledger:
                     yield delta, record.body.weight
 
         sealed = self._open_sealed(records.manifest)
-        total = self._pool.detach(sealed.accumulate(load_tail()))
+        total = sealed.accumulate(load_tail())
+        total = known if known is not None and total == known else self._pool.detach(total)
         return Replica(RecordSet(records.manifest).insert(usable), total)
 
     # --- Comparing with peers
@@ -392,8 +398,3 @@ class Ledger:
         newest_first = reversed(self.manifest.sealed.values())
         archived = takewhile(lambda body: body.delta_hash in self._archive, newest_first)
         self.num_reversible = len(list(archived))
-
-
-def _only_seals(old: RecordSet, new: RecordSet) -> bool:
-    """Return whether both sets have the same visible updates, and no update has returned from history to the tail."""
-    return new.visible.keys() == old.visible.keys() and all(record_id in old.tail for record_id in new.tail)

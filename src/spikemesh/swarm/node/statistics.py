@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterable
+from enum import StrEnum
 from typing import Literal
 
 import msgspec
@@ -19,6 +20,17 @@ MAX_LOSSES = 64
 
 THROUGHPUT_WINDOW = 9
 """Number of recent rounds over which throughput is measured."""
+
+
+class PinReason(StrEnum):
+    """Why a node has pinned its model as a restore point before it adopted a manifest."""
+
+    CAUGHT_UP = "caught-up"
+    """The node lacked deltas, and took the new sum on trust. That is normal after an absence."""
+    WRONG_SUM = "wrong-sum"
+    """The node had all deltas, and the signed sum is not their sum."""
+    DISCARDED_UPDATES = "discarded-updates"
+    """The manifest removes updates that the node could not add again, or most of the model's updates."""
 
 
 class LossPoint(msgspec.Struct, frozen=True, array_like=True):
@@ -237,6 +249,8 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """How many of the newest updates still have their deltas here. On the admin's node, a rollback reaches this far."""
     reversible_since_s: float | None = None
     """When the oldest of these updates was signed, as Unix time."""
+    restore_point_numbers: tuple[int, ...] = ()
+    """The numbers of the restore points in the node's folder."""
     signers_missing_deltas: tuple[str, ...] = ()
     """The signers of updates that are not applied yet, because their deltas are unavailable."""
     retracted_updates: tuple[str, ...] = ()

@@ -48,7 +48,7 @@ FOLDER_ARGUMENT: Any = typer.Argument(
     metavar="FOLDER", help="The node's folder, created by `spikemesh init` or `spikemesh join`."
 )
 MODEL_ARGUMENT: Any = typer.Argument(
-    metavar="MODEL", help="A spikemesh model file, or a node's folder to use that node's current model."
+    metavar="MODEL", help="A spikemesh model file, a restore point, or a node's folder to use its current model."
 )
 JSON_OPTION = typer.Option("--json", help="Print the result as JSON.")
 YES_OPTION = typer.Option("--yes", "-y", help="Do not ask for confirmation.")

@@ -11,6 +11,7 @@ from spikemesh.errors import require_extras
 from spikemesh.run.config.node_config import to_toml
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.restore import points
 from spikemesh.ui.cli.arguments import refuse_options
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, parse_option
 from spikemesh.ui.cli.render.text import escape_name
@@ -36,8 +37,16 @@ def config(
             "kept in the folder.",
         ),
     ] = False,
+    release_pins: Annotated[
+        bool,
+        typer.Option(
+            "--release-pins",
+            help="Release the node's pinned restore points, so that it can pin the next change. They then rotate like "
+            "the others, and are usually deleted when the next one is saved.",
+        ),
+    ] = False,
 ) -> None:
-    """Show or reset a node's saved options, or replace its key.
+    """Show or reset a node's saved options, replace its key, or release its pins.
 
     `spikemesh join` saves its options in the node's folder and reuses them on later starts. To change an option, pass
     it to `spikemesh join` again.
@@ -49,10 +58,14 @@ def config(
       spikemesh config my-run --new-identity
     """
     if new_identity:
-        refuse_options(context, ["unset"], "cannot be combined with --new-identity")
+        refuse_options(context, ["unset", "release_pins"], "cannot be combined with --new-identity")
         _replace_key(folder)
         return
     run = RunFolder.open_existing(folder)
+    if release_pins:
+        refuse_options(context, ["unset"], "cannot be combined with --release-pins")
+        _release_pins(folder)
+        return
     node_config = run.read_config()
     for name in unset or ():
         node_config = parse_option(node_config.without_option, name, "--unset")
@@ -62,6 +75,14 @@ def config(
         print(escape_name(line))
     if unset and run.is_running:
         print("# The node is running. The change takes effect at its next start.")
+
+
+def _release_pins(folder: Path) -> None:
+    released = points.release_pins(folder)
+    for point in released:
+        print(f"released {escape_name(point.path)}")
+    if not released:
+        print("no restore point is pinned")
 
 
 def _replace_key(folder: Path) -> None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from spikemesh.lm.loading import read_model_and_run
+from spikemesh.run.restore.points import get_run_folder
 from spikemesh.ui.cli.options import COLUMN_HELP, FORCE_OPTION, MODEL_ARGUMENT, Quantization, require_new_file
 from spikemesh.ui.cli.render.text import format_count, format_model_size
 from spikemesh.ui.display.progress import show_progress
@@ -72,17 +73,17 @@ def export(
         raise typer.BadParameter("applies only to --format safetensors", param_hint="--dense")
     if data is not None and file_format is not Format.HF:
         raise typer.BadParameter("applies only to --format hf", param_hint="--data")
-    if (source / "genesis.msgpack").exists():
+    if (get_run_folder(source) / "genesis.msgpack").exists():
         from spikemesh.run.folder import RunFolder
 
-        folder = RunFolder.open_existing(source)
+        folder = RunFolder.open_existing(get_run_folder(source))
         if folder.read_genesis().is_attached:
             if file_format is not Format.SAFETENSORS or quantize is not Quantization.NONE:
                 raise typer.BadParameter(
                     f"{source} is trained with `spikemesh.attach`, so it can be exported only as float32 safetensors. "
                     "Omit --format and --quantize"
                 )
-            return _export_attached(folder, out, force=force)
+            return _export_attached(folder, source, out, force=force)
     if file_format is Format.HF:
         return _export_hf(source, out, data, column, force=force)
     _check_suffix(out)
@@ -100,7 +101,7 @@ def export(
     print(f"{out}: {contents} in {number_format}.")
     print(f"{size}, {format_bytes(out.stat().st_size)}")
     if run is not None:
-        _print_updates(source, run.records.num_visible)
+        _print_updates(source, run.num_updates)
 
 
 def _export_hf(source: Path, out: Path, data: Path | None, column: str, *, force: bool) -> None:
@@ -116,8 +117,8 @@ def _export_hf(source: Path, out: Path, data: Path | None, column: str, *, force
         print(f"the model card reports {result.bits_per_byte:.4f} bits per byte on {result.num_bytes:,} bytes")
 
 
-def _print_updates(folder: Path, num_updates: int) -> None:
-    note = ". The node is running, so more may follow" if is_locked(folder) else ""
+def _print_updates(source: Path, num_updates: int) -> None:
+    note = ". The node is running, so more may follow" if source.is_dir() and is_locked(source) else ""
     print(f"the model has {format_count(num_updates, 'update')}{note}")
 
 
@@ -128,7 +129,7 @@ def _check_suffix(out: Path) -> None:
         raise typer.BadParameter(message, param_hint="--out")
 
 
-def _export_attached(folder: RunFolder, out: Path, *, force: bool) -> None:
+def _export_attached(folder: RunFolder, source: Path, out: Path, *, force: bool) -> None:
     from spikemesh.run.attached_model import ADAPTER_WEIGHTS, export_adapter, export_state_dict
     from spikemesh.run.merged_weights import read_merged_weights
 
@@ -138,13 +139,13 @@ def _export_attached(folder: RunFolder, out: Path, *, force: bool) -> None:
         if out.exists():
             require_new_file(out / ADAPTER_WEIGHTS, force=force)
         check_can_make_folder(out)
-        merged = read_merged_weights(folder.path)
+        merged = read_merged_weights(source)
         export_adapter(folder, merged, out)
         print(f"{out}: a LoRA adapter for PeftModel.from_pretrained.")
     else:
         _check_suffix(out)
         require_new_file(out, force=force)
-        merged = read_merged_weights(folder.path)
+        merged = read_merged_weights(source)
         export_state_dict(folder, merged, out)
         print(f"{out}: the state dict in float32, {format_bytes(out.stat().st_size)}.")
-    _print_updates(folder.path, merged.records.num_visible)
+    _print_updates(source, merged.num_updates)

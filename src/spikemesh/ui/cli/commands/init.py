@@ -20,6 +20,7 @@ from spikemesh.run.config.node_config import make_dataset_options
 from spikemesh.run.config.parsing import MAX_SEED, check_run_name, quote_path
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.events import DatasetLoaded
+from spikemesh.ui.cli.arguments import refuse_options
 from spikemesh.ui.cli.options import (
     BUCKET_HELP,
     COLUMN_HELP,
@@ -60,6 +61,7 @@ class _Options:
 
 
 def init(
+    context: typer.Context,
     folder: Annotated[
         Path | None,
         typer.Argument(metavar="FOLDER", file_okay=False, help="New or empty folder for the run's first node."),
@@ -77,8 +79,9 @@ def init(
         Path | None,
         typer.Option(
             "--from",
-            help="Start from a trained model: another run's folder or a model file. The new run keeps the model's "
-            "architecture. A run's folder also passes on its node's dataset and options, and its training "
+            help="Start from a trained model: another run's folder, one of its restore points, or a model file. The "
+            "new run keeps the model's architecture. "
+            "A run also passes on its node's dataset and options, and its training "
             "hyperparameters. A model file gets the hyperparameters of the preset that is closest to its model. "
             "--data and --preset replace these.",
         ),
@@ -152,6 +155,7 @@ def init(
     run = RunFolder(folder)
     buckets = parse_bucket_urls(bucket)
     run.require_new()
+    from spikemesh.run.create import continue_attached_run, is_attached_source
     from spikemesh.utils.files.hub import check_dataset_exists
 
     check_dataset_exists(data)
@@ -169,6 +173,10 @@ def init(
     )
     if model is None:
         _create_from_scratch(run, seed, options)
+    elif is_attached_source(model):
+        unused = ["data", "column", "preset", "assignments", "rounds", "eval_data"]
+        refuse_options(context, unused, "does not apply to a run that is trained with `spikemesh.attach`")
+        continue_attached_run(run, model, name=name, buckets=buckets, public=public)
     else:
         _create_from_model(run, model, options)
     _print_summary(run, options)
@@ -179,10 +187,14 @@ def _print_summary(run: RunFolder, options: _Options) -> None:
 
     genesis = run.read_genesis()
     print(f"run {run.read_run_id().hex()} in {run.path}")
-    graph = read_model_config(genesis).graph
-    print(f"the model has {format_model_size(graph.num_weights, graph.num_parameters)}")
+    if not genesis.is_attached:
+        graph = read_model_config(genesis).graph
+        print(f"the model has {format_model_size(graph.num_weights, graph.num_parameters)}")
     print(f"the admin key is {escape_name(get_admin_key_path(genesis.admin))}")
     print("back it up and keep it secret: whoever has it controls the run, and it cannot be replaced")
+    if genesis.is_attached:
+        print(f"to train it, attach to the new folder: spikemesh.attach(model, optimizer, {str(run.path)!r})")
+        return
     if options.public:
         saved = run.read_config()
         text = saved.eval_data or f"the held-out part of {saved.data or 'the standard library'}"

@@ -178,6 +178,16 @@ def join(
             max=MAX_KEEP_GB,
         ),
     ] = None,
+    restore_gb: Annotated[
+        float | None,
+        _option(
+            NODE,
+            "Disk budget for restore points (older merged models), in GB. It is raised to hold at least four. "
+            "Default: 6. With 0, the node saves none.",
+            min=0,
+            max=MAX_KEEP_GB,
+        ),
+    ] = None,
     exit_on_eof: Annotated[
         bool,
         _option(
@@ -240,6 +250,7 @@ def join(
         "max-mbit": max_mbit and parse_option(check_max_mbit, max_mbit, "--max-mbit"),
         "name": name and parse_option(check_name, name, "--name"),
         "keep-gb": keep_gb,
+        "restore-gb": restore_gb,
         "tensorboard": tensorboard and encode_path(tensorboard),
     }
     options = {name: value for name, value in options.items() if value is not None}

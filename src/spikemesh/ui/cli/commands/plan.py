@@ -52,6 +52,10 @@ def plan(
         float,
         _number_option(min=0, max=MAX_KEEP_GB, help="Each node's disk budget for updates, as in `spikemesh join`."),
     ] = NodeConfig().keep_gb,
+    restore_gb: Annotated[
+        float,
+        _number_option(min=0, max=MAX_KEEP_GB, help="Each node's disk budget for restore points, as in `join`."),
+    ] = NodeConfig().restore_gb,
     as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
     """Estimate a run's model size, memory, disk, traffic and duration.
@@ -68,7 +72,14 @@ def plan(
 
     overrides = parse_option(parse_overrides, assignments or (), "--set")
     configs = parse_option(partial(load_preset, overrides=overrides), preset)
-    scenario = Scenario(num_workers=workers, mbit=mbit, data_gb=data_gb, tokens_per_s=tokens_per_s, keep_gb=keep_gb)
+    scenario = Scenario(
+        num_workers=workers,
+        mbit=mbit,
+        data_gb=data_gb,
+        tokens_per_s=tokens_per_s,
+        keep_gb=keep_gb,
+        restore_gb=restore_gb,
+    )
     result = plan_run(configs, scenario)
     if as_json:
         print_json({"preset": preset, **msgspec.to_builtins(result)})
@@ -122,6 +133,7 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     following = format_bytes(size.follower_bytes)
     yield "host memory", f"{with_gpu} with a GPU, {on_cpu} on a CPU, {following} without training"
     yield "disk", f"{format_bytes(plan.disk_bytes)}, or {format_bytes(plan.follower_disk_bytes)} without training"
+    yield "  restore points", format_bytes(plan.restore_bytes)
     yield "  without updates", format_bytes(size.folder_bytes)
     traffic = format_bytes(plan.traffic_bytes)
     update = format_bytes(size.update_bytes)

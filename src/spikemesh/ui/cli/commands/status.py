@@ -26,6 +26,7 @@ from spikemesh.swarm.node.statistics import (
     WorkerStatistics,
 )
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
+from spikemesh.ui.cli.render.restore_points import build_restore_rows, list_restore_points
 from spikemesh.ui.cli.render.text import escape_name, format_count, format_names, print_json
 from spikemesh.ui.cli.streams import can_print
 from spikemesh.ui.display.formatting import draw_sparkline, format_percent
@@ -72,12 +73,15 @@ def status(
     now_s = time.time()
     age_s = now_s - statistics.time_s
     if as_json:
-        print_json({"is_running": is_running, "age_s": round(age_s, 1), **msgspec.to_builtins(statistics)})
+        fields = {"is_running": is_running, "age_s": round(age_s, 1), "restore_points": list_restore_points(folder)}
+        print_json(fields | msgspec.to_builtins(statistics))
         return
     state = health.diagnose(statistics, is_running=is_running, now_s=now_s)
     print(f"{escape_name(folder)}: {describe_state(state)}")
     for name, text in _build_rows(folder, statistics, is_running=is_running, age_s=age_s):
         print(_format_row(name, text))
+    for name, line in build_restore_rows(folder):  # These are not wrapped, so that their paths can be copied.
+        print(name.ljust(NAME_COLUMNS) + escape_name(line))
 
 
 def describe_state(state: health.Health) -> str:

@@ -37,7 +37,7 @@ def make_confirm(*, dry_run: bool, yes: bool, as_json: bool) -> Confirm:
     """Return a callback that shows a preview, and asks for confirmation if the command would remove updates."""
 
     def confirm(preview: Outcome) -> bool:
-        if not dry_run and not preview.removed_updates:
+        if not (dry_run or preview.removed_updates or preview.restore_point):
             return True
         will_ask = not (dry_run or yes)
         if will_ask or not as_json:
@@ -49,7 +49,7 @@ def make_confirm(*, dry_run: bool, yes: bool, as_json: bool) -> Confirm:
         if not sys.stdin.isatty():
             raise ModerationError("nothing was changed, because there is no terminal to confirm on. Pass --yes.")
         try:
-            return typer.confirm("This cannot be undone. Continue?", err=True)
+            return typer.confirm("Continue?", err=True)
         except typer.Abort:
             raise KeyboardInterrupt from None
 
@@ -85,6 +85,9 @@ def _describe_preview(preview: Outcome) -> Iterator[str]:
         yield f"the invite's other users stay members: {_format_keys(preview.admitted_keys)}"
     removed = format_count(len(preview.removed_updates), "update")
     yield f"this removes {removed} ({preview.num_removed_tokens:,} tokens of training) and keeps {preview.num_updates}"
+    if preview.num_restored_updates:
+        restored = format_count(preview.num_restored_updates, "removed update")
+        yield f"the restore point has {restored}, which will count again"
     if preview.loss_before_nats is not None and preview.loss_after_nats is not None:
         before = nats_to_bits(preview.loss_before_nats)
         after = nats_to_bits(preview.loss_after_nats)
@@ -100,6 +103,8 @@ def _describe_result(outcome: Outcome, folder: Path) -> Iterator[str]:
         yield f"the invite's other users stay members: {_format_keys(outcome.admitted_keys)}"
         command = f"spikemesh admin ban {quote_path(folder)} --invite {quote_path(outcome.closed_invites[0])}"
         yield f"if those keys belong to the same person, also run: {command}"
+    if outcome.restore_point is not None:
+        yield f"returned to the restore point {outcome.restore_point}"
     if outcome.removed_updates:
         yield f"removed {format_count(len(outcome.removed_updates), 'update')}; the model now has {outcome.num_updates}"
 

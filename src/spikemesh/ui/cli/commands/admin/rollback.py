@@ -16,21 +16,28 @@ from spikemesh.ui.cli.render.moderation import make_confirm, print_outcome
 def rollback(
     folder: Annotated[Path, FOLDER_ARGUMENT],
     update: Annotated[
-        str, typer.Argument(metavar="UPDATE", help="The first update to remove, as an ID from `spikemesh admin log`.")
+        str,
+        typer.Argument(
+            metavar="UPDATE",
+            help="The first update to remove, as an ID from `spikemesh admin log`, or the path of a restore point "
+            "from `spikemesh status`.",
+        ),
     ],
     dry_run: Annotated[bool, PREVIEW_OPTION] = False,
     yes: Annotated[bool, YES_OPTION] = False,
     as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
-    """Return the run to its state before an update.
+    """Return the run to its state before an update, or to a restore point.
 
     This removes the update and all later ones. The command first shows how much work would be lost, and the held-out
     loss either way. Workers continue from the earlier state on their own. If someone did harm on purpose, ban them
-    first. Only the run's admin can roll back, and `spikemesh status` shows how far.
+    first. Only the run's admin can roll back, and `spikemesh status` shows how far. A restore point needs no
+    deltas, and so reaches further.
 
     \b
-    Example:
+    Examples:
       spikemesh admin rollback my-run 9b1de4a07c
+      spikemesh admin rollback my-run my-run/restore-points/0007-20260314T090000Z.zip
     """
     from spikemesh.run.admin import commands
 

@@ -123,7 +123,7 @@ def check_capacity(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     if config.train and not missing_packages("train"):
         with contextlib.suppress(InvalidData):  # The built-in trainer does not know this model.
             training = TrainingSetup(config=config).accept_run(genesis)
-    check_join(run.path, genesis, state_bytes=training.state_bytes if training else None, keep_gb=config.keep_gb)
+    check_join(run.path, genesis, state_bytes=training.state_bytes if training else None, config=config)
     yield ok("capacity", f"the memory and the disk suffice to {'train' if training else 'store'} this run's model")
 
 

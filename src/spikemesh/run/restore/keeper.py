@@ -1,0 +1,194 @@
+"""The part of a running node that saves, rotates and pins its restore points."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+from collections.abc import Sequence
+from pathlib import Path
+from typing import ClassVar
+
+from spikemesh.advice import Remedy, Task
+from spikemesh.errors import StoreCorrupt, StoreError, TicketError, get_problem
+from spikemesh.run.restore.file import compute_max_sum_bytes, verify_point, write_point
+from spikemesh.run.restore.points import (
+    DAY_S,
+    FOLDER_NAME,
+    Budget,
+    RestorePoint,
+    find_expired,
+    get_run_folder,
+    list_points,
+)
+from spikemesh.swarm.crdt import Replica
+from spikemesh.swarm.node import Event
+from spikemesh.swarm.node.backends.base import NodeContext
+from spikemesh.swarm.node.events import ImportantFailure
+from spikemesh.swarm.node.statistics import NodeStatistics, PinReason
+from spikemesh.utils.files.atomic import remove_temp_files
+from spikemesh.utils.files.os_errors import os_errors
+
+POLL_S = 60.0
+
+
+class RestorePointSaved(Event, frozen=True):
+    """The node has saved its merged model as a restore point."""
+
+    path: str
+
+    def describe(self) -> str:
+        return f"saved the restore point {self.path}"
+
+
+class ModelReplaced(Event, frozen=True):
+    """A manifest has changed the model in a way that the node cannot undo. `pin` is the pinned file's path, if any."""
+
+    is_important: ClassVar[bool] = True
+    reason: PinReason
+    pin: str
+
+    def describe(self) -> str:
+        if self.reason is PinReason.WRONG_SUM:
+            change = "the admin key has signed a model that is not the sum of its updates, so the key may be stolen"
+        else:
+            change = "the admin key has discarded updates"
+        if not self.pin:
+            return f"{change}. This node has no pinned restore point"
+        return f"{change}. The model from before the first such change is pinned as {self.pin}"
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        if not self.pin:
+            return ()
+        return [
+            Remedy("if the admin did not intend this, start a new run", Task.CONTINUE_RUN, path=self.pin),
+            Remedy("choose another restore point", Task.RESTORE_POINTS, path=get_run_folder(Path(self.pin))),
+        ]
+
+
+class RestoreKeeper:
+    """Keeps the restore points in a node's folder. Creating it makes the node's ledger pin its model when needed.
+
+    Args:
+        budget_bytes: The disk space for restore points. With 0, none is saved and none is deleted.
+        last_stats: The node's statistics from when it last stopped, which show whether a point has gone missing.
+    """
+
+    def __init__(
+        self, folder: Path, context: NodeContext, budget_bytes: int, last_stats: NodeStatistics | None = None
+    ) -> None:
+        self._folder = folder
+        self._context = context
+        self._ledger = context.ledger
+        self._budget = Budget(budget_bytes, compute_max_sum_bytes(context.ledger.num_coordinates))
+        self._start_s = context.clock.boottime_s()
+        self._started_empty = len(context.ledger.records) == 0
+        self._last_numbers = () if last_stats is None else last_stats.restore_point_numbers
+        self._lock = threading.Lock()  # The ledger pins in one thread while another rotates.
+        with contextlib.suppress(OSError):
+            remove_temp_files(folder / FOLDER_NAME)
+        context.ledger.before_manifest = self._keep_old_model
+
+    async def run(self) -> None:
+        """Report damaged points, and then save one whenever it is due. Run until canceled."""
+        context = self._context
+        points = list_points(self._folder)
+        missing = sorted(set(self._last_numbers) - {point.number for point in points})
+        if missing:
+            numbers = ", ".join(map(str, missing))
+            self._report("restore points are missing", f"{self._folder / FOLDER_NAME} no longer has number {numbers}")
+        for point in points:
+            await context.offload(self._verify, point)
+        while True:
+            await context.clock.sleep(POLL_S)
+            await context.offload(self.rotate, self._ledger.replica)
+
+    def _verify(self, point: RestorePoint) -> None:
+        try:
+            verify_point(point.path, self._ledger.genesis)
+        except (StoreError, TicketError) as error:
+            if point.path.exists():  # It may have been released or rotated meanwhile.
+                self._report("a restore point is unusable", get_problem(error))
+
+    def rotate(self, replica: Replica) -> None:
+        """Save `replica` if a new period has begun and the model has changed, and delete the points that expire."""
+        with self._lock:
+            try:
+                if self._is_due(replica):
+                    self._save(replica, None)
+            except StoreError as error:
+                self._report("could not save a restore point", get_problem(error))
+
+    def _is_due(self, replica: Replica) -> bool:
+        if not self._budget.num_slots or not replica.records.num_visible:
+            return False
+        rotating = [point for point in list_points(self._folder) if point.pin_reason is None]
+        if not rotating:
+            return True
+        newest = rotating[-1]
+        clock = self._context.clock
+        period_s = min(self._budget.periods_s)
+        if clock.time_s() // period_s == newest.time_s // period_s:
+            return False
+        # A clock that has gone back is usually corrected soon. Rotating at both jumps would replace every point.
+        if clock.time_s() < newest.time_s and clock.boottime_s() - self._start_s < DAY_S:
+            return False
+        try:
+            return newest.read_summary().digest != replica.accumulator.digest.hex()
+        except StoreCorrupt:
+            return True
+
+    def _save(self, replica: Replica, pin_reason: PinReason | None) -> RestorePoint:
+        points = list_points(self._folder)
+        number = 1 + max((point.number for point in points), default=0)
+        new = RestorePoint(self._folder, number, math.floor(self._context.clock.time_s()), pin_reason)
+        expired = find_expired([*points, new], self._budget.periods_s)
+        if len(points) >= self._budget.num_slots:  # Otherwise they stay until the new point is safe.
+            _delete(expired)
+        write_point(new.path, replica, self._budget.max_records_bytes)
+        _delete(expired)
+        self._context.events.emit(RestorePointSaved(path=str(new.path)))
+        return new
+
+    def _keep_old_model(self, old: Replica, reason: PinReason | None) -> None:
+        """Save what the next manifest could destroy. The ledger calls this just before it adopts that manifest."""
+        is_joining = self._started_empty and not self._context.has_started.is_set()
+        if is_joining and reason in (None, PinReason.CAUGHT_UP):
+            return
+        self.rotate(old)  # The node may have started too recently to have checked.
+        if reason is None:
+            return
+        with self._lock:
+            pin = self._find_pin(reason) or self._pin(old, reason)
+        if reason is not PinReason.CAUGHT_UP:
+            self._context.events.emit(ModelReplaced(reason=reason, pin="" if pin is None else str(pin.path)))
+
+    def _find_pin(self, reason: PinReason) -> RestorePoint | None:
+        """Return the existing pin that a change for this reason must not replace."""
+        for point in list_points(self._folder):
+            is_serious = point.pin_reason in (PinReason.WRONG_SUM, PinReason.DISCARDED_UPDATES)
+            if is_serious or point.pin_reason is reason:
+                return point
+        return None
+
+    def _pin(self, old: Replica, reason: PinReason) -> RestorePoint | None:
+        if not self._budget.num_slots or not old.records.num_visible:
+            return None
+        try:
+            return self._save(old, reason)
+        except StoreError as error:
+            self._report("could not save the model before it was replaced", get_problem(error))
+        # Renaming needs no space, so the newest point stands in for it.
+        rotating = [point for point in list_points(self._folder) if point.pin_reason is None]
+        with contextlib.suppress(StoreError):
+            return rotating[-1].set_pin(reason) if rotating else None
+        return None
+
+    def _report(self, summary: str, reason: str) -> None:
+        self._context.events.emit(ImportantFailure(summary=summary, reason=reason))
+
+
+def _delete(points: Sequence[RestorePoint]) -> None:
+    for point in points:
+        with os_errors("deleting", point.path):
+            point.path.unlink(missing_ok=True)

@@ -1,0 +1,214 @@
+"""List a node's restore points, and decide which of them to keep.
+
+The file names are the only state, so there is no index that could be damaged. A name has the point's number, its time
+in UTC, and the reason if it is pinned:
+
+    restore-points/0007-20260314T090000Z.zip
+    restore-points/0008-20260314T091502Z-wrong-sum.zip
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import re
+import zipfile
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from itertools import groupby
+from pathlib import Path
+
+import msgspec
+
+from spikemesh.errors import StoreCorrupt
+from spikemesh.swarm.node.statistics import PinReason
+from spikemesh.utils.files.atomic import fsync_path
+from spikemesh.utils.files.os_errors import os_errors
+
+FOLDER_NAME = "restore-points"
+SUMMARY = "summary.json"
+MAX_SUMMARY_BYTES = 1024
+
+HOUR_S = 3600
+DAY_S = 24 * HOUR_S
+PERIODS_S = (DAY_S, 7 * DAY_S, HOUR_S)
+"""The periods by which points rotate. A small budget leaves out the last ones."""
+
+POINTS_PER_PERIOD = 2
+"""A node keeps the first point of this period and of the one before it, so one of them is a whole period old."""
+
+PIN_SLOTS = 2
+"""There is room for one pin that catching up has caused, and for one that a wrong sum or discarded updates have."""
+
+MIN_RECORDS_BYTES = 16_000_000
+"""Every slot has at least this much room for the list of updates, besides the largest possible sum."""
+
+_TIME_FORMAT = "%Y%m%dT%H%M%SZ"
+_NAME = re.compile(rf"([0-9]+)-([0-9]{{8}}T[0-9]{{6}}Z)(?:-({'|'.join(PinReason)}))?\.zip")
+
+
+class Summary(msgspec.Struct, frozen=True, kw_only=True):
+    """What a restore point says about its model. The run's id and the digest are in hex."""
+
+    run_id: str
+    digest: str
+    num_updates: int
+
+
+@dataclass(frozen=True)
+class RestorePoint:
+    """An older merged model in a node's folder. Its `path` can be used wherever a model file can.
+
+    Attributes:
+        folder: The node's folder.
+        number: Orders the node's restore points, even if its clock has been changed.
+        time_s: The Unix time at which it was saved, by the node's clock.
+        pin_reason: Why it stays until its owner releases it. None if it rotates.
+    """
+
+    folder: Path
+    number: int
+    time_s: int
+    pin_reason: PinReason | None = None
+
+    @property
+    def path(self) -> Path:
+        time = datetime.fromtimestamp(self.time_s, UTC).strftime(_TIME_FORMAT)
+        suffix = "" if self.pin_reason is None else f"-{self.pin_reason}"
+        return self.folder / FOLDER_NAME / f"{self.number:04d}-{time}{suffix}.zip"
+
+    def read_summary(self) -> Summary:
+        """Return the model's digest and its number of updates. Raise `StoreCorrupt` if the file is damaged."""
+        with open_point(self.path) as archive:
+            return read_summary(archive)
+
+    def set_pin(self, reason: PinReason | None) -> RestorePoint:
+        """Pin or release this point by renaming its file, and return it under the new name."""
+        renamed = replace(self, pin_reason=reason)
+        with os_errors("renaming", self.path):
+            self.path.rename(renamed.path)
+            fsync_path(renamed.path.parent)
+        return renamed
+
+
+@dataclass(frozen=True)
+class Budget:
+    """Divides the disk budget into equal slots, each of which holds any model of the run.
+
+    The number of points thus depends only on the run's genesis. Nobody can push one out by making the next one large.
+
+    Attributes:
+        total_bytes: The budget that the user has set. 0 turns restore points off.
+        max_sum_bytes: The size of the largest possible sum of updates.
+    """
+
+    total_bytes: int
+    max_sum_bytes: int
+
+    @property
+    def periods_s(self) -> tuple[int, ...]:
+        """The periods for which there is room. There is always room for one, so a small budget is raised."""
+        num_fitting = self.total_bytes // (self.max_sum_bytes + MIN_RECORDS_BYTES)
+        num_periods = (num_fitting - PIN_SLOTS) // POINTS_PER_PERIOD
+        return PERIODS_S[: max(1, num_periods)]
+
+    @property
+    def num_slots(self) -> int:
+        return PIN_SLOTS + POINTS_PER_PERIOD * len(self.periods_s) if self.total_bytes else 0
+
+    @property
+    def max_records_bytes(self) -> int:
+        """The room for the list of updates in one slot."""
+        slot_bytes = self.total_bytes // max(1, self.num_slots)
+        return max(MIN_RECORDS_BYTES, slot_bytes - self.max_sum_bytes)
+
+
+def list_points(folder: Path) -> list[RestorePoint]:
+    """Return the restore points in a node's folder, oldest first. Files with other names are left alone."""
+    points = []
+    with os_errors("reading", folder / FOLDER_NAME):
+        for path in (folder / FOLDER_NAME).glob("*.zip"):
+            point = _parse_name(folder, path.name)
+            if point is not None:
+                points.append(point)
+    return sorted(points, key=lambda point: (point.number, point.time_s))
+
+
+def _parse_name(folder: Path, name: str) -> RestorePoint | None:
+    match = _NAME.fullmatch(name)
+    if match is None:
+        return None
+    number, time, reason = match.groups()
+    try:
+        time_s = math.floor(datetime.strptime(time, _TIME_FORMAT).replace(tzinfo=UTC).timestamp())
+    except ValueError:
+        return None
+    point = RestorePoint(folder, int(number), time_s, None if reason is None else PinReason(reason))
+    return point if point.path.name == name else None
+
+
+def is_restore_point(source: Path) -> bool:
+    """Return whether a path that the user gave for a model is meant as a restore point. The file need not exist."""
+    return source.suffix == ".zip" and (_NAME.fullmatch(source.name) is not None or source.parent.name == FOLDER_NAME)
+
+
+def get_run_folder(source: Path) -> Path:
+    """Return the node's folder if `source` is one of its restore points, and otherwise `source` itself."""
+    if not is_restore_point(source):
+        return source
+    return source.parent.parent if source.parent.name == FOLDER_NAME else source.absolute().parent.parent
+
+
+def find_pin(points: Iterable[RestorePoint]) -> RestorePoint | None:
+    """Return the pinned point. One that only catching up has caused gives way to the other, but is kept too."""
+    pins = [point for point in points if point.pin_reason is not None]
+    return min(pins, key=lambda point: point.pin_reason is PinReason.CAUGHT_UP, default=None)
+
+
+def release_pins(folder: Path) -> list[RestorePoint]:
+    """Let the pinned points of a node rotate like the others, and return them. The node may be running."""
+    return [point.set_pin(None) for point in list_points(folder) if point.pin_reason is not None]
+
+
+def find_expired(points: Sequence[RestorePoint], periods_s: Sequence[int]) -> list[RestorePoint]:
+    """Return the points that are neither pinned nor the first of one of the last two hours, days or weeks.
+
+    As in restic, only periods that have a point count. An absence or a jump of the clock therefore costs one step.
+    """
+    rotating = [point for point in points if point.pin_reason is None]
+    kept = set()
+    for period_s in periods_s:
+        kept.update(_list_first_of_each_period(rotating, period_s)[-POINTS_PER_PERIOD:])
+    return [point for point in rotating if point not in kept]
+
+
+def _list_first_of_each_period(points: Sequence[RestorePoint], period_s: int) -> list[RestorePoint]:
+    return [next(group) for _, group in groupby(points, key=lambda point: point.time_s // period_s)]
+
+
+@contextlib.contextmanager
+def open_point(path: Path) -> Iterator[zipfile.ZipFile]:
+    """Open a restore point's file. Whatever shows it to be damaged inside the block becomes `StoreCorrupt`."""
+    with os_errors("reading", path), path.open("rb") as file:
+        try:
+            with zipfile.ZipFile(file) as archive:
+                yield archive
+        except (zipfile.BadZipFile, EOFError, KeyError, ValueError, RuntimeError, OSError, OverflowError) as error:
+            raise make_damage_error(path, error) from error
+
+
+def make_damage_error(path: Path, cause: object) -> StoreCorrupt:
+    return StoreCorrupt(f"the restore point {path} is damaged ({cause}). Use another one, from this node or another.")
+
+
+def read_member(archive: zipfile.ZipFile, name: str, max_bytes: int) -> bytes:
+    """Read one member of an open restore point, and verify its checksum."""
+    info = archive.getinfo(name)
+    if info.compress_type != zipfile.ZIP_STORED or max(info.file_size, info.compress_size) > max_bytes:
+        raise ValueError(f"{name} is compressed or too large")
+    return archive.read(info)
+
+
+def read_summary(archive: zipfile.ZipFile) -> Summary:
+    return msgspec.json.decode(read_member(archive, SUMMARY, MAX_SUMMARY_BYTES), type=Summary)

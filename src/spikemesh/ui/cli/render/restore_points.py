@@ -1,0 +1,78 @@
+"""The list of a node's restore points in `spikemesh status`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from spikemesh.errors import StoreError
+from spikemesh.run.config.parsing import quote_path
+from spikemesh.run.restore.points import RestorePoint, find_pin, list_points
+from spikemesh.swarm.node.statistics import PinReason
+from spikemesh.ui.cli.render.text import format_count
+from spikemesh.ui.display.health import format_age
+
+CHANGES = {
+    PinReason.CAUGHT_UP: "before this node caught up without the deltas",
+    PinReason.WRONG_SUM: "before the admin key signed a wrong sum",
+    PinReason.DISCARDED_UPDATES: "before the admin key discarded updates",
+}
+
+
+class Entry(msgspec.Struct, frozen=True, kw_only=True):
+    """One restore point, as `status --json` prints it. `digest` and `num_updates` are None if it is damaged."""
+
+    path: str
+    time_s: int
+    is_pinned: bool
+    pin_reason: PinReason | None
+    digest: str | None
+    num_updates: int | None
+
+
+def list_restore_points(folder: Path) -> list[Entry]:
+    """Return a node's restore points, oldest first."""
+    points = list_points(folder)
+    pin = find_pin(points)
+    return [_make_entry(point, is_pinned=point == pin) for point in points]
+
+
+def _make_entry(point: RestorePoint, *, is_pinned: bool) -> Entry:
+    try:
+        summary = point.read_summary()
+    except StoreError:
+        summary = None
+    return Entry(
+        path=str(point.path),
+        time_s=point.time_s,
+        is_pinned=is_pinned,
+        pin_reason=point.pin_reason,
+        digest=None if summary is None else summary.digest,
+        num_updates=None if summary is None else summary.num_updates,
+    )
+
+
+def build_restore_rows(folder: Path) -> Iterator[tuple[str, str]]:
+    """Yield the `(label, line)` rows about restore points, newest first."""
+    entries = list_restore_points(folder)
+    for index, entry in enumerate(reversed(entries)):
+        yield "restore points" if index == 0 else "", entry.path
+        yield "", f"  {_describe(entry)}"
+    for entry in entries:
+        if entry.is_pinned and entry.pin_reason is not PinReason.CAUGHT_UP:
+            yield "warning", "Ask the admin about the pinned change. If it was intended:"
+            yield "", f"  spikemesh config {quote_path(folder)} --release-pins"
+            yield "", "If the admin key was stolen, start a new run from a good model:"
+            yield "", f"  spikemesh init NEW --from {quote_path(entry.path)}"
+
+
+def _describe(entry: Entry) -> str:
+    contents = "damaged" if entry.num_updates is None else format_count(entry.num_updates, "update")
+    details = [contents, format_age(max(0.0, time.time() - entry.time_s))]
+    if entry.pin_reason is not None:
+        state = "pinned" if entry.is_pinned else "kept from"
+        details.append(f"{state} {CHANGES[entry.pin_reason]}")
+    return ", ".join(details)

@@ -1,0 +1,94 @@
+"""A ledger on disk with a `RestoreKeeper` and a clock that the test sets, and manifests from a stolen admin key."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from msgspec.structs import replace
+
+from spikemesh.run.restore.keeper import RestoreKeeper
+from spikemesh.run.restore.points import DAY_S, RestorePoint, find_pin, list_points
+from spikemesh.swarm.codec import sign_manifest
+from spikemesh.swarm.crdt import BlobRef, Manifest, Record, RecordSet
+from spikemesh.swarm.crdt.moderation import Seal, decide
+from spikemesh.swarm.node import Event, Identity, Ledger
+from spikemesh.swarm.node.clock import run_inline
+from tests.support.sim.fixtures import ADMIN_KEY, make_update
+
+BUDGET_BYTES = 10**9
+
+
+@dataclass
+class SetClock:
+    now_s: float = 20_000 * DAY_S
+    uptime_s: float = 0.0
+
+    def time_s(self) -> float:
+        return self.now_s
+
+    def boottime_s(self) -> float:
+        return self.uptime_s
+
+    def advance(self, duration_s: float) -> None:
+        self.now_s += duration_s
+        self.uptime_s += duration_s
+
+    async def sleep(self, duration_s: float) -> None:
+        raise asyncio.CancelledError  # `RestoreKeeper.run` has then finished its checks.
+
+
+class Keeping:
+    def __init__(self, folder: Path, ledger: Ledger, budget_bytes: int = BUDGET_BYTES, last_stats: Any = None) -> None:
+        self.folder = folder
+        self.ledger = ledger
+        self.clock = SetClock()
+        self.events: list[Event] = []
+        self.has_started = asyncio.Event()
+        self.has_started.set()
+        context: Any = SimpleNamespace(
+            ledger=ledger,
+            clock=self.clock,
+            events=SimpleNamespace(emit=self.events.append),
+            has_started=self.has_started,
+            offload=run_inline,
+        )
+        self.keeper = RestoreKeeper(folder, context, budget_bytes, last_stats)
+
+    @property
+    def points(self) -> list[RestorePoint]:
+        return list_points(self.folder)
+
+    @property
+    def pin(self) -> RestorePoint | None:
+        return find_pin(self.points)
+
+    @property
+    def digest(self) -> str:
+        return self.ledger.replica.accumulator.digest.hex()
+
+    def rotate(self) -> None:
+        self.keeper.rotate(self.ledger.replica)
+
+
+def sign_erased(ledger: Ledger, draft: Manifest, key: Identity = ADMIN_KEY, **fields: Any) -> Manifest:
+    """Sign `draft` with a sum of zero."""
+    zeros = (BlobRef.describe(b""),) * len(draft.body.chunks)
+    body = replace(draft.body, chunks=zeros, **fields)
+    return Manifest(sign_manifest(body, ledger.genesis, key.private_key), draft.history)
+
+
+def make_wrong_sum(ledger: Ledger, key: Identity = ADMIN_KEY) -> Manifest:
+    """Return a manifest that seals the tail, and claims that the sum of all updates is zero."""
+    return sign_erased(ledger, decide(ledger.records, Seal()), key)
+
+
+def make_disguised_erasure(ledger: Ledger, key: Identity = ADMIN_KEY) -> Manifest:
+    """Return a manifest with a sum of zero that nobody can check, because one of its deltas does not exist."""
+    number = len(ledger.records)
+    phantom, _ = make_update(0, 1, delta=b"never sent %d" % number, run_id=ledger.run_id)
+    tail: dict[bytes, Record] = {**ledger.records.tail, phantom.id: phantom}
+    return sign_erased(ledger, decide(RecordSet(ledger.manifest, tail), Seal()), key)

@@ -1,0 +1,176 @@
+"""Using restore points through the command line and the Python API, with real nodes."""
+
+# ruff: noqa: F811  Fixtures are imported by name.
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from msgspec.structs import replace
+from safetensors.numpy import load_file
+from torch.nn.utils import prune
+
+import spikemesh
+from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.keys import require_admin_key
+from spikemesh.run.merged_weights import read_merged_weights, read_records
+from spikemesh.run.session import connect_to_run, open_node
+from spikemesh.swarm.crdt import Manifest
+from spikemesh.swarm.node import Identity, Ledger
+from tests.hang import HANG_S, wait_until
+from tests.run.moderated import LOOPBACK, PoisonedRun
+from tests.run.restore.keeping import make_disguised_erasure, make_wrong_sum
+from tests.ui.cli.conftest import Run, run  # noqa: F401
+
+Forge = Callable[[Ledger, Identity], Manifest]
+
+
+@pytest.fixture(scope="module")
+def template(tmp_path_factory: pytest.TempPathFactory, text: Path) -> PoisonedRun:
+    """A run whose only restore point has the founder's two updates, because the invite's manifest caused it."""
+    return PoisonedRun.create(tmp_path_factory.mktemp("restore") / "run", text)
+
+
+def send_manifests(path: Path, forges: list[Forge]) -> None:
+    """Start the node in `path`, and sign each manifest once a member that it knows has adopted the one before."""
+    folder = RunFolder(path)
+    key = require_admin_key(folder.read_genesis())
+    config = replace(folder.read_config(), train=False)
+
+    async def attack() -> None:
+        async with open_node(folder, config, model=SPIKING_MODEL, contact=None) as session, asyncio.timeout(HANG_S):
+            node = session.node
+            running = asyncio.ensure_future(node.run())
+            await connect_to_run(session, None)
+            for forge in forges:
+                await node.admission.adopt(partial(forge, node.ledger, key))
+                while node.find_members() and not node.has_delivered(node.ledger.manifest.rank):
+                    await node.sync_with([peer.address for peer in node.find_members()])
+                    await asyncio.sleep(0.005)
+            running.cancel()
+            await asyncio.gather(running, return_exceptions=True)
+
+    asyncio.run(attack())
+
+
+def join_member(founder: Path, folder: Path) -> spikemesh.Run:
+    """Start a member that has the founder's model, and that the founder's folder remembers."""
+    with spikemesh.join(founder, train=False) as admin:
+        member = spikemesh.join(admin.ticket, folder, train=False, **LOOPBACK)
+        wait_until(lambda: read_records(folder) == read_records(founder), lambda: "the member lacks updates")
+        wait_until(RunFolder(founder).read_peers, lambda: "the founder has saved no peer")
+    return member
+
+
+def test_a_member_starts_a_new_run_after_a_stolen_key_has_erased_the_model(
+    template: PoisonedRun, tmp_path: Path, run: Run
+) -> None:
+    """Case N3."""
+    stolen = template.copy(tmp_path / "stolen").path
+    trained = read_merged_weights(stolen)
+    with join_member(stolen, tmp_path / "member") as member:
+        send_manifests(stolen, [make_wrong_sum, *[make_disguised_erasure, make_wrong_sum] * 50])
+        assert read_records(member.path) == read_records(stolen)
+    assert not np.array_equal(read_merged_weights(member.path).theta, trained.theta)
+
+    entries = json.loads(run("status", member.path, "--json")[1])["restore_points"]
+    (pin,) = (entry for entry in entries if entry["is_pinned"])
+    assert (pin["pin_reason"], pin["num_updates"]) == ("wrong-sum", 5)
+    assert f"spikemesh init NEW --from {pin['path']}\n" in run("status", member.path)[1]
+    code, _, err = run("init", tmp_path / "new", "--from", pin["path"])
+    assert code == 0, err
+    assert np.array_equal(read_merged_weights(tmp_path / "new").theta, trained.theta)
+
+    assert "released" in run("config", member.path, "--release-pins")[1]
+    assert not any(point.pin_reason for point in member.restore_points())
+
+
+def test_rollback_to_a_restore_point_needs_no_deltas(template: PoisonedRun, tmp_path: Path, run: Run) -> None:
+    admin = spikemesh.open(template.copy(tmp_path / "admin").path)
+    (point,) = admin.restore_points()
+    admin.sync()
+    for record in read_records(admin.path):
+        next(admin.path.glob(f"blobs/*/{record.body.delta_hash.hex()}")).unlink()
+    code, _, err = run("admin", "rollback", admin.path, template.poison, "--yes")
+    assert code == 12 and "restore points" in err
+
+    with join_member(admin.path, tmp_path / "member") as member:
+        code, out, _ = run("admin", "rollback", admin.path, point.path, "--dry-run")
+        assert code == 0 and "this removes 3 updates" in out and "bpb afterward" in out
+        assert read_records(admin.path).num_visible == 5
+        outcome = admin.rollback(point.path)
+        assert (outcome.is_delivered, outcome.num_updates) == (True, 2)
+        assert read_merged_weights(member.path).digest.hex() == point.read_summary().digest
+
+    # The rollback has pinned the model that it replaced, so it can be undone, also on a running node.
+    with spikemesh.join(admin.path, train=False):
+        assert admin.rollback(admin.restore_points()[-1].path).num_restored_updates == 3
+    assert read_merged_weights(admin.path).digest == read_merged_weights(template.path).digest
+
+
+def test_rollback_refuses_a_file_from_elsewhere_and_a_damaged_one(
+    template: PoisonedRun, tmp_path: Path, run: Run
+) -> None:
+    copy = template.copy(tmp_path / "admin")
+    state = copy.read_state()
+    (foreign,) = spikemesh.open(template.path).restore_points()
+    code, _, err = run("admin", "rollback", copy.path, foreign.path, "--yes")
+    assert code == 12 and "is not a restore point of the node" in err
+    (own,) = spikemesh.open(copy.path).restore_points()
+    own.path.write_bytes(own.path.read_bytes()[:-1])
+    code, _, err = run("admin", "rollback", copy.path, own.path, "--yes")
+    assert code != 0 and "is damaged" in err
+    assert copy.read_state() == state
+    assert "damaged" in run("status", copy.path)[1]
+
+
+def test_a_restore_point_can_be_used_like_a_model_file(template: PoisonedRun, tmp_path: Path, run: Run) -> None:
+    (point,) = spikemesh.open(template.path).restore_points()
+    out = tmp_path / "model.safetensors"
+    assert "the model has 2 updates" in run("export", point.path, "-o", out)[1]
+    sample = tmp_path / "sample.txt"
+    sample.write_text("import os\n" * 20)
+    loss = spikemesh.evaluate(point.path, sample).bits_per_byte
+    assert loss == spikemesh.evaluate(out, sample).bits_per_byte
+    assert loss != spikemesh.evaluate(template.path, sample).bits_per_byte
+
+
+def make_model() -> torch.nn.Module:
+    model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1))
+    prune.custom_from_mask(model[0], "weight", torch.arange(32).reshape(8, 4) % 3 > 0)
+    return model
+
+
+def test_an_attached_model_continues_from_a_restore_point(tmp_path: Path, run: Run) -> None:
+    model = make_model()
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    options = {"bind": "127.0.0.1:0"}
+    with spikemesh.attach(model, optimizer, tmp_path / "old", sync_every=2, options=options):
+        for _ in range(4):
+            optimizer.zero_grad()
+            model(torch.randn(16, 4)).square().mean().backward()
+            optimizer.step()
+    send_manifests(tmp_path / "old", [make_wrong_sum])
+    pin = spikemesh.open(tmp_path / "old").restore_points()[-1].path
+
+    assert run("export", pin, "-o", tmp_path / "model.safetensors")[0] == 0
+    exported = load_file(tmp_path / "model.safetensors")
+    assert np.array_equal(exported["2.weight"], model[2].weight.detach().numpy())
+    assert run("init", tmp_path / "new", "--from", pin, "--preset", "tiny")[0] == 2
+    assert run("init", tmp_path / "new", "--from", pin)[0] == 0
+    shutil.rmtree(tmp_path / "old")
+
+    continued = make_model()
+    with spikemesh.attach(continued, torch.optim.AdamW(continued.parameters()), tmp_path / "new", options=options):
+        pass
+    inputs = torch.randn(5, 4)
+    assert torch.equal(continued.eval()(inputs), model.eval()(inputs))

@@ -1,0 +1,182 @@
+"""A node pins its model before a change that it cannot recompute, and no later manifest takes that pin away."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+from msgspec.structs import replace
+
+from spikemesh.errors import StoreFull
+from spikemesh.run.restore.file import open_sum, read_point_records
+from spikemesh.run.restore.keeper import ModelReplaced
+from spikemesh.run.restore.points import DAY_S, release_pins
+from spikemesh.swarm.codec import sign_manifest
+from spikemesh.swarm.crdt import Manifest, ManifestBody, Record, RecordSet
+from spikemesh.swarm.crdt.moderation import AddInvite, Retract, Rollback, Seal, decide, decide_restore
+from spikemesh.swarm.node import Ledger
+from spikemesh.swarm.node.statistics import PinReason
+from tests.run.pruning_node import contribute, seal, sign
+from tests.run.restore.keeping import Keeping, make_disguised_erasure, make_wrong_sum
+from tests.support.sim.fixtures import ADMIN_KEY
+
+
+def train(ledger: Ledger, num_sealed: int = 3, num_unsealed: int = 1) -> None:
+    for _ in range(num_sealed):
+        contribute(ledger)
+    if num_sealed:
+        seal(ledger)
+    for _ in range(num_unsealed):
+        contribute(ledger)
+
+
+def sign_wrong_sum(ledger: Ledger) -> None:
+    assert ledger.adopt(make_wrong_sum(ledger))
+
+
+def disguise_erasure(ledger: Ledger) -> None:
+    assert ledger.adopt(make_disguised_erasure(ledger))
+
+
+def roll_back_everything(ledger: Ledger) -> None:
+    sign(ledger, Rollback(next(iter(ledger.records)).id))
+
+
+def drop_the_tail(ledger: Ledger) -> None:
+    """Change the rollback id without sealing, which drops the unsealed updates together with their deltas."""
+    draft = decide(RecordSet(ledger.manifest), Seal())
+    body = replace(draft.body, rollback_id=draft.body.rollback_id + 1)
+    assert ledger.adopt(sign_body(ledger, body, draft.history))
+
+
+def sign_body(ledger: Ledger, body: ManifestBody, history: tuple[Record, ...]) -> Manifest:
+    return Manifest(sign_manifest(body, ledger.genesis, ADMIN_KEY.private_key), history)
+
+
+def retract_without_the_delta(ledger: Ledger) -> None:
+    first = next(iter(ledger.records))
+    draft = decide(ledger.records, Retract((first.id,)))
+    manifest = sign_body(ledger, replace(draft.body, chunks=ledger.seal(draft)), draft.history)
+    ledger.store.blobs.delete(first.body.delta_hash)
+    assert ledger.adopt(manifest)
+
+
+ATTACKS = [
+    (sign_wrong_sum, PinReason.WRONG_SUM),
+    (disguise_erasure, PinReason.CAUGHT_UP),
+    (roll_back_everything, PinReason.DISCARDED_UPDATES),
+    (drop_the_tail, PinReason.DISCARDED_UPDATES),
+    (retract_without_the_delta, PinReason.DISCARDED_UPDATES),
+]
+
+
+@pytest.mark.parametrize(("attack", "reason"), ATTACKS)
+def test_the_last_model_is_pinned(node: Keeping, attack: Callable[[Ledger], None], reason: PinReason) -> None:
+    train(node.ledger)
+    digest = node.digest
+    attack(node.ledger)
+    assert node.digest != digest
+    assert node.pin is not None
+    assert (node.pin.pin_reason, node.pin.read_summary().digest) == (reason, digest)
+    warnings = [event for event in node.events if isinstance(event, ModelReplaced)]
+    assert len(warnings) == (reason is not PinReason.CAUGHT_UP)
+
+
+@pytest.mark.parametrize("attack", [sign_wrong_sum, roll_back_everything, drop_the_tail])
+def test_a_model_that_was_never_sealed_is_pinned(node: Keeping, attack: Callable[[Ledger], None]) -> None:
+    train(node.ledger, num_sealed=0, num_unsealed=2)
+    digest = node.digest
+    attack(node.ledger)
+    assert node.pin is not None and node.pin.read_summary().digest == digest
+
+
+def test_routine_decisions_pin_nothing(node: Keeping) -> None:
+    train(node.ledger, num_sealed=5)
+    ids = [record.id for record in node.ledger.records]
+    for decision in (Seal(), AddInvite("alice", bytes(32)), Retract((ids[0],)), Rollback(ids[-1])):
+        sign(node.ledger, decision)
+    assert node.pin is None
+
+
+def test_many_small_retractions_are_pinned_while_half_of_the_updates_remain(node: Keeping) -> None:
+    train(node.ledger, num_sealed=8, num_unsealed=0)
+    for record in node.ledger.records:
+        sign(node.ledger, Retract((record.id,)))
+    assert node.pin is not None and node.pin.read_summary().num_updates == 4
+    assert node.points[0].read_summary().num_updates == 8
+
+
+def test_joining_pins_nothing(node: Keeping) -> None:
+    node.has_started.clear()
+    for _ in range(2):
+        disguise_erasure(node.ledger)
+    assert not node.points
+
+
+def test_catching_up_gives_way_once_and_is_not_deleted(node: Keeping) -> None:
+    train(node.ledger)
+    disguise_erasure(node.ledger)
+    caught_up = node.pin
+    contribute(node.ledger)
+    disguise_erasure(node.ledger)
+    assert node.pin == caught_up
+    contribute(node.ledger)
+    digest = node.digest
+    sign_wrong_sum(node.ledger)
+    assert node.pin is not None and node.pin.read_summary().digest == digest
+    assert caught_up in node.points
+
+
+def test_no_number_of_manifests_or_days_takes_the_pin_away(node: Keeping) -> None:
+    train(node.ledger)
+    sign_wrong_sum(node.ledger)
+    points = node.points
+    pin = node.pin
+    for number in range(100):
+        if number % 10 == 0:
+            contribute(node.ledger)
+        (sign_wrong_sum, disguise_erasure)[number % 2](node.ledger)
+    assert node.points == points
+    for _ in range(20):
+        node.clock.advance(DAY_S)
+        contribute(node.ledger)
+        node.rotate()
+    assert node.pin == pin and len(node.points) <= 8
+
+
+def test_a_released_pin_makes_room_for_the_next(node: Keeping) -> None:
+    train(node.ledger)
+    sign_wrong_sum(node.ledger)
+    assert len(release_pins(node.folder)) == 1
+    assert node.pin is None
+    contribute(node.ledger)
+    digest = node.digest
+    sign_wrong_sum(node.ledger)
+    assert node.pin is not None and node.pin.read_summary().digest == digest
+
+
+def test_on_a_full_disk_the_newest_point_is_pinned(node: Keeping, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object) -> None:
+        raise StoreFull("No space left.")
+
+    train(node.ledger)
+    (newest,) = node.points
+    monkeypatch.setattr("spikemesh.run.restore.keeper.write_point", fail)
+    sign_wrong_sum(node.ledger)
+    assert node.pin is not None and node.pin.number == newest.number
+
+
+@pytest.mark.parametrize("attack", [attack for attack, _ in ATTACKS])
+def test_returning_to_the_pin_restores_its_updates_and_sum(node: Keeping, attack: Callable[[Ledger], None]) -> None:
+    ledger = node.ledger
+    train(ledger)
+    before = ledger.replica
+    attack(ledger)
+    assert node.pin is not None
+    draft = decide_restore(ledger.records, read_point_records(node.pin.path, ledger.genesis))
+    assert draft.body.rollback_id != ledger.manifest.body.rollback_id
+    with open_sum(node.pin.path, ledger.genesis) as total:
+        body = replace(draft.body, chunks=ledger.store_chunks(total))
+    assert ledger.adopt(sign_body(ledger, body, draft.history))
+    assert ledger.records.visible == before.records.visible
+    assert ledger.replica.accumulator == before.accumulator
