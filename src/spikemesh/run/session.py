@@ -252,7 +252,7 @@ async def open_node(
             )
             for url, client in zip(config.bucket, buckets, strict=True):
                 polling = REMOTE_POLLING if is_portable_url(url) else SHARED_FOLDER_POLLING
-                rng = random.Random(identity.id)
+                rng = random.Random()  # With a fixed seed, each start would check the same objects for damage.
                 node.add_bucket(BucketBackend(context=node.context, client=client, rng=rng, config=polling))
             deferred_handler.bind(node.handler, ledger.is_active_member)
             session = NodeSession(

@@ -29,8 +29,7 @@ from spikemesh.swarm.codec import (
 from spikemesh.swarm.crdt import WEIGHT_ONE, Proof, Record, SignedManifest, SyncMessage, Update
 from spikemesh.swarm.crdt.moderation import Decision
 from spikemesh.swarm.node import BucketBackend, BucketClient, BucketConfig, Identity, Node, Validation
-from spikemesh.swarm.node.backends.bucket import format_rank
-from spikemesh.swarm.node.backends.bucket_guests import DELTAS, UPDATES
+from spikemesh.swarm.node.backends.bucket.layout import Folder, format_rank
 from spikemesh.swarm.node.clock import run_inline
 from tests.support.deltas import decode_delta, to_fixed_point
 from tests.support.sim.disk import MemoryBucket
@@ -189,7 +188,8 @@ class Attacker:
         """Submit updates once as a guest does, and return the verdicts so far."""
         if (bucket := self._run.bucket) is not None:
             stored = [bucket.objects.get(f"verdicts/{record.id.hex()}") for record in records]
-            self._upload([record for record, data in zip(records, stored, strict=True) if not data], UPDATES, DELTAS)
+            waiting = [record for record, data in zip(records, stored, strict=True) if not data]
+            self._upload(waiting, Folder.SUBMISSIONS, Folder.SUBMITTED_DELTAS)
             replies = [decode_message(data) if data else None for data in stored]
         else:
             keys = (self._indices.get(record.body.signer, 0) for record in records)

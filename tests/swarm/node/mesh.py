@@ -25,7 +25,7 @@ from spikemesh.swarm.node import (
     Node,
     Worker,
 )
-from spikemesh.swarm.node.backends.bucket_client import ObjectStore
+from spikemesh.swarm.node.backends.bucket.client import ObjectStore
 from spikemesh.swarm.node.clock import run_inline
 from spikemesh.swarm.node.pauses import PauseReason
 from spikemesh.swarm.node.rounds import never_pause

@@ -12,13 +12,14 @@ from typing import Any
 import pytest
 from blake3 import blake3
 
-from spikemesh.errors import InvalidData, TransportError
+from spikemesh.errors import TransportError
 from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
 from spikemesh.swarm.crdt import Rank
 from spikemesh.swarm.crdt.moderation import Retract, Rollback, Seal
 from spikemesh.swarm.crdt.records import MAX_COUNTER
 from spikemesh.swarm.node import BucketClient, Node
-from spikemesh.swarm.node.backends.bucket import MAX_DOWNLOADS_PER_POLL, format_rank
+from spikemesh.swarm.node.backends.bucket.layout import format_rank
+from spikemesh.swarm.node.backends.bucket.records import MAX_DOWNLOADS_PER_POLL
 from spikemesh.swarm.node.clock import run_inline
 from spikemesh.swarm.transport.bucket import Bucket
 from tests.s3_server import make_bucket, s3_server, use_s3
@@ -30,7 +31,7 @@ from tests.swarm.node.mesh import Mesh, add_bucket, run_in_mesh
 class FaultyBucket:
     """A bucket with random faults: partial uploads, stale listings, objects that appear late, and denied calls.
 
-    `log` lists all calls, and `bytes_read` counts the downloaded bytes.
+    `log` lists all calls. `bytes_read` counts the bytes of whole downloads, and `bytes_checked` those of ranges.
     """
 
     def __init__(self, inner: Bucket, rng: random.Random, rate: float = 0.0) -> None:
@@ -38,6 +39,7 @@ class FaultyBucket:
         self.url = inner.url
         self.log: list[tuple[str, str]] = []
         self.bytes_read = 0
+        self.bytes_checked = 0
         self._old: dict[tuple[str, str], list[tuple[str, int]]] = {}
 
     def _fails(self, call: str, name: str) -> bool:
@@ -57,6 +59,13 @@ class FaultyBucket:
             return None
         data = self.inner.get(name, max_bytes=max_bytes)
         self.bytes_read += len(data or b"")
+        return data
+
+    def read_range(self, name: str, offset: int, length: int) -> bytes:
+        if self._fails("range", name):
+            return b""
+        data = self.inner.read_range(name, offset, length)
+        self.bytes_checked += len(data)
         return data
 
     def put(self, name: str, data: bytes) -> None:
@@ -206,8 +215,8 @@ def test_malicious_objects_are_ignored_and_retried_with_backoff(tmp_path: Path) 
         assert node.admission.num_rejected == 2
         (backend,) = node.buckets
         await node.publish(*make_update(1, 1))
-        await cluster.wait_until(lambda: backend.num_uploaded == 1, timeout_s=60)
-        num_polls = backend._num_polls
+        await cluster.wait_until(lambda: backend.statistics().num_uploaded == 1, timeout_s=60)
+        num_polls = backend.num_polls
         reads = sum(call == "get" and name.startswith(("updates/", "manifests/")) for call, name in bucket.log)
         assert num_polls > 20 and reads <= 7 * 6 and bucket.bytes_read < 20_000
 
@@ -240,7 +249,7 @@ def test_genesis_is_fetched_and_verified_by_run_id(tmp_path: Path) -> None:
             await client.fetch_genesis(RUN_ID)
         await client.initialize_run(GENESIS, partial(run_inline, lambda: b"start"))
         assert await client.fetch_genesis(RUN_ID) == GENESIS
-        with pytest.raises(InvalidData, match="does not belong to run"):
+        with pytest.raises(TransportError, match="/genesis is damaged"):
             await client.fetch_genesis(bytes(32))
 
     run_in_cluster(tmp_path, scenario)

@@ -16,7 +16,7 @@ from spikemesh.swarm.crdt import WEIGHT_ONE, Accumulator, Genesis
 from spikemesh.swarm.crdt.accumulator import TERMS_PER_PASS
 from spikemesh.swarm.crdt.moderation import Retract, Seal
 from spikemesh.swarm.node import Ledger, admission, chunks, transfer
-from spikemesh.swarm.node.backends import bucket_client
+from spikemesh.swarm.node.backends.bucket import client as bucket_client
 from spikemesh.swarm.node.chunks import SLOT_BYTES, ChunkPool, WeightsView
 from spikemesh.swarm.store import Store, blobs
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec, iter_tiles, vector

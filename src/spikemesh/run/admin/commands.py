@@ -43,7 +43,7 @@ from spikemesh.swarm.crdt.moderation import (
 )
 from spikemesh.swarm.node import Event, Identity
 from spikemesh.swarm.node.admin import make_beyond_archive_error
-from spikemesh.swarm.node.events import BucketWasEmpty, DecisionsLost, ImportantFailure
+from spikemesh.swarm.node.events import BucketObjectDamaged, BucketWasEmpty, DecisionsLost, ImportantFailure
 from spikemesh.swarm.store import get_blob_path
 
 Confirm = Callable[[Outcome], bool]
@@ -192,5 +192,6 @@ async def _start_and_execute(folder: RunFolder, model: ModelFunctions, command: 
 
 
 def _warn(event: Event) -> None:
-    if isinstance(event, BucketWasEmpty | DecisionsLost | IdentityLost | ImportantFailure | UsingPublicRelays):
+    about_buckets = BucketObjectDamaged | BucketWasEmpty
+    if isinstance(event, about_buckets | DecisionsLost | IdentityLost | ImportantFailure | UsingPublicRelays):
         logging.getLogger(__name__).warning("%s", event)

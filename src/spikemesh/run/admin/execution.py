@@ -151,6 +151,10 @@ async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
         outcome = Outcome.compare(change.before, change.after)
         for bucket in node.buckets:
             await bucket.upload_manifest()
+    if isinstance(command.decision, Seal):  # A node that runs only to seal may be the only one to repair a bucket.
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(SYNC_TIMEOUT_S):
+                await asyncio.gather(*(bucket.repair() for bucket in node.buckets))
     manifest = node.ledger.manifest
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(DELIVERY_TIMEOUT_S):

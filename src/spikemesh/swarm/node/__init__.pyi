@@ -1,5 +1,5 @@
-from .backends.bucket import BucketBackend, BucketConfig
-from .backends.bucket_client import BucketClient
+from .backends.bucket.backend import BucketBackend, BucketConfig
+from .backends.bucket.client import BucketClient
 from .backends.gossip import GossipConfig
 from .clock import Clock, SystemClock, make_low_priority_thread
 from .events import Event, EventBus, Listener

@@ -165,6 +165,31 @@ class BucketWasEmpty(Event, frozen=True):
         return f"the run was not in {self.peer}, so this node uploaded it. For a shared disk, check that it is mounted"
 
 
+class BucketObjectDamaged(Event, frozen=True):
+    """The object at the URL `peer` is unusable, and this node cannot repair it."""
+
+    is_important: ClassVar[bool] = True
+    reason: str
+
+    def describe(self) -> str:
+        return f"{self.peer} is {self.reason}"
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        return [Remedy("ask a member that is up to date to start its node, which repairs the bucket")]
+
+
+class BucketObjectRepaired(Event, frozen=True):
+    """The object at the URL `peer` was unusable. This node has uploaded it, or a snapshot that makes it unnecessary."""
+
+    is_important: ClassVar[bool] = True
+    reason: str
+    by_snapshot: bool = False
+
+    def describe(self) -> str:
+        action = "uploaded a snapshot that replaces it" if self.by_snapshot else "uploaded it again"
+        return f"{self.peer} was {self.reason}, so this node {action}"
+
+
 class DecisionsLost(Event, frozen=True):
     """The admin key has signed on another machine, and that manifest has replaced one with these decisions."""
 

@@ -24,7 +24,7 @@ from spikemesh.swarm.crdt import Manifest, Rank, Record
 from spikemesh.swarm.node.admin import Admin
 from spikemesh.swarm.node.admission import Admission
 from spikemesh.swarm.node.backends.base import NodeContext, SyncBackend
-from spikemesh.swarm.node.backends.bucket import BucketBackend
+from spikemesh.swarm.node.backends.bucket.backend import BucketBackend
 from spikemesh.swarm.node.backends.gossip import GossipBackend, GossipConfig
 from spikemesh.swarm.node.catch_up import CatchUp
 from spikemesh.swarm.node.clock import Clock, Offload, run_in_thread

@@ -56,7 +56,7 @@ class FolderStore:
                 raise
 
     def get(self, name: str, offset: int, length: int) -> bytes:
-        """Return up to `length` bytes of an object. Raise `InvalidData` if it is not a regular file."""
+        """Return up to `length` bytes of an object. Raise `InvalidData` if it is not a readable file."""
         folder, _, file_name = name.rpartition("/")
         with self._open_folder(folder) as dir_fd:
             info = os.stat(file_name, dir_fd=dir_fd, follow_symlinks=False)
@@ -64,9 +64,15 @@ class FolderStore:
                 # The file could be a named pipe, and opening a pipe would block until a writer appears.
                 raise InvalidData(f"{name} in {self._root} is not a regular file")
             flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
-            with os.fdopen(os.open(file_name, flags, dir_fd=dir_fd), "rb") as file:
-                file.seek(offset)
-                return file.read(length)
+            try:
+                with os.fdopen(os.open(file_name, flags, dir_fd=dir_fd), "rb") as file:
+                    file.seek(offset)
+                    return file.read(length)
+            except OSError as error:
+                if error.errno not in (errno.EACCES, errno.EIO):
+                    raise
+                # One bad sector or private file is damage. It must not make the whole bucket look unavailable.
+                raise InvalidData(f"{name} in {self._root} cannot be read: {error.strerror}") from error
 
     def put(self, name: str, data: bytes | memoryview) -> None:
         """Write an object atomically, through a temporary file."""

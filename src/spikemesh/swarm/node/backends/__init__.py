@@ -3,5 +3,5 @@
 `gossip` talks directly to peers. `bucket` reads and writes shared storage, such as a network folder or an S3 bucket.
 Each backend implements `base.SyncBackend` and is independent of the others.
 
-To support another kind of object storage, implement `bucket_client.ObjectStore` and reuse `bucket.BucketBackend`.
+To support another kind of object storage, implement `bucket.client.ObjectStore` and reuse `BucketBackend`.
 """

@@ -158,7 +158,9 @@ def _report_port_in_use(port: int, *, is_running: bool, is_requested: bool) -> F
         return problem(
             "socket", TransportError(message), "Stop that program, or set another port in --bind (0 picks a free one)."
         )
-    return note("socket", message, "The node will pick another port, so its earlier tickets will work only through a relay.")
+    return note(
+        "socket", message, "The node will pick another port, so its earlier tickets will work only through a relay."
+    )
 
 
 def check_nat(hosts: Iterable[str], *, has_relays: bool = False) -> Finding:

@@ -13,17 +13,15 @@ from __future__ import annotations
 import contextlib
 import random
 
-from blake3 import blake3
-
 from spikemesh.errors import InvalidData, TransportError
 from spikemesh.swarm.codec import MAX_RECORD_BYTES, Verdict, decode_message, decode_stored_record, encode_message
-from spikemesh.swarm.crdt import Record
+from spikemesh.swarm.crdt import BlobRef, Record
 from spikemesh.swarm.node.backends.base import NodeContext, Validator
-from spikemesh.swarm.node.backends.bucket_client import BucketClient
+from spikemesh.swarm.node.backends.bucket.client import BucketClient, ObjectUnusable
+from spikemesh.swarm.node.backends.bucket.layout import Folder, name_by_hash
+from spikemesh.swarm.node.events import Failure
 from spikemesh.utils.files.scratch import Blob
 
-UPDATES = "submissions/updates"
-DELTAS = "submissions/deltas"
 MAX_VERDICT_BYTES = 8192
 MAX_READS_PER_POLL = 64
 """Number of randomly chosen submissions that the admin's node reads per poll."""
@@ -68,27 +66,28 @@ class BucketInbox:
         return pending
 
     async def _read_verdict(self, record: Record) -> Verdict | None:
-        data = await self._client.get(f"verdicts/{record.id.hex()}", MAX_VERDICT_BYTES)
-        if not data:
-            return None
+        """Return the final verdict, if there is a valid one. Otherwise the next upload makes the admin write it."""
+        name = name_by_hash(Folder.VERDICTS, record.id)
         try:
-            message = decode_message(data)
-        except InvalidData:
+            data = await self._client.get(name, MAX_VERDICT_BYTES)
+            message = None if data is None else decode_message(data)
+        except InvalidData as error:
+            self._report("ignored a verdict", f"{self._client.locate(name)} is damaged ({error})")
             return None
-        return message if isinstance(message, Verdict) else None
+        return message if isinstance(message, Verdict) and message.state != "pending" else None
 
     async def _upload_submission(self, record: Record) -> None:
         context = self._context
         delta = await context.offload(context.ledger.store.blobs.get, record.body.delta_hash)
-        await self._client.put(f"{DELTAS}/{record.body.delta_hash.hex()}", delta)
-        await self._client.put(f"{UPDATES}/{record.id.hex()}", record.wire)
+        await self._client.put(name_by_hash(Folder.SUBMITTED_DELTAS, record.body.delta_hash), delta)
+        await self._client.put(name_by_hash(Folder.SUBMISSIONS, record.id), record.wire)
 
     async def serve(self) -> None:
         """On the admin's node, pass submissions to the validator, and upload the verdicts that are final."""
         validator = self._context.validator
         if validator is None or not validator.is_active:
             return
-        ids = list(await self._client.list_hashes(UPDATES))
+        ids = list(await self._client.list_hashes(Folder.SUBMISSIONS))
         self.num_seen += len(ids)
         missing = self._missing_deltas
         self._missing_deltas = set()
@@ -97,21 +96,34 @@ class BucketInbox:
 
     async def _serve_submission(self, record_id: bytes, validator: Validator, missing_deltas: set[bytes]) -> None:
         """Pass one submission to the validator. Delete it if it is unusable, or once its verdict is uploaded."""
-        name = f"{UPDATES}/{record_id.hex()}"
-        wire = b""
-        with contextlib.suppress(InvalidData):
-            wire = await self._client.get(name, MAX_RECORD_BYTES) or b""
+        name = name_by_hash(Folder.SUBMISSIONS, record_id)
+        try:
+            wire = await self._client.get_verified(name, record_id, MAX_RECORD_BYTES)
+        except ObjectUnusable as error:
+            self._report("dropped a submission", error.problem)
+            await self._drop(name)
+            return
+        if wire is None:
+            return
         delta_hash = self._find_delta_hash(wire)
-        if blake3(wire).digest() != record_id or delta_hash in missing_deltas:
-            await self._client.delete(name)  # If it was a partial upload, the guest will repeat it.
+        if delta_hash in missing_deltas:
+            await self._drop(name)
             return
         verdict = validator.submit(wire, self)
         if verdict.state == "pending":
             return
-        await self._client.put(f"verdicts/{record_id.hex()}", encode_message(verdict))
+        await self._client.put(name_by_hash(Folder.VERDICTS, record_id), encode_message(verdict))
         await self._client.delete(name)
         if delta_hash is not None:
-            await self._client.delete(f"{DELTAS}/{delta_hash.hex()}")
+            await self._client.delete(name_by_hash(Folder.SUBMITTED_DELTAS, delta_hash))
+
+    async def _drop(self, name: str) -> None:
+        """Delete an unusable submission. An honest guest will upload it again."""
+        with contextlib.suppress(TransportError):  # Junk that cannot be deleted, such as a folder, must not end a poll.
+            await self._client.delete(name)
+
+    def _report(self, summary: str, reason: str) -> None:
+        self._context.events.emit(Failure(peer=str(self), summary=summary, reason=reason))
 
     def _find_delta_hash(self, wire: bytes) -> bytes | None:
         with contextlib.suppress(InvalidData):
@@ -120,8 +132,10 @@ class BucketInbox:
 
     async def fetch_blob(self, digest: bytes, num_bytes: int) -> Blob:
         """Download a submitted delta. Raise `TransportError` if it is missing or incomplete."""
+        name = name_by_hash(Folder.SUBMITTED_DELTAS, digest)
         try:
-            return await self._client.fetch_blob(digest, num_bytes, DELTAS)
-        except TransportError:
+            return await self._client.download(name, BlobRef(digest, num_bytes))
+        except TransportError as error:
+            self._report("dropped a submission", error.problem)
             self._missing_deltas.add(digest)
             raise

@@ -1,0 +1,16 @@
+"""Sync through a bucket, for nodes that cannot reach any peer directly.
+
+docs/design/bucket.md is the specification. Start with `backend`, which decides when the other parts run:
+
+- `records` exchanges the records of the tail.
+- `manifests` exchanges manifests and snapshots.
+- `blobs` transfers the deltas, pages and chunks that those two refer to.
+- `repair` finds damaged objects and uploads them again. `needed` tells it which objects should exist.
+- `guests` carries guests' submissions and their verdicts.
+
+They name objects with `layout`, reach the storage through `client`, and space out their retries with `backoff`.
+
+Honest nodes never change the content of an object, and upload a blob before the object that refers to it. Everything
+that is read passes the same checks as data from a peer. Someone who can write to the bucket can therefore delete or
+hide data there, but cannot change a model.
+"""

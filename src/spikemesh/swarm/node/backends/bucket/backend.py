@@ -1,0 +1,223 @@
+"""Decide when a node reads from and writes to a bucket.
+
+Three tasks run side by side, so that none waits for another's transfers:
+
+- One *polls*: it downloads what is new in the bucket, and uploads what the bucket lacks.
+- One uploads this node's own records and manifests as soon as they are signed.
+- One repairs damage after each poll.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+
+from spikemesh.errors import InvalidData, TransportError
+from spikemesh.swarm.codec import Verdict
+from spikemesh.swarm.crdt import Rank, Record
+from spikemesh.swarm.node.backends.base import NodeContext
+from spikemesh.swarm.node.backends.bucket.blobs import BucketBlobs
+from spikemesh.swarm.node.backends.bucket.client import BucketClient
+from spikemesh.swarm.node.backends.bucket.guests import BucketInbox
+from spikemesh.swarm.node.backends.bucket.manifests import BucketManifests
+from spikemesh.swarm.node.backends.bucket.records import RecordDownloader, RecordFolder
+from spikemesh.swarm.node.backends.bucket.repair import BucketRepair
+from spikemesh.swarm.node.events import ImportantFailure
+from spikemesh.swarm.node.statistics import BucketStatistics
+from spikemesh.utils.files.scratch import Blob
+
+
+@dataclass(frozen=True, kw_only=True)
+class BucketConfig:
+    """Time between polls. It starts at `period_s`, and doubles up to `max_period_s` while polls find nothing new."""
+
+    period_s: float = 5.0
+    max_period_s: float = 60.0
+
+
+class BucketBackend:
+    """The sync backend that keeps a node and one bucket in sync. Only members upload the run's data.
+
+    Attributes:
+        error: Why the latest poll or upload failed, or None if it succeeded.
+    """
+
+    def __init__(
+        self, *, context: NodeContext, client: BucketClient, rng: random.Random, config: BucketConfig | None = None
+    ) -> None:
+        self._context = context
+        self._client = client
+        self._rng = rng
+        self._config = config or BucketConfig()
+
+        self._blobs = BucketBlobs(context, client)
+        self._records = RecordFolder(context, client, self._blobs)
+        self._downloader = RecordDownloader(context, client, self._blobs, rng)
+        self._manifests = BucketManifests(context, client, self._blobs, self._records.has_delta)
+        self._inbox = BucketInbox(context, client, rng)
+        self._repair = BucketRepair(
+            context=context,
+            client=client,
+            blobs=self._blobs,
+            records=self._records,
+            manifests=self._manifests,
+            rng=random.Random(rng.random()),  # It is also used in other threads.
+        )
+
+        self._poll_lock = asyncio.Lock()
+        self._is_upload_due = asyncio.Event()
+        self._is_repair_due = asyncio.Event()
+        self._has_checked_genesis = False
+        self.num_polls = 0
+        self.error: str | None = "not polled yet"
+
+    def __str__(self) -> str:
+        return str(self._client)
+
+    def statistics(self) -> BucketStatistics:
+        return BucketStatistics(
+            url=self._client.url,
+            num_uploaded=self._records.num_uploaded,
+            num_downloaded=self._downloader.num_downloaded,
+            error=self.error,
+        )
+
+    def announce(self, records: Sequence[Record]) -> None:
+        """Trigger an upload of this node's own records without waiting for the next poll."""
+        self._is_upload_due.set()
+
+    def announce_manifest(self) -> None:
+        """Trigger an upload, and read the skipped records again, because they may count under the new manifest."""
+        self._downloader.retry_all()
+        self._is_upload_due.set()
+
+    def has_delivered(self, rank: Rank) -> bool:
+        return self._manifests.has_delivered(rank)
+
+    async def fetch_blob(self, digest: bytes, num_bytes: int) -> Blob:
+        """Download a blob, or raise `TransportError`."""
+        return await self._blobs.fetch_blob(digest, num_bytes)
+
+    async def submit(self, record: Record) -> Verdict | None:
+        with contextlib.suppress(TransportError, InvalidData):
+            verdict = await self._inbox.submit(record, self._config.period_s)
+            if verdict.state == "accepted":
+                await self.sync()
+            return verdict
+        return None
+
+    async def run(self) -> None:
+        """Poll, upload and repair until canceled. Bucket errors are reported, and the work is retried."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._poll_forever())
+            group.create_task(_repeat_when_set(self._is_upload_due, self.upload_own))
+            group.create_task(_repeat_when_set(self._is_repair_due, self.repair))
+
+    async def sync(self, *, upload_all: bool = False) -> bool:
+        """Poll the bucket once. Return False if the bucket is unavailable.
+
+        Another node's data is normally uploaded only if the bucket also lacked it at the previous poll, because that
+        node may be about to upload it. `upload_all` skips this wait.
+        """
+        async with self._poll_lock:
+            has_succeeded = await self._record_outcome(self._poll(upload_all))
+        self._is_repair_due.set()
+        return has_succeeded
+
+    async def upload_own(self) -> None:
+        """Upload this node's records that the bucket lacks, and on the admin's node also its manifest."""
+        if self.num_polls:  # Before the first poll, it is unknown what the bucket lacks.
+            await self._record_outcome(self._upload_own())
+
+    async def upload_manifest(self) -> bool:
+        """Upload this node's manifest now. Return False if the bucket is unavailable."""
+        return await self._record_outcome(self._manifests.upload())
+
+    async def repair(self) -> None:
+        """On a member, serve some requests and check a sample. This can take long, so `sync` does not wait for it."""
+        if not self._context.is_member or self.error is not None:
+            return
+        try:
+            await self._repair.run_once()
+        except (TransportError, InvalidData) as error:
+            self._report_failure("bucket repair failed", error)
+
+    async def _poll_forever(self) -> None:
+        wait_s = self._config.period_s
+        while True:
+            await self._context.clock.sleep(wait_s * self._rng.uniform(0.75, 1.25))
+            activity_before = self._count_activity()
+            await self.sync()
+            had_activity = self.error is None and self._count_activity() > activity_before
+            wait_s = self._config.period_s if had_activity else min(2 * wait_s, self._config.max_period_s)
+
+    def _count_activity(self) -> int:
+        return self._records.num_uploaded + self._downloader.num_downloaded + self._inbox.num_seen
+
+    async def _poll(self, upload_all: bool) -> None:
+        self.num_polls += 1
+        await self._download()
+        if self._context.is_member or upload_all:
+            await self._upload(upload_all)
+        if self._is_admin_node:
+            await self._delete_sealed()
+        await self._inbox.serve()
+
+    async def _download(self) -> None:
+        self._blobs.start_poll()
+        await self._manifests.download(self)
+        self._remember_deltas()  # The listing below may no longer have the records that were uploaded since the last.
+        new_ids = await self._records.refresh()
+        await self._downloader.download(new_ids, self)
+
+    def _remember_deltas(self) -> None:
+        records = self._context.ledger.records
+        self._records.remember_deltas(records, has_manifest=self.has_delivered(records.manifest.rank))
+
+    async def _upload(self, upload_all: bool) -> None:
+        if not self._has_checked_genesis:
+            await self._repair.upload_run_if_absent()
+            self._has_checked_genesis = True
+        await self._upload_own()
+        await self._records.upload_others(at_once=upload_all)
+        await self._manifests.upload_if_overdue(at_once=upload_all)
+
+    async def _upload_own(self) -> None:
+        await self._records.upload_own()
+        if self._is_admin_node:
+            await self._manifests.upload()
+
+    async def _delete_sealed(self) -> None:
+        """Delete sealed records, but only after reading back the manifest and the pages that take their place."""
+        manifest = self._context.ledger.manifest
+        sealed_ids = self._records.find_deletable(manifest)
+        confirmed_ids = await self._manifests.confirm_sealed(manifest, sealed_ids)
+        await self._records.delete(confirmed_ids)
+
+    @property
+    def _is_admin_node(self) -> bool:
+        return self._context.ledger.manifest.body.admin_node == self._context.identity.id
+
+    async def _record_outcome(self, work: Awaitable[None]) -> bool:
+        """Await `work`, set `error` accordingly, and return whether it succeeded."""
+        try:
+            await work
+        except (TransportError, InvalidData) as error:
+            self._report_failure("bucket sync failed", error)
+            self.error = str(error)
+            return False
+        self.error = None
+        return True
+
+    def _report_failure(self, summary: str, error: Exception) -> None:
+        self._context.events.emit(ImportantFailure(peer=str(self), summary=summary, reason=str(error)))
+
+
+async def _repeat_when_set(is_due: asyncio.Event, work: Callable[[], Awaitable[None]]) -> None:
+    while True:
+        await is_due.wait()
+        is_due.clear()
+        await work()

@@ -1,0 +1,247 @@
+"""Exchange manifests and snapshots through a bucket. `crdt.manifest` explains the history, its pages and a rank."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Sequence
+
+from spikemesh.errors import InvalidData
+from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
+from spikemesh.swarm.crdt import BlobRef, Manifest, ManifestBody, Rank, SignedManifest
+from spikemesh.swarm.crdt.manifest import PAGE_RECORDS
+from spikemesh.swarm.node.admission import BlobSource
+from spikemesh.swarm.node.backends.base import NodeContext
+from spikemesh.swarm.node.backends.bucket.backoff import Backoff
+from spikemesh.swarm.node.backends.bucket.blobs import BucketBlobs
+from spikemesh.swarm.node.backends.bucket.client import BucketClient, Condition, ObjectUnusable
+from spikemesh.swarm.node.backends.bucket.layout import (
+    Folder,
+    format_rank,
+    name_by_hash,
+    name_by_rank,
+    parse_manifest_id,
+)
+from spikemesh.swarm.node.backends.bucket.needed import NeededObjects, only_seals
+from spikemesh.swarm.node.events import BucketObjectDamaged
+
+MAX_MANIFEST_READS = 16
+"""Maximum number of invalid manifests to read per listing. The next one continues with the rest."""
+
+MAX_CONFIRMED_PAGES = 16
+"""Maximum number of pages to read back per poll, before the records on them are deleted."""
+
+SNAPSHOT_RATIO = 4
+"""A snapshot is uploaded once the deltas sealed since the last one are this many times as large as the chunks."""
+
+
+class ManifestReader:
+    """Finds the highest-ranking valid manifest in a folder. It reads an invalid one ever more rarely."""
+
+    def __init__(self, context: NodeContext, client: BucketClient) -> None:
+        self._context = context
+        self._client = client
+        self._backoff = Backoff()
+
+    def start_poll(self) -> None:
+        self._backoff.start_poll()
+
+    async def find_newest(self, folder: Folder, known: SignedManifest | None) -> SignedManifest | None:
+        """List `folder` until it yields a valid manifest. `known` is not read again if its size is right."""
+        known_entry = None if known is None else (format_rank(known.rank), len(known.wire))
+        num_invalid = 0
+        async for file_name, num_bytes in self._client.iter_folder(folder):
+            if (file_name, num_bytes) == known_entry:
+                return known
+            name = f"{folder}/{file_name}"
+            manifest_id = parse_manifest_id(file_name)
+            if manifest_id is None or not self._backoff.is_due(name):
+                continue
+            signed = await self._read(folder, file_name, manifest_id)
+            if signed is None and folder is Folder.SNAPSHOTS:  # A snapshot is a copy of a manifest.
+                signed = await self._read(Folder.MANIFESTS, file_name, manifest_id)
+            if signed is not None:
+                return signed
+            self._backoff.postpone(name)
+            num_invalid += 1
+            if num_invalid == MAX_MANIFEST_READS:
+                return known
+        return None
+
+    async def _read(self, folder: Folder, file_name: str, manifest_id: bytes) -> SignedManifest | None:
+        """Return a valid manifest, or None. Report and request a damaged one."""
+        try:
+            wire = await self._client.get_verified(f"{folder}/{file_name}", manifest_id, MAX_MANIFEST_BYTES)
+        except ObjectUnusable as error:
+            self._context.events.emit(BucketObjectDamaged(peer=error.url, reason=error.reason))
+            await self._client.request(manifest_id)
+            return None
+        try:
+            signed = await self._context.catch_up.verify(wire or b"")
+        except InvalidData:  # It matches its name, so it was forged rather than damaged.
+            return None
+        return signed if format_rank(signed.rank) == file_name else None
+
+
+class BucketManifests:
+    """Knows the bucket's newest manifest and snapshot, adopts them, and uploads newer ones.
+
+    Args:
+        has_delta: Returns whether the bucket has already received the delta of the record with this id.
+
+    Attributes:
+        newest: The highest-ranking manifest in the bucket.
+        snapshot: The highest-ranking snapshot that the bucket has had. If it is lost, `repair` uploads it again.
+    """
+
+    def __init__(
+        self, context: NodeContext, client: BucketClient, blobs: BucketBlobs, has_delta: Callable[[bytes], bool]
+    ) -> None:
+        self._context = context
+        self._client = client
+        self._blobs = blobs
+        self._has_delta = has_delta
+        self._reader = ManifestReader(context, client)
+        self._lock = asyncio.Lock()
+        """Held while `newest` is listed or uploaded, so that a listing never misses an upload."""
+        self._has_listed_snapshots = False
+        self._absent_at_last_poll: Rank | None = None
+        self.newest: SignedManifest | None = None
+        self.snapshot: SignedManifest | None = None
+
+    def has_delivered(self, rank: Rank) -> bool:
+        return self.newest is not None and self.newest.rank >= rank
+
+    def is_newest(self, manifest: Manifest) -> bool:
+        return self.newest is not None and self.newest.id == manifest.signed.id
+
+    # --- Downloading
+
+    async def download(self, source: BlobSource) -> None:
+        """Adopt the bucket's manifest if it outranks this node's, once per poll. Its blobs come from `source`."""
+        ledger = self._context.ledger
+        self._reader.start_poll()
+        async with self._lock:
+            self.newest = await self._reader.find_newest(Folder.MANIFESTS, self.newest)
+        is_behind = self.newest is not None and self.newest.rank > ledger.manifest.rank
+        if is_behind or not self._has_listed_snapshots:
+            await self.refresh_snapshot()
+        for signed in (self.snapshot, self.newest):  # A snapshot saves downloading the deltas that precede it.
+            if signed is not None and signed.rank > ledger.manifest.rank:
+                await self._context.catch_up.adopt(signed, [source])
+        if self._blobs.has_failures:
+            manifest = ledger.staged or ledger.manifest
+            with_history = manifest if self.is_newest(manifest) else None
+            needed = NeededObjects(newest=self.newest, snapshot=self.snapshot, manifest=with_history)
+            self._blobs.report_failures(await self._context.offload(lambda: [item.ref.hash for item in needed]))
+
+    async def refresh_snapshot(self) -> None:
+        found = await self._reader.find_newest(Folder.SNAPSHOTS, self.snapshot)
+        self._has_listed_snapshots = True
+        if found is not None:
+            self._remember_snapshot(found)
+
+    def _remember_snapshot(self, signed: SignedManifest) -> None:
+        if self.snapshot is None or signed.rank > self.snapshot.rank:
+            self.snapshot = signed
+
+    # --- Uploading
+
+    async def upload_if_overdue(self, *, at_once: bool) -> None:
+        """Upload this node's manifest if it was also absent at the last poll, or with `at_once` if it is absent."""
+        rank = self._context.ledger.manifest.rank
+        if at_once or rank == self._absent_at_last_poll:
+            await self.upload()
+        self._absent_at_last_poll = None if self.has_delivered(rank) else rank
+
+    async def upload(self) -> None:
+        """Upload this node's manifest, unless the bucket has it, together with all that a node needs to adopt it."""
+        async with self._lock:
+            manifest = self._context.ledger.manifest
+            is_implied_by_genesis = not manifest.signed.wire
+            if not is_implied_by_genesis and not self.has_delivered(manifest.rank):
+                await self._upload(manifest)
+
+    async def _upload(self, manifest: Manifest) -> None:
+        previous = self._get_body(self.newest)
+        old_pages = set(previous.pages)
+        if not await self._blobs.upload_all(page.hash for page in manifest.body.pages if page not in old_pages):
+            return  # The manifest has changed meanwhile.
+        newly_sealed = [record for record in manifest.history[previous.num_updates :] if record.id in manifest.sealed]
+        absent_deltas = [record.body.delta_hash for record in newly_sealed if not self._has_delta(record.id)]
+        has_deltas = await self._blobs.upload_all(absent_deltas)
+        follows_from_deltas = has_deltas and only_seals(previous, manifest)
+        if not follows_from_deltas and not await self._upload_snapshot(manifest):
+            return
+        await self._client.put(name_by_rank(Folder.MANIFESTS, manifest.rank), manifest.signed.wire)
+        self.newest = manifest.signed
+        if follows_from_deltas and await self._is_snapshot_due(manifest):
+            await self._upload_snapshot(manifest)
+
+    async def _is_snapshot_due(self, manifest: Manifest) -> bool:
+        await self.refresh_snapshot()
+        num_covered = self._get_body(self.snapshot).num_updates
+        delta_bytes = sum(record.body.delta_bytes for record in manifest.history[num_covered:])
+        chunk_bytes = sum(chunk.num_bytes for chunk in manifest.body.chunks)
+        return delta_bytes > SNAPSHOT_RATIO * chunk_bytes
+
+    async def _upload_snapshot(self, manifest: Manifest) -> bool:
+        if not await self._blobs.upload_all(chunk.hash for chunk in manifest.body.chunks if chunk.num_bytes):
+            return False
+        await self._publish_snapshot(manifest)
+        return True
+
+    async def _publish_snapshot(self, manifest: Manifest) -> None:
+        await self._client.put(name_by_rank(Folder.SNAPSHOTS, manifest.rank), manifest.signed.wire)
+        self._remember_snapshot(manifest.signed)
+
+    def _get_body(self, signed: SignedManifest | None) -> ManifestBody:
+        """Return a manifest's body. None stands for the manifest that the genesis implies."""
+        ledger = self._context.ledger
+        return Manifest.initial(ledger.genesis, ledger.run_id).body if signed is None else signed.body
+
+    # --- Checking and repairing
+
+    def lacks_snapshot(self) -> bool:
+        """Return whether this node has the bucket's newest manifest, and no deltas lead there from the snapshot."""
+        manifest = self._context.ledger.manifest
+        return self.is_newest(manifest) and not only_seals(self._get_body(self.snapshot), manifest)
+
+    async def replace_snapshot(self, rng: random.Random) -> bool:
+        """Make the bucket's newest manifest a snapshot. Return False unless this node has it, with all its chunks."""
+        ledger = self._context.ledger
+        manifest = ledger.manifest
+        missing = await self._context.offload(ledger.find_missing_chunks, manifest)
+        if missing or not self.is_newest(manifest):
+            return False
+        chunks = [chunk for chunk in manifest.body.chunks if chunk.num_bytes]
+        rng.shuffle(chunks)  # Members that repair at the same time then share the upload.
+        for chunk in chunks:
+            if not await self._blobs.upload_unless_intact(chunk):
+                return False
+        await self._publish_snapshot(manifest)
+        return True
+
+    async def confirm_sealed(self, manifest: Manifest, record_ids: Sequence[bytes]) -> list[bytes]:
+        """Return some of these records of the history for which the bucket has `manifest` and their page intact."""
+        if not record_ids or not self.is_newest(manifest):
+            return []
+        name = name_by_rank(Folder.MANIFESTS, manifest.rank)
+        if not await self._confirm(name, BlobRef(manifest.signed.id, len(manifest.signed.wire))):
+            return []
+        by_page: dict[int, list[bytes]] = {}
+        for record_id in record_ids:
+            by_page.setdefault(manifest.positions[record_id] // PAGE_RECORDS, []).append(record_id)
+        confirmed: list[bytes] = []
+        for index in sorted(by_page)[:MAX_CONFIRMED_PAGES]:
+            page = manifest.body.pages[index]
+            if await self._confirm(name_by_hash(Folder.BLOBS, page.hash), page):
+                confirmed += by_page[index]
+        return confirmed
+
+    async def _confirm(self, name: str, ref: BlobRef) -> bool:
+        """Return whether an object is intact. If it is not, request it, which makes a member repair it."""
+        is_intact = await self._client.verify(name, ref) is Condition.INTACT
+        if not is_intact:
+            await self._client.request(ref.hash)
+        return is_intact
