@@ -16,7 +16,7 @@ SWARM = ("src/spikemesh/swarm", "src/spikemesh/run", "docs/design/membership.md"
 
 RETIRED = [
     ("contributions?", "update", ("src", "docs")),
-    ("contributors?", "active member", ("src", "docs")),
+    ("contributors?", "member", ("src", "docs")),
     ("rollback.count", "rollback id", ("src", "docs")),
     ("worker.threads?", "background thread", ("src", "docs")),
     ("authors?", "signer or worker", ("src", "docs/design", "docs/concepts", "docs/how-to", "docs/reference")),

@@ -1,6 +1,6 @@
 """Measure how malicious members slow down gossip and increase traffic in a large swarm.
 
-The swarm is that of `swarm_scale`, in which every node is an active member. From the start, 1% or 10% of the nodes are
+The swarm is that of `swarm_scale`, in which every node is a member. From the start, 1% or 10% of the nodes are
 malicious, and they divide the attacks in `support/attacks.py` evenly among them. A few honest nodes then publish, and
 the benchmark times how long 99% of the honest nodes take to receive each record. It also counts the bytes that honest
 nodes send in a fixed number of periods. The baseline is the same swarm without attackers.

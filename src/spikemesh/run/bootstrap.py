@@ -19,7 +19,7 @@ from spikemesh.advice import Remedy
 from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable, StoreCorrupt, TransportError
 from spikemesh.run.folder import RunFolder, advise_download
 from spikemesh.run.monitor.events import DownloadingInitialWeights
-from spikemesh.swarm.codec import Hello, TensorFileLayout, check_tensors, open_vectors
+from spikemesh.swarm.codec import Hello, TensorFileLayout, check_tensors, open_vectors, sign_proof
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.node import BucketClient, EventBus, Identity, to_peer_address, to_peer_info
 from spikemesh.swarm.node.clock import run_in_thread
@@ -65,16 +65,25 @@ async def load_or_fetch_genesis(
         await asyncio.to_thread(accept, genesis := folder.read_genesis())
         return genesis
     sources = [partial(bucket.fetch_genesis, contact.run_id) for bucket in buckets]
-    sources += [partial(_fetch_genesis_from_peer, transport, peer, contact.run_id) for peer in contact.dialable_peers]
+    sources += [partial(_fetch_genesis_from_peer, transport, peer, contact) for peer in contact.dialable_peers]
     genesis = await _try_in_order(*sources)
     await asyncio.to_thread(accept, genesis)
     folder.write_genesis(genesis)
     return genesis
 
 
-async def _fetch_genesis_from_peer(transport: Transport, peer: PeerAddress, run_id: bytes) -> Genesis:
+def _make_hello(transport: Transport, contact: Contact) -> Hello:
+    """Return a greeting whose proof, if the ticket has an invite, gets this node the members' share of the upload."""
+    invite = contact.invite
+    proof = None if invite is None else sign_proof(contact.run_id, transport.address.id, invite.private_key)
+    return Hello(run_id=contact.run_id, address=to_peer_info(transport.address), proof=proof)
+
+
+async def _fetch_genesis_from_peer(transport: Transport, peer: PeerAddress, contact: Contact) -> Genesis:
     try:
-        return await fetch_genesis(transport, peer, run_id)
+        if contact.invite is not None:
+            await greet(transport, peer, _make_hello(transport, contact))
+        return await fetch_genesis(transport, peer, contact.run_id)
     except PeerRefused:
         raise
     except PeerUnreachable as error:
@@ -130,7 +139,7 @@ async def _fetch_weights_from_peers(
 
     `parts` caches each downloaded part on disk, so that an interrupted download can resume.
     """
-    hello = Hello(run_id=contact.run_id, address=to_peer_info(transport.address))
+    hello = _make_hello(transport, contact)
     for peer in contact.dialable_peers:
         with contextlib.suppress(PeerUnreachable, InvalidData):
             others = (await greet(transport, peer, hello)).peers
@@ -138,7 +147,10 @@ async def _fetch_weights_from_peers(
     else:
         peer = contact.peers[0]
         others = ()
-    return await fetch_blob(transport, [peer, *map(to_peer_address, others)], digest, num_bytes, parts, folder=folder)
+    sources = [peer, *map(to_peer_address, others)]
+    return await fetch_blob(
+        transport, sources, digest, num_bytes, parts, folder=folder, is_trusted=lambda key: key == peer.id
+    )
 
 
 async def _try_in_order(*sources: Callable[[], Awaitable[T]]) -> T:

@@ -12,7 +12,7 @@ restore-points/     Older merged models (see `spikemesh.run.restore`).
 optimizer/          The local training state, saved each time the node publishes an update.
 local/              The buffers and frozen parameters of a model that is trained with `spikemesh.attach`.
 dataset.json        Hashes that identify the dataset that the node last trained on (its *fingerprint*).
-peers.json          The last known addresses of other nodes.
+peers.json          The last known addresses of other nodes, members first, and their proofs.
 port                The port that the node last listened on.
 pause.json          Exists while the user has paused training.
 ticket              The secret string with which others join the run through this node. Exists while the node runs.
@@ -30,7 +30,7 @@ import contextlib
 import os
 import shutil
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import takewhile
 from pathlib import Path
 
@@ -53,7 +53,7 @@ from spikemesh.run.monitor.status import FILE_NAME as STATUS
 from spikemesh.run.monitor.status import read_statistics, write_statistics
 from spikemesh.run.pause import Pause, read_pause, write_pause
 from spikemesh.swarm.codec import compute_run_id, decode_genesis, encode_genesis
-from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.crdt import Genesis, Proof
 from spikemesh.swarm.node import NodeStatistics
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.utils.files import write_file_atomic
@@ -67,6 +67,7 @@ class _StoredPeer(msgspec.Struct, frozen=True):
     id: str
     addresses: tuple[str, ...]
     relay_url: str | None = None
+    proof: Proof | None = None
 
 
 class RunFolder:
@@ -198,8 +199,16 @@ class RunFolder:
             )
         return ()
 
-    def write_peers(self, peers: tuple[PeerAddress, ...]) -> None:
-        stored = [_StoredPeer(peer.id.hex(), peer.addresses, peer.relay_url) for peer in peers]
+    def read_peer_proofs(self) -> dict[bytes, Proof]:
+        """Return the proofs of membership that the peers of `read_peers` have shown, by key."""
+        with contextlib.suppress(OSError, msgspec.DecodeError, ValueError):
+            stored = msgspec.json.decode((self.path / "peers.json").read_bytes(), type=list[_StoredPeer])
+            return {bytes.fromhex(peer.id): peer.proof for peer in stored if peer.proof is not None}
+        return {}
+
+    def write_peers(self, peers: tuple[PeerAddress, ...], proofs: Mapping[bytes, Proof] | None = None) -> None:
+        proofs = proofs or {}
+        stored = [_StoredPeer(peer.id.hex(), peer.addresses, peer.relay_url, proofs.get(peer.id)) for peer in peers]
         write_file_atomic(self.path / "peers.json", msgspec.json.encode(stored))
 
     def read_config(self) -> NodeConfig:

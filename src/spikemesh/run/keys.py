@@ -134,8 +134,8 @@ def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
         ModerationError: If the invite is unknown or closed, or is another's and this machine lacks the admin key.
     """
     key = _find_invite(folder, invite) if invite is not False else None
-    # A named invite may be used much later, so its ticket also lists other nodes, in case this one is offline.
-    others = folder.read_peers()[: MAX_TICKET_PEERS - 1] if isinstance(invite, str) else ()
+    # A named invite may be used much later, so its ticket also lists other members, in case this one is offline.
+    others = _list_saved_members(folder)[: MAX_TICKET_PEERS - 1] if isinstance(invite, str) else ()
     if folder.is_running and folder.ticket_path.is_file():
         return make_ticket(folder, [*_read_own_addresses(folder), *others], key)
     if others or folder.read_config().bucket:
@@ -144,6 +144,12 @@ def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
         f"no node is running in {folder.path}, so a ticket would lead nowhere.",
         Remedy("start the node", Task.START, path=folder.path),
     )
+
+
+def _list_saved_members(folder: RunFolder) -> list[PeerAddress]:
+    manifest = read_records(folder.path).manifest
+    proofs = folder.read_peer_proofs()
+    return [peer for peer in folder.read_peers() if manifest.is_member(peer.id, proofs.get(peer.id))]
 
 
 def _read_own_addresses(folder: RunFolder) -> Sequence[Contact]:

@@ -132,8 +132,11 @@ class NodeSession:
     def write_status(self, worker: Worker | None) -> NodeStatistics:
         """Update `status.json` and `peers.json`, and return the statistics that were written."""
         self.folder.write_statistics(stats := self.statistics(worker))
-        if (addresses := self.node.peers.addresses()) and addresses != self.folder.read_peers():
-            self.folder.write_peers(addresses)
+        contacts = self.node.peers.list_contacts()
+        addresses = tuple(peer.own_address for peer in contacts if peer.own_address is not None)
+        proofs = {peer.address.id: peer.proof for peer in contacts if peer.proof is not None}
+        if addresses and (addresses != self.folder.read_peers() or proofs != self.folder.read_peer_proofs()):
+            self.folder.write_peers(addresses, proofs)
         return stats
 
 
@@ -212,7 +215,7 @@ async def open_node(
             last_port=folder.read_port(),
             relay_urls=relays.urls,
             contacts={peer.id for peer in (*ticket_peers, *folder.read_peers())},
-            is_active_member=lambda peer: deferred_handler.is_active_member(peer),
+            is_member=deferred_handler.is_member,
             limiter=rate_limiter,
         )
         await transport.start(deferred_handler)
@@ -254,7 +257,7 @@ async def open_node(
                 polling = REMOTE_POLLING if is_portable_url(url) else SHARED_FOLDER_POLLING
                 rng = random.Random()  # With a fixed seed, each start would check the same objects for damage.
                 node.add_bucket(BucketBackend(context=node.context, client=client, rng=rng, config=polling))
-            deferred_handler.bind(node.handler, ledger.is_active_member)
+            deferred_handler.bind(node.handler, node.peers.is_member)
             session = NodeSession(
                 folder=folder,
                 config=config,
@@ -326,12 +329,13 @@ async def connect_to_run(session: NodeSession, contact: Contact | None) -> int:
     Raises:
         PeerUnreachable: If the node joins with a ticket, has no records yet, and reaches neither a peer nor a bucket.
     """
-    peers = {peer.id: peer for peer in session.folder.read_peers()}
-    if contact is not None:
-        peers |= {peer.id: peer for peer in contact.peers}
+    peers = {} if contact is None else {peer.id: peer for peer in contact.peers}
+    for peer in session.folder.read_peers():
+        peers.setdefault(peer.id, peer)
+    proofs = session.folder.read_peer_proofs()
     # Save the addresses first, so that a restart can retry without the ticket if connecting fails.
-    session.folder.write_peers(tuple(peers.values()))
-    num_reached = await session.node.bootstrap(tuple(peers.values()))
+    session.folder.write_peers(tuple(peers.values()), proofs)
+    num_reached = await session.node.bootstrap(tuple(peers.values()), proofs)
     if contact is not None and not num_reached and not len(session.node.ledger.records):
         raise PeerUnreachable(
             f"none of the {len(peers)} known peers responded, and no bucket is reachable.",

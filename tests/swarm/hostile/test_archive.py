@@ -23,7 +23,7 @@ def test_many_records_with_one_delta_push_out_only_one_delta() -> None:
         repeats = [make_update(1, seq, delta=delta)[0] for seq in range(1, 200)]
         admin.ledger.store.blobs.put_verified(repeats[0].body.delta_hash, delta)
         await admin.admission.admit([record.wire for record in repeats], admin.transport.address)
-        assert admin.ledger.is_full
+        assert sum(record.body.delta_bytes for record in admin.ledger.records) > admin.ledger.budget_bytes
         await mesh.decide(Rollback(honest[0].id))
         await mesh.settle(0)
 

@@ -39,17 +39,20 @@ def test_forged_addresses_do_not_separate_honest_nodes(tmp_path: Path, cut: bool
     run_in_cluster(tmp_path, scenario, link=link)
 
 
-def test_lost_peer_is_dialed_at_its_confirmed_and_reported_addresses() -> None:
+def test_only_a_members_report_is_tried_and_only_in_turns_with_the_own_address() -> None:
     peer_table = peers.PeerTable(bytes(32), SystemClock(), random.Random(0), EventBus(SystemClock()))
     peer_table.add(ORIGINAL)
-    peer_table.record_success(ID)
-    peer_table.add(FORGED, secondhand=True)
+    peer_table.add_reported(MOVED, is_from_member=True)
     assert peer_table.addresses() == (ORIGINAL,)
-    peer_table.record_failure(ID)
-    for reported in (FORGED, MOVED):
-        peer_table.add(reported, secondhand=True)
-        assert peer_table.addresses() == (PeerAddress(id=ID, addresses=ORIGINAL.addresses + reported.addresses),)
+    for expected in (MOVED, ORIGINAL, MOVED):
+        peer_table.record_failure(ID)
+        peer_table.add_reported(FORGED, is_from_member=False)
+        assert peer_table.addresses() == (expected,)
+        assert [peer.own_address for peer in peer_table.list_contacts()] == [ORIGINAL]
     peer_table.add(MOVED)
+    peer_table.record_success(ID)
+    peer_table.add_reported(FORGED, is_from_member=True)
+    peer_table.record_failure(ID)
     assert peer_table.addresses() == (MOVED,)
 
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from spikemesh.swarm.crdt.moderation import Seal
 from spikemesh.swarm.node import Event, EventBus, Node
 from spikemesh.swarm.node.catch_up import RECOMPUTE_PAUSE_S
 from spikemesh.swarm.node.events import Recomputed
-from tests.support.sim.fixtures import make_update
+from tests.support.sim.fixtures import INVITE, make_update
 from tests.swarm.hostile.attacks import ATTACKER, forge_replica
 from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
 
@@ -28,15 +30,16 @@ def get_corrections(events: list[Event]) -> list[bool]:
     return [event.was_corrected for event in events if isinstance(event, Recomputed)]
 
 
-def test_false_digests_cause_one_recomputation_per_pause_and_no_download() -> None:
+@pytest.mark.parametrize("is_member", [True, False])
+def test_false_digests_cause_at_most_one_recomputation_per_pause_and_no_download(is_member: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
         admin, member = await start_pair(cluster, events := list[Event]())
         before, num_fetched = get_digests(member), member.admission.num_deltas_fetched
-        attacker = await cluster.start(ATTACKER, admin, member, invite=None)
+        attacker = await cluster.start(ATTACKER, admin, member, invite=INVITE if is_member else None)
         attacker.ledger.replica = forge_replica(attacker.ledger.replica)
         attacker.catch_up.report_mismatch = lambda: None  # type: ignore[method-assign]
         await cluster.clock.sleep(RECOMPUTE_PAUSE_S / 20)
-        assert get_corrections(events) == [False]
+        assert get_corrections(events) == ([False] if is_member else [])
         assert get_digests(member) == get_digests(admin) == before
         assert member.admission.num_deltas_fetched == num_fetched
 

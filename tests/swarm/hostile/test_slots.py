@@ -84,12 +84,12 @@ def test_sybils_do_not_absorb_pushes_between_contributors(tmp_path: Path) -> Non
 @pytest.mark.parametrize("counts", [True, False])
 def test_each_class_of_peers_has_a_third_of_the_slots_reserved(counts: bool) -> None:
     slots = FairSlots(9)
-    while slots.is_available(is_active_member=counts):
-        slots.acquire_nowait(is_active_member=counts)
+    while slots.is_available(has_priority=counts):
+        slots.acquire_nowait(has_priority=counts)
     for _ in range(3):
-        assert slots.is_available(is_active_member=not counts)
-        slots.acquire_nowait(is_active_member=not counts)
-    assert not slots.is_available(is_active_member=not counts)
+        assert slots.is_available(has_priority=not counts)
+        slots.acquire_nowait(has_priority=not counts)
+    assert not slots.is_available(has_priority=not counts)
 
 
 def test_freed_slot_skips_canceled_waiters() -> None:
@@ -98,7 +98,7 @@ def test_freed_slot_skips_canceled_waiters() -> None:
         blocked = asyncio.Event()
 
         async def hold(number: int) -> None:
-            async with slots.slot(is_active_member=False):
+            async with slots.slot(has_priority=False):
                 order.append(number)
                 await blocked.wait()
 
@@ -110,7 +110,7 @@ def test_freed_slot_skips_canceled_waiters() -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
         assert order == [0, 1, 3, 4]
         for _ in range(2):
-            assert slots.is_available(is_active_member=False)
-            slots.acquire_nowait(is_active_member=False)
+            assert slots.is_available(has_priority=False)
+            slots.acquire_nowait(has_priority=False)
 
     asyncio.run(scenario())

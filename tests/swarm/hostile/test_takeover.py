@@ -1,7 +1,7 @@
 """The attacks A1 to A7 of docs/design/threat-model.md, by gossip and through a bucket.
 
 The attacker is an outsider with an invite that it made itself, a guest of a public run, or a banned member who uses the
-old invite with the banned key and with fresh keys. For A1 to A3, it is also an active member.
+old invite with the banned key and with fresh keys. For A1 to A3, it is also a member.
 """
 
 from __future__ import annotations

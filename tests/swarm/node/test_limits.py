@@ -17,7 +17,7 @@ from spikemesh.swarm.node.backends.gossip import MAX_ADMISSIONS, MAX_INBOX
 from spikemesh.swarm.node.catch_up import MAX_CANDIDATES, MAX_SOURCES
 from spikemesh.swarm.node.peers import MAX_PEERS
 from spikemesh.swarm.transport import PeerAddress
-from tests.support.sim.fixtures import RUN_ID, make_identity, make_update
+from tests.support.sim.fixtures import RUN_ID, make_identity, make_proof, make_update
 from tests.swarm.hostile.attacks import delay_replies
 from tests.swarm.node.cluster import Cluster, run_in_cluster
 
@@ -42,7 +42,7 @@ def test_full_inbox_refuses_records_until_it_drains(tmp_path: Path) -> None:
             return not (isinstance(reply, Refusal) and reply.reason == "busy")
 
         accepted = [await push(seq) for seq in range(1, 80)]
-        # A third of the slots is reserved for contributors, and the sender is not one.
+        # A third of the slots is reserved for peers that are not members.
         inbox_slots, admission_slots = (number - number // 3 for number in (MAX_INBOX, MAX_ADMISSIONS))
         assert all(accepted[:inbox_slots]) and not any(accepted[inbox_slots + admission_slots + 1 :])
         await cluster.clock.sleep(600.0)
@@ -110,7 +110,7 @@ def test_diverged_set_is_bounded_by_the_peer_table(tmp_path: Path) -> None:
         for number in range(MAX_PEERS + 20):
             key = make_identity(100 + number).id
             forged = replace(make_push(node.ledger.replica), accumulator_digest=bytes(32))
-            for message in (Hello(run_id=RUN_ID, address=PeerInfo(id=key)), forged):
+            for message in (Hello(run_id=RUN_ID, address=PeerInfo(id=key), proof=make_proof(100 + number)), forged):
                 await node.handler(key, encode_message(message))
             assert key in node.gossip.diverged
             node.peers.record_failure(key)

@@ -146,13 +146,13 @@ def test_connections_are_limited_in_total_and_per_peer(p2p_world, run, eventuall
     run(p2p_world, scenario)
 
 
-def test_unknown_peers_cannot_lock_out_contributors(p2p_world, run, eventually):
+def test_unknown_peers_cannot_lock_out_members(p2p_world, run, eventually):
     """The attackers open many connections and announce large requests that they never send."""
 
     async def scenario(world):
         a = await world.start_node()
         limits = Limits(max_connections=6, max_requests=3)
-        b = await world.start_node(limits=limits, is_active_member=lambda peer: peer == a.address.id)
+        b = await world.start_node(limits=limits, is_member=lambda peer: peer == a.address.id)
         await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
         raws, handles = [await bind_raw_endpoint() for _ in range(12)], []
         try:

@@ -9,8 +9,8 @@ import pytest
 from spikemesh.swarm.node import BucketClient
 from spikemesh.swarm.node.clock import run_inline
 from spikemesh.swarm.transport.base import HEADER, FrameKind
-from spikemesh.swarm.transport.connection import write_frame
 from spikemesh.swarm.transport.rate_limit import BURST_S, MIN_MBIT, STEP_BYTES, RateLimiter, check_max_mbit
+from spikemesh.swarm.transport.uplink import NON_MEMBER_SHARE, STALL_S, Uplink
 from tests.hang import HANG_S
 from tests.support.sim import run_in_virtual_time
 
@@ -33,16 +33,24 @@ class RecordingStream:
         self.finished_s = asyncio.get_running_loop().time()
 
 
-async def send(limiter, stream, body):
-    async with limiter.lock_for(len(body)):
-        await write_frame(stream, FrameKind.REPLY, body, limiter)
+class UnreadStream:
+    async def write_all(self, data):
+        await asyncio.Event().wait()
+
+
+def make_uplink(mbit):
+    return Uplink(RateLimiter.from_mbit(mbit), lambda peer: peer == b"member")
+
+
+async def send(uplink, stream, body, peer=b"member", kind=FrameKind.REPLY):
+    await uplink.write_frame(stream, peer, kind, body)
 
 
 def test_limit_holds_in_every_time_window():
     async def scenario():
-        limiter, stream = RateLimiter.from_mbit(1), RecordingStream()
+        uplink, stream = make_uplink(1), RecordingStream()
         await asyncio.sleep(100)  # Idle time must not accumulate as credit.
-        await asyncio.gather(*(send(limiter, stream, bytes(n)) for n in (0, 10, 300_000, 40_000, 1_000_000)))
+        await asyncio.gather(*(send(uplink, stream, bytes(n)) for n in (0, 10, 300_000, 40_000, 1_000_000)))
         assert sum(size for _, size in stream.pieces) == 5 * HEADER.size + 1_340_010
         for first, (start_s, _) in enumerate(stream.pieces):
             sent_bytes = 0
@@ -58,14 +66,14 @@ def test_large_messages_are_serialized_and_small_ones_interleave():
     """If large messages shared the bandwidth, all of them could time out."""
 
     async def scenario():
-        limiter, streams, short = (
-            RateLimiter.from_mbit(MIN_MBIT),
+        uplink, streams, short = (
+            make_uplink(MIN_MBIT),
             [RecordingStream() for _ in range(3)],
             RecordingStream(),
         )
-        sending = [asyncio.ensure_future(send(limiter, stream, LONG)) for stream in streams]
+        sending = [asyncio.ensure_future(send(uplink, stream, LONG)) for stream in streams]
         await asyncio.sleep(5)
-        await send(limiter, short, b"x" * 1000)
+        await send(uplink, short, b"x" * 1000)
         assert short.finished_s < 6
         await asyncio.gather(*sending)
         one_s = len(LONG) / (MIN_MBIT * MBIT_BYTES)
@@ -75,10 +83,39 @@ def test_large_messages_are_serialized_and_small_ones_interleave():
     run_in_virtual_time(scenario())
 
 
+@pytest.mark.parametrize("num_bytes", [STEP_BYTES, len(LONG)])
+def test_non_members_get_their_share_of_the_rate_and_no_more(num_bytes):
+    async def scenario():
+        uplink = make_uplink(1)
+        member, others = RecordingStream(), RecordingStream()
+        flood = [asyncio.ensure_future(send(uplink, others, bytes(num_bytes), bytes([n]))) for n in range(100)]
+        await send(uplink, member, LONG)
+        share = len(others.data) / (len(others.data) + len(member.data))
+        assert NON_MEMBER_SHARE / 2 < share < NON_MEMBER_SHARE + 0.02
+        for task in flood:
+            task.cancel()
+
+    run_in_virtual_time(scenario())
+
+
+@pytest.mark.parametrize("kind", [FrameKind.REQUEST, FrameKind.REPLY])
+@pytest.mark.parametrize("peer", [b"member", b"follower"])
+def test_peer_that_does_not_read_loses_its_turn(kind, peer):
+    async def scenario():
+        uplink, stream = make_uplink(1), RecordingStream()
+        stalled = asyncio.ensure_future(send(uplink, UnreadStream(), LONG, b"attacker", kind))
+        await asyncio.sleep(0)
+        await send(uplink, stream, LONG, peer)
+        assert stream.finished_s < len(LONG) / MBIT_BYTES + (0 if peer == b"member" else STALL_S) + BURST_S
+        stalled.cancel()
+
+    run_in_virtual_time(scenario())
+
+
 def test_unlimited_rate_never_waits():
     async def scenario():
         stream = RecordingStream()
-        await send(RateLimiter.from_mbit(0), stream, LONG)
+        await send(make_uplink(0), stream, LONG)
         assert stream.pieces == [(0, HEADER.size + len(LONG))]
 
     run_in_virtual_time(scenario())

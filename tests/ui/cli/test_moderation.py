@@ -17,14 +17,14 @@ import pytest
 import spikemesh
 from spikemesh.errors import ModerationError
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
+from spikemesh.run.keys import ADMIN_KEYS_VARIABLE, require_admin_key
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.node import Identity
 from spikemesh.swarm.transport import PeerAddress
 from tests.hang import HANG_S, wait_until
 from tests.run.moderated import BOB, DESKTOP, LAPTOP, LOOPBACK, PoisonedRun, add_update, make_noise, set_options
-from tests.support.sim.fixtures import make_delta, peer_id
+from tests.support.sim.fixtures import make_delta, make_proof, peer_id
 from tests.ui.cli.conftest import Run
 from tests.volunteers.join import create_fake_run
 
@@ -375,9 +375,14 @@ def test_sync_fails_if_its_bucket_is_unreachable_and_warns_if_it_is_empty(
     assert code == 4 and "reached nobody" in out and "none of this node's peers and buckets" in err
 
 
-def test_named_invite_lists_other_nodes_even_while_this_one_is_stopped(stopped: PoisonedRun) -> None:
-    peers = tuple(PeerAddress(id=bytes([n]) * 32, addresses=(f"127.0.0.1:{n}",)) for n in (1, 2, 3))
-    RunFolder(stopped.path).write_peers(peers)
+def test_named_invite_lists_other_members_even_while_this_node_is_stopped(stopped: PoisonedRun) -> None:
+    """Case N5: a follower must not get its key or its relay into the ticket."""
+    folder = RunFolder(stopped.path)
+    follower = PeerAddress(id=bytes(32), addresses=("127.0.0.1:9",), relay_url="https://follower.example/")
+    peers = tuple(PeerAddress(id=peer_id(n), addresses=(f"127.0.0.1:{n}",)) for n in (11, 12, 13))
+    invite = require_admin_key(folder.read_genesis()).derive_invite("alice")
+    proofs = {peer_id(n): make_proof(n, invite, folder.read_run_id()) for n in (11, 12, 13)}
+    folder.write_peers((follower, *peers), proofs)
     ticket = decode_ticket(spikemesh.open(stopped.path).get_ticket("alice"))
     assert [peer.id for peer in ticket.peers] == [peer.id for peer in peers[:2]] and ticket.invite is not None
 

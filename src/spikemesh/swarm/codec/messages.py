@@ -94,6 +94,7 @@ class Welcome(msgspec.Struct, frozen=True, kw_only=True, tag="welcome"):
     """The reply to `Hello`. It lists other peers of the run. The other fields describe the responder."""
 
     peers: Annotated[tuple[PeerInfo, ...], Meta(max_length=MAX_PEERS)]
+    address: PeerInfo | None = None
     name: Label = ""
     software: Label = ""
     is_training: bool = False
@@ -228,6 +229,8 @@ def decode_message(data: bytes) -> Message:
         case Welcome():
             for peer in message.peers:
                 check_peer(peer)
+            if message.address is not None:
+                check_peer(message.address)
             return _check_greeting(message)
         case BlobPart() if len(message.data) > message.total_bytes:
             raise InvalidData(f"a part of {len(message.data)} bytes exceeds its {message.total_bytes}-byte blob")

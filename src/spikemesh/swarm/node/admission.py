@@ -240,6 +240,7 @@ class Admission:
             cache=self._part_cache,
             downlink=self.downlink,
             folder=self._ledger.store.folder,
+            is_trusted=self._peers.is_member,
         )
         fetchers: list[Callable[[bytes, int], Awaitable[Blob]]] = [store.fetch_blob for store in stores]
         if isinstance(sources[0], PeerAddress):
@@ -378,7 +379,9 @@ class Admission:
         To avoid blocking other downloads, an overdue download releases its slot and continues without one. A download
         from a slow sender releases its slot immediately.
         """
-        async with self._fetch_slots.slot(is_active_member=self._ledger.is_active_member(record.body.signer)):
+        # The announcer decides, because anyone can announce a member's record and then withhold the delta.
+        has_priority = not isinstance(source, PeerAddress) or self._peers.is_member(source.id)
+        async with self._fetch_slots.slot(has_priority=has_priority):
             is_needed = self._ledger.records.accepts(record) and not self._ledger.is_full
             if not is_needed or self._is_backed_up() or not claims.try_claim(record.id):
                 return None

@@ -71,6 +71,9 @@ class CatchUp:
         self._has_mismatch = asyncio.Event()
         self._is_idle.set()
         self._lock = asyncio.Lock()
+        self._untrusted_download: asyncio.Future[Manifest] | None = None
+        self.highest_offered = ledger.manifest.rank
+        """The highest rank of a verified manifest. A peer that claims a higher one has not shown it."""
         self.started_from_snapshot = False
 
     async def verify(self, wire: bytes) -> SignedManifest:
@@ -80,8 +83,11 @@ class CatchUp:
 
     def offer(self, signed: SignedManifest, source: Source) -> None:
         """Schedule the adoption of a verified manifest that `source` has, if it outranks this node's manifest."""
+        self.highest_offered = max(self.highest_offered, signed.rank)
         if signed.rank <= self._ledger.manifest.rank:
             return
+        if self._is_trusted(signed, source):
+            self._interrupt_untrusted_download()
         candidate = self._candidates.setdefault(signed.id, _Candidate(signed, []))
         newest_first = dict.fromkeys((source, *candidate.sources))
         trusted_first = sorted(newest_first, key=partial(self._is_trusted, signed), reverse=True)
@@ -110,10 +116,17 @@ class CatchUp:
             self._has_candidates.clear()
             has_failed = False
             for signed, sources in self._rank_candidates():
-                if not await self.adopt(signed, sources):
+                was_trusted = self._is_trusted(signed, sources[0])
+                if not was_trusted and self._has_trusted_candidate():
+                    self._has_candidates.set()
                     has_failed = True
-                self._candidates.pop(signed.id, None)  # A peer that still has it will offer it again.
-            if not (has_failed and self._candidates):  # A slow node may always have a newer manifest waiting.
+                    break
+                is_adopted = await self.adopt(signed, sources)
+                has_failed = has_failed or not is_adopted
+                if is_adopted or was_trusted or not self._is_trusted(signed, sources[0]):
+                    self._candidates.pop(signed.id, None)  # A peer that still has it will offer it again.
+            # A slow node may always have a newer manifest waiting, and non-members can always offer theirs again.
+            if not (has_failed and self._has_trusted_candidate()):
                 self._is_idle.set()
             if has_failed:
                 await self._clock.sleep(RETRY_S)
@@ -127,13 +140,22 @@ class CatchUp:
             await self._clock.sleep(RECOMPUTE_PAUSE_S)
 
     def _rank_candidates(self) -> list[_Candidate]:
-        """Sort by rank, but put the manifests that only strangers offer last, so that they cannot delay a ban."""
+        """Sort by rank, but put the manifests that only non-members offer last, so that they cannot delay a ban."""
 
         def compute_priority(candidate: _Candidate) -> tuple[bool, Rank]:
             is_trusted = self._is_trusted(candidate.signed, candidate.sources[0])
             return is_trusted, candidate.signed.rank
 
         return sorted(self._candidates.values(), key=compute_priority, reverse=True)
+
+    def _has_trusted_candidate(self) -> bool:
+        return any(self._is_trusted(signed, sources[0]) for signed, sources in self._candidates.values())
+
+    def _interrupt_untrusted_download(self) -> None:
+        """Stop a download from non-members, who could send their data as slowly as they like. Its chunks are kept."""
+        if self._untrusted_download is not None:
+            self._untrusted_download.cancel()
+            self._untrusted_download = None  # A second cancellation would not wait for the download's threads.
 
     def _is_trusted(self, signed: SignedManifest, source: Source) -> bool:
         """Return whether `source` is a bucket or a member under `signed`, which may ban current members."""
@@ -144,11 +166,15 @@ class CatchUp:
 
     async def adopt(self, signed: SignedManifest, sources: Sequence[Source]) -> bool:
         """Adopt a verified manifest, unless the current one ranks higher. Return False if data is unavailable."""
+        is_trusted = self._is_trusted(signed, sources[0])
+        if is_trusted and signed.rank > self._ledger.manifest.rank:
+            self._interrupt_untrusted_download()
         async with self._lock:
             try:
                 if signed.rank > self._ledger.manifest.rank:
-                    manifest = await self._fetch_history(signed, sources)
-                    await self._get_chunks(manifest, sources)
+                    manifest = await self._download_interruptibly(signed, sources, is_trusted=is_trusted)
+                    if manifest is None:
+                        return False
                     await self._admission.adopt(lambda: manifest)
             except (TransportError, InvalidData, BlobMissing, StoreCorrupt) as error:
                 summary = "could not catch up with the admin's newest manifest yet"
@@ -157,6 +183,26 @@ class CatchUp:
                 )
                 return False
         return True
+
+    async def _download_interruptibly(
+        self, signed: SignedManifest, sources: Sequence[Source], *, is_trusted: bool
+    ) -> Manifest | None:
+        """Store everything that a manifest needs. Return None if a trusted source's offer has interrupted that."""
+        if is_trusted:
+            return await self._download(signed, sources)
+        download = asyncio.ensure_future(self._download(signed, sources))
+        self._untrusted_download = download
+        try:
+            await asyncio.wait([download])
+        finally:
+            self._interrupt_untrusted_download()
+            await asyncio.gather(download, return_exceptions=True)
+        return None if download.cancelled() else download.result()
+
+    async def _download(self, signed: SignedManifest, sources: Sequence[Source]) -> Manifest:
+        manifest = await self._fetch_history(signed, sources)
+        await self._get_chunks(manifest, sources)
+        return manifest
 
     async def _fetch_history(self, signed: SignedManifest, sources: Sequence[Source]) -> Manifest:
         pages = self._collect_known_pages()
@@ -196,7 +242,7 @@ class CatchUp:
             return
         await self._admission.change(ledger.collect_garbage)  # Drop the chunks of the interrupted download.
         try:
-            await self._download_chunks(missing, sources)
+            await self._download_chunks(manifest.signed, missing, sources)
         except TransportError:
             # A bucket has the chunks of only some manifests. Peers have them all, so with peers a failure means that
             # there is a newer manifest, or that the network is down.
@@ -255,13 +301,18 @@ class CatchUp:
         await self._offload(ledger.store_chunks, total, manifest)
         return True
 
-    async def _download_chunks(self, sizes: dict[bytes, int], sources: Sequence[Source]) -> None:
+    async def _download_chunks(
+        self, signed: SignedManifest, sizes: dict[bytes, int], sources: Sequence[Source]
+    ) -> None:
         self._events.emit(DownloadingSnapshot(peer=describe_source(sources[0]), num_bytes=sum(sizes.values())))
 
         async def fetch(numbered: tuple[int, bytes]) -> None:
             number, digest = numbered
-            first = number % len(sources)  # The sources take turns, to share the load.
-            rotated = [*sources[first:], *sources[:first]]
+            # The sources take turns, to share the load. A non-member gets a turn only if no trusted source is known.
+            trusted = [source for source in sources if self._is_trusted(signed, source)]
+            takers = trusted or sources
+            first = takers[number % len(takers)]
+            rotated = [first, *(source for source in sources if source != first)]
             download = partial(self._admission.download, digest, sizes[digest], rotated)
             try:
                 data = await download()

@@ -95,9 +95,9 @@ class GuestValidator:
         is_helpful = guest in self._helpful_guests
         if guest in self._queued_guests:
             return PENDING
-        if not self._queue_slots.is_available(is_active_member=is_helpful):
+        if not self._queue_slots.is_available(has_priority=is_helpful):
             return Verdict(state="pending", reason="the admin's node has too many updates to validate")
-        self._queue_slots.acquire_nowait(is_active_member=is_helpful)
+        self._queue_slots.acquire_nowait(has_priority=is_helpful)
         self._queued_guests.add(guest)
         self._queue.put_nowait((record, source, is_helpful))
         return PENDING
@@ -116,7 +116,7 @@ class GuestValidator:
     async def _process(self, record: Record, source: Source, is_helpful: bool) -> None:
         body = record.body
         try:
-            async with self._download_slots.slot(is_active_member=is_helpful):
+            async with self._download_slots.slot(has_priority=is_helpful):
                 verdict = self._check(body)
                 if verdict is None:
                     verdict = await self._download_and_judge(body, source)
@@ -130,7 +130,7 @@ class GuestValidator:
             self._context.events.emit(ImportantFailure(summary="cannot validate guests' updates", reason=str(error)))
         finally:
             self._queued_guests.discard(body.signer)
-            self._queue_slots.release(is_active_member=is_helpful)
+            self._queue_slots.release(has_priority=is_helpful)
             self._queue.task_done()
 
     def _remember(self, record: Record, verdict: Verdict) -> None:

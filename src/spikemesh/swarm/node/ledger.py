@@ -149,10 +149,6 @@ class Ledger:
         """Whether another delta could exceed the disk budget. Only a new manifest from the admin can free space."""
         return self.records.tail_bytes + self.max_delta_bytes > self.budget_bytes
 
-    def is_active_member(self, key: bytes) -> bool:
-        """Return whether `key` is a member that has a visible update, or is the admin's node."""
-        return self.records.is_member(key)
-
     def materialize(self, accumulator: Accumulator) -> WeightsView:
         """Return the initial weights plus `accumulator`. Each slice is computed when it is read."""
         return WeightsView(accumulator, self.theta0, self.genesis.fixed_point_exponent)

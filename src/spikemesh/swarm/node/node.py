@@ -16,11 +16,11 @@ import asyncio
 import contextlib
 import math
 import random
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from spikemesh import __version__
-from spikemesh.swarm.codec import Hello, Verdict, sign_proof
-from spikemesh.swarm.crdt import Manifest, Rank, Record
+from spikemesh.swarm.codec import Hello, Verdict, is_valid_proof, sign_proof
+from spikemesh.swarm.crdt import Manifest, Proof, Rank, Record
 from spikemesh.swarm.node.admin import Admin
 from spikemesh.swarm.node.admission import Admission
 from spikemesh.swarm.node.backends.base import NodeContext, SyncBackend
@@ -42,10 +42,13 @@ MAX_GREETED = 16
 """Maximum number of contacts (known peer addresses) to greet at startup. Gossip reaches the others later."""
 
 GREET_GRACE_S = 0.5
-"""At startup, how long to wait for the remaining contacts after the first contact has responded."""
+"""At startup, how long to wait for the remaining contacts after a member has responded."""
 
 EXCHANGE_TIMEOUT_S = 30.0
 """Longest time that a starting node exchanges records with its contacts. Gossip delivers any remaining records."""
+
+NON_MEMBER_TIMEOUT_S = 3.0
+"""The same for non-members, if the node has reached a member or has the admin key. They must not delay a ban."""
 
 MIN_MERGED_PER_S = 5_000_000
 """The fewest parameters per second at which a peer is expected to merge an update."""
@@ -164,12 +167,9 @@ class Node:
         manifest = self.ledger.manifest
         return [peer for peer in peers if manifest.is_member(peer.address.id, peer.proof)]
 
-    def _is_member(self, peer_id: bytes) -> bool:
-        """Return whether a peer has shown its membership, in an update or in its greeting."""
-        peer = self.peers.get(peer_id)
-        return self.ledger.is_active_member(peer_id) or self.ledger.manifest.is_member(
-            peer_id, peer.proof if peer else None
-        )
+    def _is_member(self, key: bytes, proof: Proof | None) -> bool:
+        """Return whether a key has shown its membership, with the proof in its greeting or in an update."""
+        return self.ledger.manifest.is_member(key, proof) or self.ledger.records.is_member(key)
 
     async def run(self) -> None:
         """Sync with other nodes until canceled. Local disk errors propagate, but errors caused by peers do not."""
@@ -204,14 +204,22 @@ class Node:
         """Return whether another node or a bucket is known to have a manifest of at least this rank."""
         return any(backend.has_delivered(rank) for backend in self.backends)
 
-    async def bootstrap(self, contacts: tuple[PeerAddress, ...]) -> int:
+    async def bootstrap(self, contacts: tuple[PeerAddress, ...], proofs: Mapping[bytes, Proof] | None = None) -> int:
         """Introduce this node to the peers in `contacts`, and catch up with the peers and buckets that respond.
+
+        Args:
+            contacts: The peers' own addresses, the most important first.
+            proofs: The proofs that these peers have shown before, by key.
 
         Returns:
             The number of contacts and buckets that responded.
         """
         for address in contacts:
-            self.peers.add(address)  # A contact that does not respond now is retried later.
+            proof = None if proofs is None else proofs.get(address.id)
+            is_valid = proof is not None and is_valid_proof(proof, self.ledger.run_id, address.id)
+            self.peers.add(
+                address, proof if is_valid else None
+            )  # A contact that does not respond now is retried later.
         reachable = await self._greet(contacts[:MAX_GREETED])
         await self.sync_with(reachable)
         num_buckets = 0
@@ -227,13 +235,22 @@ class Node:
             known = (self.peers.get(address.id) for address in addresses)
             peers = [peer for peer in known if peer is not None]
             rank = self.ledger.manifest.rank
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
-                    for peer in peers:
-                        await self.gossip.exchange(peer)
-            if all(peer.rank is None or peer.rank <= rank for peer in peers):
+            members = [peer for peer in peers if self.peers.is_member(peer.address.id)]
+            others = [peer for peer in peers if peer not in members]
+            await self._exchange_with_all(members, EXCHANGE_TIMEOUT_S)
+            # The others may be members too, under a manifest that this node lacks.
+            depends_on_others = not members and self.admin is None
+            await self._exchange_with_all(others, EXCHANGE_TIMEOUT_S if depends_on_others else NON_MEMBER_TIMEOUT_S)
+            # Anyone can claim a rank, so a claim counts only if the admin has signed such a manifest.
+            highest = max(self.catch_up.highest_offered, self.ledger.manifest.rank)
+            if not any(peer.rank is not None and rank < peer.rank <= highest for peer in peers):
                 return
             await self.catch_up.wait_until_idle()
+
+    async def _exchange_with_all(self, peers: Sequence[Peer], timeout_s: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await asyncio.gather(*map(self.gossip.exchange, peers))
 
     async def wait_until_fetched(self) -> None:
         """Give a peer a limited time to download and merge what only this node has. Call this before exiting."""
@@ -273,7 +290,7 @@ class Node:
             await self.clock.sleep(GREET_GRACE_S)
 
     def _list_known_members(self) -> list[Peer]:
-        return [peer for peer in self.peers.list_recent(MAX_PEERS) if self._is_member(peer.address.id)]
+        return [peer for peer in self.peers.list_recent(MAX_PEERS) if self.peers.is_member(peer.address.id)]
 
     def _find_unfinished_members(self) -> list[Peer]:
         return [
@@ -283,7 +300,11 @@ class Node:
         ]
 
     async def _greet(self, contacts: tuple[PeerAddress, ...]) -> list[PeerAddress]:
-        """Return the contacts that respond. Some are usually offline, so wait only briefly after the first reply."""
+        """Return the contacts that respond.
+
+        Some are usually offline, so this waits only briefly after the first reply. A non-member's reply does not start
+        that wait while a member may still respond, or one fast follower could hide all members.
+        """
         tasks = {asyncio.ensure_future(self.gossip.greet(address)): address for address in contacts}
         pending = set(tasks)
         end_s = math.inf
@@ -293,8 +314,11 @@ class Node:
                 if remaining_s <= 0:
                     break
                 timeout_s = None if remaining_s == math.inf else remaining_s
-                done, pending = await asyncio.wait(pending, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-                if end_s == math.inf and any(task.result() for task in done):
+                _, pending = await asyncio.wait(pending, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+                responded = {task for task in tasks.keys() - pending if task.result()}
+                members = {task for task, address in tasks.items() if self.peers.is_member(address.id)}
+                has_enough = responded & members if pending & members else responded
+                if end_s == math.inf and has_enough:
                     end_s = self.clock.monotonic_s() + GREET_GRACE_S
         finally:
             for task in pending:

@@ -2,6 +2,10 @@
 
 A peer is *confirmed* once it has responded to this node or has sent this node a greeting. A peer is *lost* if it is
 confirmed but currently unreachable.
+
+A peer's *own address* comes from the peer itself, or from a ticket. Only own addresses are saved and passed on. An
+address that a third node has *reported* may be forged. It is never dialed together with the own address, because one
+wrong answer makes the transport's whole attempt fail.
 """
 
 from __future__ import annotations
@@ -12,7 +16,6 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from spikemesh.swarm.codec import Hello, PeerInfo, Welcome, is_valid_proof
-from spikemesh.swarm.codec.messages import MAX_ADDRESSES
 from spikemesh.swarm.crdt import Proof, Rank
 from spikemesh.swarm.node.clock import Clock
 from spikemesh.swarm.node.events import EventBus, PeerConnected, PeerLost
@@ -36,18 +39,22 @@ def to_peer_info(address: PeerAddress) -> PeerInfo:
     return PeerInfo(id=address.id, addresses=address.addresses, relay_url=address.relay_url)
 
 
-@dataclass
+@dataclass(eq=False)
 class Peer:
     """What this node knows about another node. The `PeerTable` owns these objects."""
 
     address: PeerAddress
+    """The address to dial next, which is `own_address` or `reported_address`."""
+    own_address: PeerAddress | None = None
+    reported_address: PeerAddress | None = None
+    is_rumored: bool = False
+    """Whether only a non-member says that this peer exists."""
     failures: int = 0
     retry_at_s: float = 0.0
     is_reachable: bool = False
     throttled_until_s: float = 0.0
     """Until this time, records that the peer sends unasked are refused."""
-    confirmed_address: PeerAddress | None = None
-    """The address at which the peer last responded or greeted, or None if it never has."""
+    is_confirmed: bool = False
     last_seen_s: float = 0.0
     """When the peer last sent a request or a reply."""
     set_digest: bytes = b""
@@ -72,7 +79,11 @@ class Peer:
 
 
 class PeerTable:
-    """A bounded set of peers. Reachable peers have their own dict, so that picking random ones is fast."""
+    """A bounded set of peers. Reachable peers have their own dict, so that picking random ones is fast.
+
+    Args:
+        is_member: Returns whether a key is a member, given the verified proof that it has shown, if any.
+    """
 
     def __init__(
         self,
@@ -80,7 +91,7 @@ class PeerTable:
         clock: Clock,
         rng: random.Random,
         events: EventBus,
-        is_member: Callable[[bytes], bool] = lambda peer_id: False,
+        is_member: Callable[[bytes, Proof | None], bool] = lambda peer_id, proof: False,
     ) -> None:
         self._own_id = own_id
         self._clock = clock
@@ -90,51 +101,74 @@ class PeerTable:
         self._reachable: dict[bytes, Peer] = {}
         self._unreachable: dict[bytes, Peer] = {}
 
-    def add(self, address: PeerAddress, *, secondhand: bool = False) -> None:
-        """Add a peer or update its address.
+    def is_member(self, peer_id: bytes) -> bool:
+        """Return whether a key is a member under this node's manifest, as far as it has shown."""
+        peer = self.get(peer_id)
+        return self._is_member(peer_id, None if peer is None else peer.proof)
 
-        A `secondhand` address was reported by a third node and may be forged. It is ignored if the peer is reachable.
-        If the peer is lost, the secondhand address is tried in addition to the confirmed address.
+    def add(self, address: PeerAddress, proof: Proof | None = None) -> None:
+        """Add a peer, or set its own address. `proof` must have been verified."""
+        if address.id == self._own_id:
+            return
+        peer = self.get(address.id)
+        if peer is None:
+            if self._is_full():
+                self._remove(self._find_unheard_non_member() or self._choose_victim())
+            peer = Peer(address)
+            self._unreachable[address.id] = peer
+        if peer.address != address:
+            peer.retry_at_s = 0.0
+        peer.address = address
+        peer.own_address = address
+        peer.reported_address = None
+        peer.is_rumored = False
+        peer.proof = proof or peer.proof
+
+    def add_reported(self, address: PeerAddress, *, is_from_member: bool) -> None:
+        """Note an address that a third node has reported.
+
+        A non-member's report can only add an unknown peer to a table that has room. A member's report can also give an
+        unreachable peer another address, which is tried once its own address has failed.
         """
         if address.id == self._own_id:
             return
         peer = self.get(address.id)
-        if peer is not None:
-            if secondhand and peer.is_reachable:
-                return
-            if secondhand and peer.confirmed_address is not None:
-                address = _merge_addresses(peer.confirmed_address, address)
-            if peer.address != address:
+        if peer is None:
+            if self._is_full():
+                victim = self._find_unheard_non_member() if is_from_member else None
+                if victim is None:
+                    return
+                self._remove(victim)
+            self._unreachable[address.id] = Peer(address, is_rumored=not is_from_member)
+        elif is_from_member and not peer.is_reachable and address not in (peer.own_address, peer.reported_address):
+            peer.reported_address = address
+            peer.is_rumored = False
+            if peer.own_address is None or peer.failures:
                 peer.address = address
                 peer.retry_at_s = 0.0
-            return
-        if len(self._reachable) + len(self._unreachable) < MAX_PEERS or self._evict(secondhand):
-            self._unreachable[address.id] = Peer(address)
 
-    def _evict(self, secondhand: bool) -> bool:
-        """Remove one peer to free a slot, and return whether that succeeded.
+    def _is_full(self) -> bool:
+        return len(self._reachable) + len(self._unreachable) >= MAX_PEERS
 
-        An unconfirmed peer is evicted if possible. If there is none and the new address is `secondhand`, nobody is
-        evicted. A peer that contacts us directly always gets a slot, even at the expense of a confirmed peer.
-        Without this rule, an attacker could lock out new peers by filling the table with fake identities.
+    def _remove(self, peer_id: bytes) -> None:
+        self._unreachable.pop(peer_id, None)
+        self._reachable.pop(peer_id, None)
 
-        Members are evicted only as a last resort, because their number affects the weight of this node's updates.
+    def _find_unheard_non_member(self) -> bytes | None:
+        """Return a non-member from a random sample of the peers that are not confirmed, if there is one."""
+        unconfirmed = [peer_id for peer_id, peer in self._unreachable.items() if not peer.is_confirmed]
+        candidates = self._rng.sample(unconfirmed, min(EVICTION_SAMPLE_SIZE, len(unconfirmed)))
+        return next((peer_id for peer_id in candidates if not self.is_member(peer_id)), None)
+
+    def _choose_victim(self) -> bytes:
+        """Choose the peer to evict for one that has contacted this node, which must always get a place.
+
+        While non-members hold more than a third of the table, it is one of them. They can thus neither push out the
+        members with fake identities, nor be locked out of a large run.
         """
-        unconfirmed = [peer_id for peer_id, peer in self._unreachable.items() if peer.confirmed_address is None]
-        victim = self._find_non_member(unconfirmed)
-        if victim is None and not secondhand:
-            all_ids = [*self._unreachable, *self._reachable]
-            victim = self._find_non_member(all_ids) or self._rng.choice(all_ids)
-        if victim is None:
-            return False
-        self._unreachable.pop(victim, None)
-        self._reachable.pop(victim, None)
-        return True
-
-    def _find_non_member(self, peer_ids: list[bytes]) -> bytes | None:
-        """Return a non-member from a random sample of `peer_ids`, or None if the sample has only members."""
-        candidates = self._rng.sample(peer_ids, min(EVICTION_SAMPLE_SIZE, len(peer_ids)))
-        return next((peer_id for peer_id in candidates if not self._is_member(peer_id)), None)
+        all_ids = [*self._unreachable, *self._reachable]
+        non_members = [peer_id for peer_id in all_ids if not self.is_member(peer_id)]
+        return self._rng.choice(non_members if 3 * len(non_members) > len(all_ids) else all_ids)
 
     def get(self, peer_id: bytes) -> Peer | None:
         return self._reachable.get(peer_id) or self._unreachable.get(peer_id)
@@ -145,13 +179,38 @@ class PeerTable:
         unreachable = sorted(self._unreachable.values(), key=lambda peer: (peer.failures, peer.address.id))
         return tuple(peer.address for peer in reachable + unreachable)
 
+    def list_contacts(self) -> list[Peer]:
+        """Return the peers whose own address is known, for the next start. Members come first, then reachable peers."""
+
+        def compute_order(peer: Peer) -> tuple[bool, bool, bytes]:
+            return not self.is_member(peer.address.id), not peer.is_reachable, peer.address.id
+
+        peers = (*self._reachable.values(), *self._unreachable.values())
+        return sorted((peer for peer in peers if peer.own_address is not None), key=compute_order)
+
     def sample(self, count: int, *, exclude: bytes) -> list[PeerAddress]:
-        """Return up to `count` random addresses other than `exclude`, preferring reachable peers."""
-        picked: list[PeerAddress] = []
+        """Return the own addresses of up to `count` random peers other than `exclude`, preferring reachable peers.
+
+        At least half of them are members, if enough are reachable, so that fake identities cannot fill the sample.
+        """
+        picked: list[Peer] = []
         for peers in (self._reachable, self._unreachable):
             ids = self._pick(peers, count + 1 - len(picked))  # One more, in case `exclude` is among them.
-            picked += [peers[peer_id].address for peer_id in ids if peer_id != exclude]
-        return picked[:count]
+            picked += [peers[peer_id] for peer_id in ids if peer_id != exclude]
+
+        def is_other_member(peer: Peer) -> bool:
+            return peer.address.id != exclude and self.is_member(peer.address.id)
+
+        mixed = self.mix_in(picked, is_other_member, (count + 1) // 2)
+        return [peer.own_address for peer in mixed if peer.own_address is not None][:count]
+
+    def mix_in(self, chosen: list[Peer], is_wanted: Callable[[Peer], bool], minimum: int) -> list[Peer]:
+        """Return `chosen` with at least `minimum` wanted peers at its front, if that many are reachable."""
+        wanted = [peer for peer in chosen if peer.is_reachable and is_wanted(peer)][:minimum]
+        if len(wanted) < minimum:
+            candidates = [peer for peer in self._reachable.values() if is_wanted(peer)]
+            wanted = self._rng.sample(candidates, min(minimum, len(candidates)))
+        return wanted + [peer for peer in chosen if peer not in wanted]
 
     def reachable(self) -> Collection[Peer]:
         return self._reachable.values()
@@ -161,11 +220,13 @@ class PeerTable:
         return [*self._reachable.values(), *self._list_lost()]
 
     def _list_lost(self) -> list[Peer]:
-        return [peer for peer in self._unreachable.values() if peer.confirmed_address]
+        return [peer for peer in self._unreachable.values() if peer.is_confirmed]
 
     def list_untried(self) -> list[Peer]:
-        """Return the peers that other nodes have reported, but that this node has not contacted yet."""
-        return [peer for peer in self._unreachable.values() if not (peer.confirmed_address or peer.failures)]
+        """Return the peers that members have reported, but that this node has not contacted yet."""
+        return [
+            peer for peer in self._unreachable.values() if not (peer.is_confirmed or peer.failures or peer.is_rumored)
+        ]
 
     def num_reachable(self) -> int:
         return len(self._reachable)
@@ -211,13 +272,15 @@ class PeerTable:
             peer.failures = 0
             peer.retry_at_s = 0.0
             peer.is_reachable = True
-            peer.confirmed_address = peer.address
+            peer.is_confirmed = True
             peer.last_seen_s = self._clock.monotonic_s()
             self._unreachable.pop(peer_id, None)
             self._reachable[peer_id] = peer
 
     def record_greeting(self, peer_id: bytes, greeting: Hello | Welcome, run_id: bytes) -> None:
         """Mark a peer as reachable, and store what it reports about itself in its `Hello` or `Welcome`."""
+        if greeting.address is not None and greeting.address.id == peer_id:
+            self.add(to_peer_address(greeting.address))
         is_new = peer_id not in self._reachable
         self.record_success(peer_id)
         peer = self.get(peer_id)
@@ -249,6 +312,8 @@ class PeerTable:
             wait_s = backoff_s * self._rng.uniform(0.5, 1.0)
             peer.failures += 1
             peer.is_reachable = False
+            if peer.own_address is not None and peer.reported_address is not None:  # The two take turns.
+                peer.address = peer.reported_address if peer.address == peer.own_address else peer.own_address
             peer.retry_at_s = self._clock.monotonic_s() + wait_s
             if self._reachable.pop(peer_id, None) is not None:
                 self._events.emit(PeerLost(peer=peer_id.hex()))
@@ -256,13 +321,3 @@ class PeerTable:
 
     def _pick(self, peers: dict[bytes, Peer], count: int) -> list[bytes]:
         return self._rng.sample([*peers], min(count, len(peers)))
-
-
-def _merge_addresses(confirmed: PeerAddress, reported: PeerAddress) -> PeerAddress:
-    """Combine two lists of network addresses of one peer.
-
-    The transport dials all addresses at once, so a forged address in `reported` does not delay the connection.
-    """
-    unique = dict.fromkeys((*confirmed.addresses, *reported.addresses))
-    addresses = tuple(unique)[:MAX_ADDRESSES]
-    return PeerAddress(id=confirmed.id, addresses=addresses, relay_url=confirmed.relay_url or reported.relay_url)

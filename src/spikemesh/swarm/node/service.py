@@ -6,6 +6,8 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import AbstractAsyncContextManager, nullcontext
+from weakref import WeakValueDictionary
 
 from blake3 import blake3
 
@@ -30,9 +32,9 @@ from spikemesh.swarm.codec import (
 from spikemesh.swarm.crdt import SyncMessage
 from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.backends.gossip import GossipBackend
-from spikemesh.swarm.node.peers import PeerTable, to_peer_address, to_peer_info
-from spikemesh.swarm.node.rpc import read_message
-from spikemesh.swarm.transport import ActiveMemberCheck, Handler, no_active_members
+from spikemesh.swarm.node.peers import PeerTable, to_peer_info
+from spikemesh.swarm.node.rpc import MAX_INLINE_DECODE_BYTES, read_message
+from spikemesh.swarm.transport import Handler, MemberCheck
 
 NUM_WELCOME_PEERS = 8
 """Number of random peers that are listed in the reply to a `Hello`.
@@ -41,7 +43,11 @@ A `Hello` is the message with which a peer introduces itself. Nodes send it ofte
 to discover each other. The sample is random, because a fixed list would make all nodes connect to the same few peers.
 """
 
-MAX_PART_LISTS = 64
+MAX_CACHED_PART_HASHES = 1 << 18
+"""The cached part lists cover 256 GiB of blobs, so that nobody can have the same blobs hashed again and again."""
+
+MAX_NON_MEMBER_THREADS = 2
+"""Non-members get only this many of the threads that also serve members and update the ledger."""
 
 
 class DeferredHandler:
@@ -49,16 +55,15 @@ class DeferredHandler:
 
     def __init__(self) -> None:
         self._handler: Handler | None = None
-        self.is_active_member: ActiveMemberCheck = no_active_members
+        self._is_member: MemberCheck | None = None
 
-    def bind(self, handler: Handler, is_active_member: ActiveMemberCheck) -> None:
-        """Forward all further requests to `handler`.
-
-        `is_active_member` returns whether a peer is a member with an update that counts. The transport gives such peers
-        priority.
-        """
+    def bind(self, handler: Handler, is_member: MemberCheck) -> None:
+        """Forward all further requests to `handler`, and all further calls of `is_member` to the given function."""
         self._handler = handler
-        self.is_active_member = is_active_member
+        self._is_member = is_member
+
+    def is_member(self, peer_id: bytes) -> bool:
+        return self._is_member is not None and self._is_member(peer_id)
 
     async def __call__(self, peer_id: bytes, request: bytes) -> bytes:
         if self._handler is None:
@@ -75,29 +80,35 @@ class Service:
         self._offload = context.offload
         self._gossip = gossip
         self._peers = peers
+        self._non_member_threads = asyncio.Semaphore(MAX_NON_MEMBER_THREADS)
         self._part_lists: dict[bytes, PartHashes] = {}
-        self._initial_weights_lock = asyncio.Lock()
-        self._initial_weights_parts: Message | None = None
+        self._num_cached_hashes = 0
+        self._hashing_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
 
     async def __call__(self, peer_id: bytes, request: bytes) -> bytes:
         """Decode a peer's request and return the encoded reply."""
         try:
-            message = await read_message(request, self._offload)
+            is_small = len(request) <= MAX_INLINE_DECODE_BYTES
+            async with nullcontext() if is_small else self._limit_threads(peer_id):
+                message = await read_message(request, self._offload)
             reply = await self._answer(peer_id, message)
         except InvalidData as error:
             reply = Refusal(reason="invalid", text=str(error))
         return encode_message(reply)
+
+    def _limit_threads(self, peer_id: bytes) -> AbstractAsyncContextManager[None]:
+        return nullcontext() if self._peers.is_member(peer_id) else self._non_member_threads
 
     async def _answer(self, peer_id: bytes, message: Message) -> Message:
         match message:
             case SyncMessage():
                 return await self._gossip.handle_sync(peer_id, message)
             case GetBlob():
-                return await self._offload(self._read_part, message)
-            case GetPartHashes() if message.hash == self._ledger.genesis.init_hash:
-                return await self._list_initial_weights_parts(message)
+                async with self._limit_threads(peer_id):
+                    return await self._offload(self._read_part, message)
             case GetPartHashes():
-                return await self._offload(self._list_parts, message)
+                async with self._limit_threads(peer_id):
+                    return await self._list_parts(message.hash)
             case Hello():
                 return self._welcome(peer_id, message)
             case GetGenesis() if message.run_id != self._ledger.run_id:
@@ -128,13 +139,14 @@ class Service:
             return Refusal(reason="identity", text="the key in the Hello message differs from the connection's key")
         neighbors = self._peers.sample(NUM_WELCOME_PEERS, exclude=peer_id)
         admin_node = self._peers.get(self._ledger.manifest.body.admin_node)
-        if admin_node is not None and self._ledger.genesis.guest_slots:  # Guests must be able to find this node.
-            neighbors.append(admin_node.address)
-        self._peers.add(to_peer_address(hello.address))
+        admin_address = None if admin_node is None else admin_node.own_address
+        if admin_address is not None and self._ledger.genesis.guest_slots:  # Guests must be able to find that node.
+            neighbors.append(admin_address)
         self._peers.record_greeting(peer_id, hello, hello.run_id)
         own = self._gossip.make_hello()
         return Welcome(
             peers=tuple(map(to_peer_info, neighbors)),
+            address=own.address,
             name=own.name,
             software=own.software,
             is_training=own.is_training,
@@ -151,26 +163,26 @@ class Service:
         except BlobMissing:
             return _refuse_missing(request.hash)
 
-    async def _list_initial_weights_parts(self, request: GetPartHashes) -> Message:
-        async with self._initial_weights_lock:  # Hash gigabytes only once, however many peers ask.
-            if not isinstance(self._initial_weights_parts, PartHashes):
-                self._initial_weights_parts = await self._offload(self._list_parts, request)
-        return self._initial_weights_parts
-
-    def _list_parts(self, request: GetPartHashes) -> Message:
-        """Return the hashes of a blob's parts. Recent results are cached to avoid reading the blob again."""
-        part_list = self._part_lists.get(request.hash)
-        if part_list is not None:
+    async def _list_parts(self, digest: bytes) -> Message:
+        """Return the hashes of a blob's parts. A large blob is hashed only once, however many peers ask."""
+        async with self._hashing_locks.setdefault(digest, asyncio.Lock()):
+            part_list = self._part_lists.get(digest)
+            if part_list is not None:
+                return part_list
+            try:
+                part_list = await self._offload(self._hash_parts, digest)
+            except BlobMissing:
+                return _refuse_missing(digest)
+            if len(part_list.hashes) > 1:
+                self._cache_part_list(digest, part_list)
             return part_list
-        try:
-            part_list = self._hash_parts(request.hash)
-        except BlobMissing:
-            return _refuse_missing(request.hash)
-        self._part_lists[request.hash] = part_list
-        while len(self._part_lists) > MAX_PART_LISTS:
-            oldest = next(iter(self._part_lists))
-            self._part_lists.pop(oldest, None)
-        return part_list
+
+    def _cache_part_list(self, digest: bytes, part_list: PartHashes) -> None:
+        self._part_lists[digest] = part_list
+        self._num_cached_hashes += len(part_list.hashes)
+        while self._num_cached_hashes > MAX_CACHED_PART_HASHES:
+            oldest = self._part_lists.pop(next(iter(self._part_lists)))
+            self._num_cached_hashes -= len(oldest.hashes)
 
     def _hash_parts(self, digest: bytes) -> PartHashes:
         blobs = self._ledger.store.blobs

@@ -8,7 +8,8 @@ A small blob is downloaded in one request. A blob larger than `PART_BYTES` is do
 2. The parts are downloaded from one group. A peer that sends a part with the wrong hash is dropped, and the part is
    requested from another peer.
 3. The assembled blob is checked against its hash. If it does not match, the part list was forged, so the whole group is
-   dropped and the next group is tried.
+   dropped and the next group is tried. A forged list thus wastes a whole download, so groups with a *trusted* source,
+   such as a member, come first.
 
 Verified parts are kept in a `PartCache`, so an interrupted download resumes where it stopped.
 
@@ -32,7 +33,7 @@ from spikemesh.swarm.codec import PART_BYTES, BlobPart, GetBlob, GetPartHashes, 
 from spikemesh.swarm.node.clock import Offload
 from spikemesh.swarm.node.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S, call_peer
 from spikemesh.swarm.node.storage import BlobStorage
-from spikemesh.swarm.transport import PeerAddress, Transport
+from spikemesh.swarm.transport import MemberCheck, PeerAddress, Transport
 from spikemesh.utils.files.scratch import Blob, Scratch
 
 Result = TypeVar("Result")
@@ -194,6 +195,7 @@ async def fetch_blob(
     cache: PartCache | None = None,
     downlink: Downlink | None = None,
     folder: Path | None = None,
+    is_trusted: MemberCheck = lambda peer_id: False,
 ) -> Blob:
     """Download a blob from peers and verify its hash.
 
@@ -205,6 +207,7 @@ async def fetch_blob(
         cache: Keeps the parts of a large blob, so that a later call can resume the download.
         downlink: The speed estimate and the list of slow peers, shared between downloads.
         folder: Where a large blob is assembled (see `Scratch`).
+        is_trusted: Returns whether a source's part list is preferred to those of other sources.
 
     Raises:
         PeerUnreachable: No source delivered the blob.
@@ -213,7 +216,7 @@ async def fetch_blob(
     if num_bytes > PART_BYTES:
         cache = cache or MemoryPartCache(max_bytes=0)  # It keeps nothing.
         download = _MultipartDownload(transport, digest, num_bytes, cache, errors, folder)
-        data = await download.fetch(sources)
+        data = await download.fetch(sources, is_trusted)
     else:
         data = await _fetch_small(transport, digest, num_bytes, sources, errors, downlink or Downlink())
     if data is not None:
@@ -319,23 +322,30 @@ class _MultipartDownload:
         self._errors = errors
         self._buffer = Scratch(num_bytes, folder)
 
-    async def fetch(self, sources: Sequence[PeerAddress]) -> Blob | None:
+    async def fetch(self, sources: Sequence[PeerAddress], is_trusted: MemberCheck) -> Blob | None:
         """Return the blob, or return None after appending the reasons for the failure to `errors`.
 
         The download starts with the sources whose part lists arrive first, without waiting for slower sources.
+        But a list that no trusted source has sent is used only once every trusted source has answered or failed.
         """
         pending = {asyncio.create_task(self._fetch_part_hashes(peer)): peer for peer in sources}
+        groups: dict[tuple[bytes, ...], list[PeerAddress]] = {}
+
+        def has_trusted(peers: Iterable[PeerAddress]) -> bool:
+            return any(is_trusted(peer.id) for peer in peers)
+
         try:
-            while pending:
-                groups: dict[tuple[bytes, ...], list[PeerAddress]] = {}
+            while pending or groups:
+                best = max(groups, key=lambda hashes: (has_trusted(groups[hashes]), len(groups[hashes])), default=None)
+                if best is not None and (has_trusted(groups[best]) or not has_trusted(pending.values())):
+                    if await self._fetch_from_group(best, groups.pop(best)):
+                        return self._buffer.view(0, self._num_bytes)
+                    continue
                 for task in await wait_for_batch(pending):
                     peer = pending.pop(task)
                     hashes = task.result()
                     if hashes is not None:
                         groups.setdefault(hashes, []).append(peer)
-                for hashes in sorted(groups, key=lambda hashes: -len(groups[hashes])):  # The largest group comes first.
-                    if await self._fetch_from_group(hashes, groups[hashes]):
-                        return self._buffer.view(0, self._num_bytes)
             return None
         finally:
             for task in pending:

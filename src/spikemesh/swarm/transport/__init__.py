@@ -5,27 +5,25 @@ object store. `RateLimiter` caps the upload rate.
 """
 
 from spikemesh.swarm.transport.base import (
-    ActiveMemberCheck,
     Handler,
     Limits,
+    MemberCheck,
     PeerAddress,
     Route,
     Transport,
     TransportStatistics,
-    no_active_members,
 )
 from spikemesh.swarm.transport.rate_limit import RateLimiter
 from spikemesh.swarm.transport.slots import FairSlots
 
 __all__ = [
-    "ActiveMemberCheck",
     "FairSlots",
     "Handler",
     "Limits",
+    "MemberCheck",
     "PeerAddress",
     "RateLimiter",
     "Route",
     "Transport",
     "TransportStatistics",
-    "no_active_members",
 ]

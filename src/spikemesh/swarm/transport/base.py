@@ -33,16 +33,16 @@ Handler = Callable[[bytes, bytes], Awaitable[bytes]]
 """`await handler(peer_id, request)` returns the reply. Its exceptions are logged locally and not sent to the peer."""
 
 
-ActiveMemberCheck = Callable[[bytes], bool]
-"""Return whether a peer ID belongs to an active member.
+MemberCheck = Callable[[bytes], bool]
+"""Return whether a peer ID belongs to a member. It is asked for each request, so a ban takes effect at once.
 
-A share of a node's connections and request capacity is reserved for active members.
+A share of a node's connections, memory and upload is reserved for members.
 """
 
 
-def no_active_members(_peer_id: bytes) -> bool:
-    """Treat no peer as an active member. This is the default `ActiveMemberCheck`."""
-    return False
+def assume_member(_peer_id: bytes) -> bool:
+    """Treat all peers alike, as members. This is the default `MemberCheck`."""
+    return True
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,8 +71,8 @@ class PeerAddress:
 class Limits:
     """Upper bounds on the connections, concurrent requests and time that peers can take up on this node.
 
-    Large requests (over 64 KiB) use at most `max_requests * max_request_bytes` of memory in total. In addition, each
-    connection can hold up to `max_requests_per_peer` small requests in memory. Replies take additional memory.
+    The large requests (over 64 KiB) of members use at most `max_requests * max_request_bytes` of memory in total. Their
+    small requests and the replies take additional memory.
     """
 
     max_request_bytes: int = 16 << 20
@@ -80,6 +80,8 @@ class Limits:
     max_requests_per_peer: int = 8
     max_connections: int = 128
     max_connections_per_peer: int = 4
+    max_non_member_bytes: int = 64 << 20
+    """Total size of the requests from non-members, and of the replies to them, that are in progress."""
     receive_timeout_s: float = 30.0
     """Time that a peer has to finish sending a request. The peer gets this much time again to read the reply."""
     handler_timeout_s: float = 60.0

@@ -5,6 +5,9 @@ request must abort (*reset*) the stream. If that side merely discarded the strea
 that the stream had ended normally.
 
 The number of concurrent requests is limited. A request waits until one of a fixed number of *slots* is free.
+
+iroh grants every peer 200 streams with a buffer of 1.25 MB each during the handshake, and cannot take them back. A
+connection therefore leaves nothing from a non-member unread: it reads the data at once, or discards it.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 from spikemesh.swarm.transport.base import (
@@ -25,14 +29,14 @@ from spikemesh.swarm.transport.base import (
 )
 from spikemesh.swarm.transport.binding import IROH_ERRORS
 from spikemesh.swarm.transport.inflight import retrieve_exception
-from spikemesh.swarm.transport.rate_limit import STEP_BYTES, RateLimiter
 from spikemesh.swarm.transport.serving import Dispatcher
+from spikemesh.swarm.transport.uplink import MAX_IO_BYTES, Uplink
 
-MAX_IO_BYTES = 4 << 20
-"""The maximum number of bytes passed between Python and iroh in one call."""
+STREAM_BYTES = 32 << 10
+"""The memory that is counted for each open request of a non-member, in addition to its data."""
 
 RECEIVE_WINDOW_BYTES = 16 << 20
-"""The maximum number of unread bytes that iroh buffers per connection.
+"""The number of unread bytes per connection that iroh is asked to buffer.
 
 Each stream can buffer 1.25 MB, and this limit leaves room for all streams at once (eight by default). With a smaller
 limit, requests that are waiting for a slot could fill the connection's buffer and stall the request being read.
@@ -47,22 +51,6 @@ class WireBytes(NamedTuple):
 
     sent: int
     received: int
-
-
-async def write_frame(
-    stream: Any, kind: FrameKind, body: bytes, limiter: RateLimiter, on_send: Callable[[], None] = lambda: None
-) -> None:
-    """Write one frame at the permitted rate and finish the stream. `on_send` is called before each piece is sent."""
-    piece_bytes = STEP_BYTES if limiter.is_limited else MAX_IO_BYTES
-    piece = HEADER.pack(kind, len(body)) + body[:piece_bytes]
-    end = piece_bytes
-    while piece:
-        await limiter.acquire(len(piece))
-        on_send()
-        await stream.write_all(piece)
-        piece = body[end : end + piece_bytes]
-        end += piece_bytes
-    await stream.finish()
 
 
 async def read_header(stream: Any) -> tuple[int, int]:
@@ -83,11 +71,11 @@ async def read_body(stream: Any, num_bytes: int) -> bytes:
 class Connection:
     """An iroh connection together with its outgoing and incoming requests."""
 
-    def __init__(self, quic: Any, limits: Limits, limiter: RateLimiter) -> None:
+    def __init__(self, quic: Any, limits: Limits, uplink: Uplink) -> None:
         self._quic = quic
         self.peer_id: bytes = quic.remote_id().to_bytes()
         self._limits = limits
-        self._limiter = limiter
+        self._uplink = uplink
         self._handler_tasks: set[asyncio.Task[None]] = set()
         self._reset_tasks: set[asyncio.Task[None]] = set()
         self._request_slots = asyncio.Semaphore(limits.max_requests_per_peer)
@@ -174,12 +162,8 @@ class Connection:
         self, stream: Any, peer: PeerAddress, message: bytes, max_reply_bytes: int, on_send: Callable[[], None]
     ) -> bytes:
         """Write the request while reading the reply, so that an early rejection is seen before the upload ends."""
-
-        async def write() -> None:
-            async with self._limiter.lock_for(len(message)):
-                await write_frame(stream.send(), FrameKind.REQUEST, message, self._limiter, on_send)
-
-        write_task = asyncio.ensure_future(write())
+        write = self._uplink.write_frame(stream.send(), self.peer_id, FrameKind.REQUEST, message, on_send)
+        write_task = asyncio.ensure_future(write)
         write_task.add_done_callback(retrieve_exception)
         done = False
         try:
@@ -203,6 +187,7 @@ class Connection:
 
     async def serve(self, dispatcher: Dispatcher) -> None:
         """Serve the peer's requests until the connection ends."""
+        guards = [asyncio.ensure_future(self._refuse_one_way_streams()), asyncio.ensure_future(self._discard_pings())]
         try:
             while True:
                 stream = await self._quic.accept_bi()
@@ -213,14 +198,31 @@ class Connection:
         except IROH_ERRORS:
             pass
         finally:
-            for task in [*self._handler_tasks]:
+            for task in [*guards, *self._handler_tasks]:
                 task.cancel()
-            await asyncio.gather(*self._handler_tasks, *self._reset_tasks, return_exceptions=True)
+            await asyncio.gather(*guards, *self._handler_tasks, *self._reset_tasks, return_exceptions=True)
+
+    async def _refuse_one_way_streams(self) -> None:
+        with suppress(*IROH_ERRORS):
+            await self._quic.accept_uni()
+            self.close(b"unexpected stream")
+
+    async def _discard_pings(self) -> None:
+        with suppress(*IROH_ERRORS):
+            while await self._quic.read_datagram() == b"":
+                pass
+            self.close(b"unexpected datagram")
 
     async def _serve_stream(self, stream: Any, dispatcher: Dispatcher) -> None:
         """Read one request from `stream` and reply to it. Abort the stream if the request is malformed or stalls."""
+        task = asyncio.current_task()
+        assert task is not None
+        charge = partial(dispatcher.non_member_memory.charge, self.peer_id, task)
+        is_member = dispatcher.is_member(self.peer_id)
         done = False
         try:
+            if not is_member:
+                charge(STREAM_BYTES)
             async with asyncio.timeout(self._limits.receive_timeout_s):
                 kind, num_bytes = await read_header(stream.recv())
             if kind != FrameKind.REQUEST:
@@ -228,20 +230,45 @@ class Connection:
             if num_bytes > self._limits.max_request_bytes:
                 await self._refuse_too_large(stream)
                 done = True
+            elif is_member:
+                done = await self._serve_member(stream, num_bytes, dispatcher)
             else:
-                is_small = num_bytes <= SMALL_MESSAGE_BYTES
-                read_slot = nullcontext() if is_small else dispatcher.read_slots.slot(self.peer_id)
-                async with read_slot:
-                    async with asyncio.timeout(self._limits.receive_timeout_s):
-                        request = await read_body(stream.recv(), num_bytes)
-                    async with dispatcher.handler_slots.slot(self.peer_id):
-                        done = await self._reply(stream, request, dispatcher)
+                done = await self._serve_non_member(stream, num_bytes, dispatcher, charge)
         except (TimeoutError, *IROH_ERRORS):
             return
         finally:
             self.last_used_s = asyncio.get_running_loop().time()
+            dispatcher.non_member_memory.release(self.peer_id, task)
             if not done:
                 self._abort(stream)
+
+    async def _serve_member(self, stream: Any, num_bytes: int, dispatcher: Dispatcher) -> bool:
+        is_small = num_bytes <= SMALL_MESSAGE_BYTES
+        async with nullcontext() if is_small else dispatcher.read_slots.slot(self.peer_id):
+            async with asyncio.timeout(self._limits.receive_timeout_s):
+                request = await read_body(stream.recv(), num_bytes)
+            async with dispatcher.handler_slots.slot(self.peer_id):
+                reply = await self._handle(stream, request, dispatcher)
+                if reply is None:
+                    return False
+                await self._send_reply(stream, *reply)
+        return True
+
+    async def _serve_non_member(
+        self, stream: Any, num_bytes: int, dispatcher: Dispatcher, charge: Callable[[int], None]
+    ) -> bool:
+        charge(num_bytes)
+        async with asyncio.timeout(self._limits.receive_timeout_s):
+            request = await read_body(stream.recv(), num_bytes)
+            await stream.recv().read_to_end(0)  # Further bytes would stay in iroh's buffer, so they are an error.
+        async with dispatcher.handler_slots.slot(self.peer_id):
+            reply = await self._handle(stream, request, dispatcher)
+        if reply is None:
+            return False
+        kind, body = reply
+        charge(len(body))
+        await self._send_reply(stream, kind, body)
+        return True
 
     async def _refuse_too_large(self, stream: Any) -> None:
         """Tell the peer the largest request size that this node accepts, and stop its upload."""
@@ -249,11 +276,10 @@ class Connection:
         await stream.send().finish()
         await stream.recv().stop(STREAM_ABORTED)
 
-    async def _reply(self, stream: Any, request: bytes, dispatcher: Dispatcher) -> bool:
-        """Run the handler and send its reply. If the peer aborts first, cancel the handler and return False."""
-        send_stream = stream.send()
+    async def _handle(self, stream: Any, request: bytes, dispatcher: Dispatcher) -> tuple[FrameKind, bytes] | None:
+        """Run the handler and return its reply. If the peer aborts first, cancel the handler and return None."""
         handler_task = asyncio.ensure_future(dispatcher.dispatch(self.peer_id, request))
-        peer_aborted = asyncio.ensure_future(send_stream.stopped())
+        peer_aborted = asyncio.ensure_future(stream.send().stopped())
         peer_aborted.add_done_callback(retrieve_exception)
         try:
             await asyncio.wait({handler_task, peer_aborted}, return_when=asyncio.FIRST_COMPLETED)
@@ -262,12 +288,17 @@ class Connection:
             if not handler_task.done():
                 handler_task.cancel()
             await asyncio.wait({handler_task, peer_aborted})
-        if handler_task.cancelled():
-            return False
-        kind, reply = handler_task.result()
-        async with self._limiter.lock_for(len(reply)), asyncio.timeout(self._limits.receive_timeout_s):
-            await write_frame(send_stream, kind, reply, self._limiter)
-        return True
+        return None if handler_task.cancelled() else handler_task.result()
+
+    async def _send_reply(self, stream: Any, kind: FrameKind, body: bytes) -> None:
+        """Send a reply. The peer's time to read it starts with the first piece, after any wait for a turn."""
+        async with asyncio.timeout(None) as deadline:
+
+            def start_deadline() -> None:
+                if deadline.when() is None:
+                    deadline.reschedule(asyncio.get_running_loop().time() + self._limits.receive_timeout_s)
+
+            await self._uplink.write_frame(stream.send(), self.peer_id, kind, body, start_deadline)
 
 
 async def _reset(stream: Any, write_task: asyncio.Future[None] | None) -> None:
@@ -281,9 +312,9 @@ async def _reset(stream: Any, write_task: asyncio.Future[None] | None) -> None:
             continue
 
 
-async def accept_connection(incoming: Any, limits: Limits, limiter: RateLimiter, timeout_s: float) -> Connection:
+async def accept_connection(incoming: Any, limits: Limits, uplink: Uplink, timeout_s: float) -> Connection:
     """Complete the handshake of an incoming connection. This may raise `TimeoutError` or one of `IROH_ERRORS`."""
     async with asyncio.timeout(timeout_s):
         handshake = await incoming.accept()
         quic = await handshake.connect()
-        return Connection(quic, limits, limiter)
+        return Connection(quic, limits, uplink)

@@ -11,7 +11,7 @@ from spikemesh.errors import PeerUnreachable
 T = TypeVar("T")
 
 
-def retrieve_exception(task: asyncio.Task[Any]) -> None:
+def retrieve_exception(task: asyncio.Future[Any]) -> None:
     """Mark a task's exception as retrieved, so that asyncio does not log a warning when nobody awaits the task."""
     if not task.cancelled():
         task.exception()

@@ -19,13 +19,13 @@ from typing import Any
 
 from spikemesh.errors import PeerUnreachable
 from spikemesh.swarm.transport.base import (
-    ActiveMemberCheck,
     Handler,
     Limits,
+    MemberCheck,
     PeerAddress,
     TransportStatistics,
+    assume_member,
     check_request,
-    no_active_members,
 )
 from spikemesh.swarm.transport.binding import IROH_ERRORS, speed_up_writes
 from spikemesh.swarm.transport.connection import Connection, WireBytes, accept_connection
@@ -36,6 +36,7 @@ from spikemesh.swarm.transport.pool import ConnectionPool
 from spikemesh.swarm.transport.rate_limit import RateLimiter
 from spikemesh.swarm.transport.relays import normalize_urls
 from spikemesh.swarm.transport.serving import Dispatcher
+from spikemesh.swarm.transport.uplink import Uplink
 
 speed_up_writes()
 
@@ -62,8 +63,7 @@ class P2PTransport:
         contacts: The IDs of the peers from a ticket or an earlier start. Like members, they are sought on all relays.
         dial_timeout_s: The time allowed for establishing a connection.
         limits: Bounds on the resources that peers can consume.
-        is_active_member: Returns whether a peer is an active member. Part of the capacity in `limits` is
-            reserved for such peers.
+        is_member: Returns whether a peer is a member. Part of the capacity in `limits` is reserved for members.
         limiter: Caps the upload rate. The default is unlimited.
     """
 
@@ -77,7 +77,7 @@ class P2PTransport:
         contacts: Collection[bytes] = (),
         dial_timeout_s: float = 5.0,
         limits: Limits | None = None,
-        is_active_member: ActiveMemberCheck = no_active_members,
+        is_member: MemberCheck = assume_member,
         limiter: RateLimiter | None = None,
     ) -> None:
         if len(secret_key) != 32:
@@ -86,15 +86,14 @@ class P2PTransport:
         self._bind = bind
         self._last_port = last_port
         self._dialer = Dialer(
-            normalize_urls(relay_urls), lambda peer_id: peer_id in contacts or is_active_member(peer_id), dial_timeout_s
+            normalize_urls(relay_urls), lambda peer_id: peer_id in contacts or is_member(peer_id), dial_timeout_s
         )
         self._limits = limits or Limits()
-        self._is_active_member = is_active_member
-        self._limiter = limiter or RateLimiter()
-        self._pool = ConnectionPool(self._limits, self._register, limiter=self._limiter, dialer=self._dialer)
+        self._is_member = is_member
+        self._uplink = Uplink(limiter or RateLimiter(), is_member)
+        self._pool = ConnectionPool(self._limits, self._register, uplink=self._uplink, dialer=self._dialer)
         self._requests = InFlightRequests()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._num_handshakes = 0
         self._wire_bytes = WireBytes(sent=0, received=0)
         self._endpoint: Any = None
         self._final_address: PeerAddress | None = None
@@ -127,14 +126,15 @@ class P2PTransport:
             host, _, _ = self._bind.rpartition(":")
             self._dialer.scout = await bind_endpoint(f"{host}:0", 0, secrets.token_bytes(32), ())
             self._spawn(refuse_all(self._dialer.scout))
-        self._dispatcher = Dispatcher(handler, self._limits, self._is_active_member)
+        self._dispatcher = Dispatcher(handler, self._limits, self._is_member)
         self._spawn(self._accept())
         self._spawn(self._close_idle())
 
-    def _spawn(self, work: Any) -> None:
-        task = asyncio.ensure_future(work)
+    def _spawn(self, work: Any) -> asyncio.Task[None]:
+        task: asyncio.Task[None] = asyncio.ensure_future(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
     async def request(self, peer: PeerAddress, message: bytes, *, timeout_s: float, max_reply_bytes: int) -> bytes:
         check_request(message, timeout_s, max_reply_bytes)
@@ -186,7 +186,7 @@ class P2PTransport:
             connection.close(b"closed")
             return
         self._pool.add(connection)
-        self._pool.evict_excess(self._is_active_member)
+        self._pool.evict_excess(self._is_member)
         self._spawn(self._serve_until_closed(connection))
 
     async def _serve_until_closed(self, connection: Connection) -> None:
@@ -197,22 +197,22 @@ class P2PTransport:
             self._pool.remove(connection, b"closed")
 
     async def _accept(self) -> None:
-        """Accept incoming connections, and refuse them while too many handshakes are in progress."""
+        """Accept incoming connections.
+
+        If too many handshakes are in progress, the oldest is given up. A peer's key is unknown until its handshake
+        ends, so refusing the newest would let anyone lock out the members with handshakes that never end.
+        """
+        handshakes: list[asyncio.Task[None]] = []
         while (incoming := await self._endpoint.accept_next()) is not None:
-            if self._num_handshakes >= self._limits.max_connections:
-                with suppress(*IROH_ERRORS):
-                    await incoming.refuse()
-            else:
-                self._num_handshakes += 1
-                self._spawn(self._finish_handshake(incoming))
+            handshakes = [handshake for handshake in handshakes if not handshake.done()]
+            if len(handshakes) >= self._limits.max_connections:
+                handshakes.pop(0).cancel()
+            handshakes.append(self._spawn(self._finish_handshake(incoming)))
 
     async def _finish_handshake(self, incoming: Any) -> None:
-        try:
-            with suppress(TimeoutError, *IROH_ERRORS):
-                connection = await accept_connection(incoming, self._limits, self._limiter, self._dialer.timeout_s)
-                self._register(connection)
-        finally:
-            self._num_handshakes -= 1
+        with suppress(TimeoutError, *IROH_ERRORS):
+            connection = await accept_connection(incoming, self._limits, self._uplink, self._dialer.timeout_s)
+            self._register(connection)
 
     async def _close_idle(self) -> None:
         while True:

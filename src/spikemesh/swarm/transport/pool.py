@@ -9,12 +9,12 @@ import asyncio
 from collections.abc import Callable
 
 from spikemesh.errors import PeerUnreachable
-from spikemesh.swarm.transport.base import ActiveMemberCheck, Limits, PeerAddress, Route
+from spikemesh.swarm.transport.base import Limits, MemberCheck, PeerAddress, Route
 from spikemesh.swarm.transport.binding import IROH_ERRORS
 from spikemesh.swarm.transport.connection import Connection, WireBytes
 from spikemesh.swarm.transport.dialing import Dialer
 from spikemesh.swarm.transport.inflight import retrieve_exception
-from spikemesh.swarm.transport.rate_limit import RateLimiter
+from spikemesh.swarm.transport.uplink import Uplink
 
 
 class SharedDial:
@@ -59,12 +59,12 @@ class ConnectionPool:
         limits: Limits,
         on_connect: Callable[[Connection], None],
         *,
-        limiter: RateLimiter,
+        uplink: Uplink,
         dialer: Dialer,
     ) -> None:
         self._dialer = dialer
         self._limits = limits
-        self._limiter = limiter
+        self._uplink = uplink
         self._on_connect = on_connect
         self._connections: dict[bytes, list[Connection]] = {}
         self._dials: dict[bytes, SharedDial] = {}
@@ -111,16 +111,16 @@ class ConnectionPool:
         for old in connections[: -self._limits.max_connections_per_peer]:
             self.remove(old, b"too many connections")
 
-    def evict_excess(self, is_active_member: ActiveMemberCheck) -> None:
+    def evict_excess(self, is_member: MemberCheck) -> None:
         """Close the oldest connections until the pool is within its limit.
 
         While other peers hold more than a third of the connections, this closes only their connections, so that a
-        flood of new peers cannot push out all active members. Once other peers hold a third or less, this closes the
-        oldest connection of any peer, so that active members cannot lock out new peers.
+        flood of new peers cannot push out all members. Once other peers hold a third or less, this closes the
+        oldest connection of any peer, so that members cannot lock out new peers.
         """
         while len(self) > self._limits.max_connections:
             connections = sorted(self.all(), key=lambda connection: connection.opened_s)
-            others = [connection for connection in connections if not is_active_member(connection.peer_id)]
+            others = [connection for connection in connections if not is_member(connection.peer_id)]
             candidates = others if 3 * len(others) > len(connections) else connections
             self.remove(candidates[0], b"too many connections")
 
@@ -181,7 +181,7 @@ class ConnectionPool:
     async def _connect(self, peer: PeerAddress, relay_urls: list[str]) -> Connection:
         quic = await self._dialer.connect(peer, relay_urls)
         try:
-            connection = Connection(quic, self._limits, self._limiter)
+            connection = Connection(quic, self._limits, self._uplink)
         except IROH_ERRORS as error:
             raise PeerUnreachable(f"peer {peer} closed the connection") from error
         self._on_connect(connection)

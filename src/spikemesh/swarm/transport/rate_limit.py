@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from contextlib import AbstractAsyncContextManager, nullcontext
-
-from spikemesh.swarm.transport.base import SMALL_MESSAGE_BYTES
 
 MIN_MBIT = 0.5
 """The lowest allowed limit in Mbit/s. At lower rates, peers would time out while downloading from this node."""
@@ -32,9 +29,8 @@ class RateLimiter:
     """Limits the rate of message bytes. QUIC overhead and retransmissions add a few percent to the actual traffic."""
 
     def __init__(self, bytes_per_s: float = math.inf) -> None:
-        self._bytes_per_s = bytes_per_s
+        self.bytes_per_s = bytes_per_s
         self._ready_at_s = -math.inf
-        self._large_message_lock = asyncio.Lock()
 
     @classmethod
     def from_mbit(cls, mbit: float) -> RateLimiter:
@@ -43,21 +39,13 @@ class RateLimiter:
 
     @property
     def is_limited(self) -> bool:
-        return self._bytes_per_s < math.inf
-
-    def lock_for(self, num_bytes: int) -> AbstractAsyncContextManager[None]:
-        """Return a context manager to hold while sending a message of `num_bytes`.
-
-        Under a rate limit, large messages are sent one at a time. If they shared the bandwidth, each would take longer,
-        and all of them could time out. The context manager does nothing if the message is small or there is no limit.
-        """
-        return self._large_message_lock if self.is_limited and num_bytes > SMALL_MESSAGE_BYTES else nullcontext()
+        return self.bytes_per_s < math.inf
 
     async def acquire(self, num_bytes: int) -> None:
         """Wait until `num_bytes` may be sent. Callers are served in order."""
         if self.is_limited:
             now_s = asyncio.get_running_loop().time()
-            self._ready_at_s = max(self._ready_at_s, now_s - BURST_S) + num_bytes / self._bytes_per_s
+            self._ready_at_s = max(self._ready_at_s, now_s - BURST_S) + num_bytes / self.bytes_per_s
             await asyncio.sleep(self._ready_at_s - now_s)
 
     async def acquire_in_steps(self, num_bytes: int) -> None:

@@ -7,8 +7,9 @@ import logging
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from typing import Any
 
-from spikemesh.swarm.transport.base import ActiveMemberCheck, FrameKind, Handler, Limits, no_active_members
+from spikemesh.swarm.transport.base import FrameKind, Handler, Limits, MemberCheck, assume_member
 from spikemesh.swarm.transport.slots import FairSlots
 
 log = logging.getLogger("spikemesh.swarm.transport")
@@ -17,13 +18,13 @@ log = logging.getLogger("spikemesh.swarm.transport")
 class PeerSlots:
     """Limits concurrent work both in total and per peer. Each unit of work holds one slot.
 
-    Some slots are reserved for active members, as decided by `is_active_member`. See `FairSlots`.
+    Some slots are reserved for members, as decided by `is_member`. See `FairSlots`.
     """
 
-    def __init__(self, max_total: int, max_per_peer: int, is_active_member: ActiveMemberCheck) -> None:
+    def __init__(self, max_total: int, max_per_peer: int, is_member: MemberCheck) -> None:
         self._slots = FairSlots(max_total)
         self._max_per_peer = max_per_peer
-        self._is_active_member = is_active_member
+        self._is_member = is_member
         self._per_peer: dict[bytes, asyncio.Semaphore] = {}
         self._num_users: Counter[bytes] = Counter()
         self.num_taken = 0
@@ -38,7 +39,7 @@ class PeerSlots:
         peer_semaphore = self._per_peer.setdefault(peer, asyncio.Semaphore(self._max_per_peer))
         self._num_users[peer] += 1
         try:
-            async with peer_semaphore, self._slots.slot(is_active_member=self._is_active_member(peer)):
+            async with peer_semaphore, self._slots.slot(has_priority=self._is_member(peer)):
                 self.num_taken += 1
                 try:
                     yield
@@ -50,21 +51,56 @@ class PeerSlots:
                 del self._num_users[peer], self._per_peer[peer]
 
 
+class MemoryBudget:
+    """Bounds the memory of requests in progress by canceling some of them.
+
+    Nobody waits for memory, because a peer that never finishes its request or never reads the reply could then block
+    everyone else. The peer that holds the most loses its newest request instead. A greeting is small, so it gets
+    through.
+    """
+
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
+        self._held: dict[bytes, dict[asyncio.Task[Any], int]] = {}  # By peer, and then by request, oldest first.
+        self.num_bytes = 0
+
+    def charge(self, peer: bytes, task: asyncio.Task[Any], num_bytes: int) -> None:
+        """Count `num_bytes` more for the request that `task` serves. This may cancel `task` itself."""
+        requests = self._held.setdefault(peer, {})
+        requests[task] = requests.get(task, 0) + num_bytes
+        self.num_bytes += num_bytes
+        while self.num_bytes > self._max_bytes:
+            greediest = max(self._held, key=lambda other: sum(self._held[other].values()))
+            newest = next(reversed(self._held[greediest]))
+            self.release(greediest, newest)
+            newest.cancel()
+
+    def release(self, peer: bytes, task: asyncio.Task[Any]) -> None:
+        """Stop counting a request. Do nothing if it is not counted."""
+        requests = self._held.get(peer, {})
+        self.num_bytes -= requests.pop(task, 0)
+        if not requests:
+            self._held.pop(peer, None)
+
+
 class Dispatcher:
     """Passes incoming requests to the handler and holds the slots that limit their concurrency.
 
-    A large request (over 64 KiB) holds one of the `read_slots` while it is received and handled, which bounds memory
-    use. Every request, large or small, takes one of the `handler_slots` once it has been received completely. A peer
-    that uploads slowly therefore occupies no handler slot and cannot delay small requests.
+    A member's large request (over 64 KiB) holds one of the `read_slots` while it is received and handled, which bounds
+    memory use. Every request takes one of the `handler_slots` once it has been received completely. A peer that uploads
+    slowly therefore occupies no handler slot and cannot delay small requests.
+
+    A non-member holds no slot while it sends or reads, because every member is a non-member until its greeting has been
+    handled. `non_member_memory` bounds its requests and their replies instead.
     """
 
-    def __init__(
-        self, handler: Handler, limits: Limits, is_active_member: ActiveMemberCheck = no_active_members
-    ) -> None:
+    def __init__(self, handler: Handler, limits: Limits, is_member: MemberCheck = assume_member) -> None:
         self._handler = handler
         self._limits = limits
-        self.read_slots = PeerSlots(limits.max_requests, limits.max_requests_per_peer, is_active_member)
-        self.handler_slots = PeerSlots(limits.max_requests, limits.max_requests_per_peer, is_active_member)
+        self.is_member = is_member
+        self.non_member_memory = MemoryBudget(limits.max_non_member_bytes)
+        self.read_slots = PeerSlots(limits.max_requests, limits.max_requests_per_peer, is_member)
+        self.handler_slots = PeerSlots(limits.max_requests, limits.max_requests_per_peer, is_member)
 
     async def dispatch(self, peer: bytes, request: bytes) -> tuple[FrameKind, bytes]:
         """Return `(REPLY, reply)`, or `(FAILED, b"")` if the handler fails. The error is only logged locally."""

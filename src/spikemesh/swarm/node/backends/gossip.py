@@ -7,8 +7,7 @@ with a random peer: the two compare all of their records and exchange what is mi
 reconciliation are an *exchange* of messages with one peer, as defined in `crdt.sync`. See Demers et al., "Epidemic
 algorithms for replicated database maintenance" (1987).
 
-Active members get priority over other peers, because an attacker can create any number of identities that contribute
-nothing.
+Members get priority over other peers, because an attacker can create any number of identities.
 """
 
 from __future__ import annotations
@@ -38,11 +37,11 @@ GREET_PROBABILITY = 0.5
 DISCOVERY_PROBABILITY = 0.25
 """Chance per period of also greeting a peer that is not yet known to be reachable."""
 
-MIN_ACTIVE_MEMBERS = 2
-"""An active member includes at least this many other active members in each push's recipients, if it knows enough."""
+MIN_MEMBERS = 2
+"""A member includes at least this many other members in each push's recipients, if it knows enough."""
 
-ACTIVE_MEMBER_PROBABILITY = 0.5
-"""Chance that an active member picks its reconciliation partner from the other active members instead of all peers."""
+MEMBER_PROBABILITY = 0.5
+"""Chance that a member picks its reconciliation partner from the other members instead of all peers."""
 
 REDIAL_TIMEOUT_S = 2.0
 """Timeout for greeting a peer that has stopped responding.
@@ -96,7 +95,7 @@ class GossipBackend:
         self._ledger = context.ledger
         self._admission = context.admission
         self._clock = context.clock
-        self._own_id = context.identity.id
+        self._context = context
         self._offload = context.offload
         self._catch_up = context.catch_up
         self._config = config
@@ -162,29 +161,24 @@ class GossipBackend:
                 records = () if self._has_new_manifest else self._new_records[:MAX_PUSHED_RECORDS]
                 self._new_records = []
                 self._has_new_manifest = False
-                for peer in self._pick_peers(self._config.fanout, MIN_ACTIVE_MEMBERS):
+                for peer in self._pick_peers(self._config.fanout, MIN_MEMBERS):
                     exchanges.create_task(self.exchange(peer, records))
 
-    def _pick_peers(self, count: int, min_active_members: int) -> list[Peer]:
+    def _pick_peers(self, count: int, min_members: int) -> list[Peer]:
         """Pick up to `count` random peers.
 
-        If this node is an active member, the result includes at least `min_active_members` other active members,
-        provided that enough are known. Without this rule, an attacker's fake identities could make up the whole sample.
-        An active member that has been slow to deliver deltas does not count toward the minimum.
+        If this node is a member, the result includes at least `min_members` other members, provided that enough are
+        known. Without this rule, an attacker's fake identities could make up the whole sample. A member that has been
+        slow to deliver deltas does not count toward the minimum.
         """
         chosen = self._peers.choose(count)
-        if not self._ledger.is_active_member(self._own_id):
+        if not self._context.is_member:
             return chosen
-        active_members = [peer for peer in chosen if self._is_fast_active_member(peer)]
-        if len(active_members) < min_active_members:
-            candidates = [peer for peer in self._peers.reachable() if self._is_fast_active_member(peer)]
-            active_members = self._rng.sample(candidates, min(min_active_members, len(candidates)))
-        others = [peer for peer in chosen if peer not in active_members]
-        return (active_members + others)[:count]
+        return self._peers.mix_in(chosen, self._is_fast_member, min_members)[:count]
 
-    def _is_fast_active_member(self, peer: Peer) -> bool:
+    def _is_fast_member(self, peer: Peer) -> bool:
         peer_id = peer.address.id
-        return self._ledger.is_active_member(peer_id) and peer_id not in self._admission.downlink.slow_peers
+        return self._peers.is_member(peer_id) and peer_id not in self._admission.downlink.slow_peers
 
     async def _reconcile_forever(self) -> None:
         async with asyncio.TaskGroup() as exchanges:
@@ -196,8 +190,8 @@ class GossipBackend:
     def _choose_partners(self) -> list[tuple[Peer, float | None]]:
         """Return this period's reconciliation partners, each with a greeting timeout (None: no greeting)."""
         chosen: dict[bytes, tuple[Peer, float | None]] = {}
-        min_active_members = 1 if self._flip_coin(ACTIVE_MEMBER_PROBABILITY) else 0
-        for peer in self._pick_peers(1, min_active_members):
+        min_members = 1 if self._flip_coin(MEMBER_PROBABILITY) else 0
+        for peer in self._pick_peers(1, min_members):
             greet_timeout_s = REQUEST_TIMEOUT_S if self._flip_coin(GREET_PROBABILITY) else None
             chosen[peer.address.id] = (peer, greet_timeout_s)
         if self._flip_coin(DISCOVERY_PROBABILITY):
@@ -222,15 +216,15 @@ class GossipBackend:
     async def _admit_forever(self) -> None:
         """Admit the records that peers pushed. A peer that is slow to deliver deltas does not delay the others."""
 
-        async def admit(peer: Peer, wires: tuple[bytes, ...], is_active_member: bool) -> None:
-            async with self._admission_slots.slot(is_active_member=is_active_member):
-                self._inbox_slots.release(is_active_member=is_active_member)
+        async def admit(peer: Peer, wires: tuple[bytes, ...], is_member: bool) -> None:
+            async with self._admission_slots.slot(has_priority=is_member):
+                self._inbox_slots.release(has_priority=is_member)
                 await self._admission.admit(wires, peer.address)
 
         async with asyncio.TaskGroup() as admissions:
             while True:
-                peer, wires, is_active_member = await self._inbound.get()
-                admissions.create_task(admit(peer, wires, is_active_member))
+                peer, wires, is_member = await self._inbound.get()
+                admissions.create_task(admit(peer, wires, is_member))
 
     async def greet(self, address: PeerAddress, timeout_s: float = REQUEST_TIMEOUT_S) -> bool:
         """Send this node's address to a peer and learn of other peers. Return False if the greeting fails."""
@@ -246,9 +240,16 @@ class GossipBackend:
             # The peer may have finished training, and announced it, while this reply was on its way.
             welcome = msgspec.structs.replace(welcome, is_training=False)
         self._peers.record_greeting(address.id, welcome, self._ledger.run_id)
-        for other in welcome.peers:
-            self._peers.add(to_peer_address(other), secondhand=True)
+        is_member = self._peers.is_member(address.id)
+        if is_member or not self._can_ask_members():
+            for other in welcome.peers:
+                self._peers.add_reported(to_peer_address(other), is_from_member=is_member)
         return True
+
+    def _can_ask_members(self) -> bool:
+        """Return whether this node is a member that reaches another one, and so needs no other peer's reports."""
+        reachable_ids = (peer.address.id for peer in self._peers.reachable())
+        return self._context.is_member and any(map(self._peers.is_member, reachable_ids))
 
     async def exchange(self, peer: Peer, records: Sequence[Record] = ()) -> None:
         """Push `records` to a peer. Without records, compare all records with it and exchange the differences.
@@ -315,11 +316,11 @@ class GossipBackend:
             return Refusal(reason="busy", text="you recently sent invalid data; try again in a minute")
         await self._read_state(peer, message)
         if message.records:
-            is_active_member = self._ledger.is_active_member(peer_id)
-            if not self._inbox_slots.is_available(is_active_member=is_active_member):
+            is_member = self._peers.is_member(peer_id)
+            if not self._inbox_slots.is_available(has_priority=is_member):
                 return Refusal(reason="busy", text="too many records are awaiting admission; try again")
-            self._inbox_slots.acquire_nowait(is_active_member=is_active_member)
-            self._inbound.put_nowait((peer, message.records, is_active_member))
+            self._inbox_slots.acquire_nowait(has_priority=is_member)
+            self._inbound.put_nowait((peer, message.records, is_member))
         return self._respond(message)
 
     def _respond(self, message: SyncMessage) -> SyncMessage:
@@ -331,7 +332,8 @@ class GossipBackend:
         peer.rank = message.rank
         peer.set_digest = message.set_digest
         peer.digest = message.accumulator_digest
-        self._compare_digests(peer, message)
+        if self._peers.is_member(peer.address.id):
+            self._compare_digests(peer, message)
         if message.manifest and message.rank > self._ledger.manifest.rank:
             try:
                 signed = await self._catch_up.verify(message.manifest)
@@ -341,7 +343,7 @@ class GossipBackend:
                 raise
 
     def _compare_digests(self, peer: Peer, message: SyncMessage) -> None:
-        """Check whether the peer has the same records as this node but a different accumulator.
+        """Check whether a member has the same records as this node but a different accumulator.
 
         Such a mismatch indicates a bug, faulty RAM or a malicious node, so it makes this node recompute its own sum.
         """

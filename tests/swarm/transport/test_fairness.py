@@ -1,0 +1,109 @@
+"""Peers that are not members cannot take the members' share of a transport's slots, upload or memory."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import pytest
+from iroh.iroh_ffi import IrohError
+
+from spikemesh.swarm.transport import Limits, RateLimiter
+from spikemesh.swarm.transport.base import HEADER, FrameKind
+from tests.hang import HANG_S
+from tests.swarm.transport.test_hostile_peers import bind_raw_endpoint, connect_raw
+
+LARGE = bytes(2 << 20)
+"""More than QUIC buffers for a stream that nobody reads."""
+PATIENT = {"receive_timeout_s": 10 * HANG_S, "idle_timeout_s": 10 * HANG_S}
+
+
+@contextlib.asynccontextmanager
+async def connect_outsider(node):
+    raw = await bind_raw_endpoint()
+    try:
+        yield await connect_raw(raw, node.address)
+    finally:
+        await raw.close()
+
+
+async def open_request(connection, num_bytes, body):
+    stream = await connection.open_bi()
+    await stream.send().write_all(HEADER.pack(FrameKind.REQUEST, num_bytes) + body)
+    return stream
+
+
+@pytest.mark.parametrize("limiter", [None, 1e9], ids=["unlimited", "limited"])
+@pytest.mark.parametrize("is_invited", [True, False])
+def test_unread_replies_do_not_lock_out_a_newcomer(p2p_world, run, eventually, limiter, is_invited):
+    """Case N4. The newcomer counts as a member, if at all, only once its greeting has been handled."""
+
+    async def scenario(world):
+        members, requests = set(), []
+
+        async def handler(peer, request):
+            requests.append(request)
+            if request == b"hello" and is_invited:
+                members.add(peer)
+            return b"welcome" if request == b"hello" else LARGE
+
+        limits = Limits(max_requests=3, **PATIENT)
+        rate = RateLimiter(limiter) if limiter else None
+        node = await world.start_node(handler, limits=limits, limiter=rate, is_member=members.__contains__)
+        async with connect_outsider(node) as outsider:
+            streams = [await open_request(outsider, 1, b"x") for _ in range(2)]
+            for stream in streams:
+                await stream.send().finish()
+            await eventually(lambda: len(requests) == 2)
+            newcomer = await world.start_node()
+            assert await newcomer.request(node.address, b"hello", timeout_s=HANG_S, max_reply_bytes=9) == b"welcome"
+            assert await newcomer.request(node.address, b"get", timeout_s=HANG_S, max_reply_bytes=len(LARGE)) == LARGE
+
+    run(p2p_world, scenario)
+
+
+def test_outsiders_requests_share_one_memory_budget(p2p_world, run, eventually):
+    """Case N9. The outsider announces far more than the budget. A smaller request still gets through."""
+
+    async def scenario(world):
+        limits = Limits(**PATIENT)
+        node = await world.start_node(limits=limits, is_member=lambda peer: False)
+        async with connect_outsider(node) as outsider:
+            streams = [await open_request(outsider, 4 << 20, b"x") for _ in range(64)]
+            resets = [asyncio.ensure_future(stream.send().stopped()) for stream in streams]
+            try:
+                await eventually(lambda: sum(not reset.done() for reset in resets) <= 16)
+                follower = await world.start_node()
+                assert await follower.request(node.address, LARGE, timeout_s=HANG_S, max_reply_bytes=4 << 20) == LARGE
+            finally:
+                for reset in resets:
+                    reset.cancel()
+
+    run(p2p_world, scenario)
+
+
+@pytest.mark.parametrize("channel", ["one-way stream", "datagram"])
+def test_data_that_nobody_would_read_closes_the_connection(p2p_world, run, channel):
+    async def scenario(world):
+        node = await world.start_node(limits=Limits(**PATIENT))
+        async with connect_outsider(node) as outsider:
+            with contextlib.suppress(IrohError):
+                if channel == "datagram":
+                    outsider.send_datagram(b"x")
+                else:
+                    stream = await outsider.open_uni()
+                    await stream.write_all(b"x")
+            assert "unexpected" in await outsider.closed()
+
+    run(p2p_world, scenario)
+
+
+def test_outsiders_request_with_trailing_bytes_is_dropped(p2p_world, run):
+    async def scenario(world):
+        node = await world.start_node(limits=Limits(**PATIENT), is_member=lambda peer: False)
+        async with connect_outsider(node) as outsider:
+            stream = await open_request(outsider, 1, b"x and more")
+            with pytest.raises(IrohError):
+                await stream.recv().read_exact(1)
+
+    run(p2p_world, scenario)
