@@ -19,7 +19,7 @@ def test_many_records_with_one_delta_push_out_only_one_delta() -> None:
         admin = await mesh.join(0, budget_bytes=0)
         honest = await mesh.publish(0, 10)
         await mesh.decide(Seal())
-        delta = make_delta(7)
+        delta = make_delta(7777)
         repeats = [make_update(1, seq, delta=delta)[0] for seq in range(1, 200)]
         admin.ledger.store.blobs.put_verified(repeats[0].body.delta_hash, delta)
         await admin.admission.admit([record.wire for record in repeats], admin.transport.address)

@@ -25,6 +25,7 @@ from spikemesh.swarm.crdt.moderation import BanKey, Seal
 from spikemesh.swarm.node import Node, peers
 from spikemesh.swarm.node.node import NON_MEMBER_TIMEOUT_S
 from spikemesh.swarm.node.service import MAX_NON_MEMBER_THREADS
+from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim.fixtures import make_update, peer_id
 from tests.swarm.hostile.attacks import ATTACKER, connect_sybils, delay_replies, forge_addresses
 from tests.swarm.node.cluster import Cluster, run_in_cluster
@@ -54,6 +55,10 @@ def rewrite_replies(rewrite: Callable[[Message, Message], Message], wait_s: floa
     return prepare
 
 
+def save_addresses(node: Node) -> tuple[PeerAddress, ...]:
+    return tuple(peer.own_address for peer in node.peers.list_contacts() if peer.own_address is not None)
+
+
 def test_false_addresses_do_not_separate_members_across_a_restart() -> None:
     """Case N5. The follower reports false addresses for two members while each is waiting for the other."""
 
@@ -62,14 +67,14 @@ def test_false_addresses_do_not_separate_members_across_a_restart() -> None:
         second = await cluster.start(2, first)
         follower = await cluster.start(ATTACKER, first, second, invite=None, prepare=forge_addresses)
         true_addresses = {node.transport.address for node in (first, second, follower)}
-        saved = {1: first.peers.addresses(), 2: second.peers.addresses()}
+        saved = {1: save_addresses(first), 2: save_addresses(second)}
         for number in saved:
             await cluster.stop(number)
         for number in saved:
             node = await cluster.start(number)
             await node.bootstrap(saved[number])
             await cluster.clock.sleep(60)
-            saved[number] = node.peers.addresses()
+            saved[number] = save_addresses(node)
             await cluster.stop(number)
         await cluster.stop(ATTACKER)
         first, second = await cluster.start(1), await cluster.start(2)
@@ -77,7 +82,7 @@ def test_false_addresses_do_not_separate_members_across_a_restart() -> None:
         await first.bootstrap(saved[1])
         await second.bootstrap(saved[2])
         await cluster.wait_until_equal(first, second)
-        assert {address for address in (*saved[1], *saved[2]) if address.id in map(peer_id, (1, 2))} < true_addresses
+        assert {*saved[1], *saved[2]} == true_addresses
 
     run_in_cluster(None, scenario)
 

@@ -30,7 +30,9 @@ def measure_delivery_s(folder: Path, prepare: Callable[[Node], None], num_announ
         for number, node in enumerate((first, second), 1):
             await node.publish(*make_update(number, 1))
         await cluster.wait_until_equal(first, second)
-        others = [await cluster.start(ATTACKER + n, first, second, prepare=prepare) for n in range(NUM_SYBILS)]
+        others = [
+            await cluster.start(ATTACKER + n, first, second, invite=None, prepare=prepare) for n in range(NUM_SYBILS)
+        ]
         announced = [
             asyncio.ensure_future(push_records(other, node, forge_update(b"never sent %d" % n, 1, signer=ATTACKER + n)))
             for n, other in enumerate(others[:num_announced])
@@ -51,7 +53,7 @@ def measure_delivery_s(folder: Path, prepare: Callable[[Node], None], num_announ
 
 
 def test_withheld_deltas_do_not_delay_contributors(tmp_path: Path) -> None:
-    """Each Sybil announces an update to both nodes and ignores requests for its delta."""
+    """Each Sybil, which has no invite, announces a valid update to both nodes and ignores requests for its delta."""
     baseline_s = measure_delivery_s(tmp_path / "calm", lambda node: None, 0)
     assert measure_delivery_s(tmp_path / "attacked", delay_replies(3600), NUM_SYBILS) <= 3 * baseline_s
 
