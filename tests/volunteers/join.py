@@ -90,7 +90,7 @@ def create_fake_run(path: Path) -> RunFolder:
         store.blobs.put(initial_weights)
         founder = Identity.load_or_create(path).id
     save_admin_key(admin)
-    invite.save(folder.invite_path)
+    folder.write_invite(invite)
     folder.write_genesis(
         Genesis(
             name="cheap",

@@ -75,7 +75,8 @@ def create_vector_run(folder: Path, num_values: int) -> None:
         store.blobs.put(initial_weights)
         identity = Identity.load_or_create(folder)
     save_admin_key(admin := Identity.generate())
-    (invite := admin.derive_invite(DEFAULT_INVITE)).save(RunFolder(folder).invite_path)
+    invite = admin.derive_invite(DEFAULT_INVITE)
+    RunFolder(folder).write_invite(invite)
     RunFolder(folder).write_genesis(
         Genesis(
             name="one vector",

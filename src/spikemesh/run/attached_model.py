@@ -28,6 +28,7 @@ from spikemesh.utils.config import BaseConfig
 from spikemesh.utils.coordinates import MASK_PREFIX, TensorSpec, Vector
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
+from spikemesh.utils.files.checksum import strip_checksum
 from spikemesh.utils.files.os_errors import os_errors
 
 Arrays = dict[str, npt.NDArray[Any]]
@@ -122,9 +123,9 @@ def read_local_file(path: Path) -> Arrays:
     """Read a worker's saved buffers or frozen parameters. A missing file counts as empty."""
     try:
         with os_errors("reading", path):
-            return view_weights(path.read_bytes()) if path.exists() else {}
+            return view_weights(strip_checksum(path.read_bytes())) if path.exists() else {}
     except InvalidData as error:
-        raise StoreCorrupt(f"{path} is damaged ({error}). Delete it, and run the training script again.") from error
+        raise StoreCorrupt(f"{path} is damaged ({error}). Run the training script again, which replaces it.") from error
 
 
 def read_state_dict(folder: RunFolder, merged: MergedWeights) -> Arrays:

@@ -15,17 +15,18 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from spikemesh.advice import Remedy
-from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable, StoreCorrupt, TransportError
+from spikemesh.advice import Remedy, Task
+from spikemesh.errors import BlobMissing, InvalidData, PeerRefused, PeerUnreachable, StoreCorrupt, TransportError
 from spikemesh.run.folder import RunFolder, advise_download
 from spikemesh.run.monitor.events import DownloadingInitialWeights
 from spikemesh.swarm.codec import Hello, TensorFileLayout, check_tensors, open_vectors, sign_proof
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.node import BucketClient, EventBus, Identity, to_peer_address, to_peer_info
 from spikemesh.swarm.node.clock import run_in_thread
+from spikemesh.swarm.node.events import FileDamaged
 from spikemesh.swarm.node.rpc import fetch_genesis, greet
 from spikemesh.swarm.node.transfer import DiskPartCache, fetch_blob
-from spikemesh.swarm.store import Store
+from spikemesh.swarm.store import Store, get_blob_path
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.utils.coordinates import Vector, get_initial_shapes
 from spikemesh.utils.files.scratch import Blob
@@ -106,7 +107,7 @@ async def load_or_fetch_initial_weights(
 
     Raises:
         InvalidData: If the genesis contradicts itself: its size for the weights does not match its tensor shapes.
-        StoreCorrupt: If the weights are missing and there is neither a bucket nor a ticket's peer to ask.
+        StoreCorrupt: If the weights are missing or damaged, and there is neither a bucket nor a peer to ask.
         TransportError: If the download fails.
     """
     expected_bytes = TensorFileLayout.from_shapes(get_initial_shapes(genesis.tensors)).num_bytes
@@ -116,20 +117,37 @@ async def load_or_fetch_initial_weights(
             f"{expected_bytes}. Nothing was downloaded. Ask whoever gave you the ticket for a ticket to a valid run."
         )
     parts = DiskPartCache(store.pieces, run_in_thread, 2 * genesis.init_bytes)
-    if not store.blobs.has(genesis.init_hash):
+    path = get_blob_path(store.folder / "blobs", genesis.init_hash)
+    if not await run_in_thread(_is_intact, store, genesis.init_hash):
         blob_ref = genesis.init_hash, genesis.init_bytes
         sources = [partial(bucket.fetch_blob, *blob_ref) for bucket in buckets]
-        if contact is not None:
+        if contact is not None and contact.peers:
             sources.append(partial(_fetch_weights_from_peers, transport, contact, *blob_ref, parts, store.folder))
         if not sources:
-            raise StoreCorrupt(f"The initial weights are missing from {store.folder}.", advise_download(store.folder))
+            raise StoreCorrupt(f"The initial weights, {path}, are missing or damaged.", advise_download(store.folder))
+        if RunFolder(store.folder).read_node_id() is not None:
+            events.emit(FileDamaged(peer=str(path), effect="It holds the initial weights, which are downloaded again"))
         events.emit(DownloadingInitialWeights(num_bytes=genesis.init_bytes))
         await run_in_thread(store.blobs.put_verified, genesis.init_hash, await _try_in_order(*sources))
     await parts.clear()
-    num_bytes = len(await run_in_thread(store.blobs.get, genesis.init_hash))  # This verifies the hash.
-    tensors = open_vectors(partial(store.blobs.read_range, genesis.init_hash), num_bytes)
+
+    def read_range(offset: int, length: int) -> bytes:
+        try:
+            return store.blobs.read_range(genesis.init_hash, offset, length)
+        except BlobMissing as error:  # The running node has found them damaged, and has not replaced them yet.
+            remedy = Remedy("download them again", Task.START, path=store.folder)
+            raise StoreCorrupt(f"The initial weights, {path}, are missing or damaged.", remedy) from error
+
+    tensors = open_vectors(read_range, store.blobs.size(genesis.init_hash))
     check_tensors(tensors, get_initial_shapes(genesis.tensors))
     return tensors
+
+
+def _is_intact(store: Store, digest: bytes) -> bool:
+    with contextlib.suppress(BlobMissing, StoreCorrupt):
+        store.blobs.get(digest)
+        return True
+    return False
 
 
 async def _fetch_weights_from_peers(

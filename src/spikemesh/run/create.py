@@ -62,7 +62,7 @@ def write_run_folder(
         folder.require_new()  # Another process may have created a run here before this one got the lock.
         undo.callback(save_admin_key(admin).unlink)
         identity = Identity.load_or_create(folder.path)
-        invite.save(folder.invite_path)
+        folder.write_invite(invite)
         init_hash = store_weights(store)
         genesis = Genesis(
             name=name,

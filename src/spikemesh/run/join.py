@@ -208,7 +208,8 @@ async def run_node(
                     NodeStopped(num_updates=replica.records.num_visible, digest=replica.accumulator.digest.hex())
                 )
                 return
-        session.node.events.emit(IdentityRenewed(old_key_file=renew_identity(plan.folder)[0].name))
+        old_key_path, _ = renew_identity(plan.folder)
+        session.node.events.emit(IdentityRenewed(old_key_file="" if old_key_path is None else old_key_path.name))
         lifetime = _Lifetime(was_admin=session.node.role == "admin")
         contact = None
 
@@ -260,9 +261,10 @@ async def _run_tasks(
             group.create_task(session.restore_keeper.run())
             if not await connect_to_run(session, contact):
                 node.events.emit(NoPeersReachable())
+            group.create_task(serve_commands(node, session.folder))
+            await session.wait_for_repair()
             if lifetime.was_admin and node.admin is not None:
                 await node.admin.apply(TakeOver(node.id))
-            group.create_task(serve_commands(node, session.folder))
             session.write_status(None)
             worker = None
             if training is not None and node.role == "follower":

@@ -16,14 +16,13 @@ from spikemesh.advice import Remedy, Task
 from spikemesh.errors import ModerationError, SpikemeshError, StoreCorrupt, TicketError
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
-from spikemesh.run.monitor.events import IdentityLost
 from spikemesh.swarm.codec import decode_ticket, encode_ticket, is_portable_url
 from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS, Contact
-from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis
+from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.node.identity import KEY_FILE_NAME, NAME_DIGITS, Identity
-from spikemesh.swarm.store import Store
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.files.os_errors import os_errors
 
 ADMIN_KEYS_VARIABLE = "SPIKEMESH_ADMIN_KEYS"
@@ -66,28 +65,47 @@ def require_admin_key(genesis: Genesis) -> Identity:
     return key
 
 
-def renew_identity(folder: RunFolder) -> tuple[Path, Identity]:
-    """Replace the key of the node in `folder`. Return the path where the old key was saved, and the new identity.
+def load_identity(folder: RunFolder) -> Identity | None:
+    """Return the node's key, or None if it needs one. Raise `StoreCorrupt` if the key that it ran with is lost."""
+    path = folder.path / KEY_FILE_NAME
+    last_id = folder.read_node_id()
+    if last_id is None:
+        return Identity.load(path)
+    with contextlib.suppress(StoreCorrupt):
+        key = Identity.load(path)
+        was_renewed = _get_retired_path(folder, last_id).exists()  # A crash may have interrupted `renew_identity`.
+        if key is not None and (key.id == last_id or was_renewed):
+            return key
+    raise StoreCorrupt(
+        f"{path} is missing or damaged, and no other node has this key.",
+        Remedy("restore the file from a backup"),
+        Remedy("continue as a new node", Task.NEW_IDENTITY, path=folder.path),
+    )
+
+
+def renew_identity(folder: RunFolder) -> tuple[Path | None, Identity]:
+    """Replace the node's key, even if it is lost. Return where the old key was saved, if anywhere, and the new one.
 
     Raises:
         StoreBusy: If the node is running.
     """
-    with Store.open(folder.path, create=False):
-        old = Identity.load_or_create(folder.path)
+    path = folder.path / KEY_FILE_NAME
+    with folder_lock(folder.path):
+        backup = None
+        with contextlib.suppress(StoreCorrupt):
+            old = Identity.load(path)
+            if old is not None:
+                backup = _get_retired_path(folder, old.id)
+                old.save(backup)
         new = Identity.generate()
-        old.save(backup := folder.path / f"identity-{old.short_id}.key")
-        new.save(folder.path / KEY_FILE_NAME)
+        new.save(path)
+        if folder.read_node_id() is not None:
+            folder.write_node_id(new.id)
     return backup, new
 
 
-def find_lost_identity(folder: RunFolder) -> IdentityLost | None:
-    """Return an event if the key that the node last ran with is gone. `renew_identity` keeps the old key."""
-    key, stats = Identity.load(path := folder.path / KEY_FILE_NAME), folder.read_statistics()
-    if stats is None or (key is not None and key.id.hex() == stats.id):
-        return None
-    if (folder.path / f"identity-{stats.id[:NAME_DIGITS]}.key").exists():
-        return None
-    return IdentityLost(key_file=str(path), folder=str(folder.path), was_admin=stats.role == "admin")
+def _get_retired_path(folder: RunFolder, node_id: bytes) -> Path:
+    return folder.path / f"identity-{node_id.hex()[:NAME_DIGITS]}.key"
 
 
 def make_ticket(folder: RunFolder, peers: Sequence[Contact], invite: Identity | None) -> str:
@@ -119,7 +137,7 @@ async def keep_ticket_current(folder: RunFolder, transport: Transport) -> None:
 
 def get_shared_invite(folder: RunFolder) -> Identity | None:
     """Return the invite that the node's ticket carries by default. A public run's ticket is meant to be posted."""
-    return None if folder.read_genesis().guest_slots else Identity.load(folder.invite_path)
+    return None if folder.read_genesis().guest_slots else folder.read_invite()
 
 
 def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
@@ -139,7 +157,8 @@ def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
     if folder.is_running and folder.ticket_path.is_file():
         return make_ticket(folder, [*_read_own_addresses(folder), *others], key)
     if others or folder.read_config().bucket:
-        return make_ticket(folder, others or [PeerAddress(id=Identity.load_or_create(folder.path).id)], key)
+        node_id = folder.read_node_id() or Identity.load_or_create(folder.path).id
+        return make_ticket(folder, others or [PeerAddress(id=node_id)], key)
     raise TicketError(
         f"no node is running in {folder.path}, so a ticket would lead nowhere.",
         Remedy("start the node", Task.START, path=folder.path),
@@ -161,7 +180,7 @@ def _read_own_addresses(folder: RunFolder) -> Sequence[Contact]:
 
 def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
     invites = read_records(folder.path).manifest.invites
-    own = Identity.load(folder.invite_path)
+    own = folder.read_invite()
     if isinstance(name, str):
         if (invite := next((item for item in invites.values() if item.name == name), None)) is None:
             raise ModerationError(
@@ -171,10 +190,6 @@ def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
         key = own if is_own else require_admin_key(folder.read_genesis()).derive_invite(name)
     else:
         key = get_shared_invite(folder)
-        genesis = folder.read_genesis()
-        is_founder = (identity := Identity.load(folder.path / KEY_FILE_NAME)) and identity.id == genesis.founder
-        if is_founder and not genesis.guest_slots and (key is None or key.id not in invites):  # invite.key is damaged.
-            key = require_admin_key(genesis).derive_invite(DEFAULT_INVITE)
     if key is not None and key.id in invites and not invites[key.id].is_open:
         raise ModerationError(
             f"the invite {invites[key.id].name!r} has been closed, so its ticket would admit nobody.",

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from spikemesh.advice import Remedy, Task
 from spikemesh.errors import BlobMissing, InvalidData, ModerationError, StoreBusy, StoreCorrupt
 from spikemesh.run.folder import RunFolder, advise_download, explain_foreign_records
 from spikemesh.run.restore.file import open_sum, read_point_records
@@ -31,7 +32,7 @@ from spikemesh.swarm.codec import (
 )
 from spikemesh.swarm.crdt import Accumulator, Genesis, Manifest, RecordSet
 from spikemesh.swarm.node.chunks import ChunkPool
-from spikemesh.swarm.node.storage import MANIFEST_KEY
+from spikemesh.swarm.node.storage import MANIFEST_KEY, RUN_KEY
 from spikemesh.swarm.store import get_blob_path, open_store_view
 from spikemesh.swarm.store.blobs import read_verified
 from spikemesh.utils.coordinates import (
@@ -39,7 +40,7 @@ from spikemesh.utils.coordinates import (
     get_initial_shapes,
     iter_tiles,
 )
-from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.files.os_errors import corruption_error, os_errors
 from spikemesh.utils.files.scratch import Blob
 
 Result = TypeVar("Result")
@@ -107,11 +108,14 @@ def _read_restore_point(path: Path, genesis: Genesis) -> MergedWeights:
 def _read_consistently(folder: Path, genesis: Genesis, read: Callable[[RecordSet], Result]) -> Result:
     """Call `read` with the node's records, and start over if a new manifest has made the node delete a blob."""
     run_id = compute_run_id(genesis)
+    has_started = RunFolder(folder).read_node_id() is not None
     failed_at = set[tuple[bytes, bytes]]()
     damaged = set[bytes]()
     for _ in range(MAX_ATTEMPTS):
         try:
             with open_store_view(folder) as view:
+                if has_started and view.get_value(RUN_KEY) is None:
+                    raise corruption_error(view.path, "it is empty")
                 manifest_wire = view.get_value(MANIFEST_KEY) or b""
                 wires = view.records()
         except StoreBusy:
@@ -125,7 +129,7 @@ def _read_consistently(folder: Path, genesis: Genesis, read: Callable[[RecordSet
             # A node deletes a blob only after a new manifest, so a second failure under the same one means damage.
             if (manifest_wire, error.digest) in failed_at:
                 if all(record.body.delta_hash != error.digest for record in tail):
-                    raise StoreCorrupt(f"{error}. Join the run again with a ticket, and use a new folder.") from None
+                    raise StoreCorrupt(f"{error}.", Remedy("repair it", Task.START, path=folder)) from None
                 logging.getLogger(__name__).warning("leaving out an update, because %s", error)
                 damaged.add(error.digest)
             failed_at.add((manifest_wire, error.digest))
@@ -146,7 +150,7 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
         raise StoreCorrupt(f"The initial weights are missing from {folder}.", advise_download(folder))
     with os_errors("reading", path), path.open("rb") as file:
         if (data := read_verified(path, genesis.init_hash)) is None:
-            raise StoreCorrupt(f"The initial weights in {path} are damaged. Delete that file.", advise_download(folder))
+            raise StoreCorrupt(f"The initial weights in {path} are damaged.", advise_download(folder))
         if len(data) != layout.num_bytes or data[: len(layout.header)] != layout.header:
             raise InvalidData(f"the initial weights in {path} do not have the tensors that the run's genesis lists")
         arrays = {}

@@ -21,15 +21,16 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.advice import Remedy
-from spikemesh.errors import DataError, PeerUnreachable, StoreCorrupt
+from spikemesh.errors import DataError, PeerUnreachable
 from spikemesh.run.bootstrap import Contact, Tensors, load_or_fetch_genesis, load_or_fetch_initial_weights
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_duration
-from spikemesh.run.folder import FolderCleanup, RunFolder, advise_download, explain_foreign_records
+from spikemesh.run.damage import restore_files, save_spares
+from spikemesh.run.folder import FolderCleanup, RunFolder, explain_foreign_records
 from spikemesh.run.keys import (
-    find_lost_identity,
     get_admin_key_path,
     load_admin_key,
+    load_identity,
     write_ticket,
 )
 from spikemesh.run.model_functions import Evaluator, ModelFunctions
@@ -63,6 +64,8 @@ from spikemesh.swarm.node import (
     Validation,
     Worker,
 )
+from spikemesh.swarm.node.events import FileDamaged
+from spikemesh.swarm.node.repair import make_damage_error
 from spikemesh.swarm.node.service import DeferredHandler
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.store.database import FILE_NAME as DATABASE_NAME
@@ -114,6 +117,15 @@ class NodeSession:
     def exit_in_s(self) -> float | None:
         """The seconds until the time limit, or None if there is no limit."""
         return None if self.deadline_s is None else max(0.0, self.deadline_s - self.node.clock.boottime_s())
+
+    async def wait_for_repair(self) -> None:
+        """Wait while the node has no model. Raise `StoreCorrupt` if it knows nobody who could have the lost files."""
+        node = self.node
+        while node.ledger.is_damaged:
+            self.write_status(None)
+            if not (node.peers.addresses() or node.buckets):
+                raise make_damage_error(node.ledger)
+            await asyncio.sleep(STATUS_PERIOD_S)
 
     async def write_status_forever(self, worker: Worker | None) -> None:
         """Call `write_status` periodically and once more on exit, and emit alerts such as low disk space.
@@ -182,9 +194,7 @@ async def open_node(
     from spikemesh.swarm.transport.relays import resolve_relays
 
     last_stats = folder.read_statistics()
-    if last_stats is not None and contact is None and not config.bucket:
-        _refuse_lost_database(folder)
-    with cleanup or contextlib.nullcontext(), Store.open(folder.path) as store:
+    with cleanup or contextlib.nullcontext(), Store.open(folder.path, repair=True) as store:
         clock = SystemClock()
         deadline_s = clock.boottime_s() + parse_duration(config.duration) if config.duration else None
         events = EventBus(clock, EventLog(folder.path), *listeners)
@@ -194,11 +204,13 @@ async def open_node(
             events.emit(UnreliableLocks(filesystem=filesystem))
         if contact is not None and not folder.has_genesis:
             events.emit(RequestingRun(peer=", ".join((*config.bucket, *map(str, contact.dialable_peers[:1])))))
+        for damage in restore_files(folder):
+            events.emit(damage)
+        if store.has_new_database and folder.read_node_id() is not None:
+            events.emit(FileDamaged(peer=str(folder.path / DATABASE_NAME), effect="It is rebuilt from the blobs"))
         if contact is not None and contact.invite is not None:
-            contact.invite.save(folder.invite_path)
-        if (lost := find_lost_identity(folder)) is not None:
-            events.emit(lost)
-        identity = Identity.load_or_create(folder.path)
+            folder.write_invite(contact.invite)
+        identity = load_identity(folder) or Identity.load_or_create(folder.path)
         relays = resolve_relays(config.relay, config.bind)
         if relays.is_public and not (last_stats is not None and last_stats.uses_public_relays):
             events.emit(UsingPublicRelays())
@@ -230,7 +242,8 @@ async def open_node(
             expected_run_id = folder.read_run_id() if contact is None else contact.run_id
             buckets = [open_bucket(url, expected_run_id, rate_limiter, folder.path) for url in config.bucket]
             genesis = await load_or_fetch_genesis(folder, transport, buckets, contact, accept)
-            initial_weights = await load_or_fetch_initial_weights(store, transport, buckets, genesis, contact, events)
+            holders = contact or Contact(expected_run_id, folder.read_peers())
+            initial_weights = await load_or_fetch_initial_weights(store, transport, buckets, genesis, holders, events)
             theta0 = initial_weights["theta0"]
             ledger = await asyncio.to_thread(load_ledger, store, genesis, theta0, config)
             admin_key = load_admin_key(genesis)
@@ -246,13 +259,15 @@ async def open_node(
                 transport=transport,
                 clock=clock,
                 rng=random.Random(identity.id),
-                invite=Identity.load(folder.invite_path),
+                invite=folder.read_invite(),
                 admin_key=admin_key,
                 validation=validation,
                 name=config.name,
                 is_training=config.train,
                 events=events,
             )
+            folder.write_node_id(identity.id)
+            save_spares(folder)
             for url, client in zip(config.bucket, buckets, strict=True):
                 polling = REMOTE_POLLING if is_portable_url(url) else SHARED_FOLDER_POLLING
                 rng = random.Random()  # With a fixed seed, each start would check the same objects for damage.
@@ -280,16 +295,6 @@ async def open_node(
             await transport.close()
             with contextlib.suppress(OSError):  # Do not mask the original error if the disk is full or read-only.
                 folder.ticket_path.unlink(missing_ok=True)
-
-
-def _refuse_lost_database(folder: RunFolder) -> None:
-    """Without its database, a node deletes its updates as garbage. Refuse that if nobody else can have them."""
-    if not (path := folder.path / DATABASE_NAME).exists() and not folder.read_peers():
-        raise StoreCorrupt(
-            f"{path} is missing, and this node knows no peer that has the run. Starting it would discard the trained "
-            f"model, so restore the file from a backup.",
-            advise_download(folder.path),
-        )
 
 
 def load_ledger(store: Store, genesis: Genesis, theta0: Vector, config: NodeConfig) -> Ledger:

@@ -101,7 +101,7 @@ async def run_session(folder: Path, seed: int, log_fd: int, announced: Sequence[
 
 
 def check(ledger: Ledger, announced: Sequence[Announcement]) -> None:
-    assert not ledger.load_errors
+    assert not ledger.lost_at_start
     for revision, ids in announced:
         assert ledger.manifest.body.revision >= revision, "an announced manifest was lost"
         assert all(record_id in ledger.records for record_id in ids), "an announced record was lost"

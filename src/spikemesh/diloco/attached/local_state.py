@@ -17,6 +17,7 @@ from spikemesh.swarm.codec import LazyTensor, iter_tensor_file_parts, read_metad
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
+from spikemesh.utils.files.checksum import append_checksum, strip_checksum
 
 logger = logging.getLogger("spikemesh")
 
@@ -40,7 +41,7 @@ class LocalState:
                 self._model.write_buffer(name, torch.tensor(values))
         if not path.exists():
             return 0
-        return int(read_metadata(path.read_bytes()).get("step", 0))
+        return int(read_metadata(strip_checksum(path.read_bytes())).get("step", 0))
 
     def save_missing_files(self, *, is_new_run: bool) -> None:
         """Save the frozen parameters, and in a new run also the buffers, which belong to the initial weights."""
@@ -52,7 +53,7 @@ class LocalState:
         # An adapter is exported without its base model, which can be far larger.
         if frozen and not self._is_adapter and not folder.frozen_path.exists():
             tensors = {name: self._read_lazily(name, values) for name, values in frozen.items()}
-            write_file_atomic(folder.frozen_path, iter_tensor_file_parts(tensors))
+            write_file_atomic(folder.frozen_path, append_checksum(iter_tensor_file_parts(tensors)))
 
     def _read_lazily(self, name: str, parameter: Tensor) -> LazyTensor:
         dtype = to_numpy(torch.empty(0, dtype=parameter.dtype)).dtype
@@ -65,7 +66,7 @@ class LocalState:
         diverged = {name for name, values in buffers.items() if values.isnan().any()}
         if diverged:
             arrays |= {name: values for name, values in read_local_file(path).items() if name in diverged}
-        write_file_atomic(path, iter_tensor_file_parts(arrays, {"step": str(step)}))
+        write_file_atomic(path, append_checksum(iter_tensor_file_parts(arrays, {"step": str(step)})))
 
     def check_frozen(self) -> None:
         """Warn, once, if a frozen parameter has changed."""

@@ -23,7 +23,6 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import make_ticket, require_admin_key
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.run.model_functions import ModelFunctions
-from spikemesh.run.monitor.events import IdentityLost
 from spikemesh.run.monitor.relay import UsingPublicRelays
 from spikemesh.run.restore.file import read_point_records
 from spikemesh.run.restore.points import FOLDER_NAME, is_restore_point
@@ -43,7 +42,7 @@ from spikemesh.swarm.crdt.moderation import (
 )
 from spikemesh.swarm.node import Event, Identity
 from spikemesh.swarm.node.admin import make_beyond_archive_error
-from spikemesh.swarm.node.events import BucketObjectDamaged, BucketWasEmpty, DecisionsLost, ImportantFailure
+from spikemesh.swarm.node.events import BucketObjectDamaged, BucketWasEmpty, DecisionsLost, FileDamaged, ImportantFailure
 from spikemesh.swarm.store import get_blob_path
 
 Confirm = Callable[[Outcome], bool]
@@ -193,5 +192,5 @@ async def _start_and_execute(folder: RunFolder, model: ModelFunctions, command: 
 
 def _warn(event: Event) -> None:
     about_buckets = BucketObjectDamaged | BucketWasEmpty
-    if isinstance(event, about_buckets | DecisionsLost | IdentityLost | ImportantFailure | UsingPublicRelays):
+    if isinstance(event, about_buckets | DecisionsLost | FileDamaged | ImportantFailure | UsingPublicRelays):
         logging.getLogger(__name__).warning("%s", event)

@@ -27,7 +27,7 @@ from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS
 from spikemesh.swarm.crdt import Manifest, RecordSet, Replica
 from spikemesh.swarm.crdt.moderation import Decision, Seal, TakeOver, find_invite_users
 from spikemesh.swarm.node import Node, to_peer_info
-from spikemesh.swarm.node.admin import Admin, Change
+from spikemesh.swarm.node.admin import Admin, Change, refuse_if_damaged
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
 from spikemesh.utils.files.os_errors import os_errors
@@ -137,6 +137,7 @@ async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
             await _sync(node)
             if isinstance(decision, Seal | TakeOver):
                 await _validate_submissions(node)
+    refuse_if_damaged(node.ledger)
     if isinstance(decision, Seal) and not (admin is not None and admin.is_active and node.ledger.records.tail):
         decision = None
     if decision is None:

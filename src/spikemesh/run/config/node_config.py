@@ -30,13 +30,11 @@ from spikemesh.run.config.parsing import (
     parse_hours,
 )
 from spikemesh.run.idle import check_idle_supported
+from spikemesh.run.spares import get_spare_path, read_original, read_spare, write_with_spare
 from spikemesh.swarm.codec import Ticket
 from spikemesh.swarm.node.clock import NICENESS
 from spikemesh.swarm.transport.rate_limit import check_max_mbit
-from spikemesh.utils.files import write_file_atomic
-from spikemesh.utils.files.atomic import make_folder
 from spikemesh.utils.files.hub import is_hub_dataset
-from spikemesh.utils.files.os_errors import os_errors
 
 VERSION = 1
 FILE_NAME = "config.toml"
@@ -216,31 +214,62 @@ def to_toml(config: NodeConfig) -> str:
 
 
 def read_node_config(folder: Path) -> NodeConfig:
-    """Read `config.toml` from a node's folder, or return the defaults if there is no such file.
+    """Read `config.toml` from a node's folder, or its spare if it is damaged. A new folder has the default options.
 
     Raises:
-        StoreError: If the file is invalid. The message names the offending line or option.
+        StoreError: If the file is invalid and has no spare. The message names the offending line or option.
     """
     path = folder / FILE_NAME
-    with os_errors("reading", path):
-        try:
-            text = path.read_bytes().decode(errors="replace")
-        except FileNotFoundError:
-            return NodeConfig()
+    data = read_spare(path) if find_config_damage(folder) else read_original(path)
+    if data is None and get_spare_path(path).exists():
+        raise StoreError(f"{path} is missing, and its spare is damaged. Create the file. It may be empty.")
     try:
-        options = tomllib.loads(text)
-        if (version := options.pop("version", VERSION)) != VERSION:
-            raise ValueError(f"version = {version!r}, but this spikemesh reads version {VERSION}; install a newer one")
-        return NodeConfig().with_options(options)
-    except (ValueError, RecursionError) as error:
+        return _parse_config(data or b"")
+    except ValueError as error:
         reason = end_sentence(get_problem(error))
         raise StoreError(f"{path} is invalid: {reason} Correct that line or comment it out with #.") from error
 
 
-def write_node_config(folder: Path, config: NodeConfig) -> None:
-    """Write `config.toml`, unless the file already has these values. Skipping the write keeps the user's comments."""
+def find_config_damage(folder: Path) -> str | None:
+    """Return why the spare of `config.toml` must be used instead of the file, or None.
+
+    Users edit the file, and a flipped digit looks like an edit. An edit therefore counts, unless it would delete data
+    or send traffic elsewhere. Such options change only through `write_node_config`.
+    """
     path = folder / FILE_NAME
-    if path.exists() and read_node_config(folder) == config:
-        return
-    make_folder(folder)
-    write_file_atomic(path, to_toml(config).encode())
+    spare = read_spare(path)
+    data = read_original(path)
+    if spare is None or data == spare:
+        return None
+    if data is None or spare.startswith(data):
+        return "it is missing or cut short"
+    try:
+        new = msgspec.to_builtins(_parse_config(data))
+        old = msgspec.to_builtins(_parse_config(spare))
+    except ValueError as error:
+        return get_problem(error)
+    for name, value in new.items():
+        is_smaller_budget = name.endswith("-gb") and value < old[name]
+        if is_smaller_budget or (name == "relay" and value != old[name]):
+            return f"{name} was {old[name]!r}, and an edit can neither lower a budget nor change the relay"
+    return None
+
+
+def _parse_config(data: bytes) -> NodeConfig:
+    try:
+        options = tomllib.loads(data.decode(errors="replace"))
+    except RecursionError as error:
+        raise ValueError("it is nested too deeply") from error
+    version = options.pop("version", VERSION)
+    if version != VERSION:
+        raise ValueError(f"version = {version!r}, but this spikemesh reads version {VERSION}; install a newer one")
+    return NodeConfig().with_options(options)
+
+
+def write_node_config(folder: Path, config: NodeConfig) -> None:
+    """Write `config.toml` and its spare. If the file already has these values, the user's comments are kept."""
+    path = folder / FILE_NAME
+    data = read_original(path)
+    if data is None or find_config_damage(folder) or read_node_config(folder) != config:
+        data = to_toml(config).encode()
+    write_with_spare(path, data)

@@ -109,24 +109,6 @@ class IdentityRenewed(Event, frozen=True):
         )
 
 
-class IdentityLost(Event, frozen=True):
-    """The file with the key that the node last ran with is gone, so the node gets a new key."""
-
-    is_important: ClassVar[bool] = True
-    key_file: str
-    folder: str
-    was_admin: bool
-
-    def describe(self) -> str:
-        return f"{self.key_file} was deleted or changed, so peers will treat this node as a new one"
-
-    def get_remedies(self) -> Sequence[Remedy]:
-        remedies = [Remedy("restore the file from a backup")]
-        if self.was_admin:
-            remedies.append(Remedy("make this the admin's node again", Task.TAKE_OVER, path=self.folder))
-        return remedies
-
-
 class LimitsActive(Event, frozen=True):
     """A reminder of the saved options that limit the node's use of the machine and the network."""
 

@@ -64,6 +64,10 @@ class DiskNearlyFull(_State, frozen=True):
     free_bytes: int
 
 
+class FilesLost(_State, frozen=True):
+    paths: tuple[str, ...]
+
+
 class NoLongerMember(_State, frozen=True):
     role: Role
     """Either "banned" or "revoked"."""
@@ -139,6 +143,7 @@ class Finished(_State, frozen=True):
 
 Problem = (
     DiskNearlyFull
+    | FilesLost
     | NoLongerMember
     | PeersDiverged
     | BucketUnreachable
@@ -190,6 +195,8 @@ def find_problems(stats: NodeStatistics) -> list[Problem]:
 def _iter_node_problems(stats: NodeStatistics) -> Iterator[Problem]:
     if stats.free_bytes is not None and stats.free_bytes < MIN_FREE_BYTES:
         yield DiskNearlyFull(stats.free_bytes)
+    if stats.lost_files:
+        yield FilesLost(stats.lost_files)
     if stats.role in ("banned", "revoked"):
         yield NoLongerMember(stats.role)
     if stats.num_diverged:

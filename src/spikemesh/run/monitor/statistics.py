@@ -88,6 +88,7 @@ def collect_statistics(node: Node, totals: LifetimeTotals, worker: Worker | None
         reversible_since_s=_find_reversible_since_s(node.ledger),
         signers_missing_deltas=_format_ids(node.admission.missing_deltas.values()),
         retracted_updates=_find_retracted(manifest, node.id),
+        lost_files=node.repair.lost_files,
         buckets=tuple(bucket.statistics() for bucket in node.buckets),
         worker=worker.statistics() if worker is not None else None,
         dataset=(worker and worker.dataset) or totals.dataset,

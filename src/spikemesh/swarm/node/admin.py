@@ -20,7 +20,8 @@ from spikemesh.swarm.crdt.moderation import Decision, Seal, decide, decide_resto
 from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.events import DecisionsLost, ImportantFailure
 from spikemesh.swarm.node.identity import Identity
-from spikemesh.swarm.node.ledger import MIN_BUDGET_DELTAS
+from spikemesh.swarm.node.ledger import MIN_BUDGET_DELTAS, Ledger
+from spikemesh.swarm.node.repair import make_damage_error
 
 SEAL_DELTAS = MIN_BUDGET_DELTAS // 2
 """The tail is sealed once it is larger than this many deltas of the maximum size."""
@@ -102,6 +103,7 @@ class Admin:
         return self._sign(draft, self._ledger.store_chunks(earlier.accumulator))
 
     def _sign(self, draft: Manifest, chunks: tuple[BlobRef, ...]) -> Manifest:
+        refuse_if_damaged(self._ledger)
         body = replace(draft.body, chunks=chunks)
         return Manifest(sign_manifest(body, self._ledger.genesis, self._key.private_key), draft.history)
 
@@ -142,6 +144,13 @@ class Admin:
         decisions = tuple(find_lost_decisions(old, new))
         if decisions:
             self._context.events.emit(DecisionsLost(peer=new.signed.id.hex(), decisions=decisions))
+
+
+def refuse_if_damaged(ledger: Ledger) -> None:
+    """Raise `ModerationError` if the ledger is damaged. A manifest from its empty replica would erase the run."""
+    if ledger.is_damaged:
+        error = make_damage_error(ledger)
+        raise ModerationError(error.problem, *error.remedies)
 
 
 def make_beyond_archive_error() -> ModerationError:

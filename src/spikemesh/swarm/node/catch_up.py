@@ -84,7 +84,7 @@ class CatchUp:
     def offer(self, signed: SignedManifest, source: Source) -> None:
         """Schedule the adoption of a verified manifest that `source` has, if it outranks this node's manifest."""
         self.highest_offered = max(self.highest_offered, signed.rank)
-        if signed.rank <= self._ledger.manifest.rank:
+        if not self._ledger.can_adopt(signed.rank):
             return
         if self._is_trusted(signed, source):
             self._interrupt_untrusted_download()
@@ -167,11 +167,11 @@ class CatchUp:
     async def adopt(self, signed: SignedManifest, sources: Sequence[Source]) -> bool:
         """Adopt a verified manifest, unless the current one ranks higher. Return False if data is unavailable."""
         is_trusted = self._is_trusted(signed, sources[0])
-        if is_trusted and signed.rank > self._ledger.manifest.rank:
+        if is_trusted and self._ledger.can_adopt(signed.rank):
             self._interrupt_untrusted_download()
         async with self._lock:
             try:
-                if signed.rank > self._ledger.manifest.rank:
+                if self._ledger.can_adopt(signed.rank):
                     manifest = await self._download_interruptibly(signed, sources, is_trusted=is_trusted)
                     if manifest is None:
                         return False
@@ -209,7 +209,8 @@ class CatchUp:
 
         async def fetch(index: int) -> None:
             page = signed.body.pages[index]
-            data = await self._admission.download(page.hash, page.num_bytes, sources)
+            stored = await self._offload(self._ledger.read_blob, page.hash)
+            data = stored or await self._admission.download(page.hash, page.num_bytes, sources)
             pages[page.hash] = await self._offload(decode_page, data, signed.body, index)
 
         missing = [index for index, page in enumerate(signed.body.pages) if page.hash not in pages]

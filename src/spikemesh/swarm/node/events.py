@@ -108,6 +108,16 @@ class DeltaMissing(Event, frozen=True):
         return f"records from {_shorten_id(self.peer)} are waiting for a delta: {self.reason}"
 
 
+class FileDamaged(Event, frozen=True):
+    """A file in the node's folder is missing or damaged. `peer` is its path, and `effect` says what happens next."""
+
+    is_important: ClassVar[bool] = True
+    effect: str
+
+    def describe(self) -> str:
+        return f"{self.peer} is missing or damaged. {self.effect}"
+
+
 class PeerDiverged(Event, frozen=True):
     """A peer has the same records but a different accumulator. The peer or this node is faulty or malicious."""
 

@@ -74,8 +74,8 @@ class GuestValidator:
 
     @property
     def is_active(self) -> bool:
-        """Whether the manifest names this node as the one that validates."""
-        return self._ledger.manifest.body.admin_node == self._context.identity.id
+        """Whether the manifest names this node as the one that validates, and the node has a model to judge by."""
+        return self._ledger.manifest.body.admin_node == self._context.identity.id and not self._ledger.is_damaged
 
     @property
     def num_queued(self) -> int:

@@ -11,6 +11,8 @@ manifest takes effect in one transaction, so a crash leaves either the old state
 
 The tail's deltas must be kept. The rest of the disk budget holds the *archive*, the newest deltas of the history. They
 let peers follow a new manifest without downloading chunks, and let the admin undo updates.
+
+The manifest and the records of the tail are stored as blobs too, from which `recovery` rebuilds a lost database.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from blake3 import blake3
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
 from spikemesh.swarm.codec import (
     PackedDelta,
+    decode_manifest,
     decode_stored_manifest,
     decode_stored_record,
     max_delta_bytes,
@@ -38,6 +41,7 @@ from spikemesh.swarm.crdt import (
     BlobRef,
     Genesis,
     Manifest,
+    Rank,
     Record,
     RecordSet,
     Replica,
@@ -47,8 +51,9 @@ from spikemesh.swarm.crdt import (
 from spikemesh.swarm.crdt.manifest import pack_records
 from spikemesh.swarm.node.chunks import ChunkPool, WeightsView
 from spikemesh.swarm.node.pins import find_pin_reason
+from spikemesh.swarm.node.recovery import has_history, list_copies, list_sealed_blobs, rebuild_database
 from spikemesh.swarm.node.statistics import PinReason
-from spikemesh.swarm.node.storage import MANIFEST_KEY, NodeStorage
+from spikemesh.swarm.node.storage import MANIFEST_KEY, RUN_KEY, NodeStorage
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files.scratch import Blob
 
@@ -79,7 +84,8 @@ class Ledger:
 
     It is not thread-safe. A running node changes it only through `Admission`, which holds a lock.
 
-    A record whose delta is missing or corrupt is skipped at startup. Peers will send both again.
+    A record whose delta is lost stays in the database, but is left out of the replica until a peer sends both again.
+    If a page or a chunk is lost and cannot be rebuilt, the ledger `is_damaged`.
 
     Args:
         store: The node's storage.
@@ -89,7 +95,7 @@ class Ledger:
         budget_bytes: Total size of the deltas to keep.
 
     Raises:
-        StoreCorrupt: A page of the history or a chunk of the sealed accumulator is missing or damaged.
+        StoreCorrupt: A row of the database is damaged, or both copies of the manifest are lost.
     """
 
     def __init__(
@@ -107,11 +113,11 @@ class Ledger:
         self.num_coordinates = genesis.num_coordinates
         self.max_delta_bytes = max_delta_bytes(self.num_coordinates)
         self.budget_bytes = max(budget_bytes, MIN_BUDGET_DELTAS * self.max_delta_bytes)
+        if store.get_value(RUN_KEY) is None:
+            rebuild_database(store, genesis, run_id)
         wire = store.get_value(SUBMISSION_KEY)
         self.submission = decode_stored_record(wire, run_id=run_id) if wire else None
         """This guest's update that awaits a verdict. Its delta is stored, although it is not in the replica."""
-        self.load_errors: list[str] = []
-        """The reason for each record that was dropped because its delta was unusable."""
         self.staged: Manifest | None = None
         """The manifest whose chunks are being downloaded. Its blobs survive a restart."""
         self.num_reversible = 0
@@ -122,15 +128,13 @@ class Ledger:
         self._archive: OrderedDict[bytes, int] = OrderedDict()  # Delta hash -> size, oldest first.
         self._archive_bytes = 0
         self._digests: OrderedDict[bytes, _PastState] = OrderedDict()  # By the digest of the record set.
-        try:
-            manifest = self._load_manifest(MANIFEST_KEY)
-            tail = (decode_stored_record(wire, run_id=run_id) for wire in store.records())
-            records = RecordSet(manifest).insert(tail)
-            self._set_replica(self._build_replica(records))
-        except (BlobMissing, StoreCorrupt) as error:
-            raise StoreCorrupt(
-                f"This node's copy of the model is damaged. Join the run again in a new folder. Cause: {error}"
-            ) from error
+        saved = self._load_records()
+        self._stored_tail = dict(saved.tail)  # The tail, and the records that are left out of it.
+        self._has_initial_weights = store.blobs.has(genesis.init_hash)  # A simulated node has none.
+        self.damaged_records: RecordSet | None = saved
+        """While the ledger `is_damaged`, its records on disk. The history is empty if a page is lost."""
+        self.lost_at_start = self._load_replica(saved)
+        """The blobs that were missing or damaged at startup, including those that have been replaced since."""
         if store.get_value(STAGED_KEY):
             with contextlib.suppress(BlobMissing, StoreCorrupt):
                 self.staged = self._load_manifest(STAGED_KEY)
@@ -145,9 +149,17 @@ class Ledger:
         return self.replica.records.manifest
 
     @property
+    def is_damaged(self) -> bool:
+        """Whether the model could not be loaded at startup. `replica` is then empty, like that of a new node.
+
+        A damaged ledger takes no records and deletes nothing. It recovers by adopting its own manifest or a newer one.
+        """
+        return self.damaged_records is not None
+
+    @property
     def is_full(self) -> bool:
-        """Whether another delta could exceed the disk budget. Only a new manifest from the admin can free space."""
-        return self.records.tail_bytes + self.max_delta_bytes > self.budget_bytes
+        """Whether the ledger takes no records, because it is damaged or another delta could exceed the disk budget."""
+        return self.is_damaged or self.records.tail_bytes + self.max_delta_bytes > self.budget_bytes
 
     def materialize(self, accumulator: Accumulator) -> WeightsView:
         """Return the initial weights plus `accumulator`. Each slice is computed when it is read."""
@@ -175,14 +187,16 @@ class Ledger:
         """Add those of `records` that count to the tail, and return them. `deltas` holds their validated deltas."""
         accepted = {record.id: record for record in records if self.records.accepts(record)}
         new = list(accepted.values())
-        if not new:
+        if not new or self.is_damaged:
             return []
         for record in new:
             self.store.blobs.put_verified(record.body.delta_hash, deltas[record.body.delta_hash])
+            self.store.blobs.put_verified(record.id, record.wire)
         replica = self.replica.insert(
             new, lambda body: open_delta(deltas[body.delta_hash], num_coordinates=self.num_coordinates)
         )
         self.store.add_records(record.wire for record in new)
+        self._stored_tail.update(accepted)
         self._set_replica(replica)
         self._trim_archive()
         return new
@@ -194,7 +208,7 @@ class Ledger:
         self.store.set_value(SUBMISSION_KEY, b"" if record is None else record.wire)
         old = self.submission
         self.submission = record
-        if old is not None and self.records.find_by_delta(old.body.delta_hash) is None:
+        if old is not None and not self.is_damaged and self.records.find_by_delta(old.body.delta_hash) is None:
             self.store.blobs.delete(old.body.delta_hash)
 
     def archive_delta(self, digest: bytes, blob: Blob) -> None:
@@ -217,6 +231,12 @@ class Ledger:
         return self.replica.accumulator != old.accumulator
 
     # --- Changing the manifest
+
+    def can_adopt(self, rank: Rank) -> bool:
+        """Return whether a manifest of this rank would replace the replica. An older one never does."""
+        if self.damaged_records is not None:
+            return rank >= self.damaged_records.manifest.rank
+        return rank > self.manifest.rank
 
     def find_missing_chunks(self, manifest: Manifest) -> dict[bytes, int]:
         """Return the size in bytes of each chunk of the manifest's sealed accumulator that is not stored, by hash."""
@@ -266,39 +286,56 @@ class Ledger:
         self.staged = manifest
 
     def adopt(self, manifest: Manifest) -> bool:
-        """Switch to `manifest`, whose chunks must be stored. Return False if it does not outrank the current manifest.
+        """Switch to `manifest`, whose chunks must be stored. Return False unless `can_adopt` allows it.
 
         Raises:
             BlobMissing: A chunk is not stored. Nothing is changed.
         """
-        old = self.replica
-        records = self.records.with_manifest(manifest)
-        if records is old.records:
+        if not self.can_adopt(manifest.rank):
             return False
+        old = self.replica
+        damaged = self.damaged_records
+        if damaged is None:
+            records = old.records.with_manifest(manifest)
+        elif manifest.rank == damaged.manifest.rank:
+            records = RecordSet(manifest).insert(damaged.tail.values())
+        else:
+            records = damaged.with_manifest(manifest)
         missing = self.find_missing_chunks(manifest)
         if missing:
             raise BlobMissing(f"{len(missing)} chunks of the sealed accumulator are missing")
         replica = self._build_replica(records, old.accumulator)
-        self.before_manifest(old, find_pin_reason(old, replica, self.store.blobs.has, self.load_delta))
+        if damaged is None:
+            self.before_manifest(old, find_pin_reason(old, replica, self.store.blobs.has, self.load_delta))
         staged = self.staged if self.staged is not None and self.staged.rank > manifest.rank else None
+        kept = {record.id: record for record in self._stored_tail.values() if manifest.admits(record)}
+        stored_tail = {**replica.records.tail, **kept}
         self._store_pages(manifest)
-        tail_wires = (record.wire for record in replica.records.tail.values())
+        self._store_copies(manifest, stored_tail)
+        tail_wires = (record.wire for record in stored_tail.values())
         staged_wire = b"" if staged is None else staged.signed.wire
         self.store.replace_records(tail_wires, {MANIFEST_KEY: manifest.signed.wire, STAGED_KEY: staged_wire})
         self.staged = staged
+        self._stored_tail = stored_tail
         _ = (
             manifest.latest,
             manifest.counts,
             manifest.sealed_deltas,
         )  # These are slow for a long history, so they are cached outside the event loop.
         self._set_replica(replica)
-        self.collect_garbage()
+        self.damaged_records = None
+        # A damaged node could not compare the new model with its own, nor keep its own as a restore point.
+        self.collect_garbage(set_aside=damaged is not None)
         return True
 
     def _store_pages(self, manifest: Manifest) -> None:
         for index, page in enumerate(manifest.body.pages):
             if self.read_blob(page.hash) is None:  # Reading also finds a damaged page, which would block a restart.
                 self.store.blobs.put_verified(page.hash, pack_records(manifest.get_page(index)))
+
+    def _store_copies(self, manifest: Manifest, tail: Mapping[bytes, Record]) -> None:
+        for digest, wire in list_copies(manifest, tail).items():
+            self.store.blobs.put_verified(digest, wire)
 
     def _load_manifest(self, key: str) -> Manifest:
         return decode_stored_manifest(self.store.get_value(key) or b"", self.genesis, self.run_id, self.store.blobs.get)
@@ -317,16 +354,80 @@ class Ledger:
             for record in records.tail.values():
                 try:
                     delta = self.load_delta(record.body)
-                except (BlobMissing, StoreCorrupt, InvalidData) as error:
-                    self.load_errors.append(str(error))
-                else:
-                    usable.append(record)
-                    yield delta, record.body.weight
+                except (BlobMissing, StoreCorrupt, InvalidData):
+                    continue
+                usable.append(record)
+                yield delta, record.body.weight
 
         sealed = self._open_sealed(records.manifest)
         total = sealed.accumulate(load_tail())
         total = known if known is not None and total == known else self._pool.detach(total)
         return Replica(RecordSet(records.manifest).insert(usable), total)
+
+    # --- Loading and repairing
+
+    def _load_records(self) -> RecordSet:
+        wire = self.store.get_value(MANIFEST_KEY) or b""
+        try:
+            manifest = self._load_manifest(MANIFEST_KEY)
+        except (BlobMissing, StoreCorrupt):
+            manifest = Manifest(decode_manifest(wire, self.genesis, run_id=self.run_id))
+        tail = (decode_stored_record(record, run_id=self.run_id) for record in self.store.records())
+        return RecordSet(manifest).insert(tail)
+
+    def _load_replica(self, saved: RecordSet) -> Mapping[bytes, int]:
+        """Compute the replica, after rebuilding lost blobs if necessary. Return those that were lost."""
+        manifest = saved.manifest
+        empty = Manifest.initial(self.genesis, self.run_id)
+        self.replica: Replica = Replica(RecordSet(empty), self._open_sealed(empty))
+        self._try_loading(saved)
+        unread = list(list_copies(manifest, saved.tail))
+        if self.is_damaged:  # Loading has stopped at the first damaged blob.
+            unread += list_sealed_blobs(manifest)
+        for digest in unread:
+            self.read_blob(digest)
+        lost = self.repair()
+        if self.is_damaged:
+            self._try_loading(saved)
+        return lost
+
+    def _try_loading(self, saved: RecordSet) -> None:
+        if has_history(saved.manifest):
+            with contextlib.suppress(BlobMissing, StoreCorrupt):
+                self._set_replica(self._build_replica(saved))
+                self.damaged_records = None
+
+    def repair(self) -> Mapping[bytes, int]:
+        """Return the sizes of the blobs that should be stored but are not, after rebuilding as many as possible."""
+        manifest = self.manifest if self.damaged_records is None else self.damaged_records.manifest
+        stored = set(self.store.blobs.hashes())
+        expected = self._list_required_blobs(manifest) | self._archive
+        lost = {digest: num_bytes for digest, num_bytes in expected.items() if digest not in stored}
+        if not lost:
+            return lost
+        self._store_copies(manifest, self._stored_tail)
+        if has_history(manifest):
+            self._store_pages(manifest)
+            if self.find_missing_chunks(manifest):
+                with contextlib.suppress(BlobMissing, StoreCorrupt):
+                    self.seal(manifest)  # Blobs are named by their hashes, so a wrong sum replaces nothing.
+        if not lost.keys().isdisjoint(self._archive):  # Peers may have pruned them, so they are asked only once.
+            self.collect_garbage()
+        return lost
+
+    def restore_blob(self, digest: bytes, blob: Blob) -> None:
+        """Store a blob that `repair` has returned, and update the archive, to which it may belong."""
+        self.store.blobs.put_verified(digest, blob)
+        self.collect_garbage()
+
+    def _list_required_blobs(self, manifest: Manifest) -> dict[bytes, int]:
+        """Return the size of each blob that `manifest` and the stored tail depend on, by hash."""
+        required = list_sealed_blobs(manifest)
+        required |= {digest: len(wire) for digest, wire in list_copies(manifest, self._stored_tail).items()}
+        required |= {record.body.delta_hash: record.body.delta_bytes for record in self._stored_tail.values()}
+        if self._has_initial_weights:
+            required[self.genesis.init_hash] = self.genesis.init_bytes
+        return required
 
     # --- Comparing with peers
 
@@ -342,14 +443,16 @@ class Ledger:
 
     def _set_replica(self, replica: Replica) -> None:
         self._digests[replica.records.digest] = _PastState(replica.accumulator.digest, len(replica.records))
-        self.replica: Replica = replica
+        self.replica = replica
         while len(self._digests) > MAX_DIGESTS:
             self._digests.popitem(last=False)
 
     # --- Freeing space
 
-    def collect_garbage(self) -> None:
-        """Delete all blobs that are not needed and not in the archive."""
+    def collect_garbage(self, *, set_aside: bool = False) -> None:
+        """Delete all blobs that are not needed and not in the archive, or move them out of the store."""
+        if self.is_damaged:
+            return
         manifests = [self.manifest] if self.staged is None else [self.manifest, self.staged]
         stored = set(self.store.blobs.hashes())
         bodies = (record.body for manifest in manifests for record in manifest.history)
@@ -360,16 +463,17 @@ class Ledger:
                 self._archive.move_to_end(body.delta_hash)  # A repeated delta is as new as its last use.
         self._archive_bytes = sum(self._archive.values())
         needed = {self.genesis.init_hash, *self._archive, *self._find_required_deltas()}
+        needed.update(list_copies(self.manifest, self._stored_tail))
         for manifest in manifests:
-            needed.update(chunk.hash for chunk in manifest.body.chunks)
-            needed.update(page.hash for page in manifest.body.pages)
+            needed.update(list_sealed_blobs(manifest))
+        remove = self.store.blobs.set_aside if set_aside else self.store.blobs.delete
         for digest in sorted(stored - needed):
-            self.store.blobs.delete(digest)
+            remove(digest)
         self._trim_archive()
         self._count_reversible()
 
     def _find_required_deltas(self) -> set[bytes]:
-        required = {record.body.delta_hash for record in self.records.tail.values()}
+        required = {record.body.delta_hash for record in self._stored_tail.values()}
         if self.submission is not None:
             required.add(self.submission.body.delta_hash)
         return required

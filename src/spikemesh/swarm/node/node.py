@@ -6,6 +6,7 @@ passed in, so the same code runs in the simulator. A node consists of these part
 - Sync backends exchange data with buckets and, by gossip, with random peers.
 - `Admission` validates incoming records and writes them to the ledger.
 - `CatchUp` adopts newer manifests.
+- `Repair` replaces damaged blobs.
 - `Service` answers requests from peers.
 - With the admin key, `Admin` signs manifests, and `GuestValidator` validates the updates of guests.
 """
@@ -28,11 +29,12 @@ from spikemesh.swarm.node.backends.bucket.backend import BucketBackend
 from spikemesh.swarm.node.backends.gossip import GossipBackend, GossipConfig
 from spikemesh.swarm.node.catch_up import CatchUp
 from spikemesh.swarm.node.clock import Clock, Offload, run_in_thread
-from spikemesh.swarm.node.events import AccumulatorUpdated, DeltaMissing, EventBus
+from spikemesh.swarm.node.events import AccumulatorUpdated, EventBus
 from spikemesh.swarm.node.guests import GuestValidator, Validation
 from spikemesh.swarm.node.identity import Identity
 from spikemesh.swarm.node.ledger import Ledger
 from spikemesh.swarm.node.peers import MAX_PEERS, Peer, PeerTable, to_peer_info
+from spikemesh.swarm.node.repair import Repair
 from spikemesh.swarm.node.service import Service
 from spikemesh.swarm.node.statistics import Role
 from spikemesh.swarm.transport import PeerAddress, Transport
@@ -100,8 +102,6 @@ class Node:
         self.name = name
         self.is_training = is_training
         self.events = events or EventBus(clock)
-        for reason in ledger.load_errors:
-            self.events.emit(DeltaMissing(reason=reason))
         self.peers = PeerTable(self.id, clock, rng, self.events, self._is_member)
         self.admission = Admission(
             ledger=ledger,
@@ -123,6 +123,7 @@ class Node:
             events=self.events,
             offload=offload,
         )
+        self.repair = Repair(self.context, self.peers)
         self.admin = None if admin_key is None else Admin(self.context, admin_key)
         if admin_key is not None and validation is not None and ledger.genesis.guest_slots:
             self.context.validator = GuestValidator(self.context, validation)
@@ -174,7 +175,7 @@ class Node:
     async def run(self) -> None:
         """Sync with other nodes until canceled. Local disk errors propagate, but errors caused by peers do not."""
         async with asyncio.TaskGroup() as group:
-            for part in (*self.backends, self.catch_up, self.admin, self.context.validator):
+            for part in (*self.backends, self.catch_up, self.repair, self.admin, self.context.validator):
                 if part is not None:
                     group.create_task(part.run())
 

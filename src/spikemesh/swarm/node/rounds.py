@@ -29,7 +29,7 @@ from spikemesh.swarm.codec import Tensors, sign_record
 from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.swarm.codec.tensors import are_finite
 from spikemesh.swarm.crdt import Record, Replica, Update
-from spikemesh.swarm.node.events import ImportantFailure, KeyInUse, OwnUpdateRefused, OwnUpdateWithheld, RolledBack
+from spikemesh.swarm.node.events import FileDamaged, KeyInUse, OwnUpdateRefused, OwnUpdateWithheld, RolledBack
 from spikemesh.swarm.node.node import Node
 from spikemesh.swarm.node.participation import (
     Activity,
@@ -187,14 +187,17 @@ class RoundManager:
     def restore_state(self, load_state: Callable[[Mapping[str, Vector]], None]) -> bool:
         """Pass the previous session's optimizer state, if any, to `load_state`. Return False if it is damaged."""
         path = self._states.get_path(self._seq)
+        damage = FileDamaged(peer=str(path), effect="Training continues with a fresh optimizer state")
         if not path.exists():
+            latest = self.records.latest.get(self._node.id)
+            if latest is not None and latest.rollback_id == self.records.manifest.body.rollback_id:
+                self._node.events.emit(damage)
             return True
         try:
             with open_state(path) as state:
                 load_state(state)
-        except InvalidData as error:
-            reason = f"{path} is damaged: {error}"
-            self._node.events.emit(ImportantFailure(summary="starting with a fresh optimizer state", reason=reason))
+        except InvalidData:
+            self._node.events.emit(damage)
             return False
         return True
 

@@ -11,6 +11,7 @@ from spikemesh.errors import InvalidData
 from spikemesh.swarm.codec import Tensors, iter_tensor_file_parts, open_vectors
 from spikemesh.utils.coordinates import Vector, is_finite
 from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.files.checksum import append_checksum, verify_file
 from spikemesh.utils.files.os_errors import os_errors
 
 
@@ -32,7 +33,7 @@ class SavedStates:
     def save(self, seq: int, state: Tensors, *, keep: int) -> None:
         """Save `state` durably. All others but `keep` are deleted first, so the folder never holds more than two."""
         self.delete_others(keep)
-        write_file_atomic(self.get_path(seq), iter_tensor_file_parts(state))
+        write_file_atomic(self.get_path(seq), append_checksum(iter_tensor_file_parts(state)))
 
     def delete_others(self, seq: int) -> None:
         with os_errors("cleaning up", self._folder):
@@ -43,8 +44,9 @@ class SavedStates:
 @contextlib.contextmanager
 def open_state(path: Path) -> Iterator[Mapping[str, Vector]]:
     """Open a saved state, whose vectors stay on disk. Raise `InvalidData` if it is damaged."""
+    num_bytes = verify_file(path)
     with os_errors("reading", path), path.open("rb") as file:
-        state = open_vectors(lambda offset, length: os.pread(file.fileno(), length, offset), path.stat().st_size)
+        state = open_vectors(lambda offset, length: os.pread(file.fileno(), length, offset), num_bytes)
         if not all(map(is_finite, state.values())):
             raise InvalidData("it contains NaN or infinity")
         yield state

@@ -11,6 +11,9 @@ from spikemesh.utils.files.scratch import Blob
 MANIFEST_KEY = "manifest"
 """The key under which a node stores its current manifest, encoded."""
 
+RUN_KEY = "run"
+"""The key of the run's id. A database without it is new, and says nothing about which blobs are needed."""
+
 
 class BlobStorage(Protocol):
     """Byte strings (blobs), such as weight updates, stored by hash. See `spikemesh.swarm.store.BlobStore` for the
@@ -25,6 +28,7 @@ class BlobStorage(Protocol):
     def read_range(self, digest: bytes, offset: int, length: int) -> bytes: ...
     def hashes(self) -> Iterator[bytes]: ...
     def delete(self, digest: bytes) -> None: ...
+    def set_aside(self, digest: bytes) -> None: ...
 
 
 class NodeStorage(Protocol):

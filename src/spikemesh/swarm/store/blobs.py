@@ -13,7 +13,7 @@ from blake3 import blake3
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.swarm.store.writer import BlobWriter, open_temp_blob
-from spikemesh.utils.files.atomic import discard, fsync_path, make_folder, remove_temp_files, write_temp_file
+from spikemesh.utils.files.atomic import discard, fsync_path, make_folder, move_into, remove_temp_files, write_temp_file
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.scratch import MAX_HEAP_BYTES, Blob, map_file
 
@@ -128,6 +128,12 @@ class BlobStore:
             path.unlink()
             self._total_bytes -= num_bytes
 
+    def set_aside(self, digest: bytes) -> None:
+        """Move a blob to `corrupt_folder`, where its owner can still find it."""
+        path = self._path(digest)
+        with os_errors("moving", path), self._lock, contextlib.suppress(FileNotFoundError):
+            self._set_aside(path)
+
     def hashes(self) -> Iterator[bytes]:
         """Yield the hashes of all blobs in ascending order. Concurrent changes may or may not be included."""
         for subfolder in sorted(self._subfolders.copy()):
@@ -141,9 +147,11 @@ class BlobStore:
     def _write(self, digest: bytes, data: Blob) -> None:
         path = self._path(digest)
         with os_errors("writing", path):
+            is_intact = False
+            with contextlib.suppress(FileNotFoundError):
+                is_intact = read_verified(path, digest) is not None
             with self._lock:
-                # A file of the wrong size is damaged, so it is rewritten below. `get` detects other kinds of damage.
-                if self._get_durable_size(path) == len(data):
+                if is_intact and self._get_durable_size(path) is not None:
                     return
                 self._make_subfolder(path.parent)
             temp_path = write_temp_file(path, data)
@@ -194,12 +202,13 @@ class BlobStore:
             data = read_verified(path, digest)
             if data is not None:
                 return data
-            make_folder(self._corrupt_folder)
-            quarantined = path.replace(self._corrupt_folder / path.name)
-            self._total_bytes -= quarantined.stat().st_size
-        raise StoreCorrupt(
-            f"The blob {digest.hex()} is damaged; it was moved to {self._corrupt_folder}. Fetch it from a peer again."
-        )
+            self._set_aside(path)
+        raise StoreCorrupt(f"{path} is damaged, and was moved to {self._corrupt_folder}. Fetch it from a peer again.")
+
+    def _set_aside(self, path: Path) -> None:
+        num_bytes = path.stat().st_size
+        move_into(self._corrupt_folder, path)
+        self._total_bytes -= num_bytes
 
 
 def read_verified(path: Path, digest: bytes) -> Blob | None:

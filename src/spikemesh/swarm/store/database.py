@@ -22,28 +22,36 @@ from spikemesh.utils.files.os_errors import corruption_error, os_errors, sqlite_
 
 FILE_NAME = "node.sqlite"
 
-FORMAT = 5
+FORMAT = 6
 """The schema version, stored as SQLite's `user_version`. Any other version is refused."""
 
-SCHEMA = """
+SCHEMA = f"""
 CREATE TABLE record (
     position INTEGER PRIMARY KEY,  -- order of arrival
     wire BLOB NOT NULL,
     checksum BLOB NOT NULL UNIQUE  -- of the preceding column
 );
-CREATE TABLE value (
+CREATE TABLE value (  -- format {FORMAT}
     key BLOB PRIMARY KEY,
     value BLOB NOT NULL,
     checksum BLOB NOT NULL
 );
 """
 
+# Offsets in the file's header. See "The Database Header" in https://www.sqlite.org/fileformat2.html.
+WRITE_VERSION = 18
+SCHEMA_FORMAT = 47
+
 OPEN_DATABASES: WeakValueDictionary[Path, Database] = WeakValueDictionary()
 """The databases that this process has open, by resolved path."""
 
 
 class Database:
-    """The `node.sqlite` file. Failures raise a `StoreError`, and any use after `close` raises `ValueError`."""
+    """The `node.sqlite` file. Failures raise a `StoreError`, and any use after `close` raises `ValueError`.
+
+    Attributes:
+        is_new: Whether the file was missing or empty when it was opened.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -51,6 +59,7 @@ class Database:
         self._is_open = True
         wal_path = path.with_name(path.name + "-wal")
         with os_errors("opening", path):
+            _check_header(path)
             if wal_path.exists():
                 # A killed process may have written commits to the write-ahead log without syncing them to disk. Sync
                 # them before SQLite reads them, so that a power failure cannot undo data that this node has used.
@@ -73,15 +82,29 @@ class Database:
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("PRAGMA synchronous = FULL")
         (version,) = connection.execute("PRAGMA user_version").fetchone()
-        if version:
-            check_format(self.path, version)
+        self.is_new = version == 0 and not _read_schema(connection)
+        if not self.is_new:
+            check_format(self.path, connection)
         (problem,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
         if problem != b"ok":
             raise corruption_error(self.path, problem.decode(errors="replace"))
-        if version == 0:
+        if self.is_new:
             connection.executescript(f"BEGIN IMMEDIATE; {SCHEMA} PRAGMA user_version = {FORMAT}; COMMIT;")
         if _read_schema(connection) != _build_expected_schema():
             raise corruption_error(self.path, "its schema differs from the expected one")
+        self._checkpoint()
+
+    def _checkpoint(self) -> None:
+        """Copy all commits into the main file, because SQLite silently ignores a log from its first damaged byte on."""
+        with contextlib.suppress(sqlite3.OperationalError):  # The commits are durable, and the next one tries again.
+            self._connection.execute("PRAGMA wal_checkpoint(FULL)").fetchall()
+
+    def verify(self) -> None:
+        """Raise `StoreCorrupt` if any row is damaged."""
+        with self.reading("verifying") as connection:
+            read_records(self.path, connection)
+            for key, value, checksum in connection.execute("SELECT key, value, checksum FROM value").fetchall():
+                _verify_checksum(self.path, f"the value {key!r}", checksum, key, value)
 
     @contextlib.contextmanager
     def transaction(self, action: str) -> Iterator[sqlite3.Connection]:
@@ -99,6 +122,7 @@ class Database:
                 with contextlib.suppress(sqlite3.Error):  # SQLite may have rolled back already.
                     connection.execute("ROLLBACK")
                 raise
+            self._checkpoint()
 
     @contextlib.contextmanager
     def reading(self, action: str) -> Iterator[sqlite3.Connection]:
@@ -120,13 +144,25 @@ class Database:
             self._connection.close()
 
 
-def check_format(path: Path, version: int) -> None:
+def check_format(path: Path, connection: sqlite3.Connection) -> None:
     """Raise `StoreError` unless the schema version of the database at `path` is `FORMAT`."""
-    if version != FORMAT:
-        raise StoreError(
-            f"{path} has format {version}, but this spikemesh reads format {FORMAT}. Install the version "
-            "that wrote this file, or join the run in a new folder."
-        )
+    (version,) = connection.execute("PRAGMA user_version").fetchone()
+    if version == FORMAT:
+        return
+    if version == 0 or _read_schema(connection) == _build_expected_schema():  # The schema names its format too.
+        raise corruption_error(path, "it is empty, or its header has changed")
+    raise StoreError(
+        f"{path} has format {version}, but this spikemesh reads format {FORMAT}. Install the version "
+        "that wrote this file, or join the run in a new folder."
+    )
+
+
+def _check_header(path: Path) -> None:
+    """Raise `StoreCorrupt` for the damage that SQLite would take for a newer file format."""
+    with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+        header = file.read(SCHEMA_FORMAT + 1)
+        if len(header) > SCHEMA_FORMAT and (header[WRITE_VERSION] > 2 or header[SCHEMA_FORMAT] > 4):
+            raise corruption_error(path, "its header is invalid")
 
 
 def read_records(path: Path, connection: sqlite3.Connection) -> list[bytes]:

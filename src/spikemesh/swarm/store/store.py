@@ -11,12 +11,15 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from types import TracebackType
 
-from spikemesh.errors import StoreError
+from spikemesh.errors import StoreCorrupt, StoreError
 from spikemesh.swarm.store.blobs import BlobStore
 from spikemesh.swarm.store.database import FILE_NAME, Database, compute_checksum, read_records, read_value
-from spikemesh.utils.files.atomic import fsync_path, make_folder, remove_temp_files
+from spikemesh.utils.files.atomic import fsync_path, make_folder, move_into, remove_temp_files
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.files.os_errors import os_errors
+
+CORRUPT_FOLDER_NAME = "corrupt"
+"""The subfolder to which damaged files are moved. Nothing reads or deletes them."""
 
 
 class Store:
@@ -29,6 +32,7 @@ class Store:
         folder: The node's folder.
         blobs: The updates, the initial weights, and the pieces of the state that the admin has signed.
         pieces: Parts of downloads that are still in progress.
+        has_new_database: Whether the database was missing, empty or replaced when the store was opened.
     """
 
     def __init__(
@@ -37,20 +41,22 @@ class Store:
         self.folder = folder
         self.blobs = blobs
         self.pieces = pieces
+        self.has_new_database = database.is_new
         self._database = database
         self._resources = resources
 
     @classmethod
-    def open(cls, folder: Path, *, create: bool = True) -> Store:
+    def open(cls, folder: Path, *, create: bool = True, repair: bool = False) -> Store:
         """Lock and open the store in `folder`, and delete the temporary files that a crash left there.
 
         Args:
             folder: The node's folder.
             create: Whether to create the store if it does not exist.
+            repair: Whether to set a damaged database aside and start an empty one, which `Ledger` fills again.
 
         Raises:
             StoreBusy: If another process has the store open.
-            StoreCorrupt: If the database is damaged.
+            StoreCorrupt: If the database is damaged, unless `repair` is set.
             StoreError: If the store cannot be used. Also if `create` is false and the store does not exist.
         """
         path = folder / FILE_NAME
@@ -65,9 +71,9 @@ class Store:
             resources.enter_context(folder_lock(folder))
             with os_errors("opening", folder):
                 remove_temp_files(folder)
-                blobs = BlobStore(folder / "blobs", folder / "corrupt")
-                pieces = BlobStore(folder / "pieces", folder / "corrupt")
-                database = Database(path)
+                blobs = BlobStore(folder / "blobs", folder / CORRUPT_FOLDER_NAME)
+                pieces = BlobStore(folder / "pieces", folder / CORRUPT_FOLDER_NAME)
+                database = _open_or_replace(path) if repair else Database(path)
                 resources.callback(database.close)
                 fsync_path(folder)
             return cls(folder, blobs, pieces, database, resources.pop_all())
@@ -119,6 +125,20 @@ class Store:
         """Store `value` under `key`, replacing any previous value."""
         with self._database.transaction("setting a value in") as connection:
             _set_value(connection, key, value)
+
+
+def _open_or_replace(path: Path) -> Database:
+    with contextlib.suppress(StoreCorrupt), contextlib.ExitStack() as on_error:
+        database = Database(path)
+        on_error.callback(database.close)
+        database.verify()
+        on_error.pop_all()
+        return database
+    # SQLite discards a log that has no database, so a crash between the two moves is harmless.
+    for damaged in (path, path.with_name(f"{path.name}-wal")):
+        with contextlib.suppress(FileNotFoundError):
+            move_into(path.parent / CORRUPT_FOLDER_NAME, damaged)
+    return Database(path)
 
 
 def _insert(connection: sqlite3.Connection, records: Iterable[bytes]) -> None:

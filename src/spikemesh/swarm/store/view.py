@@ -15,7 +15,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from spikemesh.errors import StoreBusy, StoreError
+from spikemesh.advice import Remedy, Task
+from spikemesh.errors import StoreBusy, StoreCorrupt, StoreError
 from spikemesh.swarm.store.database import FILE_NAME, OPEN_DATABASES, check_format, read_records, read_value
 from spikemesh.utils.files.os_errors import os_errors, sqlite_errors
 from spikemesh.utils.files.scratch import get_temp_folder
@@ -34,8 +35,7 @@ class StoreView:
     def __init__(self, path: Path, connection: sqlite3.Connection) -> None:
         self.path = path
         self._connection = connection
-        (version,) = connection.execute("PRAGMA user_version").fetchone()
-        check_format(path, version)
+        check_format(path, connection)
 
     def records(self) -> list[bytes]:
         return read_records(self.path, self._connection)
@@ -54,7 +54,7 @@ def open_store_view(folder: Path) -> Iterator[StoreView]:
     """
     path = folder.resolve() / FILE_NAME
     if not path.is_file():
-        raise StoreError(f"{path} is missing. Restore it from a backup, or start the node if a peer has the run.")
+        raise StoreCorrupt(f"{path} is missing.", Remedy("rebuild it", Task.START, path=folder))
     database = OPEN_DATABASES.get(path)
     if database is not None:
         # Closing any descriptor of a file drops all of this process's POSIX locks on it, including the node's.

@@ -83,6 +83,10 @@ def _describe_problem(problem: health.Problem, folder: str) -> HealthText:
         case health.DiskNearlyFull():
             summary = f"The disk is nearly full, with {format_bytes(problem.free_bytes)} left."
             return HealthText("error", summary, "Free some space, or restart the node with a lower `--keep-gb`.")
+        case health.FilesLost():
+            summary = "Some of this node's files are damaged, and no peer or bucket has delivered them yet."
+            advice = f"Start another node of the run, or restore these from a backup: {', '.join(problem.paths)}"
+            return HealthText("error", summary, advice)
         case health.NoLongerMember():
             cause = "banned this node" if problem.role == "banned" else "closed this node's invite"
             summary = f"The admin has {cause}, so its updates do not count."

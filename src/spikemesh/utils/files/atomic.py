@@ -137,6 +137,12 @@ def make_folder(folder: Path) -> None:
     fsync_path(folder.parent)
 
 
+def move_into(folder: Path, path: Path) -> None:
+    """Move a file into `folder`, which is created if necessary. A file of the same name is replaced."""
+    make_folder(folder)
+    path.replace(folder / path.name)
+
+
 def remove_temp_files(folder: Path) -> None:
     """Remove all temporary files in `folder`. The caller must ensure that no other process is writing there."""
     with os.scandir(folder) as entries:

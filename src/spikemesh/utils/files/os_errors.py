@@ -10,6 +10,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
+from spikemesh.advice import Remedy, Task
 from spikemesh.errors import StoreBusy, StoreCorrupt, StoreError, StoreFull
 from spikemesh.utils.system import NO_SPACE_ERRNOS
 
@@ -18,12 +19,6 @@ BAD_PATH_ERRNOS = frozenset(
     (errno.ENOTDIR, errno.EISDIR, errno.EEXIST, errno.ENOTEMPTY, errno.ELOOP, errno.ENAMETOOLONG)
 )
 PROBE_BYTES = 64 * 1024
-
-REBUILD_ADVICE = (
-    "If another node or a bucket has this run, move the file elsewhere and restart this node, which will discard its "
-    "model and download it again. Otherwise restore the folder from a backup."
-)
-"""Advice for a damaged node database. Other nodes have copies of the records in it."""
 
 
 @contextlib.contextmanager
@@ -100,7 +95,7 @@ def from_sqlite_error(error: sqlite3.Error, action: str, path: Path) -> StoreErr
 
 def corruption_error(path: Path, detail: str) -> StoreCorrupt:
     """Return the error for a damaged database."""
-    return StoreCorrupt(f"{path} is damaged ({detail}). {REBUILD_ADVICE}")
+    return StoreCorrupt(f"{path} is damaged ({detail}).", Remedy("rebuild it", Task.START, path=path.parent))
 
 
 def _probe(database: Path) -> OSError | None:

@@ -89,13 +89,13 @@ def _replace_key(folder: Path) -> None:
     require_extras("node")
     from spikemesh.run.keys import renew_identity
     from spikemesh.run.merged_weights import read_records
-    from spikemesh.swarm.node import Identity
 
     run = RunFolder.open_existing(folder)
     admin_node = read_records(folder).manifest.body.admin_node
-    old_identity = Identity.load_or_create(folder)
+    old_id = run.read_node_id() or run.read_genesis().founder
     old_key_path, new_identity = renew_identity(run)
-    print(f"{folder} now has the identity {new_identity.id.hex()}. Its old key is saved as {old_key_path.name}")
-    if old_identity.id == admin_node:
+    note = "" if old_key_path is None else f". Its old key is saved as {old_key_path.name}"
+    print(f"{folder} now has the identity {new_identity.id.hex()}{note}")
+    if old_id == admin_node:
         print(f"unless a copy remains the admin's node, run: spikemesh admin sync {quote_path(folder)} --take-over")
     print(f"start it with: spikemesh join {quote_path(folder)}")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
-from spikemesh.advice import Interface
 from spikemesh.errors import InvalidData, SpikemeshError, StoreBusy, StoreError, TicketError, missing_packages
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.crdt import Genesis
@@ -17,6 +16,7 @@ def check_folder(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     if missing_packages("node"):  # `check_version` reports this.
         return
     checks = {
+        "files": check_small_files,
         "keys": check_keys,
         "membership": check_membership,
         "folder": check_store,
@@ -31,16 +31,23 @@ def check_folder(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
             yield problem(name, error)
 
 
+def check_small_files(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
+    """Compare the small files with their spares."""
+    from spikemesh.run.damage import find_damaged_files
+
+    paths = [] if run.is_running else [damage.peer for damage in find_damaged_files(run)]
+    if paths:
+        yield note("files", f"missing or damaged: {', '.join(paths)}", "The node repairs this when it starts.")
+
+
 def check_keys(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Check the node's key, its invite and the admin key."""
-    from spikemesh.run.keys import find_lost_identity, load_admin_key
-    from spikemesh.swarm.node import Identity
+    from spikemesh.run.keys import load_admin_key, load_identity
 
-    lost = find_lost_identity(run)
-    if lost is not None:
-        yield note("keys", lost.word_for(Interface.COMMAND_LINE), "")
-    Identity.load(run.invite_path)
+    load_identity(run)
+    run.read_invite()
     load_admin_key(genesis)
+    return iter(())
 
 
 def check_membership(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
@@ -68,9 +75,10 @@ def check_store(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Check the initial weights, the records and the merged model."""
     from spikemesh.run.merged_weights import read_initial_tensors, read_records
     from spikemesh.run.session import load_ledger
+    from spikemesh.swarm.node.repair import make_damage_error, name_lost_blobs
     from spikemesh.swarm.store import Store
 
-    read_records(run.path)  # This only reads, whereas opening the store would replace a missing database.
+    read_records(run.path)  # This only reads, and names a missing or empty database.
     try:
         with Store.open(run.path, create=False) as store:
             theta0 = read_initial_tensors(run.path, genesis, ["theta0"])["theta0"]
@@ -78,8 +86,11 @@ def check_store(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     except StoreBusy:
         yield ok("folder", f"{run.path} is in use by a running node, so its model was not checked")
         return
-    if ledger.load_errors:
-        yield note("folder", ledger.load_errors[0], "The node will download damaged updates from a peer again.")
+    if ledger.is_damaged:
+        raise make_damage_error(ledger)
+    paths = name_lost_blobs(ledger, ledger.lost_at_start)
+    if paths:
+        yield note("folder", f"missing or damaged: {', '.join(paths)}", "The node will download these from a peer.")
     else:
         yield ok("folder", f"{run.path} is intact and holds {len(ledger.records)} records")
 

@@ -1,0 +1,81 @@
+"""Find and repair damage to the files of a node's folder that are outside the store.
+
+`swarm.node.repair` does the same for the store. docs/design/store.md lists what happens to each kind of file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from spikemesh.errors import InvalidData
+from spikemesh.run import pause
+from spikemesh.run.config.node_config import FILE_NAME as CONFIG
+from spikemesh.run.config.node_config import find_config_damage
+from spikemesh.run.folder import DATASET, GENESIS, INVITE, NODE_ID, PEERS, PORT, RunFolder
+from spikemesh.run.spares import get_spare_path, read_original, read_spare, write_with_spare
+from spikemesh.swarm.node.events import FileDamaged
+from spikemesh.swarm.store.store import CORRUPT_FOLDER_NAME
+from spikemesh.utils.files.atomic import move_into
+from spikemesh.utils.files.checksum import verify_file
+from spikemesh.utils.files.os_errors import os_errors
+
+FILES_WITH_SPARES = (GENESIS, CONFIG, NODE_ID, INVITE, DATASET, PEERS, PORT)
+RESTORED = "It is restored from its other copy"
+
+
+def find_damaged_files(folder: RunFolder) -> Iterator[FileDamaged]:
+    """Yield an event for each damaged file, without changing anything."""
+    for name in FILES_WITH_SPARES:
+        yield from _compare_with_spare(folder.path / name)
+    for path in (folder.buffers_path, folder.frozen_path):
+        try:
+            if path.exists():
+                verify_file(path)
+        except InvalidData:
+            yield FileDamaged(peer=str(path), effect="Training writes it again, from the values in your model")
+    path = folder.path / pause.FILE_NAME
+    data = read_original(path)
+    try:
+        if data is not None:
+            msgspec.json.decode(data, type=pause.Pause)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        yield FileDamaged(peer=str(path), effect="Training is no longer paused")
+
+
+def _compare_with_spare(path: Path) -> Iterator[FileDamaged]:
+    spare = read_spare(path)
+    if spare is None:
+        if path.is_file():
+            yield FileDamaged(peer=str(get_spare_path(path)), effect=RESTORED)
+    elif path.name == CONFIG:
+        reason = find_config_damage(path.parent)
+        if reason is not None:
+            yield FileDamaged(peer=str(path), effect=f"{RESTORED}, because of this: {reason}")
+    elif read_original(path) != spare:
+        yield FileDamaged(peer=str(path), effect=RESTORED)
+
+
+def restore_files(folder: RunFolder) -> list[FileDamaged]:
+    """Set each damaged file aside, and restore it if it has a spare. The caller must hold the folder's lock."""
+    damaged = list(find_damaged_files(folder))
+    for damage in damaged:
+        path = Path(damage.peer)
+        if path.exists():
+            with os_errors("moving", path):
+                move_into(folder.path / CORRUPT_FOLDER_NAME, path)
+        spare = read_spare(path)
+        if spare is not None:
+            write_with_spare(path, spare)
+    return damaged
+
+
+def save_spares(folder: RunFolder) -> None:
+    """Write the spares that are missing. Call this only after the node has loaded the files without an error."""
+    for name in FILES_WITH_SPARES:
+        path = folder.path / name
+        data = read_original(path)
+        if data is not None and read_spare(path) is None:
+            write_with_spare(path, data)
