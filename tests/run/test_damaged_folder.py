@@ -1,0 +1,196 @@
+"""Flip a bit in each kind of file, truncate it and delete it, and then start a real node with and without a peer."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from spikemesh.errors import StoreCorrupt, first_expected_error
+from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.run.dataset import DatasetFingerprint
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.join import JoinPlan, prepare_join, run_node
+from spikemesh.run.merged_weights import read_merged_weights
+from spikemesh.run.node_thread import NodeThread
+from spikemesh.run.pause import Pause
+from spikemesh.run.session import NodeSession
+from spikemesh.swarm.codec import iter_tensor_file_parts
+from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.crdt.moderation import Seal
+from spikemesh.swarm.node import Event, Identity, Worker
+from spikemesh.swarm.node.events import FileDamaged
+from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.files.checksum import append_checksum
+from tests.hang import HANG_S
+from tests.run.file_kinds import DAMAGES, KINDS, Outcome, classify_files, damage_file
+from tests.swarm.node.cluster import NumpyTrainer, make_virtual_volunteer
+from tests.volunteers.join import create_fake_run
+
+NUM_SEALED = 3
+NUM_UPDATES = 5
+OPTIONS = {"bind": "127.0.0.1:0", "keep-gb": 9.0}
+
+
+@dataclass
+class FakeTraining:
+    """A `Training` without torch, which also gives the test the node's session and events."""
+
+    num_rounds: int
+    evaluator = None
+    state_bytes = 0
+    events: list[Event] = field(default_factory=list)
+    session: NodeSession = field(init=False)
+    is_finished: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def accept_run(self, genesis: Genesis) -> FakeTraining:
+        return self
+
+    async def make_worker(self, session: NodeSession) -> Worker:
+        self.session = session
+        return make_virtual_volunteer(session.node, NumpyTrainer(0), session.folder.path, self.num_rounds)
+
+    def record(self, event: Event) -> None:
+        self.events.append(event)
+        if type(event).__name__ == "TrainingFinished":
+            self.is_finished.set()
+
+
+def make_plan(run: Path | str, folder: Path | None, options: Mapping[str, object], training: FakeTraining) -> JoinPlan:
+    return prepare_join(run, folder, options, lambda *_: training, model=SPIKING_MODEL)
+
+
+@contextlib.asynccontextmanager
+async def start_node(path: Path, training: FakeTraining, options: Mapping[str, object]) -> AsyncIterator[NodeSession]:
+    """Run a node as `spikemesh join` does, and enter the block once it has trained all rounds."""
+    stop = asyncio.Event()
+
+    async def run_until_stopped(work: Coroutine[None, None, None]) -> None:
+        task = asyncio.ensure_future(work)
+        asyncio.ensure_future(stop.wait()).add_done_callback(lambda _: task.cancel())
+        with contextlib.suppress(asyncio.CancelledError):
+            await task
+
+    plan = make_plan(path, None, options, training)
+    async with asyncio.timeout(HANG_S), asyncio.TaskGroup() as group:
+        group.create_task(run_node(plan, until=run_until_stopped, listeners=[training.record]))
+        await training.is_finished.wait()
+        yield training.session
+        stop.set()
+
+
+@dataclass
+class Image:
+    """The folder of a founder that was killed, and the kinds of its files."""
+
+    path: Path
+    kinds: Mapping[Path, str]
+    digest: bytes
+
+
+async def make_image(root: Path, stack: contextlib.ExitStack, *, has_peer: bool) -> Image:
+    folder = create_fake_run(root / "founder")
+    async with start_node(folder.path, FakeTraining(NUM_SEALED), OPTIONS) as session:
+        assert session.node.admin is not None
+        await session.node.admin.apply(Seal())
+    async with start_node(folder.path, FakeTraining(NUM_UPDATES), {}) as session:
+        node = session.node
+        if has_peer:
+            plan = make_plan(folder.ticket_path.read_text(), root / "peer", OPTIONS | {"train": False}, FakeTraining(0))
+            peer = await asyncio.to_thread(NodeThread, plan, None)
+            stack.callback(peer.leave)
+            while not any(other.set_digest == node.ledger.records.digest for other in node.find_members()):
+                await asyncio.sleep(0.05)
+        session.write_status(None)
+        # With all deltas, the node would recompute a chunk by itself.
+        node.ledger.store.blobs.delete(node.ledger.manifest.history[0].body.delta_hash)
+        node.ledger.store.pieces.put_verified(node.ledger.run_id, folder.genesis_path.read_bytes())
+        path = shutil.copytree(folder.path, root / "image", ignore=shutil.ignore_patterns("*.unfinished"))
+        digest = node.ledger.replica.accumulator.digest
+    add_rare_files(RunFolder(path))
+    return Image(path, classify_files(path), digest)
+
+
+def add_rare_files(folder: RunFolder) -> None:
+    """Add the files that only some nodes have."""
+    folder.write_peers(folder.read_peers())
+    folder.write_fingerprint(DatasetFingerprint("/data", 1, {}))
+    folder.write_pause(Pause(since_s=0, for_s=1))
+    Identity.generate().save(folder.path / "identity-00.key")
+    for name in ("commands/00.request", "corrupt/00", "model_sample.json", "local/buffers.safetensors"):
+        (folder.path / name).parent.mkdir(exist_ok=True)
+        (folder.path / name).write_bytes(b"{}")
+    for path in (folder.buffers_path, folder.frozen_path):
+        write_file_atomic(path, append_checksum(iter_tensor_file_parts({"values": np.ones(100)})))
+
+
+@pytest.fixture(scope="module", params=["alone", "with a peer"])
+def company(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture(scope="module")
+def image(company: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Image]:
+    with contextlib.ExitStack() as stack:
+        yield asyncio.run(make_image(tmp_path_factory.mktemp("run"), stack, has_peer=company != "alone"))
+
+
+async def restart(path: Path, training: FakeTraining, digest: bytes | None) -> None:
+    """Start a node, let it check its blobs once, and wait until it has `digest`, if given."""
+    async with start_node(path, training, {}) as session:
+        await session.node.repair.check()
+        while digest not in (None, session.node.ledger.replica.accumulator.digest):
+            await asyncio.sleep(0.05)
+
+
+def run_and_get_error(path: Path, training: FakeTraining, digest: bytes | None) -> BaseException | None:
+    try:
+        asyncio.run(restart(path, training, digest))
+    except ExceptionGroup as errors:
+        return first_expected_error(errors) or errors
+    return None
+
+
+def test_folder_has_every_kind_of_file(image: Image) -> None:
+    assert set(image.kinds.values()) == KINDS.keys()
+
+
+def test_intact_folder_reports_no_damage(image: Image, tmp_path: Path) -> None:
+    training = FakeTraining(1)
+    assert run_and_get_error(shutil.copytree(image.path, tmp_path / "node"), training, image.digest) is None
+    assert not [event for event in training.events if isinstance(event, FileDamaged)]
+
+
+@pytest.mark.parametrize("damage", ["flip", *(pytest.param(name, marks=pytest.mark.long) for name in DAMAGES[1:])])
+@pytest.mark.parametrize("name", KINDS)
+def test_damaged_file(image: Image, company: str, tmp_path: Path, name: str, damage: str) -> None:
+    kind = KINDS[name]
+    outcome = kind.alone if company == "alone" else kind.with_peer
+    folder = RunFolder(shutil.copytree(image.path, tmp_path / "node"))
+    victim = next(path for path, other in image.kinds.items() if other == name)
+    damage_file(folder.path / victim, damage, kind.marker)
+
+    training = FakeTraining(1)  # The node has trained more rounds than this, so it publishes nothing.
+    error = run_and_get_error(folder.path, training, image.digest if outcome is Outcome.INTACT else None)
+
+    if outcome is Outcome.ERROR:
+        assert isinstance(error, StoreCorrupt) and str(victim) in str(error) and error.remedies
+    else:
+        assert error is None
+        assert read_merged_weights(folder.path).records.num_visible == NUM_UPDATES - (outcome is not Outcome.INTACT)
+        assert training.session.config == RunFolder(image.path).read_config()
+        assert training.session.node.role == "admin"
+    if outcome is not Outcome.ERROR and damage in kind.named:
+        named = [event.peer for event in training.events if isinstance(event, FileDamaged)]
+        assert named == [str(folder.path / victim)]
+    if outcome is Outcome.INTACT and damage in kind.named and victim.parts[0] in ("blobs", "spare"):
+        is_optional = name == "archived delta"
+        assert is_optional or (folder.path / victim).is_file()
+    kept = [path for path, other in image.kinds.items() if path != victim and not KINDS[other].is_transient]
+    assert not [path for path in kept if not (folder.path / path).is_file()]
