@@ -61,6 +61,7 @@ KINDS = {
     "local/buffers.safetensors": Kind(named=CHANGES),
     "local/frozen.safetensors": Kind(named=CHANGES),
     "pause.json": Kind(named=CHANGES, marker=b":"),
+    "restore-points/*.zip": Kind(named=()),  # `RestoreKeeper` reports these with an event of its own.
     "pieces/*/*": TRANSIENT,
     "commands/*": TRANSIENT,
     "ticket": TRANSIENT,

@@ -22,12 +22,12 @@ from spikemesh.run.node_thread import NodeThread
 from spikemesh.run.pause import Pause
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import iter_tensor_file_parts
+from spikemesh.swarm.codec.checksum import append_checksum
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.moderation import Seal
 from spikemesh.swarm.node import Event, Identity, Worker
 from spikemesh.swarm.node.events import FileDamaged
 from spikemesh.utils.files import write_file_atomic
-from spikemesh.utils.files.checksum import append_checksum
 from tests.hang import HANG_S
 from tests.run.file_kinds import DAMAGES, KINDS, Outcome, classify_files, damage_file
 from tests.swarm.node.cluster import NumpyTrainer, make_virtual_volunteer

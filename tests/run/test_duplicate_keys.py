@@ -78,8 +78,10 @@ def test_lost_database_keeps_the_key_and_all_updates(tmp_path: Path) -> None:
 
     async def scenario(admin: RunFolder, member: RunFolder) -> None:
         key, old_ids = get_key(member), read_ids(member)
-        for path in member.path.glob("node.sqlite*"):
-            path.unlink()
+        initial_weights = member.read_genesis().init_hash.hex()
+        for path in (*member.path.glob("node.sqlite*"), *member.path.glob("blobs/*/*")):
+            if path.name != initial_weights:
+                path.unlink()
         async with running(member):
             await asyncio.sleep(SETTLE_S / 4)
         assert read_ids(member) and not read_ids(member) & old_ids

@@ -176,10 +176,8 @@ def test_only_copy_of_a_model_is_not_discarded_when_its_database_is_lost(tmp_pat
     with spikemesh.join(run, bind="127.0.0.1:0") as running:
         running.wait()
     text, database = spikemesh.generate(run), tmp_path / "a" / "node.sqlite"
-    backup = database.rename(tmp_path / "backup")
-    with pytest.raises(StoreCorrupt, match="would discard the trained model"):
-        spikemesh.join(run)
-    backup.rename(database)
+    database.unlink()
+    spikemesh.join(run).leave()
     assert spikemesh.generate(run) == text
 
 

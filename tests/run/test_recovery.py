@@ -15,6 +15,7 @@ from spikemesh.errors import StoreBusy, StoreCorrupt, TicketError
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.utils.files.lock import folder_lock
+from tests.run.file_kinds import classify_files
 from tests.run.moderated import create_tiny_run, train
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  fixtures
 
@@ -95,16 +96,24 @@ def test_doctor_and_join_name_a_truncated_key(
     monkeypatch.setenv("SPIKEMESH_ADMIN_KEYS", str(folder.parent))
     path = spikemesh.open(folder).admin_key_path if name == "admin key" else folder / name
     path.write_bytes(b"short")
+    (folder / "spare" / "invite.key").unlink()
     code, complaints = doctor()
     assert code == 6 and str(path) in complaints
     with pytest.raises(StoreCorrupt, match=path.name):
         train(folder)
 
 
-def test_lost_identity_is_reported(folder: Path, doctor: Any) -> None:
+def test_trained_folder_has_only_kinds_of_files_whose_damage_is_tested(trained: Path) -> None:
+    assert classify_files(trained)
+
+
+def test_lost_identity_is_replaced_only_on_request(folder: Path, doctor: Any, run: Run) -> None:  # noqa: F811
     (folder / "identity.key").unlink()
-    for message, advice in ((doctor()[1], "--take-over"), (read_log(folder), "sync(take_over=True)")):
-        assert "identity.key was deleted or changed" in message and advice in message
+    code, complaints = doctor()
+    assert code == 6 and "identity.key is missing or damaged" in complaints
+    code, out, _ = run("config", folder, "--new-identity")
+    assert code == 0 and "--take-over" in out
+    assert "identity.key" not in read_log(folder)
 
 
 def test_renewed_identity_is_not_reported(folder: Path, run: Run) -> None:  # noqa: F811
@@ -129,6 +138,7 @@ def test_changed_genesis_is_named_and_can_be_restored(
     run: Run,  # noqa: F811
 ) -> None:
     path = folder / "genesis.msgpack"
+    (folder / "spare" / path.name).unlink()
     path.write_bytes(path.read_bytes().replace(b"original", b"origimal"))
     for code, *_, message in (doctor(), run("generate", folder), run("join", folder, "--no-train")):
         assert code == 6 and f"{path} does not match" in message

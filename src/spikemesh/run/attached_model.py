@@ -23,12 +23,12 @@ from spikemesh.errors import InvalidData, ModelMismatch, StoreCorrupt
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import MergedWeights, read_initial_tensors
 from spikemesh.swarm.codec import iter_tensor_file_parts, view_weights
+from spikemesh.swarm.codec.checksum import strip_checksum
 from spikemesh.swarm.crdt import Genesis, LocalTensor
 from spikemesh.utils.config import BaseConfig
 from spikemesh.utils.coordinates import MASK_PREFIX, TensorSpec, Vector
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
-from spikemesh.utils.files.checksum import strip_checksum
 from spikemesh.utils.files.os_errors import os_errors
 
 Arrays = dict[str, npt.NDArray[Any]]

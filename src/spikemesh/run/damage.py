@@ -16,10 +16,10 @@ from spikemesh.run.config.node_config import FILE_NAME as CONFIG
 from spikemesh.run.config.node_config import find_config_damage
 from spikemesh.run.folder import DATASET, GENESIS, INVITE, NODE_ID, PEERS, PORT, RunFolder
 from spikemesh.run.spares import get_spare_path, read_original, read_spare, write_with_spare
+from spikemesh.swarm.codec.checksum import verify_file
 from spikemesh.swarm.node.events import FileDamaged
 from spikemesh.swarm.store.store import CORRUPT_FOLDER_NAME
 from spikemesh.utils.files.atomic import move_into
-from spikemesh.utils.files.checksum import verify_file
 from spikemesh.utils.files.os_errors import os_errors
 
 FILES_WITH_SPARES = (GENESIS, CONFIG, NODE_ID, INVITE, DATASET, PEERS, PORT)

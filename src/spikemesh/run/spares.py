@@ -10,9 +10,9 @@ import contextlib
 from pathlib import Path
 
 from spikemesh.errors import InvalidData
+from spikemesh.swarm.codec.checksum import append_checksum, strip_checksum
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
-from spikemesh.utils.files.checksum import append_checksum, strip_checksum
 from spikemesh.utils.files.os_errors import os_errors
 
 FOLDER_NAME = "spare"

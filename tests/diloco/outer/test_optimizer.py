@@ -19,6 +19,7 @@ from spikemesh.diloco.outer import LrMultiplier, OuterConfig, OuterOptimizer, Pa
 from spikemesh.diloco.outer.step import UNSENT_DECAY, compute_momentum
 from spikemesh.errors import UpdateWithheld
 from spikemesh.swarm.codec import WEIGHT_ONE, iter_tensor_file_parts, read_tensor_file, write_tensors
+from spikemesh.swarm.codec.checksum import append_checksum
 from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.swarm.node.saved_state import open_state
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, vector
@@ -222,7 +223,7 @@ def test_memory_does_not_grow_with_the_model(monkeypatch: pytest.MonkeyPatch, tm
         try:
             optimizer.compute_update(4)
             optimizer.rebase(Zeros(size))
-            write_file_atomic(tmp_path / "state", iter_tensor_file_parts(optimizer.state()))
+            write_file_atomic(tmp_path / "state", append_checksum(iter_tensor_file_parts(optimizer.state())))
             with open_state(tmp_path / "state") as state:
                 optimizer.load_state(state)
             return tracemalloc.get_traced_memory()[1]

@@ -24,6 +24,7 @@ def count_delta_bytes(ledger: Ledger) -> int:
     """Return the size of all stored blobs, except for the pages and chunks of the manifest and of a download."""
     manifests = [manifest.body for manifest in (ledger.manifest, ledger.staged) if manifest is not None]
     others = {blob.hash for m in manifests for blob in (*m.chunks, *m.pages)}
+    others |= {ledger.manifest.signed.id, *ledger.records.tail}  # The copies of what the database holds.
     return sum(map(ledger.store.blobs.size, set(ledger.store.blobs.hashes()) - others))
 
 
@@ -69,6 +70,7 @@ def test_archive_holds_the_newest_deltas_and_never_exceeds_the_budget(actions: l
 def test_startup_deletes_orphan_blobs_but_keeps_the_initial_weights(tmp_path: Path) -> None:
     with Store.open(tmp_path) as store:
         init_hash = store.blobs.put(b"initial weights")
+        Ledger(store, replace(GENESIS, init_hash=init_hash), RUN_ID, THETA0)
         leftover = store.blobs.put(b"a delta whose record never came")
         Ledger(store, replace(GENESIS, init_hash=init_hash), RUN_ID, THETA0)
         assert store.blobs.has(init_hash) and not store.blobs.has(leftover)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -11,8 +12,8 @@ from spikemesh.errors import ModerationError, StoreCorrupt
 from spikemesh.swarm.crdt import Record, Replica
 from spikemesh.swarm.crdt.manifest import PAGE_RECORDS
 from spikemesh.swarm.crdt.moderation import Retract, Seal
-from spikemesh.swarm.node import Ledger, Node
-from spikemesh.swarm.node.events import DeltaMissing, PeerDiverged, Recomputed
+from spikemesh.swarm.node import Ledger, Node, repair
+from spikemesh.swarm.node.events import FileDamaged, PeerDiverged, Recomputed
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.store.blobs import get_blob_path
 from tests.support.deltas import Delta
@@ -64,7 +65,7 @@ def test_damaged_tail_delta_is_dropped_at_startup_and_downloaded_again(tmp_path:
         damage_file(mesh, 1, find_blob(mesh.nodes[1], "tail delta"))
         await mesh.stop(1)
         assert len((await mesh.join(1, is_connected=False)).ledger.records) == 2
-        assert mesh.find_events(1, DeltaMissing)
+        assert mesh.find_events(1, FileDamaged)
         await mesh.stop(1)
         await mesh.join(1)
         await mesh.settle(3)
@@ -72,16 +73,96 @@ def test_damaged_tail_delta_is_dropped_at_startup_and_downloaded_again(tmp_path:
     run_in_mesh(backend, scenario, tmp_path)
 
 
+def test_flipped_bit_in_the_log_of_a_killed_founder_loses_nothing(tmp_path: Path) -> None:
+    with Store.open(tmp_path / "running") as store:
+        ledger = Ledger(store, GENESIS, RUN_ID, THETA0)
+        for seq in range(1, 25):
+            record, delta = make_update(0, seq)
+            ledger.insert([record], {record.body.delta_hash: delta})
+        killed = shutil.copytree(store.folder, tmp_path / "killed")
+    log = bytearray((killed / "node.sqlite-wal").read_bytes())
+    log[100] ^= 1
+    (killed / "node.sqlite-wal").write_bytes(log)
+    with Store.open(killed) as store:
+        assert Ledger(store, GENESIS, RUN_ID, THETA0).replica == ledger.replica
+
+
+def lose_sealed_blob(mesh: Mesh, number: int, kind: str) -> None:
+    """Damage a blob, and delete a delta from which the node could recompute it."""
+    node = mesh.nodes[number]
+    damage_file(mesh, number, find_blob(node, kind))
+    node.ledger.store.blobs.delete(find_blob(node, "sealed delta"))
+
+
+@pytest.mark.parametrize("has_moved_on", [False, True], ids=["same manifest", "newer manifest"])
 @pytest.mark.parametrize("kind", ["chunk", "page"])
-def test_damaged_sealed_state_stops_startup_with_advice(tmp_path: Path, kind: str) -> None:
+def test_damaged_sealed_state_is_repaired_once_a_peer_is_back(tmp_path: Path, kind: str, has_moved_on: bool) -> None:
     async def scenario(mesh: Mesh) -> None:
         await start_two_nodes(mesh)
-        damage_file(mesh, 1, find_blob(mesh.nodes[1], kind))
+        lose_sealed_blob(mesh, 1, kind)
+        await mesh.stop(1)
+        if has_moved_on:
+            await mesh.decide(Seal())
+        node = await mesh.join(1, is_connected=False)
+        assert node.ledger.is_damaged and len(node.repair.lost_files) == 1
+        await mesh.connect(1)
+        await mesh.settle(3)
+        assert not node.ledger.is_damaged
 
     run_in_mesh("gossip", scenario, tmp_path)
-    for _ in range(2):  # The first attempt moves the damaged file away.
-        with Store.open(tmp_path / "node-1") as store, pytest.raises(StoreCorrupt, match="Join the run again"):
+
+
+def test_two_damaged_nodes_sign_nothing_and_repair_each_other(tmp_path: Path) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        await start_two_nodes(mesh)
+        for number, kind in enumerate(["chunk", "page"]):
+            lose_sealed_blob(mesh, number, kind)
+            await mesh.stop(number)
+        await mesh.join(0)
+        with pytest.raises(ModerationError, match="has no model"):
+            await mesh.decide(Seal())
+        await mesh.join(1)
+        await mesh.settle(3)
+
+    run_in_mesh("gossip", scenario, tmp_path)
+
+
+def test_lone_node_recomputes_a_chunk_from_its_archive(tmp_path: Path) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        await start_two_nodes(mesh)
+        damage_file(mesh, 0, find_blob(mesh.nodes[0], "chunk"))
+        await mesh.stop(1)
+        await mesh.stop(0)
+        await mesh.join(0)
+        await mesh.settle(3, timeout_s=0)
+
+    run_in_mesh("gossip", scenario, tmp_path)
+
+
+@pytest.mark.parametrize("kind", ["chunk", "page", "sealed delta", "tail delta"])
+def test_running_node_replaces_a_blob_that_nobody_reads(tmp_path: Path, kind: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        await start_two_nodes(mesh)
+        digest = find_blob(mesh.nodes[1], kind)
+        damage_file(mesh, 1, digest)
+        await mesh.clock.sleep(2 * repair.PERIOD_S)
+        assert mesh.find_events(1, FileDamaged) and mesh.nodes[1].ledger.read_blob(digest)
+
+    run_in_mesh("gossip", scenario, tmp_path)
+
+
+def test_node_that_lost_both_copies_of_its_manifest_deletes_nothing(tmp_path: Path) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        await start_two_nodes(mesh)
+        damage_file(mesh, 0, mesh.nodes[0].ledger.manifest.signed.id)
+
+    run_in_mesh("gossip", scenario, tmp_path)
+    (tmp_path / "node-0" / "node.sqlite").unlink()
+    with Store.open(tmp_path / "node-0") as store:
+        num_blobs = len(list(store.blobs.hashes()))
+        with pytest.raises(StoreCorrupt, match="Nothing was deleted"):
             Ledger(store, GENESIS, RUN_ID, THETA0)
+        assert len(list(store.blobs.hashes())) == num_blobs - 1
 
 
 @pytest.mark.parametrize("kind", ["chunk", "sealed delta", "tail delta"])

@@ -8,6 +8,7 @@ import pytest
 
 from spikemesh.swarm.crdt import Record, Replica
 from spikemesh.swarm.node import Ledger
+from spikemesh.swarm.node.storage import RUN_KEY
 from tests.support.sim import Swarm, run_in_virtual_time, scenarios, simulate
 from tests.support.sim.disk import MemoryStore
 from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_update
@@ -75,6 +76,7 @@ def test_lost_write_is_detected_at_the_next_crash(monkeypatch: pytest.MonkeyPatc
         async with Swarm() as swarm:
             await swarm.start(1)
             swarm.members[1].store = ForgetfulStore()
+            swarm.members[1].store.set_value(RUN_KEY, RUN_ID)  # Otherwise the database would be rebuilt.
             swarm.node(1).ledger.store = swarm.members[1].store
             await swarm.publish(1)
             with pytest.raises(InvariantViolation, match="lost 1 records in a crash"):

@@ -141,7 +141,7 @@ def test_lock_is_released_on_close_and_on_failed_open(folder: Path) -> None:
         Store.open(folder)
     (folder / "node.sqlite").write_bytes(b"not a database" * 100)
     for _ in range(2):
-        with pytest.raises(StoreCorrupt, match="move the file elsewhere and restart this node"):
+        with pytest.raises(StoreCorrupt, match=r"is damaged .* Rebuild it"):
             Store.open(folder)
 
 

@@ -40,7 +40,7 @@ def test_damaged_row_is_detected(closed: Path, damage: str) -> None:
     database.close()
     with (
         Store.open(closed) as store,
-        pytest.raises(StoreCorrupt, match="move the file elsewhere and restart this node"),
+        pytest.raises(StoreCorrupt, match=r"is damaged .* Rebuild it"),
     ):
         read_contents(store)
 
@@ -109,7 +109,7 @@ def test_truncated_or_zeroed_database_is_detected(closed: Path, seed: int) -> No
         assert try_reading(closed, expected) == "StoreCorrupt"
 
 
-def test_damaged_wal_recovers_to_the_last_complete_transaction(folder: Path) -> None:
+def test_damaged_wal_loses_no_transaction(folder: Path) -> None:
     """SQLite ignores its write-ahead log from the first bad checksum on, as it does after a torn write."""
     with Store.open(folder) as store:
         for number in range(5):
@@ -117,7 +117,6 @@ def test_damaged_wal_recovers_to_the_last_complete_transaction(folder: Path) -> 
         shutil.copytree(folder, folder.with_name("copy"))
     log = folder.with_name("copy") / "node.sqlite-wal"
     original = log.read_bytes()
-    lengths = set()
     for offset in range(0, len(original), 997):
         copy = folder.with_name("damaged")
         shutil.copytree(folder.with_name("copy"), copy)
@@ -126,7 +125,5 @@ def test_damaged_wal_recovers_to_the_last_complete_transaction(folder: Path) -> 
         )
         with Store.open(copy) as store:
             records = store.records()
-        assert records == [make_record(number) for number in range(len(records))]
-        lengths.add(len(records))
+        assert records == [make_record(number) for number in range(5)]
         shutil.rmtree(copy)
-    assert len(lengths) > 3

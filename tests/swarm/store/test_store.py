@@ -64,7 +64,8 @@ def test_contents_survive_a_restart(folder: Path) -> None:
 def test_unknown_format_is_refused(folder: Path) -> None:
     Store.open(folder).close()
     database = sqlite3.connect(folder / "node.sqlite")
+    database.execute("DROP TABLE value")
     database.execute("PRAGMA user_version = 1")
     database.close()
-    with pytest.raises(StoreError, match="has format 1, but this spikemesh reads format 5"):
+    with pytest.raises(StoreError, match="has format 1, but this spikemesh reads format 6"):
         Store.open(folder)

@@ -91,7 +91,7 @@ def test_error_names_unreadable_node_file(run: Run, tmp_path: Path, name: str) -
     path.unlink(missing_ok=True)
     path.mkdir()
     code, _, err = run("join", node.path, "--no-train", "--bind", "127.0.0.1:0")
-    assert code == (3 if name == "genesis.msgpack" else 7) and name in err
+    assert code == 7 and name in err
 
 
 def test_long_ticket_is_not_treated_as_path(run: Run, tmp_path: Path) -> None:

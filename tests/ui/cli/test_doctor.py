@@ -161,6 +161,7 @@ def test_corrupt_folders(doctor: Callable[..., Report], node: RunFolder, tmp_pat
     for name, finding, damage in (("genesis.msgpack", "run", b"x"), ("node.sqlite", "folder", b"y" * 5000)):
         broken = tmp_path / name
         shutil.copytree(node.path, broken)
+        shutil.rmtree(broken / "spare")
         (broken / name).write_bytes(damage)
         code, findings = doctor(broken, "--bind", "127.0.0.1:0")
         assert code == 6 and findings[finding]["state"] == "error" and "damaged" in findings[finding]["message"]
@@ -168,6 +169,7 @@ def test_corrupt_folders(doctor: Callable[..., Report], node: RunFolder, tmp_pat
 
 def test_unsupported_store_format(doctor: Callable[..., Report], node: RunFolder) -> None:
     with contextlib.closing(sqlite3.connect(node.path / "node.sqlite")) as database:
+        database.execute("DROP TABLE value")
         database.execute("PRAGMA user_version = 9")
     code, findings = doctor(node.path, "--bind", "127.0.0.1:0")
     assert (

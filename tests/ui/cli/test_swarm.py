@@ -20,7 +20,6 @@ from spikemesh.errors import StoreBusy
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.node import Identity
-from spikemesh.swarm.node.storage import MANIFEST_KEY
 from spikemesh.swarm.store import Store
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from tests import hang
@@ -175,12 +174,6 @@ def await_progress(process: subprocess.Popen[str], condition: Callable[[], bool]
     assert process.poll() is None, process.communicate()
 
 
-def _corrupt_database(folder: Path) -> None:
-    with Store.open(folder, create=False) as store:
-        wire = store.get_value(MANIFEST_KEY) or store.records()[0]
-    _flip(folder / "node.sqlite", wire)
-
-
 def _corrupt_initial_weights(folder: Path) -> None:
     name = RunFolder(folder).read_genesis().init_hash.hex()
     _flip(folder / "blobs" / name[:2] / name)
@@ -203,12 +196,14 @@ def _flip(path: Path, within: bytes | None = None) -> None:
     path.write_bytes(data)
 
 
-@pytest.mark.parametrize("damage", [_corrupt_database, _corrupt_initial_weights, _corrupt_genesis, _truncate_key])
+@pytest.mark.parametrize("damage", [_corrupt_initial_weights, _corrupt_genesis, _truncate_key])
 def test_corrupt_store_is_reported(
     finished_run: Path, tmp_path: Path, run: Run, damage: Callable[[Path], None]
 ) -> None:
     folder = tmp_path / "node"
     shutil.copytree(finished_run / "node-1", folder)
+    shutil.rmtree(folder / "spare")  # The node can then neither restore a file nor ask a peer for it.
+    (folder / "peers.json").unlink()
     damage(folder)
     before = {path: path.read_bytes() for path in folder.rglob("*.safetensors")}
     code, _, err = run("join", folder, "--bind", "127.0.0.1:0", "--for", "1m")

@@ -14,10 +14,10 @@ from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.run.attached_model import is_same_fingerprint, read_local_file
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import LazyTensor, iter_tensor_file_parts, read_metadata
+from spikemesh.swarm.codec.checksum import append_checksum, strip_checksum
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
-from spikemesh.utils.files.checksum import append_checksum, strip_checksum
 
 logger = logging.getLogger("spikemesh")
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 from spikemesh.errors import InvalidData
 from spikemesh.swarm.codec import Tensors, iter_tensor_file_parts, open_vectors
+from spikemesh.swarm.codec.checksum import append_checksum, verify_file
 from spikemesh.utils.coordinates import Vector, is_finite
 from spikemesh.utils.files import write_file_atomic
-from spikemesh.utils.files.checksum import append_checksum, verify_file
 from spikemesh.utils.files.os_errors import os_errors
 
 

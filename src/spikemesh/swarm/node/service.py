@@ -188,9 +188,14 @@ class Service:
         blobs = self._ledger.store.blobs
         num_bytes = blobs.size(digest)
         hashes = []
+        whole = blake3()
         for offset in range(0, num_bytes, PART_BYTES):
             part = blobs.read_range(digest, offset, PART_BYTES)
             hashes.append(blake3(part).digest())
+            whole.update(part)
+        if whole.digest() != digest:  # A list of damaged parts would stay in the cache after the blob is repaired.
+            self._ledger.read_blob(digest)  # This sets the file aside, so that `Repair` replaces it.
+            raise BlobMissing
         return PartHashes(total_bytes=num_bytes, hashes=tuple(hashes))
 
 

@@ -89,10 +89,11 @@ def _replace_key(folder: Path) -> None:
     require_extras("node")
     from spikemesh.run.keys import renew_identity
     from spikemesh.run.merged_weights import read_records
+    from spikemesh.swarm.node import Identity
 
     run = RunFolder.open_existing(folder)
     admin_node = read_records(folder).manifest.body.admin_node
-    old_id = run.read_node_id() or run.read_genesis().founder
+    old_id = run.read_node_id() or Identity.load_or_create(folder).id
     old_key_path, new_identity = renew_identity(run)
     note = "" if old_key_path is None else f". Its old key is saved as {old_key_path.name}"
     print(f"{folder} now has the identity {new_identity.id.hex()}{note}")
