@@ -29,6 +29,7 @@ from spikemesh.swarm.store import Store
 from tests.support.sim import Swarm, VirtualClock, run_in_virtual_time
 from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, RUN_ID, THETA0, make_identity
 from tests.swarm.node.cluster import NumpyTrainer, make_virtual_volunteer
+from tests.swarm.store.samples import count_checkpoint_calls
 from tests.swarm.transport.memory import MemoryNetwork, MemoryTransport
 
 NUM_SEALED, NUM_ROUNDS = 12, 2
@@ -89,7 +90,7 @@ async def run_session(folder: Path, seed: int, log_fd: int, announced: Sequence[
         for signed in UPSTREAM.manifests:
             assert await node.catch_up.adopt(signed, [UPSTREAM])
         # With a new seed, a round that is trained twice yields two different updates.
-        trainer = NumpyTrainer(seed, inner_steps=1)
+        trainer = NumpyTrainer(1000 + seed, inner_steps=1)  # Small seeds would repeat a delta of the history.
         await make_virtual_volunteer(node, trainer, folder, NUM_SEALED + NUM_ROUNDS).run()
         if not ledger.manifest.removed:
             assert node.admin is not None
@@ -138,9 +139,10 @@ def run_with_fault(folder: Path, call_index: int, fault: int) -> tuple[list[Anno
 
 
 def sweep(root: Path, fault: int) -> tuple[int, int]:
-    """Return the number of disk calls, and the number of sessions that the injected fault ended."""
+    """Return the number of disk calls at which the fault should end a session, and the number that it ended."""
     LIBRARY.faults_arm(0, 0, 0)
-    run_without_fault(root / "no-fault")
+    with count_checkpoint_calls(LIBRARY) as checkpoint_calls:
+        run_without_fault(root / "no-fault")
     num_calls, num_ended = int(LIBRARY.faults_calls()), 0
     for call_index in range(1, num_calls + 1):
         folder = root / "node"
@@ -152,7 +154,8 @@ def sweep(root: Path, fault: int) -> tuple[int, int]:
             error.add_note(f"The fault was at call {call_index}.")
             raise
         num_ended += not survived
-    return num_calls, num_ended
+    num_ignored = sum(checkpoint_calls) if fault > 0 else 0
+    return num_calls - num_ignored, num_ended
 
 
 if __name__ == "__main__":

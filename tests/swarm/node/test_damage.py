@@ -81,7 +81,7 @@ def test_flipped_bit_in_the_log_of_a_killed_founder_loses_nothing(tmp_path: Path
             ledger.insert([record], {record.body.delta_hash: delta})
         killed = shutil.copytree(store.folder, tmp_path / "killed")
     log = bytearray((killed / "node.sqlite-wal").read_bytes())
-    log[100] ^= 1
+    log[len(log) // 2] ^= 1
     (killed / "node.sqlite-wal").write_bytes(log)
     with Store.open(killed) as store:
         assert Ledger(store, GENESIS, RUN_ID, THETA0).replica == ledger.replica

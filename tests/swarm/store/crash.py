@@ -23,7 +23,7 @@ from blake3 import blake3
 from spikemesh.errors import StoreError, StoreFull
 from spikemesh.swarm.store import Store
 from spikemesh.utils.files import write_file_atomic
-from tests.swarm.store.samples import make_bytes, make_record, read_contents
+from tests.swarm.store.samples import count_checkpoint_calls, make_bytes, make_record, read_contents
 
 KILL, TORN = 0, -1
 BLOB = blake3(b"blob").digest(3000)
@@ -107,9 +107,13 @@ def _run_and_die(node: Path, at: int, fault: int) -> tuple[int, bool]:
 
 
 def _sweep_errors(folder: Path, number: int, *, keeps_failing: bool) -> int:
-    """Make each call fail, either once or until its operation fails. Retrying the operation must succeed."""
+    """Make each call fail, either once or until its operation fails. Retrying the operation must succeed.
+
+    Return the number of calls outside checkpoints.
+    """
     FAULTS.faults_arm(0, 0, 0)
-    states = _record_states(folder / "calm")
+    with count_checkpoint_calls(FAULTS) as checkpoint_calls:
+        states = _record_states(folder / "calm")
     expected = StoreFull if keeps_failing and number != errno.EIO else StoreError
     num_calls = int(FAULTS.faults_calls())
     for at in range(1, num_calls + 1):
@@ -128,7 +132,7 @@ def _sweep_errors(folder: Path, number: int, *, keeps_failing: bool) -> int:
         FAULTS.faults_arm(0, 0, 0)
         with Store.open(node) as store:
             assert read_contents(store) == states[-1], f"call {at}, after a restart"
-    return num_calls
+    return num_calls - sum(checkpoint_calls)
 
 
 ERRORS: list[StoreError] = []

@@ -30,7 +30,7 @@ def put_blob(store: Store, number: int) -> None:
 
 
 def replace_records(store: Store, number: int) -> None:
-    store.replace_records([make_record(number)], {"manifest": make_bytes(number, CHUNK_BYTES * (number % 12 + 1))})
+    store.replace_records([make_record(number)], {"manifest": make_bytes(number, CHUNK_BYTES * (number + 1) // 2)})
 
 
 def add_records(store: Store, number: int) -> None:
@@ -38,7 +38,7 @@ def add_records(store: Store, number: int) -> None:
 
 
 def set_value(store: Store, number: int) -> None:
-    store.set_value("staged", make_bytes(number, 30_000 + number))
+    store.set_value("staged", make_bytes(number, 30_000 * (number + 1)))
 
 
 def write_file(store: Store, number: int) -> None:

@@ -72,6 +72,9 @@ class MemoryTransport:
     def address(self) -> PeerAddress:
         return self._address
 
+    async def wait_for_relay(self, *, timeout_s: float) -> bool:
+        return False
+
     async def start(self, handler: Handler) -> None:
         if self._dispatcher is not None or self._closed:
             raise ValueError("a transport can be started only once")

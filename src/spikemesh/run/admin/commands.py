@@ -42,7 +42,13 @@ from spikemesh.swarm.crdt.moderation import (
 )
 from spikemesh.swarm.node import Event, Identity
 from spikemesh.swarm.node.admin import make_beyond_archive_error
-from spikemesh.swarm.node.events import BucketObjectDamaged, BucketWasEmpty, DecisionsLost, FileDamaged, ImportantFailure
+from spikemesh.swarm.node.events import (
+    BucketObjectDamaged,
+    BucketWasEmpty,
+    DecisionsLost,
+    FileDamaged,
+    ImportantFailure,
+)
 from spikemesh.swarm.store import get_blob_path
 
 Confirm = Callable[[Outcome], bool]
