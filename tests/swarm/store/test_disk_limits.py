@@ -30,7 +30,8 @@ def put_blob(store: Store, number: int) -> None:
 
 
 def replace_records(store: Store, number: int) -> None:
-    store.replace_records([make_record(number)], {"manifest": make_bytes(number, CHUNK_BYTES * (number + 1) // 2)})
+    values = {"manifest": make_bytes(number), f"filler {number}": make_bytes(number, CHUNK_BYTES)}
+    store.replace_records([make_record(number)], values)
 
 
 def add_records(store: Store, number: int) -> None:
