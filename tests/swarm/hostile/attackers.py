@@ -126,7 +126,7 @@ class Attacker:
                 await self._greet(to)
                 connection = self.transport._pool.newest(to.id)  # type: ignore[attr-defined]
                 streams = []  # Dropping a stream would close it.
-                while True:
+                while connection is not None:  # The peer may have closed it already.
                     streams.append(await connection._quic.open_bi())
                     await streams[-1].send().write_all(HEADER.pack(FrameKind.REQUEST, LONG_BYTES) + b"x")
             await asyncio.sleep(PAUSE_S)

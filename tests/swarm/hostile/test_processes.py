@@ -243,7 +243,7 @@ def test_member_causes_neither_disagreement_nor_a_forged_accumulator(tmp_path: P
             await swarm.train_and_converge(num_others=2)
             chunk = encode_chunk(np.ones(genesis.num_coordinates, np.int64))
             attacker.blobs[(ref := BlobRef.describe(chunk)).hash] = chunk
-            body = replace(Manifest.initial(genesis, folder.read_run_id()).manifest, revision=9, chunks=(ref,))
+            body = replace(Manifest.initial(genesis, folder.read_run_id()).body, revision=9, chunks=(ref,))
             forged = sign_manifest(body, replace(genesis, admin=attacker.identity.id), attacker.identity.private_key)
             claim = replace(EMPTY_MESSAGE, rank=replace(forged.rank, num_updates=MAX_COUNTER), manifest=forged.wire)
             for address in swarm.addresses:

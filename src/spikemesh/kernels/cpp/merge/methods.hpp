@@ -2,8 +2,10 @@
 //
 // Every method reduces to a sum of weight * value terms, divided by an integer. exact.cpp evaluates that fraction with
 // big integers. vector_methods.hpp has the same methods for whole vectors, and falls back to these definitions.
+//
+// This file avoids <algorithm>. It is also compiled once per instruction set, and the linker could pick an instance of
+// a standard template that an older CPU cannot run.
 #pragma once
-#include <algorithm>
 #include <cstdint>
 
 #include "combine.hpp"
@@ -34,14 +36,27 @@ static inline int64_t total_weight(const Term* terms, int count) {
     return total;
 }
 
+static inline bool is_less(const Term& a, const Term& b) {
+    return a.value != b.value ? a.value < b.value : a.weight < b.weight;
+}
+
+// An insertion sort, which suits the few inputs of a merge.
+static inline void sort_terms(Term* terms, int count) {
+    for (int i = 1; i < count; ++i) {
+        const Term term = terms[i];
+        int position = i;
+        for (; position > 0 && is_less(term, terms[position - 1]); --position) terms[position] = terms[position - 1];
+        terms[position] = term;
+    }
+}
+
 // Removes the lowest and highest terms for the trimmed mean. Returns the number of remaining terms.
 static inline int trim_extremes(Term* terms, int count) {
-    std::sort(terms, terms + count, [](const Term& a, const Term& b) {
-        return a.value != b.value ? a.value < b.value : a.weight < b.weight;
-    });
+    sort_terms(terms, count);
     const int num_dropped = num_trimmed(count);
-    std::copy(terms + num_dropped, terms + count - num_dropped, terms);
-    return count - 2 * num_dropped;
+    const int num_kept = count - 2 * num_dropped;
+    for (int i = 0; i < num_kept; ++i) terms[i] = terms[i + num_dropped];
+    return num_kept;
 }
 
 // Keeps the terms whose difference from the base has the same sign as the weighted sum of all differences, and returns
@@ -50,9 +65,12 @@ static inline int elect_sign(Term* terms, int count, double base) {
     terms[count] = {-total_weight(terms, count), base};
     const int elected = sign_of_sum(terms, count + 1);
     if (elected == 0) return 0;
-    return static_cast<int>(std::remove_if(terms, terms + count, [&](const Term& term) {
-        return (term.value > base) - (term.value < base) != elected;
-    }) - terms);
+    int num_kept = 0;
+    for (int i = 0; i < count; ++i) {
+        const int sign = (terms[i].value > base) - (terms[i].value < base);
+        if (sign == elected) terms[num_kept++] = terms[i];
+    }
+    return num_kept;
 }
 
 // Returns the value furthest from the base. Ties go to the larger value.
