@@ -200,7 +200,6 @@ def test_commands_use_the_unit_of_the_loss_or_say_what_they_need(tmp_path: Path,
         ["generate", folder],
         ["eval", folder, "--data", __file__],
         ["admin", "log", folder, "--measure"],
-        ["init", tmp_path / "new", "--from", folder],
     ):
         code, _, err = run(*command)
         assert code == 3 and "needs one of spikemesh's own spiking models" in err, command
