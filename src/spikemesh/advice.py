@@ -51,7 +51,8 @@ class Task(Enum):
     LOG = "spikemesh.open({path}).log()", "spikemesh admin log {path}"
     MEASURE_UPDATES = "spikemesh.open({path}).log(measure=True)", "spikemesh admin log {path} --measure"
     SYNC = "spikemesh.open({path}).sync()", "spikemesh admin sync {path}"
-    TAKE_OVER = "spikemesh.open({path}).sync(take_over=True)", "spikemesh admin sync {path} --take-over"
+    ADD_SEALER = "spikemesh.open({path}).add_sealer(KEY)", "spikemesh admin sealer {path} KEY"
+    REMOVE_SEALER = "spikemesh.open({path}).remove_sealer(KEY)", "spikemesh admin sealer {path} KEY --remove"
     GENERATE = "spikemesh.generate({path})", "spikemesh generate {path}"
     EVALUATE = "spikemesh.evaluate({path}, DATA)", "spikemesh eval {path} --data DATA"
     EXPORT = (

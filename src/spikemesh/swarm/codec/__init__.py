@@ -1,12 +1,13 @@
 """Binary encodings of the data that nodes exchange and store, and the 4-bit quantizer.
 
-The package encodes deltas, the signed records that publish them, the admin's manifests, network messages,
+The package encodes deltas, the signed records that publish them, decisions, manifests, network messages,
 tensor files, and tickets.
 
 Input is untrusted. Each format has one decoder, which validates everything before it returns a value. The formats are
 specified in docs/design/wire-format.md.
 """
 
+from spikemesh.swarm.codec.decisions import decode_decision, sign_decision
 from spikemesh.swarm.codec.delta import (
     PackedDelta,
     QuantizedDelta,
@@ -16,7 +17,7 @@ from spikemesh.swarm.codec.delta import (
     open_delta,
     read_delta,
 )
-from spikemesh.swarm.codec.manifests import decode_manifest, decode_page, decode_stored_manifest, sign_manifest
+from spikemesh.swarm.codec.manifests import decode_manifest, decode_stored_manifest, sign_manifest
 from spikemesh.swarm.codec.messages import (
     MAX_PART_BYTES,
     PART_BYTES,
@@ -95,10 +96,10 @@ __all__ = [
     "Welcome",
     "check_tensors",
     "compute_run_id",
+    "decode_decision",
     "decode_genesis",
     "decode_manifest",
     "decode_message",
-    "decode_page",
     "decode_record",
     "decode_stored_manifest",
     "decode_stored_record",
@@ -119,6 +120,7 @@ __all__ = [
     "read_delta",
     "read_metadata",
     "read_tensor_file",
+    "sign_decision",
     "sign_manifest",
     "sign_proof",
     "sign_record",

@@ -1,30 +1,30 @@
-"""Encode, sign and validate manifests, with which a run's admin decides who may contribute (see `crdt.manifest`).
+"""Encode, sign and validate manifests, with which sealers fix the history and its sum (see `crdt.manifest`).
 
     encoded manifest = 64-byte Ed25519 signature of (DOMAIN + encoded body), followed by the encoded body
     manifest id      = BLAKE3(encoded manifest)
 
-The signature is checked before the body is parsed. The body holds the hashes of the *pages* of the history, so the
-signature also covers the records on those pages.
+The body holds the hashes of the *pages* of the history, so the signature also covers the records on those pages.
+Whether the signer may seal depends on the roster, and is for the caller to check.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import msgspec
 from blake3 import blake3
 
 from spikemesh.errors import InvalidData, ModerationError
-from spikemesh.swarm.codec.canonical import HASH_BYTES, ID_BYTES, encode, is_strictly_ascending, parse_canonical
+from spikemesh.swarm.codec.canonical import HASH_BYTES, ID_BYTES, encode, parse_canonical
 from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES
-from spikemesh.swarm.codec.records import MAX_LABEL_CHARS, MAX_RECORD_BYTES, check_range, decode_stored_record
+from spikemesh.swarm.codec.pages import MAX_PAGE_BYTES, PageIndex
+from spikemesh.swarm.codec.records import check_range
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
-from spikemesh.swarm.crdt import Genesis, Manifest, ManifestBody, Record, SignedManifest
-from spikemesh.swarm.crdt.manifest import PAGE_RECORDS
+from spikemesh.swarm.crdt import Genesis, Manifest, ManifestBody, SignedManifest
+from spikemesh.swarm.crdt.history import KEY_BYTES, PAGE_RECORDS
 from spikemesh.swarm.crdt.records import MAX_COUNTER
 from spikemesh.utils.coordinates import count_chunks
-from spikemesh.utils.files.scratch import Blob
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -32,23 +32,21 @@ if TYPE_CHECKING:
 DOMAIN = b"spikemesh/4 manifest\0"
 """Prepended to the signed data, so that a signature made for another purpose is never valid for a manifest."""
 
-MAX_MANIFEST_BYTES = 4 << 20
-"""Enough for the largest model, 10,000 members and 5 million updates."""
-
-MAX_PAGE_BYTES = PAGE_RECORDS * (2 + MAX_RECORD_BYTES)
+MAX_MANIFEST_BYTES = 2 << 20
+"""Enough for the largest model and 10 million updates."""
 
 _DECODER = msgspec.msgpack.Decoder(ManifestBody)
 
 
-def sign_manifest(body: ManifestBody, genesis: Genesis, admin_key: Ed25519PrivateKey) -> SignedManifest:
+def sign_manifest(body: ManifestBody, genesis: Genesis, private_key: Ed25519PrivateKey) -> SignedManifest:
     """Sign a manifest.
 
     Raises:
-        ModerationError: If `admin_key` is not the run's admin key, or if peers would reject the manifest.
+        ModerationError: If `private_key` is not the key of `body.signer`, or if peers would reject the manifest.
     """
     data = encode(body)
     try:
-        return decode_manifest(admin_key.sign(DOMAIN + data) + data, genesis, run_id=body.run_id)
+        return decode_manifest(private_key.sign(DOMAIN + data) + data, genesis, run_id=body.run_id)
     except InvalidData as error:
         raise ModerationError(f"cannot sign the manifest: {error}") from error
 
@@ -57,58 +55,26 @@ def decode_manifest(wire: bytes, genesis: Genesis, *, run_id: bytes) -> SignedMa
     """Verify the signature of an untrusted manifest, and decode it.
 
     Raises:
-        InvalidData: If the run's admin has not signed it, or if it is malformed or from another run.
+        InvalidData: If its signer has not signed it, or if it is malformed or from another run.
     """
     if not SIGNATURE_BYTES < len(wire) <= MAX_MANIFEST_BYTES:
         raise InvalidData(f"a manifest must have {SIGNATURE_BYTES + 1}..{MAX_MANIFEST_BYTES} bytes, got {len(wire)}")
-    signature = wire[:SIGNATURE_BYTES]
-    data = wire[SIGNATURE_BYTES:]
-    if not is_valid_signature(signature, DOMAIN + data, signer=genesis.admin):
-        raise InvalidData("the manifest has no valid signature from the run's admin")
-    return _decode_body(wire, genesis, run_id)
+    signed = _decode_body(wire, genesis, run_id)
+    signer = signed.body.signer
+    if not is_valid_signature(wire[:SIGNATURE_BYTES], DOMAIN + wire[SIGNATURE_BYTES:], signer=signer):
+        raise InvalidData(f"the manifest has no valid signature from its signer {signer.hex()[:10]}")
+    return signed
 
 
-def decode_stored_manifest(
-    wire: bytes, genesis: Genesis, run_id: bytes, read_blob: Callable[[bytes], Blob]
-) -> Manifest:
-    """Decode a manifest that a local node has verified, and its history, whose pages `read_blob` returns by hash.
+def decode_stored_manifest(wire: bytes, genesis: Genesis, run_id: bytes, index: PageIndex) -> Manifest:
+    """Decode a manifest that a local node has verified, and open its history.
 
     An empty `wire` stands for the manifest that the genesis implies.
     """
     if not wire:
         return Manifest.initial(genesis, run_id)
     signed = _decode_body(wire, genesis, run_id)
-    history: list[Record] = []
-    for index, page in enumerate(signed.body.pages):
-        history += decode_page(read_blob(page.hash), signed.body, index)
-    return Manifest(signed, tuple(history))
-
-
-def decode_page(data: Blob, body: ManifestBody, index: int) -> tuple[Record, ...]:
-    """Decode page `index` of a manifest's history. The caller must have checked the page's hash.
-
-    Raises:
-        InvalidData: If a record is malformed, or if the page has the wrong number of records.
-    """
-    records = unpack_records(data, body.run_id)
-    expected = min(PAGE_RECORDS, body.num_updates - index * PAGE_RECORDS)
-    if len(records) != expected:
-        raise InvalidData(f"page {index} of the history must have {expected} records, got {len(records)}")
-    return records
-
-
-def unpack_records(data: Blob, run_id: bytes) -> tuple[Record, ...]:
-    """Undo `pack_records`, without verifying signatures. Raise `InvalidData` if a record is malformed."""
-    records = list[Record]()
-    start = 0
-    while start < len(data):
-        record_bytes = int.from_bytes(data[start : start + 2], "little")
-        end = start + 2 + record_bytes
-        if end > len(data):
-            raise InvalidData(f"the record at byte {start} is truncated")
-        records.append(decode_stored_record(bytes(data[start + 2 : end]), run_id=run_id))
-        start = end
-    return tuple(records)
+    return Manifest(signed, index.open_history(signed.body))
 
 
 def _decode_body(wire: bytes, genesis: Genesis, run_id: bytes) -> SignedManifest:
@@ -121,17 +87,15 @@ def _decode_body(wire: bytes, genesis: Genesis, run_id: bytes) -> SignedManifest
 
 
 def _find_problems(body: ManifestBody, genesis: Genesis) -> Iterator[str]:
-    yield from check_range("revision", body.revision, 1, MAX_COUNTER)
+    yield from check_range("number of removed sealers", body.base.num_removed_sealers, 0, MAX_COUNTER)
+    yield from check_range("number of the base", body.base.number, 0, MAX_COUNTER)
     yield from check_range("rollback_id", body.rollback_id, 0, MAX_COUNTER)
     yield from check_range("num_updates", body.num_updates, 0, MAX_COUNTER)
-    keys = (body.admin_node, *body.admitted, *body.banned, *(invite.key for invite in body.invites))
-    hashes = (blob.hash for blob in (*body.chunks, *body.pages))
-    if any(len(key) != ID_BYTES for key in keys) or any(len(digest) != HASH_BYTES for digest in hashes):
-        yield f"each key in a manifest must have {ID_BYTES} bytes, and each hash {HASH_BYTES} bytes"
-    if not (is_strictly_ascending(body.admitted) and is_strictly_ascending(body.banned)):
-        yield "the admitted keys and the banned keys must be strictly ascending"
-    for invite in body.invites:
-        yield from check_range("length of an invite's name", len(invite.name), 1, MAX_LABEL_CHARS)
+    hashes = [body.base.id, *(blob.hash for blob in (*body.chunks, *body.pages))]
+    if len(body.signer) != ID_BYTES or any(len(digest) != HASH_BYTES for digest in hashes):
+        yield f"the key in a manifest must have {ID_BYTES} bytes, and each hash {HASH_BYTES} bytes"
+    if len({page.hash[:KEY_BYTES] for page in body.pages}) != len(body.pages):
+        yield "a history must not repeat a page"
     for page in body.pages:
         yield from check_range("size of a page", page.num_bytes, 1, MAX_PAGE_BYTES)
     if len(body.pages) != (body.num_updates + PAGE_RECORDS - 1) // PAGE_RECORDS:

@@ -6,7 +6,7 @@
     SyncMessage      SyncMessage     exchange manifests and records (see `crdt.sync`)
     GetBlob          BlobPart        fetch a byte range of a blob
     GetPartHashes    PartHashes      fetch hashes for verifying each part of a large blob on arrival
-    Submission       Verdict         ask the admin's node to validate a guest's update
+    Submission       Verdict         ask a sealer to validate a guest's update
     any request      Refusal         decline the request
 
 The type annotations limit the size or range of most fields, and `decode_message` checks the rest. Code that handles a
@@ -24,6 +24,7 @@ from msgspec import Meta
 
 from spikemesh.errors import InvalidData
 from spikemesh.swarm.codec.canonical import Hash, Id, encode, parse
+from spikemesh.swarm.codec.decisions import MAX_DECISIONS
 from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
 from spikemesh.swarm.codec.records import (
     MAX_BLOB_BYTES,
@@ -32,7 +33,7 @@ from spikemesh.swarm.codec.records import (
     MAX_RECORD_BYTES,
     check_proof,
 )
-from spikemesh.swarm.crdt import Proof, Rank, SyncMessage
+from spikemesh.swarm.crdt import BaseRef, Proof, Rank, SyncMessage
 from spikemesh.swarm.crdt.record_set import ID_DIGITS
 from spikemesh.swarm.crdt.records import MAX_COUNTER
 from spikemesh.swarm.crdt.sync import FINGERPRINT_BYTES, MAX_LISTED_IDS, MAX_RANGES, MAX_RECORDS
@@ -145,7 +146,7 @@ class PartHashes(msgspec.Struct, frozen=True, kw_only=True, tag="part_hashes"):
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True, tag="submission"):
-    """Asks the admin's node to validate a guest's update. The guest repeats it until the verdict is final."""
+    """Asks a sealer to validate a guest's update. The guest repeats it until the verdict is final."""
 
     record: EncodedRecord
 
@@ -167,10 +168,12 @@ class Refusal(msgspec.Struct, frozen=True, kw_only=True, tag="refusal"):
 class _BoundedSyncMessage(msgspec.Struct, frozen=True, kw_only=True, tag="sync"):
     """A `SyncMessage` with size limits, so that the decoder rejects long arrays before reading their items."""
 
-    rank: tuple[Counter, Counter, Hash]
+    roster_digest: Hash
+    rank: tuple[tuple[Counter, Counter, Hash], Counter, Hash]
     set_digest: Hash
     accumulator_digest: Hash
     is_full: bool = False
+    decisions: Annotated[tuple[bytes, ...], Meta(max_length=MAX_DECISIONS)] = ()
     manifest: Annotated[bytes, Meta(max_length=MAX_MANIFEST_BYTES)] = b""
     fingerprints: Annotated[dict[Prefix, Fingerprint], Meta(max_length=MAX_RANGES)] = {}
     id_lists: Annotated[dict[Prefix, IdList], Meta(max_length=MAX_RANGES)] = {}
@@ -219,7 +222,8 @@ def decode_message(data: bytes) -> Message:
     match message:
         case _BoundedSyncMessage():
             fields = msgspec.structs.asdict(message)
-            fields["rank"] = Rank(*message.rank)
+            base, num_updates, manifest_id = message.rank
+            fields["rank"] = Rank(BaseRef(*base), num_updates, manifest_id)
             return SyncMessage(**fields)
         case Hello():
             check_peer(message.address)

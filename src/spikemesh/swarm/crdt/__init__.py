@@ -1,10 +1,10 @@
 """The conflict-free replicated data type (CRDT) that merges the updates of all nodes.
 
-Members publish deltas through records, and the admin's manifests decide which of them count. docs/design/membership.md
-specifies the rules.
+Members publish deltas through records, the admin's decisions say who is a member, and the manifests of sealers fix the
+history and its sum. docs/design/membership.md specifies the rules.
 
-A `Replica` is one node's copy of the shared state. It consists of a `RecordSet`, which holds the records and the newest
-manifest, and an `Accumulator`, which is the exact integer sum of the deltas. Nodes with equal record sets have
+A `Replica` is one node's copy of the shared state. It consists of a `RecordSet`, which holds the records, the decisions
+and the highest manifest, and an `Accumulator`, which is the exact integer sum of the deltas. Nodes with equal record sets have
 bit-identical accumulators, regardless of the order of arrival. With the `sync` module, two nodes send each other what
 the other lacks.
 
@@ -12,19 +12,12 @@ This package is pure: it uses no files, sockets, clocks or randomness.
 """
 
 from spikemesh.swarm.crdt.accumulator import FIXED_POINT_BITS, Accumulator, Addend, ArrayChunk, Chunk
-from spikemesh.swarm.crdt.manifest import (
-    DEFAULT_INVITE,
-    BlobRef,
-    Invite,
-    Manifest,
-    ManifestBody,
-    Rank,
-    Removal,
-    SignedManifest,
-)
+from spikemesh.swarm.crdt.history import BlobRef, History
+from spikemesh.swarm.crdt.manifest import BaseRef, Manifest, ManifestBody, Rank, Removal, SignedManifest
 from spikemesh.swarm.crdt.record_set import RecordSet
 from spikemesh.swarm.crdt.records import WEIGHT_ONE, Genesis, Guest, LocalTensor, Proof, Record, Update
-from spikemesh.swarm.crdt.replica import Replica, Term, find_terms
+from spikemesh.swarm.crdt.replica import Replica, Term, iter_terms
+from spikemesh.swarm.crdt.roster import DEFAULT_INVITE, Decision, DecisionBody, Invite, Roster
 from spikemesh.swarm.crdt.sync import SyncMessage, drop_unasked, make_push, respond, start_comparison
 
 __all__ = [
@@ -34,10 +27,14 @@ __all__ = [
     "Accumulator",
     "Addend",
     "ArrayChunk",
+    "BaseRef",
     "BlobRef",
     "Chunk",
+    "Decision",
+    "DecisionBody",
     "Genesis",
     "Guest",
+    "History",
     "Invite",
     "LocalTensor",
     "Manifest",
@@ -48,12 +45,13 @@ __all__ = [
     "RecordSet",
     "Removal",
     "Replica",
+    "Roster",
     "SignedManifest",
     "SyncMessage",
     "Term",
     "Update",
     "drop_unasked",
-    "find_terms",
+    "iter_terms",
     "make_push",
     "respond",
     "start_comparison",

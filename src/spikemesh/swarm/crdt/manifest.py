@@ -1,58 +1,39 @@
-"""The manifest: the admin's signed statement of who may contribute and which updates count.
+"""The manifest: a sealer's signed statement of the history, of which of its updates count, and of their sum.
 
-Manifests are never merged, because each one states the complete result of all decisions so far.
-
-See docs/design/membership.md.
+Manifests are never merged. The one with the highest rank wins. See docs/design/membership.md.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Literal
+from itertools import pairwise
 
 import msgspec
 from blake3 import blake3
 
-from spikemesh.swarm.crdt.records import Genesis, Proof, Record, Update
+from spikemesh.swarm.crdt.history import BlobRef, History
+from spikemesh.swarm.crdt.records import Genesis, Record
+from spikemesh.swarm.crdt.tallies import Entry, RemovalReason, Tallies, update_tallies
 from spikemesh.utils.coordinates import count_chunks
-
-DEFAULT_INVITE = "default"
-"""The name of the invite that every run starts with."""
-
-PAGE_RECORDS = 256
-"""The history is stored and transferred in pages of this many records. Only the last page may have fewer."""
-
-RemovalReason = Literal["retracted", "rolled back"]
-
-
-class Invite(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The name and public key of an invite. While it is open, it admits everyone who has its private key."""
-
-    name: str
-    key: bytes
-    is_open: bool = True
-
-
-class BlobRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The BLAKE3 hash and the size of a blob, such as a page of the history."""
-
-    hash: bytes
-    num_bytes: int
-
-    @classmethod
-    def describe(cls, data: bytes) -> BlobRef:
-        return cls(blake3(data).digest(), len(data))
 
 
 class Removal(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Marks the updates `history[start:stop]` as removed from the model."""
+    """Marks the positions from `start` up to `stop` of the history as removed from the model."""
 
     start: int
     stop: int
     reason: RemovalReason
+
+
+class BaseRef(msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True):
+    """Names and orders the bases of a run. A base from old state thus loses to one that has removed more sealers."""
+
+    num_removed_sealers: int
+    number: int
+    id: bytes
 
 
 class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -60,42 +41,35 @@ class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     Attributes:
         run_id: Hash of the run's genesis.
-        revision: One more than the revision of the manifest that this one replaces.
-        rollback_id: Changes with each rollback. An update outside the history counts only if it has this value.
-        admin_node: Public key of the admin's node, which seals the tail and validates the updates of guests.
-        invites: All invites that were ever created, oldest first.
-        admitted: Keys that need no invite, ascending.
-        banned: Keys that may not contribute even with an invite, ascending.
+        signer: The public key of a sealer or, for the first manifest on a base, the admin key.
+        base: The base that this manifest extends.
+        rollback_id: The base's rollback id. An update outside the history counts only if it has this value.
+        removals: The base's removals: disjoint ranges of the history, ascending.
         num_updates: Length of the history.
         pages: The pages of the history, in order.
-        removals: Disjoint ranges of the history, ascending.
         chunks: The compressed chunks of the *sealed accumulator*, which is the sum of the sealed updates. A chunk of
             zeros has no bytes.
     """
 
     run_id: bytes
-    revision: int
+    signer: bytes
+    base: BaseRef
     rollback_id: int
-    admin_node: bytes
-    invites: tuple[Invite, ...]
-    admitted: tuple[bytes, ...]
-    banned: tuple[bytes, ...]
+    removals: tuple[Removal, ...]
     num_updates: int
     pages: tuple[BlobRef, ...]
-    removals: tuple[Removal, ...]
     chunks: tuple[BlobRef, ...]
 
 
 class Rank(msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True):
-    """Orders all manifests of a run.
+    """Orders all manifests of a run. The base comes first, so that no history is long enough to undo a decision."""
 
-    The length of the history comes first. If the admin key signs on two machines, a decision may then be lost and must
-    be repeated, but a command on an outdated copy cannot discard the training since that copy was made.
-    """
-
+    base: BaseRef
     num_updates: int
-    revision: int
     id: bytes
+
+
+LOWEST_RANK = Rank(BaseRef(0, 0, bytes(32)), 0, bytes(32))
 
 
 @dataclass(frozen=True)
@@ -108,33 +82,40 @@ class SignedManifest:
 
     @cached_property
     def rank(self) -> Rank:
-        return Rank(self.body.num_updates, self.body.revision, self.id)
+        return Rank(self.body.base, self.body.num_updates, self.id)
+
+    @cached_property
+    def blobs(self) -> Mapping[bytes, int]:
+        """The size of each page and each nonzero chunk, by hash."""
+        return {blob.hash: blob.num_bytes for blob in (*self.body.pages, *self.body.chunks) if blob.num_bytes}
 
 
 @dataclass(frozen=True, eq=False)
 class Manifest:
-    """A manifest together with its history."""
+    """A manifest together with its history. The updates in the history that are not removed are *sealed*.
+
+    Attributes:
+        known_tallies: The value of `tallies`, if it is known without reading the whole history.
+    """
 
     signed: SignedManifest
-    history: tuple[Record, ...] = ()
+    history: History = field(default_factory=History)
+    known_tallies: Tallies | None = None
 
     @classmethod
     def initial(cls, genesis: Genesis, run_id: bytes) -> Manifest:
         """Return the manifest that the genesis implies. It needs no signature, so its `wire` is empty."""
-        manifest = ManifestBody(
+        body = ManifestBody(
             run_id=run_id,
-            revision=0,
+            signer=genesis.admin,
+            base=BaseRef(0, 0, run_id),
             rollback_id=0,
-            admin_node=genesis.founder,
-            invites=(Invite(DEFAULT_INVITE, genesis.default_invite),),
-            admitted=(genesis.founder,),
-            banned=(),
+            removals=(),
             num_updates=0,
             pages=(),
-            removals=(),
             chunks=(BlobRef.describe(b""),) * count_chunks(genesis.num_coordinates),
         )
-        return cls(SignedManifest(run_id, manifest, b""))
+        return cls(SignedManifest(LOWEST_RANK.id, body, b""))
 
     @property
     def body(self) -> ManifestBody:
@@ -144,100 +125,83 @@ class Manifest:
     def rank(self) -> Rank:
         return self.signed.rank
 
-    def is_member(self, key: bytes, proof: Proof | None) -> bool:
-        """Return whether `key` may publish updates. The caller must have verified the signature in `proof`."""
-        if key in self.banned:
-            return False
-        if key in self.admitted:
-            return True
-        invite = None if proof is None else self.invites.get(proof.invite)
-        return invite is not None and invite.is_open
+    def get_removal(self, position: int) -> RemovalReason | None:
+        """Return why the update at this position was removed, or None if it is sealed."""
+        index = bisect_right(self.body.removals, position, key=lambda removal: removal.start)
+        if index == 0:
+            return None
+        removal = self.body.removals[index - 1]
+        return removal.reason if position < removal.stop else None
 
-    def admits(self, record: Record) -> bool:
-        """Return whether a record outside the history counts under this manifest. It is False for one inside.
+    def is_visible(self, record_id: bytes) -> bool:
+        """Return whether the update with this id is sealed."""
+        return any(self.get_removal(position) is None for position in self.history.find_id(record_id))
 
-        A record does not count if a sealed update has its delta. Replaying a delta costs no upload, and a rollback
-        across the replay would need that old delta, which is the next to be deleted.
+    def leaves_room_for(self, record: Record) -> bool:
+        """Return whether the history and the rollback id allow `record` to count in addition to the sealed updates.
+
+        A delta that the history has cannot count again. Replaying it would cost no upload, and would undo a retraction.
+        Only after a rollback may a worker honestly compute the same delta a second time.
         """
-        body = record.body
-        if record.id in self.positions or body.rollback_id != self.body.rollback_id:
+        if record.body.rollback_id != self.body.rollback_id or self.history.find_id(record.id):
             return False
-        if body.delta_hash in self.sealed_deltas:
-            return False
-        if not self.is_member(body.signer, body.proof):
-            return False
-        if body.guest is None:
-            return True
-        return body.signer == self.body.admin_node and body.guest.key not in self.banned
+        positions = self.history.find_delta(record.body.delta_hash)
+        return all(self.get_removal(position) == "rolled back" for position in positions)
 
-    def get_page(self, index: int) -> tuple[Record, ...]:
-        """Return the records on one page of the history."""
-        return self.history[index * PAGE_RECORDS : (index + 1) * PAGE_RECORDS]
+    def count_sealed(self, start: int = 0) -> int:
+        """Return the number of sealed updates from position `start` on."""
+        num_removed = sum(max(0, removal.stop - max(start, removal.start)) for removal in self.body.removals)
+        return self.body.num_updates - start - num_removed
 
     @cached_property
-    def invites(self) -> Mapping[bytes, Invite]:
-        """The invites by public key."""
-        return {invite.key: invite for invite in self.body.invites}
+    def num_visible(self) -> int:
+        """The number of sealed updates."""
+        return self.count_sealed()
+
+    def iter_entries(self, start: int = 0, stop: int | None = None) -> Iterator[Entry]:
+        """Yield the history from position `start` up to `stop`."""
+        records = self.history.iter_range(start, len(self.history) if stop is None else stop)
+        for position, record in enumerate(records, start):
+            yield Entry(position, record, self.get_removal(position))
+
+    def iter_backward(self, start: int = 0, stop: int | None = None) -> Iterator[Entry]:
+        """Like `iter_entries`, but newest first."""
+        for position in reversed(range(start, len(self.history) if stop is None else stop)):
+            yield Entry(position, self.history[position], self.get_removal(position))
+
+    def iter_differences(self, other: Manifest) -> Iterator[Entry]:
+        """Yield the entries that `other` does not have. This reads only the pages that hold them."""
+        num_common = self.history.count_common(other.history)
+        if self.body.removals != other.body.removals:
+            removals = (*self.body.removals, *other.body.removals)
+            edges = {min(edge, num_common) for removal in removals for edge in (removal.start, removal.stop)}
+            for start, stop in pairwise(sorted(edges)):
+                if self.get_removal(start) != other.get_removal(start):
+                    yield from self.iter_entries(start, stop)
+        yield from self.iter_entries(num_common)
+
+    def iter_gained(self, other: Manifest) -> Iterator[Record]:
+        """Yield the updates that this manifest seals and `other` does not, in order."""
+        for entry in self.iter_differences(other):
+            if entry.removal is None and not other.is_visible(entry.record.id):
+                yield entry.record
 
     @cached_property
-    def admitted(self) -> frozenset[bytes]:
-        return frozenset(self.body.admitted)
+    def tallies(self) -> Tallies:
+        """The totals of the history."""
+        if self.known_tallies is not None:
+            return self.known_tallies
+        tallies = update_tallies(Tallies(), (), self.iter_entries(), self.iter_backward())
+        return tallies.with_page_sizes(self.history, 0)
 
-    @cached_property
-    def banned(self) -> frozenset[bytes]:
-        return frozenset(self.body.banned)
-
-    @cached_property
-    def positions(self) -> Mapping[bytes, int]:
-        """Each record's index in the history, by record id."""
-        return {record.id: position for position, record in enumerate(self.history)}
-
-    @cached_property
-    def by_delta(self) -> Mapping[bytes, Update]:
-        """The updates in the history, by the hash of their delta."""
-        return {record.body.delta_hash: record.body for record in self.history}
-
-    @cached_property
-    def removed(self) -> Mapping[bytes, RemovalReason]:
-        """Why each removed update was removed, by record id."""
-        return {
-            record.id: removal.reason
-            for removal in self.body.removals
-            for record in self.history[removal.start : removal.stop]
-        }
-
-    @cached_property
-    def sealed(self) -> dict[bytes, Update]:
-        """The updates in the history that count, by record id and in order."""
-        return {record.id: record.body for record in self.history if record.id not in self.removed}
-
-    @cached_property
-    def sealed_deltas(self) -> frozenset[bytes]:
-        """The hashes of the sealed updates' deltas."""
-        return frozenset(body.delta_hash for body in self.sealed.values())
-
-    @cached_property
-    def counts(self) -> Counter[bytes]:
-        """The number of sealed updates that each key has trained."""
-        return Counter(body.worker for body in self.sealed.values())
-
-    @cached_property
-    def latest(self) -> dict[bytes, Update]:
-        """The sealed update with the highest sequence number that each key has trained."""
-        return find_latest(self.sealed.values())
+    def with_tallies_from(self, other: Manifest) -> Manifest:
+        """Return this manifest with tallies that are computed from those of `other`, and from what has changed."""
+        left = other.iter_differences(self)
+        entered = self.iter_differences(other)
+        tallies = update_tallies(other.tallies, left, entered, self.iter_backward())
+        num_common = self.history.count_common(other.history)
+        return replace(self, known_tallies=tallies.with_page_sizes(self.history, num_common))
 
 
-def find_latest(updates: Iterable[Update]) -> dict[bytes, Update]:
-    """Return the update with the highest sequence number for each credited key."""
-    oldest_first = sorted(updates, key=lambda body: (body.seq, body.round))
-    return {body.worker: body for body in oldest_first}
-
-
-def pack_records(records: Iterable[Record]) -> bytes:
-    """Concatenate encoded records, prefixing each with its length as a little-endian uint16."""
-    return b"".join(len(record.wire).to_bytes(2, "little") + record.wire for record in records)
-
-
-def describe_page(records: Iterable[Record]) -> BlobRef:
-    """Return the hash and size of the page that holds `records`."""
-    return BlobRef.describe(pack_records(records))
+def hash_removals(removals: tuple[Removal, ...]) -> bytes:
+    return blake3(msgspec.msgpack.encode(removals)).digest()

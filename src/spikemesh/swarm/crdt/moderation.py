@@ -1,11 +1,13 @@
-"""The admin's decisions, and the manifest that results from each. See docs/design/membership.md.
+"""What the admin can do, and the decision and manifest that result. See docs/design/membership.md.
 
-Every decision first seals the tail, which appends the updates that the admin's node has received to the history.
+Everything here returns drafts, which a node then signs. A draft of a manifest still has the old `chunks`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import NamedTuple
 
 import msgspec
 from blake3 import blake3
@@ -14,31 +16,16 @@ from msgspec.structs import replace
 
 from spikemesh.advice import Remedy, Task
 from spikemesh.errors import ModerationError
-from spikemesh.swarm.crdt.manifest import (
-    PAGE_RECORDS,
-    Invite,
-    Manifest,
-    ManifestBody,
-    Removal,
-    RemovalReason,
-    SignedManifest,
-    describe_page,
-)
+from spikemesh.swarm.crdt.history import History
+from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, Removal, SignedManifest, hash_removals
 from spikemesh.swarm.crdt.record_set import RecordSet
-from spikemesh.swarm.crdt.records import Record
+from spikemesh.swarm.crdt.roster import Base, BaseKind, Closure, Decision, DecisionBody, Invite
+from spikemesh.swarm.crdt.tallies import RemovalReason
 
-MAX_NAMED_UPDATES = 8
-"""The description of a lost retraction names at most this many updates."""
+MAX_SPARED = 256
+"""A ban spares at most this many unsealed updates, the oldest, so that a flood of them cannot inflate the roster."""
 
-
-class Seal(msgspec.Struct, frozen=True, tag=True):
-    """Only seal the tail, so that nodes can delete its deltas."""
-
-
-class TakeOver(msgspec.Struct, frozen=True, tag=True):
-    """Make the node with this public key the admin's node, and admit it."""
-
-    node: bytes
+MAX_SAMPLED = 16
 
 
 class AddInvite(msgspec.Struct, frozen=True, tag=True):
@@ -48,8 +35,20 @@ class AddInvite(msgspec.Struct, frozen=True, tag=True):
     key: bytes
 
 
+class AddSealer(msgspec.Struct, frozen=True, tag=True):
+    """Let the node with this key seal and validate guests."""
+
+    key: bytes
+
+
+class RemoveSealer(msgspec.Struct, frozen=True, tag=True):
+    """End that for good. The key stays a member if its invite makes it one."""
+
+    key: bytes
+
+
 class BanKey(msgspec.Struct, frozen=True, tag=True):
-    """Ban a key, close its invites, and admit the other keys that have published under these invites by name."""
+    """Ban a key, remove it as a sealer, and close its invites. Their other users stay members."""
 
     key: bytes
     retract: bool = False
@@ -57,7 +56,7 @@ class BanKey(msgspec.Struct, frozen=True, tag=True):
 
 
 class BanInvite(msgspec.Struct, frozen=True, tag=True):
-    """Close an invite, and end the membership of all keys that have published under it."""
+    """Close an invite, and end the membership of all keys that have published under it, except the founder's."""
 
     name: str
     retract: bool = False
@@ -76,223 +75,238 @@ class Rollback(msgspec.Struct, frozen=True, tag=True):
     id: bytes
 
 
-Decision = Seal | TakeOver | AddInvite | BanKey | BanInvite | Retract | Rollback
+Action = AddInvite | AddSealer | RemoveSealer | BanKey | BanInvite | Retract | Rollback
 
 
-def decide(records: RecordSet, decision: Decision) -> Manifest:
-    """Return a draft of the manifest that follows `records.manifest`.
+class Draft(NamedTuple):
+    """A decision, and the record set after it. That set has a new manifest exactly if the decision has a base."""
 
-    The draft is not signed, and it still has the old `chunks`.
+    decision: Decision
+    records: RecordSet
+
+
+class _Effects(NamedTuple):
+    """What an action does to keys. `body` does not have a base or spared updates yet."""
+
+    body: DecisionBody
+    removed_sealers: frozenset[bytes] = frozenset()
+    retracted_workers: frozenset[bytes] = frozenset()
+
+
+def seal(records: RecordSet, signer: bytes) -> Manifest:
+    """Return a draft of the manifest that appends the visible updates of the tail to the history."""
+    history = records.manifest.history.extend(records.unsealed.values())
+    return _make_manifest(replace(records.manifest.body, signer=signer), history)
+
+
+def decide(records: RecordSet, action: Action) -> Draft:
+    """Return the result of `action`. One that removes updates or a sealer has a base, which first seals the tail.
 
     Raises:
-        ModerationError: If the decision names an unknown invite or update, reuses the name of an invite, repeats the
-            ban of a key or the removal of an update, or bans the admin's node.
+        ModerationError: If the action names something that does not exist, has been done already, or would leave the
+            run without a sealer.
     """
-    sealed = _seal_tail(records)
-    match decision:
-        case Seal():
-            body = sealed.body
-        case TakeOver():
-            body = _take_over(sealed, decision)
-        case AddInvite():
-            body = _add_invite(sealed.body, decision)
-        case BanKey():
-            body = _ban_key(sealed, decision)
-        case BanInvite():
-            body = _ban_invite(sealed, decision)
-        case Retract():
-            positions = [_find_position(sealed, record_id) for record_id in decision.ids]
-            body = _remove(sealed, positions, "retracted")
-        case Rollback():
-            body = _roll_back(sealed, decision)
-    return _make_draft(body, sealed.history)
+    effects = _find_effects(records, action)
+    sealed = seal(records, records.roster.admin)
+    if isinstance(action, Rollback):
+        first = _find_positions(sealed, action.id)[0]
+        rolled_back = _remove(sealed, range(first, len(sealed.history)), "rolled back")
+        return _draft_base(records, effects, rolled_back, "rollback")
+    if isinstance(action, Retract):
+        positions = [position for record_id in action.ids for position in _find_positions(sealed, record_id)]
+    else:
+        positions = _find_work(sealed, effects.retracted_workers)
+    if positions or effects.removed_sealers:
+        return _draft_base(records, effects, _remove(sealed, positions, "retracted"), "retraction")
+    decision = Decision.draft(_spare(records, effects.body, effects))
+    return Draft(decision, records.with_decisions([decision]))
 
 
-def decide_restore(records: RecordSet, earlier: RecordSet) -> Manifest:
-    """Return a draft of the next manifest, in which exactly the visible updates of `earlier` count.
+def decide_restore(records: RecordSet, earlier: RecordSet, action: Action | None = None) -> Draft:
+    """Return a base in which exactly the visible updates of `earlier` count, with the effects of `action` on keys.
 
     This is a rollback that needs no deltas, because the signer has the sum of `earlier`. Updates that were removed
-    since then count again. Bans and invites stay as they are.
+    since then count again. Later updates stay in the history as rolled back, unless `action` removes a sealer, who may
+    have padded the history.
     """
-    unknown = [record for record in earlier if record.id in earlier.visible and record.id not in records]
-    draft = _seal_tail(records, unknown)
-    reasons: dict[int, RemovalReason] = {}
-    for position, record in enumerate(draft.history):
-        if record.id not in earlier.visible:
-            reasons[position] = draft.removed.get(record.id, "rolled back")
-    body = replace(draft.body, removals=_join_into_ranges(reasons))
-    return _make_draft(_change_rollback_id(body), draft.history)
+    effects = _Effects(_start_decision(records)) if action is None else _find_effects(records, action)
+    wanted = seal(earlier, records.roster.admin)
+    restored = wanted if effects.removed_sealers else _replay(seal(records, records.roster.admin), wanted)
+    return _draft_base(records, effects, restored, "restore")
 
 
-def find_lost_decisions(own: Manifest, winner: Manifest) -> Iterator[str]:
-    """Describe each decision that `own` contains and that `winner`, signed on another machine, does not."""
-    yield from _find_lost_invite_decisions(own, winner)
-    unbanned = own.banned - winner.banned - {winner.body.admin_node}
-    for key in sorted(unbanned):
-        yield f"the ban of key {key.hex()[:10]}"
-    if _is_take_over_lost(own, winner):
-        yield f"the take-over by node {own.body.admin_node.hex()[:10]}"
-    yield from _find_lost_removals(own, winner)
+# --- Effects on keys
 
 
-def _find_lost_invite_decisions(own: Manifest, winner: Manifest) -> Iterator[str]:
-    readmitting = _find_readmitting_invites(own, winner)
-    for invite in own.body.invites:
-        other = winner.invites.get(invite.key)
-        if other is None and invite.is_open:
-            yield f"the creation of invite {invite.name}"
-        elif other is not None and not invite.is_open and (other.is_open or invite.key in readmitting):
-            yield f"the ban of invite {invite.name}"
+def _find_effects(records: RecordSet, action: Action) -> _Effects:
+    body = _start_decision(records)
+    match action:
+        case AddInvite():
+            effects = _Effects(_add_invite(records, body, action))
+        case AddSealer():
+            effects = _Effects(_add_sealer(records, body, action.key))
+        case RemoveSealer():
+            effects = _remove_sealer(records, body, action.key)
+        case BanKey():
+            effects = _ban_key(records, body, action)
+        case BanInvite():
+            effects = _ban_invite(records, body, action)
+        case Retract() | Rollback():
+            effects = _Effects(body)
+    sealers = records.roster.sealers
+    if sealers and sealers <= effects.removed_sealers:
+        raise ModerationError("this would leave the run without a sealer.", Remedy("first name one", Task.ADD_SEALER))
+    return effects
 
 
-def _find_lost_removals(own: Manifest, winner: Manifest) -> Iterator[str]:
-    for removal in own.body.removals:
-        removed = own.history[removal.start : removal.stop]
-        lost = [record.id.hex()[:10] for record in removed if record.id in winner.sealed or winner.admits(record)]
-        if not lost:
-            continue
-        if removal.reason == "rolled back":
-            yield f"the rollback to before update {lost[0]}"
-        else:
-            more = f" and {len(lost) - MAX_NAMED_UPDATES} more" if len(lost) > MAX_NAMED_UPDATES else ""
-            yield f"the retraction of update {', '.join(lost[:MAX_NAMED_UPDATES])}{more}"
+def _start_decision(records: RecordSet) -> DecisionBody:
+    manifest = records.manifest.body
+    return DecisionBody(run_id=manifest.run_id, seq=len(records.roster.decisions), num_updates=manifest.num_updates)
 
 
-def _is_take_over_lost(own: Manifest, winner: Manifest) -> bool:
-    """A take-over admits the node. Only a ban of its key or invite ends that, so a successor would show one of them."""
-    node = own.body.admin_node
-    if node in winner.admitted or node in winner.banned:
-        return False
-    users = find_invite_users(winner.history)
-    closed = [invite.key for invite in winner.body.invites if not invite.is_open]
-    return not any(node in users.get(invite_key, ()) for invite_key in closed)
+def _add_invite(records: RecordSet, body: DecisionBody, action: AddInvite) -> DecisionBody:
+    if any(action.name == invite.name or action.key == invite.key for invite in records.roster.invites.values()):
+        raise ModerationError(f"the invite name {action.name!r} has been used already. Choose another name.")
+    return replace(body, invites=(Invite(action.name, action.key),))
 
 
-def _find_readmitting_invites(own: Manifest, winner: Manifest) -> set[bytes]:
-    """Return the invites of the keys that `winner` admits by name, although `own` has closed all of their invites."""
-    keys = winner.admitted - own.admitted - own.banned - {winner.body.admin_node}
-    if not keys:
-        return set()
-    users = find_invite_users(winner.history)
-    closed = {invite.key for invite in own.body.invites if not invite.is_open}
-    for invite, signers in users.items():
-        if invite not in closed:
-            keys = keys - signers
-    return {invite for invite, signers in users.items() if signers & keys}
+def _add_sealer(records: RecordSet, body: DecisionBody, key: bytes) -> DecisionBody:
+    roster = records.roster
+    if key in roster.sealers:
+        raise ModerationError(f"{key.hex()[:10]} is already a sealer.")
+    if key in roster.banned or key in roster.removed_sealers:
+        raise ModerationError(
+            f"{key.hex()[:10]} has been banned or removed as a sealer, which is permanent.",
+            Remedy("have its owner give that node a new key", Task.NEW_IDENTITY),
+        )
+    return replace(body, sealers=(key,))
 
 
-def _make_draft(body: ManifestBody, history: tuple[Record, ...]) -> Manifest:
+def _remove_sealer(records: RecordSet, body: DecisionBody, key: bytes) -> _Effects:
+    if key not in _list_removable_sealers(records):
+        raise ModerationError(f"{key.hex()[:10]} is not a sealer.", Remedy("list the sealers", Task.MEMBERS))
+    return _Effects(body, removed_sealers=frozenset({key}))
+
+
+def _list_removable_sealers(records: RecordSet) -> frozenset[bytes]:
+    """Return the sealers that the current base has not removed. A removal on a rival base can thus be repeated."""
+    base = records.roster.bases[records.manifest.body.base]
+    return records.roster.named_sealers.difference(base.removed_sealers)
+
+
+def _ban_key(records: RecordSet, body: DecisionBody, action: BanKey) -> _Effects:
+    roster = records.roster
+    keys = frozenset({action.key})
+    removed_sealers = keys & _list_removable_sealers(records)
+    if action.key in roster.banned and not (action.retract or removed_sealers):
+        raise ModerationError(f"{action.key.hex()[:10]} is already banned.")
+    closures = []
+    for invite in filter(roster.is_open, records.find_invites(action.key)):
+        kept = records.find_invite_users(invite) - roster.banned - keys
+        closures.append(Closure(invite, tuple(sorted(kept))))
+    body = replace(body, banned=(action.key,), closures=tuple(closures))
+    return _Effects(body, removed_sealers, keys if action.retract else frozenset())
+
+
+def _ban_invite(records: RecordSet, body: DecisionBody, action: BanInvite) -> _Effects:
+    roster = records.roster
+    invite = next((invite for invite in roster.invites.values() if invite.name == action.name), None)
+    if invite is None:
+        raise ModerationError(f"there is no invite named {action.name!r}.", Remedy("list the invites", Task.MEMBERS))
+    # The founder has the default invite, and closing that must not cost the admin its own node.
+    founder = roster.decisions[body.run_id].body.sealers
+    keys = frozenset(records.find_invite_users(invite.key) - roster.sealers.intersection(founder))
+    body = replace(body, closures=(Closure(invite.key),))
+    return _Effects(body, keys & _list_removable_sealers(records), keys if action.retract else frozenset())
+
+
+def _spare(records: RecordSet, body: DecisionBody, effects: _Effects) -> DecisionBody:
+    """Return `body` with the unsealed updates that it would otherwise exclude, unless it retracts them."""
+    spared = (
+        record.id
+        for record in records.unsealed.values()
+        if body.excludes(record.body) and record.body.worker not in effects.retracted_workers
+    )
+    return replace(body, spared=tuple(islice(spared, MAX_SPARED)))
+
+
+# --- Bases
+
+
+def _draft_base(records: RecordSet, effects: _Effects, manifest: Manifest, kind: BaseKind) -> Draft:
+    """Return the decision that prescribes the history and the removals of `manifest`, with its first manifest."""
+    roster = records.roster
+    removed = records.iter_gained(RecordSet(roster, manifest))
+    base = Base(
+        number=1 + max(ref.number for ref in roster.bases),
+        parent=records.manifest.body.base,
+        kind=kind,
+        rollback_id=records.manifest.body.rollback_id,
+        removals_hash=hash_removals(manifest.body.removals),
+        history_hash=manifest.history.hash_prefix(len(manifest.history)),
+        removed_sealers=tuple(sorted(effects.removed_sealers.union(roster.removed_sealers))),
+        removed_sample=tuple(record.id for record in islice(removed, MAX_SAMPLED)),
+    )
+    if kind != "retraction":
+        # Two machines that share the admin key must not pick the same id for different rollbacks.
+        digest = blake3(encode(base)).digest(6)
+        base = replace(base, rollback_id=int.from_bytes(digest, "big"))
+    body = replace(effects.body, num_updates=len(manifest.history), base=base)
+    decision = Decision.draft(_spare(records, body, effects))
+    first = replace(manifest.body, base=decision.base_ref, rollback_id=base.rollback_id)
+    return Draft(decision, RecordSet(roster.insert([decision]), _make_manifest(first, manifest.history)))
+
+
+def _make_manifest(body: ManifestBody, history: History) -> Manifest:
+    body = replace(body, num_updates=len(history), pages=history.describe_pages(len(history)))
     return Manifest(SignedManifest(b"", body, b""), history)
 
 
-def _seal_tail(records: RecordSet, extra: Iterable[Record] = ()) -> Manifest:
-    """Return a draft of the next revision, whose history ends with the tail and then with `extra`."""
-    old = records.manifest.body
-    history = (*records, *extra)
-    num_full_pages = old.num_updates // PAGE_RECORDS
-    pages = list(old.pages[:num_full_pages])
-    for start in range(num_full_pages * PAGE_RECORDS, len(history), PAGE_RECORDS):
-        pages.append(describe_page(history[start : start + PAGE_RECORDS]))
-    body = replace(old, revision=old.revision + 1, num_updates=len(history), pages=tuple(pages))
-    return _make_draft(body, history)
+def _find_work(manifest: Manifest, workers: frozenset[bytes]) -> list[int]:
+    if not workers:
+        return []
+    sealed = (entry for entry in manifest.iter_entries() if entry.removal is None)
+    return [entry.position for entry in sealed if entry.record.body.worker in workers]
 
 
-def _take_over(manifest: Manifest, decision: TakeOver) -> ManifestBody:
-    node = decision.node
-    admitted = sorted(manifest.admitted | {node})
-    banned = sorted(manifest.banned - {node})
-    return replace(manifest.body, admin_node=node, admitted=tuple(admitted), banned=tuple(banned))
+def _find_positions(manifest: Manifest, record_id: bytes) -> list[int]:
+    positions = manifest.history.find_id(record_id)
+    if manifest.is_visible(record_id):
+        return positions
+    state = f"has already been {manifest.get_removal(positions[0])}" if positions else "is not in the model"
+    raise ModerationError(f"update {record_id.hex()[:10]} {state}.", Remedy("list the updates", Task.LOG))
 
 
-def _roll_back(manifest: Manifest, decision: Rollback) -> ManifestBody:
-    first = _find_position(manifest, decision.id)
-    return _change_rollback_id(_remove(manifest, range(first, len(manifest.history)), "rolled back"))
-
-
-def _change_rollback_id(body: ManifestBody) -> ManifestBody:
-    # Two machines that share the admin key must not pick the same id for different rollbacks.
-    digest = blake3(encode(body)).digest(6)
-    return replace(body, rollback_id=int.from_bytes(digest, "big"))
-
-
-def _add_invite(body: ManifestBody, decision: AddInvite) -> ManifestBody:
-    if any(decision.name == invite.name or decision.key == invite.key for invite in body.invites):
-        raise ModerationError(f"the invite name {decision.name!r} has been used already. Choose another name.")
-    return replace(body, invites=(*body.invites, Invite(decision.name, decision.key)))
-
-
-def _ban_key(manifest: Manifest, decision: BanKey) -> ManifestBody:
-    key = decision.key
-    users = find_invite_users(manifest.history)
-    if key == manifest.body.admin_node:
-        raise ModerationError(f"{key.hex()[:10]} is the admin's node, which cannot be banned.")
-    if key in manifest.banned and not decision.retract:
-        raise ModerationError(f"{key.hex()[:10]} is already banned.")
-    closed = {invite.key for invite in manifest.body.invites if invite.is_open and key in users.get(invite.key, ())}
-    others = {user for invite_key in closed for user in users[invite_key]}
-    return replace(
-        _retract_work(manifest, {key} if decision.retract else set()),
-        invites=_close(manifest.body.invites, closed),
-        admitted=tuple(sorted((manifest.admitted | others) - manifest.banned - {key})),
-        banned=tuple(sorted(manifest.banned | {key})),
-    )
-
-
-def _ban_invite(manifest: Manifest, decision: BanInvite) -> ManifestBody:
-    invite = next((invite for invite in manifest.body.invites if invite.name == decision.name), None)
-    if invite is None:
-        raise ModerationError(f"there is no invite named {decision.name!r}.", Remedy("list the invites", Task.MEMBERS))
-    keys = find_invite_users(manifest.history).get(invite.key, set()) - {manifest.body.admin_node}
-    return replace(
-        _retract_work(manifest, keys if decision.retract else set()),
-        invites=_close(manifest.body.invites, {invite.key}),
-        admitted=tuple(sorted(manifest.admitted - keys)),
-    )
-
-
-def find_invite_users(records: Iterable[Record]) -> Mapping[bytes, set[bytes]]:
-    """Return the signers that have published under each invite, by the invite's public key."""
-    users: dict[bytes, set[bytes]] = {}
-    for record in records:
-        if record.body.proof is not None:
-            users.setdefault(record.body.proof.invite, set()).add(record.body.signer)
-    return users
-
-
-def _close(invites: tuple[Invite, ...], keys: set[bytes]) -> tuple[Invite, ...]:
-    return tuple(replace(invite, is_open=False) if invite.key in keys else invite for invite in invites)
-
-
-def _retract_work(manifest: Manifest, keys: set[bytes]) -> ManifestBody:
-    positions = [position for position, record in enumerate(manifest.history) if record.body.worker in keys]
-    return _remove(manifest, positions, "retracted")
-
-
-def _find_position(manifest: Manifest, record_id: bytes) -> int:
-    if record_id not in manifest.sealed:
-        state = (
-            f"has already been {manifest.removed[record_id]}"
-            if record_id in manifest.removed
-            else "is not in the model"
-        )
-        raise ModerationError(f"update {record_id.hex()[:10]} {state}.", Remedy("list the updates", Task.LOG))
-    return manifest.positions[record_id]
-
-
-def _remove(manifest: Manifest, positions: Iterable[int], reason: RemovalReason) -> ManifestBody:
+def _remove(manifest: Manifest, positions: Iterable[int], reason: RemovalReason) -> Manifest:
     """Mark these positions of the history as removed. Those that are already removed keep their reason."""
-    reasons = dict.fromkeys(positions, reason)
-    for record_id, old_reason in manifest.removed.items():
-        reasons[manifest.positions[record_id]] = old_reason
-    return replace(manifest.body, removals=_join_into_ranges(reasons))
+    new = (Removal(at, at + 1, reason) for at in set(positions) if manifest.get_removal(at) is None)
+    ascending = sorted([*manifest.body.removals, *new], key=lambda removal: removal.start)
+    return _with_removals(manifest.body, manifest.history, ascending)
 
 
-def _join_into_ranges(reasons: Mapping[int, RemovalReason]) -> tuple[Removal, ...]:
-    """Return one `Removal` for each run of consecutive positions that have the same reason."""
+def _replay(current: Manifest, wanted: Manifest) -> Manifest:
+    """Return a draft that has the history of `current` and any missing updates, and seals only those of `wanted`."""
+    num_common = current.history.count_common(wanted.history)
+    later = {entry.record.id: entry.record for entry in wanted.iter_entries(num_common) if entry.removal is None}
+    missing = [record for record in later.values() if not current.history.find_id(record.id)]
+
+    def iter_removals() -> Iterator[Removal]:
+        for removal in wanted.body.removals:
+            if removal.start < num_common:
+                yield replace(removal, stop=min(removal.stop, num_common))
+        for entry in current.iter_entries(num_common):
+            if entry.record.id not in later:
+                yield Removal(entry.position, entry.position + 1, entry.removal or "rolled back")
+
+    return _with_removals(current.body, current.history.extend(missing), iter_removals())
+
+
+def _with_removals(body: ManifestBody, history: History, ascending: Iterable[Removal]) -> Manifest:
+    """Return a draft with these removals, after joining those that touch and have the same reason."""
     removals: list[Removal] = []
-    for position, reason in sorted(reasons.items()):
-        start = position
-        if removals and removals[-1].stop == position and removals[-1].reason == reason:
+    for removal in ascending:
+        start = removal.start
+        if removals and removals[-1].stop == start and removals[-1].reason == removal.reason:
             start = removals.pop().start
-        removals.append(Removal(start, position + 1, reason))
-    return tuple(removals)
+        removals.append(Removal(start, removal.stop, removal.reason))
+    return _make_manifest(replace(body, removals=tuple(removals)), history)

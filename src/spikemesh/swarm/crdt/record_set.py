@@ -1,24 +1,27 @@
-"""The record set: the signed updates that a node holds, and the manifest that decides which of them count.
+"""The record set: the signed updates that a node holds, and the roster and manifest that decide which of them count.
 
 Members only add updates, and the admin removes only updates that its node has observed. The set is thus an
-observed-remove set (OR-Set; Shapiro et al. 2011) with a single remover, whose manifests form a max-register.
+observed-remove set (OR-Set; Shapiro et al. 2011) with a single remover. Its decisions form a grow-only set, and its
+manifests form a max-register.
 
-Whether an update is visible depends only on the manifest and the record, and not on the order of arrival.
+Whether an update counts, or is *visible*, depends only on the content of the set, and not on the order of arrival.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections import ChainMap, Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import chain
 
 from blake3 import blake3
 
-from spikemesh.swarm.crdt.manifest import Manifest, find_latest
-from spikemesh.swarm.crdt.records import MAX_COUNTER, Record, Update
+from spikemesh.swarm.crdt.manifest import LOWEST_RANK, Manifest, Rank
+from spikemesh.swarm.crdt.records import MAX_COUNTER, Genesis, Record, Update
+from spikemesh.swarm.crdt.roster import Decision, Roster
+from spikemesh.swarm.crdt.tallies import get_order
 
 ID_DIGITS = 64
 """Number of hexadecimal digits in a record id."""
@@ -28,48 +31,81 @@ ID_DIGITS = 64
 class RecordSet:
     """An immutable set of records whose signatures have been verified.
 
+    Only iterating over it reads the whole history.
+
     Attributes:
+        roster: The admin's decisions.
         manifest: The manifest in force, with its history.
-        tail: The records that `manifest` admits, by id and in order of arrival.
+        tail: The records outside the history that both of these admit, by id and in order of arrival.
     """
 
+    roster: Roster
     manifest: Manifest
     tail: Mapping[bytes, Record] = field(default_factory=dict)
 
+    @classmethod
+    def initial(cls, genesis: Genesis, run_id: bytes) -> RecordSet:
+        """Return the set of a node that has received nothing."""
+        return cls(Roster.initial(genesis, run_id), Manifest.initial(genesis, run_id))
+
+    # --- Growing
+
+    def admits(self, record: Record) -> bool:
+        """Return whether a record belongs in the tail."""
+        return self.roster.admits(record) and self.manifest.leaves_room_for(record)
+
     def accepts(self, record: Record) -> bool:
         """Return whether inserting `record` would change the set."""
-        return record.id not in self.tail and self.manifest.admits(record)
+        return record.id not in self.tail and self.admits(record)
 
     def insert(self, records: Iterable[Record]) -> RecordSet:
-        """Return a set that also contains those of `records` that count, or this set itself if there are none."""
+        """Return a set that also contains those of `records` that it accepts, or this set itself if there are none."""
         new = {record.id: record for record in records if self.accepts(record)}
-        return RecordSet(self.manifest, {**self.tail, **new}) if new else self
+        return RecordSet(self.roster, self.manifest, {**self.tail, **new}) if new else self
 
-    def with_manifest(self, manifest: Manifest) -> RecordSet:
-        """Return the set under `manifest`, or this set itself if `manifest` does not outrank the current one.
-
-        If the admin key has signed on two machines, `manifest` may lack updates that the current manifest seals. Those
-        updates return to the tail.
-        """
-        if manifest.rank <= self.manifest.rank:
+    def with_decisions(self, decisions: Iterable[Decision]) -> RecordSet:
+        """Return the set with these decisions and without the tail's updates that they exclude, or else this set."""
+        roster = self.roster.insert(decisions)
+        if roster is self.roster:
             return self
-        known = manifest.positions
-        removed = self.manifest.removed
-        unsealed = (record for record in self if record.id not in known and record.id not in removed)
-        return RecordSet(manifest).insert(unsealed)
+        tail = {record.id: record for record in self.tail.values() if roster.admits(record)}
+        return RecordSet(roster, self.manifest, tail)
+
+    def with_manifest(self, manifest: Manifest, has_delta: Callable[[bytes], bool] = lambda _: True) -> RecordSet:
+        """Return the set under a valid `manifest`, or this set itself if `manifest` does not outrank the current one.
+
+        After a race, `manifest` may lack updates that the current manifest seals. They return to the tail if
+        `has_delta` is true for the hashes of their deltas.
+        """
+        if manifest.rank <= self.rank or self.roster.is_void(manifest.body):
+            return self
+        returning = (record for record in self.manifest.iter_gained(manifest) if has_delta(record.body.delta_hash))
+        return RecordSet(self.roster, manifest).insert(chain(returning, self.tail.values()))
+
+    @cached_property
+    def rank(self) -> Rank:
+        """The rank that a manifest must exceed to replace the current one.
+
+        A node may learn only afterward that its manifest is void. It then keeps that model until it is offered another.
+        """
+        return LOWEST_RANK if self.roster.is_void(self.manifest.body) else self.manifest.rank
+
+    @cached_property
+    def sealers_in_turn(self) -> list[bytes]:
+        """The sealers in the order in which they act. The one that has sealed last is the most likely to be online."""
+        return sorted(self.roster.sealers, key=lambda key: (key != self.manifest.body.signer, key))
+
+    # --- Reading
 
     def __iter__(self) -> Iterator[Record]:
-        """Iterate in log order: over the history, including removed updates, and then over the tail.
-
-        Within the tail, an update comes after those that its signer had merged. Ties are in order of arrival.
-        """
-        return chain(self.manifest.history, sorted(self.tail.values(), key=lambda record: record.body.clock))
+        """Iterate in log order: over the history, including removed updates, and then over `unsealed`."""
+        return chain(self.manifest.history, self.unsealed.values())
 
     def __len__(self) -> int:
-        return len(self.manifest.history) + len(self.tail)
+        return len(self.manifest.history) + len(self.unsealed)
 
     def __contains__(self, record_id: bytes) -> bool:
-        return record_id in self.tail or record_id in self.manifest.positions
+        return record_id in self.tail or bool(self.manifest.history.find_id(record_id))
 
     def __eq__(self, other: object) -> bool:
         return self.digest == other.digest if isinstance(other, RecordSet) else NotImplemented
@@ -79,58 +115,63 @@ class RecordSet:
 
     @cached_property
     def digest(self) -> bytes:
-        """The 32-byte hash of the manifest and the tail. Sets with equal digests have the same visible updates."""
-        return blake3(self.manifest.signed.id + b"".join(self._sorted_ids)).digest()
+        """The 32-byte hash of the whole set. Sets with equal digests have the same visible updates."""
+        return blake3(self.roster.digest + self.manifest.signed.id + b"".join(self._sorted_ids)).digest()
 
     @cached_property
-    def visible(self) -> Mapping[bytes, Update]:
-        """The updates that count toward the model, by record id."""
-        unsealed = {record.id: record.body for record in self.tail.values()}
-        return self.manifest.sealed | unsealed
+    def unsealed(self) -> Mapping[bytes, Record]:
+        """The visible updates of the tail, by id.
+
+        An update comes after those that its signer had merged, and ties are in order of arrival. If several sealers
+        have accepted the same delta from a guest, only the record with the lowest id is visible.
+        """
+        lowest_ids: dict[bytes, bytes] = {}
+        for record in self.tail.values():
+            if record.body.guest is not None:
+                delta_hash = record.body.delta_hash
+                lowest_ids[delta_hash] = min(record.id, lowest_ids.get(delta_hash, record.id))
+        ordered = sorted(self.tail.values(), key=lambda record: record.body.clock)
+        return {
+            record.id: record
+            for record in ordered
+            if record.body.guest is None or record.id == lowest_ids[record.body.delta_hash]
+        }
+
+    def is_visible(self, record_id: bytes) -> bool:
+        return record_id in self.unsealed or self.manifest.is_visible(record_id)
 
     @property
     def num_visible(self) -> int:
-        """`len(self.visible)`, without building that mapping."""
-        return len(self.manifest.sealed) + len(self.tail)
+        return self.manifest.num_visible + len(self.unsealed)
 
-    @cached_property
-    def counts(self) -> Mapping[bytes, int]:
-        """The number of visible updates that each key has trained."""
-        return self.manifest.counts + Counter(record.body.worker for record in self.tail.values())
+    def iter_visible(self) -> Iterator[Record]:
+        """Yield the visible updates in log order. This reads the whole history."""
+        sealed = (entry.record for entry in self.manifest.iter_entries() if entry.removal is None)
+        return chain(sealed, self.unsealed.values())
 
-    @cached_property
-    def latest(self) -> Mapping[bytes, Update]:
-        """The visible update with the highest sequence number that each key has trained."""
-        # Each insert makes a new set, so this must not take time or memory for each key in the history.
-        sealed = self.manifest.latest
-        new = [record.body for record in self.tail.values()]
-        previous = [sealed[body.worker] for body in new if body.worker in sealed]
-        return ChainMap(find_latest(previous + new), sealed)
+    def iter_newest(self, limit: int) -> Iterator[Record]:
+        """Yield the visible ones among the last `limit` updates in log order, newest first."""
+        yield from list(self.unsealed.values())[::-1][:limit]
+        for entry in self.manifest.iter_backward(start=max(0, len(self) - limit)):
+            if entry.removal is None:
+                yield entry.record
 
-    @cached_property
-    def tail_bytes(self) -> int:
-        """The total size of the tail's deltas. A repeated delta counts each time, because each use must be merged."""
-        return sum(record.body.delta_bytes for record in self.tail.values())
-
-    @property
-    def next_clock(self) -> int:
-        """The Lamport clock for a new update. A false clock in another update has an effect only until it is sealed."""
-        clocks = [record.body.clock for record in self.tail.values()]
-        highest = max([len(self.manifest.history), *clocks])
-        return min(MAX_COUNTER, highest + 1)
+    def iter_gained(self, other: RecordSet) -> Iterator[Record]:
+        """Yield the updates that are visible here and not in `other`, in log order."""
+        for record in self.manifest.iter_gained(other.manifest):
+            if record.id not in other.unsealed:
+                yield record
+        for record in self.unsealed.values():
+            if not other.is_visible(record.id):
+                yield record
 
     def find_by_delta(self, delta_hash: bytes) -> Update | None:
         """Return an update with this delta, even if it was removed."""
         for record in self.tail.values():
             if record.body.delta_hash == delta_hash:
                 return record.body
-        return self.manifest.by_delta.get(delta_hash)
-
-    def is_member(self, key: bytes) -> bool:
-        """Return whether the records show that `key` is a member: by name, or by the proof in its latest update."""
-        latest = self.latest.get(key)
-        proof = None if latest is None or latest.guest is not None else latest.proof
-        return self.manifest.is_member(key, proof)
+        positions = self.manifest.history.find_delta(delta_hash)
+        return self.manifest.history[positions[-1]].body if positions else None
 
     def find_tail_ids(self, prefix: str) -> list[bytes]:
         """Return the sorted ids in the tail that start with the hexadecimal digits `prefix`."""
@@ -143,3 +184,61 @@ class RecordSet:
     @cached_property
     def _sorted_ids(self) -> list[bytes]:
         return sorted(self.tail)
+
+    # --- Totals
+
+    @cached_property
+    def counts(self) -> Mapping[bytes, int]:
+        """The number of visible updates that each key has trained."""
+        sealed = Counter({key: tally.num_updates for key, tally in self.manifest.tallies.workers.items()})
+        return sealed + Counter(record.body.worker for record in self.unsealed.values())
+
+    def get_latest(self, key: bytes) -> Update | None:
+        """Return the visible update with the highest sequence number that `key` has trained."""
+        candidates = []
+        tally = self.manifest.tallies.workers.get(key)
+        if tally is not None and tally.num_updates:
+            candidates.append(tally.latest)
+        if key in self._latest_unsealed:
+            candidates.append(self._latest_unsealed[key])
+        return max(candidates, key=get_order, default=None)
+
+    @cached_property
+    def _latest_unsealed(self) -> Mapping[bytes, Update]:
+        oldest_first = sorted((record.body for record in self.unsealed.values()), key=get_order)
+        return {body.worker: body for body in oldest_first}
+
+    def is_member(self, key: bytes) -> bool:
+        """Return whether the records show that `key` is a member: by name, or by the proof in its latest update."""
+        latest = self.get_latest(key)
+        proof = None if latest is None or latest.guest is not None else latest.proof
+        return self.roster.is_member(key, proof)
+
+    def find_invites(self, key: bytes) -> list[bytes]:
+        """Return the public keys of the invites under which `key` has published, ascending."""
+        tally = self.manifest.tallies.workers.get(key)
+        invites = set() if tally is None else set(tally.invites)
+        for record in self.tail.values():
+            if record.body.proof is not None and record.body.worker == key:
+                invites.add(record.body.proof.invite)
+        return sorted(invites)
+
+    def find_invite_users(self, invite_key: bytes) -> set[bytes]:
+        """Return the keys that have published under an invite."""
+        users = {key for key, tally in self.manifest.tallies.workers.items() if invite_key in tally.invites}
+        for record in self.tail.values():
+            if record.body.proof is not None and record.body.proof.invite == invite_key:
+                users.add(record.body.worker)
+        return users
+
+    @cached_property
+    def tail_bytes(self) -> int:
+        """The total size of the tail's deltas. A repeated delta counts each time, because each use must be merged."""
+        return sum(record.body.delta_bytes for record in self.tail.values())
+
+    @property
+    def next_clock(self) -> int:
+        """The Lamport clock for a new update. A false clock in another update has an effect only until it is sealed."""
+        clocks = [record.body.clock for record in self.tail.values()]
+        highest = max([len(self.manifest.history), *clocks])
+        return min(MAX_COUNTER, highest + 1)

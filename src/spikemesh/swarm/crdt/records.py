@@ -16,7 +16,7 @@ WEIGHT_ONE = 4096
 """The value of `Update.weight` that multiplies a delta by 1.0. No larger value is allowed."""
 
 MAX_COUNTER = 1 << 48
-"""The largest sequence number, clock, rollback id, revision or Unix time."""
+"""The largest sequence number, clock, rollback id, base number or Unix time."""
 
 Scalar = bool | int | float | str
 
@@ -47,8 +47,8 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     Attributes:
         format: The run's format version.
         name: A human-readable name.
-        admin: Public key that signs the run's manifests, which state who may contribute.
-        founder: Public key of the run's first node.
+        admin: Public key that signs the run's decisions, which state who may contribute and who may seal.
+        founder: Public key of the run's first node, which is also its first sealer.
         default_invite: Public key of the run's first invite.
         guest_slots: In a public run, the number of workers that all guests together count as. 0 in a private run.
         is_attached: Whether the users' own code defines the model, through `spikemesh.attach`. spikemesh then has its
@@ -113,7 +113,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         run_id: Hash of the run's genesis.
         signer: The public key that signs this update.
         proof: The signer's invite, if it has one.
-        guest: Set if the signer is the admin's node, which has validated this update on behalf of a guest.
+        guest: Set if the signer is a sealer that has validated this update on behalf of a guest.
         rollback_id: The rollback id of the manifest under which the round started.
         weight: Multiplier of the delta, in units of `1 / WEIGHT_ONE`.
         delta_hash: BLAKE3 hash of the encoded delta, which is transferred separately.

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from typing import TypeVar
 
 from spikemesh.swarm.crdt.accumulator import Accumulator, Addend
+from spikemesh.swarm.crdt.manifest import Manifest
 from spikemesh.swarm.crdt.record_set import RecordSet
 from spikemesh.swarm.crdt.records import Record, Update
+
+State = TypeVar("State", Manifest, RecordSet)
 
 DeltaLoader = Callable[[Update], Addend]
 """A function that returns an update's delta. `Replica` does not check the delta's hash, so the loader must."""
@@ -25,16 +29,16 @@ class Replica:
 
     def insert(self, records: Iterable[Record], load_delta: DeltaLoader) -> Replica:
         """Return a replica that also contains those of `records` that count, or this replica if there are none."""
-        accepted = {record.id: record for record in records if self.records.accepts(record)}
-        new = accepted.values()
-        if not new:
+        new = self.records.insert(records)
+        if new is self.records:
             return self
-        terms = ((load_delta(record.body), record.body.weight) for record in new)
-        return Replica(self.records.insert(new), self.accumulator.accumulate(terms))
+        terms = ((load_delta(update), weight) for update, weight in iter_terms(self.records, new))
+        return Replica(new, self.accumulator.accumulate(terms))
 
 
-def find_terms(before: Mapping[bytes, Update], after: Mapping[bytes, Update]) -> list[Term]:
-    """Return the terms that turn the sum over `before` into the sum over `after`. Both are keyed by record id."""
-    added = [(body, body.weight) for record_id, body in after.items() if record_id not in before]
-    removed = [(body, -body.weight) for record_id, body in before.items() if record_id not in after]
-    return added + removed
+def iter_terms(before: State, after: State) -> Iterator[Term]:
+    """Yield the terms that turn the sum of the visible updates of `before` into that of `after`."""
+    for record in after.iter_gained(before):
+        yield record.body, record.body.weight
+    for record in before.iter_gained(after):
+        yield record.body, -record.body.weight

@@ -3,8 +3,9 @@
 The protocol is stateless: `respond` computes each message from the previous one. An exchange is over when the response
 is empty. This module does no I/O, so the caller transports the messages and inserts the records that they carry.
 
-Every message holds the rank of the sender's manifest. A node that receives a lower rank responds with its manifest.
-Nodes with equal manifests reconcile their tails.
+Every message holds the digest of the sender's roster and the rank of its manifest. A node that receives another digest
+responds with its decisions, and one that receives a lower rank with its manifest. Nodes that agree on both reconcile
+their tails.
 
 There are two kinds of exchange (Demers et al. 1987). A *push* (rumor spreading) just sends new records. A *comparison*
 (anti-entropy) finds all differences by range-based set reconciliation (Meyer 2023). A *range* consists of the record
@@ -52,10 +53,12 @@ class SyncMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     """One message of the sync protocol.
 
     Attributes:
+        roster_digest: Digest of the sender's roster.
         rank: The rank of the sender's manifest.
-        set_digest: Digest of the sender's manifest and tail.
+        set_digest: Digest of the sender's roster, manifest and tail.
         accumulator_digest: Digest of the sender's accumulator.
         is_full: Whether the sender's disk budget is used up, so that it cannot accept records.
+        decisions: Encoded decisions that the receiver may lack.
         manifest: The sender's encoded manifest, if the receiver's manifest has a lower rank.
         fingerprints: The fingerprints of some ranges, by prefix.
         id_lists: All of the sender's ids in some ranges, by prefix.
@@ -63,10 +66,12 @@ class SyncMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         records: Encoded records that the receiver may lack.
     """
 
+    roster_digest: bytes
     rank: Rank
     set_digest: bytes
     accumulator_digest: bytes
     is_full: bool = False
+    decisions: tuple[bytes, ...] = ()
     manifest: bytes = b""
     fingerprints: dict[str, bytes] = {}
     id_lists: dict[str, tuple[bytes, ...]] = {}
@@ -76,13 +81,14 @@ class SyncMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     @property
     def is_empty(self) -> bool:
         """Whether the message only describes the sender's state."""
-        return not (self.manifest or self.fingerprints or self.id_lists or self.wanted or self.records)
+        return not any((self.decisions, self.manifest, self.fingerprints, self.id_lists, self.wanted, self.records))
 
 
 def make_push(replica: Replica, records: Iterable[Record] = (), *, is_full: bool = False) -> SyncMessage:
     """Return a message that describes `replica` and carries the first `MAX_RECORDS` of `records`."""
     return SyncMessage(
-        rank=replica.records.manifest.rank,
+        roster_digest=replica.records.roster.digest,
+        rank=replica.records.rank,
         set_digest=replica.records.digest,
         accumulator_digest=replica.accumulator.digest,
         is_full=is_full,
@@ -99,14 +105,24 @@ def start_comparison(replica: Replica, *, is_full: bool = False) -> SyncMessage:
 def respond(replica: Replica, message: SyncMessage, *, is_full: bool = False) -> SyncMessage:
     """Return the response to a peer's `message`. With `is_full`, the response asks for no records."""
     records = replica.records
-    if message.rank != records.manifest.rank or message.set_digest == records.digest:
-        manifest = records.manifest.signed.wire if message.rank < records.manifest.rank else b""
-        return msgspec.structs.replace(make_push(replica, is_full=is_full), manifest=manifest)
+    is_level = message.roster_digest == records.roster.digest and message.rank == records.rank
+    if not is_level or message.set_digest == records.digest:
+        decisions = _find_decisions_to_send(records, message)
+        manifest = records.manifest.signed.wire if message.rank < records.rank else b""
+        return msgspec.structs.replace(make_push(replica, is_full=is_full), decisions=decisions, manifest=manifest)
     fingerprints, id_lists = _narrow_ranges(records, message.fingerprints)
     to_send = () if message.is_full else _find_records_to_send(records, message)
     wanted = () if is_full else tuple(islice(_find_missing_ids(records, message), MAX_RECORDS))
     push = make_push(replica, to_send, is_full=is_full)
     return msgspec.structs.replace(push, fingerprints=fingerprints, id_lists=id_lists, wanted=wanted)
+
+
+def _find_decisions_to_send(records: RecordSet, message: SyncMessage) -> tuple[bytes, ...]:
+    """Decisions are few and rare, so the first node to notice a difference simply sends all of them."""
+    if message.roster_digest == records.roster.digest:
+        return ()
+    theirs = set(message.decisions)
+    return tuple(decision.wire for decision in records.roster.signed if decision.wire not in theirs)
 
 
 def _narrow_ranges(

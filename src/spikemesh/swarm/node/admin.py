@@ -1,156 +1,106 @@
-"""The admin's side of a node: sign a manifest for each decision, and seal the tail before it fills anyone's disk.
+"""The admin's side of a node: sign a decision for each command. See docs/design/membership.md.
 
-Any node that has the admin key can sign decisions. Only the node that the manifest names as `admin_node` signs on its
-own initiative, so that a second machine with the key causes no conflicts. See docs/design/membership.md.
+Any node that has the admin key can do this, whether or not it is a sealer. It never does so on its own initiative.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
-
-from msgspec.structs import replace
+from typing import NamedTuple
 
 from spikemesh.advice import Remedy, Task
-from spikemesh.errors import BlobMissing, ModerationError, StoreCorrupt
-from spikemesh.swarm.codec import sign_manifest
-from spikemesh.swarm.crdt import BlobRef, Manifest, RecordSet, Replica
-from spikemesh.swarm.crdt.moderation import Decision, Seal, decide, decide_restore, find_lost_decisions
+from spikemesh.errors import BlobMissing, InvalidData, ModerationError, StoreCorrupt
+from spikemesh.swarm.codec import sign_decision
+from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, count_roster_bytes
+from spikemesh.swarm.crdt import BlobRef, RecordSet, Replica
+from spikemesh.swarm.crdt.moderation import Action, AddInvite, Draft, decide, decide_restore
 from spikemesh.swarm.node.backends.base import NodeContext
-from spikemesh.swarm.node.events import DecisionsLost, ImportantFailure
 from spikemesh.swarm.node.identity import Identity
-from spikemesh.swarm.node.ledger import MIN_BUDGET_DELTAS, Ledger
-from spikemesh.swarm.node.repair import make_damage_error
-
-SEAL_DELTAS = MIN_BUDGET_DELTAS // 2
-"""The tail is sealed once it is larger than this many deltas of the maximum size."""
-
-SEAL_RECORDS = 1024
-"""The tail is also sealed once it has this many records, however small their deltas are."""
-
-POLL_S = 1.0
-MIN_INTERVAL_S = 10.0
-"""Shortest time between two automatic manifests. Each one makes every node rewrite its sealed accumulator."""
-
-BACKLOG_RECORDS = 16
-MAX_BACKLOG_WAIT_S = 600.0
-"""Sealing waits while this many records are being downloaded, but at most this long.
-
-After an absence, the admin's node receives updates in no particular order. Sealing them together puts them in the order
-in which they build on each other, which a rollback relies on.
-"""
+from spikemesh.swarm.node.pins import SumCheck
+from spikemesh.swarm.node.sealer import refuse_if_damaged, sign_draft
 
 
-@dataclass(frozen=True)
-class Change:
-    """The record set just before a decision, and the manifest that the decision produced."""
+class Change(NamedTuple):
+    """The record sets just before and just after a decision."""
 
     before: RecordSet
-    after: Manifest
+    after: RecordSet
 
 
 class Admin:
-    """Signs manifests with `key`, which must be the run's admin key."""
+    """Signs decisions with `key`, which must be the run's admin key."""
 
     def __init__(self, context: NodeContext, key: Identity) -> None:
         self._context = context
         self._ledger = context.ledger
         self._key = key
-        self._last_signed_id = b""
-        context.admission.manifest_listeners.append(self._report_lost_decisions)
 
-    @property
-    def is_active(self) -> bool:
-        """Whether this node is the one that seals the tail and validates guests."""
-        return self._ledger.manifest.body.admin_node == self._context.identity.id
+    async def apply(self, action: Action | None, earlier: Replica | None = None, *, force: bool = False) -> Change:
+        """Sign a decision, store it, and announce it to peers and buckets.
 
-    async def apply(self, decision: Decision) -> Change:
-        """Sign a manifest for `decision`, store it, and announce it to peers and buckets.
+        Args:
+            action: What to do. It may be None only together with `earlier`.
+            earlier: The content of a restore point to return to.
+            force: Whether to sign a base although this node knows of a higher one that it has not adopted.
 
         Raises:
-            ModerationError: The decision is invalid, or needs deltas that this node has deleted. Nothing is changed.
+            ModerationError: The action is invalid, needs deltas that this node has deleted, or would build on a wrong
+                sum or on outdated state. Nothing is changed.
         """
-        return await self._adopt(partial(self._decide, decision))
+        return await self._context.admission.switch(partial(self._apply, action, earlier, force))
 
-    async def restore(self, earlier: Replica) -> Change:
-        """Like `apply`, for returning to the model of a restore point."""
-        return await self._adopt(partial(self._decide_restore, earlier))
-
-    async def _adopt(self, make_manifest: Callable[[], Manifest]) -> Change:
-        changes: list[Change] = []
-
-        def sign() -> Manifest:
-            before = self._ledger.records
-            manifest = make_manifest()
-            self._last_signed_id = manifest.signed.id
-            changes.append(Change(before, manifest))
-            return manifest
-
-        await self._context.admission.adopt(sign)
-        return changes[0]
-
-    def _decide(self, decision: Decision) -> Manifest:
-        draft = decide(self._ledger.records, decision)
+    def _apply(self, action: Action | None, earlier: Replica | None, force: bool) -> Change:
+        ledger = self._ledger
+        refuse_if_damaged(ledger)
+        before = ledger.records
+        if isinstance(action, AddInvite) and count_roster_bytes(before.roster) > MAX_ROSTER_BYTES // 2:
+            raise ModerationError("this run has so many invites that the remaining space is kept for bans.")
         try:
-            chunks = self._ledger.seal(draft)
+            draft = make_draft(before, action, None if earlier is None else earlier.records)
+            decision = sign_decision(draft.decision.body, ledger.genesis, self._key.private_key)
+            if decision.body.base is None:
+                ledger.add_decisions([decision])
+            else:
+                check_base(before, ledger.sum_check, None if earlier is None else earlier.records, force=force)
+                chunks = self._store_sum(draft, earlier)
+                ledger.adopt(sign_draft(ledger, draft.records.manifest, chunks, self._key), [decision])
         except (BlobMissing, StoreCorrupt) as error:
             raise make_beyond_archive_error() from error
-        return self._sign(draft, chunks)
+        except InvalidData as error:
+            raise ModerationError(f"cannot sign the decision: {error}") from error
+        return Change(before, ledger.records)
 
-    def _decide_restore(self, earlier: Replica) -> Manifest:
-        draft = decide_restore(self._ledger.records, earlier.records)
-        return self._sign(draft, self._ledger.store_chunks(earlier.accumulator))
-
-    def _sign(self, draft: Manifest, chunks: tuple[BlobRef, ...]) -> Manifest:
-        refuse_if_damaged(self._ledger)
-        body = replace(draft.body, chunks=chunks)
-        return Manifest(sign_manifest(body, self._ledger.genesis, self._key.private_key), draft.history)
-
-    async def run(self) -> None:
-        """Seal the tail whenever it has grown large. Run until canceled."""
-        context = self._context
-        await context.has_started.wait()  # A restored backup must first learn of the newer manifests.
-        while True:
-            await context.admission.wait_for(self._is_seal_due)
-            await self._wait_for_backlog()
-            try:
-                if self._is_seal_due():
-                    await self.apply(Seal())
-            except ModerationError as error:
-                context.events.emit(ImportantFailure(summary="could not seal the newest updates", reason=str(error)))
-            await context.clock.sleep(MIN_INTERVAL_S)
-
-    async def _wait_for_backlog(self) -> None:
-        """Wait until few records are being downloaded at two polls in a row. Give up if the disk budget is used up."""
-        waited_s = 0.0
-        num_quiet_polls = 0
-        while num_quiet_polls < 2 and waited_s < MAX_BACKLOG_WAIT_S and not self._ledger.is_full:
-            await self._context.clock.sleep(POLL_S)
-            waited_s += POLL_S
-            if self._context.admission.num_waiting < BACKLOG_RECORDS:
-                num_quiet_polls += 1
-            else:
-                num_quiet_polls = 0
-
-    def _is_seal_due(self) -> bool:
-        records = self._ledger.records
-        is_large = records.tail_bytes > SEAL_DELTAS * self._ledger.max_delta_bytes or len(records.tail) >= SEAL_RECORDS
-        return is_large and self.is_active
-
-    def _report_lost_decisions(self, old: Manifest, new: Manifest) -> None:
-        if new.signed.id == self._last_signed_id:  # Returning to a restore point undoes decisions on purpose.
-            return
-        decisions = tuple(find_lost_decisions(old, new))
-        if decisions:
-            self._context.events.emit(DecisionsLost(peer=new.signed.id.hex(), decisions=decisions))
+    def _store_sum(self, draft: Draft, earlier: Replica | None) -> tuple[BlobRef, ...]:
+        if earlier is None:
+            return self._ledger.seal(draft.records.manifest)
+        return self._ledger.sums.store_chunks(earlier.accumulator)
 
 
-def refuse_if_damaged(ledger: Ledger) -> None:
-    """Raise `ModerationError` if the ledger is damaged. A manifest from its empty replica would erase the run."""
-    if ledger.is_damaged:
-        error = make_damage_error(ledger)
-        raise ModerationError(error.problem, *error.remedies)
+def make_draft(records: RecordSet, action: Action | None, earlier: RecordSet | None) -> Draft:
+    """Return what `Admin.apply` would sign."""
+    if earlier is not None:
+        return decide_restore(records, earlier, action)
+    if action is None:
+        raise ValueError("expected an action or a restore point")
+    return decide(records, action)
+
+
+def check_base(records: RecordSet, sum_check: SumCheck, earlier: RecordSet | None, *, force: bool) -> None:
+    """Raise `ModerationError` if a new base would build on a wrong sum or, without `force`, on outdated state."""
+    wrong = sum_check.wrong
+    if wrong is not None and (earlier is None or earlier.manifest.rank >= wrong.rank):
+        raise ModerationError(
+            f"this would build on the wrong sum that {wrong.signer.hex()[:10]} has signed.",
+            Remedy("remove that sealer", Task.REMOVE_SEALER),
+            Remedy("roll back to a restore point from before it, which you can list", Task.RESTORE_POINTS),
+        )
+    if not force and records.roster.highest_base > records.manifest.body.base:
+        raise ModerationError(
+            "the admin key has removed updates or a sealer on another machine, and this node has not caught up with "
+            "that yet. Continuing from here would undo it, and could discard all training since.",
+            Remedy("catch up first", Task.SYNC),
+            Remedy("if no node has that state any more, continue anyway", force=True),
+        )
 
 
 def make_beyond_archive_error() -> ModerationError:

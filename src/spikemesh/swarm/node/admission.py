@@ -4,7 +4,7 @@ A record contains only the hash of its delta, which is downloaded separately as 
 
 Records come from peers or from buckets. Each record is *admitted* in these steps:
 
-1. Decode the record, check that it counts under this node's manifest, and verify its signatures.
+1. Decode the record, check that it counts under this node's roster and manifest, and verify its signatures.
 2. Download and validate its delta, if the disk budget has room for it.
 3. Write the delta and the record to disk.
 4. Add the record to the node's in-memory replica. Only now can it be forwarded to other peers.
@@ -30,11 +30,12 @@ from weakref import WeakValueDictionary
 
 from blake3 import blake3
 
-from spikemesh.errors import InvalidData, PeerUnreachable, TransportError
+from spikemesh.errors import BlobMissing, InvalidData, PeerUnreachable, StoreCorrupt, TransportError
 from spikemesh.swarm.codec import PART_BYTES, decode_record, decode_stored_record
-from spikemesh.swarm.crdt import Manifest, Record, Update
+from spikemesh.swarm.codec.decisions import decode_new_decisions
+from spikemesh.swarm.crdt import Record, RecordSet, Update
 from spikemesh.swarm.node.clock import Offload
-from spikemesh.swarm.node.events import DeltaMissing, EventBus, RecordRejected
+from spikemesh.swarm.node.events import DeltaMissing, EventBus, ImportantFailure, RecordRejected
 from spikemesh.swarm.node.ledger import Ledger
 from spikemesh.swarm.node.peers import PeerTable
 from spikemesh.swarm.node.transfer import Downlink, MemoryPartCache, fetch_blob, wait_for_batch
@@ -157,8 +158,8 @@ class Admission:
         self._downloaded = deque[tuple[Record, Blob]]()
         self._rejected: OrderedDict[bytes, None] = OrderedDict()
         self._part_cache = MemoryPartCache()
-        self.manifest_listeners: list[Callable[[Manifest, Manifest], None]] = []
-        """Called with the old and the new manifest whenever the node adopts one."""
+        self.switch_listeners: list[Callable[[RecordSet, RecordSet], None]] = []
+        """Called with the old and the new record set whenever the node has new decisions or a new manifest."""
         self.buckets: list[BlobSource] = []
         self.missing_deltas = dict[bytes, bytes]()
         """The latest updates whose deltas could not be downloaded, as a map from record id to signer."""
@@ -206,19 +207,32 @@ class Admission:
             self._on_insert(inserted)
         return inserted
 
-    async def adopt(self, make_manifest: Callable[[], Manifest]) -> None:
-        """Switch to the manifest that `make_manifest` returns, with no other change in between. See `Ledger.adopt`."""
+    async def admit_decisions(self, wires: Sequence[bytes]) -> None:
+        """Verify encoded decisions and add them. Raise `InvalidData`, and add none, if one of them is invalid."""
+        ledger = self._ledger
+        decode = partial(decode_new_decisions, wires, ledger.roster, ledger.genesis, run_id=ledger.run_id)
+        decisions = await self._offload(decode)
+        if not decisions:
+            return
+        try:
+            await self.switch(partial(ledger.add_decisions, decisions))
+        except (BlobMissing, StoreCorrupt) as error:  # They will be offered again, and `Repair` replaces the file.
+            self._events.emit(ImportantFailure(summary="could not apply the admin's decisions yet", reason=str(error)))
 
-        def switch() -> tuple[Manifest, Manifest] | None:
-            old = self._ledger.manifest
-            new = make_manifest()
-            return (old, new) if self._ledger.adopt(new) else None
+    async def switch(self, work: Callable[[], Result]) -> Result:
+        """Like `change`, for work that may add decisions or adopt a manifest. If it does, tell the listeners."""
 
-        manifests = await self.change(switch)
-        if manifests is not None:
+        def run() -> tuple[RecordSet, Result, RecordSet]:
+            old = self._ledger.records
+            result = work()
+            return old, result, self._ledger.records
+
+        old, result, new = await self.change(run)
+        if new.roster is not old.roster or new.manifest is not old.manifest:
             self.missing_deltas.clear()
-            for listener in self.manifest_listeners:
-                listener(*manifests)
+            for listener in self.switch_listeners:
+                listener(old, new)
+        return result
 
     async def download(
         self, digest: bytes, num_bytes: int, sources: Sequence[Source], *, ask_others: bool = True
@@ -423,13 +437,13 @@ class Admission:
         """Read or download a record's delta. If the delta is invalid, reject the record and return None."""
         body = record.body
         signer = self._peers.get(record.body.signer)
-        stored = await self._offload(self._ledger.read_blob, body.delta_hash)
+        stored = await self._offload(self._ledger.sums.read_blob, body.delta_hash)
         # For a record from a bucket, no peer is asked, so that a peer that stalls cannot hold up the poll.
         is_peer = isinstance(source, PeerAddress)
         sources = [source, signer.address] if is_peer and signer is not None else [source]
         blob = stored or await self.download(body.delta_hash, body.delta_bytes, sources, ask_others=is_peer)
         try:
-            await self._offload(self._ledger.check_delta, body, blob)
+            await self._offload(self._ledger.sums.check_delta, body, blob)
         except InvalidData as error:
             self._reject(record.id, "delta", body.signer.hex(), error)
             return None

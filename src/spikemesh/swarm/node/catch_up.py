@@ -1,4 +1,4 @@
-"""Adopt the admin's newer manifests, whether this node is one manifest behind or has just joined.
+"""Adopt higher manifests, whether this node is one manifest behind or has just joined.
 
 To adopt a manifest, a node needs the *pages* of its history and the chunks of its sealed accumulator. The manifest
 holds the hashes of both, so no source has to be trusted. The node gets the chunks in one of two ways, and prefers the
@@ -14,14 +14,14 @@ manifest. See docs/design/membership.md.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
-from itertools import chain
+from itertools import islice
 from typing import NamedTuple, TypeVar
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportError
-from spikemesh.swarm.codec import PackedDelta, decode_manifest, decode_page
-from spikemesh.swarm.crdt import Manifest, Rank, Record, SignedManifest, Term, find_terms
+from spikemesh.swarm.codec import PackedDelta, decode_manifest
+from spikemesh.swarm.crdt import BlobRef, Manifest, Rank, SignedManifest, Term, iter_terms
 from spikemesh.swarm.crdt.accumulator import TERMS_PER_PASS
 from spikemesh.swarm.node.admission import Admission, Source, describe_source
 from spikemesh.swarm.node.clock import Clock, Offload
@@ -72,25 +72,34 @@ class CatchUp:
         self._is_idle.set()
         self._lock = asyncio.Lock()
         self._untrusted_download: asyncio.Future[Manifest] | None = None
-        self.highest_offered = ledger.manifest.rank
+        self.highest_offered = ledger.records.rank
         """The highest rank of a verified manifest. A peer that claims a higher one has not shown it."""
         self.started_from_snapshot = False
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a higher manifest that a member or a bucket has offered is being downloaded."""
+        return self._has_trusted_candidate() or (self._lock.locked() and self._untrusted_download is None)
+
     async def verify(self, wire: bytes) -> SignedManifest:
-        """Decode an untrusted manifest. Raise `InvalidData` unless the admin has signed it."""
+        """Decode an untrusted manifest. Raise `InvalidData` unless a sealer has signed it, on a known base."""
         ledger = self._ledger
-        return await self._offload(lambda: decode_manifest(wire, ledger.genesis, run_id=ledger.run_id))
+        signed = await self._offload(lambda: decode_manifest(wire, ledger.genesis, run_id=ledger.run_id))
+        flaw = ledger.roster.find_flaw(signed.body)
+        if flaw is not None:
+            raise InvalidData(f"the manifest is invalid, because {flaw}")
+        return signed
 
     def offer(self, signed: SignedManifest, source: Source) -> None:
         """Schedule the adoption of a verified manifest that `source` has, if it outranks this node's manifest."""
         self.highest_offered = max(self.highest_offered, signed.rank)
-        if not self._ledger.can_adopt(signed.rank):
+        if not self._ledger.can_adopt(signed):
             return
-        if self._is_trusted(signed, source):
+        if self._is_trusted(source):
             self._interrupt_untrusted_download()
         candidate = self._candidates.setdefault(signed.id, _Candidate(signed, []))
         newest_first = dict.fromkeys((source, *candidate.sources))
-        trusted_first = sorted(newest_first, key=partial(self._is_trusted, signed), reverse=True)
+        trusted_first = sorted(newest_first, key=self._is_trusted, reverse=True)
         candidate.sources[:] = trusted_first[:MAX_SOURCES]  # In place, so that a running adoption sees the change.
         for dropped in self._rank_candidates()[MAX_CANDIDATES:]:
             del self._candidates[dropped.signed.id]
@@ -116,14 +125,14 @@ class CatchUp:
             self._has_candidates.clear()
             has_failed = False
             for signed, sources in self._rank_candidates():
-                was_trusted = self._is_trusted(signed, sources[0])
+                was_trusted = self._is_trusted(sources[0])
                 if not was_trusted and self._has_trusted_candidate():
                     self._has_candidates.set()
                     has_failed = True
                     break
                 is_adopted = await self.adopt(signed, sources)
                 has_failed = has_failed or not is_adopted
-                if is_adopted or was_trusted or not self._is_trusted(signed, sources[0]):
+                if is_adopted or was_trusted or not self._is_trusted(sources[0]):
                     self._candidates.pop(signed.id, None)  # A peer that still has it will offer it again.
             # A slow node may always have a newer manifest waiting, and non-members can always offer theirs again.
             if not (has_failed and self._has_trusted_candidate()):
@@ -143,13 +152,13 @@ class CatchUp:
         """Sort by rank, but put the manifests that only non-members offer last, so that they cannot delay a ban."""
 
         def compute_priority(candidate: _Candidate) -> tuple[bool, Rank]:
-            is_trusted = self._is_trusted(candidate.signed, candidate.sources[0])
+            is_trusted = self._is_trusted(candidate.sources[0])
             return is_trusted, candidate.signed.rank
 
         return sorted(self._candidates.values(), key=compute_priority, reverse=True)
 
     def _has_trusted_candidate(self) -> bool:
-        return any(self._is_trusted(signed, sources[0]) for signed, sources in self._candidates.values())
+        return any(self._is_trusted(sources[0]) for _, sources in self._candidates.values())
 
     def _interrupt_untrusted_download(self) -> None:
         """Stop a download from non-members, who could send their data as slowly as they like. Its chunks are kept."""
@@ -157,27 +166,24 @@ class CatchUp:
             self._untrusted_download.cancel()
             self._untrusted_download = None  # A second cancellation would not wait for the download's threads.
 
-    def _is_trusted(self, signed: SignedManifest, source: Source) -> bool:
-        """Return whether `source` is a bucket or a member under `signed`, which may ban current members."""
-        if not isinstance(source, PeerAddress):
-            return True
-        peer = self._peers.get(source.id)
-        return Manifest(signed).is_member(source.id, peer.proof if peer else None)
+    def _is_trusted(self, source: Source) -> bool:
+        """Return whether `source` is a bucket or a member."""
+        return not isinstance(source, PeerAddress) or self._peers.is_member(source.id)
 
     async def adopt(self, signed: SignedManifest, sources: Sequence[Source]) -> bool:
         """Adopt a verified manifest, unless the current one ranks higher. Return False if data is unavailable."""
-        is_trusted = self._is_trusted(signed, sources[0])
-        if is_trusted and self._ledger.can_adopt(signed.rank):
+        is_trusted = self._is_trusted(sources[0])
+        if is_trusted and self._ledger.can_adopt(signed):
             self._interrupt_untrusted_download()
         async with self._lock:
             try:
-                if self._ledger.can_adopt(signed.rank):
+                if self._ledger.can_adopt(signed):
                     manifest = await self._download_interruptibly(signed, sources, is_trusted=is_trusted)
                     if manifest is None:
                         return False
-                    await self._admission.adopt(lambda: manifest)
+                    await self._admission.switch(partial(self._ledger.adopt, manifest))
             except (TransportError, InvalidData, BlobMissing, StoreCorrupt) as error:
-                summary = "could not catch up with the admin's newest manifest yet"
+                summary = "could not catch up with the newest manifest yet"
                 self._events.emit(
                     ImportantFailure(peer=describe_source(sources[0]), summary=summary, reason=str(error))
                 )
@@ -205,45 +211,40 @@ class CatchUp:
         return manifest
 
     async def _fetch_history(self, signed: SignedManifest, sources: Sequence[Source]) -> Manifest:
-        pages = self._collect_known_pages()
+        """Store and index the pages that the current manifest does not have."""
+        ledger = self._ledger
+        await self._admission.change(ledger.expect, signed)
 
-        async def fetch(index: int) -> None:
-            page = signed.body.pages[index]
-            stored = await self._offload(self._ledger.read_blob, page.hash)
-            data = stored or await self._admission.download(page.hash, page.num_bytes, sources)
-            pages[page.hash] = await self._offload(decode_page, data, signed.body, index)
+        async def fetch(page: BlobRef) -> None:
+            if await self._offload(ledger.sums.read_blob, page.hash) is None:
+                data = await self._admission.download(page.hash, page.num_bytes, sources)
+                await self._offload(ledger.store.blobs.put_verified, page.hash, data)
 
-        missing = [index for index, page in enumerate(signed.body.pages) if page.hash not in pages]
-        await _for_each(missing, fetch)
-        history = chain.from_iterable(pages[page.hash] for page in signed.body.pages)
-        return Manifest(signed, tuple(history))
-
-    def _collect_known_pages(self) -> dict[bytes, Sequence[Record]]:
-        """Return the records on each page of the current manifest and of the staged manifest, by the page's hash."""
-        pages: dict[bytes, Sequence[Record]] = {}
-        for manifest in (self._ledger.manifest, self._ledger.staged):
-            if manifest is not None:
-                for index, page in enumerate(manifest.body.pages):
-                    pages[page.hash] = manifest.get_page(index)
-        return pages
+        known = ledger.manifest.signed.blobs
+        last_page = signed.body.pages[-1:]  # It is read again even if it is known, so it must be intact.
+        await _for_each([page for page in signed.body.pages if page.hash not in known or page in last_page], fetch)
+        manifest = Manifest(signed, await self._offload(ledger.index.open_history, signed.body))
+        if not await self._offload(ledger.roster.starts_with_base, manifest):
+            raise InvalidData("the manifest's history does not start with that of its base")
+        return manifest
 
     async def _get_chunks(self, manifest: Manifest, sources: Sequence[Source]) -> None:
         """Store every chunk of the manifest's sealed accumulator."""
         ledger = self._ledger
-        interrupted = ledger.staged
+        interrupted = ledger.staging.manifest
         current = ledger.manifest
         if interrupted is not None:
             await self._resume(interrupted, manifest, sources)
-        await self._admission.change(ledger.stage, manifest)
+        await self._admission.change(ledger.staging.stage, manifest)
         has_tried_deltas = await self._offload(self._are_deltas_cheaper, current, manifest)
         if has_tried_deltas:
             await self._try_deltas(current, manifest, sources)
-        missing = await self._offload(ledger.find_missing_chunks, manifest)
+        missing = await self._offload(ledger.sums.find_missing_chunks, manifest)
         if not missing:
             return
         await self._admission.change(ledger.collect_garbage)  # Drop the chunks of the interrupted download.
         try:
-            await self._download_chunks(manifest.signed, missing, sources)
+            await self._download_chunks(missing, sources)
         except TransportError:
             # A bucket has the chunks of only some manifests. Peers have them all, so with peers a failure means that
             # there is a newer manifest, or that the network is down.
@@ -267,50 +268,52 @@ class CatchUp:
     def _are_deltas_cheaper(self, start: Manifest, manifest: Manifest) -> bool:
         """Return whether the deltas from `start` to `manifest` are a smaller download than the chunks they yield."""
         ledger = self._ledger
-        needed = ledger.find_missing_chunks(manifest)
-        lacking = ledger.find_missing_chunks(start)
+        needed = ledger.sums.find_missing_chunks(manifest)
+        lacking = ledger.sums.find_missing_chunks(start)
         pairs = zip(manifest.body.chunks, start.body.chunks, strict=True)
         chunk_bytes = sum(needed.get(new.hash, 0) for new, old in pairs if old.hash not in lacking)
-        bodies = (body for body, _ in find_terms(start.sealed, manifest.sealed))
-        delta_bytes = sum(body.delta_bytes for body in bodies if not ledger.store.blobs.has(body.delta_hash))
+        delta_bytes = 0
+        for update, _ in iter_terms(start, manifest):
+            if delta_bytes >= chunk_bytes:  # A newcomer would otherwise read the whole history.
+                return False
+            if not ledger.store.blobs.has(update.delta_hash):
+                delta_bytes += update.delta_bytes
         return delta_bytes < chunk_bytes
 
     async def _try_deltas(self, start: Manifest, manifest: Manifest, sources: Sequence[Source]) -> bool:
         """Compute the chunks of `manifest` from those of `start`. Return False if a delta is unavailable."""
         ledger = self._ledger
-        terms = find_terms(start.sealed, manifest.sealed)
+        terms = iter_terms(start, manifest)
         batch = list[tuple[PackedDelta, int]]()
-        total = await self._offload(ledger.start_sum, start)
+        total = await self._offload(ledger.sums.open_partial, start)
 
         async def load(term: Term) -> None:
             body, weight = term
-            stored = await self._offload(ledger.read_blob, body.delta_hash)
+            stored = await self._offload(ledger.sums.read_blob, body.delta_hash)
             blob = stored or await self._admission.download(body.delta_hash, body.delta_bytes, sources)
-            delta = await self._offload(ledger.check_delta, body, blob)
+            delta = await self._offload(ledger.sums.check_delta, body, blob)
             batch.append((delta, weight))
             if stored is None:
                 self._admission.num_deltas_fetched += 1
-                await self._admission.change(ledger.archive_delta, body.delta_hash, blob)
+                await self._admission.change(ledger.stage_delta, body, blob)
 
         try:
-            for first in range(0, len(terms), TERMS_PER_PASS):
-                await _for_each(terms[first : first + TERMS_PER_PASS], load)
+            while next_terms := await self._offload(_take, terms, TERMS_PER_PASS):
+                await _for_each(next_terms, load)
                 total = await self._offload(total.accumulate, batch)
                 batch.clear()
         except (TransportError, InvalidData):
             return False
-        await self._offload(ledger.store_chunks, total, manifest)
+        await self._offload(ledger.sums.store_chunks, total, manifest)
         return True
 
-    async def _download_chunks(
-        self, signed: SignedManifest, sizes: dict[bytes, int], sources: Sequence[Source]
-    ) -> None:
+    async def _download_chunks(self, sizes: dict[bytes, int], sources: Sequence[Source]) -> None:
         self._events.emit(DownloadingSnapshot(peer=describe_source(sources[0]), num_bytes=sum(sizes.values())))
 
         async def fetch(numbered: tuple[int, bytes]) -> None:
             number, digest = numbered
             # The sources take turns, to share the load. A non-member gets a turn only if no trusted source is known.
-            trusted = [source for source in sources if self._is_trusted(signed, source)]
+            trusted = [source for source in sources if self._is_trusted(source)]
             takers = trusted or sources
             first = takers[number % len(takers)]
             rotated = [first, *(source for source in sources if source != first)]
@@ -324,6 +327,10 @@ class CatchUp:
 
         await _for_each([*enumerate(sizes)], fetch)
         self.started_from_snapshot = True
+
+
+def _take(items: Iterator[Item], count: int) -> list[Item]:
+    return list(islice(items, count))
 
 
 async def _for_each(items: Sequence[Item], process: Callable[[Item], Awaitable[None]]) -> None:

@@ -200,19 +200,6 @@ class BucketObjectRepaired(Event, frozen=True):
         return f"{self.peer} was {self.reason}, so this node {action}"
 
 
-class DecisionsLost(Event, frozen=True):
-    """The admin key has signed on another machine, and that manifest has replaced one with these decisions."""
-
-    is_important: ClassVar[bool] = True
-    decisions: tuple[str, ...]
-
-    def describe(self) -> str:
-        return (
-            "the admin key also signed on another machine, and that machine's manifest has won. These decisions were "
-            f"lost and must be repeated: {', '.join(self.decisions)}"
-        )
-
-
 class RolledBack(Event, frozen=True):
     """The admin has rolled the run back, so this worker has discarded its unfinished round and optimizer state."""
 
@@ -234,13 +221,13 @@ class OwnUpdateWithheld(Event, frozen=True):
 
 
 class OwnUpdateRefused(Event, frozen=True):
-    """The admin's node has refused this guest's update."""
+    """A sealer has refused this guest's update."""
 
     is_important: ClassVar[bool] = True
     reason: str
 
     def describe(self) -> str:
-        return f"the admin's node refused this round's update: {self.reason}"
+        return f"a sealer refused this round's update: {self.reason}"
 
 
 class KeyInUse(Event, frozen=True):

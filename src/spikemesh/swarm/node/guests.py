@@ -1,4 +1,4 @@
-"""Validate the updates that guests submit to the admin's node in a public run.
+"""Validate the updates that guests submit to a sealer in a public run.
 
 The node measures the held-out loss with and without a guest's weighted delta. It publishes an accepted delta as its own
 update, which credits the guest. See docs/design/membership.md, and Gauntlet (Lidin et al. 2025, arXiv 2505.21684).
@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 from msgspec.structs import replace
 
-from spikemesh.errors import DataError, InvalidData, TransportError
+from spikemesh.errors import BlobMissing, DataError, InvalidData, StoreCorrupt, TransportError
 from spikemesh.swarm.codec import PackedDelta, Verdict, decode_record, sign_record
 from spikemesh.swarm.crdt import Accumulator, Guest, Record, RecordSet, Update
 from spikemesh.swarm.node.admission import Source
@@ -27,7 +27,7 @@ from spikemesh.swarm.node.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S
 from spikemesh.swarm.transport import FairSlots
 
 TOLERANCE_NATS = 0.02
-"""The most by which guests' updates may raise the held-out loss, net of the gains since that rise began."""
+"""The most by which one sealer lets guests' updates raise the held-out loss, net of the gains since that rise began."""
 
 MAX_QUEUED = 48
 """Number of submissions that wait for validation. A third is reserved for guests that have lowered the loss before."""
@@ -37,6 +37,12 @@ MAX_VERDICTS = 4096
 MAX_REFUSED_GUESTS = 256
 ACTIVE_UPDATES = 32
 """A member or a slot counts as active if it has one of the newest `ACTIVE_UPDATES` updates, or more in a large run."""
+
+RECENT_UPDATES = 1024
+"""Slots and the tolerance depend only on this many newest updates, so that no verdict reads the whole history."""
+
+BROKEN_PAUSE_S = 600.0
+"""A sealer that cannot measure the loss leaves the guests to other sealers for this long."""
 
 PENDING = Verdict(state="pending")
 
@@ -69,13 +75,15 @@ class GuestValidator:
         self._verdicts: OrderedDict[bytes, Verdict] = OrderedDict()
         self._helpful_guests = _find_helpful_guests(self._ledger.records)
         self._last_loss = (b"", 0.0)  # The digest and the loss of the accumulator that was evaluated last.
+        self._broken_until_s = -math.inf
         self.num_refused = Counter[bytes]()
         """The refusals of each guest since this node started. Keys are free, so only the most refused are kept."""
 
     @property
     def is_active(self) -> bool:
-        """Whether the manifest names this node as the one that validates, and the node has a model to judge by."""
-        return self._ledger.manifest.body.admin_node == self._context.identity.id and not self._ledger.is_damaged
+        """Whether this node is a sealer, and has a model and data to judge by."""
+        is_broken = self._context.clock.monotonic_s() < self._broken_until_s
+        return self._context.is_sealer and not self._ledger.is_damaged and not is_broken
 
     @property
     def num_queued(self) -> int:
@@ -96,7 +104,7 @@ class GuestValidator:
         if guest in self._queued_guests:
             return PENDING
         if not self._queue_slots.is_available(has_priority=is_helpful):
-            return Verdict(state="pending", reason="the admin's node has too many updates to validate")
+            return Verdict(state="pending", reason="the sealer has too many updates to validate")
         self._queue_slots.acquire_nowait(has_priority=is_helpful)
         self._queued_guests.add(guest)
         self._queue.put_nowait((record, source, is_helpful))
@@ -126,7 +134,8 @@ class GuestValidator:
             )
         except (TransportError, TimeoutError):
             pass  # There is no verdict, because someone else may have replayed the record. The guest will ask again.
-        except (DataError, InvalidData) as error:
+        except (DataError, InvalidData, BlobMissing, StoreCorrupt) as error:
+            self._broken_until_s = self._context.clock.monotonic_s() + BROKEN_PAUSE_S
             self._context.events.emit(ImportantFailure(summary="cannot validate guests' updates", reason=str(error)))
         finally:
             self._queued_guests.discard(body.signer)
@@ -148,11 +157,9 @@ class GuestValidator:
         if known is not None:
             is_own = known.worker == body.signer and known.seq == body.seq
             return Verdict(state="accepted") if is_own else _refuse("the run already has this delta")
-        if records.manifest.is_member(
-            body.signer, body.proof
-        ):  # Someone has replayed an update that is on its way here.
+        if records.roster.is_member(body.signer, body.proof):  # Someone has replayed an update that is on its way.
             return _refuse("a member publishes its updates instead of submitting them")
-        if body.signer in records.manifest.banned:
+        if body.signer in records.roster.banned:
             return _refuse("the admin has banned this node")
         if body.rollback_id != records.manifest.body.rollback_id:
             return _refuse("the run was rolled back after this round began")
@@ -165,7 +172,7 @@ class GuestValidator:
         async with asyncio.timeout(REQUEST_TIMEOUT_S + body.delta_bytes / MIN_BYTES_PER_S):
             blob = await context.admission.download(body.delta_hash, body.delta_bytes, [source], ask_others=False)
         try:
-            delta = await context.offload(self._ledger.check_delta, body, blob)
+            delta = await context.offload(self._ledger.sums.check_delta, body, blob)
         except InvalidData as error:
             return _refuse(str(error))
         async with self._lock:
@@ -189,7 +196,7 @@ class GuestValidator:
         replica = ledger.replica
         records = replica.records
         before = replica.accumulator
-        bodies = [record.body for record in records if record.id in records.visible]
+        bodies = _list_recent(records)
         slot = choose_slot(bodies, body.signer, ledger.genesis.guest_slots)
         member_weight = self._validation.compute_weight(_count_active(bodies, slot))
         weight = min(body.weight, member_weight)
@@ -237,15 +244,11 @@ def find_refusal_reason(records: RecordSet, update: Update) -> str:
         return "the held-out loss with this update is not finite"
     if change <= 0:
         return ""
-    own_total = 0.0
+    own_total = _total_guest_changes(records).get(update.worker, 0.0)
     recent_rise = 0.0
-    for record in records:
-        body = record.body
-        if record.id not in records.visible or body.guest is None or body.loss_change is None:
-            continue
-        if body.worker == update.worker:
-            own_total += body.loss_change
-        recent_rise = max(0.0, recent_rise + body.loss_change)  # Earlier gains do not pay for later harm.
+    for body in _list_recent(records):
+        if body.guest is not None and body.signer == update.signer:
+            recent_rise = max(0.0, recent_rise + (body.loss_change or 0.0))  # Earlier gains do not pay for later harm.
     effect = f"it raises the held-out loss by {change:.2g} nats"
     if own_total + change > 0:
         return f"{effect}, which is more than this node's earlier updates have gained"
@@ -266,11 +269,23 @@ def _count_active(bodies: Sequence[Update], slot: int) -> int:
 
 def _find_helpful_guests(records: RecordSet) -> set[bytes]:
     """Return the guests whose updates have, in total, lowered the loss by more than the tolerance."""
-    totals: dict[bytes, float] = {}
-    for body in records.visible.values():
+    return {guest for guest, total in _total_guest_changes(records).items() if total < -TOLERANCE_NATS}
+
+
+def _total_guest_changes(records: RecordSet) -> dict[bytes, float]:
+    """Return how much the visible updates of each guest have changed the loss, in nats."""
+    totals = {key: tally.guest_loss_change for key, tally in records.manifest.tallies.workers.items()}
+    for record in records.unsealed.values():
+        body = record.body
         if body.guest is not None:
             totals[body.worker] = totals.get(body.worker, 0.0) + (body.loss_change or 0.0)
-    return {guest for guest, total in totals.items() if total < -TOLERANCE_NATS}
+    return totals
+
+
+def _list_recent(records: RecordSet) -> list[Update]:
+    """Return the newest visible updates, in log order."""
+    newest_first = [record.body for record in records.iter_newest(RECENT_UPDATES)]
+    return newest_first[::-1]
 
 
 def _refuse(reason: str) -> Verdict:

@@ -2,58 +2,51 @@
 
 The state is a `Replica`. See docs/design/membership.md for its parts, and docs/design/store.md for crash safety.
 
-On disk, the database holds the current manifest and the records of the tail. Everything large is a blob: the pages of
-the history, the chunks of the sealed accumulator, and the deltas. The sum of the sealed accumulator and the tail is
-rebuilt at startup, and is kept in a `ChunkPool`.
+On disk, the database holds the roster, the current manifest and the records of the tail. Everything large is a blob:
+the pages of the history, the chunks of the sealed accumulator, and the deltas. The sum of the sealed accumulator and
+the tail is rebuilt at startup.
 
-Blobs are written first, then the database, and the in-memory replica, which is what peers see, is updated last. A new
-manifest takes effect in one transaction, so a crash leaves either the old state or the new one.
+Blobs are written first, then the database, and the in-memory replica, which is what peers see, is updated last. New
+decisions and a new manifest take effect in one transaction, so a crash leaves either the old state or the new one.
 
-The tail's deltas must be kept. The rest of the disk budget holds the *archive*, the newest deltas of the history. They
-let peers follow a new manifest without downloading chunks, and let the admin undo updates.
-
-The manifest and the records of the tail are stored as blobs too, from which `recovery` rebuilds a lost database.
+The content of the database is stored as blobs too, from which `recovery` rebuilds a lost database.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import takewhile
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import islice
 from typing import NamedTuple
 
-from blake3 import blake3
-
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
-from spikemesh.swarm.codec import (
-    PackedDelta,
-    decode_manifest,
-    decode_stored_manifest,
-    decode_stored_record,
-    max_delta_bytes,
-    open_delta,
-    read_delta,
-)
-from spikemesh.swarm.codec.chunks import encode_chunk
+from spikemesh.swarm.codec import decode_manifest, decode_stored_record, max_delta_bytes, open_delta
+from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, count_roster_bytes, encode_roster
+from spikemesh.swarm.codec.pages import PageIndex
 from spikemesh.swarm.crdt import (
     Accumulator,
     BlobRef,
+    Decision,
     Genesis,
     Manifest,
-    Rank,
     Record,
     RecordSet,
     Replica,
+    Roster,
+    SignedManifest,
     Update,
-    find_terms,
 )
-from spikemesh.swarm.crdt.manifest import pack_records
-from spikemesh.swarm.node.chunks import ChunkPool, WeightsView
-from spikemesh.swarm.node.pins import find_pin_reason
-from spikemesh.swarm.node.recovery import has_history, list_copies, list_sealed_blobs, rebuild_database
-from spikemesh.swarm.node.statistics import PinReason
-from spikemesh.swarm.node.storage import MANIFEST_KEY, RUN_KEY, NodeStorage
+from spikemesh.swarm.crdt.history import pack_records
+from spikemesh.swarm.crdt.tallies import count_delta_bytes
+from spikemesh.swarm.node.archive import Archive
+from spikemesh.swarm.node.chunks import WeightsView
+from spikemesh.swarm.node.pins import Review, SumCheck, review_change
+from spikemesh.swarm.node.recovery import has_history, list_copies, rebuild_database
+from spikemesh.swarm.node.saved import SavedLedger, encode_totals
+from spikemesh.swarm.node.staging import Staging
+from spikemesh.swarm.node.storage import MANIFEST_KEY, ROSTER_KEY, RUN_KEY, NodeStorage
+from spikemesh.swarm.node.sums import StoredSums
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files.scratch import Blob
 
@@ -66,8 +59,11 @@ MIN_BUDGET_DELTAS = 16
 MAX_DIGESTS = 256
 """Number of past accumulator digests that the ledger remembers, so that it can compare them with those of peers."""
 
-STAGED_KEY = "staged manifest"
-"""Database key of the manifest whose chunks are being downloaded."""
+MAX_BLOBS_AT_START = 16_384
+"""A node looks at no more than this many blobs before it starts. `Repair` examines a larger store afterward."""
+
+NUM_WATCHED_DELTAS = 1024
+"""The loss of one of this many newest deltas of the archive is reported and repaired."""
 
 SUBMISSION_KEY = "submission"
 
@@ -85,7 +81,7 @@ class Ledger:
     It is not thread-safe. A running node changes it only through `Admission`, which holds a lock.
 
     A record whose delta is lost stays in the database, but is left out of the replica until a peer sends both again.
-    If a page or a chunk is lost and cannot be rebuilt, the ledger `is_damaged`.
+    If a chunk or the last page is lost and cannot be rebuilt, the ledger `is_damaged`.
 
     Args:
         store: The node's storage.
@@ -93,6 +89,11 @@ class Ledger:
         run_id: The hash of `genesis`.
         theta0: The initial weights, float32 with one entry per trainable parameter.
         budget_bytes: Total size of the deltas to keep.
+
+    Attributes:
+        submission: This guest's update that awaits a verdict. Its delta is stored, although it is not in the replica.
+        before_change: Called just before decisions or a manifest take effect, with the old replica and the review.
+        lost_at_start: The blobs that were missing or damaged at startup, including those that have been replaced since.
 
     Raises:
         StoreCorrupt: A row of the database is damaged, or both copies of the manifest are lost.
@@ -113,48 +114,45 @@ class Ledger:
         self.num_coordinates = genesis.num_coordinates
         self.max_delta_bytes = max_delta_bytes(self.num_coordinates)
         self.budget_bytes = max(budget_bytes, MIN_BUDGET_DELTAS * self.max_delta_bytes)
+        self.sums = StoredSums(store, self.num_coordinates)
+        self.index = PageIndex(run_id, lambda digest: store.blobs.get(digest), store.history_keys)
+        self.before_change: Callable[[Replica, Review], None] = lambda old, review: None
+        self._digests: OrderedDict[bytes, _PastState] = OrderedDict()  # By the digest of the record set.
+        self._has_initial_weights = store.blobs.has(genesis.init_hash)  # A simulated node has none.
+
         if store.get_value(RUN_KEY) is None:
             rebuild_database(store, genesis, run_id)
         wire = store.get_value(SUBMISSION_KEY)
         self.submission = decode_stored_record(wire, run_id=run_id) if wire else None
-        """This guest's update that awaits a verdict. Its delta is stored, although it is not in the replica."""
-        self.staged: Manifest | None = None
-        """The manifest whose chunks are being downloaded. Its blobs survive a restart."""
-        self.num_reversible = 0
-        """How many of the newest sealed updates still have their deltas in the archive."""
-        self.before_manifest: Callable[[Replica, PinReason | None], None] = lambda old, reason: None
-        """Called just before a new manifest takes effect, with the old replica and the reason to keep it, if any."""
-        self._pool = ChunkPool(store.folder)
-        self._archive: OrderedDict[bytes, int] = OrderedDict()  # Delta hash -> size, oldest first.
-        self._archive_bytes = 0
-        self._digests: OrderedDict[bytes, _PastState] = OrderedDict()  # By the digest of the record set.
-        saved = self._load_records()
-        self._stored_tail = dict(saved.tail)  # The tail, and the records that are left out of it.
-        self._has_initial_weights = store.blobs.has(genesis.init_hash)  # A simulated node has none.
-        self.damaged_records: RecordSet | None = saved
-        """While the ledger `is_damaged`, its records on disk. The history is empty if a page is lost."""
-        self.lost_at_start = self._load_replica(saved)
-        """The blobs that were missing or damaged at startup, including those that have been replaced since."""
-        if store.get_value(STAGED_KEY):
-            with contextlib.suppress(BlobMissing, StoreCorrupt):
-                self.staged = self._load_manifest(STAGED_KEY)
-        self.collect_garbage()
+        saved = SavedLedger.read(store)
+        self.stored_records = self._load_records(saved)
+        """The records on disk. Their tail includes those without a delta, and their history is empty if it is lost."""
+        self.sum_check = saved.decode_sum_check(self.stored_records.manifest)
+        self.staging = Staging(store, genesis, run_id, self.index)
+        self.staging.drop_up_to(self.stored_records.rank)
+
+        empty = RecordSet(self.stored_records.roster, Manifest.initial(genesis, run_id))
+        self.replica: Replica = Replica(empty, self.sums.open_sealed(empty.manifest))
+        self.archive = Archive(store.blobs, empty.manifest)
+        self.is_damaged = True
+        """Whether the model could not be loaded at startup. `replica` is then empty, like that of a new node.
+
+        A damaged ledger takes no records and deletes nothing. It recovers by adopting its own manifest or a newer one.
+        """
+        self.lost_at_start = self._load_replica()
+        self._start_archive(self.store.blobs.delete)
 
     @property
     def records(self) -> RecordSet:
         return self.replica.records
 
     @property
-    def manifest(self) -> Manifest:
-        return self.replica.records.manifest
+    def roster(self) -> Roster:
+        return self.replica.records.roster
 
     @property
-    def is_damaged(self) -> bool:
-        """Whether the model could not be loaded at startup. `replica` is then empty, like that of a new node.
-
-        A damaged ledger takes no records and deletes nothing. It recovers by adopting its own manifest or a newer one.
-        """
-        return self.damaged_records is not None
+    def manifest(self) -> Manifest:
+        return self.replica.records.manifest
 
     @property
     def is_full(self) -> bool:
@@ -165,26 +163,10 @@ class Ledger:
         """Return the initial weights plus `accumulator`. Each slice is computed when it is read."""
         return WeightsView(accumulator, self.theta0, self.genesis.fixed_point_exponent)
 
-    # --- Deltas and the tail
-
-    def load_delta(self, update: Update) -> PackedDelta:
-        """Read and parse an update's delta. Raise `BlobMissing` or `StoreCorrupt` if that fails."""
-        return read_delta(self.store.blobs.get(update.delta_hash), num_coordinates=self.num_coordinates)
-
-    def read_blob(self, digest: bytes) -> Blob | None:
-        """Return a stored blob, or None if it is missing or corrupt."""
-        with contextlib.suppress(BlobMissing, StoreCorrupt):
-            return self.store.blobs.get(digest)
-        return None
-
-    def check_delta(self, update: Update, blob: Blob) -> PackedDelta:
-        """Parse `blob`. Raise `InvalidData` unless it matches the update and is a valid delta for this run."""
-        if len(blob) != update.delta_bytes or blake3(blob).digest() != update.delta_hash:
-            raise InvalidData(f"the blob ({len(blob)} bytes) is not the record's delta ({update.delta_bytes} bytes)")
-        return read_delta(blob, num_coordinates=self.num_coordinates)
+    # --- The tail
 
     def insert(self, records: Sequence[Record], deltas: Mapping[bytes, Blob]) -> list[Record]:
-        """Add those of `records` that count to the tail, and return them. `deltas` holds their validated deltas."""
+        """Add those of `records` that belong in the tail, and return them. `deltas` holds their validated deltas."""
         accepted = {record.id: record for record in records if self.records.accepts(record)}
         new = list(accepted.values())
         if not new or self.is_damaged:
@@ -196,9 +178,9 @@ class Ledger:
             new, lambda body: open_delta(deltas[body.delta_hash], num_coordinates=self.num_coordinates)
         )
         self.store.add_records(record.wire for record in new)
-        self._stored_tail.update(accepted)
+        self.stored_records = RecordSet(self.roster, self.manifest, {**self.stored_records.tail, **accepted})
         self._set_replica(replica)
-        self._trim_archive()
+        self.collect_garbage()
         return new
 
     def set_submission(self, record: Record | None, delta: Blob = b"") -> None:
@@ -206,225 +188,199 @@ class Ledger:
         if record is not None:
             self.store.blobs.put_verified(record.body.delta_hash, delta)
         self.store.set_value(SUBMISSION_KEY, b"" if record is None else record.wire)
-        old = self.submission
         self.submission = record
-        if old is not None and not self.is_damaged and self.records.find_by_delta(old.body.delta_hash) is None:
-            self.store.blobs.delete(old.body.delta_hash)
-
-    def archive_delta(self, digest: bytes, blob: Blob) -> None:
-        """Store a validated delta of the history, as far as the budget allows."""
-        self.store.blobs.put_verified(digest, blob)
-        self._archive_bytes += len(blob) - self._archive.pop(digest, 0)
-        self._archive[digest] = len(blob)
-        self._trim_archive()
+        self.collect_garbage()
 
     def recompute(self) -> bool:
         """Rebuild the accumulator from the stored blobs. Return whether that changed it."""
         old = self.replica
         self._digests.clear()
         try:
-            rebuilt = self._build_replica(old.records)
+            rebuilt = self.sums.build_replica(old.records)
         except (BlobMissing, StoreCorrupt):  # A blob is damaged, and the current sum may still be right.
             self.seal(self.manifest)
-            rebuilt = self._build_replica(old.records)
+            rebuilt = self.sums.build_replica(old.records)
         self._set_replica(rebuilt)
         return self.replica.accumulator != old.accumulator
 
-    # --- Changing the manifest
+    # --- Decisions and manifests
 
-    def can_adopt(self, rank: Rank) -> bool:
-        """Return whether a manifest of this rank would replace the replica. An older one never does."""
-        if self.damaged_records is not None:
-            return rank >= self.damaged_records.manifest.rank
-        return rank > self.manifest.rank
-
-    def find_missing_chunks(self, manifest: Manifest) -> dict[bytes, int]:
-        """Return the size in bytes of each chunk of the manifest's sealed accumulator that is not stored, by hash."""
-        has = self.store.blobs.has
-        return {
-            chunk.hash: chunk.num_bytes for chunk in manifest.body.chunks if chunk.num_bytes and not has(chunk.hash)
-        }
-
-    def start_sum(self, manifest: Manifest) -> Accumulator:
-        """Open the manifest's sealed accumulator. A chunk that is not stored is zero, and so gets a wrong hash."""
-        return self._pool.open_sealed(
-            self.num_coordinates, manifest.body.chunks, lambda key: self.read_blob(key) or b""
-        )
-
-    def seal(self, manifest: Manifest) -> tuple[BlobRef, ...]:
-        """Compute the sum of the updates that `manifest` seals from this node's deltas. Store and return its chunks.
+    def add_decisions(self, decisions: Iterable[Decision]) -> bool:
+        """Add verified decisions, and drop the tail's updates that they exclude. Return whether any was new.
 
         Raises:
-            BlobMissing: A delta that must be added or subtracted is not stored.
+            InvalidData: The roster would become too large. Nothing is changed.
         """
+        records = self._with_decisions(decisions)
+        if records is self.stored_records:
+            return False
+        if self.is_damaged:
+            self._save(records, {})
+            self.replica = Replica(RecordSet(records.roster, self.manifest), self.replica.accumulator)
+        else:
+            self._switch_to(records)
+        return True
 
-        def store_sum(start: Accumulator, summed: Mapping[bytes, Update]) -> tuple[BlobRef, ...]:
-            terms = ((self.load_delta(body), weight) for body, weight in find_terms(summed, manifest.sealed))
-            return self.store_chunks(start.accumulate(terms))
+    def _with_decisions(self, decisions: Iterable[Decision]) -> RecordSet:
+        records = self.stored_records.with_decisions(decisions)
+        if records is not self.stored_records and count_roster_bytes(records.roster) > MAX_ROSTER_BYTES:
+            raise InvalidData(f"the admin's decisions would exceed the limit of {MAX_ROSTER_BYTES} bytes")
+        return records
 
-        try:
-            # Starting from the blobs keeps a bit that has flipped in memory from being signed.
-            return store_sum(self._open_sealed(self.manifest), self.manifest.sealed)
-        except (BlobMissing, StoreCorrupt):
-            return store_sum(self.replica.accumulator, self.records.visible)
+    def expect(self, signed: SignedManifest) -> None:
+        """Keep the pages and chunks of a manifest that is about to be downloaded, instead of those of the last one."""
+        self.staging.incoming = signed
+        self.archive.suspect(signed.blobs)
 
-    def store_chunks(self, accumulator: Accumulator, manifest: Manifest | None = None) -> tuple[BlobRef, ...]:
-        """Store and return the compressed chunks of `accumulator`. With `manifest`, store only those that it lists."""
-        refs = list[BlobRef]()
-        for index, chunk in enumerate(accumulator.chunks):
-            data = encode_chunk(chunk.values)
-            ref = BlobRef.describe(data)
-            refs.append(ref)
-            if data and (manifest is None or manifest.body.chunks[index] == ref):
-                self.store.blobs.put_verified(ref.hash, data)
-        return tuple(refs)
+    def stage_delta(self, update: Update, blob: Blob) -> None:
+        """Store a validated delta of a manifest that is being downloaded, as far as the budget allows."""
+        self.staging.add_delta(update, blob)
+        self.collect_garbage([update.delta_hash])
 
-    def stage(self, manifest: Manifest) -> None:
-        """Store the manifest's history, and keep its blobs until another manifest is staged or adopted."""
-        self._store_pages(manifest)
-        self.store.set_value(STAGED_KEY, manifest.signed.wire)
-        self.staged = manifest
+    def can_adopt(self, signed: SignedManifest) -> bool:
+        """Return whether a manifest would replace the replica. An older one never does."""
+        if self.is_damaged and signed.id == self.stored_records.manifest.signed.id:
+            return True
+        return signed.rank > self.stored_records.rank and not self.roster.is_void(signed.body)
 
-    def adopt(self, manifest: Manifest) -> bool:
-        """Switch to `manifest`, whose chunks must be stored. Return False unless `can_adopt` allows it.
+    def seal(self, manifest: Manifest) -> tuple[BlobRef, ...]:
+        """Store and return the chunks of the sum that `manifest` seals. Raise `BlobMissing` if a delta is missing."""
+        chunks = self.sums.store_sealed_sum(self.replica, manifest)
+        self.archive.suspect(chunk.hash for chunk in chunks)
+        return chunks
+
+    def adopt(self, manifest: Manifest, decisions: Iterable[Decision] = ()) -> bool:
+        """Switch to a valid `manifest` whose chunks are stored. Return False unless `can_adopt` allows it.
+
+        Args:
+            decisions: Decisions that take effect together with it, such as the one that holds its base.
 
         Raises:
             BlobMissing: A chunk is not stored. Nothing is changed.
         """
-        if not self.can_adopt(manifest.rank):
+        if not self.can_adopt(manifest.signed):
             return False
-        old = self.replica
-        damaged = self.damaged_records
-        if damaged is None:
-            records = old.records.with_manifest(manifest)
-        elif manifest.rank == damaged.manifest.rank:
-            records = RecordSet(manifest).insert(damaged.tail.values())
-        else:
-            records = damaged.with_manifest(manifest)
-        missing = self.find_missing_chunks(manifest)
+        missing = self.sums.find_missing_chunks(manifest)
         if missing:
             raise BlobMissing(f"{len(missing)} chunks of the sealed accumulator are missing")
-        replica = self._build_replica(records, old.accumulator)
-        if damaged is None:
-            self.before_manifest(old, find_pin_reason(old, replica, self.store.blobs.has, self.load_delta))
-        staged = self.staged if self.staged is not None and self.staged.rank > manifest.rank else None
-        kept = {record.id: record for record in self._stored_tail.values() if manifest.admits(record)}
-        stored_tail = {**replica.records.tail, **kept}
-        self._store_pages(manifest)
-        self._store_copies(manifest, stored_tail)
-        tail_wires = (record.wire for record in stored_tail.values())
-        staged_wire = b"" if staged is None else staged.signed.wire
-        self.store.replace_records(tail_wires, {MANIFEST_KEY: manifest.signed.wire, STAGED_KEY: staged_wire})
-        self.staged = staged
-        self._stored_tail = stored_tail
-        _ = (
-            manifest.latest,
-            manifest.counts,
-            manifest.sealed_deltas,
-        )  # These are slow for a long history, so they are cached outside the event loop.
-        self._set_replica(replica)
-        self.damaged_records = None
-        # A damaged node could not compare the new model with its own, nor keep its own as a restore point.
-        self.collect_garbage(set_aside=damaged is not None)
+        old = self._with_decisions(decisions)
+        manifest = self._store_history(manifest)
+        if has_history(old.manifest) and manifest.signed.id != old.manifest.signed.id:
+            records = old.with_manifest(manifest.with_tallies_from(old.manifest), self.store.blobs.has)
+        else:
+            records = RecordSet(old.roster, manifest).insert(old.tail.values())
+        self._switch_to(records)
         return True
 
-    def _store_pages(self, manifest: Manifest) -> None:
-        for index, page in enumerate(manifest.body.pages):
-            if self.read_blob(page.hash) is None:  # Reading also finds a damaged page, which would block a restart.
-                self.store.blobs.put_verified(page.hash, pack_records(manifest.get_page(index)))
+    def _store_history(self, manifest: Manifest) -> Manifest:
+        """Store the pages that are new, and return a manifest that reads its history from them."""
+        for number, page in enumerate(manifest.body.pages):
+            is_known = page.hash in self.manifest.signed.blobs and number < len(manifest.history.pages)
+            # Reading also finds a damaged page, which would block a restart.
+            if not is_known and self.sums.read_blob(page.hash) is None:
+                self.store.blobs.put_verified(page.hash, pack_records(manifest.history.get_page(number)))
+        return Manifest(manifest.signed, self.index.open_history(manifest.body))
 
-    def _store_copies(self, manifest: Manifest, tail: Mapping[bytes, Record]) -> None:
-        for digest, wire in list_copies(manifest, tail).items():
-            self.store.blobs.put_verified(digest, wire)
+    def _switch_to(self, records: RecordSet) -> None:
+        old = self.replica
+        is_same_sum = records.manifest is self.manifest and records.tail.keys() == old.records.tail.keys()
+        if is_same_sum:
+            replica = Replica(records, old.accumulator)
+        else:
+            replica = self.sums.build_replica(records, old.accumulator)
+        review = review_change(old, replica, self.sum_check, self.store.blobs.has, self.sums.load_delta)
+        if self.is_damaged:  # The old replica is empty, so it neither confirms the new one nor is worth keeping.
+            review = Review(None, SumCheck(wrong=self.sum_check.wrong, num_unchecked=len(records.manifest.history)))
+        else:
+            self.before_change(old, review)
+        self._save(records, encode_totals(records.manifest, review.sum_check))
+        self.sum_check = review.sum_check
+        self._set_replica(replica)
+        self.staging.drop_up_to(records.rank)
+        if self.is_damaged:
+            self.is_damaged = False
+            self._start_archive(self.store.blobs.set_aside)  # The node could not keep its model as a restore point.
+        else:
+            self.collect_garbage()
 
-    def _load_manifest(self, key: str) -> Manifest:
-        return decode_stored_manifest(self.store.get_value(key) or b"", self.genesis, self.run_id, self.store.blobs.get)
-
-    def _open_sealed(self, manifest: Manifest) -> Accumulator:
-        return self._pool.open_sealed(self.num_coordinates, manifest.body.chunks, self.store.blobs.get)
-
-    def _build_replica(self, records: RecordSet, known: Accumulator | None = None) -> Replica:
-        """Add the tail to the stored sealed accumulator, dropping each record whose delta is unusable.
-
-        If the result equals `known`, as it does after a seal, that is used instead of a new copy.
-        """
-        usable = list[Record]()
-
-        def load_tail() -> Iterator[tuple[PackedDelta, int]]:
-            for record in records.tail.values():
-                try:
-                    delta = self.load_delta(record.body)
-                except (BlobMissing, StoreCorrupt, InvalidData):
-                    continue
-                usable.append(record)
-                yield delta, record.body.weight
-
-        sealed = self._open_sealed(records.manifest)
-        total = sealed.accumulate(load_tail())
-        total = known if known is not None and total == known else self._pool.detach(total)
-        return Replica(RecordSet(records.manifest).insert(usable), total)
+    def _save(self, records: RecordSet, totals: Mapping[str, bytes]) -> None:
+        known = list_copies(self.stored_records)
+        for digest, data in list_copies(records).items():
+            if digest not in known or self.is_damaged:
+                self.store.blobs.put_verified(digest, data)
+        values = {MANIFEST_KEY: records.manifest.signed.wire, **totals}
+        if records.roster is not self.stored_records.roster:
+            values[ROSTER_KEY] = encode_roster(records.roster)
+        self.store.replace_records((record.wire for record in records.tail.values()), values)
+        self.stored_records = records
 
     # --- Loading and repairing
 
-    def _load_records(self) -> RecordSet:
-        wire = self.store.get_value(MANIFEST_KEY) or b""
+    def _load_records(self, saved: SavedLedger) -> RecordSet:
         try:
-            manifest = self._load_manifest(MANIFEST_KEY)
+            manifest = saved.decode_manifest(self.genesis, self.run_id, self.index)
+            _ = manifest.tallies  # After the loss of the database, this reads all pages.
         except (BlobMissing, StoreCorrupt):
-            manifest = Manifest(decode_manifest(wire, self.genesis, run_id=self.run_id))
-        tail = (decode_stored_record(record, run_id=self.run_id) for record in self.store.records())
-        return RecordSet(manifest).insert(tail)
+            manifest = Manifest(decode_manifest(saved.manifest, self.genesis, run_id=self.run_id))
+        records = saved.decode_records(self.genesis, self.run_id, manifest)
+        # A rebuilt database may also have records that a crash left behind.
+        return RecordSet(records.roster, manifest).insert(records.tail.values())
 
-    def _load_replica(self, saved: RecordSet) -> Mapping[bytes, int]:
+    def _load_replica(self) -> Mapping[bytes, int]:
         """Compute the replica, after rebuilding lost blobs if necessary. Return those that were lost."""
-        manifest = saved.manifest
-        empty = Manifest.initial(self.genesis, self.run_id)
-        self.replica: Replica = Replica(RecordSet(empty), self._open_sealed(empty))
-        self._try_loading(saved)
-        unread = list(list_copies(manifest, saved.tail))
+        self._try_loading()
+        unread = list(list_copies(self.stored_records))
         if self.is_damaged:  # Loading has stopped at the first damaged blob.
-            unread += list_sealed_blobs(manifest)
+            unread += self.stored_records.manifest.signed.blobs
         for digest in unread:
-            self.read_blob(digest)
+            self.sums.read_blob(digest)
         lost = self.repair()
         if self.is_damaged:
-            self._try_loading(saved)
+            self._try_loading()
         return lost
 
-    def _try_loading(self, saved: RecordSet) -> None:
-        if has_history(saved.manifest):
+    def _try_loading(self) -> None:
+        if has_history(self.stored_records.manifest):
             with contextlib.suppress(BlobMissing, StoreCorrupt):
-                self._set_replica(self._build_replica(saved))
-                self.damaged_records = None
+                self._set_replica(self.sums.build_replica(self.stored_records))
+                self.is_damaged = False
 
     def repair(self) -> Mapping[bytes, int]:
         """Return the sizes of the blobs that should be stored but are not, after rebuilding as many as possible."""
-        manifest = self.manifest if self.damaged_records is None else self.damaged_records.manifest
-        stored = set(self.store.blobs.hashes())
-        expected = self._list_required_blobs(manifest) | self._archive
-        lost = {digest: num_bytes for digest, num_bytes in expected.items() if digest not in stored}
-        if not lost:
-            return lost
-        self._store_copies(manifest, self._stored_tail)
-        if has_history(manifest):
-            self._store_pages(manifest)
-            if self.find_missing_chunks(manifest):
-                with contextlib.suppress(BlobMissing, StoreCorrupt):
-                    self.seal(manifest)  # Blobs are named by their hashes, so a wrong sum replaces nothing.
-        if not lost.keys().isdisjoint(self._archive):  # Peers may have pruned them, so they are asked only once.
-            self.collect_garbage()
-        return lost
+        blobs = self.store.blobs
+        lost = {digest: num_bytes for digest, num_bytes in self._list_required().items() if not blobs.has(digest)}
+        if lost:
+            self._rebuild(lost)
+        archived = {body.delta_hash: body.delta_bytes for body in self.archive.find_lost(NUM_WATCHED_DELTAS)}
+        return lost | archived
+
+    def _rebuild(self, lost: Mapping[bytes, int]) -> None:
+        for digest, data in list_copies(self.stored_records).items():
+            if digest in lost:
+                self.store.blobs.put_verified(digest, data)
+        manifest = self.stored_records.manifest
+        if not has_history(manifest):
+            return
+        for number, page in enumerate(manifest.body.pages):
+            if page.hash in lost:
+                with contextlib.suppress(BlobMissing, StoreCorrupt):  # Only the pages in use are still in memory.
+                    self.store.blobs.put_verified(page.hash, pack_records(manifest.history.get_page(number)))
+        if self.sums.find_missing_chunks(manifest):
+            with contextlib.suppress(BlobMissing, StoreCorrupt):
+                self.seal(manifest)  # Blobs are named by their hashes, so a wrong sum replaces nothing.
 
     def restore_blob(self, digest: bytes, blob: Blob) -> None:
         """Store a blob that `repair` has returned, and update the archive, to which it may belong."""
         self.store.blobs.put_verified(digest, blob)
-        self.collect_garbage()
+        self.collect_garbage([digest])
+        self.archive.count_further_back(NUM_WATCHED_DELTAS)
 
-    def _list_required_blobs(self, manifest: Manifest) -> dict[bytes, int]:
-        """Return the size of each blob that `manifest` and the stored tail depend on, by hash."""
-        required = list_sealed_blobs(manifest)
-        required |= {digest: len(wire) for digest, wire in list_copies(manifest, self._stored_tail).items()}
-        required |= {record.body.delta_hash: record.body.delta_bytes for record in self._stored_tail.values()}
+    def _list_required(self) -> dict[bytes, int]:
+        """Return the size of each blob that the stored records depend on, by hash."""
+        records = self.stored_records
+        required = dict(records.manifest.signed.blobs)
+        required |= {digest: len(data) for digest, data in list_copies(records).items()}
+        required |= {record.body.delta_hash: record.body.delta_bytes for record in records.tail.values()}
         if self._has_initial_weights:
             required[self.genesis.init_hash] = self.genesis.init_bytes
         return required
@@ -449,52 +405,27 @@ class Ledger:
 
     # --- Freeing space
 
-    def collect_garbage(self, *, set_aside: bool = False) -> None:
-        """Delete all blobs that are not needed and not in the archive, or move them out of the store."""
+    def collect_garbage(self, suspects: Iterable[bytes] = (), remove: Callable[[bytes], None] | None = None) -> None:
+        """Delete the blobs that the last change has made unnecessary, and those of `suspects` that are not needed."""
         if self.is_damaged:
             return
-        manifests = [self.manifest] if self.staged is None else [self.manifest, self.staged]
-        stored = set(self.store.blobs.hashes())
-        bodies = (record.body for manifest in manifests for record in manifest.history)
-        self._archive = OrderedDict()
-        for body in bodies:
-            if body.delta_hash in stored:
-                self._archive[body.delta_hash] = body.delta_bytes
-                self._archive.move_to_end(body.delta_hash)  # A repeated delta is as new as its last use.
-        self._archive_bytes = sum(self._archive.values())
-        needed = {self.genesis.init_hash, *self._archive, *self._find_required_deltas()}
-        needed.update(list_copies(self.manifest, self._stored_tail))
-        for manifest in manifests:
-            needed.update(list_sealed_blobs(manifest))
-        remove = self.store.blobs.set_aside if set_aside else self.store.blobs.delete
-        for digest in sorted(stored - needed):
-            remove(digest)
-        self._trim_archive()
-        self._count_reversible()
-
-    def _find_required_deltas(self) -> set[bytes]:
-        required = {record.body.delta_hash for record in self._stored_tail.values()}
+        free_bytes = self.budget_bytes - count_delta_bytes(self.records.tail.values())
+        free_bytes -= self.staging.trim(free_bytes)
+        required = {self.genesis.init_hash, *self._list_required(), *self.staging.list_blobs()}
         if self.submission is not None:
             required.add(self.submission.body.delta_hash)
-        return required
+        self.index.forget_other_pages(required)
+        self.archive.suspect(suspects)
+        self.archive.update(self.manifest, free_bytes, required, remove or self.store.blobs.delete)
 
-    def _trim_archive(self) -> None:
-        # Each delta counts once, or a member could empty the archive by naming one delta in many records.
-        tail_sizes = {record.body.delta_hash: record.body.delta_bytes for record in self.records.tail.values()}
-        tail_bytes = sum(num_bytes for digest, num_bytes in tail_sizes.items() if digest not in self._archive)
-        excess_bytes = self._archive_bytes + tail_bytes - self.budget_bytes
-        if excess_bytes <= 0:
+    def _start_archive(self, remove: Callable[[bytes], None]) -> None:
+        if self.is_damaged:
             return
-        required = self._find_required_deltas()
-        while self._archive and excess_bytes > 0:
-            digest, num_bytes = self._archive.popitem(last=False)
-            self._archive_bytes -= num_bytes
-            if digest not in required:
-                excess_bytes -= num_bytes
-                self.store.blobs.delete(digest)
-        self._count_reversible()
-
-    def _count_reversible(self) -> None:
-        newest_first = reversed(self.manifest.sealed.values())
-        archived = takewhile(lambda body: body.delta_hash in self._archive, newest_first)
-        self.num_reversible = len(list(archived))
+        self.archive = Archive(self.store.blobs, self.manifest)
+        self.collect_garbage()
+        self.archive.count_further_back(NUM_WATCHED_DELTAS)
+        first_blobs = list(islice(self.store.blobs.hashes(), MAX_BLOBS_AT_START + 1))
+        if len(first_blobs) <= MAX_BLOBS_AT_START:
+            self.staging.find_stored_deltas(self.manifest)
+            self.collect_garbage(self.archive.find_strays(), remove)
+            self.archive.count_further_back(MAX_BLOBS_AT_START)

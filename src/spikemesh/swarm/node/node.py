@@ -8,7 +8,8 @@ passed in, so the same code runs in the simulator. A node consists of these part
 - `CatchUp` adopts newer manifests.
 - `Repair` replaces damaged blobs.
 - `Service` answers requests from peers.
-- With the admin key, `Admin` signs manifests, and `GuestValidator` validates the updates of guests.
+- On a sealer, `Sealer` signs manifests, and `GuestValidator` validates the updates of guests.
+- With the admin key, `Admin` signs decisions.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from collections.abc import Mapping, Sequence
 
 from spikemesh import __version__
 from spikemesh.swarm.codec import Hello, Verdict, is_valid_proof, sign_proof
-from spikemesh.swarm.crdt import Manifest, Proof, Rank, Record
+from spikemesh.swarm.crdt import Proof, Record, RecordSet
 from spikemesh.swarm.node.admin import Admin
 from spikemesh.swarm.node.admission import Admission
 from spikemesh.swarm.node.backends.base import NodeContext, SyncBackend
@@ -35,6 +36,7 @@ from spikemesh.swarm.node.identity import Identity
 from spikemesh.swarm.node.ledger import Ledger
 from spikemesh.swarm.node.peers import MAX_PEERS, Peer, PeerTable, to_peer_info
 from spikemesh.swarm.node.repair import Repair
+from spikemesh.swarm.node.sealer import Sealer
 from spikemesh.swarm.node.service import Service
 from spikemesh.swarm.node.statistics import Role
 from spikemesh.swarm.transport import PeerAddress, Transport
@@ -59,7 +61,7 @@ GONE_FAILURES = 4
 """A finished peer has left after this many failed requests in a row. Fewer may have been sent before it restarted."""
 
 MAX_CATCH_UP_PASSES = 8
-"""How often a starting node asks its contacts again, because the admin signed another manifest during the download."""
+"""How often a starting node asks its contacts again, because a sealer signed another manifest during the download."""
 
 
 class Node:
@@ -71,7 +73,7 @@ class Node:
     Args:
         invite: The key pair of the invite that makes this node a member.
         admin_key: The run's admin key, if this machine has it.
-        validation: Lets a node with `admin_key` validate guests in a public run.
+        validation: Lets a sealer validate guests in a public run.
         name: The display name that peers see.
         is_training: Whether peers should expect updates from this node.
         offload: Runs blocking work outside the event loop.
@@ -111,7 +113,7 @@ class Node:
             events=self.events,
             on_insert=self._announce_records,
         )
-        self.admission.manifest_listeners.append(self._announce_manifest)
+        self.admission.switch_listeners.append(self._announce_switch)
         self.catch_up = CatchUp(ledger, self.admission, self.peers, clock, self.events, offload)
         self.context = NodeContext(
             identity=identity,
@@ -124,8 +126,9 @@ class Node:
             offload=offload,
         )
         self.repair = Repair(self.context, self.peers)
+        self.sealer = Sealer(self.context)
         self.admin = None if admin_key is None else Admin(self.context, admin_key)
-        if admin_key is not None and validation is not None and ledger.genesis.guest_slots:
+        if validation is not None and ledger.genesis.guest_slots:
             self.context.validator = GuestValidator(self.context, validation)
         self.gossip = GossipBackend(
             context=self.context,
@@ -142,14 +145,14 @@ class Node:
 
     @property
     def role(self) -> Role:
-        """What this node may do under its current manifest."""
-        manifest = self.ledger.manifest
+        """What this node may do under the decisions that it knows."""
+        roster = self.ledger.roster
         proof = self.context.proof
-        if self.id in manifest.banned:
+        if self.id in roster.banned:
             return "banned"
         if self.context.is_member:
-            return "admin" if self.admin is not None and self.admin.is_active else "member"
-        if proof is not None and proof.invite not in manifest.invites:
+            return "sealer" if self.context.is_sealer else "member"
+        if proof is not None and proof.invite not in roster.invites:
             return "invited"
         if self.ledger.genesis.guest_slots:
             return "guest"
@@ -157,25 +160,26 @@ class Node:
 
     @property
     def can_replace_key(self) -> bool:
-        """Whether this node would still be a member with a new key."""
+        """Whether this node could keep its role with a new key."""
+        if self.context.is_sealer:
+            return self.admin is not None
         proof = self.context.proof
-        invite = None if proof is None else self.ledger.manifest.invites.get(proof.invite)
-        return self.role == "admin" or (invite is not None and invite.is_open)
+        return proof is not None and self.ledger.roster.is_open(proof.invite)
 
     def find_members(self) -> list[Peer]:
         """Return the reachable peers that are members, the most recently seen first."""
         peers = sorted(self.peers.reachable(), key=lambda peer: -peer.last_seen_s)
-        manifest = self.ledger.manifest
-        return [peer for peer in peers if manifest.is_member(peer.address.id, peer.proof)]
+        roster = self.ledger.roster
+        return [peer for peer in peers if roster.is_member(peer.address.id, peer.proof)]
 
     def _is_member(self, key: bytes, proof: Proof | None) -> bool:
         """Return whether a key has shown its membership, with the proof in its greeting or in an update."""
-        return self.ledger.manifest.is_member(key, proof) or self.ledger.records.is_member(key)
+        return self.ledger.roster.is_member(key, proof) or self.ledger.records.is_member(key)
 
     async def run(self) -> None:
         """Sync with other nodes until canceled. Local disk errors propagate, but errors caused by peers do not."""
         async with asyncio.TaskGroup() as group:
-            for part in (*self.backends, self.catch_up, self.repair, self.admin, self.context.validator):
+            for part in (*self.backends, self.catch_up, self.repair, self.sealer, self.context.validator):
                 if part is not None:
                     group.create_task(part.run())
 
@@ -194,16 +198,17 @@ class Node:
         return bool(await self.admission.insert([record], {record.body.delta_hash: delta}))
 
     async def submit(self, record: Record) -> Verdict | None:
-        """Submit this guest's update, whose delta must be stored. Return None if the admin's node is unreachable."""
+        """Submit this guest's update, whose delta must be stored. Return None if no sealer is reachable."""
         for backend in self.backends:
             verdict = await backend.submit(record)
             if verdict is not None:
                 return verdict
         return None
 
-    def has_delivered(self, rank: Rank) -> bool:
-        """Return whether another node or a bucket is known to have a manifest of at least this rank."""
-        return any(backend.has_delivered(rank) for backend in self.backends)
+    def has_delivered(self) -> bool:
+        """Return whether another member or a bucket is known to have this node's decisions and manifest."""
+        records = self.ledger.records
+        return any(backend.has_delivered(records) for backend in self.backends)
 
     async def bootstrap(self, contacts: tuple[PeerAddress, ...], proofs: Mapping[bytes, Proof] | None = None) -> int:
         """Introduce this node to the peers in `contacts`, and catch up with the peers and buckets that respond.
@@ -235,15 +240,15 @@ class Node:
         for _ in range(MAX_CATCH_UP_PASSES):
             known = (self.peers.get(address.id) for address in addresses)
             peers = [peer for peer in known if peer is not None]
-            rank = self.ledger.manifest.rank
+            rank = self.ledger.records.rank
             members = [peer for peer in peers if self.peers.is_member(peer.address.id)]
             others = [peer for peer in peers if peer not in members]
             await self._exchange_with_all(members, EXCHANGE_TIMEOUT_S)
-            # The others may be members too, under a manifest that this node lacks.
+            # The others may be members too, under a decision that this node lacks.
             depends_on_others = not members and self.admin is None
             await self._exchange_with_all(others, EXCHANGE_TIMEOUT_S if depends_on_others else NON_MEMBER_TIMEOUT_S)
-            # Anyone can claim a rank, so a claim counts only if the admin has signed such a manifest.
-            highest = max(self.catch_up.highest_offered, self.ledger.manifest.rank)
+            # Anyone can claim a rank, so a claim counts only if a sealer has signed such a manifest.
+            highest = max(self.catch_up.highest_offered, self.ledger.records.rank)
             if not any(peer.rank is not None and rank < peer.rank <= highest for peer in peers):
                 return
             await self.catch_up.wait_until_idle()
@@ -341,10 +346,10 @@ class Node:
         for backend in self.backends:
             backend.announce(records)
 
-    def _announce_manifest(self, _old: Manifest, _new: Manifest) -> None:
+    def _announce_switch(self, _old: RecordSet, _new: RecordSet) -> None:
         self._report_digest()
         for backend in self.backends:
-            backend.announce_manifest()
+            backend.announce_switch()
 
     def _report_digest(self) -> None:
         replica = self.ledger.replica

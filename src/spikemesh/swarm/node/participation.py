@@ -33,9 +33,12 @@ class Participation(NamedTuple):
 
 def count_activity(records: RecordSet) -> Activity:
     """Count the visible updates of each current member and each guest slot."""
-    bodies = records.visible.values()
-    counts = Counter(body.signer if body.guest is None else body.guest.slot for body in bodies)
-    return {source: n for source, n in counts.items() if isinstance(source, int) or records.is_member(source)}
+    activity: dict[bytes | int, int] = {key: count for key, count in records.counts.items() if records.is_member(key)}
+    unsealed_guests = (record.body.guest for record in records.unsealed.values())
+    slots = Counter(records.manifest.tallies.slots)
+    slots.update(guest.slot for guest in unsealed_guests if guest is not None)
+    activity.update(slots.items())
+    return activity
 
 
 def estimate_completed_rounds(records: RecordSet, reachable_ids: Collection[bytes]) -> int:
@@ -44,11 +47,11 @@ def estimate_completed_rounds(records: RecordSet, reachable_ids: Collection[byte
     Members with only one visible update are ignored. If any of the remaining members are reachable peers (their ids are
     in `reachable_ids`), only these peers count.
     """
-    rounds = {
-        key: body.round
-        for key, body in records.latest.items()
-        if body.guest is None and records.counts[key] > 1 and records.is_member(key)
-    }
+    rounds = {}
+    for key, count in records.counts.items():
+        latest = records.get_latest(key)
+        if latest is not None and latest.guest is None and count > 1 and records.is_member(key):
+            rounds[key] = latest.round
     if not rounds:
         return 0
     reachable_rounds = [rounds[key] for key in rounds.keys() & reachable_ids]

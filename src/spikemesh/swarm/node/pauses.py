@@ -35,13 +35,13 @@ class NotMember(_Reason, frozen=True, tag="not_member"):
 
 
 class BudgetFull(_Reason, frozen=True, tag="budget_full"):
-    """The node's disk budget is full of updates that the admin's node has not sealed yet."""
+    """The node's disk budget is full of updates that have not been sealed yet."""
 
 
 class AwaitingVerdict(_Reason, frozen=True, tag="awaiting_verdict"):
-    """This guest waits for the admin's node to validate its last update. `answer` is that node's own explanation."""
+    """This guest waits for a sealer to validate its last update. `answer` is that node's own explanation."""
 
-    is_admin_reachable: bool
+    is_sealer_reachable: bool
     answer: str = ""
 
 

@@ -61,6 +61,7 @@ class Peer:
     """A hash of all records that the peer had when it last synced with this node."""
     digest: bytes = b""
     """The digest of the peer's accumulator at that time."""
+    roster_digest: bytes = b""
     rank: Rank | None = None
     """The rank that the peer last reported for its manifest."""
     proof: Proof | None = None

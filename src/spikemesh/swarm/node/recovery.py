@@ -1,20 +1,24 @@
 """List the blobs that a ledger depends on, and rebuild a lost database from them.
 
-The ledger also stores its manifest and each record of its tail as a blob. They are signed, so they can be told from
+The ledger also stores its decisions, its manifest and each record of its tail as a blob. They are signed, so they can be told from
 all other blobs without trusting anything else on the disk. See docs/design/store.md.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+
+from blake3 import blake3
 
 from spikemesh.advice import Remedy, Task
 from spikemesh.errors import InvalidData, StoreCorrupt
 from spikemesh.swarm.codec import decode_manifest, decode_record, read_delta
+from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, decode_decision, encode_roster, split_roster
 from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
-from spikemesh.swarm.crdt import Genesis, Manifest, Record, SignedManifest
-from spikemesh.swarm.node.storage import MANIFEST_KEY, RUN_KEY, NodeStorage
+from spikemesh.swarm.crdt import Decision, Genesis, Manifest, Record, RecordSet, Roster, SignedManifest
+from spikemesh.swarm.node.storage import MANIFEST_KEY, ROSTER_KEY, RUN_KEY, NodeStorage
 
 
 def has_history(manifest: Manifest) -> bool:
@@ -22,25 +26,30 @@ def has_history(manifest: Manifest) -> bool:
     return len(manifest.history) == manifest.body.num_updates
 
 
-def list_sealed_blobs(manifest: Manifest) -> dict[bytes, int]:
-    """Return the size of each page and each nonzero chunk, by hash."""
-    return {blob.hash: blob.num_bytes for blob in (*manifest.body.pages, *manifest.body.chunks) if blob.num_bytes}
-
-
-def list_copies(manifest: Manifest, tail: Mapping[bytes, Record]) -> dict[bytes, bytes]:
+def list_copies(records: RecordSet) -> dict[bytes, bytes]:
     """Return the blobs that repeat the content of the database, by hash."""
-    copies = {record.id: record.wire for record in tail.values()}
-    if manifest.signed.wire:
-        copies[manifest.signed.id] = manifest.signed.wire
+    copies = {record.id: record.wire for record in records.tail.values()}
+    signed = records.manifest.signed
+    if signed.wire:
+        copies[signed.id] = signed.wire
+    if records.roster.signed:
+        copies.update(_copy_roster(records.roster))
     return copies
 
 
+@lru_cache(maxsize=1)
+def _copy_roster(roster: Roster) -> dict[bytes, bytes]:
+    data = encode_roster(roster)
+    return {blake3(data).digest(): data}
+
+
 def rebuild_database(store: NodeStorage, genesis: Genesis, run_id: bytes) -> None:
-    """Fill a new database with the highest manifest and all records among the blobs. A new node has none.
+    """Fill a new database with the decisions, the highest manifest and the tail among the blobs. A new node has none.
 
     Raises:
         StoreCorrupt: There are pages or chunks, but no manifest. Starting without it would delete them.
     """
+    roster = Roster.initial(genesis, run_id)
     manifests = list[SignedManifest]()
     records = list[Record]()
     has_sealed_state = False
@@ -50,33 +59,45 @@ def rebuild_database(store: NodeStorage, genesis: Genesis, run_id: bytes) -> Non
                 manifests.append(manifest)
             case Record() as record:
                 records.append(record)
+            case list() as decisions:
+                roster = roster.insert(decisions)
             case None:
                 has_sealed_state |= not _is_delta(blob, genesis)
-    if has_sealed_state and not manifests:
+    newest = _choose_manifest(manifests, roster)
+    if newest is None and (has_sealed_state or manifests):
         raise StoreCorrupt(
-            f"The database in {store.folder} is lost, and so is the copy of its manifest. Nothing was deleted.",
+            f"The database in {store.folder} is lost, and so is the copy of its manifest or of the admin's decisions. "
+            "Nothing was deleted.",
             Remedy("restore the folder from a backup"),
             Remedy("use a new folder", Task.JOIN),
         )
-    newest = max(manifests, key=lambda manifest: manifest.rank, default=None)
     records.sort(key=lambda record: record.body.clock)
-    values = {RUN_KEY: run_id, MANIFEST_KEY: b"" if newest is None else newest.wire}
+    values = {RUN_KEY: run_id, ROSTER_KEY: encode_roster(roster), MANIFEST_KEY: b"" if newest is None else newest.wire}
     store.replace_records((record.wire for record in records), values)
 
 
+def _choose_manifest(manifests: Iterable[SignedManifest], roster: Roster) -> SignedManifest | None:
+    """Return the manifest that a node with this roster would have ended with. A void one is better than none."""
+    usable = (signed for signed in manifests if signed.body.base in roster.bases)
+    return max(usable, key=lambda signed: (not roster.is_void(signed.body), signed.rank), default=None)
+
+
 def _iter_small_blobs(store: NodeStorage, genesis: Genesis) -> Iterator[bytes]:
-    """Yield the intact blobs that are small enough to be a manifest."""
+    """Yield the intact blobs that are small enough to be a manifest or a roster."""
+    max_bytes = max(MAX_MANIFEST_BYTES, 2 * MAX_ROSTER_BYTES)
     for digest in store.blobs.hashes():
-        if digest != genesis.init_hash and store.blobs.size(digest) <= MAX_MANIFEST_BYTES:
+        if digest != genesis.init_hash and store.blobs.size(digest) <= max_bytes:
             with contextlib.suppress(StoreCorrupt):
                 yield bytes(store.blobs.get(digest))
 
 
-def _identify(blob: bytes, genesis: Genesis, run_id: bytes) -> SignedManifest | Record | None:
+def _identify(blob: bytes, genesis: Genesis, run_id: bytes) -> SignedManifest | Record | list[Decision] | None:
     with contextlib.suppress(InvalidData):
         return decode_record(blob, run_id=run_id)
     with contextlib.suppress(InvalidData):
         return decode_manifest(blob, genesis, run_id=run_id)
+    with contextlib.suppress(InvalidData):
+        return [decode_decision(wire, genesis, run_id=run_id) for wire in split_roster(blob)]
     return None
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
 
+from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.node.events import EventBus, LossRegressed
 from spikemesh.swarm.node.statistics import Regression
@@ -24,23 +26,22 @@ class RegressionDetector:
         self._events = events
         self._is_attached = is_attached
         self._last_loss = float("inf")
-        self._last_ids = frozenset[bytes]()
-        self._last_rollback_id = 0
+        self._last_records: RecordSet | None = None
         self.regressions: deque[Regression] = deque(maxlen=MAX_REGRESSIONS)
 
     def record_loss(self, loss: float, records: RecordSet) -> None:
         """Log the loss, in nats per byte, of the model merged from `records`. Emit an event if it is a regression."""
         previous_loss = self._last_loss
-        previous_ids = self._last_ids
-        is_rolled_back = (
-            records.manifest.body.rollback_id != self._last_rollback_id
-        )  # An earlier model is expected to be worse.
-        self._last_rollback_id = records.manifest.body.rollback_id
+        previous = self._last_records
         self._last_loss = loss
-        self._last_ids = frozenset(records.visible)
-        if is_rolled_back or loss <= previous_loss + THRESHOLD_NATS:
+        self._last_records = records
+        if previous is None or loss <= previous_loss + THRESHOLD_NATS:
             return
-        new = [record.id.hex() for record in records if record.id in records.visible and record.id not in previous_ids]
+        if records.manifest.body.rollback_id != previous.manifest.body.rollback_id:
+            return  # An earlier model is expected to be worse.
+        new = []
+        with contextlib.suppress(BlobMissing, StoreCorrupt):  # After a race, the pages of `previous` may be gone.
+            new = [record.id.hex() for record in records.iter_gained(previous)]
         labels = tuple(new[:MAX_LISTED_UPDATES])
         self.regressions.append(
             Regression(loss_before_nats=previous_loss, loss_after_nats=loss, num_updates=len(new), updates=labels)

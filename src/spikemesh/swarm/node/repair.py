@@ -12,7 +12,7 @@ import math
 from collections.abc import Collection, Iterable
 
 from spikemesh.advice import Remedy, Task
-from spikemesh.errors import StoreCorrupt, TransportError
+from spikemesh.errors import BlobMissing, StoreCorrupt, TransportError
 from spikemesh.swarm.node.admission import Source
 from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.events import FileDamaged
@@ -30,6 +30,10 @@ SCRUB_BYTES = 64 << 20
 SCRUB_PERIOD_S = 24 * 3600.0
 """Shortest time between two reads of the same blob by the scrub."""
 
+NUM_CHECKED_PAGES = 4
+NUM_COUNTED_DELTAS = 16_384
+"""Each check compares this many pages with the index, and looks for this many more deltas of the archive."""
+
 MAX_PEERS_ASKED = 4
 MAX_NAMED_FILES = 16
 
@@ -43,6 +47,7 @@ class Repair:
         self._peers = peers
         self._unscrubbed = list[bytes]()
         self._next_scrub_s = -math.inf
+        self._next_page = 0
         self._lost: Collection[bytes] = ()
         self._report(self._ledger.lost_at_start)
 
@@ -64,27 +69,45 @@ class Repair:
     async def check(self) -> None:
         """Scrub a few blobs, and try once to replace all that are lost."""
         context = self._context
+        await self._start_scrub()
         await context.offload(self._scrub)
+        await context.offload(self._check_index)
+        await context.admission.change(self._ledger.archive.count_further_back, NUM_COUNTED_DELTAS)
         lost = await context.admission.change(self._ledger.repair)
         self._report(lost)
         sources: list[Source] = [*self._peers.sample(MAX_PEERS_ASKED, exclude=b""), *context.admission.buckets]
         if not sources:
             return
-        saved = self._ledger.damaged_records
-        if saved is not None:  # To adopt its own manifest, the node fetches what it lacks in the usual way.
-            await context.catch_up.adopt(saved.manifest.signed, sources)
+        if self._ledger.is_damaged:  # To adopt its own manifest, the node fetches what it lacks in the usual way.
+            await context.catch_up.adopt(self._ledger.stored_records.manifest.signed, sources)
             return
         for digest, num_bytes in lost.items():
             await self._download(digest, num_bytes, sources)
 
+    async def _start_scrub(self) -> None:
+        """Once a day, delete what crashes have left behind, and start to read all other blobs."""
+        context = self._context
+        now_s = context.clock.monotonic_s()
+        if self._unscrubbed or now_s < self._next_scrub_s:
+            return
+        self._next_scrub_s = now_s + SCRUB_PERIOD_S
+        if not self._ledger.is_damaged:
+            strays = await context.offload(self._ledger.archive.find_strays)
+            await context.admission.change(self._ledger.collect_garbage, strays)
+        self._unscrubbed = await context.offload(list, self._ledger.store.blobs.hashes())
+
+    def _check_index(self) -> None:
+        """Compare the index with the next few pages."""
+        pages = self._ledger.manifest.history.pages
+        for _ in pages[:NUM_CHECKED_PAGES]:
+            self._next_page = (self._next_page + 1) % len(pages)
+            with contextlib.suppress(BlobMissing, StoreCorrupt):  # A lost page is reported like any other blob.
+                self._ledger.index.verify_page(pages[self._next_page])
+
     def _scrub(self) -> None:
-        now_s = self._context.clock.monotonic_s()
-        if not self._unscrubbed and now_s >= self._next_scrub_s:
-            self._unscrubbed = list(self._ledger.store.blobs.hashes())
-            self._next_scrub_s = now_s + SCRUB_PERIOD_S
         num_bytes = 0
         while self._unscrubbed and num_bytes < SCRUB_BYTES:
-            blob = self._ledger.read_blob(self._unscrubbed.pop())
+            blob = self._ledger.sums.read_blob(self._unscrubbed.pop())
             num_bytes += len(blob or b"")
 
     async def _download(self, digest: bytes, num_bytes: int, sources: list[Source]) -> None:

@@ -1,7 +1,7 @@
 """Manage a node's training rounds: count them, hand out the latest merged weights, and publish updates.
 
-After a round, a member publishes a record that refers to its delta. A guest instead submits the record to the admin's
-node, and waits for the verdict.
+After a round, a member publishes a record that refers to its delta. A guest instead submits the record to a sealer,
+and waits for the verdict.
 
 The coroutines here run in the node's event loop. The training loop awaits them one at a time through `Worker.call`,
 and calls the other methods directly. `theta` is the flat float32 vector of trainable parameters.
@@ -16,6 +16,7 @@ that the admin has rejected.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -24,11 +25,11 @@ from weakref import ref
 
 from blake3 import blake3
 
-from spikemesh.errors import DuplicateKey, InvalidData
+from spikemesh.errors import BlobMissing, DuplicateKey, InvalidData, StoreCorrupt
 from spikemesh.swarm.codec import Tensors, sign_record
 from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.swarm.codec.tensors import are_finite
-from spikemesh.swarm.crdt import Record, Replica, Update
+from spikemesh.swarm.crdt import Record, RecordSet, Replica, Update
 from spikemesh.swarm.node.events import FileDamaged, KeyInUse, OwnUpdateRefused, OwnUpdateWithheld, RolledBack
 from spikemesh.swarm.node.node import Node
 from spikemesh.swarm.node.participation import (
@@ -55,6 +56,9 @@ MAX_UNCONFIRMED_VERDICTS = 30
 
 QUIET_WAIT_S = 30.0
 """A guest reports waiting for a verdict as a pause only after this long."""
+
+COPY_CHECK_UPDATES = 1024
+"""After each round, a node looks among this many newest updates for one by a copy of itself."""
 
 REBASE_COORDINATES_PER_S = 5_000_000
 """Within a round, new merged weights are picked up at most once per second for every this many parameters.
@@ -118,6 +122,7 @@ class RoundManager:
         """The node's state when training last took it. The reference is weak, so old states are freed."""
         self._next_rebase_s = 0.0
         self._waiting: asyncio.Future[None] | None = None
+        self._start_time_s = int(node.clock.time_s())
         self._seq = 0  # The sequence number of this node's last update.
         self._published: dict[bytes, int] = {}  # The sequence number of each record that this process has published.
         self._round_starts: tuple[Activity, Activity] = ({}, {})
@@ -189,7 +194,7 @@ class RoundManager:
         path = self._states.get_path(self._seq)
         damage = FileDamaged(peer=str(path), effect="Training continues with a fresh optimizer state")
         if not path.exists():
-            latest = self.records.latest.get(self._node.id)
+            latest = self.records.get_latest(self._node.id)
             if latest is not None and latest.rollback_id == self.records.manifest.body.rollback_id:
                 self._node.events.emit(damage)
             return True
@@ -205,14 +210,14 @@ class RoundManager:
         """Continue after this node's last update, or at the run's round if there is none."""
         records = self.records
         own_id = self._node.id
-        latest = records.latest.get(own_id)
+        latest = records.get_latest(own_id)
         if latest is not None and latest.guest is None:
             num_completed = latest.round
         else:
             reachable_ids = {peer.address.id for peer in list(self._node.peers.reachable())}
             num_completed = max(estimate_completed_rounds(records, reachable_ids), records.counts.get(own_id, 0))
         self.num_completed = min(num_completed, self.num_rounds)
-        self._seq = max((record.body.seq for record in records if record.body.worker == own_id), default=0)
+        self._seq = _find_max_seq(records, own_id)
         activity = count_activity(records)
         self._round_starts = (activity, activity)
 
@@ -259,7 +264,7 @@ class RoundManager:
         """End the round, and estimate who took part in it. Call `publish` or `withhold` next."""
         node = self._node
         self._is_guest = node.role == "guest"
-        latest = self.records.latest.get(node.id)
+        latest = self.records.get_latest(node.id)
         own = node.id if latest is None or latest.guest is None else latest.guest.slot
         activity = await node.offload(count_activity, self._ledger.records)
         num_training_peers = sum(peer.is_training for peer in node.find_members())
@@ -307,7 +312,7 @@ class RoundManager:
         )
 
     async def _wait_for_verdict(self, record: Record) -> None:
-        """Submit this guest's update until the run has it or the admin's node has refused it."""
+        """Submit this guest's update until the run has it or a sealer has refused it."""
         node = self._node
         wait_s = VERDICT_POLL_S
         start_s = node.clock.monotonic_s()
@@ -329,7 +334,7 @@ class RoundManager:
                 break
             if node.clock.monotonic_s() - start_s > QUIET_WAIT_S:
                 answer = "" if verdict is None else verdict.reason
-                self.pause_reason = AwaitingVerdict(is_admin_reachable=verdict is not None, answer=answer)
+                self.pause_reason = AwaitingVerdict(is_sealer_reachable=verdict is not None, answer=answer)
             if is_open():
                 await node.clock.sleep(wait_s)
                 wait_s = min(2 * wait_s, PAUSE_POLL_S)
@@ -338,14 +343,24 @@ class RoundManager:
     async def check_for_copy(self) -> None:
         """Raise `DuplicateKey` if another process has published with this key since this process began to.
 
-        Both nodes' updates count. But peers identify a node by its key, so they could reach only one of the two.
+        Both nodes' updates count. But peers identify a node by its key, so they could reach only one of the two. An
+        update that was signed before this process started is no sign of a copy: the folder may be a restored backup.
         """
         await self._node.offload(self._check_for_copy)
 
     def _check_for_copy(self) -> None:
         first_seq = min(self._published.values(), default=math.inf)
-        own = (r for r in self._ledger.records if r.body.signer == self._node.id and r.body.guest is None)
-        if any(record.body.seq >= first_seq and record.id not in self._published for record in own):
+
+        def is_from_copy(record: Record) -> bool:
+            body = record.body
+            is_own_key = body.signer == self._node.id and body.guest is None
+            is_new = body.seq >= first_seq and body.time_s >= self._start_time_s
+            return is_own_key and is_new and record.id not in self._published
+
+        newest = list[Record]()
+        with contextlib.suppress(BlobMissing, StoreCorrupt):
+            newest.extend(self._ledger.records.iter_newest(COPY_CHECK_UPDATES))
+        if any(map(is_from_copy, newest)):
             if self._node.can_replace_key:
                 raise DuplicateKey(f"another node also publishes updates with the key {self._node.id.hex()[:10]}")
             self._node.events.emit(KeyInUse())
@@ -362,3 +377,10 @@ class RoundManager:
     @property
     def _states(self) -> SavedStates:
         return SavedStates(self._folder, self.records.manifest.body.rollback_id)
+
+
+def _find_max_seq(records: RecordSet, key: bytes) -> int:
+    """Return the highest sequence number that `key` has used, even in an update that was removed."""
+    tally = records.manifest.tallies.workers.get(key)
+    numbers = [record.body.seq for record in records.tail.values() if record.body.worker == key]
+    return max([0 if tally is None else tally.max_seq, *numbers])

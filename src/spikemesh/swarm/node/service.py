@@ -34,7 +34,7 @@ from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.backends.gossip import GossipBackend
 from spikemesh.swarm.node.peers import PeerTable, to_peer_info
 from spikemesh.swarm.node.rpc import MAX_INLINE_DECODE_BYTES, read_message
-from spikemesh.swarm.transport import Handler, MemberCheck
+from spikemesh.swarm.transport import Handler, MemberCheck, PeerAddress
 
 NUM_WELCOME_PEERS = 8
 """Number of random peers that are listed in the reply to a `Hello`.
@@ -42,6 +42,8 @@ NUM_WELCOME_PEERS = 8
 A `Hello` is the message with which a peer introduces itself. Nodes send it often, so a small sample is enough for them
 to discover each other. The sample is random, because a fixed list would make all nodes connect to the same few peers.
 """
+
+NUM_WELCOME_SEALERS = 4
 
 MAX_CACHED_PART_HASHES = 1 << 18
 """The cached part lists cover 256 GiB of blobs, so that nobody can have the same blobs hashed again and again."""
@@ -124,7 +126,7 @@ class Service:
         validator = self._context.validator
         peer = self._peers.get(peer_id)
         if validator is None or not validator.is_active:
-            return Refusal(reason="not admin", text="this node does not validate the updates of guests")
+            return Refusal(reason="not sealer", text="this node does not validate the updates of guests")
         if peer is None:
             return Refusal(reason="unknown peer", text="send a Hello message first")
         return validator.submit(submission.record, peer.address)
@@ -138,10 +140,7 @@ class Service:
         if hello.address.id != peer_id:
             return Refusal(reason="identity", text="the key in the Hello message differs from the connection's key")
         neighbors = self._peers.sample(NUM_WELCOME_PEERS, exclude=peer_id)
-        admin_node = self._peers.get(self._ledger.manifest.body.admin_node)
-        admin_address = None if admin_node is None else admin_node.own_address
-        if admin_address is not None and self._ledger.genesis.guest_slots:  # Guests must be able to find that node.
-            neighbors.append(admin_address)
+        neighbors += self._list_sealers(exclude={peer_id, *(address.id for address in neighbors)})
         self._peers.record_greeting(peer_id, hello, hello.run_id)
         own = self._gossip.make_hello()
         return Welcome(
@@ -152,6 +151,12 @@ class Service:
             is_training=own.is_training,
             proof=own.proof,
         )
+
+    def _list_sealers(self, exclude: set[bytes]) -> list[PeerAddress]:
+        """Guests must be able to find a sealer, and every node wants to know whether one is online."""
+        keys = self._ledger.records.sealers_in_turn[:NUM_WELCOME_SEALERS]
+        peers = (self._peers.get(key) for key in keys if key not in exclude)
+        return [peer.own_address for peer in peers if peer is not None and peer.own_address is not None]
 
     def _read_part(self, request: GetBlob) -> Message:
         length = min(request.length, MAX_PART_BYTES)
@@ -194,7 +199,7 @@ class Service:
             hashes.append(blake3(part).digest())
             whole.update(part)
         if whole.digest() != digest:  # A list of damaged parts would stay in the cache after the blob is repaired.
-            self._ledger.read_blob(digest)  # This sets the file aside, so that `Repair` replaces it.
+            self._ledger.sums.read_blob(digest)  # This sets the file aside, so that `Repair` replaces it.
             raise BlobMissing
         return PartHashes(total_bytes=num_bytes, hashes=tuple(hashes))
 

@@ -13,7 +13,7 @@ import msgspec
 from spikemesh.swarm.node.pauses import PauseReason
 from spikemesh.swarm.transport import Route
 
-Role = Literal["admin", "member", "guest", "follower", "invited", "revoked", "banned"]
+Role = Literal["sealer", "member", "guest", "follower", "invited", "revoked", "banned"]
 """A node's role. "invited" means that its manifest does not list its invite yet, and "revoked" that it is closed."""
 
 MAX_LOSSES = 64
@@ -139,7 +139,7 @@ class WorkerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     regressions: tuple[Regression, ...] = ()
     """The most recent rises in the held-out loss, oldest first."""
     num_unpublished: int = 0
-    """Number of this node's updates since it started that failed the self-check or that the admin's node refused."""
+    """Number of this node's updates since it started that failed the self-check or that a sealer refused."""
     unpublished_reason: str = ""
     """Why the latest of these updates was not published."""
     has_recent_unpublished: bool = False
@@ -237,14 +237,18 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     role: Role = "follower"
     invite: str = ""
     """The name of this node's invite, if its manifest lists one."""
-    revision: int = 0
-    """The revision of this node's newest manifest."""
-    admin_node: str = ""
-    """The key of the node that seals updates and validates guests."""
+    num_decisions: int = 0
+    """The number of decisions that the admin has signed."""
+    base_number: int = 0
+    """The number of the base that this node's manifest extends."""
+    num_sealed: int = 0
+    """The length of the history."""
+    sealers: tuple[str, ...] = ()
+    """The keys of the nodes that seal updates and validate guests, in the order in which they act."""
     budget_bytes: int = 0
     """The disk budget for deltas."""
     unsealed_bytes: int = 0
-    """The size of the deltas that cannot be deleted until the admin's node has sealed them."""
+    """The size of the deltas that cannot be deleted until they are sealed."""
     num_reversible: int = 0
     """How many of the newest updates still have their deltas here. On the admin's node, a rollback reaches this far."""
     reversible_since_s: float | None = None

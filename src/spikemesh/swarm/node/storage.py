@@ -6,10 +6,14 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Protocol
 
+from spikemesh.swarm.codec.pages import KeyTable
 from spikemesh.utils.files.scratch import Blob
 
 MANIFEST_KEY = "manifest"
 """The key under which a node stores its current manifest, encoded."""
+
+ROSTER_KEY = "roster"
+"""The key of the admin's decisions, encoded."""
 
 RUN_KEY = "run"
 """The key of the run's id. A database without it is new, and says nothing about which blobs are needed."""
@@ -46,6 +50,8 @@ class NodeStorage(Protocol):
     def blobs(self) -> BlobStorage: ...
     @property
     def pieces(self) -> BlobStorage: ...
+    @property
+    def history_keys(self) -> KeyTable: ...
     def get_value(self, key: str) -> bytes | None: ...
     def set_value(self, key: str, value: bytes) -> None: ...
     def add_records(self, records: Iterable[bytes]) -> None: ...

@@ -22,7 +22,7 @@ from spikemesh.utils.files.os_errors import corruption_error, os_errors, sqlite_
 
 FILE_NAME = "node.sqlite"
 
-FORMAT = 6
+FORMAT = 7
 """The schema version, stored as SQLite's `user_version`. Any other version is refused."""
 
 SCHEMA = f"""

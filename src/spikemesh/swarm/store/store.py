@@ -14,6 +14,8 @@ from types import TracebackType
 from spikemesh.errors import StoreCorrupt, StoreError
 from spikemesh.swarm.store.blobs import BlobStore
 from spikemesh.swarm.store.database import FILE_NAME, Database, compute_checksum, read_records, read_value
+from spikemesh.swarm.store.index import FILE_NAME as INDEX_NAME
+from spikemesh.swarm.store.index import DiskKeyTable
 from spikemesh.utils.files.atomic import fsync_path, make_folder, move_into, remove_temp_files
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.files.os_errors import os_errors
@@ -30,8 +32,9 @@ class Store:
 
     Attributes:
         folder: The node's folder.
-        blobs: The updates, the initial weights, and the pieces of the state that the admin has signed.
+        blobs: The updates, the initial weights, and the pieces of the state that a sealer has signed.
         pieces: Parts of downloads that are still in progress.
+        history_keys: Finds records in the pages of the history.
         has_new_database: Whether the database was missing, empty or replaced when the store was opened.
     """
 
@@ -41,6 +44,8 @@ class Store:
         self.folder = folder
         self.blobs = blobs
         self.pieces = pieces
+        self.history_keys = DiskKeyTable(folder / INDEX_NAME)
+        resources.callback(self.history_keys.close)
         self.has_new_database = database.is_new
         self._database = database
         self._resources = resources

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from spikemesh.swarm.codec import Verdict
-from spikemesh.swarm.crdt import Proof, Rank, Record
+from spikemesh.swarm.crdt import Proof, Record, RecordSet
 from spikemesh.swarm.node.admission import Admission, Source
 from spikemesh.swarm.node.catch_up import CatchUp
 from spikemesh.swarm.node.clock import Clock, Offload
@@ -23,7 +23,7 @@ from spikemesh.swarm.node.ledger import Ledger
 
 
 class SyncBackend(Protocol):
-    """A mechanism for exchanging records, manifests and blobs with other nodes."""
+    """A mechanism for exchanging records, decisions, manifests and blobs with other nodes."""
 
     async def run(self) -> None:
         """Sync until canceled. Let local disk errors propagate, but handle every error that another node causes."""
@@ -31,18 +31,18 @@ class SyncBackend(Protocol):
     def announce(self, records: Sequence[Record]) -> None:
         """Schedule newly inserted records to be sent to other nodes soon."""
 
-    def announce_manifest(self) -> None:
-        """Schedule this node's new manifest to be sent to other nodes soon."""
+    def announce_switch(self) -> None:
+        """Schedule this node's new decisions or new manifest to be sent to other nodes soon."""
 
     async def submit(self, record: Record) -> Verdict | None:
-        """Submit a guest's update to the admin's node, and return the verdict so far. None means unreachable."""
+        """Submit a guest's update to a sealer, and return the verdict so far. None means unreachable."""
 
-    def has_delivered(self, rank: Rank) -> bool:
-        """Return whether another node or a bucket is known to have a manifest of at least this rank."""
+    def has_delivered(self, records: RecordSet) -> bool:
+        """Return whether another node or a bucket is known to have these decisions, and at least this manifest."""
 
 
 class Validator(Protocol):
-    """Validates guests' updates on the admin's node. See `node.guests.GuestValidator`."""
+    """Validates guests' updates on a sealer. See `node.guests.GuestValidator`."""
 
     num_refused: Counter[bytes]
 
@@ -66,7 +66,7 @@ class NodeContext:
         admission: Validates received records and adds them to the ledger.
         catch_up: Adopts received manifests.
         offload: Runs blocking work outside the event loop.
-        validator: Set if the node has the admin key of a public run.
+        validator: Set if the node can measure the loss of a public run.
         has_started: Set once the node has tried to catch up with its known peers and its buckets.
     """
 
@@ -84,4 +84,8 @@ class NodeContext:
     @property
     def is_member(self) -> bool:
         """Whether this node may publish updates."""
-        return self.ledger.manifest.is_member(self.identity.id, self.proof)
+        return self.ledger.roster.is_member(self.identity.id, self.proof)
+
+    @property
+    def is_sealer(self) -> bool:
+        return self.identity.id in self.ledger.roster.sealers

@@ -2,7 +2,7 @@
 
 Received records go to `Admission`, which validates and stores them, and downloads their deltas.
 
-New records and manifests are *pushed* to a few peers immediately. In addition, once per period the node *reconciles*
+New records, decisions and manifests are *pushed* to a few peers immediately. In addition, once per period the node *reconciles*
 with a random peer: the two compare all of their records and exchange what is missing (anti-entropy). Both a push and a
 reconciliation are an *exchange* of messages with one peer, as defined in `crdt.sync`. See Demers et al., "Epidemic
 algorithms for replicated database maintenance" (1987).
@@ -21,7 +21,8 @@ import msgspec
 
 from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable
 from spikemesh.swarm.codec import Hello, Message, Refusal, Submission, Verdict
-from spikemesh.swarm.crdt import Rank, Record, SyncMessage, drop_unasked, make_push, respond, start_comparison
+from spikemesh.swarm.codec.decisions import count_roster_bytes
+from spikemesh.swarm.crdt import Record, RecordSet, SyncMessage, drop_unasked, make_push, respond, start_comparison
 from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.events import Failure, PeerDiverged
 from spikemesh.swarm.node.peers import Peer, PeerTable, to_peer_address
@@ -106,7 +107,7 @@ class GossipBackend:
         self._events = context.events
         self._has_news = asyncio.Event()
         self._new_records: list[Record] = []
-        self._has_new_manifest = False
+        self._has_switched = False
         self._comparing: dict[bytes, asyncio.Event] = {}  # Each event is set when the comparison with that peer ends.
         self._inbound: asyncio.Queue[tuple[Peer, tuple[bytes, ...], bool]] = asyncio.Queue()
         self._inbox_slots = FairSlots(MAX_INBOX)
@@ -118,31 +119,36 @@ class GossipBackend:
         self._new_records += records
         self._has_news.set()
 
-    def announce_manifest(self) -> None:
-        """Schedule a push of the manifest."""
-        self._has_new_manifest = True
+    def announce_switch(self) -> None:
+        """Schedule a push of the decisions and the manifest."""
+        self._has_switched = True
         self._has_news.set()
 
-    def has_delivered(self, rank: Rank) -> bool:
+    def has_delivered(self, records: RecordSet) -> bool:
         # Anyone can report a rank, so a stranger's report is no evidence that the run has the manifest.
-        manifest = self._ledger.manifest
-        members = (peer for peer in self._peers.reachable() if manifest.is_member(peer.address.id, peer.proof))
-        return any(peer.rank is not None and peer.rank >= rank for peer in members)
+        members = (peer for peer in self._peers.reachable() if records.roster.is_member(peer.address.id, peer.proof))
+        informed = (peer for peer in members if peer.roster_digest == records.roster.digest)
+        return any(peer.rank is not None and peer.rank >= records.rank for peer in informed)
 
     async def submit(self, record: Record) -> Verdict | None:
-        admin_node = self._peers.get(self._ledger.manifest.body.admin_node)
-        if admin_node is None:
-            return None
-        if not admin_node.is_reachable and not admin_node.is_due(self._clock.monotonic_s()):
-            return None
+        for key in self._ledger.records.sealers_in_turn:
+            sealer = self._peers.get(key)
+            if sealer is None or not (sealer.is_reachable or sealer.is_due(self._clock.monotonic_s())):
+                continue
+            verdict = await self._submit_to(sealer, record)
+            if verdict is not None:
+                return verdict
+        return None
+
+    async def _submit_to(self, sealer: Peer, record: Record) -> Verdict | None:
         try:
-            verdict = await call_peer(self._transport, admin_node.address, Submission(record=record.wire), Verdict)
+            verdict = await call_peer(self._transport, sealer.address, Submission(record=record.wire), Verdict)
         except (PeerUnreachable, InvalidData) as error:
             if not isinstance(error, PeerRefused) or error.reason == "unknown peer":
-                await self.greet(admin_node.address)
+                await self.greet(sealer.address)
             return None
         if verdict.state == "accepted":
-            await self.exchange(admin_node)
+            await self.exchange(sealer)
         return verdict
 
     async def run(self) -> None:
@@ -157,10 +163,10 @@ class GossipBackend:
             while True:
                 await self._has_news.wait()
                 self._has_news.clear()
-                # With a new manifest, records that did not count before may count, so the tails are compared as well.
-                records = () if self._has_new_manifest else self._new_records[:MAX_PUSHED_RECORDS]
+                # After a switch, records that did not count before may count, so the tails are compared as well.
+                records = () if self._has_switched else self._new_records[:MAX_PUSHED_RECORDS]
                 self._new_records = []
-                self._has_new_manifest = False
+                self._has_switched = False
                 for peer in self._pick_peers(self._config.fanout, MIN_MEMBERS):
                     exchanges.create_task(self.exchange(peer, records))
 
@@ -254,7 +260,7 @@ class GossipBackend:
     async def exchange(self, peer: Peer, records: Sequence[Record] = ()) -> None:
         """Push `records` to a peer. Without records, compare all records with it and exchange the differences.
 
-        Either way, the side with the newer manifest sends it. If the peer is new, or the last request to it failed, it
+        Either way, each side sends the decisions that the other lacks, and a higher manifest. If the peer is new, or the last request to it failed, it
         may not know this node and is greeted first.
         """
         if records:
@@ -275,9 +281,11 @@ class GossipBackend:
         self._comparing[peer_id] = ended
         try:
             for _ in range(MAX_COMPARISONS):
-                num_before = len(self._ledger.records)
+                before = self._ledger.records
                 await self._exchange(peer, lambda: start_comparison(self._ledger.replica, is_full=self._ledger.is_full))
-                if len(self._ledger.records) - num_before < MAX_PUSHED_RECORDS:
+                after = self._ledger.records
+                # New decisions end a comparison before it gets to the tails.
+                if len(after) - len(before) < MAX_PUSHED_RECORDS and after.roster is before.roster:
                     break
         finally:  # `Node.bootstrap` cancels an exchange that takes too long.
             del self._comparing[peer_id]
@@ -298,13 +306,16 @@ class GossipBackend:
     async def _take_turns(self, peer: Peer, message: SyncMessage) -> None:
         """Send `message`, and respond to each reply until there is nothing left to send."""
         for _ in range(MAX_TURNS):
-            timeout_s = REQUEST_TIMEOUT_S + len(self._ledger.manifest.signed.wire) / MIN_BYTES_PER_S
+            large_bytes = len(self._ledger.manifest.signed.wire)
+            if peer.roster_digest != message.roster_digest:
+                large_bytes += count_roster_bytes(self._ledger.roster)
+            timeout_s = REQUEST_TIMEOUT_S + large_bytes / MIN_BYTES_PER_S
             reply = await call_peer(self._transport, peer.address, message, SyncMessage, timeout_s, self._offload)
             await self._read_state(peer, reply)
             await self._admission.admit(reply.records, peer.address)
-            has_sent_manifest = bool(message.manifest)
+            has_sent_news = bool(message.manifest or message.decisions)
             message = self._respond(drop_unasked(reply, message))
-            if message.is_empty or has_sent_manifest:  # The peer needs time to adopt the manifest.
+            if message.is_empty or has_sent_news:  # The peer needs time for them, or will never take them.
                 return
 
     async def handle_sync(self, peer_id: bytes, message: SyncMessage) -> Message:
@@ -312,7 +323,9 @@ class GossipBackend:
         peer = self._peers.get(peer_id)
         if peer is None:
             return Refusal(reason="unknown peer", text="send a Hello message first")
-        if (message.records or message.manifest) and self._clock.monotonic_s() < peer.throttled_until_s:
+        if (
+            message.records or message.manifest or message.decisions
+        ) and self._clock.monotonic_s() < peer.throttled_until_s:
             return Refusal(reason="busy", text="you recently sent invalid data; try again in a minute")
         await self._read_state(peer, message)
         if message.records:
@@ -327,20 +340,24 @@ class GossipBackend:
         return respond(self._ledger.replica, message, is_full=self._ledger.is_full)
 
     async def _read_state(self, peer: Peer, message: SyncMessage) -> None:
-        """Note the state that a peer reports. If the message has a newer manifest, schedule its adoption."""
+        """Note the state that a peer reports. Add its decisions, and schedule the adoption of a higher manifest."""
         peer.last_seen_s = self._clock.monotonic_s()
+        peer.roster_digest = message.roster_digest
         peer.rank = message.rank
         peer.set_digest = message.set_digest
         peer.digest = message.accumulator_digest
         if self._peers.is_member(peer.address.id):
             self._compare_digests(peer, message)
-        if message.manifest and message.rank > self._ledger.manifest.rank:
-            try:
-                signed = await self._catch_up.verify(message.manifest)
-                self._catch_up.offer(signed, peer.address)
-            except InvalidData:
-                self._peers.throttle(peer.address.id)
-                raise
+        try:
+            if message.decisions:
+                await self._admission.admit_decisions(message.decisions)
+            # A peer that lacks a decision may honestly offer a void manifest. It will offer it again if it is not.
+            is_informed = message.roster_digest == self._ledger.roster.digest
+            if message.manifest and is_informed and message.rank > self._ledger.records.rank:
+                self._catch_up.offer(await self._catch_up.verify(message.manifest), peer.address)
+        except InvalidData:
+            self._peers.throttle(peer.address.id)
+            raise
 
     def _compare_digests(self, peer: Peer, message: SyncMessage) -> None:
         """Check whether a member has the same records as this node but a different accumulator.

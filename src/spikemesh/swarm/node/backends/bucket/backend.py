@@ -15,12 +15,13 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
-from spikemesh.errors import InvalidData, TransportError
+from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportError
 from spikemesh.swarm.codec import Verdict
-from spikemesh.swarm.crdt import Rank, Record
+from spikemesh.swarm.crdt import Record, RecordSet
 from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.backends.bucket.blobs import BucketBlobs
 from spikemesh.swarm.node.backends.bucket.client import BucketClient
+from spikemesh.swarm.node.backends.bucket.decisions import BucketDecisions
 from spikemesh.swarm.node.backends.bucket.guests import BucketInbox
 from spikemesh.swarm.node.backends.bucket.manifests import BucketManifests
 from spikemesh.swarm.node.backends.bucket.records import RecordDownloader, RecordFolder
@@ -56,6 +57,7 @@ class BucketBackend:
         self._blobs = BucketBlobs(context, client)
         self._records = RecordFolder(context, client, self._blobs)
         self._downloader = RecordDownloader(context, client, self._blobs, rng)
+        self._decisions = BucketDecisions(context, client)
         self._manifests = BucketManifests(context, client, self._blobs, self._records.has_delta)
         self._inbox = BucketInbox(context, client, rng)
         self._repair = BucketRepair(
@@ -63,6 +65,7 @@ class BucketBackend:
             client=client,
             blobs=self._blobs,
             records=self._records,
+            decisions=self._decisions,
             manifests=self._manifests,
             rng=random.Random(rng.random()),  # It is also used in other threads.
         )
@@ -89,13 +92,15 @@ class BucketBackend:
         """Trigger an upload of this node's own records without waiting for the next poll."""
         self._is_upload_due.set()
 
-    def announce_manifest(self) -> None:
-        """Trigger an upload, and read the skipped records again, because they may count under the new manifest."""
+    def announce_switch(self) -> None:
+        """Trigger an upload, and read the skipped records again, because they may count now."""
+        self._manifests.follow_roster()
         self._downloader.retry_all()
         self._is_upload_due.set()
 
-    def has_delivered(self, rank: Rank) -> bool:
-        return self._manifests.has_delivered(rank)
+    def has_delivered(self, records: RecordSet) -> bool:
+        has_manifest = not records.manifest.signed.wire or self._manifests.has_delivered(records.rank)
+        return has_manifest and self._decisions.has_delivered(records.roster)
 
     async def fetch_blob(self, digest: bytes, num_bytes: int) -> Blob:
         """Download a blob, or raise `TransportError`."""
@@ -128,13 +133,13 @@ class BucketBackend:
         return has_succeeded
 
     async def upload_own(self) -> None:
-        """Upload this node's records that the bucket lacks, and on the admin's node also its manifest."""
+        """Upload this node's records that the bucket lacks, and its manifest if it has signed that."""
         if self.num_polls:  # Before the first poll, it is unknown what the bucket lacks.
             await self._record_outcome(self._upload_own())
 
-    async def upload_manifest(self) -> bool:
-        """Upload this node's manifest now. Return False if the bucket is unavailable."""
-        return await self._record_outcome(self._manifests.upload())
+    async def upload_state(self) -> bool:
+        """Upload this node's decisions and manifest now. Return False if the bucket is unavailable."""
+        return await self._record_outcome(self._upload_state())
 
     async def repair(self) -> None:
         """On a member, serve some requests and check a sample. This can take long, so `sync` does not wait for it."""
@@ -142,7 +147,7 @@ class BucketBackend:
             return
         try:
             await self._repair.run_once()
-        except (TransportError, InvalidData) as error:
+        except (TransportError, InvalidData, BlobMissing, StoreCorrupt) as error:
             self._report_failure("bucket repair failed", error)
 
     async def _poll_forever(self) -> None:
@@ -162,12 +167,13 @@ class BucketBackend:
         await self._download()
         if self._context.is_member or upload_all:
             await self._upload(upload_all)
-        if self._is_admin_node:
+        if self._context.is_sealer:
             await self._delete_sealed()
         await self._inbox.serve()
 
     async def _download(self) -> None:
         self._blobs.start_poll()
+        await self._decisions.download()
         await self._manifests.download(self)
         self._remember_deltas()  # The listing below may no longer have the records that were uploaded since the last.
         new_ids = await self._records.refresh()
@@ -175,20 +181,25 @@ class BucketBackend:
 
     def _remember_deltas(self) -> None:
         records = self._context.ledger.records
-        self._records.remember_deltas(records, has_manifest=self.has_delivered(records.manifest.rank))
+        self._records.remember_deltas(records, has_manifest=self._manifests.has_delivered(records.rank))
 
     async def _upload(self, upload_all: bool) -> None:
         if not self._has_checked_genesis:
             await self._repair.upload_run_if_absent()
             self._has_checked_genesis = True
+        await self._decisions.upload()
         await self._upload_own()
         await self._records.upload_others(at_once=upload_all)
         await self._manifests.upload_if_overdue(at_once=upload_all)
 
     async def _upload_own(self) -> None:
         await self._records.upload_own()
-        if self._is_admin_node:
-            await self._manifests.upload()
+        if self._context.ledger.manifest.body.signer == self._context.identity.id:
+            await self._upload_state()
+
+    async def _upload_state(self) -> None:
+        await self._decisions.upload()  # A manifest is invalid without the decisions that name its base and signer.
+        await self._manifests.upload()
 
     async def _delete_sealed(self) -> None:
         """Delete sealed records, but only after reading back the manifest and the pages that take their place."""
@@ -197,15 +208,11 @@ class BucketBackend:
         confirmed_ids = await self._manifests.confirm_sealed(manifest, sealed_ids)
         await self._records.delete(confirmed_ids)
 
-    @property
-    def _is_admin_node(self) -> bool:
-        return self._context.ledger.manifest.body.admin_node == self._context.identity.id
-
     async def _record_outcome(self, work: Awaitable[None]) -> bool:
         """Await `work`, set `error` accordingly, and return whether it succeeded."""
         try:
             await work
-        except (TransportError, InvalidData) as error:
+        except (TransportError, InvalidData, BlobMissing, StoreCorrupt) as error:
             self._report_failure("bucket sync failed", error)
             self.error = str(error)
             return False

@@ -55,7 +55,7 @@ class BucketBlobs:
 
     async def read_local(self, digest: bytes) -> Blob | None:
         """Return this node's copy of a blob, or None unless it has an intact one."""
-        return await self._context.offload(self._context.ledger.read_blob, digest)
+        return await self._context.offload(self._context.ledger.sums.read_blob, digest)
 
     async def upload(self, digest: bytes) -> bool:
         """Upload a blob. Return False if this node does not have it."""

@@ -1,11 +1,11 @@
-"""Carry guests' submissions and the admin's verdicts through a bucket.
+"""Carry guests' submissions and the sealers' verdicts through a bucket.
 
     submissions/updates/<id>      a guest's record
     submissions/deltas/<hash>     its delta
-    verdicts/<id>                 the verdict of the admin's node, which then deletes the submission
+    verdicts/<id>                 the verdict of a sealer, which then deletes the submission
 
 A guest writes only under `submissions/`, so the bucket's owner can make the rest read-only for guests. Verdicts are not
-signed. They only inform the guest, and an accepted update counts because the admin's node publishes it.
+signed. They only inform the guest, and an accepted update counts because a sealer publishes it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from spikemesh.utils.files.scratch import Blob
 
 MAX_VERDICT_BYTES = 8192
 MAX_READS_PER_POLL = 64
-"""Number of randomly chosen submissions that the admin's node reads per poll."""
+"""Number of randomly chosen submissions that a sealer reads per poll."""
 
 CHECKS_PER_UPLOAD = 64
 """A guest uploads its submission again after this many checks without a verdict, in case it was deleted."""
@@ -66,7 +66,7 @@ class BucketInbox:
         return pending
 
     async def _read_verdict(self, record: Record) -> Verdict | None:
-        """Return the final verdict, if there is a valid one. Otherwise the next upload makes the admin write it."""
+        """Return the final verdict, if there is a valid one. Otherwise the next upload makes a sealer write it."""
         name = name_by_hash(Folder.VERDICTS, record.id)
         try:
             data = await self._client.get(name, MAX_VERDICT_BYTES)
@@ -83,7 +83,7 @@ class BucketInbox:
         await self._client.put(name_by_hash(Folder.SUBMISSIONS, record.id), record.wire)
 
     async def serve(self) -> None:
-        """On the admin's node, pass submissions to the validator, and upload the verdicts that are final."""
+        """On a sealer, pass submissions to the validator, and upload the verdicts that are final."""
         validator = self._context.validator
         if validator is None or not validator.is_active:
             return

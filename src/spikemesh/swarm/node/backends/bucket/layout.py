@@ -11,7 +11,7 @@ from spikemesh.swarm.crdt.records import MAX_COUNTER
 GENESIS = "genesis"
 """The run's description. Its hash is the name of the run's folder."""
 
-_RANK = re.compile(r"[0-9]{15}-[0-9]{15}-([0-9a-f]{64})")
+_RANK = re.compile(r"[0-9]{15}-[0-9]{15}-[0-9a-f]{64}-[0-9]{15}-([0-9a-f]{64})")
 
 
 class Folder(StrEnum):
@@ -21,6 +21,8 @@ class Folder(StrEnum):
     """Deltas, the initial weights, pages of the history and chunks of sealed accumulators."""
     UPDATES = "updates"
     """The records of the tail. Each is deleted once it is sealed."""
+    DECISIONS = "decisions"
+    """The admin's decisions, each named by the hash of its signed encoding."""
     MANIFESTS = "manifests"
     SNAPSHOTS = "snapshots"
     """Copies of the manifests whose chunks are all in `BLOBS`."""
@@ -42,13 +44,24 @@ def name_by_rank(folder: Folder, rank: Rank) -> str:
 
 def format_rank(rank: Rank) -> str:
     """Return the file name of a manifest. Each part is inverted, so that a listing starts with the highest rank."""
-    return f"{MAX_COUNTER - rank.num_updates:015d}-{MAX_COUNTER - rank.revision:015d}-{_invert(rank.id).hex()}"
+    parts = (
+        _invert_counter(rank.base.num_removed_sealers),
+        _invert_counter(rank.base.number),
+        _invert(rank.base.id).hex(),
+        _invert_counter(rank.num_updates),
+        _invert(rank.id).hex(),
+    )
+    return "-".join(parts)
 
 
 def parse_manifest_id(file_name: str) -> bytes | None:
     """Return the id in a manifest's file name, or None if `format_rank` cannot have produced the name."""
     match = _RANK.fullmatch(file_name)
     return None if match is None else _invert(bytes.fromhex(match[1]))
+
+
+def _invert_counter(value: int) -> str:
+    return f"{MAX_COUNTER - value:015d}"
 
 
 def _invert(data: bytes) -> bytes:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from spikemesh.errors import InvalidData
 from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
 from spikemesh.swarm.crdt import BlobRef, Manifest, ManifestBody, Rank, SignedManifest
-from spikemesh.swarm.crdt.manifest import PAGE_RECORDS
+from spikemesh.swarm.crdt.history import PAGE_RECORDS
 from spikemesh.swarm.node.admission import BlobSource
 from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.backends.bucket.backoff import Backoff
@@ -22,7 +22,7 @@ from spikemesh.swarm.node.backends.bucket.layout import (
     name_by_rank,
     parse_manifest_id,
 )
-from spikemesh.swarm.node.backends.bucket.needed import NeededObjects, only_seals
+from spikemesh.swarm.node.backends.bucket.needed import NeededObjects, list_sealed_since, only_seals
 from spikemesh.swarm.node.events import BucketObjectDamaged
 
 MAX_MANIFEST_READS = 16
@@ -30,6 +30,9 @@ MAX_MANIFEST_READS = 16
 
 MAX_CONFIRMED_PAGES = 16
 """Maximum number of pages to read back per poll, before the records on them are deleted."""
+
+MAX_UPLOADED_DELTAS = 16_384
+"""A bucket that is further behind than this gets a snapshot instead of the deltas."""
 
 SNAPSHOT_RATIO = 4
 """A snapshot is uploaded once the deltas sealed since the last one are this many times as large as the chunks."""
@@ -45,6 +48,9 @@ class ManifestReader:
 
     def start_poll(self) -> None:
         self._backoff.start_poll()
+
+    def retry_all(self) -> None:
+        self._backoff.make_all_due()
 
     async def find_newest(self, folder: Folder, known: SignedManifest | None) -> SignedManifest | None:
         """List `folder` until it yields a valid manifest. `known` is not read again if its size is right."""
@@ -78,7 +84,7 @@ class ManifestReader:
             return None
         try:
             signed = await self._context.catch_up.verify(wire or b"")
-        except InvalidData:  # It matches its name, so it was forged rather than damaged.
+        except InvalidData:  # It matches its name, so it is not damaged. It is forged, void, or on an unknown base.
             return None
         return signed if format_rank(signed.rank) == file_name else None
 
@@ -104,6 +110,7 @@ class BucketManifests:
         self._reader = ManifestReader(context, client)
         self._lock = asyncio.Lock()
         """Held while `newest` is listed or uploaded, so that a listing never misses an upload."""
+        self._roster = context.ledger.roster
         self._has_listed_snapshots = False
         self._absent_at_last_poll: Rank | None = None
         self.newest: SignedManifest | None = None
@@ -111,6 +118,19 @@ class BucketManifests:
 
     def has_delivered(self, rank: Rank) -> bool:
         return self.newest is not None and self.newest.rank >= rank
+
+    def follow_roster(self) -> None:
+        """Forget the manifests that new decisions have voided, and read those again that they may have made valid."""
+        roster = self._context.ledger.roster
+        if roster is self._roster:
+            return
+        self._roster = roster
+        self._reader.retry_all()
+        if self.newest is not None and roster.is_void(self.newest.body):
+            self.newest = None
+        if self.snapshot is not None and roster.is_void(self.snapshot.body):
+            self.snapshot = None
+            self._has_listed_snapshots = False
 
     def is_newest(self, manifest: Manifest) -> bool:
         return self.newest is not None and self.newest.id == manifest.signed.id
@@ -120,17 +140,18 @@ class BucketManifests:
     async def download(self, source: BlobSource) -> None:
         """Adopt the bucket's manifest if it outranks this node's, once per poll. Its blobs come from `source`."""
         ledger = self._context.ledger
+        self.follow_roster()
         self._reader.start_poll()
         async with self._lock:
             self.newest = await self._reader.find_newest(Folder.MANIFESTS, self.newest)
-        is_behind = self.newest is not None and self.newest.rank > ledger.manifest.rank
+        is_behind = self.newest is not None and self.newest.rank > ledger.records.rank
         if is_behind or not self._has_listed_snapshots:
             await self.refresh_snapshot()
         for signed in (self.snapshot, self.newest):  # A snapshot saves downloading the deltas that precede it.
-            if signed is not None and signed.rank > ledger.manifest.rank:
+            if signed is not None and signed.rank > ledger.records.rank:
                 await self._context.catch_up.adopt(signed, [source])
         if self._blobs.has_failures:
-            manifest = ledger.staged or ledger.manifest
+            manifest = ledger.staging.manifest or ledger.manifest
             with_history = manifest if self.is_newest(manifest) else None
             needed = NeededObjects(newest=self.newest, snapshot=self.snapshot, manifest=with_history)
             self._blobs.report_failures(await self._context.offload(lambda: [item.ref.hash for item in needed]))
@@ -149,7 +170,7 @@ class BucketManifests:
 
     async def upload_if_overdue(self, *, at_once: bool) -> None:
         """Upload this node's manifest if it was also absent at the last poll, or with `at_once` if it is absent."""
-        rank = self._context.ledger.manifest.rank
+        rank = self._context.ledger.records.rank
         if at_once or rank == self._absent_at_last_poll:
             await self.upload()
         self._absent_at_last_poll = None if self.has_delivered(rank) else rank
@@ -157,9 +178,10 @@ class BucketManifests:
     async def upload(self) -> None:
         """Upload this node's manifest, unless the bucket has it, together with all that a node needs to adopt it."""
         async with self._lock:
-            manifest = self._context.ledger.manifest
-            is_implied_by_genesis = not manifest.signed.wire
-            if not is_implied_by_genesis and not self.has_delivered(manifest.rank):
+            records = self._context.ledger.records
+            manifest = records.manifest
+            is_offered = manifest.signed.wire and not records.roster.is_void(manifest.body)
+            if is_offered and not self.has_delivered(manifest.rank):
                 await self._upload(manifest)
 
     async def _upload(self, manifest: Manifest) -> None:
@@ -167,10 +189,7 @@ class BucketManifests:
         old_pages = set(previous.pages)
         if not await self._blobs.upload_all(page.hash for page in manifest.body.pages if page not in old_pages):
             return  # The manifest has changed meanwhile.
-        newly_sealed = [record for record in manifest.history[previous.num_updates :] if record.id in manifest.sealed]
-        absent_deltas = [record.body.delta_hash for record in newly_sealed if not self._has_delta(record.id)]
-        has_deltas = await self._blobs.upload_all(absent_deltas)
-        follows_from_deltas = has_deltas and only_seals(previous, manifest)
+        follows_from_deltas = await self._upload_deltas(previous, manifest)
         if not follows_from_deltas and not await self._upload_snapshot(manifest):
             return
         await self._client.put(name_by_rank(Folder.MANIFESTS, manifest.rank), manifest.signed.wire)
@@ -178,12 +197,25 @@ class BucketManifests:
         if follows_from_deltas and await self._is_snapshot_due(manifest):
             await self._upload_snapshot(manifest)
 
+    async def _upload_deltas(self, previous: ManifestBody, manifest: Manifest) -> bool:
+        """Upload the newly sealed deltas. Return whether they lead from `previous` to `manifest`."""
+        offload = self._context.offload
+        if manifest.body.num_updates - previous.num_updates > MAX_UPLOADED_DELTAS:
+            return False
+        newly_sealed = await offload(list_sealed_since, manifest, previous.num_updates)
+        absent_deltas = [record.body.delta_hash for record in newly_sealed if not self._has_delta(record.id)]
+        return await self._blobs.upload_all(absent_deltas) and await offload(only_seals, previous, manifest)
+
     async def _is_snapshot_due(self, manifest: Manifest) -> bool:
         await self.refresh_snapshot()
         num_covered = self._get_body(self.snapshot).num_updates
-        delta_bytes = sum(record.body.delta_bytes for record in manifest.history[num_covered:])
         chunk_bytes = sum(chunk.num_bytes for chunk in manifest.body.chunks)
-        return delta_bytes > SNAPSHOT_RATIO * chunk_bytes
+        delta_bytes = 0
+        for record in manifest.history.iter_range(num_covered, len(manifest.history)):
+            delta_bytes += record.body.delta_bytes
+            if delta_bytes > SNAPSHOT_RATIO * chunk_bytes:
+                return True
+        return False
 
     async def _upload_snapshot(self, manifest: Manifest) -> bool:
         if not await self._blobs.upload_all(chunk.hash for chunk in manifest.body.chunks if chunk.num_bytes):
@@ -211,7 +243,7 @@ class BucketManifests:
         """Make the bucket's newest manifest a snapshot. Return False unless this node has it, with all its chunks."""
         ledger = self._context.ledger
         manifest = ledger.manifest
-        missing = await self._context.offload(ledger.find_missing_chunks, manifest)
+        missing = await self._context.offload(ledger.sums.find_missing_chunks, manifest)
         if missing or not self.is_newest(manifest):
             return False
         chunks = [chunk for chunk in manifest.body.chunks if chunk.num_bytes]
@@ -231,7 +263,7 @@ class BucketManifests:
             return []
         by_page: dict[int, list[bytes]] = {}
         for record_id in record_ids:
-            by_page.setdefault(manifest.positions[record_id] // PAGE_RECORDS, []).append(record_id)
+            by_page.setdefault(manifest.history.find_id(record_id)[0] // PAGE_RECORDS, []).append(record_id)
         confirmed: list[bytes] = []
         for index in sorted(by_page)[:MAX_CONFIRMED_PAGES]:
             page = manifest.body.pages[index]

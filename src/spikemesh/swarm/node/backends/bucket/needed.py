@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from itertools import chain
 
 from spikemesh.swarm.codec import encode_genesis
-from spikemesh.swarm.crdt import BlobRef, Genesis, Manifest, ManifestBody, Record, SignedManifest
-from spikemesh.swarm.crdt.manifest import PAGE_RECORDS, describe_page
+from spikemesh.swarm.crdt import BlobRef, Decision, Genesis, Manifest, ManifestBody, Record, SignedManifest
 from spikemesh.swarm.node.backends.bucket.layout import GENESIS, Folder, name_by_hash, name_by_rank
 
 
@@ -41,6 +40,7 @@ class NeededObjects:
         newest: The bucket's highest-ranking manifest.
         snapshot: The bucket's highest-ranking snapshot.
         manifest: `newest` with its history, if the node has that.
+        decisions: The decisions that the bucket lists.
         tail: The records of the node's tail that the bucket lists.
     """
 
@@ -48,6 +48,7 @@ class NeededObjects:
     newest: SignedManifest | None
     snapshot: SignedManifest | None
     manifest: Manifest | None
+    decisions: tuple[Decision, ...] = ()
     tail: tuple[Record, ...] = ()
 
     def __iter__(self) -> Iterator[NeededObject]:
@@ -73,6 +74,7 @@ class NeededObjects:
         return [
             self._list_genesis,
             self._list_initial_weights,
+            self._list_decisions,
             self._list_manifests,
             self._list_pages,
             self._list_chunks,
@@ -88,6 +90,10 @@ class NeededObjects:
         if self.genesis is None:
             return []
         return [_describe_blob(BlobRef(self.genesis.init_hash, self.genesis.init_bytes))]
+
+    def _list_decisions(self) -> list[NeededObject]:
+        refs = ((BlobRef.describe(decision.wire), decision.wire) for decision in self.decisions)
+        return [NeededObject(name_by_hash(Folder.DECISIONS, ref.hash), ref, wire) for ref, wire in refs]
 
     def _list_manifests(self) -> list[NeededObject]:
         by_folder = {Folder.MANIFESTS: self.newest, Folder.SNAPSHOTS: self.snapshot}
@@ -111,7 +117,7 @@ class NeededObjects:
         if self.manifest is None:
             return []
         num_covered = 0 if self.snapshot is None else self.snapshot.body.num_updates
-        records = (record for record in self.manifest.history[num_covered:] if record.id in self.manifest.sealed)
+        records = list_sealed_since(self.manifest, num_covered)
         return [_describe_blob(_get_delta(record), is_replaceable=True) for record in records]
 
     def _list_records(self) -> list[NeededObject]:
@@ -119,6 +125,11 @@ class NeededObjects:
 
     def _list_tail_deltas(self) -> list[NeededObject]:
         return [_describe_blob(_get_delta(record)) for record in self.tail]
+
+
+def list_sealed_since(manifest: Manifest, start: int) -> list[Record]:
+    """Return the sealed updates from position `start` on."""
+    return [entry.record for entry in manifest.iter_entries(start) if entry.removal is None]
 
 
 def only_seals(previous: ManifestBody, manifest: Manifest) -> bool:
@@ -129,13 +140,9 @@ def only_seals(previous: ManifestBody, manifest: Manifest) -> bool:
         return False
     if previous.num_updates == body.num_updates and previous.chunks != body.chunks:
         return False
-    # Cut the new history to the old length. Its full pages are known, and only a partial last page must be hashed.
-    num_full = previous.num_updates // PAGE_RECORDS
-    partial = manifest.history[num_full * PAGE_RECORDS : previous.num_updates]
-    pages = body.pages[:num_full]
-    if partial:
-        pages += (describe_page(partial),)
-    return previous.pages == pages
+    if previous.num_updates > body.num_updates:
+        return False
+    return previous.pages == manifest.history.describe_pages(previous.num_updates)
 
 
 def _get_delta(record: Record) -> BlobRef:

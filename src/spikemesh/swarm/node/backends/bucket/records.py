@@ -91,7 +91,7 @@ class RecordFolder:
         """Return the ids in the folder that the history of `manifest` contains, or none if deleting has just failed."""
         if not self._deletion_backoff.is_due(Folder.UPDATES):
             return []
-        return sorted(key for key in self._listed if key in manifest.positions)
+        return sorted(key for key in self._listed if manifest.history.find_id(key))
 
     async def delete(self, record_ids: Sequence[bytes]) -> None:
         try:

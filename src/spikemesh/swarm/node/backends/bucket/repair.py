@@ -20,6 +20,7 @@ from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.backends.bucket.backoff import LONG_WAIT_POLLS, SHORT_WAIT_POLLS, Backoff
 from spikemesh.swarm.node.backends.bucket.blobs import BucketBlobs
 from spikemesh.swarm.node.backends.bucket.client import BucketClient, Condition
+from spikemesh.swarm.node.backends.bucket.decisions import BucketDecisions
 from spikemesh.swarm.node.backends.bucket.layout import GENESIS, Folder, name_by_hash
 from spikemesh.swarm.node.backends.bucket.manifests import BucketManifests
 from spikemesh.swarm.node.backends.bucket.needed import NeededObject, NeededObjects
@@ -46,6 +47,7 @@ class BucketRepair:
         client: BucketClient,
         blobs: BucketBlobs,
         records: RecordFolder,
+        decisions: BucketDecisions,
         manifests: BucketManifests,
         rng: random.Random,
     ) -> None:
@@ -53,6 +55,7 @@ class BucketRepair:
         self._client = client
         self._blobs = blobs
         self._records = records
+        self._decisions = decisions
         self._manifests = manifests
         self._rng = rng
         self._lock = asyncio.Lock()
@@ -83,6 +86,7 @@ class BucketRepair:
             newest=self._manifests.newest,
             snapshot=self._manifests.snapshot,
             manifest=records.manifest if self._manifests.is_newest(records.manifest) else None,
+            decisions=self._decisions.list_delivered(),
             tail=tuple(record for record in records.tail.values() if self._records.is_listed(record.id)),
         )
 

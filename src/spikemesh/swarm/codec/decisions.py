@@ -1,0 +1,136 @@
+"""Encode, sign and validate the admin's decisions (see `crdt.roster`).
+
+encoded decision = 64-byte Ed25519 signature of (DOMAIN + encoded body), followed by the encoded body
+decision id      = BLAKE3(encoded body)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING
+
+import msgspec
+from blake3 import blake3
+
+from spikemesh.errors import InvalidData, ModerationError
+from spikemesh.swarm.codec.canonical import HASH_BYTES, encode, is_strictly_ascending, parse, parse_canonical
+from spikemesh.swarm.codec.records import MAX_LABEL_CHARS, check_range
+from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
+from spikemesh.swarm.crdt import Decision, DecisionBody, Genesis, Roster
+from spikemesh.swarm.crdt.records import MAX_COUNTER
+from spikemesh.swarm.crdt.roster import Base
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+DOMAIN = b"spikemesh/4 decision\0"
+"""Prepended to the signed data, so that a signature made for another purpose is never valid for a decision."""
+
+MAX_ROSTER_BYTES = 2 << 20
+"""The limit for all decisions of a run together, because they travel in one message."""
+
+MAX_DECISIONS = MAX_ROSTER_BYTES // 128
+"""No decision is smaller than 128 bytes."""
+
+_DECODER = msgspec.msgpack.Decoder(DecisionBody)
+_LIST_DECODER = msgspec.msgpack.Decoder(tuple[bytes, ...])
+
+
+def sign_decision(body: DecisionBody, genesis: Genesis, admin_key: Ed25519PrivateKey) -> Decision:
+    """Sign a decision.
+
+    Raises:
+        ModerationError: If `admin_key` is not the run's admin key, or if peers would reject the decision.
+    """
+    data = encode(body)
+    try:
+        return decode_decision(admin_key.sign(DOMAIN + data) + data, genesis, run_id=body.run_id)
+    except InvalidData as error:
+        raise ModerationError(f"cannot sign the decision: {error}") from error
+
+
+def decode_decision(wire: bytes, genesis: Genesis, *, run_id: bytes) -> Decision:
+    """Verify the signature of an untrusted decision, and decode it.
+
+    Raises:
+        InvalidData: If the run's admin has not signed it, or if it is malformed or from another run.
+    """
+    if not SIGNATURE_BYTES < len(wire) <= MAX_ROSTER_BYTES:
+        raise InvalidData(f"a decision must have {SIGNATURE_BYTES + 1}..{MAX_ROSTER_BYTES} bytes, got {len(wire)}")
+    signature = wire[:SIGNATURE_BYTES]
+    data = wire[SIGNATURE_BYTES:]
+    if not is_valid_signature(signature, DOMAIN + data, signer=genesis.admin):
+        raise InvalidData("the decision has no valid signature from the run's admin")
+    return _decode_body(wire, run_id)
+
+
+def decode_new_decisions(wires: Iterable[bytes], roster: Roster, genesis: Genesis, *, run_id: bytes) -> list[Decision]:
+    """Like `decode_decision`, for those of `wires` that `roster` lacks. Each is verified only once."""
+    by_id = {compute_decision_id(wire): wire for wire in wires}
+    new = (wire for decision_id, wire in by_id.items() if decision_id not in roster.decisions)
+    return [decode_decision(wire, genesis, run_id=run_id) for wire in new]
+
+
+def compute_decision_id(wire: bytes) -> bytes:
+    return blake3(wire[SIGNATURE_BYTES:]).digest()
+
+
+def count_roster_bytes(roster: Roster) -> int:
+    """Return the size that `MAX_ROSTER_BYTES` limits."""
+    return sum(len(decision.wire) for decision in roster.signed)
+
+
+def encode_roster(roster: Roster) -> bytes:
+    """Return the form in which a node stores its decisions. It is empty if there are none."""
+    return encode([decision.wire for decision in roster.signed]) if roster.signed else b""
+
+
+def split_roster(data: bytes) -> tuple[bytes, ...]:
+    """Return the encoded decisions in the result of `encode_roster`. Raise `InvalidData` if it is something else."""
+    return parse(_LIST_DECODER, data, "list of decisions") if data else ()
+
+
+def decode_stored_roster(data: bytes, genesis: Genesis, run_id: bytes) -> Roster:
+    """Undo `encode_roster`, without verifying signatures."""
+    decisions = (_decode_body(wire, run_id) for wire in split_roster(data))
+    return Roster.initial(genesis, run_id).insert(decisions)
+
+
+def _decode_body(wire: bytes, run_id: bytes) -> Decision:
+    body = parse_canonical(_DECODER, wire[SIGNATURE_BYTES:], "decision")
+    if body.run_id != run_id:
+        raise InvalidData(f"the decision belongs to another run: {body.run_id[:4].hex()} instead of {run_id[:4].hex()}")
+    for problem in _find_problems(body):
+        raise InvalidData(problem)
+    return Decision(compute_decision_id(wire), body, wire)
+
+
+def _find_problems(body: DecisionBody) -> Iterator[str]:
+    yield from check_range("seq", body.seq, 1, MAX_COUNTER)
+    yield from check_range("num_updates", body.num_updates, 0, MAX_COUNTER)
+    keys = [*body.banned, *body.sealers, *body.spared]
+    for invite in body.invites:
+        yield from check_range("length of an invite's name", len(invite.name), 1, MAX_LABEL_CHARS)
+        keys.append(invite.key)
+    for closure in body.closures:
+        keys += [closure.invite, *closure.kept]
+    yield from _check_sizes(keys)
+    if body.base is not None:
+        yield from _find_base_problems(body.base)
+
+
+def _find_base_problems(base: Base) -> Iterator[str]:
+    if base.parent is None:
+        yield "a base must have a parent"
+        return
+    yield from check_range("number of a base", base.number, max(0, base.parent.number) + 1, MAX_COUNTER)
+    yield from check_range("rollback_id", base.rollback_id, 0, MAX_COUNTER)
+    hashes = (base.parent.id, base.removals_hash, base.history_hash)
+    yield from _check_sizes([*hashes, *base.removed_sealers, *base.removed_sample])
+    if not is_strictly_ascending(base.removed_sealers):
+        yield "the removed sealers must be strictly ascending"
+
+
+def _check_sizes(keys: Iterable[bytes]) -> Iterator[str]:
+    if any(len(key) != HASH_BYTES for key in keys):
+        yield f"each key and each hash in a decision must have {HASH_BYTES} bytes"

@@ -1,0 +1,88 @@
+"""Find the decisions that have not had their full effect, because they raced with a seal or with each other.
+
+Each finding follows from the record set alone. Every node therefore reports it, and stops once the admin has acted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from spikemesh.swarm.crdt.record_set import RecordSet
+from spikemesh.swarm.crdt.roster import BaseKind
+
+
+class _Finding(msgspec.Struct, frozen=True, tag_field="finding"):
+    """The base of the findings below. Keys and ids are in hex."""
+
+
+class BasePending(_Finding, frozen=True, tag="base_pending"):
+    """The admin has signed a base, but no manifest on it has reached this node."""
+
+    kind: BaseKind
+
+
+class RemovalLost(_Finding, frozen=True, tag="removal_lost"):
+    """A rival base has won against one that removed updates. `update` is the first of them that still counts."""
+
+    kind: BaseKind
+    update: str
+
+
+class SealerNotRemoved(_Finding, frozen=True, tag="sealer_not_removed"):
+    """The current base was signed without knowing that this sealer was banned or removed, and may contain its work."""
+
+    key: str
+
+
+class SealedAfterBan(_Finding, frozen=True, tag="sealed_after_ban"):
+    """A sealer that did not know of a ban yet has sealed updates of this key. `update` is the latest of them."""
+
+    key: str
+    update: str
+
+
+Finding = BasePending | RemovalLost | SealerNotRemoved | SealedAfterBan
+
+
+def audit(records: RecordSet) -> Iterator[Finding]:
+    """Yield all findings. This does not read the history."""
+    roster = records.roster
+    if roster.highest_base > records.manifest.body.base:
+        yield BasePending(roster.bases[roster.highest_base].kind)
+    else:
+        yield from _find_lost_removals(records)
+        yield from _find_remaining_sealers(records)
+    yield from _find_late_updates(records)
+
+
+def _find_lost_removals(records: RecordSet) -> Iterator[RemovalLost]:
+    roster = records.roster
+    lineage = set(roster.iter_lineage(records.manifest.body.base))
+    for ref, base in roster.bases.items():
+        if ref in lineage:
+            continue
+        counting = next(filter(records.is_visible, base.removed_sample), None)
+        if counting is not None:
+            yield RemovalLost(base.kind, counting.hex())
+
+
+def _find_remaining_sealers(records: RecordSet) -> Iterator[SealerNotRemoved]:
+    roster = records.roster
+    unwanted = roster.named_sealers - roster.sealers
+    removed = roster.bases[records.manifest.body.base].removed_sealers
+    for key in sorted(unwanted.difference(removed)):
+        yield SealerNotRemoved(key.hex())
+
+
+def _find_late_updates(records: RecordSet) -> Iterator[SealedAfterBan]:
+    roster = records.roster
+    bans = [body for body in roster.iter_bodies() if body.banned or body.closures]
+    for key, tally in records.manifest.tallies.workers.items():
+        update = tally.latest
+        is_welcome = key not in roster.banned if update.guest is not None else roster.is_member(key, update.proof)
+        if is_welcome or not tally.num_updates or roster.spares(tally.latest_id, update):
+            continue
+        if any(ban.excludes(update) and tally.latest_position >= ban.num_updates for ban in bans):
+            yield SealedAfterBan(key.hex(), tally.latest_id.hex())

@@ -1,0 +1,280 @@
+"""The roster: all of the admin's decisions, and who may publish and seal as a result.
+
+Decisions form a grow-only set, and each has an effect that no other can undo. An admin who signs from old state
+therefore cannot reverse a ban, reopen an invite or bring back a sealer. See docs/design/membership.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Literal, NamedTuple
+
+import msgspec
+from blake3 import blake3
+
+from spikemesh.swarm.crdt.history import History
+from spikemesh.swarm.crdt.manifest import BaseRef, Manifest, ManifestBody, hash_removals
+from spikemesh.swarm.crdt.records import Genesis, Proof, Record, Update
+
+DEFAULT_INVITE = "default"
+"""The name of the invite that every run starts with."""
+
+BaseKind = Literal["retraction", "rollback", "restore"]
+"""A base that only removes a sealer counts as a retraction. A restore returns to a restore point."""
+
+
+class Invite(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The name and public key of an invite. While it is open, it admits everyone who has its private key."""
+
+    name: str
+    key: bytes
+
+
+class Closure(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """Closes the invite with this public key. A user of it stays a member only if every closure has `kept` its key."""
+
+    invite: bytes
+    kept: tuple[bytes, ...] = ()
+
+
+class Base(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
+    """The starting point that the admin prescribes for all further manifests.
+
+    Attributes:
+        number: One more than that of any base that the signer knew.
+        parent: The base that the signer's manifest extended.
+        kind: What the base does.
+        rollback_id: The rollback id of every manifest on this base.
+        removals_hash: The hash of the removals of every such manifest.
+        history_hash: The hash of the records with which their histories start. The decision has their number.
+        removed_sealers: All sealers whose removal the signer knew of, ascending.
+        removed_sample: The ids of the first few updates that the base removes. They reveal whether it has been undone.
+    """
+
+    number: int
+    parent: BaseRef | None
+    kind: BaseKind = "retraction"
+    rollback_id: int = 0
+    removals_hash: bytes
+    history_hash: bytes
+    removed_sealers: tuple[bytes, ...] = ()
+    removed_sample: tuple[bytes, ...] = ()
+
+
+class DecisionBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """The effects of one command of the admin.
+
+    Attributes:
+        run_id: Hash of the run's genesis.
+        seq: The number of decisions that the signer knew. It only orders lists for display.
+        num_updates: The length of the signer's history, or of that of `base`.
+        invites: The invites that it opens.
+        closures: The invites that it closes.
+        banned: The keys that it bans.
+        sealers: The keys that it names as sealers.
+        spared: The ids of unsealed updates that go on counting, although this decision excludes their signers. The
+            admin has seen them, and may need one of them as the target of a rollback.
+        base: The new base, if the decision removes updates or a sealer.
+    """
+
+    run_id: bytes
+    seq: int
+    num_updates: int
+    invites: tuple[Invite, ...] = ()
+    closures: tuple[Closure, ...] = ()
+    banned: tuple[bytes, ...] = ()
+    sealers: tuple[bytes, ...] = ()
+    spared: tuple[bytes, ...] = ()
+    base: Base | None = None
+
+    def excludes(self, update: Update) -> bool:
+        """Return whether this decision bans the worker of an update, closes its invite, or removes its validator."""
+        if update.worker in self.banned or update.signer in self.banned:
+            return True
+        if update.guest is not None:
+            return self.base is not None and update.signer in self.base.removed_sealers
+        invite = None if update.proof is None else update.proof.invite
+        return any(closure.invite == invite and update.signer not in closure.kept for closure in self.closures)
+
+
+class Decision(NamedTuple):
+    """A decision whose signature has been verified. `id` is the hash of the encoded body, without the signature."""
+
+    id: bytes
+    body: DecisionBody
+    wire: bytes
+
+    @classmethod
+    def draft(cls, body: DecisionBody) -> Decision:
+        """Return a decision that is not signed yet, but already has its final id."""
+        return cls(blake3(msgspec.msgpack.encode(body)).digest(), body, b"")
+
+    @property
+    def base_ref(self) -> BaseRef:
+        """The name of this decision's base, which it must have."""
+        base = self.body.base
+        assert base is not None
+        return BaseRef(len(base.removed_sealers), base.number, self.id)
+
+
+@dataclass(frozen=True, eq=False)
+class Roster:
+    """An immutable set of decisions, by id. `admin` is the public key that has signed them."""
+
+    admin: bytes
+    decisions: Mapping[bytes, Decision]
+
+    @classmethod
+    def initial(cls, genesis: Genesis, run_id: bytes) -> Roster:
+        """Return the roster that the genesis implies. The id of its one decision is the run's."""
+        base = Base(number=0, parent=None, removals_hash=hash_removals(()), history_hash=History().hash_prefix(0))
+        body = DecisionBody(
+            run_id=run_id,
+            seq=0,
+            num_updates=0,
+            invites=(Invite(DEFAULT_INVITE, genesis.default_invite),),
+            sealers=(genesis.founder,),
+            base=base,
+        )
+        return cls(genesis.admin, {run_id: Decision(run_id, body, b"")})
+
+    def insert(self, decisions: Iterable[Decision]) -> Roster:
+        """Return a roster that also has `decisions`, or this roster itself if it has them all."""
+        new = {decision.id: decision for decision in decisions if decision.id not in self.decisions}
+        return Roster(self.admin, {**self.decisions, **new}) if new else self
+
+    @cached_property
+    def digest(self) -> bytes:
+        return blake3(b"".join(sorted(self.decisions))).digest()
+
+    @cached_property
+    def signed(self) -> tuple[Decision, ...]:
+        """The decisions that the genesis does not imply, oldest first."""
+        return tuple(decision for decision in self._ordered if decision.wire)
+
+    @cached_property
+    def _ordered(self) -> list[Decision]:
+        return sorted(self.decisions.values(), key=lambda decision: (decision.body.seq, decision.id))
+
+    def iter_bodies(self) -> Iterator[DecisionBody]:
+        """Yield the content of each decision, oldest first."""
+        return (decision.body for decision in self._ordered)
+
+    # --- Members
+
+    def is_member(self, key: bytes, proof: Proof | None) -> bool:
+        """Return whether `key` may publish updates. The caller must have verified the signature in `proof`."""
+        if key in self.banned:
+            return False
+        return key in self.admitted or (proof is not None and self.is_open(proof.invite))
+
+    def is_open(self, invite_key: bytes) -> bool:
+        return invite_key in self.invites and invite_key not in self.closed
+
+    def admits(self, record: Record) -> bool:
+        """Return whether the signer of an unsealed update, and its guest if it has one, may contribute."""
+        body = record.body
+        if body.guest is None:
+            is_admitted = self.is_member(body.signer, body.proof)
+        else:
+            is_admitted = body.signer in self.sealers and body.guest.key not in self.banned
+        return is_admitted or self.spares(record.id, body)
+
+    def spares(self, record_id: bytes, update: Update) -> bool:
+        """Return whether all decisions that exclude an update spare it. One from old state must not let it back in."""
+        if record_id not in self._spared_by_any:
+            return False
+        return all(record_id in body.spared for body in self.iter_bodies() if body.excludes(update))
+
+    @cached_property
+    def invites(self) -> Mapping[bytes, Invite]:
+        """The open and the closed invites by public key, oldest first."""
+        return {invite.key: invite for body in self.iter_bodies() for invite in body.invites}
+
+    @cached_property
+    def closed(self) -> Mapping[bytes, frozenset[bytes]]:
+        """The keys that each closed invite has kept, by the invite's public key."""
+        closed: dict[bytes, frozenset[bytes]] = {}
+        for body in self.iter_bodies():
+            for closure in body.closures:
+                kept = frozenset(closure.kept)
+                closed[closure.invite] = kept & closed.get(closure.invite, kept)
+        return closed
+
+    @cached_property
+    def banned(self) -> frozenset[bytes]:
+        return frozenset(key for body in self.iter_bodies() for key in body.banned)
+
+    @cached_property
+    def admitted(self) -> frozenset[bytes]:
+        """The members that need no open invite: the sealers, and those that a closed invite has kept."""
+        return self.sealers.union(*self.closed.values()) - self.banned
+
+    @cached_property
+    def _spared_by_any(self) -> frozenset[bytes]:
+        return frozenset(record_id for body in self.iter_bodies() for record_id in body.spared)
+
+    # --- Sealers and bases
+
+    @cached_property
+    def named_sealers(self) -> frozenset[bytes]:
+        """All keys that were ever named as sealers."""
+        return frozenset(key for body in self.iter_bodies() for key in body.sealers)
+
+    @cached_property
+    def removed_sealers(self) -> Mapping[bytes, BaseRef]:
+        """The lowest base that removes a sealer, by the sealer's key."""
+        highest_first = sorted(self.bases, reverse=True)
+        return {key: ref for ref in highest_first for key in self.bases[ref].removed_sealers}
+
+    @cached_property
+    def sealers(self) -> frozenset[bytes]:
+        """The keys whose nodes seal and validate guests."""
+        return self.named_sealers - self.removed_sealers.keys() - self.banned
+
+    @cached_property
+    def bases(self) -> Mapping[BaseRef, Base]:
+        """All bases, oldest first."""
+        return {decision.base_ref: decision.body.base for decision in self._ordered if decision.body.base is not None}
+
+    @cached_property
+    def highest_base(self) -> BaseRef:
+        return max(self.bases)
+
+    def iter_lineage(self, ref: BaseRef | None) -> Iterator[BaseRef]:
+        """Yield a base, and then its ancestors."""
+        while ref is not None and ref in self.bases:
+            yield ref
+            ref = self.bases[ref].parent
+
+    def is_void(self, body: ManifestBody) -> bool:
+        """Return whether the removal of its signer voids a manifest.
+
+        Manifests on lower bases stay valid, and are merely outranked by the base that removes the sealer. Voiding them
+        too would leave a newcomer nothing to adopt if the first manifest on that base never arrived.
+        """
+        removal = self.removed_sealers.get(body.signer)
+        return removal is not None and body.base >= removal
+
+    def find_flaw(self, body: ManifestBody) -> str | None:
+        """Return why a manifest is invalid, or None. `starts_with_base` checks its history."""
+        if body.signer != self.admin and body.signer not in self.named_sealers:
+            return f"its signer {body.signer.hex()[:10]} is not a sealer"
+        if self.is_void(body):
+            return f"its signer {body.signer.hex()[:10]} has been removed as a sealer"
+        base = self.bases.get(body.base)
+        if base is None:
+            return "the admin has not signed its base"
+        if body.rollback_id != base.rollback_id or hash_removals(body.removals) != base.removals_hash:
+            return "it removes other updates than its base does"
+        return None
+
+    def starts_with_base(self, manifest: Manifest) -> bool:
+        """Return whether the history of a manifest without flaws extends that of its base."""
+        ref = manifest.body.base
+        length = self.decisions[ref.id].body.num_updates
+        if len(manifest.history) < length:
+            return False
+        return manifest.history.hash_prefix(length) == self.bases[ref].history_hash

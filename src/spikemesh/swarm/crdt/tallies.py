@@ -1,0 +1,176 @@
+"""Running totals of a history, which spare a node from reading it at startup, in each round and for each seal.
+
+Each new manifest changes them by its difference from the last one. They never decide which updates count.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from spikemesh.swarm.crdt.history import PAGE_RECORDS, History
+from spikemesh.swarm.crdt.records import Record, Update
+
+RemovalReason = Literal["retracted", "rolled back"]
+
+MAX_LISTED_RETRACTIONS = 16
+
+
+class Entry(NamedTuple):
+    """A record in a history, and why it was removed from the model. `removal` is None for a sealed update."""
+
+    position: int
+    record: Record
+    removal: RemovalReason | None
+
+
+class Tally(msgspec.Struct, kw_only=True, array_like=True):
+    """The totals of the updates that one key has trained. Only this module changes them.
+
+    Attributes:
+        latest: The sealed update with the highest sequence number, or a removed one if none is sealed.
+        latest_id: Its record id.
+        latest_position: Its position in the history.
+        num_updates: The number of sealed updates.
+        num_removed: The number of removed updates.
+        num_tokens: The number of tokens of the sealed updates.
+        guest_loss_change: The sum of the loss changes that sealers have measured for the sealed updates, in nats.
+        max_seq: The highest sequence number, even of an update that no longer counts.
+        invites: The public keys of the invites that the key has used.
+        retracted: The ids of its last few retracted updates.
+    """
+
+    latest: Update
+    latest_id: bytes
+    latest_position: int
+    num_updates: int = 0
+    num_removed: int = 0
+    num_tokens: int = 0
+    guest_loss_change: float = 0.0
+    max_seq: int = 0
+    invites: frozenset[bytes] = frozenset()
+    retracted: tuple[bytes, ...] = ()
+
+
+class Tallies(msgspec.Struct, frozen=True):
+    """The totals of a history.
+
+    Attributes:
+        workers: The tally of each key that has trained an update.
+        slots: The number of sealed updates in each guest slot.
+        page_delta_bytes: The total size of the distinct deltas on each page.
+    """
+
+    workers: dict[bytes, Tally] = {}
+    slots: dict[int, int] = {}
+    page_delta_bytes: tuple[int, ...] = ()
+
+    def with_page_sizes(self, history: History, num_unchanged: int) -> Tallies:
+        """Return tallies with the `page_delta_bytes` of `history`, whose first `num_unchanged` records are the same."""
+        sizes = list(self.page_delta_bytes[: num_unchanged // PAGE_RECORDS])
+        while len(sizes) * PAGE_RECORDS < len(history):
+            page = history.get_page(len(sizes))
+            sizes.append(count_delta_bytes(page))
+        return Tallies(self.workers, self.slots, tuple(sizes))
+
+
+def count_delta_bytes(records: Iterable[Record]) -> int:
+    """Return the disk space that the deltas of `records` need. A repeated delta is stored once."""
+    sizes = {record.body.delta_hash: record.body.delta_bytes for record in records}
+    return sum(sizes.values())
+
+
+def update_tallies(
+    old: Tallies, left: Iterable[Entry], entered: Iterable[Entry], newest_first: Iterator[Entry]
+) -> Tallies:
+    """Return the tallies after a change of the history.
+
+    Args:
+        old: The tallies before the change.
+        left: The entries that only the old history has.
+        entered: The entries that only the new history has.
+        newest_first: The new history. It is read only as far as is needed to replace a latest update that has left.
+    """
+    editor = _Editor(old)
+    for entry in left:
+        editor.subtract(entry)
+    for entry in entered:
+        editor.add(entry)
+    return editor.finish(newest_first)
+
+
+class _Editor:
+    """Changes a copy of some tallies."""
+
+    def __init__(self, old: Tallies) -> None:
+        self._old = old
+        self._changed: dict[bytes, Tally] = {}
+        self._slots = Counter(old.slots)
+        self._without_latest: set[bytes] = set()
+
+    def add(self, entry: Entry) -> None:
+        body = entry.record.body
+        tally = self._edit(entry)
+        tally.max_seq = max(tally.max_seq, body.seq)
+        if body.proof is not None and body.proof.invite not in tally.invites:
+            tally.invites |= {body.proof.invite}
+        if entry.removal == "retracted":
+            tally.retracted = (*tally.retracted, entry.record.id)[-MAX_LISTED_RETRACTIONS:]
+        if entry.removal is None and (tally.num_updates == 0 or get_order(body) >= get_order(tally.latest)):
+            self._set_latest(tally, entry)
+        self._count(tally, entry, 1)
+
+    def subtract(self, entry: Entry) -> None:
+        record_id = entry.record.id
+        tally = self._edit(entry)
+        tally.retracted = tuple(other for other in tally.retracted if other != record_id)
+        if record_id == tally.latest_id:
+            self._without_latest.add(entry.record.body.worker)
+        self._count(tally, entry, -1)
+
+    def finish(self, newest_first: Iterator[Entry]) -> Tallies:
+        self._without_latest = {key for key in self._without_latest if self._changed[key].num_updates}
+        while self._without_latest:
+            entry = next(newest_first)
+            worker = entry.record.body.worker
+            if entry.removal is None and worker in self._without_latest:
+                self._set_latest(self._changed[worker], entry)
+        workers = self._old.workers | self._changed
+        for key, tally in self._changed.items():
+            if tally.num_updates == 0 and tally.num_removed == 0:
+                del workers[key]
+        return Tallies(workers, dict(+self._slots), self._old.page_delta_bytes)
+
+    def _edit(self, entry: Entry) -> Tally:
+        record = entry.record
+        worker = record.body.worker
+        if worker not in self._changed:
+            first = Tally(latest=record.body, latest_id=record.id, latest_position=entry.position)
+            self._changed[worker] = copy.copy(self._old.workers.get(worker, first))
+        return self._changed[worker]
+
+    def _set_latest(self, tally: Tally, entry: Entry) -> None:
+        tally.latest = entry.record.body
+        tally.latest_id = entry.record.id
+        tally.latest_position = entry.position
+        self._without_latest.discard(entry.record.body.worker)
+
+    def _count(self, tally: Tally, entry: Entry, sign: int) -> None:
+        if entry.removal is not None:
+            tally.num_removed += sign
+            return
+        body = entry.record.body
+        tally.num_updates += sign
+        tally.num_tokens += sign * body.num_tokens
+        if body.guest is not None:
+            tally.guest_loss_change += sign * (body.loss_change or 0.0)
+            self._slots[body.guest.slot] += sign
+
+
+def get_order(update: Update) -> tuple[int, int]:
+    """Return the key by which the latest of one worker's updates is the greatest."""
+    return update.seq, update.round
