@@ -17,7 +17,7 @@ from spikemesh.lm.presets import Preset
 from spikemesh.lm.size import SizeEstimate, estimate_footprint, estimate_size
 from spikemesh.run.capacity import MAX_HOST_BYTES, VALUE_BYTES, Footprint
 from spikemesh.swarm.codec import max_delta_bytes
-from spikemesh.swarm.node.admin import SEAL_DELTAS, SEAL_RECORDS
+from spikemesh.swarm.node.sealer import SEAL_DELTAS, SEAL_RECORDS
 
 GPU_FLOPS = 6.5e12
 """The assumed speed of a worker: a tenth of the fp16 peak of a T4. No GPU has been measured."""

@@ -36,7 +36,7 @@ from spikemesh.run.monitor.recorder import Recorder
 from spikemesh.run.session import NodeSession, connect_to_run, open_node
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.crdt.moderation import TakeOver
+from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.node import Identity, Listener, Node, Worker, to_peer_address
 from spikemesh.swarm.node.events import ImportantFailure
 from spikemesh.utils.files.hub import check_dataset_exists
@@ -210,7 +210,7 @@ async def run_node(
                 return
         old_key_path, _ = renew_identity(plan.folder)
         session.node.events.emit(IdentityRenewed(old_key_file="" if old_key_path is None else old_key_path.name))
-        lifetime = _Lifetime(was_admin=session.node.role == "admin")
+        lifetime = _Lifetime(was_sealer=session.node.role == "sealer")
         contact = None
 
 
@@ -228,7 +228,7 @@ async def _upload_last_updates(node: Node) -> None:
 class _Lifetime:
     """What carries over when the node restarts with a new key, because its folder was copied."""
 
-    was_admin: bool = False
+    was_sealer: bool = False
     needs_new_key: bool = False
 
 
@@ -263,8 +263,8 @@ async def _run_tasks(
                 node.events.emit(NoPeersReachable())
             group.create_task(serve_commands(node, session.folder))
             await session.wait_for_repair()
-            if lifetime.was_admin and node.admin is not None:
-                await node.admin.apply(TakeOver(node.id))
+            if lifetime.was_sealer and node.admin is not None:
+                await node.admin.apply(AddSealer(node.id))
             session.write_status(None)
             worker = None
             if training is not None and node.role == "follower":

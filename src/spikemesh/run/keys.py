@@ -166,9 +166,9 @@ def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
 
 
 def _list_saved_members(folder: RunFolder) -> list[PeerAddress]:
-    manifest = read_records(folder.path).manifest
+    roster = read_records(folder.path).roster
     proofs = folder.read_peer_proofs()
-    return [peer for peer in folder.read_peers() if manifest.is_member(peer.id, proofs.get(peer.id))]
+    return [peer for peer in folder.read_peers() if roster.is_member(peer.id, proofs.get(peer.id))]
 
 
 def _read_own_addresses(folder: RunFolder) -> Sequence[Contact]:
@@ -179,7 +179,8 @@ def _read_own_addresses(folder: RunFolder) -> Sequence[Contact]:
 
 
 def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
-    invites = read_records(folder.path).manifest.invites
+    roster = read_records(folder.path).roster
+    invites = roster.invites
     own = folder.read_invite()
     if isinstance(name, str):
         if (invite := next((item for item in invites.values() if item.name == name), None)) is None:
@@ -190,7 +191,7 @@ def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
         key = own if is_own else require_admin_key(folder.read_genesis()).derive_invite(name)
     else:
         key = get_shared_invite(folder)
-    if key is not None and key.id in invites and not invites[key.id].is_open:
+    if key is not None and key.id in invites and key.id in roster.closed:
         raise ModerationError(
             f"the invite {invites[key.id].name!r} has been closed, so its ticket would admit nobody.",
             Remedy("have the admin create another", Task.INVITE),

@@ -1,6 +1,6 @@
 """Compute a run's current merged weights from a node's folder, whether or not the node is running.
 
-A node stores the sum of the updates that the admin has sealed. The deltas of the tail are added here.
+A node stores the sum of the updates that have been sealed. The deltas of the tail are added here.
 
 Reading never changes the folder. It needs neither torch nor the packages of the `node` extra.
 """
@@ -26,13 +26,13 @@ from spikemesh.swarm.codec import (
     PackedDelta,
     TensorFileLayout,
     compute_run_id,
-    decode_stored_manifest,
-    decode_stored_record,
     read_delta,
 )
-from spikemesh.swarm.crdt import Accumulator, Genesis, Manifest, RecordSet
+from spikemesh.swarm.codec.pages import LazyPageIndex
+from spikemesh.swarm.crdt import Accumulator, Genesis, Record, RecordSet
 from spikemesh.swarm.node.chunks import ChunkPool
-from spikemesh.swarm.node.storage import MANIFEST_KEY, RUN_KEY
+from spikemesh.swarm.node.saved import SavedLedger
+from spikemesh.swarm.node.storage import RUN_KEY
 from spikemesh.swarm.store import get_blob_path, open_store_view
 from spikemesh.swarm.store.blobs import read_verified
 from spikemesh.utils.coordinates import (
@@ -66,7 +66,9 @@ class MergedWeights(NamedTuple):
 
 
 def read_records(folder: Path) -> RecordSet:
-    """Return the manifest and the updates that the node in `folder` had at some moment during this call.
+    """Return the record set that the node in `folder` had at some moment during this call.
+
+    The full pages of its history are read from the folder when they are needed.
 
     Raises:
         TicketError: If `folder` does not hold a run.
@@ -99,7 +101,7 @@ def _read_restore_point(path: Path, genesis: Genesis) -> MergedWeights:
     try:
         records = read_point_records(path, genesis)
     except (ModerationError, StoreCorrupt):
-        records = RecordSet(Manifest.initial(genesis, compute_run_id(genesis)))
+        records = RecordSet.initial(genesis, compute_run_id(genesis))
     with open_point(path) as archive:
         num_updates = read_summary(archive).num_updates
     return MergedWeights(genesis, theta, total.digest, records, num_updates)
@@ -116,23 +118,24 @@ def _read_consistently(folder: Path, genesis: Genesis, read: Callable[[RecordSet
             with open_store_view(folder) as view:
                 if has_started and view.get_value(RUN_KEY) is None:
                     raise corruption_error(view.path, "it is empty")
-                manifest_wire = view.get_value(MANIFEST_KEY) or b""
-                wires = view.records()
+                saved = SavedLedger.read(view)
         except StoreBusy:
             continue
+        tail: dict[bytes, Record] = {}
         try:
             with explain_foreign_records(folder):
-                tail = [decode_stored_record(wire, run_id=run_id) for wire in wires]
-                manifest = decode_stored_manifest(manifest_wire, genesis, run_id, partial(_read_blob, folder))
-            return read(RecordSet(manifest).insert(record for record in tail if record.body.delta_hash not in damaged))
+                manifest = saved.decode_manifest(genesis, run_id, LazyPageIndex(run_id, partial(_read_blob, folder)))
+                records = saved.decode_records(genesis, run_id, manifest)
+            tail = {record.id: record for record in records.tail.values() if record.body.delta_hash not in damaged}
+            return read(RecordSet(records.roster, manifest, tail))
         except _UnusableBlob as error:
             # A node deletes a blob only after a new manifest, so a second failure under the same one means damage.
-            if (manifest_wire, error.digest) in failed_at:
-                if all(record.body.delta_hash != error.digest for record in tail):
+            if (saved.manifest, error.digest) in failed_at:
+                if all(record.body.delta_hash != error.digest for record in tail.values()):
                     raise StoreCorrupt(f"{error}.", Remedy("repair it", Task.START, path=folder)) from None
                 logging.getLogger(__name__).warning("leaving out an update, because %s", error)
                 damaged.add(error.digest)
-            failed_at.add((manifest_wire, error.digest))
+            failed_at.add((saved.manifest, error.digest))
     raise StoreBusy(f"{folder} kept changing while it was being read. Try again, or stop its node first.")
 
 
@@ -163,7 +166,7 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
 def _compute_weights(folder: Path, genesis: Genesis, records: RecordSet) -> MergedWeights:
     size = genesis.num_coordinates
     chunks = records.manifest.body.chunks
-    tail = ((read_stored_delta(folder, r.body.delta_hash, size), r.body.weight) for r in records.tail.values())
+    tail = ((read_stored_delta(folder, r.body.delta_hash, size), r.body.weight) for r in records.unsealed.values())
     total = ChunkPool(None).open_sealed(size, chunks, partial(_read_blob, folder)).accumulate(tail)
     theta = _materialize(folder, genesis, total)
     return MergedWeights(genesis, theta, total.digest, records, records.num_visible)

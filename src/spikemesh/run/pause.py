@@ -113,10 +113,10 @@ def describe_pause(reason: PauseReason, now_s: float) -> str:
         case pauses.NotMember():
             return ROLE_PHRASES[reason.role]
         case pauses.BudgetFull():
-            return "because this node's disk budget is full of updates that the admin's node has not sealed yet"
+            return "because this node's disk budget is full of updates that no sealer has sealed yet"
         case pauses.AwaitingVerdict():
-            phrase = "until the admin's node validates the last update"
-            detail = reason.answer if reason.is_admin_reachable else "it is unreachable"
+            phrase = "until a sealer validates the last update"
+            detail = reason.answer if reason.is_sealer_reachable else "none is reachable"
             return f"{phrase} ({detail})" if detail else phrase
         case _:
             assert_never(reason)

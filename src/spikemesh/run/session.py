@@ -28,7 +28,6 @@ from spikemesh.run.config.parsing import parse_duration
 from spikemesh.run.damage import restore_files, save_spares
 from spikemesh.run.folder import FolderCleanup, RunFolder, explain_foreign_records
 from spikemesh.run.keys import (
-    get_admin_key_path,
     load_admin_key,
     load_identity,
     write_ticket,
@@ -36,7 +35,6 @@ from spikemesh.run.keys import (
 from spikemesh.run.model_functions import Evaluator, ModelFunctions
 from spikemesh.run.monitor.alerts import AlertMonitor
 from spikemesh.run.monitor.events import (
-    AdminKeyMissing,
     EventLog,
     LimitsActive,
     NodeReturned,
@@ -247,8 +245,8 @@ async def open_node(
             theta0 = initial_weights["theta0"]
             ledger = await asyncio.to_thread(load_ledger, store, genesis, theta0, config)
             admin_key = load_admin_key(genesis)
-            if admin_key is not None and genesis.guest_slots and not genesis.is_attached:
-                is_needed = ledger.manifest.body.admin_node == identity.id
+            if genesis.guest_slots and not genesis.is_attached:
+                is_needed = identity.id in ledger.roster.sealers
                 evaluator = await asyncio.to_thread(_make_evaluator, model, genesis, config, theta0, check=is_needed)
             validation = None
             if evaluator is not None and genesis.guest_slots:
@@ -286,8 +284,6 @@ async def open_node(
             )
             write_ticket(folder, transport.address)
             events.emit(NodeStarted(run=ledger.run_id.hex(), node=node.id.hex(), relay=str(relays) or None))
-            if admin_key is None and ledger.manifest.body.admin_node == node.id:
-                events.emit(AdminKeyMissing(path=str(get_admin_key_path(genesis.admin))))
             if limits := LimitsActive.describe_limits(config):
                 events.emit(LimitsActive(limits=limits, folder=str(folder.path)))
             yield session

@@ -204,7 +204,7 @@ class AttachedNode:
             has_run_started = node.ledger.records.num_visible > 0  # The others may have come and gone.
             return 1 + num_others < self._settings.workers and not has_run_started
 
-        if is_incomplete() and self._session.node.role == "admin":
+        if is_incomplete() and self._session.node.admin is not None:
             # The script is blocked here, so the user needs a command for another terminal.
             command = format_task(Task.TICKET, Interface.COMMAND_LINE, self.folder.path)
             logger.warning(

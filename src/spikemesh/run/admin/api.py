@@ -123,12 +123,8 @@ class Moderation:
 
         return commands.rollback(self._folder, self._model, update, lambda _: not dry_run)
 
-    def sync(self, *, take_over: bool = False) -> Outcome:
-        """Exchange updates with the peers and buckets once. On the admin's node, also validate guests and seal.
-
-        Args:
-            take_over: Make this node the admin's node, for example after moving to another machine.
-        """
+    def sync(self) -> Outcome:
+        """Exchange updates with the peers and buckets once. On a sealer, also validate guests and seal."""
         from spikemesh.run.admin import commands
 
-        return commands.sync(self._folder, self._model, take_over=take_over)
+        return commands.sync(self._folder, self._model)

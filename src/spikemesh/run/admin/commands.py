@@ -1,6 +1,6 @@
 """The admin's commands: invite, ban, retract, roll back and sync. The methods of `Run` document them.
 
-A command syncs, signs one manifest, and reports whether another node or a bucket has it. It runs inside the node if
+A command syncs, signs one decision, and reports whether another node or a bucket has it. It runs inside the node if
 that is running, and otherwise starts the node for a moment, without training. That node validates guests
 with the evaluator of `model`, which also measures the loss in a preview.
 """
@@ -16,7 +16,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from spikemesh.errors import BlobMissing, ModerationError, check_is_list, first_expected_error, require_extras
-from spikemesh.run.admin.execution import Command, Outcome, Reply, Restore, execute, send_command
+from spikemesh.run.admin.execution import Command, Outcome, Reply, execute, send_command
 from spikemesh.run.admin.history import check_update_prefix, find_key, find_update, measure_removal, measure_restore
 from spikemesh.run.config.parsing import check_invite_name
 from spikemesh.run.folder import RunFolder
@@ -29,23 +29,20 @@ from spikemesh.run.restore.points import FOLDER_NAME, is_restore_point
 from spikemesh.run.session import connect_to_run, open_node
 from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.crdt.moderation import (
+    Action,
     AddInvite,
     BanInvite,
     BanKey,
-    Decision,
     Retract,
     Rollback,
-    Seal,
-    TakeOver,
     decide,
     decide_restore,
 )
-from spikemesh.swarm.node import Event, Identity
+from spikemesh.swarm.node import Event
 from spikemesh.swarm.node.admin import make_beyond_archive_error
 from spikemesh.swarm.node.events import (
     BucketObjectDamaged,
     BucketWasEmpty,
-    DecisionsLost,
     FileDamaged,
     ImportantFailure,
 )
@@ -58,7 +55,7 @@ Confirm = Callable[[Outcome], bool]
 def invite(folder: RunFolder, model: ModelFunctions, name: str) -> Outcome:
     """Create an invite, and return an outcome that includes its ticket."""
     key = require_admin_key(folder.read_genesis()).derive_invite(check_invite_name(name))
-    reply = _send(folder, model, AddInvite(name, key.id))
+    reply = _send(folder, model, Command(action=AddInvite(name, key.id)))
     return replace(reply.outcome, ticket=make_ticket(folder, reply.peers, key))
 
 
@@ -106,22 +103,19 @@ def _restore(folder: RunFolder, model: ModelFunctions, path: Path, confirm: Conf
         )
     earlier = read_point_records(own_path, genesis)
     if not folder.is_running:
-        _send(folder, model, None)  # The preview must cover what happened while the node was stopped.
+        _send(folder, model, Command())  # The preview must cover what happened while the node was stopped.
     records = read_records(folder.path)
-    outcome = Outcome.compare(records, decide_restore(records, earlier))
+    outcome = Outcome.compare(records, decide_restore(records, earlier).records)
     loss_before, loss_after = measure_restore(folder, model, own_path)
     details = {"restore_point": path.name, "loss_before_nats": loss_before, "loss_after_nats": loss_after}
     if confirm(replace(outcome, **details)):
-        outcome = _send(folder, model, Restore(path.name)).outcome
+        outcome = _send(folder, model, Command(restore_point=path.name)).outcome
     return replace(outcome, **details)
 
 
-def sync(folder: RunFolder, model: ModelFunctions, *, take_over: bool = False) -> Outcome:
-    """Sync once. On the admin's node, also validate guests' updates and seal."""
-    if not take_over:
-        return _send(folder, model, Seal()).outcome
-    require_admin_key(folder.read_genesis())
-    return _send(folder, model, TakeOver(Identity.load_or_create(folder.path).id)).outcome
+def sync(folder: RunFolder, model: ModelFunctions) -> Outcome:
+    """Sync once. On a sealer, also validate guests' updates and seal."""
+    return _send(folder, model, Command(should_seal=True)).outcome
 
 
 def _check_ids(values: object) -> None:
@@ -134,26 +128,28 @@ def _check_ids(values: object) -> None:
 
 
 def _moderate(
-    folder: RunFolder, model: ModelFunctions, make_decision: Callable[[RecordSet], Decision], confirm: Confirm
+    folder: RunFolder, model: ModelFunctions, make_action: Callable[[RecordSet], Action], confirm: Confirm
 ) -> Outcome:
     require_admin_key(folder.read_genesis())
     if not folder.is_running:
-        _send(folder, model, None)  # The preview must cover what happened while the node was stopped.
-    decision = make_decision(records := read_records(folder.path))
-    preview = _preview(folder, model, records, decision)
+        _send(folder, model, Command())  # The preview must cover what happened while the node was stopped.
+    records = read_records(folder.path)
+    action = make_action(records)
+    preview = _preview(folder, model, records, action)
     if not confirm(preview):
         return preview
-    outcome = _send(folder, model, decision).outcome
+    outcome = _send(folder, model, Command(action=action)).outcome
     return replace(outcome, loss_before_nats=preview.loss_before_nats, loss_after_nats=preview.loss_after_nats)
 
 
-def _preview(folder: RunFolder, model: ModelFunctions, records: RecordSet, decision: Decision) -> Outcome:
-    preview = Outcome.compare(records, decide(records, decision))
+def _preview(folder: RunFolder, model: ModelFunctions, records: RecordSet, action: Action) -> Outcome:
+    preview = Outcome.compare(records, decide(records, action).records)
     if not preview.removed_updates:
         return preview
     merged = read_merged_weights(folder.path)  # A running node may have more updates by now, so decide again.
-    preview = Outcome.compare(merged.records, decide(merged.records, decision))
-    bodies = [merged.records.visible[bytes.fromhex(record_id)] for record_id in preview.removed_updates]
+    after = decide(merged.records, action).records
+    preview = Outcome.compare(merged.records, after)
+    bodies = [record.body for record in merged.records.iter_gained(after)]
     if not all(get_blob_path(folder.path / "blobs", body.delta_hash).exists() for body in bodies):
         raise make_beyond_archive_error()
     try:
@@ -163,11 +159,11 @@ def _preview(folder: RunFolder, model: ModelFunctions, records: RecordSet, decis
     return replace(preview, loss_before_nats=loss_before, loss_after_nats=loss_after)
 
 
-def _send(folder: RunFolder, model: ModelFunctions, decision: Decision | Restore | None) -> Reply:
+def _send(folder: RunFolder, model: ModelFunctions, command: Command) -> Reply:
     require_extras("node")
-    if (reply := send_command(folder, Command(decision))) is not None:
+    if (reply := send_command(folder, command)) is not None:
         return reply
-    work = _start_and_execute(folder, model, Command(decision))
+    work = _start_and_execute(folder, model, command)
     try:
         try:
             asyncio.get_running_loop()
@@ -198,5 +194,5 @@ async def _start_and_execute(folder: RunFolder, model: ModelFunctions, command: 
 
 def _warn(event: Event) -> None:
     about_buckets = BucketObjectDamaged | BucketWasEmpty
-    if isinstance(event, about_buckets | DecisionsLost | FileDamaged | ImportantFailure | UsingPublicRelays):
+    if isinstance(event, about_buckets | FileDamaged | ImportantFailure | UsingPublicRelays):
         logging.getLogger(__name__).warning("%s", event)

@@ -12,6 +12,7 @@ import contextlib
 import os
 import secrets
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple, cast
 
@@ -24,10 +25,11 @@ from spikemesh.run.restore.file import open_sum, read_point_records
 from spikemesh.run.restore.points import FOLDER_NAME
 from spikemesh.swarm.codec import PeerInfo
 from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS
-from spikemesh.swarm.crdt import Manifest, RecordSet, Replica
-from spikemesh.swarm.crdt.moderation import Decision, Seal, TakeOver, find_invite_users
+from spikemesh.swarm.crdt import RecordSet, Replica
+from spikemesh.swarm.crdt.moderation import Action
 from spikemesh.swarm.node import Node, to_peer_info
-from spikemesh.swarm.node.admin import Admin, Change, refuse_if_damaged
+from spikemesh.swarm.node.admin import Admin, Change
+from spikemesh.swarm.node.sealer import refuse_if_damaged
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
 from spikemesh.utils.files.os_errors import os_errors
@@ -50,9 +52,10 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     """What a command did or, in a preview, would do. The commands print the same fields with `--json`.
 
     Attributes:
-        is_signed: Whether a manifest was signed. It is False for a preview.
-        is_delivered: Whether another member's node or a bucket has this node's newest manifest.
-        revision: The revision of that manifest.
+        is_signed: Whether a decision or a manifest was signed. It is False for a preview.
+        is_delivered: Whether another member's node or a bucket has this node's decisions and manifest.
+        num_decisions: The number of decisions that the admin has signed, as far as this node knows.
+        base_number: The number of the base that the run continues from.
         num_reached: The number of reachable peers and buckets.
         num_updates: The number of updates in the model afterward.
         removed_updates: The ids of the updates that the command removed from the model.
@@ -61,7 +64,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         restore_point: The file name of the restore point that the command returned to, if any.
         closed_invites: The names of the invites that it closed.
         excluded_keys: The keys that it banned, or that lost their membership with their invite.
-        admitted_keys: The keys that it admitted by name, so that they stay members although their invite was closed.
+        admitted_keys: The keys that stay members although it closed their invite.
+        sealers: The keys of all sealers afterward.
+        removed_sealers: The sealers that it removed.
         loss_before_nats: The held-out loss with the removed updates. None if none are removed, or without an evaluator.
         loss_after_nats: The held-out loss without them.
         ticket: The ticket of a new invite. It is a secret.
@@ -69,7 +74,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
 
     is_signed: bool = False
     is_delivered: bool = False
-    revision: int
+    num_decisions: int
+    base_number: int
     num_reached: int = 0
     num_updates: int
     removed_updates: tuple[str, ...] = ()
@@ -79,40 +85,56 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     closed_invites: tuple[str, ...] = ()
     excluded_keys: tuple[str, ...] = ()
     admitted_keys: tuple[str, ...] = ()
+    sealers: tuple[str, ...] = ()
+    removed_sealers: tuple[str, ...] = ()
     loss_before_nats: float | None = None
     loss_after_nats: float | None = None
     ticket: str | None = None
 
     @classmethod
-    def compare(cls, before: RecordSet, after: Manifest) -> Outcome:
-        """Describe the step from the record set `before` to the manifest that a decision produced."""
-        old = before.manifest
-        users = find_invite_users(before)
-        removed = [record for record in before if record.id in before.visible and record.id not in after.sealed]
-        closed = [invite for invite in old.body.invites if invite.is_open and not after.invites[invite.key].is_open]
-        left_out = {*old.admitted, *(key for invite in closed for key in users.get(invite.key, ()))} - after.admitted
+    def compare(cls, before: RecordSet, after: RecordSet) -> Outcome:
+        """Describe the step from one record set to another."""
+        old = before.roster
+        new = after.roster
+        removed = list(before.iter_gained(after))
+        closed = [key for key in old.invites if old.is_open(key) and not new.is_open(key)]
+        users = {key for invite in closed for key in before.find_invite_users(invite)}
+        left_out = {key for key in users | old.admitted if before.is_member(key) and not after.is_member(key)}
         return cls(
-            revision=old.body.revision,
-            num_updates=len(after.sealed),
+            num_decisions=len(new.decisions) - 1,
+            base_number=after.manifest.body.base.number,
+            num_updates=after.num_visible,
             removed_updates=tuple(record.id.hex() for record in removed),
             num_removed_tokens=sum(record.body.num_tokens for record in removed),
-            num_restored_updates=len(after.sealed.keys() - before.visible.keys()),
-            closed_invites=tuple(invite.name for invite in closed),
-            excluded_keys=tuple(key.hex() for key in sorted((after.banned | left_out) - old.banned)),
-            admitted_keys=tuple(key.hex() for key in sorted(after.admitted - old.admitted)),
+            num_restored_updates=sum(1 for _ in after.iter_gained(before)),
+            closed_invites=tuple(old.invites[key].name for key in closed),
+            excluded_keys=_format_keys((new.banned | left_out) - old.banned),
+            admitted_keys=_format_keys((users & new.admitted) - old.admitted),
+            sealers=_format_keys(new.sealers),
+            removed_sealers=_format_keys(old.sealers - new.sealers),
         )
 
 
-class Restore(msgspec.Struct, frozen=True, tag=True):
-    """Return to the restore point that has this file name."""
-
-    name: str
+def _format_keys(keys: Iterable[bytes]) -> tuple[str, ...]:
+    return tuple(key.hex() for key in sorted(keys))
 
 
-class Command(msgspec.Struct, frozen=True):
-    """Sync, then sign `decision`, if any, and deliver the manifest. `Seal` is skipped if it is not this node's job."""
+class Command(msgspec.Struct, frozen=True, kw_only=True):
+    """Sync, then sign what the fields ask for, if anything, and deliver it.
 
-    decision: Decision | Restore | None = None
+    Attributes:
+        action: What to decide.
+        restore_point: The file name of a restore point to return to.
+        should_seal: Whether a sealer should validate guests and seal.
+    """
+
+    action: Action | None = None
+    restore_point: str | None = None
+    should_seal: bool = False
+
+    @property
+    def needs_admin_key(self) -> bool:
+        return self.action is not None or self.restore_point is not None
 
 
 class Reply(msgspec.Struct, frozen=True):
@@ -128,58 +150,56 @@ async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
     Raises:
         ModerationError: The decision cannot be carried out. Nothing was signed.
     """
-    decision = command.decision
-    admin = node.admin
-    is_urgent = not isinstance(decision, Seal | TakeOver | None)
     # Proceed after a timeout, so that a member cannot delay its own ban by stalling the sync.
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(URGENT_SYNC_TIMEOUT_S if is_urgent else SYNC_TIMEOUT_S):
+        async with asyncio.timeout(URGENT_SYNC_TIMEOUT_S if command.needs_admin_key else SYNC_TIMEOUT_S):
             await _sync(node)
-            if isinstance(decision, Seal | TakeOver):
+            if command.should_seal:
                 await _validate_submissions(node)
     refuse_if_damaged(node.ledger)
-    if isinstance(decision, Seal) and not (admin is not None and admin.is_active and node.ledger.records.tail):
-        decision = None
-    if decision is None:
-        outcome = Outcome(revision=0, num_updates=node.ledger.records.num_visible)
-    elif admin is None:
-        raise ModerationError("the running node found no admin key when it started. Restart it, and try again.")
+    if command.needs_admin_key:
+        change = await _decide(node, folder, command)
+        is_signed = True
     else:
-        if isinstance(decision, Restore):
-            change = await _restore(node, admin, folder.path / FOLDER_NAME / decision.name)
-        else:
-            change = await admin.apply(decision)
-        outcome = Outcome.compare(change.before, change.after)
+        is_signed = command.should_seal and await node.sealer.seal()
+        change = Change(node.ledger.records, node.ledger.records)
+    if is_signed:
         for bucket in node.buckets:
-            await bucket.upload_manifest()
-    if isinstance(command.decision, Seal):  # A node that runs only to seal may be the only one to repair a bucket.
+            await bucket.upload_state()
+    if command.should_seal:  # A node that runs only to seal may be the only one to repair a bucket.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(SYNC_TIMEOUT_S):
                 await asyncio.gather(*(bucket.repair() for bucket in node.buckets))
-    manifest = node.ledger.manifest
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(DELIVERY_TIMEOUT_S):
-            while decision is not None and not node.has_delivered(manifest.rank) and node.find_members():
+            while is_signed and not node.has_delivered() and node.find_members():
                 await _sync_with_members(node)
                 await node.clock.sleep(POLL_S)
     outcome = msgspec.structs.replace(
-        outcome,
-        is_signed=decision is not None,
-        is_delivered=node.has_delivered(manifest.rank),
-        revision=manifest.body.revision,
+        await node.offload(Outcome.compare, change.before, change.after),
+        is_signed=is_signed,
+        is_delivered=node.has_delivered(),
         num_reached=node.peers.num_reachable() + sum(bucket.error is None for bucket in node.buckets),
     )
     addresses = [node.transport.address, *(peer.address for peer in node.find_members())]
     return Reply(outcome, tuple(map(to_peer_info, addresses[:MAX_TICKET_PEERS])))
 
 
-async def _restore(node: Node, admin: Admin, path: Path) -> Change:
+async def _decide(node: Node, folder: RunFolder, command: Command) -> Change:
+    if node.admin is None:
+        raise ModerationError("the running node found no admin key when it started. Restart it, and try again.")
+    if command.restore_point is None:
+        return await node.admin.apply(command.action)
+    return await _restore(node, node.admin, command.action, folder.path / FOLDER_NAME / command.restore_point)
+
+
+async def _restore(node: Node, admin: Admin, action: Action | None, path: Path) -> Change:
     genesis = node.ledger.genesis
     try:
         records = await node.offload(read_point_records, path, genesis)
         with contextlib.ExitStack() as files:
             total = await node.offload(files.enter_context, open_sum(path, genesis))
-            return await admin.restore(Replica(records, total))
+            return await admin.apply(action, Replica(records, total))
     except (StoreCorrupt, TicketError) as error:  # These must not stop a running node.
         raise ModerationError(error.problem, *error.remedies) from error
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Literal
 
@@ -16,10 +16,13 @@ from spikemesh.errors import BlobMissing, DataError, InvalidData, ModerationErro
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import MergedWeights, read_merged_weights, read_records, read_stored_delta
 from spikemesh.run.model_functions import Evaluator, ModelFunctions
-from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Manifest, Record, RecordSet, Update
+from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Record, RecordSet, Roster, Update
+from spikemesh.swarm.crdt.tallies import RemovalReason
 from spikemesh.utils.progress import SILENT, Progress
 
 MIN_PREFIX_DIGITS = 4
+
+MemberRole = Literal["sealer", "member", "guest", "banned", "revoked"]
 
 
 class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
@@ -30,7 +33,7 @@ class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
         worker: The key of the node that trained the update.
         name: That node's display name, which it chose itself.
         invite: The name of that node's invite, or "" if it has none.
-        is_guest: Whether the admin's node validated the update and published it on behalf of a guest.
+        is_guest: Whether a sealer validated the update and published it on behalf of a guest.
         state: "merged" if the update is part of the model, and otherwise "retracted" or "rolled back".
         time_s: Unix time of signing, by the signer's clock.
         round: The worker's training round. For a guest's update, it is the round that the members had reached.
@@ -38,7 +41,7 @@ class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
         num_bytes: The size of the delta.
         num_tokens: The number of tokens that the worker reports having trained on.
         loss_change_nats: The held-out loss with this update minus the loss without it, if known.
-        loss_source: Who measured the change: the "worker", who may lie, the "admin" node, or "this node" just now.
+        loss_source: Who measured the change: the "worker", who may lie, a "sealer", or "this node" just now.
         loss_nats: The held-out loss just after this update, if this node has measured it.
     """
 
@@ -54,18 +57,18 @@ class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
     num_bytes: int
     num_tokens: int
     loss_change_nats: float | None
-    loss_source: Literal["worker", "admin", "this node"] | None
+    loss_source: Literal["worker", "sealer", "this node"] | None
     loss_nats: float | None = None
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):
-    """A key that has contributed to a run, or that the admin has admitted or banned by name.
+    """A key that has contributed to a run, or that the admin has named as a sealer or banned.
 
     Attributes:
         key: The node's public key as 64 hex digits. Commands accept the first few digits.
         name: The node's display name, which it chose itself.
         invite: The name of the invite that it last used, or "".
-        role: "admin", "member", "guest", "banned", or "revoked" if its invite is closed.
+        role: "sealer", "member", "guest", "banned", or "revoked" if its invite is closed.
         num_updates: The number of its updates that are part of the model.
         num_tokens: The number of tokens that it reports for these updates.
         num_removed: The number of its updates that were retracted or rolled back.
@@ -75,7 +78,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     key: str
     name: str
     invite: str
-    role: Literal["admin", "member", "guest", "banned", "revoked"]
+    role: MemberRole
     num_updates: int
     num_tokens: int
     num_removed: int
@@ -93,44 +96,54 @@ class Members(msgspec.Struct, frozen=True, kw_only=True):
 def read_members(folder: RunFolder) -> Members:
     """Return who contributes what, as far as the node in `folder` has received it."""
     records = read_records(folder.path)
-    invites = records.manifest.body.invites
+    roster = records.roster
     return Members(
         members=list_members(records),
-        open_invites=tuple(invite.name for invite in invites if invite.is_open),
-        closed_invites=tuple(invite.name for invite in invites if not invite.is_open),
+        open_invites=tuple(invite.name for invite in roster.invites.values() if roster.is_open(invite.key)),
+        closed_invites=tuple(invite.name for invite in roster.invites.values() if not roster.is_open(invite.key)),
     )
 
 
 def list_members(records: RecordSet) -> tuple[Member, ...]:
-    """Return the members, those with the most updates first."""
-    manifest = records.manifest
-    by_key: dict[bytes, list[Record]] = {key: [] for key in (*manifest.body.admitted, *manifest.body.banned)}
-    for record in records:
-        by_key.setdefault(record.body.worker, []).append(record)
-    members = (_describe_member(manifest, *item) for item in by_key.items())
+    """Return the members, those with the most updates first. This does not read the history."""
+    roster = records.roster
+    unsealed: dict[bytes, list[Update]] = {}
+    for record in records.unsealed.values():
+        unsealed.setdefault(record.body.worker, []).append(record.body)
+    keys = dict.fromkeys(
+        (*sorted(roster.admitted), *sorted(roster.banned), *records.manifest.tallies.workers, *unsealed)
+    )
+    members = (_describe_member(records, key, unsealed.get(key, [])) for key in keys)
     return tuple(sorted(members, key=lambda member: -member.num_updates))
 
 
-def _describe_member(manifest: Manifest, key: bytes, records: list[Record]) -> Member:
-    last = records[-1].body if records else None
-    merged = [record.body for record in records if record.id not in manifest.removed]
-    role: Literal["admin", "member", "guest", "banned", "revoked"]
-    if key in manifest.banned:
-        role = "banned"
-    elif manifest.is_member(key, None if last is None else last.proof):
-        role = "admin" if key == manifest.body.admin_node else "member"
-    else:
-        role = "revoked" if last is None or last.guest is None else "guest"
+def _describe_member(records: RecordSet, key: bytes, unsealed: list[Update]) -> Member:
+    tally = records.manifest.tallies.workers.get(key)
+    last = records.get_latest(key)
+    num_tokens = sum(body.num_tokens for body in unsealed)
+    if tally is not None:
+        last = last or tally.latest
+        num_tokens += tally.num_tokens
     return Member(
         key=key.hex(),
         name="" if last is None else last.name,
-        invite="" if last is None else _get_invite_name(manifest, last),
-        role=role,
-        num_updates=len(merged),
-        num_tokens=sum(body.num_tokens for body in merged),
-        num_removed=len(records) - len(merged),
+        invite="" if last is None else _get_invite_name(records.roster, last),
+        role=_find_role(records.roster, key, last),
+        num_updates=records.counts.get(key, 0),
+        num_tokens=num_tokens,
+        num_removed=0 if tally is None else tally.num_removed,
         last_time_s=None if last is None else last.time_s,
     )
+
+
+def _find_role(roster: Roster, key: bytes, last: Update | None) -> MemberRole:
+    if key in roster.banned:
+        return "banned"
+    if key in roster.sealers:
+        return "sealer"
+    if roster.is_member(key, None if last is None else last.proof):
+        return "member"
+    return "revoked" if last is None or last.guest is None else "guest"
 
 
 def read_log(
@@ -146,11 +159,11 @@ def read_log(
         raise ValueError(f"limit must be at least 1, or None for all updates, got {limit}")
     merged = read_merged_weights(folder.path) if measure else None
     records = read_records(folder.path) if merged is None else merged.records
-    listed = [*records][-(limit or len(records)) :]
-    entries = {record.id: _describe_update(records.manifest, record) for record in listed}
+    listed = _list_newest(records, limit or len(records))
+    entries = {record.id: _describe_update(records.roster, record, removal) for record, removal in listed}
     if merged is not None:
         evaluate = model.make_evaluator(merged.genesis, folder.read_config())
-        newest_first = [record for record in reversed(listed) if record.id in records.visible]
+        newest_first = [record for record, removal in reversed(listed) if removal is None]
         progress.begin("measuring the held-out loss", len(newest_first), "updates")
         for record, before, after in _measure_backward(folder, merged, newest_first, evaluate):
             entries[record.id] = msgspec.structs.replace(
@@ -160,27 +173,35 @@ def read_log(
     return [*entries.values()]
 
 
-def _describe_update(manifest: Manifest, record: Record) -> LogEntry:
+def _list_newest(records: RecordSet, limit: int) -> list[tuple[Record, RemovalReason | None]]:
+    """Return the last `limit` updates in log order, each with the reason for its removal, if any."""
+    entries = records.manifest.iter_entries(max(0, len(records) - limit))
+    listed = [(entry.record, entry.removal) for entry in entries]
+    listed += [(record, None) for record in records.unsealed.values()]
+    return listed[-limit:]
+
+
+def _describe_update(roster: Roster, record: Record, removal: RemovalReason | None) -> LogEntry:
     body = record.body
     return LogEntry(
         id=record.id.hex(),
         worker=body.worker.hex(),
         name=body.name,
-        invite=_get_invite_name(manifest, body),
+        invite=_get_invite_name(roster, body),
         is_guest=body.guest is not None,
-        state=manifest.removed.get(record.id, "merged"),
+        state=removal or "merged",
         time_s=body.time_s,
         round=body.round,
         weight=body.weight / WEIGHT_ONE,
         num_bytes=body.delta_bytes,
         num_tokens=body.num_tokens,
         loss_change_nats=body.loss_change,
-        loss_source=None if body.loss_change is None else "worker" if body.guest is None else "admin",
+        loss_source=None if body.loss_change is None else "worker" if body.guest is None else "sealer",
     )
 
 
-def _get_invite_name(manifest: Manifest, body: Update) -> str:
-    invite = None if body.proof is None else manifest.invites.get(body.proof.invite)
+def _get_invite_name(roster: Roster, body: Update) -> str:
+    invite = None if body.proof is None else roster.invites.get(body.proof.invite)
     return "" if invite is None else invite.name
 
 
@@ -260,29 +281,28 @@ def check_update_prefix(prefix: str) -> None:
 
 def find_update(records: RecordSet, prefix: str) -> bytes:
     """Return the id of the only update whose id starts with the hex digits `prefix`."""
-    return _find_by_prefix([record.id for record in records], prefix, "update", Task.LOG)
+    return _find_by_prefix((record.id for record in records), prefix, "update", Task.LOG)
 
 
 def find_key(records: RecordSet, prefix: str) -> bytes:
     """Return the only known key that starts with the hex digits `prefix`. A complete key need not be known."""
-    manifest = records.manifest
-    if any(invite.name == prefix for invite in manifest.body.invites):
+    members = list_members(records)
+    if any(invite.name == prefix for invite in records.roster.invites.values()):
         raise ModerationError(
             f"{prefix!r} is the name of an invite and not a key.", Remedy("pass it as an invite", invite=...)
         )
     # A node could name itself after another's key, so anything that looks like a key is treated as one.
     is_hex = not prefix.lower().strip("0123456789abcdef")
-    if not is_hex and (named := {record.body.worker.hex()[:10] for record in records if record.body.name == prefix}):
+    if not is_hex and (named := {member.key[:10] for member in members if member.name == prefix}):
         raise ModerationError(f"{prefix!r} is a node's name. Pass its key instead: {', '.join(sorted(named)[:5])}.")
     if len(prefix) == 64 and is_hex:
         return bytes.fromhex(prefix)
-    return _find_by_prefix(
-        {*manifest.admitted, *manifest.banned, *(r.body.worker for r in records)}, prefix, "key", Task.MEMBERS
-    )
+    keys = [*records.roster.named_sealers, *(bytes.fromhex(member.key) for member in members)]
+    return _find_by_prefix(keys, prefix, "key", Task.MEMBERS)
 
 
-def _find_by_prefix(values: Collection[bytes], prefix: str, noun: str, listing: Task) -> bytes:
-    matches = [value for value in values if value.hex().startswith(prefix.lower())]
+def _find_by_prefix(values: Iterable[bytes], prefix: str, noun: str, listing: Task) -> bytes:
+    matches = list({value for value in values if value.hex().startswith(prefix.lower())})
     if len(prefix) < MIN_PREFIX_DIGITS:
         problem = f"expected at least the first {MIN_PREFIX_DIGITS} hex digits of the {noun}, got {prefix!r}"
     elif len(matches) != 1:

@@ -53,12 +53,12 @@ class AgreementTracker:
 
     def _choose_peers(self) -> list[Peer]:
         """Prefer members, and then peers that are tracked already, so that newcomers cannot displace the rows."""
-        manifest = self._node.ledger.manifest
+        roster = self._node.ledger.roster
         now_s = self._node.clock.monotonic_s()
 
         def rank(peer: Peer) -> tuple[bool, bool, bytes]:
             key = peer.address.id
-            return not manifest.is_member(key, peer.proof), key not in self._tracks, key
+            return not roster.is_member(key, peer.proof), key not in self._tracks, key
 
         peers = (peer for peer in self._node.peers.confirmed() if now_s - peer.last_seen_s < FORGET_AFTER_S)
         return heapq.nsmallest(MAX_TRACKED, peers, key=rank)

@@ -59,19 +59,6 @@ class NodeStarted(Event, frozen=True):
         return f"run    {self.run}\nnode   {self.node}{relay}"
 
 
-class AdminKeyMissing(Event, frozen=True):
-    """This is the admin's node, but the admin key is not on this machine."""
-
-    is_important: ClassVar[bool] = True
-    path: str
-
-    def describe(self) -> str:
-        return (
-            f"this is the admin's node, but there is no admin key at {self.path}. Without it, nobody seals updates, "
-            "and all workers pause once their disk budget is full. Copy the key there and restart this node"
-        )
-
-
 class NotAdmitted(Event, frozen=True):
     """The node was asked to train, but it has no invite and the run is private."""
 

@@ -204,7 +204,7 @@ def _iter_node_problems(stats: NodeStatistics) -> Iterator[Problem]:
     for bucket in stats.buckets:
         if bucket.error:
             yield BucketUnreachable(bucket.url, bucket.error)
-    expects_peers = bool(stats.peers) or stats.role != "admin"
+    expects_peers = bool(stats.peers) or stats.role != "sealer"
     if expects_peers and not stats.num_peers and not stats.buckets:
         yield NoPeerReachable()
     if stats.budget_bytes and stats.unsealed_bytes > FULL_BUDGET_FRACTION * stats.budget_bytes:

@@ -5,15 +5,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import heapq
 import time
 from collections.abc import Iterable, Mapping
-from functools import lru_cache
-from itertools import chain, islice
+from itertools import islice
 
 import msgspec
 
-from spikemesh.swarm.crdt import Manifest
+from spikemesh.errors import BlobMissing, StoreCorrupt
+from spikemesh.swarm.crdt import Manifest, RecordSet
 from spikemesh.swarm.node import DatasetStatistics, Ledger, Node, NodeStatistics, PeerStatistics, Worker
 from spikemesh.swarm.node.peers import Peer
 from spikemesh.swarm.node.statistics import WorkerShare
@@ -47,8 +48,9 @@ def collect_statistics(node: Node, totals: LifetimeTotals, worker: Worker | None
     replica = node.ledger.replica
     traffic = node.transport.statistics()
     manifest = replica.records.manifest
+    roster = replica.records.roster
     proof = node.context.proof
-    invite = None if proof is None else manifest.invites.get(proof.invite)
+    invite = None if proof is None else roster.invites.get(proof.invite)
     return NodeStatistics(
         time_s=time.time(),
         id=node.id.hex(),
@@ -62,8 +64,7 @@ def collect_statistics(node: Node, totals: LifetimeTotals, worker: Worker | None
         num_records=len(replica.records),
         num_updates=replica.records.num_visible,
         num_own_updates=replica.records.counts.get(node.id, 0),
-        num_tokens=_count_sealed_tokens(manifest)
-        + sum(record.body.num_tokens for record in replica.records.tail.values()),
+        num_tokens=_count_tokens(replica.records),
         num_workers=len(replica.records.counts),
         num_peers=node.peers.num_reachable(),
         num_relayed=sum(traffic.routes.get(peer.address.id) == "relayed" for peer in node.peers.reachable()),
@@ -80,11 +81,13 @@ def collect_statistics(node: Node, totals: LifetimeTotals, worker: Worker | None
         started_from_snapshot=totals.started_from_snapshot or node.catch_up.started_from_snapshot,
         role=node.role,
         invite="" if invite is None else invite.name,
-        revision=manifest.body.revision,
-        admin_node=manifest.body.admin_node.hex(),
+        num_decisions=len(roster.signed),
+        base_number=manifest.body.base.number,
+        num_sealed=manifest.body.num_updates,
+        sealers=tuple(key.hex() for key in replica.records.sealers_in_turn),
         budget_bytes=node.ledger.budget_bytes,
         unsealed_bytes=replica.records.tail_bytes,
-        num_reversible=node.ledger.num_reversible + len(replica.records.tail),
+        num_reversible=node.ledger.archive.num_reversible + len(replica.records.unsealed),
         reversible_since_s=_find_reversible_since_s(node.ledger),
         signers_missing_deltas=_format_ids(node.admission.missing_deltas.values()),
         retracted_updates=_find_retracted(manifest, node.id),
@@ -112,25 +115,25 @@ def _rank_workers(num_visible: Mapping[bytes, int]) -> tuple[WorkerShare, ...]:
     return tuple(WorkerShare(id=worker.hex(), num_updates=number) for worker, number in top_workers)
 
 
-@lru_cache(maxsize=1)  # Statistics are collected twice a second, and these change only with the manifest.
 def _find_retracted(manifest: Manifest, key: bytes) -> tuple[str, ...]:
-    own = (record.id for record in manifest.history if record.body.worker == key)
-    return tuple(record_id.hex() for record_id in own if manifest.removed.get(record_id) == "retracted")[-MAX_PROBLEMS:]
+    tally = manifest.tallies.workers.get(key)
+    return () if tally is None else tuple(record_id.hex() for record_id in tally.retracted)
 
 
-@lru_cache(maxsize=1)
-def _count_sealed_tokens(manifest: Manifest) -> int:
-    return sum(body.num_tokens for body in manifest.sealed.values())
+def _count_tokens(records: RecordSet) -> int:
+    num_sealed = sum(tally.num_tokens for tally in records.manifest.tallies.workers.values())
+    return num_sealed + sum(record.body.num_tokens for record in records.unsealed.values())
 
 
 def _find_reversible_since_s(ledger: Ledger) -> float | None:
     """Return when the oldest update that a rollback can reach was signed."""
     records = ledger.records
-    sealed = islice(
-        reversed(records.manifest.sealed.values()), max(0, ledger.num_reversible - 1), ledger.num_reversible
-    )
-    oldest = next(chain(sealed, (record.body for record in records.tail.values())), None)
-    return None if oldest is None else oldest.time_s
+    oldest = next(iter(records.unsealed.values()), None)
+    position = ledger.archive.complete_from
+    if ledger.archive.num_reversible and position < len(records.manifest.history):
+        with contextlib.suppress(BlobMissing, StoreCorrupt):
+            oldest = records.manifest.history[position]
+    return None if oldest is None else oldest.body.time_s
 
 
 def _format_ids(workers: Iterable[bytes]) -> tuple[str, ...]:

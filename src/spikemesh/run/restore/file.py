@@ -2,12 +2,14 @@
 
     summary.json    the run's id, the digest and the number of updates
     chunks/<n>      the compressed chunks of the accumulator, with the tail included
+    roster          the admin's decisions
     manifest        the manifest; it is empty if the genesis implies it
-    pages/<hash>    the pages of its history
+    pages/<hash>    the newest pages of its history
     tail            the records of the tail, packed like a page
 
 The weights need only the first two, and the run's initial weights. Only a rollback needs the others, so they are left
-out if they would exceed the budget.
+out if they would exceed the budget. Older pages are read from the node's store, which has them unless the history has
+been replaced.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ import msgspec
 from blake3 import blake3
 
 from spikemesh.advice import Remedy, Task
-from spikemesh.errors import InvalidData, ModerationError, TicketError
+from spikemesh.errors import BlobMissing, InvalidData, ModerationError, StoreCorrupt, TicketError
 from spikemesh.run.restore.points import (
     SUMMARY,
     Summary,
@@ -36,13 +38,18 @@ from spikemesh.run.restore.points import (
 )
 from spikemesh.swarm.codec import compute_run_id, decode_stored_manifest
 from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES, decode_chunk, encode_chunk
-from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES, MAX_PAGE_BYTES, unpack_records
+from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, decode_stored_roster, encode_roster
+from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
+from spikemesh.swarm.codec.pages import MAX_PAGE_BYTES, LazyPageIndex, unpack_records
 from spikemesh.swarm.crdt import Accumulator, ArrayChunk, Genesis, RecordSet, Replica
 from spikemesh.swarm.crdt.accumulator import ChunkValues
-from spikemesh.swarm.crdt.manifest import pack_records
+from spikemesh.swarm.crdt.history import pack_records
+from spikemesh.swarm.store import get_blob_path
+from spikemesh.swarm.store.blobs import read_verified
 from spikemesh.utils.coordinates import compute_chunk_sizes
 from spikemesh.utils.files.atomic import discard, fsync_path, make_folder, temp_path
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.files.scratch import Blob
 
 MEMBER_OVERHEAD_BYTES = 512
 """An upper bound on the headers of one member of the archive."""
@@ -51,7 +58,7 @@ MEMBER_OVERHEAD_BYTES = 512
 def compute_max_sum_bytes(num_coordinates: int) -> int:
     """Return the size of a restore point without its list of updates, if no chunk can be compressed."""
     num_chunks = len(compute_chunk_sizes(num_coordinates))
-    num_members = num_chunks + 4
+    num_members = num_chunks + 5
     return num_chunks * MAX_CHUNK_BYTES + num_members * MEMBER_OVERHEAD_BYTES
 
 
@@ -85,14 +92,22 @@ def _iter_members(replica: Replica, max_records_bytes: int) -> Iterator[tuple[st
         yield f"chunks/{index}", encode_chunk(chunk.values)
 
     tail = pack_records(replica.records.tail.values())
-    pages_bytes = sum(page.num_bytes + MEMBER_OVERHEAD_BYTES for page in manifest.body.pages)
-    if len(manifest.signed.wire) + pages_bytes + len(tail) > max_records_bytes:
+    roster = encode_roster(replica.records.roster)
+    free_bytes = max_records_bytes - len(roster) - len(manifest.signed.wire) - len(tail)
+    if free_bytes < 0:
         return
+    yield "roster", roster
     yield "manifest", manifest.signed.wire
-    page_indices = {page.hash: index for index, page in enumerate(manifest.body.pages)}
-    for page_hash, index in page_indices.items():
-        yield f"pages/{page_hash.hex()}", pack_records(manifest.get_page(index))
     yield "tail", tail
+    for number, page in reversed(list(enumerate(manifest.body.pages))):
+        free_bytes -= page.num_bytes + MEMBER_OVERHEAD_BYTES
+        if free_bytes < 0:
+            return
+        try:
+            records = manifest.history.get_page(number)
+        except (BlobMissing, StoreCorrupt):  # The weights matter more, and a peer may still have the page.
+            continue
+        yield f"pages/{page.hash.hex()}", pack_records(records)
 
 
 @dataclass(frozen=True, eq=False)
@@ -128,7 +143,7 @@ def open_sum(path: Path, genesis: Genesis) -> Iterator[Accumulator]:
 
 
 def read_point_records(path: Path, genesis: Genesis) -> RecordSet:
-    """Return the updates in a restore point's model.
+    """Return the updates in a restore point's model. Reading their history later may raise the same errors.
 
     Raises:
         TicketError: If there is no such file, or it belongs to another run.
@@ -138,27 +153,46 @@ def read_point_records(path: Path, genesis: Genesis) -> RecordSet:
     run_id = compute_run_id(genesis)
     with _open_own(path, genesis) as archive:
         if "manifest" not in archive.namelist():
-            raise ModerationError(
-                f"{path} has only the weights, because the run's list of updates did not fit into the budget.",
-                Remedy("start a new run from it", Task.CONTINUE_RUN, path=path),
-            )
+            raise _make_weights_only_error(path)
+        index = LazyPageIndex(run_id, partial(_read_page, path, genesis))
+        roster = decode_stored_roster(read_member(archive, "roster", 2 * MAX_ROSTER_BYTES), genesis, run_id)
         wire = read_member(archive, "manifest", MAX_MANIFEST_BYTES)
-        manifest = decode_stored_manifest(wire, genesis, run_id, partial(_read_page, archive))
+        manifest = decode_stored_manifest(wire, genesis, run_id, index)
         tail = unpack_records(read_member(archive, "tail", path.stat().st_size), run_id)
-        return RecordSet(manifest).insert(tail)
+        return RecordSet(roster, manifest, {record.id: record for record in tail})
+
+
+def _make_weights_only_error(path: Path) -> ModerationError:
+    return ModerationError(
+        f"{path} has only the weights, because the run's list of updates did not fit into the budget.",
+        Remedy("start a new run from it", Task.CONTINUE_RUN, path=path),
+    )
 
 
 def verify_point(path: Path, genesis: Genesis) -> None:
     """Read all of a restore point. Raise `StoreCorrupt` if it is damaged, and `TicketError` as `open_sum` does."""
     with open_sum(path, genesis), contextlib.suppress(ModerationError):
         read_point_records(path, genesis)
+    with _open_own(path, genesis) as archive:
+        for name in archive.namelist():
+            if name.startswith("pages/"):
+                read_member(archive, name, MAX_PAGE_BYTES)
 
 
-def _read_page(archive: zipfile.ZipFile, page_hash: bytes) -> bytes:
-    data = read_member(archive, f"pages/{page_hash.hex()}", MAX_PAGE_BYTES)
-    if blake3(data).digest() != page_hash:
-        raise InvalidData(f"page {page_hash.hex()[:8]} has the wrong hash")
-    return data
+def _read_page(path: Path, genesis: Genesis, page_hash: bytes) -> Blob:
+    name = f"pages/{page_hash.hex()}"
+    with _open_own(path, genesis) as archive:
+        if name in archive.namelist():
+            data = read_member(archive, name, MAX_PAGE_BYTES)
+            if blake3(data).digest() != page_hash:
+                raise InvalidData(f"page {page_hash.hex()[:8]} has the wrong hash")
+            return data
+    stored = None
+    with contextlib.suppress(OSError):
+        stored = read_verified(get_blob_path(get_run_folder(path) / "blobs", page_hash), page_hash)
+    if stored is None:
+        raise _make_weights_only_error(path)
+    return stored
 
 
 @contextlib.contextmanager

@@ -25,11 +25,15 @@ from spikemesh.swarm.crdt import Replica
 from spikemesh.swarm.node import Event
 from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.events import ImportantFailure
+from spikemesh.swarm.node.pins import Review
 from spikemesh.swarm.node.statistics import NodeStatistics, PinReason
 from spikemesh.utils.files.atomic import remove_temp_files
 from spikemesh.utils.files.os_errors import os_errors
 
 POLL_S = 60.0
+
+ROTATING_RECORDS_BYTES = 16 << 20
+"""Only a pin holds more of the history than this, so that the hourly point does not grow with the run."""
 
 
 class RestorePointSaved(Event, frozen=True):
@@ -50,9 +54,9 @@ class ModelReplaced(Event, frozen=True):
 
     def describe(self) -> str:
         if self.reason is PinReason.WRONG_SUM:
-            change = "the admin key has signed a model that is not the sum of its updates, so the key may be stolen"
+            change = "a manifest has a model that is not the sum of its updates"
         else:
-            change = "the admin key has discarded updates"
+            change = "updates were discarded, by the admin key or in a race between sealers"
         if not self.pin:
             return f"{change}. This node has no pinned restore point"
         return f"{change}. The model from before the first such change is pinned as {self.pin}"
@@ -87,7 +91,7 @@ class RestoreKeeper:
         self._lock = threading.Lock()  # The ledger pins in one thread while another rotates.
         with contextlib.suppress(OSError):
             remove_temp_files(folder / FOLDER_NAME)
-        context.ledger.before_manifest = self._keep_old_model
+        context.ledger.before_change = self._keep_old_model
 
     async def run(self) -> None:
         """Report damaged points, and then save one whenever it is due. Run until canceled."""
@@ -145,13 +149,17 @@ class RestoreKeeper:
         expired = find_expired([*points, new], self._budget.periods_s)
         if len(points) >= self._budget.num_slots:  # Otherwise they stay until the new point is safe.
             _delete(expired)
-        write_point(new.path, replica, self._budget.max_records_bytes)
+        records_bytes = self._budget.max_records_bytes
+        if pin_reason in (None, PinReason.CAUGHT_UP):
+            records_bytes = min(records_bytes, ROTATING_RECORDS_BYTES)
+        write_point(new.path, replica, records_bytes)
         _delete(expired)
         self._context.events.emit(RestorePointSaved(path=str(new.path)))
         return new
 
-    def _keep_old_model(self, old: Replica, reason: PinReason | None) -> None:
-        """Save what the next manifest could destroy. The ledger calls this just before it adopts that manifest."""
+    def _keep_old_model(self, old: Replica, review: Review) -> None:
+        """Save what the next manifest or decision could destroy. The ledger calls this just before it takes effect."""
+        reason = review.pin_reason
         is_joining = self._started_empty and not self._context.has_started.is_set()
         if is_joining and reason in (None, PinReason.CAUGHT_UP):
             return

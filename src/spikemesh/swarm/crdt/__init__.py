@@ -4,9 +4,9 @@ Members publish deltas through records, the admin's decisions say who is a membe
 history and its sum. docs/design/membership.md specifies the rules.
 
 A `Replica` is one node's copy of the shared state. It consists of a `RecordSet`, which holds the records, the decisions
-and the highest manifest, and an `Accumulator`, which is the exact integer sum of the deltas. Nodes with equal record sets have
-bit-identical accumulators, regardless of the order of arrival. With the `sync` module, two nodes send each other what
-the other lacks.
+and the highest manifest, and an `Accumulator`, which is the exact integer sum of the deltas. Nodes with equal record
+sets have bit-identical accumulators, regardless of the order of arrival. With the `sync` module, two nodes send each
+other what the other lacks.
 
 This package is pure: it uses no files, sockets, clocks or randomness.
 """

@@ -1,7 +1,7 @@
 """List the blobs that a ledger depends on, and rebuild a lost database from them.
 
-The ledger also stores its decisions, its manifest and each record of its tail as a blob. They are signed, so they can be told from
-all other blobs without trusting anything else on the disk. See docs/design/store.md.
+The ledger also stores its decisions, its manifest and each record of its tail as a blob. They are signed, so they can
+be told from all other blobs without trusting anything else on the disk. See docs/design/store.md.
 """
 
 from __future__ import annotations

@@ -53,7 +53,7 @@ class SavedLedger(NamedTuple):
         return dataclasses.replace(manifest, known_tallies=msgspec.msgpack.decode(self.tallies, type=Tallies))
 
     def decode_records(self, genesis: Genesis, run_id: bytes, manifest: Manifest) -> RecordSet:
-        """Return the record set. The tail was saved together with the manifest, so it is not looked up in its history."""
+        """Return the record set. The tail was saved with the manifest, so it is not looked up in the history."""
         records = (decode_stored_record(wire, run_id=run_id) for wire in self.tail)
         roster = decode_stored_roster(self.roster, genesis, run_id)
         return RecordSet(roster, manifest, {record.id: record for record in records})

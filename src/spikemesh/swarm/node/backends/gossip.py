@@ -2,10 +2,10 @@
 
 Received records go to `Admission`, which validates and stores them, and downloads their deltas.
 
-New records, decisions and manifests are *pushed* to a few peers immediately. In addition, once per period the node *reconciles*
-with a random peer: the two compare all of their records and exchange what is missing (anti-entropy). Both a push and a
-reconciliation are an *exchange* of messages with one peer, as defined in `crdt.sync`. See Demers et al., "Epidemic
-algorithms for replicated database maintenance" (1987).
+New records, decisions and manifests are *pushed* to a few peers immediately. In addition, once per period the node
+*reconciles* with a random peer: the two compare all of their records and exchange what is missing (anti-entropy). Both
+a push and a reconciliation are an *exchange* of messages with one peer, as defined in `crdt.sync`. See Demers et al.,
+"Epidemic algorithms for replicated database maintenance" (1987).
 
 Members get priority over other peers, because an attacker can create any number of identities.
 """
@@ -260,8 +260,8 @@ class GossipBackend:
     async def exchange(self, peer: Peer, records: Sequence[Record] = ()) -> None:
         """Push `records` to a peer. Without records, compare all records with it and exchange the differences.
 
-        Either way, each side sends the decisions that the other lacks, and a higher manifest. If the peer is new, or the last request to it failed, it
-        may not know this node and is greeted first.
+        Either way, each side sends the decisions that the other lacks, and a higher manifest. If the peer is new, or
+        the last request to it failed, it may not know this node and is greeted first.
         """
         if records:
             await self._exchange(peer, lambda: make_push(self._ledger.replica, records, is_full=self._ledger.is_full))

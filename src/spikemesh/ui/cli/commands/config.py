@@ -92,11 +92,12 @@ def _replace_key(folder: Path) -> None:
     from spikemesh.swarm.node import Identity
 
     run = RunFolder.open_existing(folder)
-    admin_node = read_records(folder).manifest.body.admin_node
+    sealers = read_records(folder).roster.sealers
     old_id = run.read_node_id() or Identity.load_or_create(folder).id
     old_key_path, new_identity = renew_identity(run)
     note = "" if old_key_path is None else f". Its old key is saved as {old_key_path.name}"
     print(f"{folder} now has the identity {new_identity.id.hex()}{note}")
-    if old_id == admin_node:
-        print(f"unless a copy remains the admin's node, run: spikemesh admin sync {quote_path(folder)} --take-over")
+    if old_id in sealers:
+        command = f"spikemesh admin sealer FOLDER {new_identity.id.hex()}"
+        print(f"the new key is not a sealer. The admin can name it with: {command}")
     print(f"start it with: spikemesh join {quote_path(folder)}")

@@ -42,7 +42,7 @@ MAX_PEERS = 8
 """The text output lists at most `MAX_WORKERS` workers and `MAX_PEERS` peers. `--json` lists more."""
 
 ROLES = {
-    "admin": "admin; this node seals updates",
+    "sealer": "sealer; this node seals updates",
     "member": "member",
     "guest": "guest; the admin's node validates each of your updates",
     "follower": "follower; without an invite, this node cannot contribute",

@@ -71,9 +71,9 @@ def print_outcome(outcome: Outcome, folder: Path, *, as_json: bool) -> None:
 def describe_delivery(outcome: Outcome, folder: Path) -> str:
     """Describe whether the decision has left this machine."""
     if outcome.is_delivered:
-        return f"signed revision {outcome.revision}; another member or a bucket has it"
+        return "signed; another member or a bucket has it"
     command = f"`spikemesh join {quote_path(escape_name(folder))}`"
-    return f"signed revision {outcome.revision}; no other member has it yet. It spreads while {command} is running"
+    return f"signed; no other member has it yet. It spreads while {command} is running"
 
 
 def _describe_preview(preview: Outcome) -> Iterator[str]:

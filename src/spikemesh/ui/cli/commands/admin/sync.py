@@ -1,11 +1,9 @@
-"""`spikemesh admin sync`: exchange updates once, sign if this is the admin's node, and exit."""
+"""`spikemesh admin sync`: exchange updates once, seal if this node is a sealer, and exit."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
-
-import typer
 
 from spikemesh.errors import PeerUnreachable
 from spikemesh.lm.model_functions import SPIKING_MODEL
@@ -21,18 +19,11 @@ if TYPE_CHECKING:
 
 def sync(
     folder: Annotated[Path, FOLDER_ARGUMENT],
-    take_over: Annotated[
-        bool,
-        typer.Option(
-            "--take-over",
-            help="Make this node the admin's node, as after moving to a new machine. Needs the admin key.",
-        ),
-    ] = False,
     as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
     """Exchange updates with peers and buckets once, and exit.
 
-    On the admin's node, this also validates the updates that guests have left in a bucket, and seals all updates, which
+    On a sealer, this also validates the updates that guests have left in a bucket, and seals all updates, which
     frees the workers' disk budgets. If your run uses only a bucket and your node is rarely running, run this
     command regularly, for example from cron.
 
@@ -43,7 +34,7 @@ def sync(
     from spikemesh.run.admin import commands
 
     run = RunFolder.open_existing(folder)
-    outcome = commands.sync(run, SPIKING_MODEL, take_over=take_over)
+    outcome = commands.sync(run, SPIKING_MODEL)
     if as_json:
         print_json(outcome)
     else:

@@ -51,16 +51,10 @@ def check_keys(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
 
 def check_membership(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
-    """Report why the node cannot contribute or seal updates. This only reads the statistics that it last saved."""
-    from spikemesh.run.keys import get_admin_key_path
-
+    """Report why the node cannot contribute updates. This only reads the statistics that it last saved."""
     statistics = run.read_statistics()
     if statistics is None:
         return
-    path = get_admin_key_path(genesis.admin)
-    if statistics.admin_node == statistics.id and not path.exists():
-        message = f"this is the admin's node, but there is no admin key at {path}"
-        yield note("membership", message, "Copy the key there from your backup, and restart the node.")
     if statistics.role == "banned":
         advice = (
             f"If the admin gives you a new ticket, run `spikemesh config {run.path} --new-identity` before you use it."
