@@ -114,7 +114,7 @@ async def start_from_history(swarm: Swarm, index: int, history: Replica, patch: 
     """Start a node that shares `history` in memory, because loading a copy for each node would take quadratic time."""
     member = swarm.members[index] = Member(index, last_seq=1)
     ledger = Ledger(member.store, GENESIS, RUN_ID, THETA0)
-    ledger.store_chunks(history.accumulator)
+    ledger.sums.store_chunks(history.accumulator)
     ledger.replica = history
     ledger.recompute()  # The ledger then also knows the digest to compare with those of peers.
     return await swarm.open(member, ledger, patch)

@@ -32,6 +32,7 @@ from tests.fuzz import seeds
 from tests.fuzz.mutators import mutate_delta, mutate_header, mutate_msgpack
 from tests.support.deltas import to_fixed_point
 from tests.support.reference_kernels import use_reference_kernels
+from tests.support.sealing import get_removed, get_visible
 from tests.support.sim.fixtures import GENESIS, RUN_ID
 
 T = TypeVar("T")
@@ -107,8 +108,8 @@ def check_manifest(body: bytes) -> bool:
         assert try_decode(codec.decode_manifest, signed.wire, GENESIS, run_id=RUN_ID) is None
     if signed.body.num_updates <= len(seeds.HISTORY):
         manifest = crdt.Manifest(signed, seeds.HISTORY[: signed.body.num_updates])
-        assert len(manifest.removed) == sum(removal.stop - removal.start for removal in signed.body.removals)
-        assert len(manifest.sealed) + len(manifest.removed) == signed.body.num_updates
+        assert len(get_removed(manifest)) == sum(removal.stop - removal.start for removal in signed.body.removals)
+        assert len(get_visible(manifest)) + len(get_removed(manifest)) == signed.body.num_updates
     return True
 
 

@@ -13,8 +13,8 @@ import pytest
 from spikemesh.lm.planner import PROTOCOL_OVERHEAD, RunPlan, Scenario, plan_run
 from spikemesh.lm.presets import load_preset
 from spikemesh.swarm.codec import max_delta_bytes
-from spikemesh.swarm.node.admin import SEAL_DELTAS
 from spikemesh.swarm.node.ledger import MIN_BUDGET_DELTAS
+from spikemesh.swarm.node.sealer import SEAL_DELTAS
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
 
 

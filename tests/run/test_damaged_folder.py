@@ -24,7 +24,6 @@ from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import iter_tensor_file_parts
 from spikemesh.swarm.codec.checksum import append_checksum
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.crdt.moderation import Seal
 from spikemesh.swarm.node import Event, Identity, Worker
 from spikemesh.swarm.node.events import FileDamaged
 from spikemesh.utils.files import write_file_atomic
@@ -98,7 +97,7 @@ async def make_image(root: Path, stack: contextlib.ExitStack, *, has_peer: bool)
     folder = create_fake_run(root / "founder")
     async with start_node(folder.path, FakeTraining(NUM_SEALED), OPTIONS) as session:
         assert session.node.admin is not None
-        await session.node.admin.apply(Seal())
+        await session.node.sealer.seal()
     async with start_node(folder.path, FakeTraining(NUM_UPDATES), {}) as session:
         node = session.node
         if has_peer:

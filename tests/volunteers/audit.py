@@ -13,6 +13,7 @@ from spikemesh.swarm.crdt import Accumulator, Replica, Update
 from spikemesh.swarm.node import Identity, Ledger
 from spikemesh.swarm.store import Store
 from tests.support.deltas import Delta, decode_delta, to_fixed_point
+from tests.support.sealing import get_visible
 from tests.volunteers.processes import ControlledVolunteer
 
 
@@ -35,7 +36,7 @@ def audit(members: Sequence[ControlledVolunteer]) -> Replica:
     first = replicas[0]
     counts = [{signer.hex()[:8]: count for signer, count in r.records.counts.items()} for r in replicas]
     # The manifests may differ, because the admin's node may have sealed the tail just before it stopped.
-    assert len({(frozenset(r.records.visible), r.accumulator.digest) for r in replicas}) == 1, (
+    assert len({(frozenset(get_visible(r.records)), r.accumulator.digest) for r in replicas}) == 1, (
         f"the replicas differ; updates per signer: {counts}"
     )
     for member in members:
@@ -47,9 +48,9 @@ def audit(members: Sequence[ControlledVolunteer]) -> Replica:
         assert blake3(blob).digest() == update.delta_hash
         return to_fixed_point(decode_delta(blob, num_coordinates=first.accumulator.num_coordinates))
 
-    terms = ((load_delta(body), body.weight) for body in first.records.visible.values())
+    terms = ((load_delta(body), body.weight) for body in get_visible(first.records).values())
     assert Accumulator.zero(first.accumulator.num_coordinates).accumulate(terms).digest == first.accumulator.digest
     keys = {Identity.load_or_create(member.folder.path).id for member in members}
-    numbers = [(body.signer, body.seq) for body in first.records.visible.values() if body.signer in keys]
+    numbers = [(body.signer, body.seq) for body in get_visible(first.records).values() if body.signer in keys]
     assert len(set(numbers)) == len(numbers), "a sequence number was reused"
     return first

@@ -13,5 +13,5 @@ from spikemesh.swarm.node import Identity, Ledger
 def seal_tail(ledger: Ledger, admin_key: Identity) -> None:
     """Seal all of the ledger's updates, as the admin's node does."""
     draft = decide(ledger.records, Seal())
-    manifest = replace(draft.body, chunks=ledger.store_chunks(ledger.replica.accumulator))
+    manifest = replace(draft.body, chunks=ledger.sums.store_chunks(ledger.replica.accumulator))
     ledger.adopt(Manifest(sign_manifest(manifest, ledger.genesis, admin_key.private_key), draft.history))

@@ -30,6 +30,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.pause import Pause, write_pause
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
+from tests.support.sealing import get_visible
 
 PRESET = "nano"
 LATENCY_STEPS = 2.0
@@ -148,7 +149,7 @@ def _train_processes(run: Run) -> tuple[Floats, int]:
                 write_pause(folder.path, None)
             wait_until(volunteers, lambda: have_converged([volunteer.statistics() for volunteer in volunteers]))
         merged = read_merged_weights(folders[0].path)
-    return merged.theta, sum(body.delta_bytes for body in merged.records.visible.values())
+    return merged.theta, sum(body.delta_bytes for body in get_visible(merged.records).values())
 
 
 def _is_paused(volunteer: NodeProcess) -> bool:

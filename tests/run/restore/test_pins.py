@@ -18,6 +18,7 @@ from spikemesh.swarm.node import Ledger
 from spikemesh.swarm.node.statistics import PinReason
 from tests.run.pruning_node import contribute, seal, sign
 from tests.run.restore.keeping import Keeping, make_disguised_erasure, make_wrong_sum
+from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import ADMIN_KEY
 
 
@@ -176,7 +177,7 @@ def test_returning_to_the_pin_restores_its_updates_and_sum(node: Keeping, attack
     draft = decide_restore(ledger.records, read_point_records(node.pin.path, ledger.genesis))
     assert draft.body.rollback_id != ledger.manifest.body.rollback_id
     with open_sum(node.pin.path, ledger.genesis) as total:
-        body = replace(draft.body, chunks=ledger.store_chunks(total))
+        body = replace(draft.body, chunks=ledger.sums.store_chunks(total))
     assert ledger.adopt(sign_body(ledger, body, draft.history))
-    assert ledger.records.visible == before.records.visible
+    assert get_visible(ledger.records) == get_visible(before.records)
     assert ledger.replica.accumulator == before.accumulator

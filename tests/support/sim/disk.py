@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from blake3 import blake3
 
 from spikemesh.errors import BlobMissing, InvalidData
+from spikemesh.swarm.codec.pages import MemoryKeyTable
 from spikemesh.utils.files.scratch import Blob
 
 
@@ -59,6 +60,7 @@ class MemoryStore:
 
     def __init__(self) -> None:
         self.blobs, self.pieces = MemoryBlobs(), MemoryBlobs()
+        self.history_keys = MemoryKeyTable()
         self._values: dict[str, bytes] = {}
         self._records: dict[bytes, None] = {}
 

@@ -18,6 +18,7 @@ from blake3 import blake3
 
 from spikemesh.swarm.crdt import Record, Replica
 from tests.support.deltas import decode_delta, to_fixed_point
+from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import NUM_COORDINATES
 
 
@@ -87,7 +88,7 @@ class History:
     def _compute_reference(self, replica: Replica) -> np.ndarray[tuple[int], np.dtype[np.int64]]:
         """Sum the visible deltas with plain NumPy, independently of the accumulator code."""
         total = np.zeros(NUM_COORDINATES, np.int64)
-        for body in replica.records.visible.values():
+        for body in get_visible(replica.records).values():
             delta = to_fixed_point(decode_delta(self.deltas[body.delta_hash], num_coordinates=NUM_COORDINATES))
             total[delta.indices] += delta.values.astype(np.int64) * body.weight
         return total

@@ -12,18 +12,24 @@ from msgspec.structs import replace
 
 from spikemesh.errors import PeerRefused, PeerUnreachable
 from spikemesh.swarm.codec import BlobPart, GetBlob, Hello, Refusal, Welcome, decode_message, encode_message
-from spikemesh.swarm.crdt import Rank, Record, SyncMessage
+from spikemesh.swarm.crdt import Record, Roster, SyncMessage
+from spikemesh.swarm.crdt.manifest import LOWEST_RANK
 from spikemesh.swarm.node import Identity, call_peer, to_peer_info
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.swarm.transport.base import HEADER, FrameKind
 from spikemesh.swarm.transport.binding import IROH_ERRORS
 from spikemesh.swarm.transport.p2p import P2PTransport
-from tests.support.sim.fixtures import make_identity, make_update
+from tests.support.sim.fixtures import GENESIS, RUN_ID, make_identity, make_update
 from tests.swarm.hostile.attacks import agree_with
 
 PAUSE_S, RETRY_S = 10.0, 0.2
 LONG_BYTES = 16 << 20
-EMPTY_MESSAGE = SyncMessage(rank=Rank(0, 0, bytes(32)), set_digest=bytes(32), accumulator_digest=bytes(32))
+EMPTY_MESSAGE = SyncMessage(
+    roster_digest=Roster.initial(GENESIS, RUN_ID).digest,
+    rank=LOWEST_RANK,
+    set_digest=bytes(32),
+    accumulator_digest=bytes(32),
+)
 
 
 @contextlib.asynccontextmanager

@@ -27,11 +27,12 @@ from spikemesh.swarm.codec import (
     encode_message,
 )
 from spikemesh.swarm.crdt import WEIGHT_ONE, Proof, Record, SignedManifest, SyncMessage, Update
-from spikemesh.swarm.crdt.moderation import Decision
+from spikemesh.swarm.crdt.moderation import Action
 from spikemesh.swarm.node import BucketBackend, BucketClient, BucketConfig, Identity, Node, Validation
 from spikemesh.swarm.node.backends.bucket.layout import Folder, format_rank
 from spikemesh.swarm.node.clock import run_inline
 from tests.support.deltas import decode_delta, to_fixed_point
+from tests.support.sealing import get_visible
 from tests.support.sim.disk import MemoryBucket
 from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, THETA0, make_proof, make_update, peer_id
 from tests.swarm.hostile.attacks import agree_with
@@ -117,10 +118,10 @@ class Run:
                     self.honest_ids.add(record.id)
         await self.converge()
 
-    async def decide(self, decision: Decision) -> None:
+    async def decide(self, action: Action) -> None:
         """Apply a decision at the admin's node, and wait until all nodes have it."""
         assert self.admin.admin is not None
-        await self.admin.admin.apply(decision)
+        await self.admin.admin.apply(action)
         await self.converge()
 
     async def converge(self) -> None:
@@ -128,12 +129,12 @@ class Run:
 
     def list_guest_updates(self) -> list[Update]:
         """Return the validated updates of guests that count at the admin's node, oldest first."""
-        return [body for body in self.admin.ledger.records.visible.values() if body.guest is not None]
+        return [body for body in get_visible(self.admin.ledger.records).values() if body.guest is not None]
 
     def assert_exact_sum(self, node: Node) -> None:
         """Assert that the node's accumulator is the sum of its visible updates, as computed with plain NumPy."""
         total = np.zeros(NUM_COORDINATES, np.int64)
-        for body in node.ledger.records.visible.values():
+        for body in get_visible(node.ledger.records).values():
             delta = to_fixed_point(decode_delta(self.deltas[body.delta_hash], num_coordinates=NUM_COORDINATES))
             total[delta.indices] += delta.values.astype(np.int64) * body.weight
         assert np.array_equal(total, np.concatenate([chunk.values for chunk in node.ledger.replica.accumulator.chunks]))

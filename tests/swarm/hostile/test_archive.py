@@ -40,7 +40,7 @@ def test_replaying_the_archive_does_not_block_a_rollback() -> None:
             await mesh.decide(Seal())
         (target,) = await mesh.publish(0)
         ledger = admin.ledger
-        archived = [ledger.read_blob(record.body.delta_hash) for record in ledger.manifest.history]
+        archived = [ledger.sums.read_blob(record.body.delta_hash) for record in ledger.manifest.history]
         deltas = [bytes(delta) for delta in archived if delta is not None]
         for seq, delta in enumerate(deltas[:-1], 1):
             replay, _ = make_update(1, seq, delta=delta, clock=ledger.records.next_clock)

@@ -9,6 +9,7 @@ import pytest
 from spikemesh.swarm.crdt.moderation import AddInvite, BanInvite, BanKey
 from spikemesh.swarm.node import admission
 from spikemesh.swarm.node.catch_up import MAX_SOURCES
+from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import ADMIN_KEY, peer_id
 from tests.swarm.hostile.runs import BACKENDS, FIRST_KEY, Attacker, Backend, Run, run_scenario
 
@@ -34,7 +35,7 @@ def test_ban_removes_updates_that_the_admin_had_not_received(backend: Backend, b
 
     async def scenario(run: Run) -> None:
         attacker = await start_with_member(run, 1)
-        earlier = run.admin.ledger.records.visible.keys()
+        earlier = get_visible(run.admin.ledger.records).keys()
         await run.stop(1)
         await run.decide(ban)
         isolated = await run.cluster.start(1)
@@ -43,7 +44,7 @@ def test_ban_removes_updates_that_the_admin_had_not_received(backend: Backend, b
         await run.cluster.stop(1)
         returned = await run.start(1)
         await run.converge()
-        assert returned.ledger.records.visible.keys() == earlier
+        assert get_visible(returned.ledger.records).keys() == earlier
         run.assert_exact_sum(returned)
 
     run_scenario(scenario, backend, is_public=False)

@@ -21,6 +21,7 @@ from spikemesh.swarm.node import BucketConfig
 from spikemesh.swarm.node.guests import MAX_QUEUED, TOLERANCE_NATS
 from spikemesh.swarm.node.pauses import AwaitingVerdict, NotMember
 from spikemesh.swarm.node.rounds import QUIET_WAIT_S
+from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import peer_id
 from tests.swarm.hostile import runs
 from tests.swarm.hostile.runs import (
@@ -225,7 +226,7 @@ def test_delta_counts_once_under_any_key_even_after_a_retraction_and_a_restart(b
         copies = [attacker.sign(key, delta=HELPFUL) for key in range(3)]
         await attacker.wait_for_verdicts([*copies, attacker.sign(3, delta=members_delta)])
         assert [body.delta_hash for body in run.list_guest_updates()] == [blake3(HELPFUL).digest()]
-        await run.decide(Retract(tuple(run.admin.ledger.records.visible)))
+        await run.decide(Retract(tuple(get_visible(run.admin.ledger.records))))
         await run.stop(0)
         await run.start(0)
         await attacker.wait_for_verdicts([*copies, attacker.sign(4, delta=HELPFUL)])
@@ -243,7 +244,7 @@ def test_members_update_cannot_be_replayed_as_a_submission(backend: Backend) -> 
         assert verdict.state == "refused"
         assert await run.nodes[1].publish(record, run.deltas[record.body.delta_hash])
         await run.converge()
-        assert run.admin.ledger.records.visible.keys() == run.honest_ids | {record.id}
+        assert get_visible(run.admin.ledger.records).keys() == run.honest_ids | {record.id}
 
     run_public(scenario, backend)
 
@@ -287,7 +288,7 @@ def test_guest_waits_for_an_absent_admin_while_members_train(backend: Backend, t
             await run.cluster.clock.sleep(QUIET_WAIT_S + 10)
             await run.train()
             assert isinstance(guest.worker.statistics().pause_reason, AwaitingVerdict)
-            assert run.nodes[1].ledger.records.visible.keys() == run.honest_ids
+            assert get_visible(run.nodes[1].ledger.records).keys() == run.honest_ids
             await run.start(0)
         assert len(run.list_guest_updates()) == 2
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from spikemesh.swarm.crdt.moderation import Seal
 from spikemesh.swarm.node import Event, EventBus, Node
 from spikemesh.swarm.node.catch_up import RECOMPUTE_PAUSE_S
 from spikemesh.swarm.node.events import Recomputed
@@ -18,7 +17,7 @@ async def start_pair(cluster: Cluster, events: list[Event]) -> tuple[Node, Node]
     admin = await cluster.start(0)
     assert admin.admin is not None
     await admin.publish(*make_update(0, 1))
-    await admin.admin.apply(Seal())
+    await admin.sealer.seal()
     await admin.publish(*make_update(0, 2))
     member = await cluster.start(1, admin, events=EventBus(cluster.clock, events.append))
     await cluster.wait_until_equal(admin, member)

@@ -19,6 +19,7 @@ from spikemesh.swarm.node import EventBus, Node, SystemClock, call_peer
 from spikemesh.swarm.node.peers import THROTTLE_S
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import get_initial_shapes
+from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import GENESIS, RUN_ID, make_identity, make_update, peer_id
 from tests.swarm.hostile.attacks import (
     ATTACKER,
@@ -50,7 +51,7 @@ def test_record_is_admitted_only_if_its_blob_is_a_matching_delta(tmp_path: Path)
             num_valid += len(blob) == length and blob is not INITIAL_WEIGHTS
         for node, source in ((first, second), (second, first)):
             await node.admission.admit([record.wire for record in records], source.transport.address)
-            assert len(node.ledger.replica.records.visible) == 2 + num_valid
+            assert len(get_visible(node.ledger.replica.records)) == 2 + num_valid
         await assert_still_syncing(cluster, first, second)
         await cluster.stop(1)
         restarted = await cluster.start(1, second)

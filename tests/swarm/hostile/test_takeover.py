@@ -21,6 +21,7 @@ from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
 from spikemesh.swarm.crdt import BlobRef, Record, SignedManifest
 from spikemesh.swarm.crdt.moderation import AddInvite, BanKey, Retract, Seal
 from spikemesh.swarm.node import Identity, Node, RoundManager
+from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import ADMIN_KEY, make_identity
 from tests.swarm.hostile.attacks import forge_replica
 from tests.swarm.hostile.runs import BACKENDS, FIRST_KEY, GUEST_SLOTS, NEWCOMER, Attacker, Backend, Run, run_scenario
@@ -79,7 +80,7 @@ class Attack:
         await self.run.train()
         for node in self.run.nodes.values():
             self.run.assert_exact_sum(node)
-            visible = node.ledger.records.visible
+            visible = get_visible(node.ledger.records)
             assert visible.keys() >= self.run.honest_ids
             for body in (visible[record_id] for record_id in visible.keys() - self.run.honest_ids):
                 is_validated = body.signer == self.run.admin.id and (body.loss_change or 0.0) < 0
@@ -163,7 +164,7 @@ def test_a4_junk_does_not_make_an_update_permanent(backend: Backend, role: str) 
         await attack.send([attacker.sign(key % 40, 2, loss_change=0.001) for key in range(num_junk)])
         await attack.assert_unharmed()
         assert len(run.list_guest_updates()) == (role == "guest")
-        await run.decide(Retract(tuple(run.admin.ledger.records.visible)))
+        await run.decide(Retract(tuple(get_visible(run.admin.ledger.records))))
         for node in run.nodes.values():
             assert not any(chunk.values.any() for chunk in node.ledger.replica.accumulator.chunks)
 

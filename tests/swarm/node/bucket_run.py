@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from spikemesh.errors import TransportError
 from spikemesh.swarm.codec import Verdict
 from spikemesh.swarm.crdt import Manifest, Record
-from spikemesh.swarm.crdt.moderation import Seal
 from spikemesh.swarm.node import BucketClient, Event, Node, Validation
 from spikemesh.swarm.node.backends.bucket.layout import format_rank
 from spikemesh.swarm.node.clock import run_inline
@@ -117,7 +116,7 @@ class BucketRun:
         assert self.has_converged(MEMBER)
 
     async def _seal(self, admin: Node) -> Manifest:
-        await self.mesh.decide(Seal())
+        await admin.sealer.seal()
         await admin.buckets[0].sync()
         return admin.ledger.manifest
 

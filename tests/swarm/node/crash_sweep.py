@@ -26,6 +26,7 @@ from spikemesh.swarm.crdt.moderation import Retract, Seal
 from spikemesh.swarm.node import Ledger, Node
 from spikemesh.swarm.node.clock import run_inline
 from spikemesh.swarm.store import Store
+from tests.support.sealing import get_removed, get_visible
 from tests.support.sim import Swarm, VirtualClock, run_in_virtual_time
 from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, RUN_ID, THETA0, make_identity
 from tests.swarm.node.cluster import NumpyTrainer, make_virtual_volunteer
@@ -92,13 +93,13 @@ async def run_session(folder: Path, seed: int, log_fd: int, announced: Sequence[
         # With a new seed, a round that is trained twice yields two different updates.
         trainer = NumpyTrainer(1000 + seed, inner_steps=1)  # Small seeds would repeat a delta of the history.
         await make_virtual_volunteer(node, trainer, folder, NUM_SEALED + NUM_ROUNDS).run()
-        if not ledger.manifest.removed:
+        if not get_removed(ledger.manifest):
             assert node.admin is not None
             await node.admin.apply(Retract((ledger.manifest.history[-1].id,)))
         check(ledger, announced)
         own = [record.body for record in ledger.records if record.body.signer == node.id]
         assert len({body.seq for body in own}) == len({body.round for body in own}) == NUM_ROUNDS
-        assert (ledger.manifest.body.revision, len(ledger.manifest.sealed)) == (3, NUM_SEALED + NUM_ROUNDS - 1)
+        assert (ledger.manifest.body.revision, len(get_visible(ledger.manifest))) == (3, NUM_SEALED + NUM_ROUNDS - 1)
 
 
 def check(ledger: Ledger, announced: Sequence[Announcement]) -> None:
@@ -106,7 +107,7 @@ def check(ledger: Ledger, announced: Sequence[Announcement]) -> None:
     for revision, ids in announced:
         assert ledger.manifest.body.revision >= revision, "an announced manifest was lost"
         assert all(record_id in ledger.records for record_id in ids), "an announced record was lost"
-    bodies = ledger.records.visible.values()
+    bodies = get_visible(ledger.records).values()
     blobs = (UPSTREAM.blobs.get(body.delta_hash) or ledger.store.blobs.get(body.delta_hash) for body in bodies)
     deltas = (read_delta(blob, num_coordinates=NUM_COORDINATES) for blob in blobs)
     terms = zip(deltas, (body.weight for body in bodies), strict=True)

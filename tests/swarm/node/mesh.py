@@ -15,7 +15,7 @@ import pytest
 from spikemesh.errors import InvalidData
 from spikemesh.swarm.codec import GetBlob, Refusal, decode_message, encode_message
 from spikemesh.swarm.crdt import Genesis, Record
-from spikemesh.swarm.crdt.moderation import Decision
+from spikemesh.swarm.crdt.moderation import Action
 from spikemesh.swarm.node import (
     BucketBackend,
     BucketClient,
@@ -30,6 +30,7 @@ from spikemesh.swarm.node.clock import run_inline
 from spikemesh.swarm.node.pauses import PauseReason
 from spikemesh.swarm.node.rounds import never_pause
 from tests.support.deltas import decode_delta, to_fixed_point
+from tests.support.sealing import get_visible
 from tests.support.sim import run_in_virtual_time
 from tests.support.sim.fixtures import GENESIS, make_update
 from tests.swarm.node.cluster import Cluster, NumpyTrainer, get_digests, make_virtual_volunteer
@@ -152,11 +153,11 @@ class Mesh(Cluster):
             published.append(record)
         return published
 
-    async def decide(self, decision: Decision, number: int = 0) -> None:
+    async def decide(self, action: Action, number: int = 0) -> None:
         """Sign a decision on a node that has the admin key."""
         admin = self.nodes[number].admin
         assert admin is not None
-        await admin.apply(decision)
+        await admin.apply(action)
 
     def make_worker(
         self,
@@ -193,7 +194,7 @@ class Mesh(Cluster):
         replica, size = next(iter(self.nodes.values())).ledger.replica, self.genesis.num_coordinates
         expected = np.zeros(size, np.int64)
         for (digest, weight), count in Counter(
-            (b.delta_hash, b.weight) for b in replica.records.visible.values()
+            (b.delta_hash, b.weight) for b in get_visible(replica.records).values()
         ).items():
             delta = to_fixed_point(decode_delta(self._deltas[digest], num_coordinates=size))
             expected[delta.indices] += delta.values.astype(np.int64) * weight * count

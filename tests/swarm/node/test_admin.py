@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from spikemesh.swarm.crdt.moderation import AddInvite, BanKey, Retract, Rollback, Seal, TakeOver
-from spikemesh.swarm.node.admin import MIN_INTERVAL_S
 from spikemesh.swarm.node.events import DecisionsLost
+from spikemesh.swarm.node.sealer import MIN_INTERVAL_S
+from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import ADMIN_KEY, peer_id
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
 
@@ -29,7 +30,7 @@ def test_updates_from_the_admins_absence_are_sealed_in_causal_order(backend: str
         assert [record.id for record in admin.ledger.manifest.history] == ids
         await mesh.decide(Rollback(ids[45]))
         await mesh.settle(45)
-        assert [*admin.ledger.records.visible] == ids[:45]
+        assert [*get_visible(admin.ledger.records)] == ids[:45]
 
     run_in_mesh(backend, scenario)
 
@@ -57,7 +58,7 @@ def test_second_machine_seals_only_after_it_takes_over(backend: str) -> None:
         assert second.ledger.manifest.body.revision == 0 and second.role == "member"
         await mesh.decide(TakeOver(second.id), 5)
         await mesh.publish(1, LARGE_TAIL)
-        await mesh.wait_until(lambda: len(second.ledger.manifest.sealed) == 2 * LARGE_TAIL, timeout_s=60)
+        await mesh.wait_until(lambda: len(get_visible(second.ledger.manifest)) == 2 * LARGE_TAIL, timeout_s=60)
         await mesh.settle()
         await mesh.leave(5)
         first = await mesh.join(0)
@@ -104,7 +105,7 @@ def test_decisions_on_an_outdated_copy_are_reported_as_lost_and_can_be_repeated(
         for decision in decisions:
             await mesh.decide(decision, 5)
         await mesh.settle(10)
-        assert peer_id(7) in mesh.nodes[0].ledger.manifest.banned and not mesh.find_events(0, DecisionsLost)
+        assert peer_id(7) in mesh.nodes[0].ledger.roster.banned and not mesh.find_events(0, DecisionsLost)
 
     run_in_mesh(backend, scenario)
 

@@ -23,6 +23,7 @@ from spikemesh.swarm.node.backends.bucket.records import MAX_DOWNLOADS_PER_POLL
 from spikemesh.swarm.node.clock import run_inline
 from spikemesh.swarm.transport.bucket import Bucket
 from tests.s3_server import make_bucket, s3_server, use_s3
+from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import GENESIS, RUN_ID, make_update
 from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
 from tests.swarm.node.mesh import Mesh, add_bucket, run_in_mesh
@@ -143,7 +144,7 @@ def test_nodes_converge_through_a_shared_folder(tmp_path: Path, rate: float) -> 
         await cluster.wait_until(lambda: all(len(n.ledger.records) == 15 for n in nodes), timeout_s=3000)
         await cluster.wait_until_equal(*nodes, timeout_s=3000)
         assert len({get_digests(node) for node in nodes}) == 1
-        assert len(nodes[0].ledger.records.visible) == 14
+        assert len(get_visible(nodes[0].ledger.records)) == 14
         assert not any(node.peers.addresses() for node in nodes)
 
     run_in_cluster(tmp_path, scenario)
@@ -304,7 +305,7 @@ def test_nodes_that_are_never_online_together_converge(prunes_bucket: bool) -> N
                 num_covered = MAX_COUNTER - int(snapshots[0][0].partition("-")[0])
                 for record in admin.ledger.manifest.history[:num_covered]:
                     mesh.bucket.delete(f"blobs/{record.body.delta_hash.hex()}")
-        assert admin.ledger.num_reversible < num_visible
+        assert admin.ledger.archive.num_reversible < num_visible
         assert get_digests(await visit(9)) == get_digests(admin)
 
     run_in_mesh("bucket", scenario)

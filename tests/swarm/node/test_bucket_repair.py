@@ -188,7 +188,7 @@ def test_return_to_a_restore_point_uploads_a_snapshot(tmp_path: Path, change: st
             draft = decide(ledger.records, Seal())
             ledger.store.blobs.delete(lost.body.delta_hash)
         removals = () if change == "removed update counts again" else draft.body.removals
-        chunks = ledger.store_chunks(point)
+        chunks = ledger.sums.store_chunks(point)
         body = replace(draft.body, revision=99, rollback_id=7, removals=removals, chunks=chunks)
         restored = Manifest(sign_manifest(body, PUBLIC_GENESIS, ADMIN_KEY.private_key), draft.history)
         await admin.admission.adopt(lambda: restored)

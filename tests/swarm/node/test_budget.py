@@ -15,6 +15,7 @@ from spikemesh.swarm.crdt.moderation import Retract, Rollback, Seal
 from spikemesh.swarm.node import Ledger
 from spikemesh.swarm.node.pauses import BudgetFull
 from spikemesh.swarm.store import Store
+from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0
 from tests.swarm.node.cluster import get_digests
 from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
@@ -22,18 +23,18 @@ from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
 
 def count_delta_bytes(ledger: Ledger) -> int:
     """Return the size of all stored blobs, except for the pages and chunks of the manifest and of a download."""
-    manifests = [manifest.body for manifest in (ledger.manifest, ledger.staged) if manifest is not None]
+    manifests = [manifest.body for manifest in (ledger.manifest, ledger.staging.manifest) if manifest is not None]
     others = {blob.hash for m in manifests for blob in (*m.chunks, *m.pages)}
     others |= {ledger.manifest.signed.id, *ledger.records.tail}  # The copies of what the database holds.
     return sum(map(ledger.store.blobs.size, set(ledger.store.blobs.hashes()) - others))
 
 
 def check_archive(ledger: Ledger) -> None:
-    blobs, sealed = ledger.store.blobs, [*ledger.manifest.sealed.values()]
+    blobs, sealed = ledger.store.blobs, [*get_visible(ledger.manifest).values()]
     assert count_delta_bytes(ledger) <= ledger.budget_bytes
     assert all(blobs.has(record.body.delta_hash) for record in ledger.records.tail.values())
     is_stored = [blobs.has(body.delta_hash) for body in reversed(sealed)]
-    assert ledger.num_reversible == [*is_stored, False].index(False)
+    assert ledger.archive.num_reversible == [*is_stored, False].index(False)
 
 
 @settings(max_examples=25)
@@ -50,8 +51,8 @@ def test_archive_holds_the_newest_deltas_and_never_exceeds_the_budget(actions: l
                         await mesh.publish(0)
             elif action == "seal":
                 await mesh.decide(Seal())
-            elif action == "retract" and ledger.num_reversible:
-                await mesh.decide(Retract(([*ledger.manifest.sealed][-ledger.num_reversible],)))
+            elif action == "retract" and ledger.archive.num_reversible:
+                await mesh.decide(Retract(([*get_visible(ledger.manifest)][-ledger.archive.num_reversible],)))
             elif action == "restart":
                 await mesh.stop(0)
                 assert (await mesh.join(0, budget_bytes=0)).ledger.replica == ledger.replica
@@ -85,15 +86,20 @@ def test_moderation_reaches_exactly_as_far_as_the_archive(command: str) -> None:
             await mesh.decide(Seal())
         await mesh.publish(0, 2)
         await mesh.settle(82)
-        ledger, ids = admin.ledger, [*admin.ledger.manifest.sealed]
-        reach = ledger.num_reversible
+        ledger, ids = admin.ledger, [*get_visible(admin.ledger.manifest)]
+        reach = ledger.archive.num_reversible
         assert 0 < reach < len(ids)
 
         async def undo(record_id: bytes) -> None:
             await mesh.decide(Retract((record_id,)) if command == "retract" else Rollback(record_id))
 
         def describe() -> object:
-            return get_digests(admin), [*ledger.store.blobs.hashes()], ledger.store.records(), ledger.num_reversible
+            return (
+                get_digests(admin),
+                [*ledger.store.blobs.hashes()],
+                ledger.store.records(),
+                ledger.archive.num_reversible,
+            )
 
         before = describe()
         with pytest.raises(ModerationError, match="nothing was changed"):
@@ -139,7 +145,7 @@ def test_members_train_without_the_admin_until_the_budget_is_full(tmp_path: Path
         admin = await mesh.join(0, budget_bytes=0)
         await asyncio.wait_for(asyncio.gather(*tasks.values()), 4 * num_rounds * ROUND_S)
         await mesh.settle()
-        assert published < admin.ledger.records.visible.keys()
+        assert published < get_visible(admin.ledger.records).keys()
         assert [body.round for body in admin.ledger.records.latest.values()] == [num_rounds] * 3
         for node in mesh.nodes.values():
             check_archive(node.ledger)

@@ -11,6 +11,7 @@ from spikemesh.swarm.crdt.manifest import PAGE_RECORDS, ManifestBody
 from spikemesh.swarm.crdt.moderation import Retract, Seal
 from spikemesh.swarm.node import Node
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
+from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES
 from tests.swarm.node.cluster import get_digests
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
@@ -200,7 +201,7 @@ def test_retraction_is_exact_on_a_node_that_started_from_chunks(backend: str) ->
         assert joiner.admission.num_deltas_fetched == 0
         await mesh.decide(Retract((records[3].id,)))
         await mesh.settle(49)
-        assert joiner.admission.num_deltas_fetched == 1 and records[3].id not in joiner.ledger.records.visible
+        assert joiner.admission.num_deltas_fetched == 1 and records[3].id not in get_visible(joiner.ledger.records)
 
     run_in_mesh(backend, scenario)
 
@@ -215,7 +216,7 @@ def test_node_that_was_offline_beyond_the_archive_keeps_its_own_updates(backend:
         for _ in range(5):
             await mesh.publish(0, 20)
             await seal(mesh)
-        assert admin.ledger.num_reversible < 100
+        assert admin.ledger.archive.num_reversible < 100
         await mesh.join(1, budget_bytes=0)
         await mesh.settle(103)
 

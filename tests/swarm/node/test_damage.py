@@ -146,7 +146,7 @@ def test_running_node_replaces_a_blob_that_nobody_reads(tmp_path: Path, kind: st
         digest = find_blob(mesh.nodes[1], kind)
         damage_file(mesh, 1, digest)
         await mesh.clock.sleep(2 * repair.PERIOD_S)
-        assert mesh.find_events(1, FileDamaged) and mesh.nodes[1].ledger.read_blob(digest)
+        assert mesh.find_events(1, FileDamaged) and mesh.nodes[1].ledger.sums.read_blob(digest)
 
     run_in_mesh("gossip", scenario, tmp_path)
 
@@ -219,7 +219,7 @@ def test_joining_node_gets_an_intact_copy_of_a_damaged_blob(tmp_path: Path, back
         mesh.is_withheld = lambda digest: digest == find_blob(mesh.nodes[0], "sealed delta")
         joiner = await mesh.join(2)
         await mesh.settle(51)
-        assert joiner.ledger.read_blob(digest) and joiner.admission.num_rejected == 0
+        assert joiner.ledger.sums.read_blob(digest) and joiner.admission.num_rejected == 0
 
     run_in_mesh(backend, scenario, None if backend == "bucket" else tmp_path)
 

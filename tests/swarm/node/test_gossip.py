@@ -14,6 +14,7 @@ from blake3 import blake3
 from spikemesh.swarm.codec import Refusal, decode_message, encode_message, sign_record
 from spikemesh.swarm.crdt import make_push
 from spikemesh.swarm.node import Node
+from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import make_delta, make_identity, make_update
 from tests.swarm.hostile.attacks import delay_replies
 from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
@@ -54,7 +55,7 @@ def test_nodes_converge_despite_loss_and_a_partition(tmp_path: Path) -> None:
         assert get_digests(nodes[0]) != get_digests(nodes[2])
         cut.clear()
         await cluster.wait_until_equal(*nodes, timeout_s=600)
-        assert len(nodes[0].ledger.records.visible) == 5
+        assert len(get_visible(nodes[0].ledger.records)) == 5
 
     run_in_cluster(tmp_path, scenario, link=link, seed=3)
 
@@ -142,7 +143,7 @@ def test_record_with_an_unavailable_delta_is_admitted_later(tmp_path: Path) -> N
         assert len(node.ledger.records) == 0 and node.admission.num_rejected == 0
         await other.publish(record, delta)
         await cluster.wait_until_equal(node, other)
-        assert len(node.ledger.records.visible) == 1
+        assert len(get_visible(node.ledger.records)) == 1
 
     run_in_cluster(tmp_path, scenario)
 

@@ -88,9 +88,9 @@ def test_ledger_memory_does_not_grow_with_the_model(tmp_path: Path) -> None:
             tracemalloc.start()
             try:
                 ledger = Ledger(store, genesis, run_id, theta0)
-                ledger.check_delta(record.body, delta)
+                ledger.sums.check_delta(record.body, delta)
                 assert ledger.insert([record], {record.body.delta_hash: delta})
-                ledger.store_chunks(ledger.replica.accumulator)
+                ledger.sums.store_chunks(ledger.replica.accumulator)
                 weights = ledger.materialize(Ledger(store, genesis, run_id, theta0).replica.accumulator)
                 assert all(weights[span].any() for span in iter_tiles(size))
                 return tracemalloc.get_traced_memory()[1]
@@ -113,7 +113,7 @@ def test_updates_that_arrive_during_a_merge_share_the_next_pass(
         node.ledger.insert = lambda new, deltas: batch_sizes.append(len(new)) or insert(new, deltas)
         for record in records:  # These need no download.
             node.ledger.store.blobs.put_verified(
-                record.body.delta_hash, source.ledger.read_blob(record.body.delta_hash)
+                record.body.delta_hash, source.ledger.sums.read_blob(record.body.delta_hash)
             )
         async with node.admission._changed:  # As during a long merge.
             tasks = []

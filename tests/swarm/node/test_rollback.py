@@ -11,15 +11,16 @@ import pytest
 from spikemesh.swarm.crdt.moderation import Retract, Rollback
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.node.events import RolledBack
+from tests.support.sealing import get_visible
 from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
 
 
 def get_rounds(node: Node) -> list[int]:
-    return [record.body.round for record in node.ledger.records if record.id in node.ledger.records.visible]
+    return [record.body.round for record in node.ledger.records if record.id in get_visible(node.ledger.records)]
 
 
 def find_round(node: Node, number: int) -> bytes:
-    return next(key for key, body in node.ledger.records.visible.items() if body.round == number)
+    return next(key for key, body in get_visible(node.ledger.records).items() if body.round == number)
 
 
 @each_backend

@@ -27,6 +27,7 @@ from spikemesh.swarm.node.events import KeyInUse, OwnUpdateWithheld
 from spikemesh.swarm.node.participation import estimate_completed_rounds, estimate_participation
 from spikemesh.swarm.node.pauses import NotMember, PauseReason, Requested
 from spikemesh.swarm.node.rounds import never_pause
+from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_identity, make_update
 from tests.swarm.node.cluster import Cluster, NumpyTrainer, get_digests, make_virtual_volunteer, run_in_cluster
 from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
@@ -70,7 +71,7 @@ def test_rounds_are_published_and_change_the_merged_weights(tmp_path: Path) -> N
         node = await cluster.start(1)
         worker, trainer = make_worker(cluster, node, 1)
         await worker.run()
-        assert [update.round for update in node.ledger.records.visible.values()] == [1, 2, 3, 4]
+        assert [update.round for update in get_visible(node.ledger.records).values()] == [1, 2, 3, 4]
         assert worker.statistics().state == "done"
         assert worker.statistics().num_tokens == 4 * 3 * 2
         theta = node.ledger.materialize(node.ledger.replica.accumulator)
@@ -487,7 +488,7 @@ def test_copied_key_is_detected_and_both_copies_count(tmp_path: Path, backend: s
         assert isinstance(task.exception(), DuplicateKey) == has_open_invite
         assert bool(mesh.find_events(1, KeyInUse)) != has_open_invite
         await mesh.settle()
-        assert [body.seq for body in admin.ledger.records.visible.values()].count(2) == 2
+        assert [body.seq for body in get_visible(admin.ledger.records).values()].count(2) == 2
 
     run_in_mesh(backend, scenario)
 

@@ -9,6 +9,7 @@ import pytest
 from spikemesh.swarm.crdt import Record, Replica
 from spikemesh.swarm.node import Ledger
 from spikemesh.swarm.node.storage import RUN_KEY
+from tests.support.sealing import get_visible
 from tests.support.sim import Swarm, run_in_virtual_time, scenarios, simulate
 from tests.support.sim.disk import MemoryStore
 from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_update
@@ -61,7 +62,7 @@ def test_double_counting_is_detected_even_if_all_nodes_agree() -> None:
 def _terms(history: History, records: Iterable[Record]) -> list[tuple[object, int]]:
     ledger = Ledger(MemoryStore(), GENESIS, RUN_ID, THETA0)
     ledger.insert([*records], history.deltas)
-    return [(ledger.load_delta(body), body.weight) for body in ledger.replica.records.visible.values()]
+    return [(ledger.sums.load_delta(body), body.weight) for body in get_visible(ledger.replica.records).values()]
 
 
 class ForgetfulStore(MemoryStore):

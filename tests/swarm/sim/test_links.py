@@ -13,6 +13,7 @@ from spikemesh.errors import BlobMissing, PeerUnreachable
 from spikemesh.swarm.node import Ledger
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.transport import PeerAddress
+from tests.support.sealing import get_visible
 from tests.support.sim import Links, NetworkConditions, run_in_virtual_time
 from tests.support.sim.disk import MemoryStore
 from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_update
@@ -103,7 +104,7 @@ def test_memory_store_matches_the_disk_store(tmp_path: Path) -> None:
         assert first == second
         for store in stores:
             blob = pairs[0][1]
-            assert store.blobs.has(first.records.visible[pairs[0][0].id].delta_hash)
+            assert store.blobs.has(get_visible(first.records)[pairs[0][0].id].delta_hash)
             assert store.blobs.read_range(pairs[0][0].body.delta_hash, 5, 9) == blob[5:14]
             assert store.blobs.total_bytes == sum(len(record.wire) + len(delta) for record, delta in pairs)
             with pytest.raises(BlobMissing):

@@ -42,7 +42,7 @@ def test_a_thousand_orders_give_one_digest() -> None:
             batch, remaining = remaining[:size], remaining[size:]
             ledger.insert([item for item in batch if isinstance(item, Record)], DELTAS)
             for manifest, sealed in (item for item in batch if not isinstance(item, Record)):
-                ledger.store_chunks(sealed)
+                ledger.sums.store_chunks(sealed)
                 ledger.adopt(manifest)
         digests.add((ledger.records.digest, ledger.replica.accumulator.digest))
     assert len(digests) == 1
