@@ -35,7 +35,7 @@ def audit(members: Sequence[ControlledVolunteer]) -> Replica:
             blobs.update({digest: store.blobs.get(digest) for digest in store.blobs.hashes()})
     first = replicas[0]
     counts = [{signer.hex()[:8]: count for signer, count in r.records.counts.items()} for r in replicas]
-    # The manifests may differ, because the admin's node may have sealed the tail just before it stopped.
+    # The manifests may differ, because a sealer may have sealed the tail just before it stopped.
     assert len({(frozenset(get_visible(r.records)), r.accumulator.digest) for r in replicas}) == 1, (
         f"the replicas differ; updates per signer: {counts}"
     )

@@ -31,7 +31,7 @@ from spikemesh.run.keys import save_admin_key
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import write_tensors
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis, Record
-from spikemesh.swarm.node import Identity, TrainingPlan, Worker, admin
+from spikemesh.swarm.node import Identity, TrainingPlan, Worker, sealer
 from spikemesh.swarm.store import Store
 from spikemesh.ui.cli import main
 from spikemesh.utils.coordinates import TensorSpec
@@ -153,8 +153,10 @@ def _count_periods(session: NodeSession) -> None:
 
 
 def seal_often() -> None:
-    """Make the admin's node in this process sign a manifest after every few updates."""
-    admin.SEAL_RECORDS, admin.POLL_S, admin.MIN_INTERVAL_S = 3, 0.01, 0.1
+    """Make a sealer in this process seal after every few updates."""
+    sealer.SEAL_RECORDS = 3
+    sealer.POLL_S = 0.01
+    sealer.MIN_INTERVAL_S = 0.1
 
 
 def instrument(*, cheap: bool) -> None:

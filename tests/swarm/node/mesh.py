@@ -159,6 +159,10 @@ class Mesh(Cluster):
         assert admin is not None
         await admin.apply(action)
 
+    async def seal(self, number: int = 0) -> None:
+        """Let a sealer seal its tail now."""
+        assert await self.nodes[number].sealer.seal()
+
     def make_worker(
         self,
         number: int,
