@@ -37,7 +37,7 @@ class SealerNotRemoved(_Finding, frozen=True, tag="sealer_not_removed"):
 
 
 class SealedAfterBan(_Finding, frozen=True, tag="sealed_after_ban"):
-    """A sealer that did not know of a ban yet has sealed updates of this key. `update` is the latest of them."""
+    """A sealer that did not know of a ban yet has sealed updates of this key. `update` is the last of them."""
 
     key: str
     update: str
@@ -82,7 +82,7 @@ def _find_late_updates(records: RecordSet) -> Iterator[SealedAfterBan]:
     for key, tally in records.manifest.tallies.workers.items():
         update = tally.latest
         is_welcome = key not in roster.banned if update.guest is not None else roster.is_member(key, update.proof)
-        if is_welcome or not tally.num_updates or roster.spares(tally.latest_id, update):
+        if is_welcome or not tally.num_updates or roster.spares(tally.last_id, update):
             continue
-        if any(ban.excludes(update) and tally.latest_position >= ban.num_updates for ban in bans):
-            yield SealedAfterBan(key.hex(), tally.latest_id.hex())
+        if any(ban.excludes(update) and tally.last_position >= ban.num_updates for ban in bans):
+            yield SealedAfterBan(key.hex(), tally.last_id.hex())

@@ -181,10 +181,15 @@ class Manifest:
         yield from self.iter_entries(num_common)
 
     def iter_gained(self, other: Manifest) -> Iterator[Record]:
-        """Yield the updates that this manifest seals and `other` does not, in order."""
-        for entry in self.iter_differences(other):
-            if entry.removal is None and not other.is_visible(entry.record.id):
-                yield entry.record
+        """Yield the updates that this manifest seals and `other` does not, in order and once each.
+
+        A dishonest sealer could otherwise list an update many times, so that retracting it would subtract it as often.
+        """
+        seen = set[bytes]()
+        for _, record, removal in self.iter_differences(other):
+            if removal is None and record.id not in seen and not other.is_visible(record.id):
+                seen.add(record.id)
+                yield record
 
     @cached_property
     def tallies(self) -> Tallies:

@@ -33,8 +33,8 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
 
     Attributes:
         latest: The sealed update with the highest sequence number, or a removed one if none is sealed.
-        latest_id: Its record id.
-        latest_position: Its position in the history.
+        last_id: The id of the sealed update that comes last in the history. A false sequence number cannot hide it.
+        last_position: Its position.
         num_updates: The number of sealed updates.
         num_removed: The number of removed updates.
         num_tokens: The number of tokens of the sealed updates.
@@ -45,8 +45,8 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
     """
 
     latest: Update
-    latest_id: bytes
-    latest_position: int
+    last_id: bytes
+    last_position: int
     num_updates: int = 0
     num_removed: int = 0
     num_tokens: int = 0
@@ -93,7 +93,7 @@ def update_tallies(
         old: The tallies before the change.
         left: The entries that only the old history has.
         entered: The entries that only the new history has.
-        newest_first: The new history. It is read only as far as is needed to replace a latest update that has left.
+        newest_first: The new history. It is read only as far as is needed to replace a key's update that has left.
     """
     editor = _Editor(old)
     for entry in left:
@@ -111,6 +111,7 @@ class _Editor:
         self._changed: dict[bytes, Tally] = {}
         self._slots = Counter(old.slots)
         self._without_latest: set[bytes] = set()
+        self._without_last: set[bytes] = set()
 
     def add(self, entry: Entry) -> None:
         body = entry.record.body
@@ -122,23 +123,30 @@ class _Editor:
             tally.retracted = (*tally.retracted, entry.record.id)[-MAX_LISTED_RETRACTIONS:]
         if entry.removal is None and (tally.num_updates == 0 or get_order(body) >= get_order(tally.latest)):
             self._set_latest(tally, entry)
+        if entry.removal is None and (tally.num_updates == 0 or entry.position >= tally.last_position):
+            self._set_last(tally, entry)
         self._count(tally, entry, 1)
 
     def subtract(self, entry: Entry) -> None:
         record_id = entry.record.id
         tally = self._edit(entry)
         tally.retracted = tuple(other for other in tally.retracted if other != record_id)
-        if record_id == tally.latest_id:
+        if entry.record.body == tally.latest:
             self._without_latest.add(entry.record.body.worker)
+        if record_id == tally.last_id:
+            self._without_last.add(entry.record.body.worker)
         self._count(tally, entry, -1)
 
     def finish(self, newest_first: Iterator[Entry]) -> Tallies:
         self._without_latest = {key for key in self._without_latest if self._changed[key].num_updates}
-        while self._without_latest:
+        self._without_last = {key for key in self._without_last if self._changed[key].num_updates}
+        while self._without_latest or self._without_last:
             entry = next(newest_first)
             worker = entry.record.body.worker
             if entry.removal is None and worker in self._without_latest:
                 self._set_latest(self._changed[worker], entry)
+            if entry.removal is None and worker in self._without_last:
+                self._set_last(self._changed[worker], entry)
         workers = self._old.workers | self._changed
         for key, tally in self._changed.items():
             if tally.num_updates == 0 and tally.num_removed == 0:
@@ -149,15 +157,18 @@ class _Editor:
         record = entry.record
         worker = record.body.worker
         if worker not in self._changed:
-            first = Tally(latest=record.body, latest_id=record.id, latest_position=entry.position)
+            first = Tally(latest=record.body, last_id=record.id, last_position=entry.position)
             self._changed[worker] = copy.copy(self._old.workers.get(worker, first))
         return self._changed[worker]
 
     def _set_latest(self, tally: Tally, entry: Entry) -> None:
         tally.latest = entry.record.body
-        tally.latest_id = entry.record.id
-        tally.latest_position = entry.position
         self._without_latest.discard(entry.record.body.worker)
+
+    def _set_last(self, tally: Tally, entry: Entry) -> None:
+        tally.last_id = entry.record.id
+        tally.last_position = entry.position
+        self._without_last.discard(entry.record.body.worker)
 
     def _count(self, tally: Tally, entry: Entry, sign: int) -> None:
         if entry.removal is not None:
