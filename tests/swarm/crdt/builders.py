@@ -1,9 +1,9 @@
-"""Build records, manifests and deltas without signatures, which `crdt` never checks."""
+"""Build records, decisions, manifests and deltas without signatures, which `crdt` never checks."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from blake3 import blake3
@@ -11,6 +11,9 @@ from blake3 import blake3
 from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.crdt import (
     FIXED_POINT_BITS,
+    Decision,
+    Guest,
+    History,
     Manifest,
     ManifestBody,
     Proof,
@@ -19,15 +22,31 @@ from spikemesh.swarm.crdt import (
     SignedManifest,
     Update,
 )
-from spikemesh.swarm.crdt.moderation import Decision, decide
+from spikemesh.swarm.crdt.moderation import Action, Draft, decide, seal
 from tests.support.deltas import Delta
 from tests.support.sim.fixtures import GENESIS, RUN_ID
 
 MAX_VALUE = (1 << FIXED_POINT_BITS) - 1
-START = RecordSet(Manifest.initial(GENESIS, RUN_ID))
-FOUNDER, DEFAULT = GENESIS.founder, GENESIS.default_invite
-ADA, BO, CY, LAB = (name.ljust(32) for name in (b"ada", b"bo", b"cy", b"lab"))
-"""The keys of three nodes, and of an invite that the run does not start with."""
+NO_SIGNATURE = bytes(64)
+START = RecordSet.initial(GENESIS, RUN_ID)
+
+FOUNDER = GENESIS.founder
+ADA = b"ada".ljust(32)
+BO = b"bo".ljust(32)
+CY = b"cy".ljust(32)
+
+DEFAULT = GENESIS.default_invite
+LAB = b"lab".ljust(32)
+"""The key of an invite that the run does not start with."""
+
+
+class Seal(NamedTuple):
+    """A step for `apply`, in which `signer` seals the tail."""
+
+    signer: bytes = FOUNDER
+
+
+Step = Record | Action | Seal
 
 
 def make_record(signer: bytes, seq: int = 1, invite: bytes | None = DEFAULT, **fields: Any) -> Record:
@@ -37,22 +56,51 @@ def make_record(signer: bytes, seq: int = 1, invite: bytes | None = DEFAULT, **f
     body = Update(
         run_id=RUN_ID, signer=signer, proof=proof, seq=seq, round=1, delta_bytes=1, num_tokens=1, **defaults | fields
     )
-    return Record(blake3(wire := bytes(64) + encode(body)).digest(), body, wire)
+    wire = NO_SIGNATURE + encode(body)
+    return Record(blake3(wire).digest(), body, wire)
 
 
-def make_manifest(manifest: ManifestBody, history: tuple[Record, ...]) -> Manifest:
-    return Manifest(SignedManifest(blake3(wire := encode(manifest)).digest(), manifest, wire), history)
+def make_guest_record(sealer: bytes, guest: bytes, seq: int = 1, **fields: Any) -> Record:
+    """Return an update that `sealer` has accepted. Its delta depends only on `guest` and `seq`."""
+    delta_hash = blake3(guest + b"%d" % seq).digest()
+    return make_record(sealer, seq, None, guest=Guest(guest, 0), **{"delta_hash": delta_hash, **fields})
 
 
-def apply(records: RecordSet, *steps: Record | Decision) -> RecordSet:
-    """Return the admin's record set after it has received these updates and made these decisions, in order."""
+def make_manifest(body: ManifestBody, history: History) -> Manifest:
+    wire = NO_SIGNATURE + encode(body)
+    return Manifest(SignedManifest(blake3(wire).digest(), body, wire), history)
+
+
+def finish_decision(draft: Decision) -> Decision:
+    return Decision(draft.id, draft.body, NO_SIGNATURE + encode(draft.body))
+
+
+def apply_draft(records: RecordSet, draft: Draft) -> RecordSet:
+    """Return the admin's record set after it has signed `draft`."""
+    records = records.with_decisions([finish_decision(draft.decision)])
+    if draft.decision.body.base is None:
+        return records
+    manifest = draft.records.manifest
+    return records.with_manifest(make_manifest(manifest.body, manifest.history))
+
+
+def apply(records: RecordSet, *steps: Step) -> RecordSet:
+    """Return the record set after these updates, seals and actions of the admin, in order."""
     for step in steps:
         if isinstance(step, Record):
             records = records.insert([step])
-        else:
-            draft = decide(records, step)
+        elif isinstance(step, Seal):
+            draft = seal(records, step.signer)
             records = records.with_manifest(make_manifest(draft.body, draft.history))
+        else:
+            records = apply_draft(records, decide(records, step))
     return records
+
+
+def merge(records: RecordSet, other: RecordSet) -> RecordSet:
+    """Return `records` after it has received everything that `other` has."""
+    records = records.with_decisions(other.roster.signed)
+    return records.with_manifest(other.manifest).insert(other.tail.values())
 
 
 def make_delta(num_coordinates: int, values: Mapping[int, int]) -> Delta:

@@ -1,0 +1,143 @@
+"""Ways to break one production rule. Each is a context manager that patches it, and some history must then fail."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from unittest.mock import ANY, patch
+
+from msgspec.structs import replace
+
+from spikemesh.swarm.crdt import (
+    BaseRef,
+    Decision,
+    Manifest,
+    ManifestBody,
+    Rank,
+    Record,
+    RecordSet,
+    Roster,
+    SignedManifest,
+    Update,
+    audit,
+    roster,
+)
+from spikemesh.swarm.node import admin
+
+_find_flaw = Roster.find_flaw
+_admits = Roster.admits
+_insert = Roster.insert
+_with_manifest = RecordSet.with_manifest
+_leaves_room_for = Manifest.leaves_room_for
+
+
+def _rank_by_length(signed: SignedManifest) -> Rank:
+    base = signed.body.base
+    return Rank(BaseRef(signed.body.num_updates, base.number, base.id), 0, signed.id)
+
+
+def _order_base_by_number(decision: Decision) -> BaseRef:
+    return BaseRef(0, decision.body.base.number, decision.id)
+
+
+def _trust_any_signer(self: Roster, body: ManifestBody) -> str | None:
+    signer = body.signer if body.signer in self.named_sealers else self.admin
+    return _find_flaw(self, replace(body, signer=signer))
+
+
+def _trust_any_rollback_id(self: Roster, body: ManifestBody) -> str | None:
+    base = self.bases.get(body.base)
+    return _find_flaw(self, body if base is None else replace(body, rollback_id=base.rollback_id))
+
+
+def _unite_closures(self: Roster) -> Mapping[bytes, frozenset[bytes]]:
+    closed: dict[bytes, frozenset[bytes]] = {}
+    for body in self.iter_bodies():
+        for closure in body.closures:
+            closed[closure.invite] = closed.get(closure.invite, frozenset()).union(closure.kept)
+    return closed
+
+
+def _let_any_decision_spare(self: Roster, record_id: bytes, update: Update) -> bool:
+    return any(record_id in body.spared for body in self.iter_bodies())
+
+
+def _replace_rival_bans(self: Roster, decisions: Iterable[Decision]) -> Roster:
+    """A new decision replaces a ban that was signed from the same state, as a newer manifest once did."""
+    new = [decision for decision in decisions if decision.id not in self.decisions]
+    if not new:
+        return self
+    rival_seqs = {decision.body.seq for decision in new}
+    kept = {
+        decision.id: decision
+        for decision in self.decisions.values()
+        if not (decision.body.banned and decision.body.base is None and decision.body.seq in rival_seqs)
+    }
+    return _insert(Roster(self.admin, kept), new)
+
+
+def _keep_tail(self: RecordSet, decisions: Iterable[Decision]) -> RecordSet:
+    return RecordSet(self.roster.insert(decisions), self.manifest, self.tail)
+
+
+def _count_whole_tail(self: RecordSet) -> Mapping[bytes, Record]:
+    ordered = sorted(self.tail.values(), key=lambda record: record.body.clock)
+    return {record.id: record for record in ordered}
+
+
+def _drop_losing_updates(self: RecordSet, manifest: Manifest, has_delta: object) -> RecordSet:
+    return _with_manifest(self, manifest, lambda _: False)
+
+
+def _forget_retracted_deltas(self: Manifest, record: Record) -> bool:
+    positions = self.history.find_delta(record.body.delta_hash)
+    if positions and all(self.get_removal(position) is not None for position in positions):
+        record = Record(record.id, replace(record.body, delta_hash=bytes(32)), record.wire)
+    return _leaves_room_for(self, record)
+
+
+def _ignore_rollbacks(self: Manifest, record: Record) -> bool:
+    body = replace(record.body, rollback_id=self.body.rollback_id)
+    return _leaves_room_for(self, Record(record.id, body, record.wire))
+
+
+def _admit_guests_of_removed_sealers(self: Roster, record: Record) -> bool:
+    body = record.body
+    if body.guest is not None and body.signer in self.removed_sealers:
+        return body.guest.key not in self.banned and body.signer not in self.banned
+    return _admits(self, record)
+
+
+def _gain_each_listing(self: Manifest, other: Manifest) -> Iterator[Record]:
+    for entry in self.iter_differences(other):
+        if entry.removal is None and not other.is_visible(entry.record.id):
+            yield entry.record
+
+
+def _find_nothing(records: RecordSet) -> tuple[()]:
+    return ()
+
+
+MUTATIONS = {
+    "the length ranks before the base": patch.object(SignedManifest, "rank", property(_rank_by_length)),
+    "the order of bases ignores removed sealers": patch.object(Decision, "base_ref", property(_order_base_by_number)),
+    "no manifest is void": patch.object(Roster, "is_void", lambda self, body: False),
+    "a void manifest keeps its rank": patch.object(RecordSet, "rank", property(lambda self: self.manifest.rank)),
+    "the signer is not checked": patch.object(Roster, "find_flaw", _trust_any_signer),
+    "the base's removals are not checked": patch.object(roster, "hash_removals", lambda removals: ANY),
+    "the base's rollback id is not checked": patch.object(Roster, "find_flaw", _trust_any_rollback_id),
+    "the base's history is not checked": patch.object(Roster, "starts_with_base", lambda self, manifest: True),
+    "closures are united": patch.object(Roster, "closed", property(_unite_closures)),
+    "any decision may spare an update": patch.object(Roster, "spares", _let_any_decision_spare),
+    "decisions replace each other": patch.object(Roster, "insert", _replace_rival_bans),
+    "a ban does not filter the tail": patch.object(RecordSet, "with_decisions", _keep_tail),
+    "both copies of a guest's delta count": patch.object(RecordSet, "unsealed", property(_count_whole_tail)),
+    "losing updates do not return": patch.object(RecordSet, "with_manifest", _drop_losing_updates),
+    "a retracted delta may be replayed": patch.object(Manifest, "leaves_room_for", _forget_retracted_deltas),
+    "updates from before a rollback count": patch.object(Manifest, "leaves_room_for", _ignore_rollbacks),
+    "a removed sealer's guest updates count": patch.object(Roster, "admits", _admit_guests_of_removed_sealers),
+    "an update that is listed twice counts twice": patch.object(Manifest, "iter_gained", _gain_each_listing),
+    "a base may build on a wrong sum": patch.object(admin, "check_base", lambda *args, force: None),
+    "a lost retraction is not reported": patch.object(audit, "_find_lost_removals", _find_nothing),
+    "a lost removal of a sealer is not reported": patch.object(audit, "_find_remaining_sealers", _find_nothing),
+    "an update sealed after a ban is not reported": patch.object(audit, "_find_late_updates", _find_nothing),
+}

@@ -1,0 +1,305 @@
+"""The intended rules, written a second time in the plainest way.
+
+The oracle calls no code of `crdt`, and reads no decision or manifest. It is told what each signer meant to do. The only
+things that it takes from production are ids, which it uses as names and to break ties.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Set
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import NamedTuple
+
+from spikemesh.swarm.crdt.moderation import (
+    Action,
+    AddInvite,
+    AddSealer,
+    BanInvite,
+    BanKey,
+    RemoveSealer,
+    Retract,
+    Rollback,
+)
+from tests.swarm.crdt.builders import DEFAULT, FOUNDER, GENESIS, RUN_ID
+
+INVITES = {"default": DEFAULT, "a": b"invite a", "b": b"invite b"}
+
+
+class Work(NamedTuple):
+    """An update. `value` is its delta, and `worker` differs from `signer` if a guest has trained it."""
+
+    id: bytes
+    signer: bytes
+    worker: bytes
+    invite: bytes | None
+    value: int
+    rollback_id: int
+    clock: int
+
+    @property
+    def is_guest(self) -> bool:
+        return self.worker != self.signer
+
+
+@dataclass(frozen=True, eq=False)
+class Base:
+    """A base. `removed` has the reason for each removed update of `history`, and `dropped` those that it took away."""
+
+    id: bytes
+    number: int = 0
+    parent: Base | None = None
+    is_restore: bool = False
+    rollback_id: int = 0
+    history: tuple[Work, ...] = ()
+    removed: Mapping[bytes, str] = field(default_factory=dict)
+    removed_sealers: Set[bytes] = frozenset()
+    dropped: Set[bytes] = frozenset()
+
+    @property
+    def rank(self) -> tuple[int, int, bytes]:
+        return len(self.removed_sealers), self.number, self.id
+
+    @cached_property
+    def lineage(self) -> tuple[Base, ...]:
+        """This base, and then its ancestors."""
+        return (self,) if self.parent is None else (self, *self.parent.lineage)
+
+
+@dataclass(frozen=True, eq=False)
+class Order:
+    """A decision. `closed` has the keys that it keeps, for each invite that it closes."""
+
+    num_updates: int = 0
+    opened: Set[bytes] = frozenset()
+    closed: Mapping[bytes, Set[bytes]] = field(default_factory=dict)
+    banned: Set[bytes] = frozenset()
+    named: Set[bytes] = frozenset()
+    removed_sealers: Set[bytes] = frozenset()
+    spared: Set[bytes] = frozenset()
+    base: Base | None = None
+
+    def excludes(self, work: Work) -> bool:
+        if work.signer in self.banned or work.worker in self.banned:
+            return True
+        if work.is_guest:
+            return work.signer in self.removed_sealers
+        return work.invite in self.closed and work.signer not in self.closed[work.invite]
+
+
+@dataclass(frozen=True, eq=False)
+class Seal:
+    """A manifest.
+
+    Attributes:
+        error: The signed sum minus the true one.
+        follows_base: False if the signer has changed something that the base prescribes.
+        is_padded: Whether a dishonest sealer has ever added to this history.
+    """
+
+    id: bytes
+    signer: bytes
+    base: Base
+    history: tuple[Work, ...] = ()
+    error: int = 0
+    follows_base: bool = True
+    is_padded: bool = False
+
+    @property
+    def rank(self) -> tuple[object, ...]:
+        return self.base.rank, len(self.history), self.id
+
+    @cached_property
+    def sealed(self) -> Mapping[bytes, Work]:
+        return {work.id: work for work in self.history if work.id not in self.base.removed}
+
+    @cached_property
+    def used_values(self) -> Set[int]:
+        return {work.value for work in self.history if self.base.removed.get(work.id) != "rolled back"}
+
+
+class Rules:
+    """What a set of decisions means."""
+
+    def __init__(self, orders: frozenset[Order]) -> None:
+        self.orders = orders
+        self.bases = [order.base for order in orders if order.base is not None]
+        self.opened = {invite for order in orders for invite in order.opened}
+        self.closed = {invite for order in orders for invite in order.closed}
+        self.banned = {key for order in orders for key in order.banned}
+        self.named = {key for order in orders for key in order.named}
+        self.removed_sealers = {key for order in orders for key in order.removed_sealers}
+        self.sealers = self.named - self.removed_sealers - self.banned
+
+    def is_kept(self, key: bytes, invite: bytes) -> bool:
+        return all(key in order.closed[invite] for order in self.orders if invite in order.closed)
+
+    def is_member(self, key: bytes, invite: bytes | None) -> bool:
+        if key in self.banned:
+            return False
+        if key in self.sealers or (invite in self.opened and invite not in self.closed):
+            return True
+        return any(self.is_kept(key, closed) for closed in self.closed)
+
+    def is_welcome(self, work: Work) -> bool:
+        if work.is_guest:
+            return work.signer in self.sealers and work.worker not in self.banned
+        return self.is_member(work.signer, work.invite)
+
+    def is_spared(self, work: Work) -> bool:
+        verdicts = {work.id in order.spared for order in self.orders if order.excludes(work)}
+        return verdicts == {True}
+
+    def is_void(self, seal: Seal) -> bool:
+        return any(seal.signer in base.removed_sealers and base.rank <= seal.base.rank for base in self.bases)
+
+    def is_valid(self, seal: Seal) -> bool:
+        may_sign = seal.signer == GENESIS.admin or seal.signer in self.named
+        return may_sign and seal.base in self.bases and seal.follows_base and not self.is_void(seal)
+
+
+@dataclass(frozen=True, eq=False)
+class View:
+    """What one node must have, given what it has received."""
+
+    rules: Rules
+    seal: Seal
+    tail: tuple[Work, ...] = ()
+
+    def qualifies(self, work: Work) -> bool:
+        """Return whether an update belongs in the tail."""
+        if work.rollback_id != self.seal.base.rollback_id:
+            return False
+        if work.id in self.seal.base.removed or work.value in self.seal.used_values:
+            return False
+        return self.rules.is_welcome(work) or self.rules.is_spared(work)
+
+    def with_work(self, offered: Iterable[Work]) -> View:
+        new = [work for work in dict.fromkeys(offered) if work not in self.tail and self.qualifies(work)]
+        return View(self.rules, self.seal, (*self.tail, *new)) if new else self
+
+    def with_orders(self, orders: Iterable[Order]) -> View:
+        rules = Rules(self.rules.orders.union(orders))
+        return View(rules, self.seal).with_work(self.tail)
+
+    def with_seal(self, seal: Seal, held_values: Set[int]) -> View:
+        if not self.rules.is_valid(seal):
+            return self
+        if seal.rank <= self.seal.rank and not self.is_void:
+            return self
+        returning = [work for work in self.seal.sealed.values() if work.value in held_values]
+        return View(self.rules, seal).with_work([*returning, *self.tail])
+
+    @property
+    def is_void(self) -> bool:
+        return self.rules.is_void(self.seal)
+
+    @cached_property
+    def unsealed(self) -> tuple[Work, ...]:
+        """The updates of the tail that count, in the order in which they would be sealed."""
+        guests = [work for work in self.tail if work.is_guest]
+        repeats = {work for work in guests for other in guests if other.value == work.value and other.id < work.id}
+        counting = [work for work in self.tail if work not in repeats]
+        return tuple(sorted(counting, key=lambda work: work.clock))
+
+    @cached_property
+    def counting(self) -> Mapping[bytes, Work]:
+        return {**self.seal.sealed, **{work.id: work for work in self.unsealed}}
+
+    @property
+    def log(self) -> tuple[Work, ...]:
+        """The history after the next seal."""
+        return self.seal.history + self.unsealed
+
+    @property
+    def total(self) -> int:
+        return self.seal.error + sum(work.value for work in self.counting.values())
+
+
+FIRST_BASE = Base(RUN_ID)
+FIRST_ORDER = Order(opened={DEFAULT}, named={FOUNDER}, base=FIRST_BASE)
+FIRST_VIEW = View(Rules(frozenset({FIRST_ORDER})), Seal(bytes(32), GENESIS.admin, FIRST_BASE))
+
+
+def make_order(view: View, action: Action | None, earlier: View | None, order_id: bytes, rollback_id: int) -> Order:
+    """Return what an admin with this view means by `action`, and by a return to the restore point `earlier`."""
+    order, retracted_workers = _apply_to_keys(view, action)
+    if earlier is None:
+        history = view.log
+        removed = _list_removed(view, action, retracted_workers)
+    elif order.removed_sealers:
+        history = earlier.log
+        removed = earlier.seal.base.removed
+    else:
+        history, removed = _restore(view, earlier)
+
+    order = replace(order, num_updates=len(view.seal.history))
+    if earlier is not None or order.removed_sealers or removed != view.seal.base.removed:
+        remaining = {work.id for work in history if work.id not in removed}
+        base = Base(
+            id=order_id,
+            number=1 + max(known.number for known in view.rules.bases),
+            parent=view.seal.base,
+            is_restore=earlier is not None,
+            rollback_id=rollback_id,
+            history=history,
+            removed=removed,
+            removed_sealers=view.rules.removed_sealers | order.removed_sealers,
+            dropped=view.counting.keys() - remaining,
+        )
+        order = replace(order, num_updates=len(history), removed_sealers=base.removed_sealers, base=base)
+    spared = {work.id for work in view.unsealed if order.excludes(work) and work.worker not in retracted_workers}
+    return replace(order, spared=spared)
+
+
+def _apply_to_keys(view: View, action: Action | None) -> tuple[Order, Set[bytes]]:
+    """Return the effects of `action` on keys and invites, and the workers whose updates it retracts."""
+    rules = view.rules
+    known = (*view.seal.history, *view.tail)
+    removable = rules.named - view.seal.base.removed_sealers
+
+    def list_users(invite: bytes) -> set[bytes]:
+        return {work.signer for work in known if work.invite == invite}
+
+    match action:
+        case AddInvite(_, key):
+            return Order(opened={key}), set()
+        case AddSealer(key):
+            return Order(named={key}), set()
+        case RemoveSealer(key):
+            return Order(removed_sealers={key}), set()
+        case BanKey(key, retract):
+            invites = [invite for invite in rules.opened - rules.closed if key in list_users(invite)]
+            closed = {invite: list_users(invite) - rules.banned - {key} for invite in invites}
+            order = Order(closed=closed, banned={key}, removed_sealers=removable & {key})
+            return order, {key} if retract else set()
+        case BanInvite(name, retract):
+            keys = list_users(INVITES[name]) - (rules.sealers & {FOUNDER})
+            order = Order(closed={INVITES[name]: set()}, removed_sealers=removable & keys)
+            return order, keys if retract else set()
+    return Order(), set()
+
+
+def _list_removed(view: View, action: Action | None, retracted_workers: Set[bytes]) -> Mapping[bytes, str]:
+    ids = [work.id for work in view.log]
+    if isinstance(action, Rollback):
+        first = ids.index(action.id)
+        new = dict.fromkeys(set(ids) - set(ids[:first]), "rolled back")
+    elif isinstance(action, Retract):
+        new = dict.fromkeys(action.ids, "retracted")
+    else:
+        new = {work.id: "retracted" for work in view.log if work.worker in retracted_workers}
+    return {**new, **view.seal.base.removed}
+
+
+def _restore(view: View, earlier: View) -> tuple[tuple[Work, ...], Mapping[bytes, str]]:
+    """Return a history and its removals, in which all of `view` is listed but only the updates of `earlier` count."""
+    removed = {}
+    for position, work in enumerate(view.log):
+        if work.id in earlier.counting or work.id in removed:
+            continue
+        is_shared = view.log[: position + 1] == earlier.log[: position + 1]
+        source = earlier if is_shared else view
+        removed[work.id] = source.seal.base.removed.get(work.id, "rolled back")
+    missing = [work for work in earlier.counting.values() if work not in view.log]
+    return (*view.log, *missing), removed
