@@ -7,7 +7,7 @@ randomly chosen call: later calls are discarded, the folders are rebuilt in a st
 and the volunteers restart from there. Each time, some volunteers are only killed instead. Their unsynced data survives
 for now, but can still be lost in a later power failure.
 
-The admin's node seals every few updates, so the failures also interrupt the signing and the adoption of manifests. Some
+The founder seals every few updates, so the failures also interrupt the signing and the adoption of manifests. Some
 volunteers miss a session, and may then have to download the sealed accumulator.
 """
 
@@ -30,6 +30,7 @@ from spikemesh.run.bootstrap import Contact
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.crdt import Rank, Record, RecordSet
+from spikemesh.swarm.crdt.manifest import LOWEST_RANK
 from spikemesh.swarm.node import Identity
 from tests.swarm.store.trace import Folder, parse_calls
 from tests.volunteers.audit import audit, read_replica
@@ -77,6 +78,7 @@ class PowerCutSimulation:
         address = get_address(Identity.load_or_create(founder.path))
         self.contact = Contact(founder.read_run_id(), (address,), Identity.load(founder.invite_path))
         self.disk = Folder.read(root)
+        self.announced_manifests: set[Rank] = set()
 
     def run_traced_session(self, trace: int) -> list[Announcement]:
         """Start the volunteers, train for a while and stop them, tracing disk calls to the file `trace`."""
@@ -94,7 +96,7 @@ class PowerCutSimulation:
                 announce(records)
 
             session.node.gossip.announce = log_and_announce  # type: ignore[method-assign]
-            session.node.admission.manifest_listeners.insert(0, lambda *_: log())
+            session.node.admission.switch_listeners.insert(0, lambda *_: log())
             log()  # Peers can download the stored records from now on.
 
         LIBRARY.faults_trace(trace)
@@ -137,6 +139,7 @@ class PowerCutSimulation:
             if announcement.end <= traced[num_completed - 1].end:
                 announcement.member.announced.update(record.id for record in announcement.records)
                 announcement.member.rank = announcement.records.manifest.rank
+                self.announced_manifests.add(announcement.records.manifest.rank)
         for call in traced[num_completed:]:
             self.disk.apply(call, self.root)
         assert self.disk.is_equal(self.root), "faults.c has missed a call that changes the disk"
@@ -173,7 +176,7 @@ def main(seed: int, num_cuts: int, root: Path) -> None:
             error.add_note(f"seed {seed}, after {number} power cuts")
             raise
     records = simulation.settle()
-    print(records.num_visible, records.manifest.body.revision)  # noqa: T201
+    print(records.num_visible, len(simulation.announced_manifests - {LOWEST_RANK}))  # noqa: T201
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Kill training volunteers up to 200 times, while their disks fill up or turn read-only and their clocks jump.
 
-A kill happens at a random disk call, in the middle of a write, or shortly after a call. The admin's node seals every
+A kill happens at a random disk call, in the middle of a write, or shortly after a call. The founder seals every
 few updates, so kills also interrupt the signing and the adoption of manifests. At the end, all volunteers restart
 without faults. They must converge with no acknowledged update lost or applied twice. `SEED` determines every kill
 and fault.
@@ -199,18 +199,18 @@ def test_repeated_kills_lose_and_duplicate_nothing(
     swarm.kill_repeatedly(swarm.members, num_kills)
     took_s = restart_and_converge(swarm)
     replica = audit(swarm.members)
-    num_manifests = replica.records.manifest.body.revision
+    num_sealed = replica.records.manifest.body.num_updates
     with capsys.disabled():
         print(  # noqa: T201
             f"\n{swarm.num_started} starts of {NUM_VOLUNTEERS} volunteers: {dict(swarm.ends)}; "
             f"{sum(len(m.acknowledged()) for m in swarm.members)} acknowledged, {len(get_visible(replica.records))} held, "
-            f"{num_manifests} manifests, equal {took_s:.1f} s after the last start; "
+            f"{num_sealed} sealed, equal {took_s:.1f} s after the last start; "
             f"{time.monotonic() - start_s:.0f} s in all"
         )
     assert swarm.ends["killed at a call"] > num_kills / 4 < swarm.ends["killed at a moment"]
     assert swarm.ends["disk full"] and swarm.ends["disk read-only"]
     assert len(get_visible(replica.records)) > num_kills
-    assert num_manifests > num_kills / 10
+    assert num_sealed > num_kills / 2
     assert not [*tmp_path.glob("*/identity-*.key")], "a node falsely detected a duplicate key"
 
 

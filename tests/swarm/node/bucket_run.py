@@ -13,11 +13,12 @@ from msgspec.structs import replace
 from spikemesh.errors import TransportError
 from spikemesh.swarm.codec import Verdict
 from spikemesh.swarm.crdt import Manifest, Record
+from spikemesh.swarm.crdt.moderation import BanKey
 from spikemesh.swarm.node import BucketClient, Event, Node, Validation
 from spikemesh.swarm.node.backends.bucket.layout import format_rank
 from spikemesh.swarm.node.clock import run_inline
 from spikemesh.swarm.transport.bucket import Bucket
-from tests.support.sim.fixtures import GENESIS, make_update
+from tests.support.sim.fixtures import GENESIS, make_update, peer_id
 from tests.swarm.node.cluster import get_digests
 from tests.swarm.node.mesh import Mesh, run_in_mesh
 from tests.swarm.node.test_bucket import FaultyBucket
@@ -88,8 +89,10 @@ class BucketRun:
         return await self.start(number)
 
     async def train(self) -> None:
-        """Leave a snapshot, a later manifest and a tail in the bucket. Only `MEMBER` stays online."""
+        """Leave a decision, a snapshot, a later manifest and a tail in the bucket. Only `MEMBER` stays online."""
         admin = await self.start(ADMIN)
+        await self.mesh.decide(BanKey(peer_id(7)))
+        (decision,) = admin.ledger.roster.signed
         covered = await self.mesh.publish(ADMIN, 50)
         snapshot = await self._seal(admin)
         sealed = await self.mesh.publish(ADMIN, 2)
@@ -98,6 +101,7 @@ class BucketRun:
         await self.mesh.leave(ADMIN)
         self.digests = get_digests(admin)
         self.kinds |= {
+            "decision": [f"decisions/{blake3(decision.wire).hexdigest()}"],
             "manifest": [name_manifest(newest)],
             "page": [name_blob(page.hash) for page in newest.body.pages],
             "snapshot": [name_manifest(snapshot, "snapshots")],

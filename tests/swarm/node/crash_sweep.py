@@ -1,4 +1,4 @@
-"""Inject a crash or disk error at every disk write of a node that adopts manifests, trains and signs a manifest.
+"""Inject a crash or disk error at every disk write of a node that adopts manifests, trains, seals and moderates.
 
 Run `python -m tests.swarm.node.crash_sweep FAULT FOLDER` with `faults.c` preloaded. For each system call that modifies
 the disk, this runs a session in a new folder with the fault at that call, and then repeats the session without faults.
@@ -18,13 +18,15 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from spikemesh.errors import StoreError
 from spikemesh.swarm.codec import read_delta
 from spikemesh.swarm.crdt import Accumulator, Record, SignedManifest
-from spikemesh.swarm.crdt.moderation import Retract, Seal
+from spikemesh.swarm.crdt.moderation import AddSealer, Retract
 from spikemesh.swarm.node import Ledger, Node
 from spikemesh.swarm.node.clock import run_inline
+from spikemesh.swarm.node.recovery import list_copies
 from spikemesh.swarm.store import Store
 from tests.support.sealing import get_removed, get_visible
 from tests.support.sim import Swarm, VirtualClock, run_in_virtual_time
@@ -37,8 +39,21 @@ NUM_SEALED, NUM_ROUNDS = 12, 2
 FAULTS = {"kill": 0, "torn": -1, "EIO": errno.EIO, "ENOSPC": errno.ENOSPC}
 FAILED = 3
 
-Announcement = tuple[int, list[bytes]]
-"""The revision of the node's manifest, and the ids of the records that the node announced."""
+
+class Announcement(NamedTuple):
+    """How many decisions the node had, the length of its history, and the ids of the records that it announced."""
+
+    num_decisions: int
+    num_sealed: int
+    ids: list[bytes]
+
+    def format(self) -> str:
+        return f"{self.num_decisions} {self.num_sealed} {' '.join(record_id.hex() for record_id in self.ids)}\n"
+
+    @classmethod
+    def parse(cls, line: str) -> Announcement:
+        num_decisions, num_sealed, *ids = line.split()
+        return cls(int(num_decisions), int(num_sealed), [*map(bytes.fromhex, ids)])
 
 
 @dataclass(eq=False)
@@ -57,11 +72,11 @@ async def make_upstream() -> Upstream:
     upstream = Upstream()
     async with Swarm() as swarm:
         node = await swarm.start(0)
-        assert node.admin is not None
         for count in (NUM_SEALED - 1, 1):
             for _ in range(count):
                 await swarm.publish(0)
-            upstream.manifests.append((await node.admin.apply(Seal())).after.signed)
+            await node.sealer.seal()
+            upstream.manifests.append(node.ledger.manifest.signed)
             upstream.blobs |= {key: node.ledger.store.blobs.get(key) for key in node.ledger.store.blobs.hashes()}
     return upstream
 
@@ -84,28 +99,39 @@ async def run_session(folder: Path, seed: int, log_fd: int, announced: Sequence[
         )
 
         def log(records: Sequence[Record]) -> None:
-            os.write(log_fd, f"{ledger.manifest.body.revision} {' '.join(r.id.hex() for r in records)}\n".encode())
+            ids = [record.id for record in records]
+            announcement = Announcement(len(ledger.roster.signed), len(ledger.manifest.history), ids)
+            os.write(log_fd, announcement.format().encode())
 
         node.gossip.announce = log  # type: ignore[method-assign]
-        node.gossip.announce_manifest = lambda: log(())  # type: ignore[method-assign]
+        node.gossip.announce_switch = lambda: log(())  # type: ignore[method-assign]
         for signed in UPSTREAM.manifests:
             assert await node.catch_up.adopt(signed, [UPSTREAM])
         # With a new seed, a round that is trained twice yields two different updates.
         trainer = NumpyTrainer(1000 + seed, inner_steps=1)  # Small seeds would repeat a delta of the history.
         await make_virtual_volunteer(node, trainer, folder, NUM_SEALED + NUM_ROUNDS).run()
+        assert node.admin is not None
+        if node.role != "sealer":
+            await node.admin.apply(AddSealer(node.id))
+        await node.sealer.seal()
         if not get_removed(ledger.manifest):
-            assert node.admin is not None
             await node.admin.apply(Retract((ledger.manifest.history[-1].id,)))
         check(ledger, announced)
         own = [record.body for record in ledger.records if record.body.signer == node.id]
         assert len({body.seq for body in own}) == len({body.round for body in own}) == NUM_ROUNDS
-        assert (ledger.manifest.body.revision, len(get_visible(ledger.manifest))) == (3, NUM_SEALED + NUM_ROUNDS - 1)
+        assert len(ledger.roster.signed) == 2
+        assert len(get_visible(ledger.manifest)) == NUM_SEALED + NUM_ROUNDS - 1
 
 
 def check(ledger: Ledger, announced: Sequence[Announcement]) -> None:
     assert not ledger.lost_at_start
-    for revision, ids in announced:
-        assert ledger.manifest.body.revision >= revision, "an announced manifest was lost"
+    assert ledger.manifest.body.base == ledger.roster.highest_base, "a base and its manifest were stored separately"
+    expected = {*ledger.manifest.signed.blobs, *list_copies(ledger.records)}
+    expected |= {record.body.delta_hash for record in ledger.records}
+    assert set(ledger.store.blobs.hashes()) <= expected.union(ledger.staging.list_blobs()), "a blob has leaked"
+    for num_decisions, num_sealed, ids in announced:
+        assert len(ledger.roster.signed) >= num_decisions, "an announced decision was lost"
+        assert len(ledger.manifest.history) >= num_sealed, "an announced manifest was lost"
         assert all(record_id in ledger.records for record_id in ids), "an announced record was lost"
     bodies = get_visible(ledger.records).values()
     blobs = (UPSTREAM.blobs.get(body.delta_hash) or ledger.store.blobs.get(body.delta_hash) for body in bodies)
@@ -133,7 +159,7 @@ def run_with_fault(folder: Path, call_index: int, fault: int) -> tuple[list[Anno
         os._exit(0)
     os.close(write_end)
     with os.fdopen(read_end) as lines:
-        announced = [(int(revision), [*map(bytes.fromhex, ids)]) for revision, *ids in map(str.split, lines)]
+        announced = [Announcement.parse(line) for line in lines]
     status = os.waitpid(pid, 0)[1]
     assert status in (0, signal.SIGKILL) or os.WEXITSTATUS(status) == FAILED, f"exit status {status}"
     return announced, status == 0

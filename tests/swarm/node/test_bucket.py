@@ -13,10 +13,9 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.errors import TransportError
-from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
-from spikemesh.swarm.crdt import Rank
-from spikemesh.swarm.crdt.moderation import Retract, Rollback, Seal
-from spikemesh.swarm.crdt.records import MAX_COUNTER
+from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES, decode_manifest
+from spikemesh.swarm.crdt import BaseRef, Rank
+from spikemesh.swarm.crdt.moderation import Retract, Rollback
 from spikemesh.swarm.node import BucketClient, Node
 from spikemesh.swarm.node.backends.bucket.layout import format_rank
 from spikemesh.swarm.node.backends.bucket.records import MAX_DOWNLOADS_PER_POLL
@@ -140,7 +139,10 @@ def test_nodes_converge_through_a_shared_folder(tmp_path: Path, rate: float) -> 
                 await node.publish(records[number, seq], delta)
             await cluster.clock.sleep(3)
             assert nodes[0].admin is not None
-            await nodes[0].admin.apply(Retract((records[0, 2].id,)) if seq == 4 else Seal())
+            if seq == 4:
+                await nodes[0].admin.apply(Retract((records[0, 2].id,)))
+            else:
+                await nodes[0].sealer.seal()
         await cluster.wait_until(lambda: all(len(n.ledger.records) == 15 for n in nodes), timeout_s=3000)
         await cluster.wait_until_equal(*nodes, timeout_s=3000)
         assert len({get_digests(node) for node in nodes}) == 1
@@ -206,8 +208,8 @@ def test_malicious_objects_are_ignored_and_retried_with_backoff(tmp_path: Path) 
         raw.put(f"updates/{'cd' * 32}/x", b"a folder where a file belongs")
         raw.put(f"wanted/{'ef' * 32}", b"")
         raw.put("wanted/what", b"")
-        raw.put(f"manifests/{format_rank(Rank(9, 9, blake3(b'x').digest()))}", b"x")
-        raw.put(f"manifests/{format_rank(Rank(8, 8, bytes(32)))}", bytes(MAX_MANIFEST_BYTES + 1))
+        raw.put(f"manifests/{format_rank(Rank(BaseRef(0, 9, RUN_ID), 9, blake3(b'x').digest()))}", b"x")
+        raw.put(f"manifests/{format_rank(Rank(BaseRef(0, 8, RUN_ID), 8, bytes(32)))}", bytes(MAX_MANIFEST_BYTES + 1))
         node = await start_bucket_node(cluster, 1, bucket)
         before = get_digests(node)
         await cluster.clock.sleep(200)
@@ -297,13 +299,20 @@ def test_nodes_that_are_never_online_together_converge(prunes_bucket: bool) -> N
                 num_visible += 9
                 await mesh.leave(number)
             admin = await visit(0)
-            await mesh.decide(Retract((ids[-20],)) if turn == 2 else Rollback(ids[-4]) if turn == 5 else Seal())
-            num_visible -= {2: 1, 5: 4}.get(turn, 0)
+            if turn == 2:
+                await mesh.decide(Retract((ids[-20],)))
+                num_visible -= 1
+            elif turn == 5:
+                await mesh.decide(Rollback(ids[-4]))
+                num_visible -= 4
+            else:
+                await mesh.seal()
             await mesh.leave(0)
             assert mesh.bucket.list_page("updates") == []
             if prunes_bucket and (snapshots := mesh.bucket.list_page("snapshots")):
-                num_covered = MAX_COUNTER - int(snapshots[0][0].partition("-")[0])
-                for record in admin.ledger.manifest.history[:num_covered]:
+                newest_name, _ = snapshots[0]
+                snapshot = decode_manifest(mesh.bucket.objects[f"snapshots/{newest_name}"], GENESIS, run_id=RUN_ID)
+                for record in admin.ledger.manifest.history.iter_range(0, snapshot.body.num_updates):
                     mesh.bucket.delete(f"blobs/{record.body.delta_hash.hex()}")
         assert admin.ledger.archive.num_reversible < num_visible
         assert get_digests(await visit(9)) == get_digests(admin)
@@ -316,7 +325,7 @@ def test_snapshot_replaces_deltas_that_were_pruned_before_they_reached_the_bucke
         admin = await mesh.join(0, is_connected=False, budget_bytes=0)
         for _ in range(4):
             await mesh.publish(0, 20)
-            await mesh.decide(Seal())
+            await mesh.seal()
         await mesh.connect(0)
         await mesh.leave(0)
         assert get_digests(await mesh.join(1)) == get_digests(admin)
@@ -325,11 +334,11 @@ def test_snapshot_replaces_deltas_that_were_pruned_before_they_reached_the_bucke
 
 
 @pytest.mark.parametrize("deleted", ["manifests/", "blobs/", ""], ids=["manifests", "blobs", "everything"])
-def test_member_restores_a_bucket_without_the_admin(deleted: str) -> None:
+def test_member_restores_a_bucket_without_a_sealer(deleted: str) -> None:
     async def scenario(mesh: Mesh) -> None:
         await mesh.join(0)
         await mesh.publish(0, 50)
-        await mesh.decide(Seal())
+        await mesh.seal()
         await mesh.leave(0)
         await mesh.join(1)
         await mesh.publish(1, 2)

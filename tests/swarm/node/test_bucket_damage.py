@@ -27,6 +27,7 @@ Damage = Callable[[Path], None]
 NEEDED = (
     "genesis",
     "initial weights",
+    "decision",
     "manifest",
     "page",
     "snapshot",
@@ -40,7 +41,7 @@ SUPERSEDED = ("older manifest", "covered delta")
 OF_GUESTS = ("submission", "submitted delta", "verdict")
 REQUEST = "request"
 
-UNREFERENCED = ("manifest", "snapshot", "record", "submission", "verdict")
+UNREFERENCED = ("decision", "manifest", "snapshot", "record", "submission", "verdict")
 """No other object refers to these. Without one, the bucket looks as it did before that object was uploaded."""
 
 each_damage = pytest.mark.parametrize("damage", [flip, truncate, delete])
@@ -124,7 +125,7 @@ def test_lone_reader_names_the_object_and_recovers_once_a_member_returns(
 @each_damage
 @pytest.mark.parametrize("kind", SUPERSEDED)
 def test_superseded_object_is_neither_needed_nor_restored(tmp_path: Path, kind: str, damage: Damage) -> None:
-    """The admin's node has a copy, but the bucket's owner may have deleted the object to save space."""
+    """The sealer has a copy, but the bucket's owner may have deleted the object to save space."""
 
     async def scenario(run: BucketRun) -> None:
         await run.train()

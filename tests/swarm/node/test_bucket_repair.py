@@ -10,22 +10,19 @@ from typing import Any
 
 import pytest
 from blake3 import blake3
-from msgspec.structs import replace
 
 from spikemesh.errors import TransportError
-from spikemesh.swarm.codec import sign_manifest
 from spikemesh.swarm.codec.records import MAX_GENESIS_BYTES
-from spikemesh.swarm.crdt import Manifest
-from spikemesh.swarm.crdt.moderation import Retract, Seal, decide
+from spikemesh.swarm.crdt import Replica
+from spikemesh.swarm.crdt.moderation import BanKey, Retract
 from spikemesh.swarm.node import Event
 from spikemesh.swarm.node.backends.bucket import repair
 from spikemesh.swarm.node.backends.bucket.guests import MAX_VERDICT_BYTES
-from tests.support.sim.fixtures import ADMIN_KEY
+from tests.support.sim.fixtures import peer_id
 from tests.swarm.node.bucket_run import (
     ADMIN,
     MEMBER,
     NEWCOMER,
-    PUBLIC_GENESIS,
     WEIGHTS,
     BucketRun,
     delete,
@@ -37,7 +34,7 @@ from tests.swarm.node.bucket_run import (
 from tests.swarm.node.cluster import get_digests
 
 
-def test_idle_poll_makes_three_listings_and_at_most_one_read(tmp_path: Path) -> None:
+def test_idle_poll_makes_four_listings_and_at_most_one_read(tmp_path: Path) -> None:
     async def scenario(run: BucketRun) -> None:
         await run.train()
         (backend,) = run.mesh.nodes[MEMBER].buckets
@@ -48,7 +45,7 @@ def test_idle_poll_makes_three_listings_and_at_most_one_read(tmp_path: Path) -> 
         num_polls = backend.num_polls - polls_before
         calls = Counter(call for call, _ in run.bucket.log)
         assert calls.keys() == {"page", "range"}
-        assert calls["page"] <= 3 * num_polls and calls["range"] <= num_polls
+        assert calls["page"] <= 4 * num_polls and calls["range"] <= num_polls
 
     run_in_bucket(tmp_path, scenario)
 
@@ -121,7 +118,8 @@ def test_slow_repair_does_not_delay_a_decision(tmp_path: Path, monkeypatch: pyte
         await run.try_to_join()
         await run.mesh.wait_until(lambda: name in started, timeout_s=60)
         admin = await run.start(ADMIN)
-        await run.mesh.decide(Seal())
+        await run.mesh.decide(BanKey(peer_id(7)))
+        await run.mesh.seal()
         await run.mesh.wait_until_equal(admin, run.mesh.nodes[MEMBER], timeout_s=60)
 
     run_in_bucket(tmp_path, scenario)
@@ -134,8 +132,8 @@ def test_records_are_not_deleted_on_the_word_of_a_damaged_object(tmp_path: Path,
         (backend,) = admin.buckets
         await run.mesh.publish(ADMIN, 3)
         await backend.sync()
-        await run.mesh.decide(Seal())
-        await backend.upload_manifest()
+        await run.mesh.seal()
+        await backend.upload_state()
         manifest = admin.ledger.manifest
         path = tmp_path / (name_manifest(manifest) if kind == "manifest" else name_blob(manifest.body.pages[0].hash))
         intact = path.read_bytes()
@@ -161,7 +159,7 @@ def test_forbidden_deletion_is_tried_ever_more_rarely(tmp_path: Path, monkeypatc
         await run.start(ADMIN)
         await run.mesh.publish(ADMIN, 3)
         await run.poll(1)
-        await run.mesh.decide(Seal())
+        await run.mesh.seal()
         await run.poll(32)
         assert 2 <= len(attempts) <= 7
 
@@ -175,29 +173,28 @@ def test_return_to_a_restore_point_uploads_a_snapshot(tmp_path: Path, change: st
     async def scenario(run: BucketRun) -> None:
         admin = await run.start(ADMIN)
         ledger = admin.ledger
+        initial = ledger.manifest
         first, *_ = await run.mesh.publish(ADMIN, 2)
-        await run.mesh.decide(Seal())
-        point = ledger.replica.accumulator
-        await run.mesh.publish(ADMIN, 1)
-        await run.mesh.decide(Retract((first.id,)))
+        await run.mesh.seal()
+        point = ledger.replica
+        if change == "other chunks":  # No signature covers the sum in a restore point.
+            point = Replica(point.records, ledger.sums.open_sealed(initial))
+        elif change == "removed update counts again":
+            await run.mesh.decide(Retract((first.id,)))
         await run.poll(1)
-
-        draft = ledger.manifest
         if change == "update without a delta":
             (lost,) = await run.mesh.publish(ADMIN, 1)
-            draft = decide(ledger.records, Seal())
+            point = ledger.replica
             ledger.store.blobs.delete(lost.body.delta_hash)
-        removals = () if change == "removed update counts again" else draft.body.removals
-        chunks = ledger.sums.store_chunks(point)
-        body = replace(draft.body, revision=99, rollback_id=7, removals=removals, chunks=chunks)
-        restored = Manifest(sign_manifest(body, PUBLIC_GENESIS, ADMIN_KEY.private_key), draft.history)
-        await admin.admission.adopt(lambda: restored)
-        await admin.buckets[0].upload_manifest()
+
+        assert admin.admin is not None
+        await admin.admin.apply(None, point)
+        await admin.buckets[0].upload_state()
         await run.mesh.stop(ADMIN)
 
-        assert (tmp_path / name_manifest(restored, "snapshots")).exists()
+        assert (tmp_path / name_manifest(ledger.manifest, "snapshots")).exists()
         newcomer = await run.join(NEWCOMER)
-        assert get_digests(newcomer) == (ledger.records.digest, point.digest)
+        assert get_digests(newcomer) == (ledger.records.digest, point.accumulator.digest)
 
     run_in_bucket(tmp_path, scenario)
 

@@ -1,4 +1,4 @@
-"""Stored deltas stay within the disk budget. While the admin is offline, a run continues until the budget is full."""
+"""Stored deltas stay within the disk budget. While no sealer is online, a run continues until the budget is full."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from spikemesh.errors import ModerationError
-from spikemesh.swarm.crdt.moderation import Retract, Rollback, Seal
+from spikemesh.swarm.crdt.moderation import Retract, Rollback
 from spikemesh.swarm.node import Ledger
 from spikemesh.swarm.node.pauses import BudgetFull
+from spikemesh.swarm.node.recovery import list_copies
 from spikemesh.swarm.store import Store
 from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0
@@ -25,7 +26,7 @@ def count_delta_bytes(ledger: Ledger) -> int:
     """Return the size of all stored blobs, except for the pages and chunks of the manifest and of a download."""
     manifests = [manifest.body for manifest in (ledger.manifest, ledger.staging.manifest) if manifest is not None]
     others = {blob.hash for m in manifests for blob in (*m.chunks, *m.pages)}
-    others |= {ledger.manifest.signed.id, *ledger.records.tail}  # The copies of what the database holds.
+    others |= list_copies(ledger.records).keys()
     return sum(map(ledger.store.blobs.size, set(ledger.store.blobs.hashes()) - others))
 
 
@@ -50,7 +51,7 @@ def test_archive_holds_the_newest_deltas_and_never_exceeds_the_budget(actions: l
                     if not ledger.is_full:
                         await mesh.publish(0)
             elif action == "seal":
-                await mesh.decide(Seal())
+                await mesh.nodes[0].sealer.seal()
             elif action == "retract" and ledger.archive.num_reversible:
                 await mesh.decide(Retract(([*get_visible(ledger.manifest)][-ledger.archive.num_reversible],)))
             elif action == "restart":
@@ -83,7 +84,7 @@ def test_moderation_reaches_exactly_as_far_as_the_archive(command: str) -> None:
         admin, _ = await mesh.join(0, budget_bytes=0), await mesh.join(1)
         for _ in range(4):
             await mesh.publish(0, 20)
-            await mesh.decide(Seal())
+            await mesh.seal()
         await mesh.publish(0, 2)
         await mesh.settle(82)
         ledger, ids = admin.ledger, [*get_visible(admin.ledger.manifest)]
@@ -112,8 +113,8 @@ def test_moderation_reaches_exactly_as_far_as_the_archive(command: str) -> None:
 
 
 @each_backend
-def test_members_train_without_the_admin_until_the_budget_is_full(tmp_path: Path, backend: str) -> None:
-    """Members join, train, leave and return while the admin is offline. They pause, and resume when it is back."""
+def test_members_train_without_a_sealer_until_the_budget_is_full(tmp_path: Path, backend: str) -> None:
+    """Members join, train, leave and return while the sealer is offline. They pause, and resume when it is back."""
     num_rounds = 40
 
     async def scenario(mesh: Mesh) -> None:
@@ -138,7 +139,7 @@ def test_members_train_without_the_admin_until_the_budget_is_full(tmp_path: Path
         for number, node in mesh.nodes.items():
             statistics = volunteers[number].statistics()
             assert (statistics.state, statistics.pause_reason) == ("paused", BudgetFull())
-            assert node.ledger.manifest.body.revision == 0 and len(node.ledger.records.counts) == 3
+            assert node.ledger.manifest.body.num_updates == 0 and len(node.ledger.records.counts) == 3
             check_archive(node.ledger)
         published = {record.id for node in mesh.nodes.values() for record in node.ledger.records}
 
@@ -146,7 +147,8 @@ def test_members_train_without_the_admin_until_the_budget_is_full(tmp_path: Path
         await asyncio.wait_for(asyncio.gather(*tasks.values()), 4 * num_rounds * ROUND_S)
         await mesh.settle()
         assert published < get_visible(admin.ledger.records).keys()
-        assert [body.round for body in admin.ledger.records.latest.values()] == [num_rounds] * 3
+        records = admin.ledger.records
+        assert [records.get_latest(key).round for key in records.counts] == [num_rounds] * 3
         for node in mesh.nodes.values():
             check_archive(node.ledger)
 

@@ -7,8 +7,9 @@ import pytest
 from msgspec.structs import replace
 
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta
-from spikemesh.swarm.crdt.manifest import PAGE_RECORDS, ManifestBody
-from spikemesh.swarm.crdt.moderation import Retract, Seal
+from spikemesh.swarm.crdt import ManifestBody
+from spikemesh.swarm.crdt.history import PAGE_RECORDS
+from spikemesh.swarm.crdt.moderation import Retract
 from spikemesh.swarm.node import Node
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
 from tests.support.sealing import get_visible
@@ -33,8 +34,8 @@ def make_wide_delta(seed: int, stride: int) -> bytes:
 
 
 async def seal(mesh: Mesh) -> None:
-    """Seal the tail, and give the admin's node time to upload the manifest."""
-    await mesh.decide(Seal())
+    """Seal the tail, and give the sealer time to upload the manifest."""
+    await mesh.seal()
     await mesh.clock.sleep(3.0)
 
 

@@ -1,4 +1,4 @@
-"""No announced record or manifest is lost, despite crashes and disk errors."""
+"""No announced record, decision or manifest is lost, despite crashes and disk errors."""
 
 from __future__ import annotations
 

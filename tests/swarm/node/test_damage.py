@@ -10,15 +10,13 @@ import pytest
 
 from spikemesh.errors import ModerationError, StoreCorrupt
 from spikemesh.swarm.crdt import Record, Replica
-from spikemesh.swarm.crdt.manifest import PAGE_RECORDS
-from spikemesh.swarm.crdt.moderation import Retract, Seal
+from spikemesh.swarm.crdt.moderation import Retract
 from spikemesh.swarm.node import Ledger, Node, repair
 from spikemesh.swarm.node.events import FileDamaged, PeerDiverged, Recomputed
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.store.blobs import get_blob_path
 from tests.support.deltas import Delta
 from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, make_update
-from tests.swarm.node.cluster import get_digests
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
 
 
@@ -52,7 +50,7 @@ async def start_two_nodes(mesh: Mesh) -> list[Record]:
     await mesh.join(0)
     await mesh.join(1)
     records = await mesh.publish(0, 2)
-    await mesh.decide(Seal())
+    await mesh.seal()
     records += await mesh.publish(0)
     await mesh.settle(3)
     return records
@@ -102,7 +100,7 @@ def test_damaged_sealed_state_is_repaired_once_a_peer_is_back(tmp_path: Path, ki
         lose_sealed_blob(mesh, 1, kind)
         await mesh.stop(1)
         if has_moved_on:
-            await mesh.decide(Seal())
+            await mesh.seal()
         node = await mesh.join(1, is_connected=False)
         assert node.ledger.is_damaged and len(node.repair.lost_files) == 1
         await mesh.connect(1)
@@ -120,7 +118,7 @@ def test_two_damaged_nodes_sign_nothing_and_repair_each_other(tmp_path: Path) ->
             await mesh.stop(number)
         await mesh.join(0)
         with pytest.raises(ModerationError, match="has no model"):
-            await mesh.decide(Seal())
+            await mesh.seal()
         await mesh.join(1)
         await mesh.settle(3)
 
@@ -166,7 +164,7 @@ def test_node_that_lost_both_copies_of_its_manifest_deletes_nothing(tmp_path: Pa
 
 
 @pytest.mark.parametrize("kind", ["chunk", "sealed delta", "tail delta"])
-@pytest.mark.parametrize("number", [0, 1], ids=["admin", "member"])
+@pytest.mark.parametrize("number", [0, 1], ids=["sealer", "member"])
 def test_running_node_survives_a_damaged_file(tmp_path: Path, kind: str, number: int) -> None:
     async def scenario(mesh: Mesh) -> None:
         records = await start_two_nodes(mesh)
@@ -184,29 +182,13 @@ def test_running_node_survives_a_damaged_file(tmp_path: Path, kind: str, number:
     run_in_mesh("gossip", scenario, tmp_path)
 
 
-def test_next_manifest_repairs_a_damaged_page(tmp_path: Path) -> None:
-    """A full page never changes, so nothing else would replace it, and no node could join through this one."""
-
-    async def scenario(mesh: Mesh) -> None:
-        admin = await mesh.join(0)
-        pairs = [make_update(1, seq, delta=delta) for seq in range(1, PAGE_RECORDS + 1)]
-        await admin.admission.insert([record for record, _ in pairs], {record.body.delta_hash: delta})
-        await mesh.decide(Seal())
-        damage_file(mesh, 0, admin.ledger.manifest.body.pages[0].hash)
-        await mesh.decide(Seal())
-        assert get_digests(await mesh.join(1)) == get_digests(admin)
-
-    record, delta = make_update(1, 1)
-    run_in_mesh("gossip", scenario, tmp_path)
-
-
 @each_backend
 @pytest.mark.parametrize("kind", ["chunk", "page", "tail delta"])
 def test_joining_node_gets_an_intact_copy_of_a_damaged_blob(tmp_path: Path, backend: str, kind: str) -> None:
     async def scenario(mesh: Mesh) -> None:
         await mesh.join(0)
         await mesh.publish(0, 50, delta=make_update(0, 1)[1])
-        await mesh.decide(Seal())
+        await mesh.seal()
         await mesh.publish(0)
         await mesh.join(1)
         await mesh.settle(51)
@@ -246,12 +228,12 @@ def test_flipped_bit_in_memory_is_detected_and_corrected(tmp_path: Path, has_dam
     run_in_mesh("gossip", scenario, tmp_path)
 
 
-def test_admin_does_not_sign_a_flipped_bit() -> None:
+def test_sealer_does_not_sign_a_flipped_bit() -> None:
     async def scenario(mesh: Mesh) -> None:
         admin = await mesh.join(0)
         await mesh.publish(0, 50)
         damage_memory(admin)
-        await mesh.decide(Seal())
+        await mesh.seal()
         await mesh.join(1)
         await mesh.settle(50)
 

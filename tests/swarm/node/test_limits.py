@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from spikemesh.swarm.codec import Hello, PeerInfo, Refusal, decode_message, encode_message
 from spikemesh.swarm.crdt import make_push
-from spikemesh.swarm.crdt.moderation import Seal
 from spikemesh.swarm.node import Node, admission
 from spikemesh.swarm.node.admission import MAX_OTHER_SOURCES
 from spikemesh.swarm.node.backends.gossip import MAX_ADMISSIONS, MAX_INBOX
@@ -122,8 +121,11 @@ def test_diverged_set_is_bounded_by_the_peer_table(tmp_path: Path) -> None:
 def test_offered_manifests_and_their_sources_are_bounded() -> None:
     async def scenario(cluster: Cluster) -> None:
         admin, node = await cluster.start(0), await cluster.start(1)
-        assert admin.admin is not None
-        manifests = [(await admin.admin.apply(Seal())).after.signed for _ in range(2 * MAX_CANDIDATES)]
+        manifests = []
+        for seq in range(1, 2 * MAX_CANDIDATES + 1):
+            await admin.publish(*make_update(0, seq))
+            await admin.sealer.seal()
+            manifests.append(admin.ledger.manifest.signed)
         for signed in manifests:
             for number in range(2 * MAX_SOURCES):
                 node.catch_up.offer(signed, PeerAddress(id=make_identity(100 + number).id))

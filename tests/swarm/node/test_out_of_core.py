@@ -14,7 +14,7 @@ from spikemesh.errors import StoreCorrupt
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta
 from spikemesh.swarm.crdt import WEIGHT_ONE, Accumulator, Genesis
 from spikemesh.swarm.crdt.accumulator import TERMS_PER_PASS
-from spikemesh.swarm.crdt.moderation import Retract, Seal
+from spikemesh.swarm.crdt.moderation import Retract
 from spikemesh.swarm.node import Ledger, admission, chunks, transfer
 from spikemesh.swarm.node.backends.bucket import client as bucket_client
 from spikemesh.swarm.node.chunks import SLOT_BYTES, ChunkPool, WeightsView
@@ -61,12 +61,12 @@ def test_sum_is_exact_through_snapshots_deltas_retraction_and_restart(tmp_path: 
     async def scenario(mesh: Mesh) -> None:
         await mesh.join(0)
         await mesh.publish(0, 50, delta=make_delta(SIZE, 0))
-        await mesh.decide(Seal())
+        await mesh.seal()
         await mesh.clock.sleep(3.0)
         assert (await mesh.join(1)).catch_up.started_from_snapshot
         await mesh.stop(1)
         records = [(await mesh.publish(0, delta=make_delta(SIZE, n, 256)))[0] for n in range(TERMS_PER_PASS + 2)]
-        await mesh.decide(Seal())
+        await mesh.seal()
         await mesh.clock.sleep(3.0)
         assert not (await mesh.join(1)).catch_up.started_from_snapshot
         await mesh.publish(1, delta=make_delta(SIZE, 1))
@@ -155,13 +155,13 @@ def test_weights_stay_readable_after_a_newer_manifest_has_replaced_their_chunks(
     async def scenario(mesh: Mesh) -> None:
         await mesh.join(0)
         await mesh.publish(0)
-        await mesh.decide(Seal())
+        await mesh.seal()
         await mesh.stop(0)
         ledger = (await mesh.join(0)).ledger
         old = ledger.replica.accumulator
         expected = ledger.materialize(old)[:]
         await mesh.publish(0)
-        await mesh.decide(Seal())
+        await mesh.seal()
         assert np.array_equal(ledger.materialize(old)[:], expected)
 
     run_in_mesh("gossip", scenario, tmp_path)

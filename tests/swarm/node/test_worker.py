@@ -19,7 +19,7 @@ from blake3 import blake3
 from spikemesh.errors import DuplicateKey, UpdateWithheld
 from spikemesh.swarm.codec import LazyTensor
 from spikemesh.swarm.codec.records import MAX_ROUNDS
-from spikemesh.swarm.crdt import Manifest, RecordSet
+from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.crdt.moderation import BanKey
 from spikemesh.swarm.node import Node, Worker, make_low_priority_thread
 from spikemesh.swarm.node.clock import NICENESS, run_in_thread
@@ -193,7 +193,7 @@ def test_restart_resumes_after_the_last_published_round(tmp_path: Path, lost: st
             await _fail_to_publish(node, worker, after=2)
         else:
             await worker.run()
-        published = node.ledger.records.latest[node.id].seq
+        published = node.ledger.records.get_latest(node.id).seq
         state = trainer.state()
         await cluster.stop(1)
         if lost == "the newest state":
@@ -364,14 +364,14 @@ def test_attacker_cannot_end_training_early(tmp_path: Path, seqs: Sequence[int])
 def test_completed_rounds_are_the_median_of_reachable_authors(tmp_path: Path) -> None:
     gone, present, attacker = 1, (2, 3), 4
     ended = {gone: 40, 2: 8, 3: 9, attacker: MAX_ROUNDS}
-    records = RecordSet(Manifest.initial(GENESIS, RUN_ID)).insert(
+    records = RecordSet.initial(GENESIS, RUN_ID).insert(
         make_update(signer, seq)[0] for signer, last in ended.items() for seq in (1, last)
     )
     assert estimate_completed_rounds(records, {make_identity(signer).id for signer in (*present, attacker)}) == 9
     assert estimate_completed_rounds(records, set()) == estimate_completed_rounds(records, {make_identity(5).id}) == 9
     assert (
         estimate_completed_rounds(
-            RecordSet(Manifest.initial(GENESIS, RUN_ID)).insert([make_update(attacker, MAX_ROUNDS)[0]]),
+            RecordSet.initial(GENESIS, RUN_ID).insert([make_update(attacker, MAX_ROUNDS)[0]]),
             {make_identity(attacker).id},
         )
         == 0
@@ -482,7 +482,7 @@ def test_copied_key_is_detected_and_both_copies_count(tmp_path: Path, backend: s
         await mesh.settle(1)
         task = asyncio.ensure_future(mesh.make_worker(1, tmp_path, 8)[0].run())
         await mesh.wait_until(lambda: mesh.nodes[1].ledger.records.num_visible == 2, timeout_s=2 * ROUND_S)
-        copied, delta = make_update(1, 2)
+        copied, delta = make_update(1, 2, time_s=int(mesh.clock.time_s()))
         await admin.publish(copied, delta)
         await asyncio.wait([task])
         assert isinstance(task.exception(), DuplicateKey) == has_open_invite
@@ -510,6 +510,29 @@ def test_restored_backup_continues_after_its_last_published_round(tmp_path: Path
         assert [record.body.seq for record in admin.ledger.records] == [1, 2, 3, 4, 5, 6]
 
     run_in_mesh(backend, scenario, tmp_path)
+
+
+@each_backend
+def test_restored_backup_keeps_its_key_when_its_later_updates_arrive(tmp_path: Path, backend: str) -> None:
+    """Case N1. The backup trains offline first, so it reuses the sequence numbers of the updates that it has lost."""
+
+    async def scenario(mesh: Mesh) -> None:
+        admin = await mesh.join(0)
+        for seq in (1, 2):
+            await admin.publish(*make_update(1, seq, time_s=int(mesh.clock.time_s())))
+        await mesh.clock.sleep(ROUND_S)
+        node = await mesh.join(1, is_connected=False)
+        worker, _ = mesh.make_worker(1, tmp_path, 8)
+        training = asyncio.ensure_future(worker.run())
+        await mesh.wait_until(lambda: node.ledger.records.num_visible == 1, timeout_s=2 * ROUND_S)
+        await mesh.connect(1)
+        await mesh.wait_until_equal(admin, node)
+        assert not training.done()
+        await training
+        await mesh.settle(2 + 8)
+        assert not mesh.find_events(1, KeyInUse)
+
+    run_in_mesh(backend, scenario)
 
 
 @each_backend

@@ -29,8 +29,8 @@ KILL, TORN = 0, -1
 BLOB = blake3(b"blob").digest(3000)
 
 
-def _adopt(store: Store, revision: int, tail: range) -> None:
-    store.replace_records(map(make_record, tail), {"manifest": make_bytes(revision, 12_000), "staged": b""})
+def _adopt(store: Store, version: int, tail: range) -> None:
+    store.replace_records(map(make_record, tail), {"manifest": make_bytes(version, 12_000), "staged": b""})
 
 
 def _write_in_pieces(store: Store, data: bytes) -> None:
