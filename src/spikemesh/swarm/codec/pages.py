@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from collections.abc import Callable, Iterable, Sequence, Set
 from functools import lru_cache
@@ -85,6 +86,9 @@ class PageIndex:
 
     Args:
         read_blob: Returns a verified blob by hash. Its errors propagate to whoever reads a `History`.
+
+    Attributes:
+        num_rebuilds: How often the table has been rebuilt.
     """
 
     def __init__(self, run_id: bytes, read_blob: Callable[[bytes], Blob], table: KeyTable) -> None:
@@ -96,6 +100,7 @@ class PageIndex:
         """False while the table is being rebuilt."""
         self._pages: dict[bytes, BlobRef] = {}
         """The pages that the table must cover, by hash."""
+        self.num_rebuilds = 0
         self._read_cached = lru_cache(CACHED_PAGES)(self._read_full_page)
 
     def open_history(self, body: ManifestBody) -> History:
@@ -122,21 +127,30 @@ class PageIndex:
 
     def find(self, key: bytes) -> Iterable[Location]:
         self._complete()
-        try:
-            rows = self._table.find(key)
-        except StoreCorrupt:
-            self._is_complete = False
-        if not self._is_complete:  # Another thread may have cleared the table just now.
-            self._complete()
-            rows = self._table.find(key)
-        return [Location(*row) for row in rows]
+        num_rebuilds = self.num_rebuilds
+        with contextlib.suppress(StoreCorrupt):
+            locations = self._look_up(key)
+            if self._is_complete and self.num_rebuilds == num_rebuilds:  # Else another thread has cleared the table.
+                return locations
+        with self._lock:
+            try:
+                self._complete()
+                return self._look_up(key)
+            except StoreCorrupt:
+                self._rebuild()
+                return self._look_up(key)
+
+    def _look_up(self, key: bytes) -> list[Location]:
+        locations = [Location(*row) for row in self._table.find(key)]
+        if not all(0 <= location.offset < PAGE_RECORDS for location in locations):
+            raise StoreCorrupt("the index of the history points beyond the end of a page")
+        return locations
 
     def verify_page(self, page: BlobRef) -> bool:
         """Return whether the table has all keys of a page. If it does not, rebuild it."""
         if all(location in self.find(key) for key, location in self._list_locations(page)):
             return True
-        self._is_complete = False
-        self._complete()
+        self._rebuild()
         return False
 
     def _cover(self, pages: Sequence[BlobRef]) -> None:
@@ -145,10 +159,14 @@ class PageIndex:
             try:
                 self._index(new)
             except StoreCorrupt:  # If a page is damaged instead of the table, the second attempt fails too.
-                self._is_complete = False
-                self._complete()
+                self._rebuild()
                 self._index(new)
             self._pages.update((page.hash, page) for page in new)
+
+    def _rebuild(self) -> None:
+        with self._lock:
+            self._is_complete = False
+            self._complete()
 
     def _complete(self) -> None:
         """Rebuild the table if necessary."""
@@ -158,6 +176,7 @@ class PageIndex:
             if not self._is_complete:
                 self._table.clear()
                 self._index(list(self._pages.values()))
+                self.num_rebuilds += 1
                 self._is_complete = True
 
     def _index(self, pages: Sequence[BlobRef]) -> None:

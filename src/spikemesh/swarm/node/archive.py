@@ -12,11 +12,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator
-from itertools import islice
+from itertools import islice, takewhile
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.swarm.crdt import Manifest, Update
 from spikemesh.swarm.crdt.history import PAGE_RECORDS
+from spikemesh.swarm.crdt.tallies import Entry
 from spikemesh.swarm.node.storage import BlobStorage
 
 
@@ -76,15 +77,25 @@ class Archive:
             num_common = self._manifest.history.count_common(new.history)
             first_new = max(num_common, new_start)
             complete_from = self._walk_back(new, first_new, len(new.history))
-            return complete_from if complete_from > num_common else min(self.complete_from, num_common)
+            if complete_from > num_common:
+                return complete_from
+            complete_from = min(self.complete_from, num_common)
+            # A restore may seal removed updates again, whose deltas this node has never had.
+            for entry in takewhile(lambda entry: entry.position < num_common, new.iter_differences(self._manifest)):
+                if entry.position >= complete_from and self._lacks_delta(entry):
+                    complete_from = entry.position + 1
+            return complete_from
         return len(new.history)
 
     def _walk_back(self, manifest: Manifest, start: int, stop: int) -> int:
         """Return the lowest position, down to `start`, from which all sealed deltas before `stop` are stored."""
         for entry in manifest.iter_backward(start, stop):
-            if entry.removal is None and not self._blobs.has(entry.record.body.delta_hash):
+            if self._lacks_delta(entry):
                 return entry.position + 1
         return start
+
+    def _lacks_delta(self, entry: Entry) -> bool:
+        return entry.removal is None and not self._blobs.has(entry.record.body.delta_hash)
 
     def count_further_back(self, limit: int) -> None:
         """Lower `complete_from` by looking for at most `limit` more deltas."""
@@ -97,21 +108,22 @@ class Archive:
         lost = []
         with contextlib.suppress(BlobMissing, StoreCorrupt):
             for entry in islice(self._manifest.iter_backward(self.complete_from), limit):
-                if entry.removal is None and not self._blobs.has(entry.record.body.delta_hash):
+                if self._lacks_delta(entry):
                     lost.append(entry.record.body)
                     self.complete_from = max(self.complete_from, entry.position + 1)
         return lost
 
-    def find_strays(self) -> set[bytes]:
-        """Return the stored blobs outside the archive. This is slow, but may run while the ledger changes.
+    def find_strays(self, required: Collection[bytes]) -> set[bytes]:
+        """Return the stored blobs that are neither `required` nor in the archive.
 
         It reads the pages instead of asking the index, so that a damaged index cannot cause a deletion.
         """
-        history = self._manifest.history
-        strays = set(self._blobs.hashes())
+        strays = set(self._blobs.hashes()).difference(required)
         try:
-            for record in history.iter_range(self.start, len(history)):
-                strays.discard(record.body.delta_hash)
+            for entry in self._manifest.iter_backward(self.start):
+                if not strays:  # A node that joined late has only the newest deltas.
+                    break
+                strays.discard(entry.record.body.delta_hash)
         except (BlobMissing, StoreCorrupt):
             return set()
         return strays

@@ -14,6 +14,7 @@ manifest. See docs/design/membership.md.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
@@ -187,6 +188,8 @@ class CatchUp:
                 self._events.emit(
                     ImportantFailure(peer=describe_source(sources[0]), summary=summary, reason=str(error))
                 )
+                # This deletes nothing, unless another manifest has overtaken this one during the download.
+                await self._admission.change(self._ledger.collect_garbage, signed.blobs)
                 return False
         return True
 
@@ -234,7 +237,8 @@ class CatchUp:
         interrupted = ledger.staging.manifest
         current = ledger.manifest
         if interrupted is not None:
-            await self._resume(interrupted, manifest, sources)
+            with contextlib.suppress(BlobMissing, StoreCorrupt):  # Nothing repairs the pages of `interrupted`.
+                await self._resume(interrupted, manifest, sources)
         await self._admission.change(ledger.staging.stage, manifest)
         has_tried_deltas = await self._offload(self._are_deltas_cheaper, current, manifest)
         if has_tried_deltas:

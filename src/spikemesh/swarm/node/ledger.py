@@ -15,10 +15,8 @@ The content of the database is stored as blobs too, from which `recovery` rebuil
 from __future__ import annotations
 
 import contextlib
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
-from typing import NamedTuple
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
 from spikemesh.swarm.codec import decode_manifest, decode_stored_record, max_delta_bytes, open_delta
@@ -41,9 +39,10 @@ from spikemesh.swarm.crdt.history import pack_records
 from spikemesh.swarm.crdt.tallies import count_delta_bytes
 from spikemesh.swarm.node.archive import Archive
 from spikemesh.swarm.node.chunks import WeightsView
+from spikemesh.swarm.node.past import PastStates
 from spikemesh.swarm.node.pins import Review, SumCheck, review_change
-from spikemesh.swarm.node.recovery import has_history, list_copies, rebuild_database
-from spikemesh.swarm.node.saved import SavedLedger, encode_totals
+from spikemesh.swarm.node.recovery import has_history, list_copies, list_required, rebuild_blobs, rebuild_database
+from spikemesh.swarm.node.saved import TALLIES_KEY, SavedLedger, encode_tallies, encode_totals
 from spikemesh.swarm.node.staging import Staging
 from spikemesh.swarm.node.storage import MANIFEST_KEY, ROSTER_KEY, RUN_KEY, NodeStorage
 from spikemesh.swarm.node.sums import StoredSums
@@ -56,9 +55,6 @@ BUDGET_BYTES = 4 << 30
 MIN_BUDGET_DELTAS = 16
 """A node's budget is raised if necessary, so that it holds this many deltas of the maximum size."""
 
-MAX_DIGESTS = 256
-"""Number of past accumulator digests that the ledger remembers, so that it can compare them with those of peers."""
-
 MAX_BLOBS_AT_START = 16_384
 """A node looks at no more than this many blobs before it starts. `Repair` examines a larger store afterward."""
 
@@ -66,13 +62,6 @@ NUM_WATCHED_DELTAS = 1024
 """The loss of one of this many newest deltas of the archive is reported and repaired."""
 
 SUBMISSION_KEY = "submission"
-
-
-class _PastState(NamedTuple):
-    """What the ledger remembers about a record set that it has had."""
-
-    accumulator_digest: bytes
-    num_records: int
 
 
 class Ledger:
@@ -117,7 +106,7 @@ class Ledger:
         self.sums = StoredSums(store, self.num_coordinates)
         self.index = PageIndex(run_id, lambda digest: store.blobs.get(digest), store.history_keys)
         self.before_change: Callable[[Replica, Review], None] = lambda old, review: None
-        self._digests: OrderedDict[bytes, _PastState] = OrderedDict()  # By the digest of the record set.
+        self.past = PastStates()
         self._has_initial_weights = store.blobs.has(genesis.init_hash)  # A simulated node has none.
 
         if store.get_value(RUN_KEY) is None:
@@ -140,7 +129,10 @@ class Ledger:
         A damaged ledger takes no records and deletes nothing. It recovers by adopting its own manifest or a newer one.
         """
         self.lost_at_start = self._load_replica()
-        self._start_archive(self.store.blobs.delete)
+        self._start_archive()
+        first_blobs = list(islice(store.blobs.hashes(), MAX_BLOBS_AT_START + 1))
+        if len(first_blobs) <= MAX_BLOBS_AT_START:
+            self._remove_strays(store.blobs.delete)
 
     @property
     def records(self) -> RecordSet:
@@ -162,6 +154,10 @@ class Ledger:
     def materialize(self, accumulator: Accumulator) -> WeightsView:
         """Return the initial weights plus `accumulator`. Each slice is computed when it is read."""
         return WeightsView(accumulator, self.theta0, self.genesis.fixed_point_exponent)
+
+    def _set_replica(self, replica: Replica) -> None:
+        self.past.add(replica)
+        self.replica = replica
 
     # --- The tail
 
@@ -194,7 +190,7 @@ class Ledger:
     def recompute(self) -> bool:
         """Rebuild the accumulator from the stored blobs. Return whether that changed it."""
         old = self.replica
-        self._digests.clear()
+        self.past = PastStates()
         try:
             rebuilt = self.sums.build_replica(old.records)
         except (BlobMissing, StoreCorrupt):  # A blob is damaged, and the current sum may still be right.
@@ -259,6 +255,7 @@ class Ledger:
             BlobMissing: A chunk is not stored. Nothing is changed.
         """
         if not self.can_adopt(manifest.signed):
+            self.collect_garbage(manifest.signed.blobs)  # Another manifest has overtaken it during the download.
             return False
         missing = self.sums.find_missing_chunks(manifest)
         if missing:
@@ -296,10 +293,10 @@ class Ledger:
         self._save(records, encode_totals(records.manifest, review.sum_check))
         self.sum_check = review.sum_check
         self._set_replica(replica)
-        self.staging.drop_up_to(records.rank)
         if self.is_damaged:
             self.is_damaged = False
-            self._start_archive(self.store.blobs.set_aside)  # The node could not keep its model as a restore point.
+            self._start_archive()
+            self._remove_strays(self.store.blobs.set_aside)  # The node could not keep its model as a restore point.
         else:
             self.collect_garbage()
 
@@ -322,6 +319,8 @@ class Ledger:
             _ = manifest.tallies  # After the loss of the database, this reads all pages.
         except (BlobMissing, StoreCorrupt):
             manifest = Manifest(decode_manifest(saved.manifest, self.genesis, run_id=self.run_id))
+        if not saved.tallies and manifest.history:
+            self.store.set_value(TALLIES_KEY, encode_tallies(manifest))
         records = saved.decode_records(self.genesis, self.run_id, manifest)
         # A rebuilt database may also have records that a crash left behind.
         return RecordSet(records.roster, manifest).insert(records.tail.values())
@@ -348,26 +347,14 @@ class Ledger:
     def repair(self) -> Mapping[bytes, int]:
         """Return the sizes of the blobs that should be stored but are not, after rebuilding as many as possible."""
         blobs = self.store.blobs
-        lost = {digest: num_bytes for digest, num_bytes in self._list_required().items() if not blobs.has(digest)}
+        required = list_required(self.stored_records)
+        if self._has_initial_weights:
+            required[self.genesis.init_hash] = self.genesis.init_bytes
+        lost = {digest: num_bytes for digest, num_bytes in required.items() if not blobs.has(digest)}
         if lost:
-            self._rebuild(lost)
+            rebuild_blobs(blobs, self.stored_records, lost, self.seal)
         archived = {body.delta_hash: body.delta_bytes for body in self.archive.find_lost(NUM_WATCHED_DELTAS)}
         return lost | archived
-
-    def _rebuild(self, lost: Mapping[bytes, int]) -> None:
-        for digest, data in list_copies(self.stored_records).items():
-            if digest in lost:
-                self.store.blobs.put_verified(digest, data)
-        manifest = self.stored_records.manifest
-        if not has_history(manifest):
-            return
-        for number, page in enumerate(manifest.body.pages):
-            if page.hash in lost:
-                with contextlib.suppress(BlobMissing, StoreCorrupt):  # Only the pages in use are still in memory.
-                    self.store.blobs.put_verified(page.hash, pack_records(manifest.history.get_page(number)))
-        if self.sums.find_missing_chunks(manifest):
-            with contextlib.suppress(BlobMissing, StoreCorrupt):
-                self.seal(manifest)  # Blobs are named by their hashes, so a wrong sum replaces nothing.
 
     def restore_blob(self, digest: bytes, blob: Blob) -> None:
         """Store a blob that `repair` has returned, and update the archive, to which it may belong."""
@@ -375,57 +362,41 @@ class Ledger:
         self.collect_garbage([digest])
         self.archive.count_further_back(NUM_WATCHED_DELTAS)
 
-    def _list_required(self) -> dict[bytes, int]:
-        """Return the size of each blob that the stored records depend on, by hash."""
-        records = self.stored_records
-        required = dict(records.manifest.signed.blobs)
-        required |= {digest: len(data) for digest, data in list_copies(records).items()}
-        required |= {record.body.delta_hash: record.body.delta_bytes for record in records.tail.values()}
-        if self._has_initial_weights:
-            required[self.genesis.init_hash] = self.genesis.init_bytes
-        return required
-
-    # --- Comparing with peers
-
-    def lookup_digest(self, set_digest: bytes) -> bytes | None:
-        """Return the accumulator's digest when this node's record set had `set_digest`, if that was recently."""
-        entry = self._digests.get(set_digest)
-        return None if entry is None else entry.accumulator_digest
-
-    def count_missing_from(self, set_digest: bytes) -> int | None:
-        """Return how many records this node has gained since its record set had `set_digest`, if that was recently."""
-        entry = self._digests.get(set_digest)
-        return None if entry is None else max(0, len(self.records) - entry.num_records)
-
-    def _set_replica(self, replica: Replica) -> None:
-        self._digests[replica.records.digest] = _PastState(replica.accumulator.digest, len(replica.records))
-        self.replica = replica
-        while len(self._digests) > MAX_DIGESTS:
-            self._digests.popitem(last=False)
-
     # --- Freeing space
 
     def collect_garbage(self, suspects: Iterable[bytes] = (), remove: Callable[[bytes], None] | None = None) -> None:
         """Delete the blobs that the last change has made unnecessary, and those of `suspects` that are not needed."""
         if self.is_damaged:
             return
+        self.staging.drop_up_to(self.records.rank)
         free_bytes = self.budget_bytes - count_delta_bytes(self.records.tail.values())
         free_bytes -= self.staging.trim(free_bytes)
-        required = {self.genesis.init_hash, *self._list_required(), *self.staging.list_blobs()}
-        if self.submission is not None:
-            required.add(self.submission.body.delta_hash)
+        required = self._list_kept()
+        required.update(self.staging.list_blobs())
         self.index.forget_other_pages(required)
         self.archive.suspect(suspects)
         self.archive.update(self.manifest, free_bytes, required, remove or self.store.blobs.delete)
 
-    def _start_archive(self, remove: Callable[[bytes], None]) -> None:
-        if self.is_damaged:
-            return
+    def find_strays(self) -> set[bytes]:
+        """Return suspects for `collect_garbage`. This lists all blobs, but may run while the ledger changes."""
+        return self.archive.find_strays(self._list_kept())
+
+    def _list_kept(self) -> set[bytes]:
+        """Return the blobs to keep, besides those of the archive and of a download."""
+        kept = {self.genesis.init_hash, *list_required(self.stored_records)}
+        submission = self.submission
+        if submission is not None:
+            kept.add(submission.body.delta_hash)
+        return kept
+
+    def _start_archive(self) -> None:
         self.archive = Archive(self.store.blobs, self.manifest)
         self.collect_garbage()
         self.archive.count_further_back(NUM_WATCHED_DELTAS)
-        first_blobs = list(islice(self.store.blobs.hashes(), MAX_BLOBS_AT_START + 1))
-        if len(first_blobs) <= MAX_BLOBS_AT_START:
-            self.staging.find_stored_deltas(self.manifest)
-            self.collect_garbage(self.archive.find_strays(), remove)
-            self.archive.count_further_back(MAX_BLOBS_AT_START)
+
+    def _remove_strays(self, remove: Callable[[bytes], None]) -> None:
+        if self.is_damaged:
+            return
+        self.staging.find_stored_deltas(self.manifest)
+        self.collect_garbage(self.find_strays(), remove)
+        self.archive.count_further_back(MAX_BLOBS_AT_START)

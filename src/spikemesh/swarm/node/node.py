@@ -124,6 +124,7 @@ class Node:
             clock=clock,
             events=self.events,
             offload=offload,
+            has_admin_key=admin_key is not None,
         )
         self.repair = Repair(self.context, self.peers)
         self.sealer = Sealer(self.context)

@@ -1,4 +1,4 @@
-"""List the blobs that a ledger depends on, and rebuild a lost database from them.
+"""List the blobs that a ledger depends on, and rebuild them or a lost database.
 
 The ledger also stores its decisions, its manifest and each record of its tail as a blob. They are signed, so they can
 be told from all other blobs without trusting anything else on the disk. See docs/design/store.md.
@@ -7,18 +7,19 @@ be told from all other blobs without trusting anything else on the disk. See doc
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import lru_cache
 
 from blake3 import blake3
 
 from spikemesh.advice import Remedy, Task
-from spikemesh.errors import InvalidData, StoreCorrupt
+from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
 from spikemesh.swarm.codec import decode_manifest, decode_record, read_delta
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, decode_decision, encode_roster, split_roster
 from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
 from spikemesh.swarm.crdt import Decision, Genesis, Manifest, Record, RecordSet, Roster, SignedManifest
-from spikemesh.swarm.node.storage import MANIFEST_KEY, ROSTER_KEY, RUN_KEY, NodeStorage
+from spikemesh.swarm.crdt.history import pack_records
+from spikemesh.swarm.node.storage import MANIFEST_KEY, ROSTER_KEY, RUN_KEY, BlobStorage, NodeStorage
 
 
 def has_history(manifest: Manifest) -> bool:
@@ -41,6 +42,33 @@ def list_copies(records: RecordSet) -> dict[bytes, bytes]:
 def _copy_roster(roster: Roster) -> dict[bytes, bytes]:
     data = encode_roster(roster)
     return {blake3(data).digest(): data}
+
+
+def list_required(records: RecordSet) -> dict[bytes, int]:
+    """Return the size of each blob that these records depend on, by hash."""
+    required = dict(records.manifest.signed.blobs)
+    required |= {digest: len(data) for digest, data in list_copies(records).items()}
+    required |= {record.body.delta_hash: record.body.delta_bytes for record in records.tail.values()}
+    return required
+
+
+def rebuild_blobs(
+    blobs: BlobStorage, records: RecordSet, lost: Collection[bytes], store_sum: Callable[[Manifest], object]
+) -> None:
+    """Store as many of the `lost` blobs as possible without a download. `store_sum` computes a manifest's chunks."""
+    for digest, data in list_copies(records).items():
+        if digest in lost:
+            blobs.put_verified(digest, data)
+    manifest = records.manifest
+    if not has_history(manifest):
+        return
+    for number, page in enumerate(manifest.body.pages):
+        if page.hash in lost:
+            with contextlib.suppress(BlobMissing, StoreCorrupt):  # Only the pages in use are still in memory.
+                blobs.put_verified(page.hash, pack_records(manifest.history.get_page(number)))
+    if any(chunk.hash in lost for chunk in manifest.body.chunks):
+        with contextlib.suppress(BlobMissing, StoreCorrupt):
+            store_sum(manifest)  # Blobs are named by their hashes, so a wrong sum replaces nothing.
 
 
 def rebuild_database(store: NodeStorage, genesis: Genesis, run_id: bytes) -> None:
@@ -78,7 +106,8 @@ def rebuild_database(store: NodeStorage, genesis: Genesis, run_id: bytes) -> Non
 
 def _choose_manifest(manifests: Iterable[SignedManifest], roster: Roster) -> SignedManifest | None:
     """Return the manifest that a node with this roster would have ended with. A void one is better than none."""
-    usable = (signed for signed in manifests if signed.body.base in roster.bases)
+    signers = {roster.admin, *roster.named_sealers}
+    usable = (signed for signed in manifests if signed.body.base in roster.bases and signed.body.signer in signers)
     return max(usable, key=lambda signed: (not roster.is_void(signed.body), signed.rank), default=None)
 
 

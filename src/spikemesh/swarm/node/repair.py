@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Collection, Iterable
+from pathlib import Path
 
 from spikemesh.advice import Remedy, Task
 from spikemesh.errors import BlobMissing, StoreCorrupt, TransportError
@@ -19,6 +20,7 @@ from spikemesh.swarm.node.events import FileDamaged
 from spikemesh.swarm.node.ledger import Ledger
 from spikemesh.swarm.node.peers import PeerTable
 from spikemesh.swarm.store import get_blob_path
+from spikemesh.swarm.store.index import FILE_NAME as INDEX_NAME
 
 PERIOD_S = 60.0
 DAMAGED_PERIOD_S = 5.0
@@ -48,6 +50,7 @@ class Repair:
         self._unscrubbed = list[bytes]()
         self._next_scrub_s = -math.inf
         self._next_page = 0
+        self._num_reported_rebuilds = 0
         self._lost: Collection[bytes] = ()
         self._report(self._ledger.lost_at_start)
 
@@ -72,6 +75,7 @@ class Repair:
         await self._start_scrub()
         await context.offload(self._scrub)
         await context.offload(self._check_index)
+        self._report_rebuilt_index()
         await context.admission.change(self._ledger.archive.count_further_back, NUM_COUNTED_DELTAS)
         lost = await context.admission.change(self._ledger.repair)
         self._report(lost)
@@ -92,7 +96,7 @@ class Repair:
             return
         self._next_scrub_s = now_s + SCRUB_PERIOD_S
         if not self._ledger.is_damaged:
-            strays = await context.offload(self._ledger.archive.find_strays)
+            strays = await context.offload(self._ledger.find_strays)
             await context.admission.change(self._ledger.collect_garbage, strays)
         self._unscrubbed = await context.offload(list, self._ledger.store.blobs.hashes())
 
@@ -103,6 +107,13 @@ class Repair:
             self._next_page = (self._next_page + 1) % len(pages)
             with contextlib.suppress(BlobMissing, StoreCorrupt):  # A lost page is reported like any other blob.
                 self._ledger.index.verify_page(pages[self._next_page])
+
+    def _report_rebuilt_index(self) -> None:
+        num_rebuilds = self._ledger.index.num_rebuilds
+        folder = self._ledger.store.folder or Path()
+        if num_rebuilds > self._num_reported_rebuilds:
+            self._context.events.emit(FileDamaged(peer=str(folder / INDEX_NAME), effect="It has been rebuilt"))
+        self._num_reported_rebuilds = num_rebuilds
 
     def _scrub(self) -> None:
         num_bytes = 0

@@ -64,6 +64,10 @@ class SavedLedger(NamedTuple):
         return msgspec.msgpack.decode(self.sum_check, type=SumCheck)
 
 
+def encode_tallies(manifest: Manifest) -> bytes:
+    return msgspec.msgpack.encode(manifest.tallies)
+
+
 def encode_totals(manifest: Manifest, sum_check: SumCheck) -> dict[str, bytes]:
     """Return the database's values that spare the next start from reading the history."""
-    return {TALLIES_KEY: msgspec.msgpack.encode(manifest.tallies), SUM_CHECK_KEY: msgspec.msgpack.encode(sum_check)}
+    return {TALLIES_KEY: encode_tallies(manifest), SUM_CHECK_KEY: msgspec.msgpack.encode(sum_check)}

@@ -66,6 +66,7 @@ class NodeContext:
         admission: Validates received records and adds them to the ledger.
         catch_up: Adopts received manifests.
         offload: Runs blocking work outside the event loop.
+        has_admin_key: Whether the node can sign decisions.
         validator: Set if the node can measure the loss of a public run.
         has_started: Set once the node has tried to catch up with its known peers and its buckets.
     """
@@ -78,6 +79,7 @@ class NodeContext:
     clock: Clock
     events: EventBus
     offload: Offload
+    has_admin_key: bool = False
     validator: Validator | None = None
     has_started: asyncio.Event = field(default_factory=asyncio.Event)
 

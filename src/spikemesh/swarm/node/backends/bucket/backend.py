@@ -3,7 +3,7 @@
 Three tasks run side by side, so that none waits for another's transfers:
 
 - One *polls*: it downloads what is new in the bucket, and uploads what the bucket lacks.
-- One uploads this node's own records and manifests as soon as they are signed.
+- One uploads this node's own records, decisions and manifests as soon as they are signed.
 - One repairs damage after each poll.
 """
 
@@ -133,7 +133,7 @@ class BucketBackend:
         return has_succeeded
 
     async def upload_own(self) -> None:
-        """Upload this node's records that the bucket lacks, and its manifest if it has signed that."""
+        """Upload this node's records that the bucket lacks, and the decisions and the manifest that it has signed."""
         if self.num_polls:  # Before the first poll, it is unknown what the bucket lacks.
             await self._record_outcome(self._upload_own())
 
@@ -194,7 +194,12 @@ class BucketBackend:
 
     async def _upload_own(self) -> None:
         await self._records.upload_own()
-        if self._context.ledger.manifest.body.signer == self._context.identity.id:
+        context = self._context
+        own_keys = {context.identity.id}
+        if context.has_admin_key:
+            own_keys.add(context.ledger.genesis.admin)
+            await self._decisions.upload()
+        if context.ledger.manifest.body.signer in own_keys:
             await self._upload_state()
 
     async def _upload_state(self) -> None:

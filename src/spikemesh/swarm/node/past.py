@@ -1,0 +1,37 @@
+"""Remember the last few states of a replica, so that a node can compare itself with a peer that is a little behind."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import NamedTuple
+
+from spikemesh.swarm.crdt import Replica
+
+MAX_STATES = 256
+
+
+class _PastState(NamedTuple):
+    accumulator_digest: bytes
+    num_records: int
+
+
+class PastStates:
+    """The last `MAX_STATES` states of a replica, by the digest of its record set."""
+
+    def __init__(self) -> None:
+        self._states: OrderedDict[bytes, _PastState] = OrderedDict()
+
+    def add(self, replica: Replica) -> None:
+        self._states[replica.records.digest] = _PastState(replica.accumulator.digest, len(replica.records))
+        while len(self._states) > MAX_STATES:
+            self._states.popitem(last=False)
+
+    def lookup_digest(self, set_digest: bytes) -> bytes | None:
+        """Return the accumulator's digest when the record set had `set_digest`, if that was recently."""
+        state = self._states.get(set_digest)
+        return None if state is None else state.accumulator_digest
+
+    def count_gained(self, set_digest: bytes, num_records: int) -> int | None:
+        """Return how many of its `num_records` the set has gained since it had `set_digest`, if that was recently."""
+        state = self._states.get(set_digest)
+        return None if state is None else max(0, num_records - state.num_records)
