@@ -27,7 +27,6 @@ from spikemesh.swarm.node import NodeStatistics
 from tests.chaos.fork_server import MOMENT, Launch, Signal
 from tests.hang import HANG_S, wait_until
 from tests.machine import faults_library, make_read_only, small_disk
-from tests.support.sealing import get_visible
 from tests.volunteers.audit import audit
 from tests.volunteers.join import create_fake_run
 from tests.volunteers.processes import ControlledVolunteer
@@ -203,13 +202,13 @@ def test_repeated_kills_lose_and_duplicate_nothing(
     with capsys.disabled():
         print(  # noqa: T201
             f"\n{swarm.num_started} starts of {NUM_VOLUNTEERS} volunteers: {dict(swarm.ends)}; "
-            f"{sum(len(m.acknowledged()) for m in swarm.members)} acknowledged, {len(get_visible(replica.records))} held, "
+            f"{sum(len(m.acknowledged()) for m in swarm.members)} acknowledged, {replica.records.num_visible} held, "
             f"{num_sealed} sealed, equal {took_s:.1f} s after the last start; "
             f"{time.monotonic() - start_s:.0f} s in all"
         )
     assert swarm.ends["killed at a call"] > num_kills / 4 < swarm.ends["killed at a moment"]
     assert swarm.ends["disk full"] and swarm.ends["disk read-only"]
-    assert len(get_visible(replica.records)) > num_kills
+    assert replica.records.num_visible > num_kills
     assert num_sealed > num_kills / 2
     assert not [*tmp_path.glob("*/identity-*.key")], "a node falsely detected a duplicate key"
 

@@ -50,7 +50,7 @@ class Cluster:
         self.running: dict[int, asyncio.Task[None]] = {}
         """The `Node.run` task of each node. It must end only when the node is stopped."""
         self._open: dict[int, AsyncExitStack] = {}
-        self._disks: dict[str, MemoryStore] = {}
+        self.disks: dict[str, MemoryStore] = {}
 
     async def __aenter__(self) -> Cluster:
         return self
@@ -103,7 +103,7 @@ class Cluster:
 
     def _store(self, name: str, stack: AsyncExitStack) -> NodeStorage:
         if self.folder is None:
-            return self._disks.setdefault(name, MemoryStore())
+            return self.disks.setdefault(name, MemoryStore())
         return stack.enter_context(Store.open(self.folder / name))
 
     async def stop(self, number: int) -> None:

@@ -118,7 +118,7 @@ def test_slow_repair_does_not_delay_a_decision(tmp_path: Path, monkeypatch: pyte
         await run.try_to_join()
         await run.mesh.wait_until(lambda: name in started, timeout_s=60)
         admin = await run.start(ADMIN)
-        await run.mesh.decide(BanKey(peer_id(7)))
+        await run.mesh.decide(BanKey(peer_id(8)))
         await run.mesh.seal()
         await run.mesh.wait_until_equal(admin, run.mesh.nodes[MEMBER], timeout_s=60)
 

@@ -7,16 +7,19 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from blake3 import blake3
 
 from spikemesh.errors import ModerationError, StoreCorrupt
+from spikemesh.swarm.codec import PART_BYTES, GetPartHashes, Refusal, decode_message, encode_message
 from spikemesh.swarm.crdt import Record, Replica
-from spikemesh.swarm.crdt.moderation import Retract
+from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, Retract
 from spikemesh.swarm.node import Ledger, Node, repair
 from spikemesh.swarm.node.events import FileDamaged, PeerDiverged, Recomputed
+from spikemesh.swarm.node.recovery import list_copies
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.store.blobs import get_blob_path
 from tests.support.deltas import Delta
-from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, make_update
+from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, make_update, peer_id
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
 
 
@@ -145,6 +148,58 @@ def test_running_node_replaces_a_blob_that_nobody_reads(tmp_path: Path, kind: st
         damage_file(mesh, 1, digest)
         await mesh.clock.sleep(2 * repair.PERIOD_S)
         assert mesh.find_events(1, FileDamaged) and mesh.nodes[1].ledger.sums.read_blob(digest)
+
+    run_in_mesh("gossip", scenario, tmp_path)
+
+
+def test_damaged_blob_has_no_part_hashes_until_it_is_repaired(tmp_path: Path) -> None:
+    """A node caches the list, so one that described the damaged file would outlive it."""
+    blob = bytes(2 * PART_BYTES)
+
+    async def scenario(mesh: Mesh) -> None:
+        node = await mesh.join(0)
+        digest = node.ledger.store.blobs.put(blob)
+        request = encode_message(GetPartHashes(hash=digest))
+        damage_file(mesh, 0, digest)
+        assert isinstance(decode_message(await node.handler(peer_id(1), request)), Refusal)
+        assert not node.ledger.store.blobs.has(digest)
+        node.ledger.store.blobs.put(blob)
+        reply = decode_message(await node.handler(peer_id(1), request))
+        assert reply.hashes == (blake3(blob[:PART_BYTES]).digest(),) * 2
+
+    run_in_mesh("gossip", scenario, tmp_path)
+
+
+@pytest.mark.parametrize("has_base", [False, True], ids=["another sealer", "a base"])
+@pytest.mark.parametrize("has_copy", [True, False], ids=["with the roster's copy", "without it"])
+def test_lost_database_is_rebuilt_with_its_decisions_or_not_at_all(
+    tmp_path: Path, has_base: bool, has_copy: bool
+) -> None:
+    folder = tmp_path / "node-1"
+
+    async def scenario(mesh: Mesh) -> None:
+        records = await start_two_nodes(mesh)
+        await mesh.decide(BanKey(peer_id(7)))
+        await mesh.decide(AddSealer(peer_id(1)))
+        await mesh.settle(3)
+        if has_base:
+            await mesh.decide(Retract((records[0].id,)))
+        else:
+            await mesh.seal(1)
+        await mesh.publish(1)
+        await mesh.settle(3 if has_base else 4)
+        before = mesh.nodes[1].ledger.replica
+        await mesh.stop(1)
+        (folder / "node.sqlite").unlink()
+        if has_copy:
+            assert (await mesh.join(1, is_connected=False)).ledger.replica == before
+            return
+        (roster_copy,) = list_copies(before.records).keys() - {before.records.manifest.signed.id, *before.records.tail}
+        get_blob_path(folder / "blobs", roster_copy).unlink()
+        files = set(folder.glob("blobs/*/*"))
+        with Store.open(folder) as store, pytest.raises(StoreCorrupt, match="Nothing was deleted"):
+            Ledger(store, GENESIS, RUN_ID, THETA0)
+        assert set(folder.glob("blobs/*/*")) == files
 
     run_in_mesh("gossip", scenario, tmp_path)
 

@@ -126,6 +126,8 @@ def test_offered_manifests_and_their_sources_are_bounded() -> None:
             await admin.publish(*make_update(0, seq))
             await admin.sealer.seal()
             manifests.append(admin.ledger.manifest.signed)
+        for digest in manifests[-1].blobs:  # None of the sources exists.
+            node.ledger.store.blobs.put_verified(digest, admin.ledger.store.blobs.get(digest))
         for signed in manifests:
             for number in range(2 * MAX_SOURCES):
                 node.catch_up.offer(signed, PeerAddress(id=make_identity(100 + number).id))

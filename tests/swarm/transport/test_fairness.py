@@ -8,7 +8,7 @@ import contextlib
 import pytest
 from iroh.iroh_ffi import IrohError
 
-from spikemesh.swarm.transport import Limits, RateLimiter
+from spikemesh.swarm.transport import Limits, RateLimiter, p2p
 from spikemesh.swarm.transport.base import HEADER, FrameKind
 from tests.hang import HANG_S
 from tests.swarm.transport.test_hostile_peers import bind_raw_endpoint, connect_raw
@@ -106,4 +106,33 @@ def test_outsiders_request_with_trailing_bytes_is_dropped(p2p_world, run):
             with pytest.raises(IrohError):
                 await stream.recv().read_exact(1)
 
+    run(p2p_world, scenario)
+
+
+def test_handshakes_that_never_end_give_way_to_a_new_one(p2p_world, run, eventually, monkeypatch):
+    accept_connection = p2p.accept_connection
+    stalled = []
+
+    async def stall_the_first_two(*arguments):
+        if len(stalled) < 2:
+            stalled.append(asyncio.current_task())
+            await asyncio.Event().wait()
+        return await accept_connection(*arguments)
+
+    async def scenario(world):
+        node = await world.start_node(limits=Limits(max_connections=2, **PATIENT))
+        outsider = await bind_raw_endpoint()
+        dials = [asyncio.ensure_future(connect_raw(outsider, node.address)) for _ in range(2)]
+        try:
+            await eventually(lambda: len(stalled) == 2)
+            member = await world.start_node()
+            assert await member.request(node.address, b"hi", timeout_s=HANG_S, max_reply_bytes=2) == b"hi"
+            assert stalled[0].cancelled()
+        finally:
+            for dial in dials:
+                dial.cancel()
+            await asyncio.gather(*dials, return_exceptions=True)
+            await outsider.close()
+
+    monkeypatch.setattr(p2p, "accept_connection", stall_the_first_two)
     run(p2p_world, scenario)
