@@ -18,7 +18,7 @@ COLUMNS: Mapping[str, Callable[[RunPlan], str]] = {
     "round (min)": lambda plan: _format_minutes(plan.round_s),
     "connection busy (%)": lambda plan: f"{100 * plan.busy_s['network'] / plan.round_s:.0f}",
     "time to join (min)": lambda plan: _format_minutes(plan.join_s),
-    "admin may be away (min)": lambda plan: _format_minutes(plan.admin_away_s),
+    "sealers may be away (min)": lambda plan: _format_minutes(plan.sealers_away_s),
     "days to finish": lambda plan: f"{plan.duration_s / 86_400:,.1f}",
     "bottleneck": lambda plan: plan.bottleneck,
 }

@@ -107,7 +107,7 @@ def test_joining_notebook_loses_no_published_update(tmp_path: Path, monkeypatch:
         assert max(entry.round for entry in spikemesh.open(disk).log()) < NUM_ROUNDS
         return list_updates(disk)
 
-    # The admin's node is offline, so the bucket and the volunteer's disk have the only copies.
+    # The founder's node is offline, so the bucket and the volunteer's disk have the only copies.
     published = disconnect(clients[0], signal.SIGKILL)
     first_key = spikemesh.open(disk).statistics().id
     disconnect(clients[1], signal.SIGKILL)

@@ -91,7 +91,7 @@ def load_page(browser: Browser, url: str, num_members: int) -> tuple[Page, float
     """Open the page with an empty cache, and return it with the seconds until it was painted."""
     page, start_s = browser.new_page(), time.monotonic()
     page.goto(url)
-    page.wait_for_function(f"() => state.roster.members.length >= {num_members}")
+    page.wait_for_function(f"() => state.member_list.members.length >= {num_members}")
     page.evaluate("new Promise(done => requestAnimationFrame(() => setTimeout(done)))")
     return page, time.monotonic() - start_s
 

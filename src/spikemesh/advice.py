@@ -50,6 +50,8 @@ class Task(Enum):
     MEMBERS = "spikemesh.open({path}).members()", "spikemesh admin members {path}"
     LOG = "spikemesh.open({path}).log()", "spikemesh admin log {path}"
     MEASURE_UPDATES = "spikemesh.open({path}).log(measure=True)", "spikemesh admin log {path} --measure"
+    RETRACT = "spikemesh.open({path}).retract([UPDATE])", "spikemesh admin retract {path} UPDATE"
+    ROLLBACK = "spikemesh.open({path}).rollback(TARGET)", "spikemesh admin rollback {path} TARGET"
     SYNC = "spikemesh.open({path}).sync()", "spikemesh admin sync {path}"
     ADD_SEALER = "spikemesh.open({path}).add_sealer(KEY)", "spikemesh admin sealer {path} KEY"
     REMOVE_SEALER = "spikemesh.open({path}).remove_sealer(KEY)", "spikemesh admin sealer {path} KEY --remove"

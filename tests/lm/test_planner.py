@@ -47,8 +47,8 @@ def test_the_admin_may_be_away_until_the_budget_is_full() -> None:
     result = plan()
     bytes_per_s = 200 * result.size.update_bytes / result.round_s
     spare_bytes = (MIN_BUDGET_DELTAS - SEAL_DELTAS - 1) * max_delta_bytes(result.size.num_parameters)
-    assert result.admin_away_s == pytest.approx(spare_bytes / bytes_per_s)
-    assert plan(keep_gb=30).admin_away_s - plan(keep_gb=20).admin_away_s == pytest.approx(10e9 / bytes_per_s)
+    assert result.sealers_away_s == pytest.approx(spare_bytes / bytes_per_s)
+    assert plan(keep_gb=30).sealers_away_s - plan(keep_gb=20).sealers_away_s == pytest.approx(10e9 / bytes_per_s)
 
 
 @pytest.mark.parametrize("preset", ["1b", "10b"])

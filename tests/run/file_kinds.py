@@ -7,9 +7,12 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import NamedTuple
 
+from blake3 import blake3
+
 from spikemesh.run.damage import FILES_WITH_SPARES
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
+from spikemesh.swarm.codec.decisions import encode_roster
 
 DAMAGES = ("flip", "truncate", "delete")
 CHANGES = ("flip", "truncate")
@@ -51,6 +54,7 @@ KINDS = {
     "archived delta": Kind(named=CHANGES),  # A deleted one looks as if it had been pruned.
     "copy of a record": Kind(),
     "copy of the manifest": Kind(),
+    "copy of the decisions": Kind(),
     "node.sqlite": Kind(marker=b"rollback_id"),
     "node.sqlite-wal": TRANSIENT,
     "identity.key": Kind(alone=Outcome.ERROR, with_peer=Outcome.ERROR),
@@ -102,6 +106,7 @@ def _find_blob_roles(folder: Path) -> dict[str, str]:
         "archived delta": [record.body.delta_hash for record in manifest.history],
         "copy of a record": list(records.tail),
         "copy of the manifest": [manifest.signed.id],
+        "copy of the decisions": [blake3(encode_roster(records.roster)).digest()],
     }
     return {digest.hex(): role for role, digests in hashes.items() for digest in digests}
 

@@ -15,13 +15,14 @@ import numpy as np
 from blake3 import blake3
 
 from spikemesh.run.folder import RunFolder
-from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, sign_manifest, write_tensors
-from spikemesh.swarm.crdt import Manifest, Record
-from spikemesh.swarm.crdt.moderation import Decision, Seal, decide
+from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, write_tensors
+from spikemesh.swarm.crdt import Record
+from spikemesh.swarm.crdt.moderation import Action
 from spikemesh.swarm.node import Ledger
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
-from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, make_update
+from tests.support.sealing import apply_action, seal_tail
+from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, make_identity, make_update
 
 SIZE = 3 * CHUNK_COORDINATES + 100
 THETA0 = np.linspace(-1, 1, SIZE, dtype=np.float32)
@@ -53,16 +54,12 @@ def contribute(ledger: Ledger) -> Record:
     return record
 
 
-def sign(ledger: Ledger, decision: Decision) -> None:
-    """Sign and adopt the manifest for `decision`, as the admin's node would."""
-    draft = decide(ledger.records, decision)
-    body = msgspec.structs.replace(draft.body, chunks=ledger.seal(draft))
-    manifest = Manifest(sign_manifest(body, ledger.genesis, ADMIN_KEY.private_key), draft.history)
-    assert ledger.adopt(manifest)
+def sign(ledger: Ledger, action: Action) -> None:
+    apply_action(ledger, action, ADMIN_KEY)
 
 
 def seal(ledger: Ledger) -> None:
-    sign(ledger, Seal())
+    seal_tail(ledger, make_identity(0))
 
 
 def describe(digest: bytes, theta: np.ndarray) -> str:

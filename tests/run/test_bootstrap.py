@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
 from blake3 import blake3
 
+from spikemesh.advice import Interface
 from spikemesh.errors import PeerUnreachable
 from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.run.bootstrap import load_or_fetch_genesis
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import Contact, open_node
@@ -103,7 +106,7 @@ def test_interrupted_download_resumes_from_another_peer(tmp_path: Path) -> None:
         other = FakePeer(2, (), lambda _: True)
         await other.transport.start(other)
         try:
-            with pytest.raises(PeerUnreachable, match="none of 1 peers delivered"):
+            with pytest.raises(PeerUnreachable, match="initial weights: none of 1 peers delivered.*Try again"):
                 await join(tmp_path, contact.transport.address)
             assert count_pieces(tmp_path) == len(contact.sent) == 3
             contact.others, contact.sends = (other.transport.address,), lambda _: False
@@ -117,3 +120,15 @@ def test_interrupted_download_resumes_from_another_peer(tmp_path: Path) -> None:
             await other.transport.close()
 
     asyncio.run(scenario())
+
+
+def test_failures_of_several_sources_make_one_message_with_each_remedy_once() -> None:
+    async def fail(*_: object) -> None:
+        raise PeerUnreachable("it has no address.")
+
+    peers = tuple(PeerAddress(id=make_identity(number).id, addresses=("127.0.0.1:1",)) for number in (1, 2))
+    fetch = load_or_fetch_genesis(RunFolder(Path("/nonexistent")), mock.Mock(), [], Contact(bytes(32), peers))
+    with mock.patch("spikemesh.run.bootstrap.fetch_genesis", fail), pytest.raises(PeerUnreachable) as raised:
+        asyncio.run(fetch)
+    message = raised.value.word_for(Interface.COMMAND_LINE)
+    assert ".." not in message and message.count("fresh ticket") == message.count("--bucket") == 1

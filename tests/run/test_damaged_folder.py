@@ -24,6 +24,7 @@ from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import iter_tensor_file_parts
 from spikemesh.swarm.codec.checksum import append_checksum
 from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.crdt.moderation import AddInvite
 from spikemesh.swarm.node import Event, Identity, Worker
 from spikemesh.swarm.node.events import FileDamaged
 from spikemesh.utils.files import write_file_atomic
@@ -97,6 +98,7 @@ async def make_image(root: Path, stack: contextlib.ExitStack, *, has_peer: bool)
     folder = create_fake_run(root / "founder")
     async with start_node(folder.path, FakeTraining(NUM_SEALED), OPTIONS) as session:
         assert session.node.admin is not None
+        await session.node.admin.apply(AddInvite("ada", Identity.generate().id))
         await session.node.sealer.seal()
     async with start_node(folder.path, FakeTraining(NUM_UPDATES), {}) as session:
         node = session.node
@@ -184,7 +186,7 @@ def test_damaged_file(image: Image, company: str, tmp_path: Path, name: str, dam
         assert error is None
         assert read_merged_weights(folder.path).records.num_visible == NUM_UPDATES - (outcome is not Outcome.INTACT)
         assert training.session.config == RunFolder(image.path).read_config()
-        assert training.session.node.role == "admin"
+        assert training.session.node.role == "sealer"
     if outcome is not Outcome.ERROR and damage in kind.named:
         named = [event.peer for event in training.events if isinstance(event, FileDamaged)]
         assert named == [str(folder.path / victim)]

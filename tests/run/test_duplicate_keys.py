@@ -45,7 +45,7 @@ def make_contact(folder: RunFolder) -> Contact:
 
 
 def read_ids(*folders: RunFolder) -> set[bytes]:
-    return {record_id for folder in folders for record_id in read_records(folder.path).visible}
+    return {record.id for folder in folders for record in read_records(folder.path).iter_visible()}
 
 
 async def assert_all_updates_merge(hub: RunFolder, *others: RunFolder) -> None:
@@ -60,7 +60,7 @@ async def assert_all_updates_merge(hub: RunFolder, *others: RunFolder) -> None:
 
 
 def run_with_two_nodes(path: Path, scenario: Callable[[RunFolder, RunFolder], Coroutine[None, None, None]]) -> None:
-    """Run `scenario` with the folders of the admin's node and a member's node, which have trained together."""
+    """Run `scenario` with the folders of the founder and of another member, which have trained together."""
 
     async def main() -> None:
         admin, member = create_fake_run(path / "admin"), RunFolder(path / "member")
@@ -124,7 +124,7 @@ def test_copied_folder_takes_a_new_key_and_continues(tmp_path: Path, copied: str
         await assert_all_updates_merge(peer, copy, original)
         records = read_records(peer.path)
         assert records.counts[new.id] > 0
-        assert records.manifest.body.admin_node == (new.id if copied == "admin" else get_key(admin).id)
+        assert records.roster.sealers == ({old.id, new.id} if copied == "admin" else {get_key(admin).id})
 
     run_with_two_nodes(tmp_path, scenario)
 
@@ -135,6 +135,6 @@ def test_identity_new_command(tmp_path: Path, run: Run) -> None:  # noqa: F811
     with Store.open(folder.path):
         assert run("config", folder.path, "--new-identity")[0] == 7 and get_key(folder) == old
     code, out, _ = run("config", folder.path, "--new-identity")
-    assert code == 0 and get_key(folder) != old and get_key(folder).id.hex() in out and "--take-over" in out
+    assert code == 0 and get_key(folder) != old and get_key(folder).id.hex() in out and "admin sealer" in out
     assert (folder.path / f"identity-{old.short_id}.key").read_bytes() == old.secret
-    assert "--take-over" not in run("config", folder.path, "--new-identity")[1], "it is no longer the admin's node"
+    assert "admin sealer" not in run("config", folder.path, "--new-identity")[1], "it is no longer a sealer"

@@ -138,7 +138,7 @@ def test_pause_and_resume_emit_events(tmp_path: Path) -> None:
         (MachineBusy(), "while the machine is busy"),
         (NotMember("banned"), "because the admin has banned this node"),
         (BudgetFull(), "disk budget is full"),
-        (AwaitingVerdict(is_admin_reachable=False), "validates the last update (it is unreachable)"),
+        (AwaitingVerdict(is_sealer_reachable=False), "validates the last update (none is reachable)"),
     ],
 )
 def test_each_reason_is_saved_and_worded(reason: PauseReason, phrase: str) -> None:

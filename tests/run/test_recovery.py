@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 import spikemesh
 from spikemesh.errors import StoreBusy, StoreCorrupt, TicketError
+from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.restore.file import write_point
+from spikemesh.run.restore.points import RestorePoint
+from spikemesh.run.session import load_ledger, open_node
 from spikemesh.swarm.codec import decode_ticket
+from spikemesh.swarm.store import Store
 from spikemesh.utils.files.lock import folder_lock
-from tests.run.file_kinds import classify_files
+from tests.hang import wait_until
+from tests.run.file_kinds import classify_files, damage_file
 from tests.run.moderated import create_tiny_run, train
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  fixtures
 
@@ -112,7 +121,7 @@ def test_lost_identity_is_replaced_only_on_request(folder: Path, doctor: Any, ru
     code, complaints = doctor()
     assert code == 6 and "identity.key is missing or damaged" in complaints
     code, out, _ = run("config", folder, "--new-identity")
-    assert code == 0 and "--take-over" in out
+    assert code == 0 and "admin sealer" in out
     assert "identity.key" not in read_log(folder)
 
 
@@ -169,3 +178,44 @@ def test_doctor_loads_the_dataset_like_join(folder: Path, doctor: Any) -> None:
     data.write_text("something else entirely\n" * 400)
     code, complaints = doctor()
     assert code == 8 and "now holds a different dataset" in complaints
+
+
+def test_each_damaged_restore_point_is_named_by_doctor_join_and_status(folder: Path, doctor: Any, run: Run) -> None:  # noqa: F811
+    paths = [RestorePoint(folder, number, time_s=number).path for number in (1, 2, 3)]
+    with Store.open(folder) as store:
+        genesis = RunFolder(folder).read_genesis()
+        ledger = load_ledger(store, genesis, np.zeros(genesis.num_coordinates, np.float32), NodeConfig())
+        assert "none yet" in run("status", folder)[1]
+        for path in paths:
+            write_point(path, ledger.replica, 1 << 20)
+    damage_file(paths[0], "flip")
+    damage_file(paths[1], "truncate")
+    events: list[Any] = []
+    with spikemesh.join(folder, train=False, on_event=events.append) as node:
+        wait_until(lambda: bool(node.statistics().damaged_restore_points), lambda: events)
+    for output in (doctor()[1], " ".join(map(str, events))):
+        assert [f"{path} is damaged" in output for path in paths] == [True, True, False]
+    listed = json.loads(run("status", folder, "--json")[1])["restore_points"]
+    assert [entry["num_updates"] for entry in listed] == [None, None, 1]
+
+
+def test_node_that_stops_at_once_saves_its_status(folder: Path, run: Run) -> None:  # noqa: F811
+    async def open_and_close(node: RunFolder) -> None:
+        async with open_node(node, node.read_config(), model=SPIKING_MODEL, contact=None):
+            pass
+
+    (delta,) = (path for path, kind in classify_files(folder).items() if kind == "tail delta")
+    (folder / delta).unlink()
+    assert run("config", folder, "--new-identity")[0] == 0
+    asyncio.run(open_and_close(RunFolder(folder)))
+    status = json.loads(run("status", folder, "--json")[1])
+    assert (status["id"], status["num_updates"]) == (RunFolder(folder).read_node_id().hex(), 0)
+    assert status["worker"]["state"] == "done"
+    assert "files are damaged" in " ".join(run("status", folder)[1].split())
+
+
+def test_doctor_takes_the_bucket_that_a_ticket_leaves_out(text: Path, tmp_path: Path, run: Run) -> None:  # noqa: F811
+    ticket = create_tiny_run(tmp_path / "founder", text, buckets=[tmp_path / "shared"]).ticket
+    command = ("doctor", ticket, "--folder", tmp_path / "new", "--bind", "127.0.0.1:0", "--relay", "none")
+    assert run(*command)[0] == 3
+    assert run(*command, "--bucket", tmp_path / "shared")[0] == 0

@@ -96,8 +96,8 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     join_bytes: int
     """What a node downloads if it joins at the end of the run: initial weights, a snapshot and the unsealed updates."""
     join_s: float
-    admin_away_s: float
-    """The time until workers pause, if the admin's node stops just before it would have sealed."""
+    sealers_away_s: float
+    """The time until workers pause, if the last sealer stops just before it would have sealed."""
     budget_bytes: int
     """The disk budget for updates. A node raises `keep_gb` to this if it is too small for the model."""
     num_rounds: int
@@ -164,7 +164,7 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
         },
         join_bytes=footprint.initial_bytes + backlog_bytes,
         join_s=footprint.initial_bytes / payload_bytes_per_s + catch_up_s,
-        admin_away_s=spare_updates / num_workers * round_s,
+        sealers_away_s=spare_updates / num_workers * round_s,
         budget_bytes=footprint.get_budget_bytes(keep_gb),
         num_rounds=num_rounds,
         text_bytes=num_updates * round_tokens,

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from spikemesh.advice import Remedy, Task
+from spikemesh.advice import Remedy, Task, end_sentence
 from spikemesh.errors import BlobMissing, InvalidData, PeerRefused, PeerUnreachable, StoreCorrupt, TransportError
 from spikemesh.run.folder import RunFolder, advise_download
 from spikemesh.run.monitor.events import DownloadingInitialWeights
@@ -89,7 +89,7 @@ async def _fetch_genesis_from_peer(transport: Transport, peer: PeerAddress, cont
         raise
     except PeerUnreachable as error:
         raise PeerUnreachable(
-            f"{error}. That node may have stopped or changed its address.",
+            f"{end_sentence(error.problem)} That node may have stopped or changed its address.",
             Remedy("ask for a fresh ticket from a running node"),
             Remedy("pass the path of the run's shared folder if it has one", buckets=[...]),
         ) from error
@@ -125,10 +125,16 @@ async def load_or_fetch_initial_weights(
             sources.append(partial(_fetch_weights_from_peers, transport, contact, *blob_ref, parts, store.folder))
         if not sources:
             raise StoreCorrupt(f"The initial weights, {path}, are missing or damaged.", advise_download(store.folder))
-        if RunFolder(store.folder).read_node_id() is not None:
-            events.emit(FileDamaged(peer=str(path), effect="It holds the initial weights, which are downloaded again"))
+        had_weights = RunFolder(store.folder).read_node_id() is not None
+        if had_weights:
+            effect = "It holds the initial weights, and will be downloaded if a peer or a bucket has it"
+            events.emit(FileDamaged(peer=str(path), effect=effect))
         events.emit(DownloadingInitialWeights(num_bytes=genesis.init_bytes))
-        await run_in_thread(store.blobs.put_verified, genesis.init_hash, await _try_in_order(*sources))
+        try:
+            blob = await _try_in_order(*sources)
+        except PeerUnreachable as error:
+            raise _make_download_error(error, path, store.folder, had_weights=had_weights) from error
+        await run_in_thread(store.blobs.put_verified, genesis.init_hash, blob)
     await parts.clear()
 
     def read_range(offset: int, length: int) -> bytes:
@@ -141,6 +147,17 @@ async def load_or_fetch_initial_weights(
     tensors = open_vectors(read_range, store.blobs.size(genesis.init_hash))
     check_tensors(tensors, get_initial_shapes(genesis.tensors))
     return tensors
+
+
+def _make_download_error(error: PeerUnreachable, path: Path, folder: Path, *, had_weights: bool) -> PeerUnreachable:
+    remedies = [
+        *error.remedies,
+        Remedy("try again while another node of the run is online"),
+        Remedy("use a fresh ticket from such a node", Task.JOIN, path=folder),
+    ]
+    if had_weights:
+        remedies.append(Remedy(f"restore {path} from a backup"))
+    return PeerUnreachable(f"cannot download the initial weights: {error.problem}", *remedies)
 
 
 def _is_intact(store: Store, digest: bytes) -> bool:
@@ -181,4 +198,6 @@ async def _try_in_order(*sources: Callable[[], Awaitable[T]]) -> T:
             errors.append(error)
     if len(errors) == 1:
         raise errors[0]
-    raise PeerUnreachable("; ".join(map(str, errors)))
+    problems = [error.problem.rstrip(".") for error in errors]
+    remedies = {remedy.action: remedy for error in errors for remedy in error.remedies}
+    raise PeerUnreachable("; ".join(problems), *remedies.values())

@@ -256,6 +256,7 @@ async def _run_tasks(
         async with asyncio.TaskGroup() as group:
             group.create_task(_enforce_time_limit(session))
             group.create_task(session.relay.run())
+            group.create_task(session.sealing.run())
             group.create_task(keep_ticket_current(session.folder, node.transport))
             group.create_task(node.run())
             group.create_task(session.restore_keeper.run())

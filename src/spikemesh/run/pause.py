@@ -132,5 +132,5 @@ def get_pause_remedies(reason: PauseReason, folder: str | Path) -> list[Remedy]:
         case pauses.NotMember(role="banned"):
             return [Remedy("get a new ticket and replace the node's key", Task.NEW_IDENTITY, path=folder)]
         case pauses.BudgetFull():
-            return [Remedy("wait until the admin's node is back"), Remedy("raise the budget", keep_gb=...)]
+            return [Remedy("wait until a sealer is back"), Remedy("raise the budget", keep_gb=...)]
     return []

@@ -21,7 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.advice import Remedy
-from spikemesh.errors import DataError, PeerUnreachable
+from spikemesh.errors import DataError, PeerUnreachable, StoreError
 from spikemesh.run.bootstrap import Contact, Tensors, load_or_fetch_genesis, load_or_fetch_initial_weights
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_duration
@@ -43,6 +43,7 @@ from spikemesh.run.monitor.events import (
     UnreliableLocks,
 )
 from spikemesh.run.monitor.relay import RelayMonitor, RelaysDiffer, UsingPublicRelays, is_cut_off
+from spikemesh.run.monitor.sealing import SealingMonitor
 from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics
 from spikemesh.run.restore.keeper import RestoreKeeper
 from spikemesh.run.restore.points import list_points
@@ -96,6 +97,7 @@ class NodeSession:
     totals: LifetimeTotals
     """Counters, such as bytes sent, that carry over from the node's earlier starts."""
     relay: RelayMonitor
+    sealing: SealingMonitor
     restore_keeper: RestoreKeeper
     deadline_s: float | None
     """The value of `Clock.boottime_s()` at which the node stops. None means no time limit."""
@@ -103,12 +105,14 @@ class NodeSession:
     def statistics(self, worker: Worker | None = None) -> NodeStatistics:
         return msgspec.structs.replace(
             collect_statistics(self.node, self.totals, worker),
+            sealing=self.sealing.statistics(),
             exit_in_s=self.exit_in_s,
             free_bytes=shutil.disk_usage(self.folder.path).free,
             max_mbit=self.config.max_mbit,
             unreachable_relay=self.relay.unreachable,
             uses_public_relays=self.relay.relays.is_public,
             restore_point_numbers=tuple(point.number for point in list_points(self.folder.path)),
+            damaged_restore_points=self.restore_keeper.damaged_numbers,
         )
 
     @property
@@ -130,7 +134,7 @@ class NodeSession:
 
         `worker` is the part of the node that trains, or None if the node does not train.
         """
-        alerts = AlertMonitor(self.folder.path)
+        alerts = AlertMonitor(self.folder.path, self.totals.role)
         try:
             while True:
                 for event in alerts.poll(self.write_status(worker)):
@@ -279,6 +283,7 @@ async def open_node(
                 initial_weights=initial_weights,
                 totals=LifetimeTotals.from_statistics(last_stats),
                 relay=RelayMonitor(relays, transport.wait_for_relay, partial(is_cut_off, node), clock, events),
+                sealing=SealingMonitor(node),
                 restore_keeper=RestoreKeeper(folder.path, node.context, round(config.restore_gb * 1e9), last_stats),
                 deadline_s=deadline_s,
             )
@@ -286,11 +291,22 @@ async def open_node(
             events.emit(NodeStarted(run=ledger.run_id.hex(), node=node.id.hex(), relay=str(relays) or None))
             if limits := LimitsActive.describe_limits(config):
                 events.emit(LimitsActive(limits=limits, folder=str(folder.path)))
-            yield session
+            try:
+                yield session
+            finally:
+                _replace_old_status(session, last_stats)
         finally:
             await transport.close()
             with contextlib.suppress(OSError):  # Do not mask the original error if the disk is full or read-only.
                 folder.ticket_path.unlink(missing_ok=True)
+
+
+def _replace_old_status(session: NodeSession, last_stats: NodeStatistics | None) -> None:
+    """Save the status of a node that stops before it has reported. It has not trained, so that part stays."""
+    last_worker = None if last_stats is None else last_stats.worker
+    with contextlib.suppress(StoreError, OSError):  # Do not mask the error that has stopped the node.
+        if session.folder.read_statistics() == last_stats:
+            session.folder.write_statistics(msgspec.structs.replace(session.statistics(), worker=last_worker))
 
 
 def load_ledger(store: Store, genesis: Genesis, theta0: Vector, config: NodeConfig) -> Ledger:

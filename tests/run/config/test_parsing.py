@@ -7,7 +7,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from spikemesh.run.config.parsing import MINUTES_PER_DAY, find_next_start, format_timestamp, parse_duration, parse_hours
+from spikemesh.run.config.parsing import (
+    MINUTES_PER_DAY,
+    check_relay,
+    find_next_start,
+    format_timestamp,
+    parse_duration,
+    parse_hours,
+)
 
 HOUR_S = 3600.0
 MIDNIGHT_S = 20 * 24 * HOUR_S
@@ -63,3 +70,23 @@ def test_find_next_start_for_every_minute(text: str) -> None:
 def test_timestamp_includes_the_date_of_another_day() -> None:
     assert format_timestamp(MIDNIGHT_S, MIDNIGHT_S + HOUR_S) == "00:00"
     assert format_timestamp(MIDNIGHT_S, MIDNIGHT_S + 24 * HOUR_S) == "21 Jan 00:00"
+
+
+@pytest.mark.parametrize(
+    ("text", "phrase"),
+    [
+        ("None", "'None' must be in lowercase"),
+        ("http://a,none", "'none' must be in lowercase, and cannot be combined"),
+        ("127.0.0.1:3340", "'127.0.0.1:3340' does not start with http://"),
+        ("http://a:port", "'http://a:port' has an invalid host or port"),
+        ("http://a/relay", "'http://a/relay' has a path"),
+        ("http://a b", "'http://a b' has a space"),
+        ("https://name:secret@a", "has credentials"),
+        ("name:secret,more@a", "does not start with http://"),
+        (",".join(["http://a"] * 5), "at most 4 relays, got 5"),
+    ],
+)
+def test_malformed_relay_is_quoted_with_its_flaw_unless_it_may_hold_a_secret(text: str, phrase: str) -> None:
+    with pytest.raises(ValueError, match="expected") as raised:
+        check_relay(text)
+    assert phrase in str(raised.value) and "secret" not in str(raised.value)

@@ -70,7 +70,7 @@ def test_healthy_node_passes(doctor: Callable[..., Report], node: RunFolder) -> 
     assert code == 0
     assert {name for name, finding in findings.items() if finding["state"] == "error"} == set()
     assert set(findings) >= {"version", "kernels", "folder", "memory", "disk", "disk space", "socket", "peers", "clock"}
-    assert findings["folder"]["message"].endswith("is intact and holds 0 records")
+    assert findings["folder"]["message"].endswith("has an intact model and holds 0 records")
     assert sorted(path.name for path in node.path.iterdir()) == sorted({*before, "lock"})
 
 

@@ -20,7 +20,7 @@ from spikemesh.ui.cli.commands.status import describe_state
 from spikemesh.utils.files.lock import folder_lock
 from tests.hang import HANG_S
 from tests.ui.cli.conftest import Run
-from tests.ui.demo.statistics import make_statistics
+from tests.ui.demo.statistics import make_statistics, make_troubled_sealing
 
 DAY_S = 86_400.0
 AUTHOR = "ab" * 32
@@ -52,6 +52,7 @@ def make_worst_case_statistics(time_s: float) -> NodeStatistics:
         retracted_updates=(AUTHOR,) * 9,
         role="revoked",
         invite=name,
+        sealing=make_troubled_sealing(name),
         budget_bytes=4 * 10**9,
         unsealed_bytes=10**9,
         num_reversible=7,
@@ -136,6 +137,17 @@ def test_running_node_shows_each_problem_with_its_advice(node: RunFolder, run: R
         output = " ".join(run("status", node.path)[1].split())
     assert "error The disk is nearly full" in output and "--keep-gb" in output
     assert "warning The relay is unreachable" in output and "http://down/" in output
+
+
+def test_sealers_and_their_problems_are_shown(node: RunFolder, run: Run) -> None:
+    node.write_statistics(msgspec.structs.replace(make_statistics(), sealing=make_troubled_sealing("ada")))
+    stopped = " ".join(run("status", node.path)[1].split())
+    with folder_lock(node.path):
+        running = " ".join(run("status", node.path)[1].split())
+    for lasting in ("sealers cdcdcdcdcd ada", "only one sealer", "cdcdcdcdcd has signed", "Updates of efefefefef"):
+        assert lasting in stopped and lasting in running
+    for current in ("ada: unreachable, last heard from 10 min", "No sealer is reachable", "full in about 2 h"):
+        assert current in running and current not in stopped
 
 
 def test_finished_run_shows_next_steps(node: RunFolder, run: Run) -> None:

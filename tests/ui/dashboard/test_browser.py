@@ -7,20 +7,25 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import torch
 from axe_playwright_python.sync_playwright import Axe
+from msgspec.structs import replace
 from playwright.sync_api import Locator, Page, expect
 
 import spikemesh
+from spikemesh.run.monitor.status import write_statistics
 from spikemesh.ui.dashboard import serve_dashboard, write_report
 from spikemesh.ui.demo.processes import LocalSwarm
+from spikemesh.utils.files.lock import folder_lock
 from tests.network.lab import PUBLIC_PORT, Lab, both_ways
 from tests.ui.cli.conftest import Run
 from tests.ui.dashboard.conftest import HOSTILE_NAME, NUM_ROUNDS
+from tests.ui.demo.statistics import make_statistics, make_troubled_sealing
 from tests.volunteers.processes import ControlledVolunteer, start_all, train_more_rounds, wait_until_equal
 
 BLUE, ORANGE = re.compile("--blue"), re.compile("--orange")
@@ -56,7 +61,7 @@ def test_report_shows_the_run_offline(page: Page, finished_run: Path, run: Run, 
     assert page.locator("#summary").inner_text().startswith("Training is complete")
     assert get_fact(page, "Digest").inner_text() == spikemesh.open(finished_run).statistics().digest[:10]
     cells = page.locator("#members td").all_inner_texts()
-    assert cells[0].startswith(HOSTILE_NAME) and cells[1:5] == ["admin", "100.0 %", str(NUM_ROUNDS), "2.05K"]
+    assert cells[0].startswith(HOSTILE_NAME) and cells[1:5] == ["sealer", "100.0 %", str(NUM_ROUNDS), "2.05K"]
     assert page.locator("#sample").inner_text() and page.locator("#layers canvas").count() > 1
     assert page.locator("img").count() == 0
     check_accessibility(page)
@@ -82,6 +87,24 @@ def test_report_survives_missing_and_damaged_files(
     page.goto((tmp_path / "run.html").as_uri())
     assert page.locator("#summary").inner_text() == "This node has not started yet."
     assert get_fact(page, "Label").inner_text() == "<b>text</b>"
+
+
+def test_page_shows_the_sealers_and_warns_without_hiding_the_activity(page: Page, tmp_path: Path) -> None:
+    def report(**changes: object) -> None:
+        sealing = replace(make_troubled_sealing(HOSTILE_NAME), **changes)
+        write_statistics(tmp_path, replace(make_statistics(), time_s=time.time(), sealing=sealing))
+
+    warnings = page.locator("#warnings li")
+    with serve_dashboard(tmp_path) as url, folder_lock(tmp_path):
+        page.goto(url)
+        report()
+        expect(page.locator("#summary")).to_contain_text("No sealer is reachable")
+        expect(warnings).to_contain_text(["not the sum of its updates", "sealed after", "only one sealer"])
+        expect(page.locator("#sealers li")).to_contain_text(f"{HOSTILE_NAME} cdcdcdcdcd unreachable")
+        check_accessibility(page)
+        report(num_unanswered=0, findings=(), wrong_sum_signer="")
+        expect(page.locator("#summary")).to_contain_text("This node is training")
+        expect(warnings.locator("code")).to_have_text(["spikemesh admin sealer FOLDER KEY"])
 
 
 def test_attached_model_shows_its_own_loss(page: Page, tmp_path: Path) -> None:

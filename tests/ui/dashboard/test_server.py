@@ -9,18 +9,21 @@ import urllib.request
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 from tensorboard.backend.event_processing.event_file_loader import EventFileLoader
 
 import spikemesh
 from spikemesh.errors import SpikemeshError
 from spikemesh.run.monitor.history import HistoryWriter, read_history
+from spikemesh.run.monitor.status import write_statistics
 from spikemesh.ui.dashboard import serve_dashboard
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.units import nats_to_bits
 from tests.hang import HANG_S
 from tests.ui.cli.conftest import Run
 from tests.ui.dashboard.conftest import NUM_ROUNDS
+from tests.ui.demo.statistics import make_statistics, make_troubled_sealing
 
 TOKEN = "a-secret-of-25-characters"
 PATHS = ("", "events", "metrics")
@@ -107,8 +110,21 @@ def test_metrics_match_the_status_and_vanish_with_the_node(finished_run: Path, t
             metrics = read_metrics(url)
     assert (metrics["spikemesh_up"], metrics["spikemesh_merged_updates"]) == (1, NUM_ROUNDS)
     assert metrics["spikemesh_merged_tokens"] == sum(entry.num_tokens for entry in spikemesh.open(folder).log())
+    assert (metrics["spikemesh_sealer_reachable"], metrics["spikemesh_sealing_stalled"]) == (1, 0)
     expected = nats_to_bits(status.worker.merged_loss_nats)
     assert metrics["spikemesh_loss_held_out_bits_per_byte"] == pytest.approx(expected)
+
+
+def test_metrics_name_each_sealer_and_its_problems(tmp_path: Path) -> None:
+    write_statistics(tmp_path, replace(make_statistics(), sealing=make_troubled_sealing("ada")))
+    with serve_dashboard(tmp_path) as url, folder_lock(tmp_path):
+        metrics = read_metrics(url)
+        with OPENER.open(url + "metrics", timeout=HANG_S) as response:
+            text = response.read().decode()
+    assert f'spikemesh_sealer_reachable{{key="{"cd" * 32}",name="ada"}} 0.0' in text
+    for name in ("sealers", "stalled", "findings", "wrong_sum"):
+        assert metrics[f"spikemesh_sealing_{name}"] == 1
+    assert metrics["spikemesh_disk_budget_left_seconds"] == 7200
 
 
 def test_tensorboard_reads_the_final_loss(finished_run: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from spikemesh.swarm.node import NodeStatistics, WorkerStatistics
+from spikemesh.swarm.node.statistics import AuditFinding, SealerContact, SealingStatistics
 
 EQUAL, OTHER = "3f9a5b" + "0" * 58, "d41e60" + "0" * 58
 
@@ -40,4 +41,18 @@ def make_statistics(digest: str = EQUAL, *, progress: float = 0.5, loss: float |
             spike_rate=0.093,
             progress=progress,
         ),
+    )
+
+
+def make_troubled_sealing(name: str) -> SealingStatistics:
+    """Return statistics in which the only sealer, called `name`, has signed a wrong sum and then vanished."""
+    sealer = "cd" * 32
+    return SealingStatistics(
+        contacts=(SealerContact(id=sealer, name=name, is_reachable=False, silent_s=600.0),),
+        has_other_members=True,
+        silent_s=600.0,
+        num_unanswered=9,
+        budget_left_s=7200.0,
+        findings=(AuditFinding(finding="sealed_after_ban", key="ef" * 32, update="12" * 32),),
+        wrong_sum_signer=sealer,
     )

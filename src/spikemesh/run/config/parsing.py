@@ -108,23 +108,36 @@ def check_relay(text: str) -> str:
     if text in ("none", "public"):
         return text
     urls = text.split(",")
-    if not all(map(_is_relay_url, urls)) or len(urls) > MAX_RELAYS or len(text) > MAX_RELAY_CHARS:
-        raise ValueError(
-            "expected a relay as http(s)://host or http(s)://host:port, with no path or credentials, or else only none "
-            f"or public. At most {MAX_RELAYS} relays with {MAX_RELAY_CHARS} characters in all are allowed"
-        )
+    if len(urls) > MAX_RELAYS:
+        raise ValueError(f"expected at most {MAX_RELAYS} relays, got {len(urls)}")
+    if len(text) > MAX_RELAY_CHARS:
+        raise ValueError(f"expected relays with at most {MAX_RELAY_CHARS} characters in all, got {len(text)}")
+    for url in urls:
+        flaw = _find_relay_flaw(url)
+        if flaw is not None:
+            shown = "this one" if set("@?#") & set(text) else f"{url!r:.80}"  # It may contain credentials.
+            raise ValueError(f"expected a relay as http(s)://host[:port], or else none or public, but {shown} {flaw}")
     return text
 
 
-def _is_relay_url(text: str) -> bool:
+def _find_relay_flaw(text: str) -> str | None:
     """Reject credentials, paths and queries, because the URL is copied into tickets and must not leak a secret."""
+    if text.lower() in ("none", "public"):
+        return "must be in lowercase, and cannot be combined with other relays"
+    if not text.startswith(("http://", "https://")):
+        return "does not start with http:// or https://"
+    if set("@?#") & set(text):
+        return "has credentials, a query or a fragment"
+    if not text.isascii() or not text.isprintable() or " " in text:
+        return "has a space or a character that is not printable ASCII"
     try:
         parts = urlsplit(text)
-        is_bare = bool(parts.hostname) and parts.port != 0 and parts.path in ("", "/")
+        has_address = bool(parts.hostname) and parts.port != 0
     except ValueError:
-        return False
-    is_plain = text.isascii() and text.isprintable() and not set("@?# ") & set(text)
-    return is_bare and is_plain and text.startswith(("http://", "https://"))
+        has_address = False
+    if not has_address:
+        return "has an invalid host or port"
+    return None if parts.path in ("", "/") else "has a path"
 
 
 def check_name(text: str) -> str:

@@ -11,9 +11,11 @@ from typing import ClassVar
 
 from spikemesh.advice import Remedy, Task
 from spikemesh.run.monitor import health
+from spikemesh.run.monitor.sealing_advice import explain
 from spikemesh.run.pause import describe_pause, get_pause_remedies
 from spikemesh.swarm.node import Event, NodeStatistics
 from spikemesh.swarm.node.pauses import PauseReason
+from spikemesh.swarm.node.statistics import Role
 from spikemesh.utils.units import format_bytes, format_duration, format_loss, format_loss_value
 
 POLLS_PER_PROGRESS_UPDATE = 120
@@ -94,6 +96,46 @@ class MembershipEnded(Event, frozen=True):
         return f"the admin has {cause}, so it can only follow the run"
 
 
+class SealerRoleChanged(Event, frozen=True):
+    """The admin has named this node as a sealer, or has removed it."""
+
+    is_important: ClassVar[bool] = True
+    is_sealer: bool
+    needs_text: bool = False
+    """Whether it now validates guests on text of its own."""
+
+    @property
+    def subject(self) -> str:
+        return str(self.is_sealer)
+
+    def describe(self) -> str:
+        if self.is_sealer:
+            return "the admin has named this node as a sealer. Keep it running, because the run relies on its sealers"
+        return "this node is no longer a sealer"
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        if not self.needs_text:
+            return ()
+        return [Remedy("if its dataset differs from the run's, give it text to validate guests on", eval_data=...)]
+
+
+class SealingAlert(Event, frozen=True):
+    """No seal is coming, or the run's admin should act on what the sealers have done."""
+
+    is_important: ClassVar[bool] = True
+    warning: health.SealingWarning
+
+    @property
+    def subject(self) -> str:
+        return repr(self.warning)
+
+    def describe(self) -> str:
+        return explain(self.warning).problem
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        return explain(self.warning).remedies
+
+
 class LowSpikeRate(Event, frozen=True):
     """The model's neurons have almost stopped firing."""
 
@@ -121,10 +163,15 @@ class LowDiskSpace(Event, frozen=True):
 
 
 class AlertMonitor:
-    """Compares successive statistics of the node in `folder`, and reports each new condition once."""
+    """Compares successive statistics of the node in `folder`, and reports each new condition once.
 
-    def __init__(self, folder: Path) -> None:
+    `last_role` is the role that the node had when it last stopped, if it has run before.
+    """
+
+    def __init__(self, folder: Path, last_role: Role | None = None) -> None:
         self._folder = folder
+        self._role = last_role
+        self._notices: list[health.Notice] = []
         self._was_paused = False
         self._problem_types: set[type[health.Problem]] = set()
         self._excluded = frozenset[str]()
@@ -134,7 +181,9 @@ class AlertMonitor:
     def poll(self, stats: NodeStatistics) -> Iterator[Event]:
         """Yield an event for each change since the previous call."""
         yield from self._poll_removals(stats)
+        yield from self._poll_role(stats)
         yield from self._poll_problems(stats)
+        yield from self._poll_notices(stats)
         yield from self._poll_pause(stats)
         self._num_polls += 1
         if self._num_polls % POLLS_PER_PROGRESS_UPDATE == 0:
@@ -150,6 +199,21 @@ class AlertMonitor:
             yield UpdatesRemoved(num_removed=num_removed)
         self._num_removed = num_removed
 
+    def _poll_role(self, stats: NodeStatistics) -> Iterator[Event]:
+        was_sealer = self._role == "sealer"
+        is_sealer = stats.role == "sealer"
+        if self._role is not None and is_sealer != was_sealer:
+            needs_text = is_sealer and stats.sealing.validates_guests and not stats.is_attached
+            yield SealerRoleChanged(is_sealer=is_sealer, needs_text=needs_text)
+        self._role = stats.role
+
+    def _poll_notices(self, stats: NodeStatistics) -> Iterator[Event]:
+        notices = health.find_notices(stats)
+        for notice in notices:
+            if notice not in self._notices:
+                yield SealingAlert(warning=notice)
+        self._notices = notices
+
     def _poll_problems(self, stats: NodeStatistics) -> Iterator[Event]:
         """Announce the new problems for which the node emits no event of its own."""
         problems = health.find_problems(stats)
@@ -161,6 +225,8 @@ class AlertMonitor:
                     yield LowDiskSpace(free_bytes=problem.free_bytes)
                 case health.NoLongerMember():
                     yield MembershipEnded(role=problem.role)
+                case health.NoSealerReachable() | health.SealOverdue():
+                    yield SealingAlert(warning=problem)
                 case health.NeuronsSilent():
                     yield LowSpikeRate(rate=problem.spike_rate)
 

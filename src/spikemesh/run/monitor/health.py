@@ -1,7 +1,7 @@
 """Diagnose a node's health from its statistics.
 
 The dashboard, `spikemesh status` and the alerts of a running node all use this diagnosis. It consists of data only.
-`ui/display/health.py` puts it into words.
+`ui/display/health.py` and `sealing_advice.py` put it into words.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import msgspec
 
 from spikemesh.swarm.node.pauses import PauseReason
-from spikemesh.swarm.node.statistics import NodeStatistics, Role, WorkerStatistics
+from spikemesh.swarm.node.statistics import AuditFinding, NodeStatistics, Role, WorkerStatistics
 
 STALE_AFTER_S = 60.0
 """The age at which statistics are stale. A running node saves them twice per second, except while it starts."""
@@ -22,8 +22,17 @@ MIN_SPIKE_RATE = 0.01
 MIN_FREE_BYTES = 1_000_000_000
 FULL_BUDGET_FRACTION = 0.9
 
+MIN_UNANSWERED = 2
+"""No sealer is reachable once this many attempts to greet one have failed. A sealer that restarts may miss one."""
 
-class _State(msgspec.Struct, frozen=True):
+DELIVERY_S = 300.0
+"""The time that a small manifest may take to arrive. Through a remote bucket, each hop takes up to a minute."""
+
+SNAPSHOT_PARAMETERS_PER_S = 250_000
+"""The speed at which a slow connection, of about 8 Mbit/s, downloads a model."""
+
+
+class _State(msgspec.Struct, frozen=True, tag=True):
     """The base of the states below."""
 
 
@@ -86,6 +95,25 @@ class NoPeerReachable(_State, frozen=True):
     """The node has no bucket, and reaches none of the peers that it should have."""
 
 
+class BudgetLeft(_State, frozen=True):
+    """The free part of the disk budget, and how long it will last. `time_s` is None if no updates are arriving."""
+
+    fraction: float
+    time_s: float | None
+
+
+class NoSealerReachable(_State, frozen=True):
+    silent_s: float
+    budget: BudgetLeft
+
+
+class SealOverdue(_State, frozen=True):
+    """The tail has been large enough to be sealed for `due_s` seconds, which is longer than any sealer waits."""
+
+    due_s: float
+    budget: BudgetLeft
+
+
 class BudgetNearlyFull(_State, frozen=True):
     """Updates that are not sealed yet fill most of the disk budget."""
 
@@ -108,6 +136,17 @@ class NeuronsSilent(_State, frozen=True):
 
 class LossRisen(_State, frozen=True):
     """The merged model's held-out loss has risen sharply, and has not recovered."""
+
+
+# Notices, which are for the admin. They may last for long, so they are shown next to what the node is doing.
+
+
+class WrongSum(_State, frozen=True):
+    signer: str
+
+
+class OnlyOneSealer(_State, frozen=True):
+    """The run has several members, but depends on the node of one."""
 
 
 # What a node without problems is doing
@@ -148,6 +187,8 @@ Problem = (
     | PeersDiverged
     | BucketUnreachable
     | NoPeerReachable
+    | NoSealerReachable
+    | SealOverdue
     | BudgetNearlyFull
     | RelayDown
     | LossNotFinite
@@ -155,6 +196,8 @@ Problem = (
     | NeuronsSilent
     | LossRisen
 )
+Notice = WrongSum | AuditFinding | OnlyOneSealer
+SealingWarning = NoSealerReachable | SealOverdue | Notice
 Activity = Following | AboutToTrain | Training | Paused | Finished
 Health = NeverStarted | Starting | Stopped | Unresponsive | Problem | Activity
 
@@ -184,6 +227,45 @@ def diagnose(
     return problems[0] if problems else find_activity(stats)
 
 
+def find_warnings(stats: NodeStatistics, *, is_running: bool) -> list[Problem | Notice]:
+    """Return the problems and then the notices. Of a stopped node's problems, only lost files still matter."""
+    problems = [problem for problem in find_problems(stats) if is_running or isinstance(problem, FilesLost)]
+    return [*problems, *find_notices(stats)]
+
+
+def find_notices(stats: NodeStatistics) -> list[Notice]:
+    """Return what the run's admin should act on, most serious first."""
+    sealing = stats.sealing
+    notices: list[Notice] = []
+    if sealing.wrong_sum_signer:
+        notices.append(WrongSum(sealing.wrong_sum_signer))
+    notices += list_findings(stats)
+    if len(sealing.contacts) == 1 and sealing.has_other_members:
+        notices.append(OnlyOneSealer())
+    return notices
+
+
+def list_findings(stats: NodeStatistics) -> list[AuditFinding]:
+    """Return the findings of the audit, except for a new base whose model may still be on its way."""
+    download_s = DELIVERY_S + stats.num_parameters / SNAPSHOT_PARAMETERS_PER_S
+    is_late = stats.sealing.base_pending_s > download_s
+    return [found for found in stats.sealing.findings if is_late or found.finding != "base_pending"]
+
+
+def find_missing_seal(stats: NodeStatistics) -> NoSealerReachable | SealOverdue | None:
+    """Return why this node expects no seal, or None if it does."""
+    sealing = stats.sealing
+    free_bytes = max(0, stats.budget_bytes - stats.unsealed_bytes)
+    budget = BudgetLeft(free_bytes / max(1, stats.budget_bytes), sealing.budget_left_s)
+    is_done = stats.worker is not None and stats.worker.state == "done"
+    # A sealer that uses a bucket need not answer greetings, so only a missing seal shows that it is gone.
+    if sealing.num_unanswered >= MIN_UNANSWERED and not stats.buckets and not is_done:
+        return NoSealerReachable(sealing.silent_s, budget)
+    if sealing.due_s > sealing.turns_s + DELIVERY_S and not sealing.is_catching_up:
+        return SealOverdue(sealing.due_s, budget)
+    return None
+
+
 def find_problems(stats: NodeStatistics) -> list[Problem]:
     """Return the problems of a running node, most serious first."""
     problems = list(_iter_node_problems(stats))
@@ -207,7 +289,10 @@ def _iter_node_problems(stats: NodeStatistics) -> Iterator[Problem]:
     expects_peers = bool(stats.peers) or stats.role != "sealer"
     if expects_peers and not stats.num_peers and not stats.buckets:
         yield NoPeerReachable()
-    if stats.budget_bytes and stats.unsealed_bytes > FULL_BUDGET_FRACTION * stats.budget_bytes:
+    missing_seal = find_missing_seal(stats)
+    if missing_seal is not None:
+        yield missing_seal
+    elif stats.budget_bytes and stats.unsealed_bytes > FULL_BUDGET_FRACTION * stats.budget_bytes:
         yield BudgetNearlyFull()
     if stats.unreachable_relay:
         yield RelayDown(stats.unreachable_relay)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from spikemesh.run.monitor import health
 from spikemesh.swarm.node.statistics import NodeStatistics
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.units import nats_to_bits
@@ -36,12 +37,15 @@ def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, st
     yield "network_sent_bytes_total", stats.sent_bytes, "Bytes sent to peers."
     yield "network_received_bytes_total", stats.received_bytes, "Bytes received from peers."
     yield "disk_stored_bytes", stats.stored_bytes, "Size of the stored updates and weights."
-    yield "disk_unsealed_bytes", stats.unsealed_bytes, "Size of the updates that the admin has not sealed."
+    yield "disk_unsealed_bytes", stats.unsealed_bytes, "Size of the updates that are not sealed yet."
     yield "disk_budget_bytes", stats.budget_bytes, "Limit for the unsealed updates, at which training pauses."
+    yield "disk_budget_left_seconds", stats.sealing.budget_left_s, "Estimated time until that limit, if nobody seals."
     yield "disk_free_bytes", stats.free_bytes, "Free space on the disk of the node's folder."
     yield "memory_peak_bytes", stats.peak_rss_bytes, "Peak resident memory."
     yield "starts_total", stats.num_starts, "Times that the node has started."
-    if (worker := stats.worker) is None:
+    yield from _iter_sealing_metrics(stats)
+    worker = stats.worker
+    if worker is None:
         return
     yield "train_active", int(worker.state == "training"), "1 while training, and 0 while paused or finished."
     yield "train_rounds", worker.round, "Completed rounds."
@@ -55,6 +59,16 @@ def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, st
     held_out = worker.merged_loss_nats
     yield f"loss_train{unit}", loss and loss * scale, "Moving average of this node's training loss."
     yield f"loss_held_out{unit}", held_out and held_out * scale, "The merged model's loss on one held-out batch."
+
+
+def _iter_sealing_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float, str]]:
+    sealing = stats.sealing
+    is_stalled = health.find_missing_seal(stats) is not None
+    yield "sealing_sealers", len(sealing.contacts), "Nodes that may seal."
+    yield "sealing_silent_seconds", sealing.silent_s, "Time since the last sign of life of any sealer."
+    yield "sealing_stalled", int(is_stalled), "1 if no sealer is reachable, or a seal is long overdue."
+    yield "sealing_findings", len(health.list_findings(stats)), "Decisions of the admin that lack their full effect."
+    yield "sealing_wrong_sum", int(bool(sealing.wrong_sum_signer)), "1 if the model is not the sum of its updates."
 
 
 class TensorBoardWriter:

@@ -17,11 +17,11 @@ import msgspec
 from spikemesh.errors import SpikemeshError
 from spikemesh.run.admin.history import list_members
 from spikemesh.run.model_functions import ModelFunctions
-from spikemesh.run.monitor import model_sample, roster
+from spikemesh.run.monitor import members, model_sample
 from spikemesh.run.monitor.agreement import AgreementTracker
 from spikemesh.run.monitor.history import HistoryWriter
+from spikemesh.run.monitor.members import MemberList, read_json
 from spikemesh.run.monitor.metrics import TensorBoardWriter
-from spikemesh.run.monitor.roster import Roster, read_json
 from spikemesh.swarm.crdt import RecordSet, Replica
 from spikemesh.swarm.node import Node, NodeStatistics
 from spikemesh.swarm.node.events import Failure, ImportantFailure
@@ -29,11 +29,11 @@ from spikemesh.swarm.node.guests import MAX_REFUSED_GUESTS
 from spikemesh.utils.files import write_file_atomic
 
 HISTORY_PERIOD_S = 1.0
-ROSTER_PERIOD_S = 2.0
+MEMBERS_PERIOD_S = 2.0
 MODEL_PERIOD_S = 10.0
 
 MAX_CPU_FRACTION = 0.01
-"""The roster and the model samples are each saved less often if they would otherwise take more of one core."""
+"""The list of members and the model samples are each saved less often if they would otherwise take more of one core."""
 
 
 class Recorder:
@@ -57,15 +57,16 @@ class Recorder:
         if tensorboard is not None:
             with self._logging_errors("the TensorBoard log", ImportantFailure):
                 self._tensorboard = TensorBoardWriter(tensorboard)
-        self._roster = read_json(folder / roster.FILE_NAME, Roster) or Roster()
-        self._refused_before = Counter(self._roster.num_refused)
-        self._listed_digest = self._sampled_digest = b""
+        self._member_list = read_json(folder / members.FILE_NAME, MemberList) or MemberList()
+        self._refused_before = Counter(self._member_list.num_refused)
+        self._listed_digest = b""
+        self._sampled_digest = b""
 
     async def run(self) -> None:
         """Record until canceled, and then save the final state."""
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(_repeat(self._refresh_roster, ROSTER_PERIOD_S))
+                group.create_task(_repeat(self._refresh_member_list, MEMBERS_PERIOD_S))
                 if model_sample.can_sample(self._node.ledger.genesis):
                     group.create_task(_repeat(self._refresh_model_sample, MODEL_PERIOD_S))
                 while True:
@@ -73,7 +74,7 @@ class Recorder:
                     await asyncio.sleep(HISTORY_PERIOD_S)
         finally:
             self._save_statistics()
-            self._save_roster(self._node.ledger.records, self._start_roster())
+            self._save_member_list(self._node.ledger.records, self._start_member_list())
             if self._tensorboard is not None:
                 with self._logging_errors("the TensorBoard log"):
                     self._tensorboard.close()
@@ -86,29 +87,30 @@ class Recorder:
             with self._logging_errors("the TensorBoard log"):
                 self._tensorboard.write(stats)
 
-    async def _refresh_roster(self) -> float:
+    async def _refresh_member_list(self) -> float:
         records = self._node.ledger.records
-        peers = self._start_roster()
-        return await _time_in_thread(lambda: self._save_roster(records, peers))
+        peers = self._start_member_list()
+        return await _time_in_thread(lambda: self._save_member_list(records, peers))
 
-    def _start_roster(self) -> Roster:
-        """Return a roster without members. This reads state that only the event loop may touch."""
+    def _start_member_list(self) -> MemberList:
+        """Return a list that lacks only the members. This reads state that only the event loop may touch."""
         node = self._node
         worker = self._get_statistics().worker
         refused = Counter({node.id.hex(): worker.num_unpublished if worker else 0})
         if node.context.validator is not None:
             refused.update({key.hex(): count for key, count in node.context.validator.num_refused.items()})
-        return Roster(
+        return MemberList(
             num_refused=dict((self._refused_before + refused).most_common(MAX_REFUSED_GUESTS)),
             peer_names={peer.address.id.hex(): peer.name for peer in node.peers.confirmed() if peer.name},
         )
 
-    def _save_roster(self, records: RecordSet, peers: Roster) -> None:
-        members = self._roster.members if records.digest == self._listed_digest else list_members(records)
+    def _save_member_list(self, records: RecordSet, peers: MemberList) -> None:
+        listed = self._member_list.members if records.digest == self._listed_digest else list_members(records)
         with self._logging_errors("the list of members"):
-            if (new := msgspec.structs.replace(peers, members=members)) != self._roster:
-                write_file_atomic(self._folder / roster.FILE_NAME, msgspec.json.encode(new))
-            self._roster = new
+            new = msgspec.structs.replace(peers, members=listed)
+            if new != self._member_list:
+                write_file_atomic(self._folder / members.FILE_NAME, msgspec.json.encode(new))
+            self._member_list = new
             self._listed_digest = records.digest
 
     async def _refresh_model_sample(self) -> float:

@@ -17,7 +17,7 @@ from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.swarm.crdt import Manifest, RecordSet
 from spikemesh.swarm.node import DatasetStatistics, Ledger, Node, NodeStatistics, PeerStatistics, Worker
 from spikemesh.swarm.node.peers import Peer
-from spikemesh.swarm.node.statistics import WorkerShare
+from spikemesh.swarm.node.statistics import Role, WorkerShare
 from spikemesh.swarm.transport import Route
 from spikemesh.utils.system import peak_rss_bytes
 
@@ -37,6 +37,8 @@ class LifetimeTotals(msgspec.Struct, frozen=True):
     num_deltas_fetched: int = 0
     started_from_snapshot: bool = False
     dataset: DatasetStatistics | None = None
+    role: Role | None = None
+    """The role with which the node last stopped."""
 
     @classmethod
     def from_statistics(cls, last: NodeStatistics | None) -> LifetimeTotals:

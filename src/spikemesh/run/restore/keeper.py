@@ -88,6 +88,7 @@ class RestoreKeeper:
         self._start_s = context.clock.boottime_s()
         self._started_empty = len(context.ledger.records) == 0
         self._last_numbers = () if last_stats is None else last_stats.restore_point_numbers
+        self.damaged_numbers = () if last_stats is None else last_stats.damaged_restore_points
         self._lock = threading.Lock()  # The ledger pins in one thread while another rotates.
         with contextlib.suppress(OSError):
             remove_temp_files(folder / FOLDER_NAME)
@@ -101,18 +102,21 @@ class RestoreKeeper:
         if missing:
             numbers = ", ".join(map(str, missing))
             self._report("restore points are missing", f"{self._folder / FOLDER_NAME} no longer has number {numbers}")
-        for point in points:
-            await context.offload(self._verify, point)
+        damaged = [point for point in points if not await context.offload(self._verify, point)]
+        self.damaged_numbers = tuple(point.number for point in damaged)
         while True:
             await context.clock.sleep(POLL_S)
             await context.offload(self.rotate, self._ledger.replica)
 
-    def _verify(self, point: RestorePoint) -> None:
+    def _verify(self, point: RestorePoint) -> bool:
+        """Report a point and return False if it is unusable."""
         try:
             verify_point(point.path, self._ledger.genesis)
         except (StoreError, TicketError) as error:
             if point.path.exists():  # It may have been released or rotated meanwhile.
-                self._report("a restore point is unusable", get_problem(error))
+                self._report("a restore point is unusable", get_problem(error), path=str(point.path))
+                return False
+        return True
 
     def rotate(self, replica: Replica) -> None:
         """Save `replica` if a new period has begun and the model has changed, and delete the points that expire."""
@@ -192,8 +196,8 @@ class RestoreKeeper:
             return rotating[-1].set_pin(reason) if rotating else None
         return None
 
-    def _report(self, summary: str, reason: str) -> None:
-        self._context.events.emit(ImportantFailure(summary=summary, reason=reason))
+    def _report(self, summary: str, reason: str, path: str = "") -> None:
+        self._context.events.emit(ImportantFailure(peer=path, summary=summary, reason=reason))
 
 
 def _delete(points: Sequence[RestorePoint]) -> None:

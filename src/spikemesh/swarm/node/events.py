@@ -1,8 +1,8 @@
 """Typed events that describe what happens to a node, and the bus that delivers them to listeners.
 
 The bus is rate limited, so that peers cannot flood the log. Per minute, it delivers at most one event of each type
-about each peer, and at most `MAX_EVENTS_PER_TYPE` of each type overall. Events beyond these limits are dropped, but are
-counted in the `count` field of the next delivered event with the same type and peer.
+about each subject, and at most `MAX_EVENTS_PER_TYPE` of each type overall. Events beyond these limits are dropped, but
+are counted in the `count` field of the next delivered event with the same type and subject.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ PERIOD_S = 60.0
 MAX_EVENTS_PER_TYPE = 20
 """Maximum number of events of one type per period, across all peers."""
 MAX_TRACKED_PAIRS = 4096
-"""Maximum number of (event type, peer) pairs whose rate is tracked. The least recently used is forgotten first."""
+"""Maximum number of (event type, subject) pairs whose rate is tracked. The least recently used is forgotten first."""
 
 
 def _to_snake_case(class_name: str) -> str:
@@ -43,6 +43,11 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="event", tag=_t
     """What the event is about: a node's public key in hex, the URL of shared storage, or "" for this node itself."""
     count: int = 1
     """How many occurrences this event stands for, including earlier ones that the rate limit dropped."""
+
+    @property
+    def subject(self) -> str:
+        """Events of one type share a rate limit if they have the same subject."""
+        return self.peer
 
     def describe(self) -> str:
         """Say what happened, without naming a flag or a subcommand."""
@@ -259,6 +264,10 @@ class Failure(Event, frozen=True):
     summary: str
     reason: str
 
+    @property
+    def subject(self) -> str:
+        return f"{self.peer} {self.summary}"  # One kind of failure must not hide another.
+
     def describe(self) -> str:
         return f"{self.summary}: {self.reason}"
 
@@ -289,8 +298,8 @@ class EventBus:
         """Deliver `event` to all listeners, unless it exceeds a rate limit. Any thread may call this."""
         event_type = type(event)
         now_s = self._clock.monotonic_s()
-        peer_limit = self._peer_limits.setdefault((event_type, event.peer), _RateLimit(1))
-        self._peer_limits.move_to_end((event_type, event.peer))
+        peer_limit = self._peer_limits.setdefault((event_type, event.subject), _RateLimit(1))
+        self._peer_limits.move_to_end((event_type, event.subject))
         if len(self._peer_limits) > MAX_TRACKED_PAIRS:
             self._peer_limits.popitem(last=False)
         type_limit = self._type_limits.setdefault(event_type, _RateLimit(MAX_EVENTS_PER_TYPE))

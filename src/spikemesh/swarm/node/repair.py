@@ -16,7 +16,7 @@ from spikemesh.advice import Remedy, Task
 from spikemesh.errors import BlobMissing, StoreCorrupt, TransportError
 from spikemesh.swarm.node.admission import Source
 from spikemesh.swarm.node.backends.base import NodeContext
-from spikemesh.swarm.node.events import FileDamaged
+from spikemesh.swarm.node.events import FileDamaged, ImportantFailure
 from spikemesh.swarm.node.ledger import Ledger
 from spikemesh.swarm.node.peers import PeerTable
 from spikemesh.swarm.store import get_blob_path
@@ -83,10 +83,20 @@ class Repair:
         if not sources:
             return
         if self._ledger.is_damaged:  # To adopt its own manifest, the node fetches what it lacks in the usual way.
-            await context.catch_up.adopt(self._ledger.stored_records.manifest.signed, sources)
+            if not await context.catch_up.adopt(self._ledger.stored_records.manifest.signed, sources):
+                self._report_outdated_peers()
             return
         for digest, num_bytes in lost.items():
             await self._download(digest, num_bytes, sources)
+
+    def _report_outdated_peers(self) -> None:
+        rank = self._ledger.stored_records.rank
+        for peer in self._peers.reachable():
+            if peer.rank is not None and peer.rank < rank:
+                key = peer.address.id.hex()
+                reason = f"peer {key[:10]} has an older manifest than this node. Start a node that is up to date"
+                event = ImportantFailure(peer=key, summary="a peer is too old to repair this node", reason=reason)
+                self._context.events.emit(event)
 
     async def _start_scrub(self) -> None:
         """Once a day, delete what crashes have left behind, and start to read all other blobs."""
@@ -150,7 +160,7 @@ def make_damage_error(ledger: Ledger) -> StoreCorrupt:
     paths = name_lost_blobs(ledger, ledger.lost_at_start)
     return StoreCorrupt(
         f"this node has no model, because these files are missing or damaged: {', '.join(paths)}. Nothing was deleted.",
-        Remedy("download them from a running node", Task.JOIN, path=ledger.store.folder),
+        Remedy("download them from a running node that is up to date", Task.JOIN, path=ledger.store.folder),
         Remedy("restore them from a backup"),
         Remedy("look for a restore point", Task.STATUS, path=ledger.store.folder),
     )

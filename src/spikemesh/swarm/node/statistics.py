@@ -14,7 +14,7 @@ from spikemesh.swarm.node.pauses import PauseReason
 from spikemesh.swarm.transport import Route
 
 Role = Literal["sealer", "member", "guest", "follower", "invited", "revoked", "banned"]
-"""A node's role. "invited" means that its manifest does not list its invite yet, and "revoked" that it is closed."""
+"""A node's role. "invited" means that its roster does not list its invite yet, and "revoked" that it is closed."""
 
 MAX_LOSSES = 64
 
@@ -186,6 +186,54 @@ class BucketStatistics(msgspec.Struct, frozen=True, kw_only=True):
     error: str | None
 
 
+class SealerContact(msgspec.Struct, frozen=True, kw_only=True):
+    """What this node knows about one sealer. Its name is self-reported."""
+
+    id: str
+    name: str
+    is_reachable: bool | None
+    """Whether the last direct contact succeeded. None if there was none, which is normal in a large swarm."""
+    silent_s: float | None
+    """Seconds since its last message, manifest or update arrived. None if none has since this node started."""
+
+
+class AuditFinding(msgspec.Struct, frozen=True, kw_only=True):
+    """A finding of `spikemesh.swarm.crdt.audit`, in a form that can be read without importing NumPy."""
+
+    finding: Literal["base_pending", "removal_lost", "sealer_not_removed", "sealed_after_ban"]
+    kind: str = ""
+    key: str = ""
+    update: str = ""
+
+
+class SealingStatistics(msgspec.Struct, frozen=True, kw_only=True):
+    """How the run's sealers are doing, as far as this node has seen since it started."""
+
+    contacts: tuple[SealerContact, ...] = ()
+    """One entry for each sealer, in the order in which they act."""
+    has_other_members: bool = False
+    """Whether this node knows of a member that is not a sealer."""
+    validates_guests: bool = False
+    """Whether the run is public, and this node can judge updates if it is a sealer."""
+    silent_s: float = 0.0
+    """Seconds since the last sign of life of any sealer."""
+    num_unanswered: int = 0
+    """How often this node has since tried in vain to greet a sealer."""
+    due_s: float = 0.0
+    """For how long the tail has been large enough to be sealed."""
+    turns_s: float = 0.0
+    """The time after which each sealer has had its turn to seal."""
+    is_catching_up: bool = False
+    """Whether this node is downloading a newer manifest."""
+    budget_left_s: float | None = None
+    """The estimated time until the disk budget is full, if nobody seals. None if the tail has not grown."""
+    findings: tuple[AuditFinding, ...] = ()
+    base_pending_s: float = 0.0
+    """For how long this node has known of a higher base than that of its manifest."""
+    wrong_sum_signer: str = ""
+    """The key that has signed a wrong sum, if this node has found one."""
+
+
 class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a node at one moment.
 
@@ -236,7 +284,7 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     started_from_snapshot: bool
     role: Role = "follower"
     invite: str = ""
-    """The name of this node's invite, if its manifest lists one."""
+    """The name of this node's invite, if its roster lists one."""
     num_decisions: int = 0
     """The number of decisions that the admin has signed."""
     base_number: int = 0
@@ -245,16 +293,19 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The length of the history."""
     sealers: tuple[str, ...] = ()
     """The keys of the nodes that seal updates and validate guests, in the order in which they act."""
+    sealing: SealingStatistics = SealingStatistics()
     budget_bytes: int = 0
     """The disk budget for deltas."""
     unsealed_bytes: int = 0
     """The size of the deltas that cannot be deleted until they are sealed."""
     num_reversible: int = 0
-    """How many of the newest updates still have their deltas here. On the admin's node, a rollback reaches this far."""
+    """How many of the newest updates still have their deltas here. A rollback from here reaches this far."""
     reversible_since_s: float | None = None
     """When the oldest of these updates was signed, as Unix time."""
     restore_point_numbers: tuple[int, ...] = ()
     """The numbers of the restore points in the node's folder."""
+    damaged_restore_points: tuple[int, ...] = ()
+    """The numbers of those that were damaged when the node last read them."""
     signers_missing_deltas: tuple[str, ...] = ()
     """The signers of updates that are not applied yet, because their deltas are unavailable."""
     retracted_updates: tuple[str, ...] = ()

@@ -28,7 +28,7 @@ from typing import Protocol, TypeVar
 
 from blake3 import blake3
 
-from spikemesh.errors import BlobMissing, InvalidData, PeerUnreachable, SpikemeshError, StoreCorrupt
+from spikemesh.errors import BlobMissing, InvalidData, PeerRefused, PeerUnreachable, SpikemeshError, StoreCorrupt
 from spikemesh.swarm.codec import PART_BYTES, BlobPart, GetBlob, GetPartHashes, PartHashes
 from spikemesh.swarm.node.clock import Offload
 from spikemesh.swarm.node.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S, call_peer
@@ -221,7 +221,9 @@ async def fetch_blob(
         data = await _fetch_small(transport, digest, num_bytes, sources, errors, downlink or Downlink())
     if data is not None:
         return data
-    reason = errors[-1] if errors else "no peers are known"
+    # The answer of a peer says more than the silence of another.
+    answers = [error for error in errors if isinstance(error, PeerRefused | InvalidData)]
+    reason = (answers or errors)[-1] if errors else "no peers are known"
     raise PeerUnreachable(
         f"none of {len(sources)} peers delivered blob {digest.hex()[:8]} ({num_bytes} bytes): {reason}"
     )

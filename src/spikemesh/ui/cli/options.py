@@ -54,7 +54,7 @@ JSON_OPTION = typer.Option("--json", help="Print the result as JSON.")
 YES_OPTION = typer.Option("--yes", "-y", help="Do not ask for confirmation.")
 PREVIEW_OPTION = typer.Option("--dry-run", help="Show what would happen, and change nothing.")
 EVAL_DATA_HELP = (
-    "Private text on which the admin's node validates guests' updates, and on which `spikemesh admin` measures the "
+    "Private text on which a sealer validates guests' updates, and on which `spikemesh admin` measures the "
     "loss. Default: the held-out part of the dataset."
 )
 

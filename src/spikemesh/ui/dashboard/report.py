@@ -33,6 +33,8 @@ SHAREABLE_EVENTS = frozenset(
         "peer_diverged",
         "record_rejected",
         "rolled_back",
+        "sealer_role_changed",
+        "sealing_alert",
         "training_resumed",
         "updates_removed",
     }
@@ -61,15 +63,21 @@ def write_report(
     run = RunFolder.open_existing(Path(folder))
     check_writable(Path(out))
     state = StateReader(run.path).read()
-    health = state["node"].health
+    node = state["node"]
+    warnings = tuple(map(_drop_advice, node.warnings))
     state |= {
-        "node": msgspec.structs.replace(state["node"], health=HealthText(health.level, health.summary)),
+        "node": msgspec.structs.replace(node, health=_drop_advice(node.health), warnings=warnings),
         "events": [event for event in state["events"] if event.event in SHAREABLE_EVENTS],
         "model": _sample_current_model(run) if with_sample else None,
         "results": results,
         "frozen_s": time.time(),
     }
     write_file_atomic(Path(out), render_page(state).encode())
+
+
+def _drop_advice(text: HealthText) -> HealthText:
+    """Advice may contain paths and URLs."""
+    return HealthText(text.level, text.summary)
 
 
 def _sample_current_model(run: RunFolder) -> ModelSample | None:

@@ -7,6 +7,7 @@ import contextlib
 import errno
 import hmac
 import ipaddress
+import math
 import re
 import socket
 import threading
@@ -28,6 +29,7 @@ from spikemesh import __version__
 from spikemesh.errors import SpikemeshError
 from spikemesh.run.config.parsing import check_bind
 from spikemesh.run.monitor.metrics import list_metrics
+from spikemesh.swarm.node.statistics import NodeStatistics
 from spikemesh.ui.dashboard.page import render_page
 from spikemesh.ui.dashboard.state import State, StateReader, find_changes
 from spikemesh.utils.files.lock import is_locked
@@ -200,6 +202,16 @@ class _NodeCollector:
             labels = {"run": stats.run_id, "node": stats.id, "role": stats.role, "version": __version__}
             yield InfoMetricFamily("spikemesh_node", "The node's identity.", labels)
             yield GaugeMetricFamily("spikemesh_status_timestamp_seconds", "When the node last reported.", stats.time_s)
+            yield _describe_sealers(stats)
             for name, value, text in list_metrics(stats):
                 family = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
                 yield family(f"spikemesh_{name}", text, value)
+
+
+def _describe_sealers(stats: NodeStatistics) -> Metric:
+    text = "1 if the last direct contact with a sealer succeeded, 0 if it failed, and NaN if there was none."
+    family = GaugeMetricFamily("spikemesh_sealer_reachable", text, labels=["key", "name"])
+    for contact in stats.sealing.contacts:
+        value = math.nan if contact.is_reachable is None else float(contact.is_reachable)
+        family.add_metric([contact.id, contact.name], value)
+    return family

@@ -16,16 +16,16 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from spikemesh.run.monitor import history, model_sample, roster
+from spikemesh.run.monitor import history, members, model_sample
 from spikemesh.run.monitor.events import LOG_NAME, ROTATED_LOG_NAME
-from spikemesh.run.monitor.health import diagnose
+from spikemesh.run.monitor.health import Health, Notice, diagnose, find_warnings
 from spikemesh.run.monitor.history import ID_DIGITS, Sample, decode_lines, read_history
+from spikemesh.run.monitor.members import MemberList, read_json
 from spikemesh.run.monitor.model_sample import ModelSample
-from spikemesh.run.monitor.roster import Roster, read_json
 from spikemesh.run.monitor.status import FILE_NAME as STATUS_NAME
 from spikemesh.swarm.node.statistics import NodeStatistics
 from spikemesh.ui.display.formatting import sanitize_line, sanitize_text
-from spikemesh.ui.display.health import HealthText, describe_health
+from spikemesh.ui.display.health import HealthText, describe_contact, describe_health
 from spikemesh.utils.files.lock import is_locked
 from spikemesh.utils.units import nats_to_bits
 
@@ -49,10 +49,21 @@ class LoggedEvent(msgspec.Struct, frozen=True):
     message: str
 
 
+class SealerRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A sealer, and whether it is reachable, in words."""
+
+    id: str
+    name: str
+    state: str
+
+
 class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     """The node's health and its latest statistics. Multiplying a loss by `loss_scale` gives it in `loss_unit`."""
 
     health: HealthText
+    warnings: tuple[HealthText, ...] = ()
+    """The problems and notices besides `health`."""
+    sealers: tuple[SealerRow, ...] = ()
     is_running: bool = False
     id: str = ""
     name: str = ""
@@ -95,7 +106,7 @@ class StateReader:
         self.read_statistics = _Cached(folder / STATUS_NAME, lambda path: read_json(path, NodeStatistics))
         self._sections: dict[str, Callable[[], object]] = {
             "history": _Cached(folder / history.FILE_NAME, lambda _: read_history(folder)),
-            "roster": _Cached(folder / roster.FILE_NAME, _read_roster),
+            "member_list": _Cached(folder / members.FILE_NAME, _read_member_list),
             "model": _Cached(folder / model_sample.FILE_NAME, lambda path: clean_sample(read_json(path, ModelSample))),
             "events": _Cached(folder / LOG_NAME, _read_events),
         }
@@ -111,10 +122,17 @@ class StateReader:
             now_s=now_s,
             has_stopped_cleanly=any(event.event == "node_stopped" for event in sections["events"][:1]),
         )
-        text = describe_health(diagnosis, self.folder)
-        health = HealthText(text.level, _clean_message(text.summary), _clean_message(text.advice))
-        node = NodeSection(health=health) if stats is None else _describe_node(stats, health, is_running=is_running)
+        health = self._describe(diagnosis)
+        if stats is None:
+            return {"node": NodeSection(health=health), **sections}
+        others = [warning for warning in find_warnings(stats, is_running=is_running) if warning != diagnosis]
+        warnings = tuple(map(self._describe, others))
+        node = _describe_node(stats, health, warnings, is_running=is_running)
         return {"node": node, **sections}
+
+    def _describe(self, state: Health | Notice) -> HealthText:
+        text = describe_health(state, self.folder)
+        return HealthText(text.level, _clean_message(text.summary), _clean_message(text.advice))
 
 
 def find_changes(old: State, new: State) -> State:
@@ -147,11 +165,15 @@ class _Cached(Generic[Value]):
         return self._entry[1]
 
 
-def _describe_node(stats: NodeStatistics, health: HealthText, *, is_running: bool) -> NodeSection:
+def _describe_node(
+    stats: NodeStatistics, health: HealthText, warnings: tuple[HealthText, ...], *, is_running: bool
+) -> NodeSection:
     worker = stats.worker
     training = worker if is_running and worker and worker.state == "training" else None
     return NodeSection(
         health=health,
+        warnings=warnings,
+        sealers=_list_sealers(stats, is_running=is_running),
         is_running=is_running,
         id=stats.id[:ID_DIGITS],
         name=sanitize_line(stats.name),
@@ -172,6 +194,14 @@ def _describe_node(stats: NodeStatistics, health: HealthText, *, is_running: boo
     )
 
 
+def _list_sealers(stats: NodeStatistics, *, is_running: bool) -> tuple[SealerRow, ...]:
+    rows = []
+    for contact in stats.sealing.contacts:
+        state = describe_contact(contact, stats.id, is_running=is_running)
+        rows.append(SealerRow(id=contact.id[:ID_DIGITS], name=sanitize_line(contact.name), state=state))
+    return tuple(rows)
+
+
 def _select_numbers(stats: NodeStatistics) -> dict[str, float]:
     """Return the numeric fields. They need no sanitizing, so a new one reaches the page without a change here."""
     fields = msgspec.structs.asdict(stats)
@@ -179,8 +209,8 @@ def _select_numbers(stats: NodeStatistics) -> dict[str, float]:
     return {name: value for name, value in fields.items() if type(value) in (int, float)}
 
 
-def _read_roster(path: Path) -> State:
-    saved = read_json(path, Roster) or Roster()
+def _read_member_list(path: Path) -> State:
+    saved = read_json(path, MemberList) or MemberList()
     rows = {
         member.key: MemberRow(
             id=member.key[:ID_DIGITS],

@@ -8,10 +8,12 @@ from typing import Literal, assert_never
 
 import msgspec
 
-from spikemesh.advice import Interface, describe_remedies
+from spikemesh.advice import Interface, describe_remedies, end_sentence
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.monitor import health
+from spikemesh.run.monitor.sealing_advice import explain
 from spikemesh.run.pause import describe_pause, get_pause_remedies
+from spikemesh.swarm.node.statistics import SealerContact
 from spikemesh.utils.units import format_bytes, format_duration
 
 
@@ -26,8 +28,10 @@ class HealthText(msgspec.Struct, frozen=True):
     advice: str = ""
 
 
-def describe_health(state: health.Health, path: str | Path) -> HealthText:
+def describe_health(state: health.Health | health.Notice, path: str | Path) -> HealthText:
     """Describe `state`. `path` is the node's folder."""
+    if isinstance(state, health.Notice):
+        return _describe_sealing(state)
     folder = quote_path(path)
     match state:
         case health.NeverStarted():
@@ -66,6 +70,25 @@ def format_age(age_s: float) -> str:
     return f"{format_duration(age_s)} ago"
 
 
+def describe_contact(contact: SealerContact, own_id: str, *, is_running: bool) -> str:
+    """Say whether a sealer is reachable. A stopped node cannot tell, so this is empty for other nodes then."""
+    if contact.id == own_id:
+        return "this node"
+    if not is_running:
+        return ""
+    state = {True: "reachable", False: "unreachable", None: "no direct contact"}[contact.is_reachable]
+    if contact.silent_s is None or contact.silent_s < health.STALE_AFTER_S:
+        return state
+    return f"{state}, last heard from {format_age(contact.silent_s)}"
+
+
+def _describe_sealing(warning: health.SealingWarning) -> HealthText:
+    problem, remedies = explain(warning)
+    summary = end_sentence(problem[0].upper() + problem[1:])
+    advice = describe_remedies(remedies, Interface.COMMAND_LINE)
+    return HealthText("error" if isinstance(warning, health.WrongSum) else "warning", summary, advice)
+
+
 def _describe_stopped(state: health.Stopped, folder: str) -> HealthText:
     if state.is_done:
         return HealthText("idle", "Training is complete, and this node has stopped.", _suggest_model_use(state, folder))
@@ -80,12 +103,15 @@ def _describe_stopped(state: health.Stopped, folder: str) -> HealthText:
 
 def _describe_problem(problem: health.Problem, folder: str) -> HealthText:
     match problem:
+        case health.NoSealerReachable() | health.SealOverdue():
+            return _describe_sealing(problem)
         case health.DiskNearlyFull():
             summary = f"The disk is nearly full, with {format_bytes(problem.free_bytes)} left."
             return HealthText("error", summary, "Free some space, or restart the node with a lower `--keep-gb`.")
         case health.FilesLost():
             summary = "Some of this node's files are damaged, and no peer or bucket has delivered them yet."
-            advice = f"Start another node of the run, or restore these from a backup: {', '.join(problem.paths)}"
+            paths = ", ".join(problem.paths)
+            advice = f"Run this node together with a node that is up to date, or restore these from a backup: {paths}"
             return HealthText("error", summary, advice)
         case health.NoLongerMember():
             cause = "banned this node" if problem.role == "banned" else "closed this node's invite"
@@ -101,8 +127,8 @@ def _describe_problem(problem: health.Problem, folder: str) -> HealthText:
             summary = "No peer is reachable, so updates will be exchanged later."
             advice = "Check your network. If the peers have new addresses, join again with a fresh ticket."
         case health.BudgetNearlyFull():
-            summary = "The disk budget is almost used up by updates that the admin has not sealed."
-            advice = "Ask the admin to start their node, or restart this node with a higher `--keep-gb`."
+            summary = "The disk budget is almost used up by updates that are not sealed yet."
+            advice = "Ask a sealer to start their node, or restart this node with a higher `--keep-gb`."
         case health.RelayDown():
             summary = "The relay is unreachable, so only peers with a direct route can connect."
             advice = f"Check that this machine can reach {problem.relays}, or restart the node with another `--relay`."

@@ -135,7 +135,7 @@ def init(
     changed later. It does not start training. To start the first node, use `spikemesh join FOLDER` afterward.
 
     You become the run's admin, who can invite and ban workers and undo their updates. Back up the admin key, whose
-    path this command prints.
+    path this command prints. Your node is the run's only sealer until you name others with `spikemesh admin sealer`.
 
     \b
     Examples:
@@ -192,6 +192,8 @@ def _print_summary(run: RunFolder, options: _Options) -> None:
         print(f"the model has {format_model_size(graph.num_weights, graph.num_parameters)}")
     print(f"the admin key is {escape_name(get_admin_key_path(genesis.admin))}")
     print("back it up and keep it secret: whoever has it controls the run, and it cannot be replaced")
+    command = f"spikemesh admin sealer {quote_path(run.path)} KEY"
+    print(f"once others have joined, name a second sealer, so that the run does not depend on your node: {command}")
     if genesis.is_attached:
         print(f"to train it, attach to the new folder: spikemesh.attach(model, optimizer, {str(run.path)!r})")
         return

@@ -171,8 +171,8 @@ def join(
         float | None,
         _option(
             NODE,
-            "Disk budget for weight updates, in GB. Training pauses if it fills up while the admin's node is offline. "
-            "On the admin's node, it limits how far a rollback can reach. Default: 4, and 16 for the node that created "
+            "Disk budget for weight updates, in GB. Training pauses if it fills up while all sealers are offline. "
+            "It also limits how far a rollback from this node can reach. Default: 4, and 16 for the node that created "
             "the run.",
             min=0,
             max=MAX_KEEP_GB,

@@ -148,9 +148,9 @@ def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     yield "bottleneck", f"{plan.bottleneck} (busy: {shares})"
     for name, count in plan.max_workers.items():
         yield f"{name} saturates", f"above {count:,} workers"
-    away = format_duration(plan.admin_away_s)
+    away = format_duration(plan.sealers_away_s)
     budget_gb = plan.budget_bytes / 1e9
-    yield "admin may be away", f"{away} (more if every node's --keep-gb is above {budget_gb:.3g})"
+    yield "sealers may be away", f"{away} (more if every node's --keep-gb is above {budget_gb:.3g})"
     days = plan.duration_s / 86_400
     duration = f"{days:,.1f} days" if days >= 1 else format_duration(plan.duration_s)
     text_size = format_bytes(plan.text_bytes)

@@ -30,7 +30,7 @@ from spikemesh.ui.cli.render.restore_points import build_restore_rows, list_rest
 from spikemesh.ui.cli.render.text import escape_name, format_count, format_names, print_json
 from spikemesh.ui.cli.streams import can_print
 from spikemesh.ui.display.formatting import draw_sparkline, format_percent
-from spikemesh.ui.display.health import describe_health, format_age
+from spikemesh.ui.display.health import describe_contact, describe_health, format_age
 from spikemesh.utils.files.lock import is_locked
 from spikemesh.utils.units import format_bytes, format_duration, format_loss, nats_to_bits
 
@@ -44,7 +44,7 @@ MAX_PEERS = 8
 ROLES = {
     "sealer": "sealer; this node seals updates",
     "member": "member",
-    "guest": "guest; the admin's node validates each of your updates",
+    "guest": "guest; a sealer validates each of your updates",
     "follower": "follower; without an invite, this node cannot contribute",
     "invited": "waiting for the admin's confirmation of this node's invite",
     "revoked": "revoked; the admin has closed the invite {invite}, so this node only follows the run",
@@ -72,15 +72,16 @@ def status(
         raise TicketError(f"{folder} has no status yet. Start its node with `spikemesh join {quote_path(folder)}`.")
     now_s = time.time()
     age_s = now_s - statistics.time_s
+    points = list_restore_points(folder, statistics.damaged_restore_points)
     if as_json:
-        fields = {"is_running": is_running, "age_s": round(age_s, 1), "restore_points": list_restore_points(folder)}
+        fields = {"is_running": is_running, "age_s": round(age_s, 1), "restore_points": points}
         print_json(fields | msgspec.to_builtins(statistics))
         return
     state = health.diagnose(statistics, is_running=is_running, now_s=now_s)
     print(f"{escape_name(folder)}: {describe_state(state)}")
     for name, text in _build_rows(folder, statistics, is_running=is_running, age_s=age_s):
         print(_format_row(name, text))
-    for name, line in build_restore_rows(folder):  # These are not wrapped, so that their paths can be copied.
+    for name, line in build_restore_rows(folder, points):  # These are not wrapped, so that paths can be copied.
         print(name.ljust(NAME_COLUMNS) + escape_name(line))
 
 
@@ -109,11 +110,11 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     yield "role", ROLES[stats.role].format(invite=stats.invite)
     yield "digest", stats.digest
     yield from _build_swarm_rows(stats, age_s)
+    yield from _build_sealer_rows(stats, is_running=is_running)
     yield from _build_unmerged_rows(stats)
-    if is_running:
-        for problem in health.find_problems(stats):
-            text = describe_health(problem, folder)
-            yield text.level, f"{text.summary} {text.advice}"
+    for warning in health.find_warnings(stats, is_running=is_running):
+        text = describe_health(warning, folder)
+        yield text.level, f"{text.summary} {text.advice}"
     yield from _build_resource_rows(stats)
     yield from _build_training_rows(folder, stats, is_running=is_running)
     if is_running and stats.exit_in_s is not None:
@@ -135,6 +136,14 @@ def _build_swarm_rows(stats: NodeStatistics, age_s: float) -> Iterator[tuple[str
     yield "peers", f"{stats.num_peers} reachable, {stats.num_diverged} diverged, {stats.num_rejected} records rejected"
     for peer in stats.peers[:MAX_PEERS]:
         yield "", _describe_peer(peer, names[peer.id], age_s)
+
+
+def _build_sealer_rows(stats: NodeStatistics, *, is_running: bool) -> Iterator[tuple[str, str]]:
+    for index, contact in enumerate(stats.sealing.contacts):
+        label = "sealers" if index == 0 else ""
+        name = f"{contact.id[:10]} {contact.name}".strip()
+        state = describe_contact(contact, stats.id, is_running=is_running)
+        yield label, f"{name}: {state}" if state else name
 
 
 def _build_resource_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
@@ -213,7 +222,7 @@ def _describe_dataset(dataset: DatasetStatistics) -> str:
 def _build_budget_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
     free = format_bytes(max(0, stats.budget_bytes - stats.unsealed_bytes))
     total = format_bytes(stats.budget_bytes)
-    yield "disk budget", f"{free} of {total} left for updates that the admin's node has not sealed (`join --keep-gb`)"
+    yield "disk budget", f"{free} of {total} left for updates that are not sealed yet (`join --keep-gb`)"
     if stats.reversible_since_s is not None:
         age = format_duration(max(0.0, time.time() - stats.reversible_since_s))
         is_all = stats.num_reversible >= stats.num_updates

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
 import msgspec
@@ -17,7 +17,7 @@ from spikemesh.ui.display.health import format_age
 
 CHANGES = {
     PinReason.CAUGHT_UP: "before this node caught up without the deltas",
-    PinReason.WRONG_SUM: "before the admin key signed a wrong sum",
+    PinReason.WRONG_SUM: "before a wrong sum was signed",
     PinReason.DISCARDED_UPDATES: "before the admin key discarded updates",
 }
 
@@ -33,16 +33,19 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     num_updates: int | None
 
 
-def list_restore_points(folder: Path) -> list[Entry]:
-    """Return a node's restore points, oldest first."""
+def list_restore_points(folder: Path, damaged_numbers: Collection[int]) -> list[Entry]:
+    """Return a node's restore points, oldest first.
+
+    Reading them whole would take too long, so most damage is known only from the node's `damaged_numbers`.
+    """
     points = list_points(folder)
     pin = find_pin(points)
-    return [_make_entry(point, is_pinned=point == pin) for point in points]
+    return [_make_entry(point, is_pinned=point == pin, is_damaged=point.number in damaged_numbers) for point in points]
 
 
-def _make_entry(point: RestorePoint, *, is_pinned: bool) -> Entry:
+def _make_entry(point: RestorePoint, *, is_pinned: bool, is_damaged: bool) -> Entry:
     try:
-        summary = point.read_summary()
+        summary = None if is_damaged else point.read_summary()
     except StoreError:
         summary = None
     return Entry(
@@ -55,9 +58,11 @@ def _make_entry(point: RestorePoint, *, is_pinned: bool) -> Entry:
     )
 
 
-def build_restore_rows(folder: Path) -> Iterator[tuple[str, str]]:
+def build_restore_rows(folder: Path, entries: Sequence[Entry]) -> Iterator[tuple[str, str]]:
     """Yield the `(label, line)` rows about restore points, newest first."""
-    entries = list_restore_points(folder)
+    if not entries:
+        yield "restore points", "none yet. A node that has updates saves the first after it has"
+        yield "", "run for a minute, unless `join --restore-gb` is 0"
     for index, entry in enumerate(reversed(entries)):
         yield "restore points" if index == 0 else "", entry.path
         yield "", f"  {_describe(entry)}"

@@ -5,7 +5,7 @@ const MAX_REPLICAS = 25;
 const RETRY_MS = 1000;
 const SILENCE_MS = 10000;
 
-const state = { history: [], roster: { members: [], peer_names: {} }, model: null, events: [] };
+const state = { history: [], member_list: { members: [], peer_names: {} }, model: null, events: [] };
 const view = { rangeS: Infinity, showsAllMembers: false };
 
 const lossChart = {
@@ -47,7 +47,7 @@ function showFacts(id, rows) {
     const details = detail ? [" ", element("small", {}, detail)] : [];
     return element("div", {}, element("dt", {}, label), element("dd", {}, value, ...details));
   });
-  setText(id, facts.map((fact) => fact.textContent).join(""), ...facts);
+  showItems(id, facts);
 }
 
 function labelNode(tag, id, name) {
@@ -66,6 +66,30 @@ function describeRoutes(node) {
   return [relayed, node.has_bucket && "and a bucket"].filter(Boolean).join(", ");
 }
 
+/** Split a text into strings and `code` elements at its backticks. */
+function markCommands(text) {
+  return text.split("`").map((part, index) => (index % 2 ? element("code", {}, part) : part));
+}
+
+function showItems(id, items) {
+  setText(id, items.map((item) => item.textContent).join(""), ...items);
+}
+
+function showWarnings() {
+  const items = state.node.warnings.map(({ level, summary, advice }) =>
+    element("li", { className: level }, element("strong", {}, summary), " ", ...markCommands(advice)),
+  );
+  showItems("warnings", items);
+}
+
+function showSealers() {
+  const items = state.node.sealers.map((sealer) =>
+    element("li", {}, labelNode("span", sealer.id, sealer.name), " ", element("span", {}, sealer.state)),
+  );
+  byId("sealers-section").hidden = !items.length;
+  showItems("sealers", items);
+}
+
 function showNode() {
   const { node } = state;
   const { numbers } = node; // This is empty until the node has started.
@@ -75,8 +99,9 @@ function showNode() {
   setText("identity", node.id && `run ${node.run_id} · ${formatCount(numbers.num_parameters)} trainable parameters`);
   byId("health").style.setProperty("--level", `var(--${level})`);
   setText("summary", summary);
-  const parts = advice.split("`");
-  setText("advice", parts.join(""), ...parts.map((part, index) => (index % 2 ? element("code", {}, part) : part)));
+  setText("advice", advice.replaceAll("`", ""), ...markCommands(advice));
+  showWarnings();
+  showSealers();
 
   const measured = state.history.findLast((sample) => sample.held_out_loss != null);
   const lossDetail = [
@@ -147,7 +172,7 @@ function showLoss(samples) {
 }
 
 function showAgreement(samples) {
-  const { node, roster } = state;
+  const { node, member_list: list } = state;
   const last = samples.at(-1);
   if (!last) {
     setText("agreement-note", "Nothing has been recorded yet.");
@@ -156,7 +181,7 @@ function showAgreement(samples) {
   const [start, end] = [samples[0].time_s, last.time_s + 1];
   const peers = last.peers ?? [];
   const digests = new Map([["", last.digest], ...peers.map(([id, digest]) => [id, digest])]);
-  const names = new Map([...roster.members.map(({ id, name }) => [id, name]), ...Object.entries(roster.peer_names)]);
+  const names = new Map([...list.members.map(({ id, name }) => [id, name]), ...Object.entries(list.peer_names)]);
   const rows = [...findAgreementSpans(samples)]
     .sort(([a], [b]) => digests.has(b) - digests.has(a))
     .slice(0, MAX_REPLICAS)
@@ -178,7 +203,7 @@ function showAgreement(samples) {
 }
 
 function showMembers() {
-  const { members } = state.roster;
+  const { members } = state.member_list;
   const total = members.reduce((sum, member) => sum + member.num_updates, 0);
   const isShown = (member, rank) => view.showsAllMembers || rank < MEMBERS_SHOWN || member.id === state.node.id;
   const number = (text, className = "") => element("td", { className: `number ${className}` }, text);
@@ -258,8 +283,8 @@ function update({ new_samples: newSamples, ...changes }) {
   Object.assign(state, changes);
   state.history.push(...(newSamples ?? []));
   showNode();
-  if (isFirst || newSamples || changes.history || changes.roster) showHistory();
-  if (isFirst || changes.roster) showMembers();
+  if (isFirst || newSamples || changes.history || changes.member_list) showHistory();
+  if (isFirst || changes.member_list) showMembers();
   if (isFirst || "model" in changes) showModel();
   if (changes.events) showEvents();
 }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -23,15 +23,19 @@ from spikemesh.ui.cli.commands.doctor.bench import run_benchmark
 from spikemesh.ui.cli.commands.doctor.finding import Finding, ok
 from spikemesh.ui.cli.commands.doctor.folder import check_folder, load_genesis
 from spikemesh.ui.cli.options import (
+    BUCKET_HELP,
     DEVICE_HELP,
     JSON_OPTION,
     MICRO_BATCH_HELP,
     PRECISION_HELP,
     PRESET_HELP,
+    RELAY_HELP,
     Device,
     Precision,
     complete_preset,
+    parse_bucket_urls,
     parse_option,
+    parse_relays,
 )
 from spikemesh.ui.cli.render.text import escape_name, print_json
 from spikemesh.utils.system import available_memory_bytes
@@ -61,6 +65,10 @@ def doctor(
     bind: Annotated[
         str | None, typer.Option(metavar="IP:PORT", help="UDP address to test. Default: the node's saved address.")
     ] = None,
+    bucket: Annotated[list[str] | None, typer.Option(metavar="URL", help=BUCKET_HELP)] = None,
+    relay: Annotated[
+        list[str] | None, typer.Option(metavar="URL", help=f"{RELAY_HELP} Default: the ticket's or the node's.")
+    ] = None,
     as_json: Annotated[bool, JSON_OPTION] = False,
     bench: Annotated[bool, _bench_option("--bench", help="Measure speed and memory instead of checking.")] = False,
     preset: Annotated[str, _bench_option(help=PRESET_HELP, autocompletion=complete_preset)] = "base",
@@ -85,7 +93,7 @@ def doctor(
       spikemesh doctor --bench --preset 1b --device cuda
     """
     if bench:
-        refuse_options(context, ["run", "folder", "bind"], "cannot be combined with --bench")
+        refuse_options(context, ["run", "folder", "bind", "bucket", "relay"], "cannot be combined with --bench")
         run_benchmark(
             preset, device=device, precision=precision, micro_batch=micro_batch, num_steps=steps, as_json=as_json
         )
@@ -93,7 +101,12 @@ def doctor(
     refuse_options(context, ["preset", "device", "precision", "micro_batch", "steps"], "applies only with --bench")
     if bind:
         bind = parse_option(check_bind, bind, "--bind")
-    findings = list(_run_checks(run, folder, bind))
+    if run is None:
+        refuse_options(context, ["bucket"], "applies only with a ticket or a node's folder")
+    options: dict[str, object] = {"bucket": parse_bucket_urls(bucket)}
+    if relay:
+        options["relay"] = parse_relays(relay)
+    findings = list(_run_checks(run, folder, bind, options))
     problems = [finding for finding in findings if finding.state == "error"]
     if as_json:
         print_json({"ok": not problems, "findings": findings})
@@ -102,13 +115,15 @@ def doctor(
     raise typer.Exit(problems[0].code if problems else 0)
 
 
-def _run_checks(run: str | None, folder: Path | None, bind: str | None) -> Iterator[Finding]:
+def _run_checks(
+    run: str | None, folder: Path | None, bind: str | None, options: Mapping[str, object]
+) -> Iterator[Finding]:
     from spikemesh.kernels import instruction_set
     from spikemesh.ui.cli.commands.doctor.network import check_network
 
     wall_s = time.time()
     monotonic_s = time.monotonic()
-    run_folder, contacts = _resolve_target(run, folder)
+    run_folder, contacts = _resolve_target(run, folder, options)
     yield machine.check_version()
     yield ok("kernels", f"compiled for {instruction_set}")
     if run_folder.has_genesis:
@@ -126,17 +141,17 @@ def _run_checks(run: str | None, folder: Path | None, bind: str | None) -> Itera
     yield machine.check_clock(run_folder.path, time.time(), jumped_s)
 
 
-def _resolve_target(run: str | None, folder: Path | None) -> tuple[RunFolder, Contacts]:
-    """Return the node's folder and the peers, buckets and relay that the node would contact."""
+def _resolve_target(run: str | None, folder: Path | None, options: Mapping[str, object]) -> tuple[RunFolder, Contacts]:
+    """Return the node's folder and the peers, buckets and relay that it would contact if it joined with `options`."""
     from spikemesh.ui.cli.commands.doctor.network import Contacts
 
     if run is None:
-        return RunFolder(folder or Path()), Contacts(run_id=None)
+        return RunFolder(folder or Path()), Contacts(run_id=None, relay=str(options.get("relay", "")))
     path = find_folder(run)
     if path is None:
-        return _resolve_ticket(run, folder)
+        return _resolve_ticket(run, folder, options)
     run_folder = RunFolder.open_existing(path)
-    node_config = run_folder.read_config()
+    node_config = run_folder.read_config().with_options(options)
     contacts = Contacts(
         run_id=_read_run_id(run_folder),
         peers=[peer for peer in run_folder.read_peers() if peer.addresses or peer.relay_url],
@@ -147,7 +162,7 @@ def _resolve_target(run: str | None, folder: Path | None) -> tuple[RunFolder, Co
     return run_folder, contacts
 
 
-def _resolve_ticket(text: str, folder: Path | None) -> tuple[RunFolder, Contacts]:
+def _resolve_ticket(text: str, folder: Path | None, options: Mapping[str, object]) -> tuple[RunFolder, Contacts]:
     from spikemesh.swarm.codec import decode_ticket
     from spikemesh.swarm.node import to_peer_address
     from spikemesh.ui.cli.commands.doctor.network import Contacts
@@ -157,7 +172,7 @@ def _resolve_ticket(text: str, folder: Path | None) -> tuple[RunFolder, Contacts
     peers = tuple(map(to_peer_address, ticket.peers))
     run_folder = RunFolder(folder or Path("runs") / run_id.hex()[:12])
     run_folder.require_joinable(run_id)
-    node_config = run_folder.read_config().with_ticket(ticket)
+    node_config = run_folder.read_config().with_ticket(ticket).with_options(options)
     dialable = [peer for peer in peers if peer.addresses or peer.relay_url]
     return run_folder, Contacts(run_id=run_id, peers=dialable, buckets=node_config.bucket, relay=node_config.relay)
 

@@ -20,6 +20,7 @@ def check_folder(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
         "keys": check_keys,
         "membership": check_membership,
         "folder": check_store,
+        "restore points": check_restore_points,
         "training": check_training_state,
         "dataset": check_dataset,
         "capacity": check_capacity,
@@ -86,7 +87,20 @@ def check_store(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     if paths:
         yield note("folder", f"missing or damaged: {', '.join(paths)}", "The node will download these from a peer.")
     else:
-        yield ok("folder", f"{run.path} is intact and holds {len(ledger.records)} records")
+        yield ok("folder", f"{run.path} has an intact model and holds {len(ledger.records)} records")
+
+
+def check_restore_points(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
+    """Read each restore point whole."""
+    from spikemesh.run.restore.file import verify_point
+    from spikemesh.run.restore.points import list_points
+
+    for point in list_points(run.path):
+        try:
+            verify_point(point.path, genesis)
+        except (StoreError, TicketError) as error:
+            if point.path.exists():  # A running node may have rotated it meanwhile.
+                yield note("restore points", error.problem, "The node does not need it to run.")
 
 
 def check_training_state(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:

@@ -16,12 +16,12 @@ Value = TypeVar("Value")
 FILE_NAME = "members.json"
 
 
-class Roster(msgspec.Struct, frozen=True, kw_only=True):
+class MemberList(msgspec.Struct, frozen=True, kw_only=True):
     """A run's members as one node knows them. All names are untrusted text.
 
     Attributes:
         members: Those with the most updates first.
-        num_refused: The number of refused or withheld updates, by key in hex. Only their worker and the admin's node
+        num_refused: The number of refused or withheld updates, by key in hex. Only their worker and the sealers
             know of such updates.
         peer_names: The display names of this node's peers, which need not be members, by key in hex.
     """

@@ -1,0 +1,191 @@
+"""Observe a run's sealers and audit their work. This only measures, and `health.py` decides what is a problem.
+
+In a large swarm, a node rarely talks to a sealer. A new manifest or a new update of a sealer therefore counts as a sign
+of life too, and the node greets the sealers only after some minutes without any.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from itertools import islice
+from typing import NamedTuple
+
+import msgspec
+
+from spikemesh.errors import BlobMissing, StoreCorrupt
+from spikemesh.swarm.crdt import RecordSet
+from spikemesh.swarm.crdt.audit import audit
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.node.sealer import compute_turn_s, is_seal_due
+from spikemesh.swarm.node.statistics import AuditFinding, SealerContact, SealingStatistics
+
+PERIOD_S = 30.0
+QUIET_S = 180.0
+"""A node greets the sealers after this long without a sign of life, plus up to two minutes that depend on its key."""
+
+MAX_FINDINGS = 16
+
+
+class _TailSize(NamedTuple):
+    time_s: float
+    num_bytes: int
+
+
+class _SignsOfLife:
+    """Remembers when each sealer was last known to be running. All times are on the node's monotonic clock."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._times_s: dict[bytes, float] = {}
+        self._records = node.ledger.records
+
+    def get_time_s(self, key: bytes) -> float | None:
+        return self._times_s.get(key)
+
+    def update(self, now_s: float) -> None:
+        node = self._node
+        old = self._records
+        new = node.ledger.records
+        self._records = new
+        for key in new.roster.sealers:
+            has_sealed = new.manifest is not old.manifest and new.manifest.body.signer == key
+            has_published = new.counts.get(key, 0) > old.counts.get(key, 0)
+            peer = node.peers.get(key)
+            if key == node.id or has_sealed or has_published:
+                self._times_s[key] = now_s
+            elif peer is not None and peer.is_confirmed:
+                self._times_s[key] = max(peer.last_seen_s, self._times_s.get(key, peer.last_seen_s))
+
+
+class _Auditor:
+    """Audits the record set once for each roster and manifest."""
+
+    def __init__(self) -> None:
+        self._audited: tuple[bytes, bytes] | None = None
+        self.findings: tuple[AuditFinding, ...] = ()
+
+    def update(self, records: RecordSet) -> None:
+        version = (records.roster.digest, records.manifest.signed.id)
+        if version == self._audited:
+            return
+        self._audited = version
+        with contextlib.suppress(BlobMissing, StoreCorrupt):  # `Repair` reports a lost page.
+            found = msgspec.to_builtins(list(islice(audit(records), MAX_FINDINGS)))
+            self.findings = msgspec.convert(found, tuple[AuditFinding, ...])
+
+
+class SealingMonitor:
+    """Collects the `SealingStatistics` of a node. Call `statistics` every few seconds, and only from the event loop."""
+
+    def __init__(self, node: Node) -> None:
+        now_s = node.clock.monotonic_s()
+        self._node = node
+        self._signs = _SignsOfLife(node)
+        self._auditor = _Auditor()
+        self._manifest = node.ledger.manifest
+        self._first_tail = _TailSize(now_s, node.ledger.records.tail_bytes)
+        self._last_sign_s = now_s
+        self._num_unanswered = 0
+        self._due_since_s = now_s
+        self._pending_since_s = now_s
+
+    async def run(self) -> None:
+        """Greet the sealers whenever they have been silent for a while. Run until canceled."""
+        node = self._node
+        quiet_s = QUIET_S + node.id[0] / 2  # All nodes see the same last seal, and must not all greet at once.
+        await node.context.has_started.wait()
+        self._update()
+        # What has arrived while the node caught up says nothing about how fast the tail grows.
+        self._first_tail = _TailSize(node.clock.monotonic_s(), node.ledger.records.tail_bytes)
+        while True:
+            await node.clock.sleep(PERIOD_S)
+            self._update()
+            is_quiet = node.clock.monotonic_s() - self._last_sign_s >= quiet_s
+            if is_quiet and not await self._greet_any_sealer():
+                self._num_unanswered += 1
+
+    async def _greet_any_sealer(self) -> bool:
+        node = self._node
+        for key in node.ledger.records.sealers_in_turn:
+            peer = node.peers.get(key)
+            if peer is not None and await node.gossip.greet(peer.address):
+                return True
+        return False
+
+    def _update(self) -> None:
+        ledger = self._node.ledger
+        records = ledger.records
+        now_s = self._node.clock.monotonic_s()
+        self._signs.update(now_s)
+        for key in records.roster.sealers:
+            sign_s = self._signs.get_time_s(key)
+            if sign_s is not None and sign_s > self._last_sign_s:
+                self._last_sign_s = sign_s
+                self._num_unanswered = 0
+        if records.manifest is not self._manifest:
+            self._manifest = records.manifest
+            self._first_tail = _TailSize(now_s, records.tail_bytes)
+            self._due_since_s = now_s
+        if not is_seal_due(ledger):
+            self._due_since_s = now_s
+        if ledger.is_damaged or records.roster.highest_base <= records.manifest.body.base:
+            self._pending_since_s = now_s
+        if not ledger.is_damaged:  # Its empty replica has nothing to do with the run's state.
+            self._auditor.update(records)
+
+    def statistics(self) -> SealingStatistics:
+        self._update()
+        node = self._node
+        ledger = node.ledger
+        sealers = ledger.records.sealers_in_turn
+        now_s = node.clock.monotonic_s()
+        wrong = ledger.sum_check.wrong
+        return SealingStatistics(
+            contacts=tuple(self._describe_contact(key, now_s) for key in sealers),
+            has_other_members=self._has_other_members(),
+            validates_guests=node.context.validator is not None,
+            silent_s=now_s - self._last_sign_s,
+            num_unanswered=self._num_unanswered,
+            due_s=now_s - self._due_since_s,
+            turns_s=len(sealers) * compute_turn_s(ledger),
+            is_catching_up=node.catch_up.is_busy,
+            budget_left_s=self._estimate_budget_left_s(now_s),
+            findings=self._auditor.findings,
+            base_pending_s=now_s - self._pending_since_s,
+            wrong_sum_signer="" if wrong is None else wrong.signer.hex(),
+        )
+
+    def _describe_contact(self, key: bytes, now_s: float) -> SealerContact:
+        node = self._node
+        if key == node.id:
+            return SealerContact(id=key.hex(), name=node.name, is_reachable=True, silent_s=0.0)
+        latest = node.ledger.records.get_latest(key)
+        name = "" if latest is None else latest.name
+        is_reachable = None
+        peer = node.peers.get(key)
+        if peer is not None and (peer.is_confirmed or peer.failures):
+            name = peer.name or name
+            is_reachable = peer.is_reachable
+        sign_s = self._signs.get_time_s(key)
+        silent_s = None if sign_s is None else now_s - sign_s
+        return SealerContact(id=key.hex(), name=name, is_reachable=is_reachable, silent_s=silent_s)
+
+    def _has_other_members(self) -> bool:
+        node = self._node
+        if node.role == "member":
+            return True
+        records = node.ledger.records
+        keys = [*records.counts, *(peer.address.id for peer in node.peers.confirmed())]
+        return any(key not in records.roster.sealers and node.peers.is_member(key) for key in keys)
+
+    def _estimate_budget_left_s(self, now_s: float) -> float | None:
+        """Extrapolate the growth of the tail since the last seal."""
+        ledger = self._node.ledger
+        tail_bytes = ledger.records.tail_bytes
+        free_bytes = ledger.budget_bytes - ledger.max_delta_bytes - tail_bytes
+        added_bytes = tail_bytes - self._first_tail.num_bytes
+        if free_bytes < 0:
+            return 0.0
+        if added_bytes <= 0:
+            return None
+        return (now_s - self._first_tail.time_s) * free_bytes / added_bytes

@@ -1,0 +1,235 @@
+"""A node warns about its run's sealers in good time, and only with reason. The nodes run in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from msgspec.structs import replace
+
+from spikemesh.advice import Interface
+from spikemesh.run.monitor import health, sealing
+from spikemesh.run.monitor.alerts import AlertMonitor, SealerRoleChanged, SealingAlert
+from spikemesh.run.monitor.sealing import SealingMonitor
+from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics
+from spikemesh.swarm.codec import sign_decision
+from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, RemoveSealer, Retract, decide, seal
+from spikemesh.swarm.node import Event, EventBus, GossipConfig, Node, NodeStatistics, sealer
+from spikemesh.swarm.node.sealer import sign_draft
+from spikemesh.swarm.node.statistics import AuditFinding, SealingStatistics
+from spikemesh.ui.display.health import describe_health
+from tests.run.monitor.test_alerts import make_statistics
+from tests.support.sealing import seal_tail
+from tests.support.sim import VirtualClock, run_in_virtual_time
+from tests.support.sim.fixtures import ADMIN_KEY, make_identity, make_update
+from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
+
+MINUTE_S = 60.0
+SLOW_GOSSIP = GossipConfig(period_s=20.0)
+NO_GOSSIP = GossipConfig(period_s=1e9)
+"""As in a large swarm, the node never happens to choose the sealer as its partner."""
+
+
+class Watcher:
+    """Collects a node's statistics and alerts, as its session does."""
+
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        self.monitor = SealingMonitor(node)
+        self.events: list[Event] = []
+        self._alerts = AlertMonitor(Path("/nonexistent"))
+
+    def poll(self) -> NodeStatistics:
+        stats = collect_statistics(self.node, LifetimeTotals(), None)
+        stats = replace(stats, sealing=self.monitor.statistics())
+        self.events += self._alerts.poll(stats)
+        return stats
+
+    async def wait(self, minutes: int) -> None:
+        for _ in range(2 * minutes):
+            await asyncio.sleep(MINUTE_S / 2)
+            self.poll()
+
+    def list_warnings(self) -> list[health.SealingWarning]:
+        """Return the logged warnings, except the one that every run with a single sealer gets."""
+        warnings = [event.warning for event in self.events if isinstance(event, SealingAlert)]
+        return [warning for warning in warnings if warning != health.OnlyOneSealer()]
+
+
+@asynccontextmanager
+async def watch(node: Node) -> AsyncIterator[Watcher]:
+    watcher = Watcher(node)
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(watcher.monitor.run())
+        watcher.poll()
+        yield watcher
+        task.cancel()
+
+
+@each_backend
+def test_stopped_sealer_is_reported_once_and_long_before_the_budget_fills(backend: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        await mesh.join(0, name="ada", gossip=SLOW_GOSSIP)
+        node = await mesh.join(1, gossip=SLOW_GOSSIP)
+        async with watch(node) as watcher:
+            await watcher.wait(15)
+            for _ in range(10):
+                (record,) = await mesh.publish(1)
+                await watcher.wait(1)
+            assert node.ledger.manifest.body.num_updates and not watcher.list_warnings()
+
+            node.ledger.budget_bytes = node.ledger.max_delta_bytes + 40 * record.body.delta_bytes
+            await mesh.stop(0)
+            warned_s = None
+            while not node.ledger.is_full:
+                await mesh.publish(1)
+                await watcher.wait(1)
+                if warned_s is None and watcher.list_warnings():
+                    warned_s = mesh.clock.monotonic_s()
+            (warning,) = watcher.list_warnings()
+            assert isinstance(warning, health.NoSealerReachable if backend == "gossip" else health.SealOverdue)
+            left_s = mesh.clock.monotonic_s() - warned_s
+            assert left_s > 20 * MINUTE_S
+            assert warning.budget.time_s == pytest.approx(left_s, rel=0.25)
+            (contact,) = watcher.poll().sealing.contacts
+            assert (contact.name, contact.is_reachable) == (("ada", False) if backend == "gossip" else ("", None))
+
+            await mesh.join(0, gossip=SLOW_GOSSIP)
+            await watcher.wait(3)
+            assert health.find_missing_seal(watcher.poll()) is None
+
+    with mock.patch.object(sealer, "SEAL_RECORDS", 4):
+        run_in_mesh(backend, scenario)
+
+
+def test_sealer_is_greeted_only_after_minutes_without_a_seal() -> None:
+    async def scenario(mesh: Mesh) -> None:
+        founder = await mesh.join(0, gossip=NO_GOSSIP)
+        middle = await mesh.join(1, gossip=NO_GOSSIP)
+        node = await mesh.start(2, middle, gossip=NO_GOSSIP)
+        assert node.peers.get(founder.id) is not None, "the address comes in the welcome"
+        async with watch(node) as watcher:
+            with mock.patch.object(node.gossip, "greet", wraps=node.gossip.greet) as greet:
+                for seq in range(1, 9):  # The seals arrive without any message from the sealer.
+                    record, delta = make_update(1, seq)
+                    node.ledger.insert([record], {record.body.delta_hash: delta})
+                    await watcher.wait(2)
+                    seal_tail(node.ledger, make_identity(0))
+                assert not greet.called
+                await watcher.wait(30)
+            assert 5 <= greet.call_count <= 10
+            assert not watcher.list_warnings()
+
+    run_in_mesh("gossip", scenario)
+
+
+def test_member_is_told_when_it_is_named_and_removed() -> None:
+    async def scenario(mesh: Mesh) -> None:
+        founder = await mesh.join(0)
+        alone = Watcher(founder).poll()
+        assert not health.find_notices(alone)
+        node = await mesh.join(1)
+        watcher = Watcher(node)
+        stats = watcher.poll()
+        assert health.find_notices(stats) == health.find_notices(Watcher(founder).poll()) == [health.OnlyOneSealer()]
+        assert isinstance(health.diagnose(stats, is_running=True, now_s=stats.time_s), health.Following)
+
+        await mesh.decide(AddSealer(node.id))
+        await mesh.settle()
+        assert not health.find_notices(watcher.poll())
+        await mesh.decide(RemoveSealer(node.id))
+        await mesh.settle()
+        watcher.poll()
+        assert [event.is_sealer for event in watcher.events if isinstance(event, SealerRoleChanged)] == [True, False]
+
+    run_in_mesh("gossip", scenario)
+
+
+def test_node_that_was_named_while_offline_is_told() -> None:
+    stats = make_statistics(role="sealer", sealing=SealingStatistics(validates_guests=True))
+    (event,) = AlertMonitor(Path("/nonexistent"), last_role="member").poll(stats)
+    assert "named this node as a sealer" in str(event) and "--eval-data" in event.word_for(Interface.COMMAND_LINE)
+    assert not list(AlertMonitor(Path("/nonexistent")).poll(stats))
+
+
+def test_base_without_a_manifest_is_reported_late_and_audited_once() -> None:
+    async def scenario(mesh: Mesh) -> None:
+        node = await mesh.join(0, gossip=NO_GOSSIP)
+        (record,) = await mesh.publish(0)
+        async with watch(node) as watcher:
+            await watcher.wait(10)
+            draft = decide(node.ledger.records, Retract((record.id,)))
+            node.ledger.add_decisions([sign_decision(draft.decision.body, mesh.genesis, ADMIN_KEY.private_key)])
+            with mock.patch.object(sealing, "audit", wraps=sealing.audit) as audit:
+                await watcher.wait(4)
+                assert not watcher.list_warnings()
+                await watcher.wait(10)
+            assert watcher.list_warnings() == [AuditFinding(finding="base_pending", kind="retraction")]
+            assert audit.call_count == 1
+
+    run_in_mesh("gossip", scenario)
+
+
+def test_seal_that_raced_with_a_ban_is_reported_until_the_admin_retracts() -> None:
+    async def scenario(mesh: Mesh) -> None:
+        founder = await mesh.join(0)
+        member = await mesh.join(1)
+        admin = await mesh.join(2, is_connected=False, has_admin_key=True)
+        await mesh.decide(BanKey(member.id), 2)
+        (record,) = await mesh.publish(1)
+        await mesh.wait_until_equal(founder, member)
+        await founder.sealer.seal()
+        await mesh.connect(2)
+        await mesh.settle(1)
+        watcher = Watcher(admin)
+        await watcher.wait(1)
+        finding = AuditFinding(finding="sealed_after_ban", key=member.id.hex(), update=record.id.hex())
+        assert watcher.list_warnings() == [finding]
+        await mesh.decide(Retract((record.id,)))
+        await mesh.settle(0)
+        assert not health.list_findings(watcher.poll())
+
+    run_in_mesh("gossip", scenario)
+
+
+def test_wrong_sum_names_its_signer() -> None:
+    async def scenario(mesh: Mesh) -> None:
+        node = await mesh.join(1)
+        await mesh.publish(1)
+        ledger = node.ledger
+        forger = make_identity(0)
+        draft = seal(ledger.records, forger.id)
+        assert ledger.adopt(sign_draft(ledger, draft, ledger.manifest.body.chunks, forger))  # The sum is still zero.
+        watcher = Watcher(node)
+        await watcher.wait(1)
+        (warning,) = watcher.list_warnings()
+        text = describe_health(warning, "RUN")
+        assert text.level == "error" and forger.id.hex()[:10] in text.summary
+        assert "another sealer's mistake" in text.summary and "--remove" in text.advice
+
+    run_in_mesh("gossip", scenario)
+
+
+def test_simultaneous_findings_all_reach_the_log_with_their_remedies() -> None:
+    commands = {
+        AuditFinding(finding="base_pending", kind="rollback"): "admin sync",
+        AuditFinding(finding="removal_lost", kind="retraction", update="ab"): "admin retract",
+        AuditFinding(finding="removal_lost", kind="restore", update="ab"): "admin rollback",
+        AuditFinding(finding="sealer_not_removed", key="cd"): "--remove",
+        AuditFinding(finding="sealed_after_ban", key="cd", update="ab"): "admin retract",
+    }
+    stats = make_statistics(sealing=SealingStatistics(findings=tuple(commands), base_pending_s=1e6))
+    logged: list[Event] = []
+
+    async def scenario() -> None:
+        events = EventBus(VirtualClock(), logged.append)
+        for event in AlertMonitor(Path("/nonexistent")).poll(stats):
+            events.emit(event)
+
+    run_in_virtual_time(scenario())
+    for event, command in zip(logged, commands.values(), strict=True):
+        assert command in event.word_for(Interface.COMMAND_LINE)
