@@ -106,7 +106,7 @@ def test_interrupted_download_resumes_from_another_peer(tmp_path: Path) -> None:
         other = FakePeer(2, (), lambda _: True)
         await other.transport.start(other)
         try:
-            with pytest.raises(PeerUnreachable, match="initial weights: none of 1 peers delivered.*Try again"):
+            with pytest.raises(PeerUnreachable, match=r"initial weights: none of 1 peers delivered.*Try again"):
                 await join(tmp_path, contact.transport.address)
             assert count_pieces(tmp_path) == len(contact.sent) == 3
             contact.others, contact.sends = (other.transport.address,), lambda _: False

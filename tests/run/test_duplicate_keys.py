@@ -11,6 +11,7 @@ import shutil
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -19,6 +20,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.node import Identity
 from spikemesh.swarm.store import Store
+from tests.support.sim import VirtualClock
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
 from tests.volunteers.join import create_fake_run
 from tests.volunteers.virtual import get_address, in_virtual_time, join
@@ -112,8 +114,10 @@ def test_copied_folder_takes_a_new_key_and_continues(tmp_path: Path, copied: str
     async def scenario(admin: RunFolder, member: RunFolder) -> None:
         original, peer = (member, admin) if copied == "member" else (admin, member)
         copy, old = RunFolder(shutil.copytree(original.path, tmp_path / "copy")), get_key(original)
-        async with running(peer, trains=False), running(original):
-            await asyncio.sleep(SETTLE_S / 2)
+        # The network in memory holds one node per key. The original runs first, but signs as if it ran after the copy.
+        with mock.patch.object(VirtualClock, "time_s", return_value=VirtualClock().time_s() + 10 * SETTLE_S):
+            async with running(peer, trains=False), running(original):
+                await asyncio.sleep(SETTLE_S / 2)
         async with running(copy):
             await asyncio.sleep(SETTLE_S / 4)
             async with running(peer, trains=False):

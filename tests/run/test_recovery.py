@@ -11,12 +11,16 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 
 import spikemesh
 from spikemesh.errors import StoreBusy, StoreCorrupt, TicketError
 from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.run.attached_model import read_state_dict
 from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.damage import find_damaged_files
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.restore.file import write_point
 from spikemesh.run.restore.points import RestorePoint
 from spikemesh.run.session import load_ledger, open_node
@@ -219,3 +223,38 @@ def test_doctor_takes_the_bucket_that_a_ticket_leaves_out(text: Path, tmp_path: 
     command = ("doctor", ticket, "--folder", tmp_path / "new", "--bind", "127.0.0.1:0", "--relay", "none")
     assert run(*command)[0] == 3
     assert run(*command, "--bucket", tmp_path / "shared")[0] == 0
+
+
+def test_attached_run_continues_with_its_buffers_and_its_spare_config(tmp_path: Path, run: Run) -> None:  # noqa: F811
+    old = RunFolder(tmp_path / "old")
+    new = RunFolder(tmp_path / "new")
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4).requires_grad_(False), torch.nn.BatchNorm1d(4))
+    optimizer = torch.optim.AdamW(model[1].parameters())
+    with spikemesh.attach(model, optimizer, old.path, sync_every=1, options={"bind": "127.0.0.1:0", "name": "ada"}):
+        model(torch.randn(8, 4)).square().mean().backward()
+        optimizer.step()
+    (old.path / "config.toml").write_bytes(b"\xff")
+    assert run("init", new.path, "--from", old.path)[0] == 0
+    assert new.read_config().name == "ada" and not list(find_damaged_files(new))
+    old_state = read_state_dict(old, read_merged_weights(old.path))
+    new_state = read_state_dict(new, read_merged_weights(new.path))
+    assert new_state.keys() == model.state_dict().keys()
+    np.testing.assert_equal(new_state, old_state)
+
+
+def test_member_without_training_validates_guests_once_it_is_a_sealer(text: Path, tmp_path: Path) -> None:  # noqa: F811
+    admin = create_tiny_run(tmp_path / "founder", text, rounds=1, public=True)
+    events: list[Any] = []
+    with spikemesh.join(admin, train=False):
+        options = {
+            "train": False,
+            "on_event": events.append,
+            "bind": "127.0.0.1:0",
+            "options": {"eval-data": str(text)},
+        }
+        sealer = spikemesh.join(admin.invite("ada"), tmp_path / "sealer", **options)
+        admin.add_sealer(RunFolder(sealer.path).read_node_id().hex())
+        wait_until(lambda: any("named this node as a sealer" in str(event) for event in events), lambda: events)
+    with sealer:
+        train(sealer.get_ticket(invite=False), tmp_path / "guest", data=text)
+    assert [entry.is_guest for entry in sealer.log()] == [True]
