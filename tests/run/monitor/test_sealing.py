@@ -111,6 +111,7 @@ def test_sealer_is_greeted_only_after_minutes_without_a_seal() -> None:
         founder = await mesh.join(0, gossip=NO_GOSSIP)
         middle = await mesh.join(1, gossip=NO_GOSSIP)
         node = await mesh.start(2, middle, gossip=NO_GOSSIP)
+        mesh.nodes[2] = node
         assert node.peers.get(founder.id) is not None, "the address comes in the welcome"
         async with watch(node) as watcher:
             with mock.patch.object(node.gossip, "greet", wraps=node.gossip.greet) as greet:
