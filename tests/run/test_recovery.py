@@ -29,7 +29,7 @@ from spikemesh.swarm.store import Store
 from spikemesh.utils.files.lock import folder_lock
 from tests.hang import wait_until
 from tests.run.file_kinds import classify_files, damage_file
-from tests.run.moderated import create_tiny_run, train
+from tests.run.moderated import LOOPBACK, create_tiny_run, train
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  fixtures
 
 
@@ -246,13 +246,11 @@ def test_member_without_training_validates_guests_once_it_is_a_sealer(text: Path
     admin = create_tiny_run(tmp_path / "founder", text, rounds=1, public=True)
     events: list[Any] = []
     with spikemesh.join(admin, train=False):
-        options = {
-            "train": False,
-            "on_event": events.append,
-            "bind": "127.0.0.1:0",
-            "options": {"eval-data": str(text)},
-        }
-        sealer = spikemesh.join(admin.invite("ada"), tmp_path / "sealer", **options)
+        ticket = admin.invite("ada")
+        options = {"eval-data": str(text)}
+        sealer = spikemesh.join(
+            ticket, tmp_path / "sealer", train=False, on_event=events.append, options=options, **LOOPBACK
+        )
         admin.add_sealer(RunFolder(sealer.path).read_node_id().hex())
         wait_until(lambda: any("named this node as a sealer" in str(event) for event in events), lambda: events)
     with sealer:

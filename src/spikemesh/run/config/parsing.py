@@ -116,7 +116,9 @@ def check_relay(text: str) -> str:
         flaw = _find_relay_flaw(url)
         if flaw is not None:
             shown = "this one" if set("@?#") & set(text) else f"{url!r:.80}"  # It may contain credentials.
-            raise ValueError(f"expected a relay as http(s)://host[:port], or else none or public, but {shown} {flaw}")
+            raise ValueError(
+                f"expected a relay as http(s)://host or http(s)://host:port, or else none or public, but {shown} {flaw}"
+            )
     return text
 
 

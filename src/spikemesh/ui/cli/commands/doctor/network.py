@@ -281,7 +281,8 @@ def report_peers(results: Sequence[ProbeResult], contacts: Contacts) -> list[Fin
     findings = [_report_probe(result) for result in results]
     if not results and not contacts.has_run:
         error = TicketError("this ticket has no address, because its run is in a bucket, such as a shared folder")
-        return [problem("peers", error, "Ask where the bucket is, and pass `--bucket PATH` to `doctor` and `join`.")]
+        advice = "Ask where the bucket is. Check it with `--bucket`, and run `spikemesh join TICKET --bucket PATH`."
+        return [problem("peers", error, advice)]
     if not results:
         return [note("peers", "no peers are known yet", "Give others your ticket, or join with one of theirs.")]
     if num_reached:
