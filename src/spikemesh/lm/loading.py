@@ -83,8 +83,9 @@ def read_model_and_run(source: Path) -> tuple[ModelWeights, MergedWeights | None
 
 
 def _is_restore_point(source: Path) -> bool:
-    from spikemesh.run.restore.points import is_restore_point  # This is slow to import.
+    from spikemesh.run.restore.points import is_restore_point, refuse_stray_point  # This is slow to import.
 
+    refuse_stray_point(source)
     return is_restore_point(source)
 
 

@@ -21,7 +21,7 @@ from spikemesh.advice import Remedy, Task
 from spikemesh.errors import BlobMissing, InvalidData, ModerationError, StoreBusy, StoreCorrupt
 from spikemesh.run.folder import RunFolder, advise_download, explain_foreign_records
 from spikemesh.run.restore.file import open_sum, read_point_records
-from spikemesh.run.restore.points import get_run_folder, is_restore_point, open_point, read_summary
+from spikemesh.run.restore.points import get_run_folder, is_restore_point, list_points, open_point, read_summary
 from spikemesh.swarm.codec import (
     PackedDelta,
     TensorFileLayout,
@@ -132,11 +132,20 @@ def _read_consistently(folder: Path, genesis: Genesis, read: Callable[[RecordSet
             # A node deletes a blob only after a new manifest, so a second failure under the same one means damage.
             if (saved.manifest, error.digest) in failed_at:
                 if all(record.body.delta_hash != error.digest for record in tail.values()):
-                    raise StoreCorrupt(f"{error}.", Remedy("repair it", Task.START, path=folder)) from None
+                    raise StoreCorrupt(f"{error}.", *_advise_repair(folder)) from None
                 logging.getLogger(__name__).warning("leaving out an update, because %s", error)
                 damaged.add(error.digest)
             failed_at.add((saved.manifest, error.digest))
     raise StoreBusy(f"{folder} kept changing while it was being read. Try again, or stop its node first.")
+
+
+def _advise_repair(folder: Path) -> list[Remedy]:
+    remedies = [Remedy("repair it", Task.START, path=folder)]
+    points = list_points(folder)
+    if points:
+        action = "if no other node has that file, start a new run from a restore point"
+        remedies.append(Remedy(action, Task.CONTINUE_RUN, path=points[-1].path))
+    return remedies
 
 
 def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -> dict[str, npt.NDArray[Any]]:

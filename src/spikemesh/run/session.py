@@ -47,6 +47,7 @@ from spikemesh.run.monitor.sealing import SealingMonitor
 from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics
 from spikemesh.run.restore.keeper import RestoreKeeper
 from spikemesh.run.restore.points import list_points
+from spikemesh.run.restore.sharing import SharedPoints
 from spikemesh.swarm.codec import compute_run_id, is_portable_url
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.node import (
@@ -274,6 +275,7 @@ async def open_node(
                 polling = REMOTE_POLLING if is_portable_url(url) else SHARED_FOLDER_POLLING
                 rng = random.Random()  # With a fixed seed, each start would check the same objects for damage.
                 node.add_bucket(BucketBackend(context=node.context, client=client, rng=rng, config=polling))
+            node.handler.points = SharedPoints(folder.path)
             deferred_handler.bind(node.handler, node.peers.is_member)
             session = NodeSession(
                 folder=folder,
@@ -340,7 +342,7 @@ def _make_evaluator(
     return evaluate
 
 
-async def connect_to_run(session: NodeSession, contact: Contact | None) -> int:
+async def connect_to_run(session: NodeSession, contact: Contact | None, *, is_patient: bool = False) -> int:
     """Connect to the ticket's peers and to all previously known peers, and return how many responded.
 
     Raises:
@@ -352,7 +354,7 @@ async def connect_to_run(session: NodeSession, contact: Contact | None) -> int:
     proofs = session.folder.read_peer_proofs()
     # Save the addresses first, so that a restart can retry without the ticket if connecting fails.
     session.folder.write_peers(tuple(peers.values()), proofs)
-    num_reached = await session.node.bootstrap(tuple(peers.values()), proofs)
+    num_reached = await session.node.bootstrap(tuple(peers.values()), proofs, is_patient=is_patient)
     if contact is not None and not num_reached and not len(session.node.ledger.records):
         raise PeerUnreachable(
             f"none of the {len(peers)} known peers responded, and no bucket is reachable.",

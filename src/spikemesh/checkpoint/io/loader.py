@@ -36,6 +36,10 @@ A folder is searched first for `PREFERRED_NAMES`, then for a shard index, and th
 ZIP_MAGIC = b"PK\x03\x04"
 LEGACY_MAGIC = b"\x80\x02\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19."
 """The first bytes of a file saved by PyTorch before version 1.6."""
+ZIP_HEADER_BYTES = 30
+RESTORE_POINT_MEMBER = b"summary.json"
+"""The name of the first member of a restore point, which is a zip archive like a PyTorch file."""
+
 UNSUPPORTED_FORMATS: tuple[tuple[tuple[bytes, ...], str], ...] = (
     (
         (b"version https://git-lfs.github.com",),
@@ -105,6 +109,9 @@ def _open_file(path: Path) -> Checkpoint:
         head = file.read(512)
     if not head:
         raise InvalidData(f"{path} is empty (0 bytes). Download or copy it again.")
+    if head.startswith(ZIP_MAGIC) and head[ZIP_HEADER_BYTES:].startswith(RESTORE_POINT_MEMBER):
+        remedy = Remedy("export it first", Task.EXPORT_ATTACHED, path=path)
+        raise InvalidData(f"{path} is a run's restore point, and not a checkpoint.", remedy)
     if head.startswith(ZIP_MAGIC):
         return open_torch(path)
     if head.startswith(LEGACY_MAGIC):

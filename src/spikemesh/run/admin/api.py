@@ -14,7 +14,8 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.model_functions import ModelFunctions
 
 if TYPE_CHECKING:
-    from spikemesh.run.admin.execution import Outcome
+    from spikemesh.run.admin.outcome import Outcome
+    from spikemesh.run.restore.sharing import MemberPoint
 
 
 class Moderation:
@@ -22,6 +23,9 @@ class Moderation:
 
     All methods work whether or not the node is running, in this process or another. Those that change the run need its
     admin key. They raise `ModerationError`, and change nothing, if the key is missing or the change is impossible.
+
+    Unlike the command line, they never ask for confirmation. Call one with `dry_run` first, and check what it discards
+    and `Outcome.may_be_outdated`. Afterward, check `Outcome.is_delivered`.
     """
 
     _folder: RunFolder
@@ -82,46 +86,96 @@ class Moderation:
 
         return commands.invite(self._folder, self._model, name).ticket or ""
 
+    def add_sealer(self, key: str, *, dry_run: bool = False) -> Outcome:
+        """Let a node seal updates and validate guests, so that the run continues while the admin is offline.
+
+        Args:
+            key: The node's key, which is `Run.statistics().id` on its machine. The first few hex digits suffice for a
+                member that has published an update or has connected to this node.
+            dry_run: Only return what would happen.
+        """
+        from spikemesh.run.admin import commands
+
+        return commands.add_sealer(self._folder, self._model, key, lambda _: not dry_run)
+
+    def remove_sealer(
+        self, key: str, *, restore: str | Path | None = None, force: bool = False, dry_run: bool = False
+    ) -> Outcome:
+        """Remove a sealer for good. It stays a member if its invite is open.
+
+        If this node has found a wrong sum, the run also returns to this node's newest restore point from before it,
+        or to the initial weights if there is none.
+
+        Args:
+            key: The first few hex digits of a sealer's key, from `members`.
+            restore: Return to this restore point instead, as in `rollback`.
+            force: Continue although this node lacks the result of a command that was given on another machine.
+            dry_run: Only return what would happen.
+        """
+        from spikemesh.run.admin import commands
+
+        return commands.remove_sealer(
+            self._folder, self._model, key, lambda _: not dry_run, restore=restore, force=force
+        )
+
+    def member_restore_points(self) -> list[MemberPoint]:
+        """Ask up to 32 reachable members for their restore points. Nothing proves what they report."""
+        from spikemesh.run.admin import commands
+
+        return commands.list_member_points(self._folder, self._model)
+
     def ban(
-        self, key: str | None = None, *, invite: str | None = None, retract: bool = False, dry_run: bool = False
+        self,
+        key: str | None = None,
+        *,
+        invite: str | None = None,
+        retract: bool = False,
+        force: bool = False,
+        dry_run: bool = False,
     ) -> Outcome:
         """Ban a key or an invite. Earlier updates stay in the model by default.
 
         Banning a key also closes its invite, because the banned person still has the ticket. The other keys that have
-        published under that invite stay members.
+        published under that invite stay members. Banning a sealer also does what `remove_sealer` does.
 
         Args:
             key: The first few hex digits of a key from `members`.
             invite: The name of an invite. All keys that have used it lose their membership.
             retract: Also remove the earlier updates of the banned keys.
+            force: Continue although this node lacks the result of a command that was given on another machine.
             dry_run: Only return what would happen.
         """
         from spikemesh.run.admin import commands
 
-        return commands.ban(self._folder, self._model, key, invite, retract=retract, confirm=lambda _: not dry_run)
+        return commands.ban(
+            self._folder, self._model, key, invite, retract=retract, confirm=lambda _: not dry_run, force=force
+        )
 
-    def retract(self, updates: Sequence[str], *, dry_run: bool = False) -> Outcome:
+    def retract(self, updates: Sequence[str], *, force: bool = False, dry_run: bool = False) -> Outcome:
         """Subtract updates from the model, exactly. Later updates stay, even if they were trained on top of these.
 
         Args:
             updates: The ids of the updates, from `log`. The first few hex digits suffice.
+            force: Continue although this node lacks the result of a command that was given on another machine.
             dry_run: Only return how much work would be lost, and the held-out loss either way.
         """
         from spikemesh.run.admin import commands
 
-        return commands.retract(self._folder, self._model, updates, lambda _: not dry_run)
+        return commands.retract(self._folder, self._model, updates, lambda _: not dry_run, force=force)
 
-    def rollback(self, update: str | Path, *, dry_run: bool = False) -> Outcome:
+    def rollback(self, update: str | Path, *, force: bool = False, dry_run: bool = False) -> Outcome:
         """Return the run to its state before an update. Workers continue from there with a fresh optimizer state.
 
         Args:
             update: The id of the first update to remove, from `log`. The first few hex digits suffice. Or the path of
-                one of `restore_points`, to return to exactly that model even if the deltas since then are gone.
+                one of `restore_points`, to return to exactly that model even if the deltas since then are gone. Or the
+                `id` of one of `member_restore_points`, which is downloaded first.
+            force: Continue although this node lacks the result of a command that was given on another machine.
             dry_run: Only return how much work would be lost, and the held-out loss either way.
         """
         from spikemesh.run.admin import commands
 
-        return commands.rollback(self._folder, self._model, update, lambda _: not dry_run)
+        return commands.rollback(self._folder, self._model, update, lambda _: not dry_run, force=force)
 
     def sync(self) -> Outcome:
         """Exchange updates with the peers and buckets once. On a sealer, also validate guests and seal."""

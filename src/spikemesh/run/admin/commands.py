@@ -1,4 +1,4 @@
-"""The admin's commands: invite, ban, retract, roll back and sync. The methods of `Run` document them.
+"""The admin's commands: invite, name sealers, ban, retract, roll back and sync. The methods of `Run` document them.
 
 A command syncs, signs one decision, and reports whether another node or a bucket has it. It runs inside the node if
 that is running, and otherwise starts the node for a moment, without training. That node validates guests
@@ -15,38 +15,39 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from spikemesh.errors import BlobMissing, ModerationError, check_is_list, first_expected_error, require_extras
-from spikemesh.run.admin.execution import Command, Outcome, Reply, execute, send_command
-from spikemesh.run.admin.history import check_update_prefix, find_key, find_update, measure_removal, measure_restore
+from spikemesh.errors import ModerationError, check_is_list, first_expected_error, require_extras
+from spikemesh.run.admin.execution import Command, Reply, execute, send_command
+from spikemesh.run.admin.history import check_update_prefix, find_key, find_update
+from spikemesh.run.admin.outcome import Outcome
+from spikemesh.run.admin.preview import add_context, make_preview, undo_wrong_sum
 from spikemesh.run.config.parsing import check_invite_name
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import make_ticket, require_admin_key
-from spikemesh.run.merged_weights import read_merged_weights, read_records
+from spikemesh.run.merged_weights import read_records
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.relay import UsingPublicRelays
-from spikemesh.run.restore.file import read_point_records
-from spikemesh.run.restore.points import FOLDER_NAME, is_restore_point
+from spikemesh.run.restore.points import FOLDER_NAME, list_points
+from spikemesh.run.restore.sharing import MEMBER_POINT, MemberPoint, get_download_name
 from spikemesh.run.session import connect_to_run, open_node
 from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.crdt.moderation import (
     Action,
     AddInvite,
+    AddSealer,
     BanInvite,
     BanKey,
+    RemoveSealer,
     Retract,
     Rollback,
-    decide,
-    decide_restore,
 )
 from spikemesh.swarm.node import Event
-from spikemesh.swarm.node.admin import make_beyond_archive_error
 from spikemesh.swarm.node.events import (
     BucketObjectDamaged,
     BucketWasEmpty,
     FileDamaged,
     ImportantFailure,
 )
-from spikemesh.swarm.store import get_blob_path
+from spikemesh.swarm.node.statistics import PinReason
 
 Confirm = Callable[[Outcome], bool]
 """Receives the preview of a command, and returns whether to carry the command out."""
@@ -55,67 +56,86 @@ Confirm = Callable[[Outcome], bool]
 def invite(folder: RunFolder, model: ModelFunctions, name: str) -> Outcome:
     """Create an invite, and return an outcome that includes its ticket."""
     key = require_admin_key(folder.read_genesis()).derive_invite(check_invite_name(name))
-    reply = _send(folder, model, Command(action=AddInvite(name, key.id)))
-    return replace(reply.outcome, ticket=make_ticket(folder, reply.peers, key))
+    command = Command(action=AddInvite(name, key.id))
+    reply = _send(folder, model, command)
+    return replace(add_context(reply.outcome, command, reply), ticket=make_ticket(folder, reply.peers, key))
+
+
+def add_sealer(folder: RunFolder, model: ModelFunctions, key: str, confirm: Confirm) -> Outcome:
+    """Name the node whose key starts with these hex digits as a sealer."""
+    _check_ids([key])
+    return _moderate(folder, model, lambda records: AddSealer(find_key(folder, records, key)), confirm)
+
+
+def remove_sealer(
+    folder: RunFolder, model: ModelFunctions, key: str, confirm: Confirm, *, restore: str | Path | None, force: bool
+) -> Outcome:
+    """Remove a sealer and, with `restore`, return to that restore point in the same base."""
+    _check_ids([key])
+
+    def make_action(records: RecordSet) -> Action:
+        return RemoveSealer(find_key(folder, records, key))
+
+    return _moderate(folder, model, make_action, confirm, restore=restore, force=force)
 
 
 def ban(
-    folder: RunFolder, model: ModelFunctions, key: str | None, invite: str | None, *, retract: bool, confirm: Confirm
+    folder: RunFolder,
+    model: ModelFunctions,
+    key: str | None,
+    invite: str | None,
+    *,
+    retract: bool,
+    confirm: Confirm,
+    force: bool,
 ) -> Outcome:
     """Ban a key or an invite."""
     if key is not None and invite is None:
         _check_ids([key])
-        return _moderate(folder, model, lambda records: BanKey(find_key(records, key), retract), confirm)
+        return _moderate(
+            folder, model, lambda records: BanKey(find_key(folder, records, key), retract), confirm, force=force
+        )
     if invite is not None and key is None:
-        return _moderate(folder, model, lambda _: BanInvite(invite, retract), confirm)
+        return _moderate(folder, model, lambda _: BanInvite(invite, retract), confirm, force=force)
     raise ValueError("expected either a key or the name of an invite")
 
 
-def retract(folder: RunFolder, model: ModelFunctions, updates: Sequence[str], confirm: Confirm) -> Outcome:
+def retract(
+    folder: RunFolder, model: ModelFunctions, updates: Sequence[str], confirm: Confirm, *, force: bool
+) -> Outcome:
     """Remove the updates whose ids start with these hex digits."""
     _check_ids(updates)
     if not updates:
         raise ValueError("expected at least one update id")
     for update in updates:
         check_update_prefix(update)
-    return _moderate(
-        folder, model, lambda records: Retract(tuple(find_update(records, text) for text in updates)), confirm
-    )
+
+    def make_action(records: RecordSet) -> Action:
+        return Retract(tuple(find_update(records, text) for text in updates))
+
+    return _moderate(folder, model, make_action, confirm, force=force)
 
 
-def rollback(folder: RunFolder, model: ModelFunctions, update: str | Path, confirm: Confirm) -> Outcome:
+def rollback(folder: RunFolder, model: ModelFunctions, update: str | Path, confirm: Confirm, *, force: bool) -> Outcome:
     """Return to the state before the update whose id starts with these hex digits, or to a restore point."""
-    if isinstance(update, Path) or (isinstance(update, str) and is_restore_point(Path(update))):
-        return _restore(folder, model, Path(update), confirm)
-    _check_ids([update])
+    if not isinstance(update, Path):
+        _check_ids([update])
+    if isinstance(update, Path) or update.endswith(".zip") or MEMBER_POINT.fullmatch(update):
+        return _moderate(folder, model, lambda _: None, confirm, restore=update, force=force)
     check_update_prefix(update)
-    return _moderate(folder, model, lambda records: Rollback(find_update(records, update)), confirm)
+    return _moderate(folder, model, lambda records: Rollback(find_update(records, update)), confirm, force=force)
 
 
-def _restore(folder: RunFolder, model: ModelFunctions, path: Path, confirm: Confirm) -> Outcome:
-    genesis = folder.read_genesis()
-    require_admin_key(genesis)
-    own_path = folder.path / FOLDER_NAME / path.name
-    if path.exists() and path.resolve() != own_path.resolve():  # No signature covers the sum in a restore point.
-        raise ModerationError(
-            f"{path} is not a restore point of the node in {folder.path}. If you trust the node that saved it, copy it "
-            f"into {own_path.parent} first."
-        )
-    earlier = read_point_records(own_path, genesis)
-    if not folder.is_running:
-        _send(folder, model, Command())  # The preview must cover what happened while the node was stopped.
-    records = read_records(folder.path)
-    outcome = Outcome.compare(records, decide_restore(records, earlier).records)
-    loss_before, loss_after = measure_restore(folder, model, own_path)
-    details = {"restore_point": path.name, "loss_before_nats": loss_before, "loss_after_nats": loss_after}
-    if confirm(replace(outcome, **details)):
-        outcome = _send(folder, model, Command(restore_point=path.name)).outcome
-    return replace(outcome, **details)
+def list_member_points(folder: RunFolder, model: ModelFunctions) -> list[MemberPoint]:
+    """Return the restore points of the members that respond."""
+    return list(_send(folder, model, Command(should_list_points=True)).member_points)
 
 
 def sync(folder: RunFolder, model: ModelFunctions) -> Outcome:
     """Sync once. On a sealer, also validate guests' updates and seal."""
-    return _send(folder, model, Command(should_seal=True)).outcome
+    command = Command(should_seal=True)
+    reply = _send(folder, model, command)
+    return add_context(reply.outcome, command, reply)
 
 
 def _check_ids(values: object) -> None:
@@ -128,35 +148,53 @@ def _check_ids(values: object) -> None:
 
 
 def _moderate(
-    folder: RunFolder, model: ModelFunctions, make_action: Callable[[RecordSet], Action], confirm: Confirm
+    folder: RunFolder,
+    model: ModelFunctions,
+    make_action: Callable[[RecordSet], Action | None],
+    confirm: Confirm,
+    *,
+    restore: str | Path | None = None,
+    force: bool = False,
 ) -> Outcome:
+    """Sync, preview the decision, and sign it if `confirm` agrees."""
     require_admin_key(folder.read_genesis())
-    if not folder.is_running:
-        _send(folder, model, Command())  # The preview must cover what happened while the node was stopped.
+    download = None
+    point_name = None
+    if isinstance(restore, str) and MEMBER_POINT.fullmatch(restore):
+        download = restore
+        point_name = get_download_name(restore)
+    elif restore is not None:
+        point_name = _get_own_point_name(folder, Path(restore))
+    synced = _send(folder, model, Command(precedes_decision=True, download=download))
+
     records = read_records(folder.path)
-    action = make_action(records)
-    preview = _preview(folder, model, records, action)
+    command = Command(action=make_action(records), restore_point=point_name, force=force)
+    if synced.sum_check.wrong is not None:
+        command = undo_wrong_sum(folder, records, command, synced.sum_check.wrong)
+    preview = make_preview(folder, model, records, command, synced)
     if not confirm(preview):
         return preview
-    outcome = _send(folder, model, Command(action=action)).outcome
-    return replace(outcome, loss_before_nats=preview.loss_before_nats, loss_after_nats=preview.loss_after_nats)
+
+    old_points = list_points(folder.path)
+    reply = _send(folder, model, command)
+    new_points = [point for point in list_points(folder.path) if point not in old_points]
+    pins = (str(point.path) for point in new_points if point.pin_reason is PinReason.DISCARDED_UPDATES)
+    return replace(
+        add_context(reply.outcome, command, reply),
+        pin=next(pins, None),
+        loss_before_nats=preview.loss_before_nats,
+        loss_after_nats=preview.loss_after_nats,
+    )
 
 
-def _preview(folder: RunFolder, model: ModelFunctions, records: RecordSet, action: Action) -> Outcome:
-    preview = Outcome.compare(records, decide(records, action).records)
-    if not preview.removed_updates:
-        return preview
-    merged = read_merged_weights(folder.path)  # A running node may have more updates by now, so decide again.
-    after = decide(merged.records, action).records
-    preview = Outcome.compare(merged.records, after)
-    bodies = [record.body for record in merged.records.iter_gained(after)]
-    if not all(get_blob_path(folder.path / "blobs", body.delta_hash).exists() for body in bodies):
-        raise make_beyond_archive_error()
-    try:
-        loss_before, loss_after = measure_removal(folder, model, merged, bodies)
-    except BlobMissing as error:
-        raise make_beyond_archive_error() from error
-    return replace(preview, loss_before_nats=loss_before, loss_after_nats=loss_after)
+def _get_own_point_name(folder: RunFolder, path: Path) -> str:
+    own_path = folder.path / FOLDER_NAME / path.name
+    if path.exists() and path.resolve() != own_path.resolve():  # No signature covers the sum in a restore point.
+        raise ModerationError(
+            f"{path} is not a restore point of the node in {folder.path}. If you trust the node that saved it, copy it "
+            f"into {own_path.parent} first."
+        )
+    return path.name
 
 
 def _send(folder: RunFolder, model: ModelFunctions, command: Command) -> Reply:
@@ -184,7 +222,7 @@ async def _start_and_execute(folder: RunFolder, model: ModelFunctions, command: 
         asyncio.TaskGroup() as group,
     ):
         running = group.create_task(session.node.run())
-        await connect_to_run(session, None)
+        await connect_to_run(session, None, is_patient=True)
         reply = await execute(session.node, folder, command)
         await session.node.wait_until_fetched()
         session.write_status(None)

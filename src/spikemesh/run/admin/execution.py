@@ -12,7 +12,6 @@ import contextlib
 import os
 import secrets
 import time
-from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple, cast
 
@@ -20,103 +19,46 @@ import msgspec
 
 from spikemesh.advice import Remedy, Task
 from spikemesh.errors import ModerationError, StoreCorrupt, TicketError, get_problem, get_remedies
+from spikemesh.run.admin.outcome import Outcome, compare
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.restore.file import open_sum, read_point_records
 from spikemesh.run.restore.points import FOLDER_NAME
+from spikemesh.run.restore.sharing import MemberPoint, download_point, list_member_points
 from spikemesh.swarm.codec import PeerInfo
 from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS
-from spikemesh.swarm.crdt import RecordSet, Replica
+from spikemesh.swarm.crdt import Accumulator, RecordSet, Replica
 from spikemesh.swarm.crdt.moderation import Action
 from spikemesh.swarm.node import Node, to_peer_info
 from spikemesh.swarm.node.admin import Admin, Change
+from spikemesh.swarm.node.node import EXCHANGE_TIMEOUT_S, MIN_MERGED_PER_S, PATIENT_GRACE_S
+from spikemesh.swarm.node.peers import Peer
+from spikemesh.swarm.node.pins import SumCheck
 from spikemesh.swarm.node.sealer import refuse_if_damaged
+from spikemesh.utils.coordinates import CHUNK_COORDINATES
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
 from spikemesh.utils.files.os_errors import os_errors
 
 POLL_S = 0.1
+MAX_DELIVERY_PAUSE_S = 1.0
 STALE_S = 60.0
 """The sender keeps touching its request. A node ignores an older request, because its sender has been killed."""
 
 DELIVERY_TIMEOUT_S = 10.0
-"""How long a command waits for a reachable member to adopt the new manifest."""
+"""How long a command waits for a reachable member to adopt what it has signed. A base gets more time."""
 
-URGENT_SYNC_TIMEOUT_S, SYNC_TIMEOUT_S = 15.0, 1800.0
-"""How long a decision, and a plain sync, waits for new updates. The node has caught up once already, at its start."""
+DELIVERY_BYTES_PER_S = 1_000_000
+"""The slowest upload for which a command waits until a member has downloaded the whole sum of a new base."""
+
+URGENT_SYNC_TIMEOUT_S = 15.0
+"""How long a command waits for new updates. The node has caught up once already, at its start."""
+
+SYNC_TIMEOUT_S = 1800.0
+"""The same for a command that only syncs and seals."""
 
 NUM_SYNC_PEERS = 3
+NUM_ASKED_MEMBERS = 32
 MAX_VALIDATION_PASSES = 16
-
-
-class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """What a command did or, in a preview, would do. The commands print the same fields with `--json`.
-
-    Attributes:
-        is_signed: Whether a decision or a manifest was signed. It is False for a preview.
-        is_delivered: Whether another member's node or a bucket has this node's decisions and manifest.
-        num_decisions: The number of decisions that the admin has signed, as far as this node knows.
-        base_number: The number of the base that the run continues from.
-        num_reached: The number of reachable peers and buckets.
-        num_updates: The number of updates in the model afterward.
-        removed_updates: The ids of the updates that the command removed from the model.
-        num_removed_tokens: The number of tokens that these updates were trained on.
-        num_restored_updates: The number of updates that count again, because a restore point has them.
-        restore_point: The file name of the restore point that the command returned to, if any.
-        closed_invites: The names of the invites that it closed.
-        excluded_keys: The keys that it banned, or that lost their membership with their invite.
-        admitted_keys: The keys that stay members although it closed their invite.
-        sealers: The keys of all sealers afterward.
-        removed_sealers: The sealers that it removed.
-        loss_before_nats: The held-out loss with the removed updates. None if none are removed, or without an evaluator.
-        loss_after_nats: The held-out loss without them.
-        ticket: The ticket of a new invite. It is a secret.
-    """
-
-    is_signed: bool = False
-    is_delivered: bool = False
-    num_decisions: int
-    base_number: int
-    num_reached: int = 0
-    num_updates: int
-    removed_updates: tuple[str, ...] = ()
-    num_removed_tokens: int = 0
-    num_restored_updates: int = 0
-    restore_point: str | None = None
-    closed_invites: tuple[str, ...] = ()
-    excluded_keys: tuple[str, ...] = ()
-    admitted_keys: tuple[str, ...] = ()
-    sealers: tuple[str, ...] = ()
-    removed_sealers: tuple[str, ...] = ()
-    loss_before_nats: float | None = None
-    loss_after_nats: float | None = None
-    ticket: str | None = None
-
-    @classmethod
-    def compare(cls, before: RecordSet, after: RecordSet) -> Outcome:
-        """Describe the step from one record set to another."""
-        old = before.roster
-        new = after.roster
-        removed = list(before.iter_gained(after))
-        closed = [key for key in old.invites if old.is_open(key) and not new.is_open(key)]
-        users = {key for invite in closed for key in before.find_invite_users(invite)}
-        left_out = {key for key in users | old.admitted if before.is_member(key) and not after.is_member(key)}
-        return cls(
-            num_decisions=len(new.decisions) - 1,
-            base_number=after.manifest.body.base.number,
-            num_updates=after.num_visible,
-            removed_updates=tuple(record.id.hex() for record in removed),
-            num_removed_tokens=sum(record.body.num_tokens for record in removed),
-            num_restored_updates=sum(1 for _ in after.iter_gained(before)),
-            closed_invites=tuple(old.invites[key].name for key in closed),
-            excluded_keys=_format_keys((new.banned | left_out) - old.banned),
-            admitted_keys=_format_keys((users & new.admitted) - old.admitted),
-            sealers=_format_keys(new.sealers),
-            removed_sealers=_format_keys(old.sealers - new.sealers),
-        )
-
-
-def _format_keys(keys: Iterable[bytes]) -> tuple[str, ...]:
-    return tuple(key.hex() for key in sorted(keys))
 
 
 class Command(msgspec.Struct, frozen=True, kw_only=True):
@@ -125,23 +67,42 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         action: What to decide.
         restore_point: The file name of a restore point to return to.
+        should_reset: Whether to return to the initial weights.
+        force: Whether to sign a base although the node knows of a higher one that it has not adopted.
         should_seal: Whether a sealer should validate guests and seal.
+        should_list_points: Whether to ask members for their restore points.
+        download: The id of a member's restore point to download.
+        precedes_decision: Whether to refuse if the node could not sign one.
     """
 
     action: Action | None = None
     restore_point: str | None = None
+    should_reset: bool = False
+    force: bool = False
     should_seal: bool = False
+    should_list_points: bool = False
+    download: str | None = None
+    precedes_decision: bool = False
 
     @property
-    def needs_admin_key(self) -> bool:
+    def is_decision(self) -> bool:
         return self.action is not None or self.restore_point is not None
 
 
-class Reply(msgspec.Struct, frozen=True):
-    """A command's outcome, and the addresses of this node and of a few members, for a ticket."""
+class Reply(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a command.
+
+    Attributes:
+        peers: The addresses of this node and then of a few members, for a ticket.
+        reached_sealers: The keys of the sealers that were reachable after the sync.
+        sum_check: What the node knew about the sealed accumulator at that time.
+    """
 
     outcome: Outcome
     peers: tuple[PeerInfo, ...]
+    reached_sealers: tuple[bytes, ...]
+    sum_check: SumCheck
+    member_points: tuple[MemberPoint, ...]
 
 
 async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
@@ -150,19 +111,59 @@ async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
     Raises:
         ModerationError: The decision cannot be carried out. Nothing was signed.
     """
+    if (command.is_decision or command.precedes_decision) and node.admin is None:
+        raise ModerationError("the running node found no admin key when it started. Restart it, and try again.")
+    await _catch_up(node, command)
+    refuse_if_damaged(node.ledger)
+    reached_sealers = tuple(key for key in node.ledger.roster.sealers if _is_reachable(node, key))
+    sum_check = node.ledger.sum_check
+    member_points: tuple[MemberPoint, ...] = ()
+    if command.should_list_points:
+        member_points = await list_member_points(node, _rank_members(node)[:NUM_ASKED_MEMBERS])
+    if command.download is not None:
+        await download_point(node, folder.path, command.download)
+    outcome = await _sign_and_deliver(node, folder, command)
+    addresses = [node.transport.address, *(peer.address for peer in node.find_members())]
+    return Reply(
+        outcome=outcome,
+        peers=tuple(map(to_peer_info, addresses[:MAX_TICKET_PEERS])),
+        reached_sealers=reached_sealers,
+        sum_check=sum_check,
+        member_points=member_points,
+    )
+
+
+async def _catch_up(node: Node, command: Command) -> None:
     # Proceed after a timeout, so that a member cannot delay its own ban by stalling the sync.
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(URGENT_SYNC_TIMEOUT_S if command.needs_admin_key else SYNC_TIMEOUT_S):
+        async with asyncio.timeout(SYNC_TIMEOUT_S if command.should_seal else URGENT_SYNC_TIMEOUT_S):
+            await _greet_new_sealers(node)
             await _sync(node)
             if command.should_seal:
                 await _validate_submissions(node)
-    refuse_if_damaged(node.ledger)
-    if command.needs_admin_key:
-        change = await _decide(node, folder, command)
+
+
+async def _greet_new_sealers(node: Node) -> None:
+    """Greet the sealers that this node has only heard of, for example because they were named after its backup."""
+    sealers = node.ledger.roster.sealers
+    new = [peer for peer in node.peers.list_untried() if peer.address.id in sealers and peer.own_address is None]
+    await asyncio.gather(*(node.gossip.greet(peer.address, PATIENT_GRACE_S) for peer in new))
+
+
+def _is_reachable(node: Node, key: bytes) -> bool:
+    peer = node.peers.get(key)
+    return peer is not None and peer.is_reachable
+
+
+async def _sign_and_deliver(node: Node, folder: RunFolder, command: Command) -> Outcome:
+    if command.is_decision and node.admin is not None:
+        change = await _decide(node, node.admin, folder, command)
         is_signed = True
     else:
         is_signed = command.should_seal and await node.sealer.seal()
         change = Change(node.ledger.records, node.ledger.records)
+    # Peers may seal during the delivery, and the node may then delete pages that this comparison reads.
+    outcome = await node.offload(compare, change.before, change.after)
     if is_signed:
         for bucket in node.buckets:
             await bucket.upload_state()
@@ -170,42 +171,61 @@ async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(SYNC_TIMEOUT_S):
                 await asyncio.gather(*(bucket.repair() for bucket in node.buckets))
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(DELIVERY_TIMEOUT_S):
-            while is_signed and not node.has_delivered() and node.find_members():
-                await _sync_with_members(node)
-                await node.clock.sleep(POLL_S)
-    outcome = msgspec.structs.replace(
-        await node.offload(Outcome.compare, change.before, change.after),
+    if is_signed:
+        await _wait_for_delivery(node, compute_delivery_timeout_s(change))
+    return msgspec.structs.replace(
+        outcome,
         is_signed=is_signed,
         is_delivered=node.has_delivered(),
         num_reached=node.peers.num_reachable() + sum(bucket.error is None for bucket in node.buckets),
     )
-    addresses = [node.transport.address, *(peer.address for peer in node.find_members())]
-    return Reply(outcome, tuple(map(to_peer_info, addresses[:MAX_TICKET_PEERS])))
 
 
-async def _decide(node: Node, folder: RunFolder, command: Command) -> Change:
-    if node.admin is None:
-        raise ModerationError("the running node found no admin key when it started. Restart it, and try again.")
-    if command.restore_point is None:
-        return await node.admin.apply(command.action)
-    return await _restore(node, node.admin, command.action, folder.path / FOLDER_NAME / command.restore_point)
+def compute_delivery_timeout_s(change: Change) -> float:
+    """Return how long to wait for a member. To adopt a base, it may have to download and add up a whole model."""
+    manifest = change.after.manifest.body
+    if manifest.base == change.before.manifest.body.base:
+        return DELIVERY_TIMEOUT_S
+    download_s = sum(chunk.num_bytes for chunk in manifest.chunks) / DELIVERY_BYTES_PER_S
+    merge_s = len(manifest.chunks) * CHUNK_COORDINATES / MIN_MERGED_PER_S
+    return EXCHANGE_TIMEOUT_S + download_s + merge_s
 
 
-async def _restore(node: Node, admin: Admin, action: Action | None, path: Path) -> Change:
+async def _wait_for_delivery(node: Node, timeout_s: float) -> None:
+    pause_s = POLL_S
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            while not node.has_delivered() and node.find_members():
+                await _sync_with_members(node)
+                await node.clock.sleep(pause_s)
+                pause_s = min(MAX_DELIVERY_PAUSE_S, 2 * pause_s)
+
+
+async def _decide(node: Node, admin: Admin, folder: RunFolder, command: Command) -> Change:
     genesis = node.ledger.genesis
+    if command.should_reset:
+        initial = Replica(RecordSet.initial(genesis, node.ledger.run_id), Accumulator.zero(genesis.num_coordinates))
+        return await admin.apply(command.action, initial, force=command.force)
+    if command.restore_point is None:
+        return await admin.apply(command.action, force=command.force)
+    path = folder.path / FOLDER_NAME / command.restore_point
     try:
         records = await node.offload(read_point_records, path, genesis)
         with contextlib.ExitStack() as files:
             total = await node.offload(files.enter_context, open_sum(path, genesis))
-            return await admin.apply(action, Replica(records, total))
+            return await admin.apply(command.action, Replica(records, total), force=command.force)
     except (StoreCorrupt, TicketError) as error:  # These must not stop a running node.
         raise ModerationError(error.problem, *error.remedies) from error
 
 
+def _rank_members(node: Node) -> list[Peer]:
+    """Return the reachable members. Sealers come first, because they have the newest manifest and sign the next."""
+    sealers = node.ledger.roster.sealers
+    return sorted(node.find_members(), key=lambda peer: peer.address.id not in sealers)
+
+
 async def _sync_with_members(node: Node) -> None:
-    await node.sync_with([peer.address for peer in node.find_members()[:NUM_SYNC_PEERS]])
+    await node.sync_with([peer.address for peer in _rank_members(node)[:NUM_SYNC_PEERS]])
 
 
 async def _sync(node: Node) -> None:

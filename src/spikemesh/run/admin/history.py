@@ -14,10 +14,17 @@ import numpy as np
 from spikemesh.advice import Remedy, Task
 from spikemesh.errors import BlobMissing, DataError, InvalidData, ModerationError
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.merged_weights import MergedWeights, read_merged_weights, read_records, read_stored_delta
+from spikemesh.run.merged_weights import (
+    MergedWeights,
+    read_initial_tensors,
+    read_merged_weights,
+    read_records,
+    read_stored_delta,
+)
 from spikemesh.run.model_functions import Evaluator, ModelFunctions
 from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Record, RecordSet, Roster, Update
 from spikemesh.swarm.crdt.tallies import RemovalReason
+from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
 from spikemesh.utils.progress import SILENT, Progress
 
 MIN_PREFIX_DIGITS = 4
@@ -86,9 +93,10 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Members(msgspec.Struct, frozen=True, kw_only=True):
-    """A run's members, those with the most updates first, and the names of its open and closed invites."""
+    """A run's members, those with the most updates first, its sealers' keys, and the names of its invites."""
 
     members: tuple[Member, ...]
+    sealers: tuple[str, ...]
     open_invites: tuple[str, ...]
     closed_invites: tuple[str, ...]
 
@@ -99,6 +107,7 @@ def read_members(folder: RunFolder) -> Members:
     roster = records.roster
     return Members(
         members=list_members(records),
+        sealers=tuple(key.hex() for key in records.sealers_in_turn),
         open_invites=tuple(invite.name for invite in roster.invites.values() if roster.is_open(invite.key)),
         closed_invites=tuple(invite.name for invite in roster.invites.values() if not roster.is_open(invite.key)),
     )
@@ -238,14 +247,23 @@ def measure_removal(
     return with_updates, _to_finite(evaluate(merged.theta))
 
 
-def measure_restore(folder: RunFolder, model: ModelFunctions, point: Path) -> tuple[float, float] | tuple[None, None]:
-    """Return the held-out loss of the current model and of a restore point, or None twice without an evaluator."""
-    evaluate = _find_evaluator(folder, model, folder.read_genesis())
+def measure_restore(
+    folder: RunFolder, model: ModelFunctions, point: Path | None
+) -> tuple[float, float] | tuple[None, None]:
+    """Return the held-out loss of the current model and of a restore point, or None twice without an evaluator.
+
+    A `point` of None stands for the initial weights.
+    """
+    genesis = folder.read_genesis()
+    evaluate = _find_evaluator(folder, model, genesis)
     if evaluate is None:
         return None, None
     current = evaluate(read_merged_weights(folder.path).theta)
-    earlier = evaluate(read_merged_weights(point).theta)
-    return _to_finite(current), _to_finite(earlier)
+    if point is None:
+        theta = read_initial_tensors(folder.path, genesis, [INITIAL_WEIGHTS_KEY])[INITIAL_WEIGHTS_KEY]
+    else:
+        theta = read_merged_weights(point).theta
+    return _to_finite(current), _to_finite(evaluate(theta))
 
 
 def _find_evaluator(folder: RunFolder, model: ModelFunctions, genesis: Genesis) -> Evaluator | None:
@@ -284,8 +302,11 @@ def find_update(records: RecordSet, prefix: str) -> bytes:
     return _find_by_prefix((record.id for record in records), prefix, "update", Task.LOG)
 
 
-def find_key(records: RecordSet, prefix: str) -> bytes:
-    """Return the only known key that starts with the hex digits `prefix`. A complete key need not be known."""
+def find_key(folder: RunFolder, records: RecordSet, prefix: str) -> bytes:
+    """Return the only key that starts with the hex digits `prefix`, of the run's workers and the node's member peers.
+
+    A complete key need not be known.
+    """
     members = list_members(records)
     if any(invite.name == prefix for invite in records.roster.invites.values()):
         raise ModerationError(
@@ -297,7 +318,15 @@ def find_key(records: RecordSet, prefix: str) -> bytes:
         raise ModerationError(f"{prefix!r} is a node's name. Pass its key instead: {', '.join(sorted(named)[:5])}.")
     if len(prefix) == 64 and is_hex:
         return bytes.fromhex(prefix)
-    keys = [*records.roster.named_sealers, *(bytes.fromhex(member.key) for member in members)]
+    # Other peers are left out, because anyone can connect with a key that starts like a member's.
+    peers = [key for key, proof in folder.read_peer_proofs().items() if records.roster.is_member(key, proof)]
+    keys = [*records.roster.named_sealers, *peers, *(bytes.fromhex(member.key) for member in members)]
+    if len(prefix) >= MIN_PREFIX_DIGITS and not any(key.hex().startswith(prefix.lower()) for key in keys):
+        raise ModerationError(
+            f"no keys start with {prefix!r:.80}, among the members that this node knows.",
+            Remedy("list the keys", Task.MEMBERS),
+            Remedy("pass all 64 digits, which the node's owner finds", Task.STATUS),
+        )
     return _find_by_prefix(keys, prefix, "key", Task.MEMBERS)
 
 

@@ -64,6 +64,8 @@ class ModelReplaced(Event, frozen=True):
     def get_remedies(self) -> Sequence[Remedy]:
         if not self.pin:
             return ()
+        if self.reason is PinReason.WRONG_SUM:
+            return [Remedy("ask the admin to remove the sealer that has signed it", Task.REMOVE_SEALER)]
         return [
             Remedy("if the admin did not intend this, start a new run", Task.CONTINUE_RUN, path=self.pin),
             Remedy("choose another restore point", Task.RESTORE_POINTS, path=get_run_folder(Path(self.pin))),

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import msgspec
 
-from spikemesh.errors import StoreCorrupt
+from spikemesh.errors import StoreCorrupt, TicketError
 from spikemesh.swarm.node.statistics import PinReason
 from spikemesh.utils.files.atomic import fsync_path
 from spikemesh.utils.files.os_errors import os_errors
@@ -158,6 +158,18 @@ def get_run_folder(source: Path) -> Path:
     if not is_restore_point(source):
         return source
     return source.parent.parent if source.parent.name == FOLDER_NAME else source.absolute().parent.parent
+
+
+def refuse_stray_point(source: Path) -> None:
+    """Raise `TicketError` if `source` is a restore point that has been copied out of its node's folder."""
+    if (get_run_folder(source) / "genesis.msgpack").is_file():
+        return
+    with contextlib.suppress(OSError, zipfile.BadZipFile), zipfile.ZipFile(source) as archive:
+        if SUMMARY in archive.namelist():
+            raise TicketError(
+                f"{source} is a restore point, which needs the initial weights of its run. Copy it back into "
+                f"{FOLDER_NAME}/ in the folder of any node of that run, and pass that path."
+            )
 
 
 def find_pin(points: Iterable[RestorePoint]) -> RestorePoint | None:

@@ -48,6 +48,9 @@ MAX_GREETED = 16
 GREET_GRACE_S = 0.5
 """At startup, how long to wait for the remaining contacts after a member has responded."""
 
+PATIENT_GRACE_S = 5.0
+"""The same before an admin's command, while a sealer or a contact behind a relay has not responded."""
+
 EXCHANGE_TIMEOUT_S = 30.0
 """Longest time that a starting node exchanges records with its contacts. Gossip delivers any remaining records."""
 
@@ -211,12 +214,19 @@ class Node:
         records = self.ledger.records
         return any(backend.has_delivered(records) for backend in self.backends)
 
-    async def bootstrap(self, contacts: tuple[PeerAddress, ...], proofs: Mapping[bytes, Proof] | None = None) -> int:
+    async def bootstrap(
+        self,
+        contacts: tuple[PeerAddress, ...],
+        proofs: Mapping[bytes, Proof] | None = None,
+        *,
+        is_patient: bool = False,
+    ) -> int:
         """Introduce this node to the peers in `contacts`, and catch up with the peers and buckets that respond.
 
         Args:
             contacts: The peers' own addresses, the most important first.
             proofs: The proofs that these peers have shown before, by key.
+            is_patient: Whether to wait longer for contacts, because the node will stop before gossip reaches them.
 
         Returns:
             The number of contacts and buckets that responded.
@@ -227,7 +237,7 @@ class Node:
             self.peers.add(
                 address, proof if is_valid else None
             )  # A contact that does not respond now is retried later.
-        reachable = await self._greet(contacts[:MAX_GREETED])
+        reachable = await self._greet(contacts[:MAX_GREETED], is_patient=is_patient)
         await self.sync_with(reachable)
         num_buckets = 0
         for bucket in self.buckets:
@@ -306,7 +316,7 @@ class Node:
             if peer.is_training or (peer.set_digest != self.ledger.records.digest and peer.failures < GONE_FAILURES)
         ]
 
-    async def _greet(self, contacts: tuple[PeerAddress, ...]) -> list[PeerAddress]:
+    async def _greet(self, contacts: tuple[PeerAddress, ...], *, is_patient: bool) -> list[PeerAddress]:
         """Return the contacts that respond.
 
         Some are usually offline, so this waits only briefly after the first reply. A non-member's reply does not start
@@ -314,10 +324,13 @@ class Node:
         """
         tasks = {asyncio.ensure_future(self.gossip.greet(address)): address for address in contacts}
         pending = set(tasks)
-        end_s = math.inf
+        sealers = self.ledger.roster.sealers
+        awaited = {task for task, address in tasks.items() if address.id in sealers or address.relay_url is not None}
+        first_reply_s = math.inf
         try:
             while pending:
-                remaining_s = end_s - self.clock.monotonic_s()
+                grace_s = PATIENT_GRACE_S if is_patient and pending & awaited else GREET_GRACE_S
+                remaining_s = first_reply_s + grace_s - self.clock.monotonic_s()
                 if remaining_s <= 0:
                     break
                 timeout_s = None if remaining_s == math.inf else remaining_s
@@ -325,8 +338,8 @@ class Node:
                 responded = {task for task in tasks.keys() - pending if task.result()}
                 members = {task for task, address in tasks.items() if self.peers.is_member(address.id)}
                 has_enough = responded & members if pending & members else responded
-                if end_s == math.inf and has_enough:
-                    end_s = self.clock.monotonic_s() + GREET_GRACE_S
+                if first_reply_s == math.inf and has_enough:
+                    first_reply_s = self.clock.monotonic_s()
         finally:
             for task in pending:
                 task.cancel()

@@ -162,7 +162,7 @@ def make_damage_error(ledger: Ledger) -> StoreCorrupt:
         f"this node has no model, because these files are missing or damaged: {', '.join(paths)}. Nothing was deleted.",
         Remedy("download them from a running node that is up to date", Task.JOIN, path=ledger.store.folder),
         Remedy("restore them from a backup"),
-        Remedy("look for a restore point", Task.STATUS, path=ledger.store.folder),
+        Remedy("if no other node has them, start a new run from a restore point", Task.CONTINUE_RUN, path="POINT"),
     )
 
 

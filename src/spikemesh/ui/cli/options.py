@@ -53,6 +53,9 @@ MODEL_ARGUMENT: Any = typer.Argument(
 JSON_OPTION = typer.Option("--json", help="Print the result as JSON.")
 YES_OPTION = typer.Option("--yes", "-y", help="Do not ask for confirmation.")
 PREVIEW_OPTION = typer.Option("--dry-run", help="Show what would happen, and change nothing.")
+OUTDATED_OPTION = typer.Option(
+    "--force", help="Continue although this node lacks the result of a command that you gave on another machine."
+)
 EVAL_DATA_HELP = (
     "Private text on which a sealer validates guests' updates, and on which `spikemesh admin` measures the "
     "loss. Default: the held-out part of the dataset."

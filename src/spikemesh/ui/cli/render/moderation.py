@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,14 +13,16 @@ import typer
 from spikemesh.errors import ModerationError
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.ui.cli.render.text import escape_name, format_count, format_names, print_json
-from spikemesh.utils.units import nats_to_bits
+from spikemesh.utils.units import format_duration, nats_to_bits
 
 if TYPE_CHECKING:
     from spikemesh.run.admin.commands import Confirm
-    from spikemesh.run.admin.execution import Outcome
+    from spikemesh.run.admin.outcome import Outcome
 
 ID_DIGITS = 10
 """Number of hex digits with which keys and updates are shown."""
+
+MEMBER_POINT_HINT = "See `spikemesh admin points`, and `--restore` of `spikemesh admin sealer`"
 
 
 def print_table(headings: Sequence[str], rows: Iterable[Sequence[object]], *, right: Sequence[str] = ()) -> None:
@@ -33,19 +36,22 @@ def print_table(headings: Sequence[str], rows: Iterable[Sequence[object]], *, ri
         print("  ".join(aligned).rstrip())
 
 
+def format_time_since(time_s: float) -> str:
+    """Say how long ago a Unix time was. It comes from another node's clock, which may be ahead."""
+    return f"{format_duration(max(0.0, time.time() - time_s))} ago"
+
+
 def make_confirm(*, dry_run: bool, yes: bool, as_json: bool) -> Confirm:
-    """Return a callback that shows a preview, and asks for confirmation if the command would remove updates."""
+    """Return a callback that shows a preview, and asks for confirmation before a base or a ban from outdated state."""
 
     def confirm(preview: Outcome) -> bool:
-        if not (dry_run or preview.removed_updates or preview.restore_point):
+        if preview.added_sealers and not dry_run:
             return True
-        will_ask = not (dry_run or yes)
+        will_ask = (preview.has_base or preview.may_be_outdated) and not (dry_run or yes)
         if will_ask or not as_json:
             print("\n".join(_describe_preview(preview)), file=sys.stderr if as_json else sys.stdout, flush=True)
-        if dry_run:
-            return False
-        if yes:
-            return True
+        if not will_ask:
+            return not dry_run
         if not sys.stdin.isatty():
             raise ModerationError("nothing was changed, because there is no terminal to confirm on. Pass --yes.")
         try:
@@ -57,7 +63,7 @@ def make_confirm(*, dry_run: bool, yes: bool, as_json: bool) -> Confirm:
 
 
 def print_outcome(outcome: Outcome, folder: Path, *, as_json: bool) -> None:
-    """Print the result of a ban, a retraction or a rollback."""
+    """Print the result of a command that has a preview."""
     if as_json:
         print_json(outcome)
     elif not outcome.is_signed:
@@ -73,20 +79,33 @@ def describe_delivery(outcome: Outcome, folder: Path) -> str:
     if outcome.is_delivered:
         return "signed; another member or a bucket has it"
     command = f"`spikemesh join {quote_path(escape_name(folder))}`"
+    if outcome.has_base:
+        return (
+            f"signed, but NO OTHER NODE HAS IT YET. Run {command} until another member has caught up. Until then the "
+            "others train on the old model, and the longer that lasts, the more of their work this may discard. If "
+            "this folder is lost first, the change never takes effect"
+        )
     return f"signed; no other member has it yet. It spreads while {command} is running"
 
 
 def _describe_preview(preview: Outcome) -> Iterator[str]:
+    if preview.added_sealers:
+        yield f"this names the sealer {', '.join(preview.added_sealers)}"
+        return
+    yield from _describe_state(preview)
     if preview.excluded_keys:
         yield f"this excludes {_format_keys(preview.excluded_keys)}"
     if preview.closed_invites:
         yield f"this closes the invite {format_names(preview.closed_invites)}"
-    if preview.admitted_keys:
-        yield f"the invite's other users stay members: {_format_keys(preview.admitted_keys)}"
+    if preview.kept_keys:
+        yield f"the invite's other users stay members: {_format_keys(preview.kept_keys)}"
+    if preview.removed_sealers:
+        yield f"this removes the sealer {_format_keys(preview.removed_sealers)}, for good"
+    yield from _describe_sum(preview)
     removed = format_count(len(preview.removed_updates), "update")
     yield f"this removes {removed} ({preview.num_removed_tokens:,} tokens of training) and keeps {preview.num_updates}"
     if preview.num_restored_updates:
-        restored = format_count(preview.num_restored_updates, "removed update")
+        restored = format_count(preview.num_restored_updates, "other update")
         yield f"the restore point has {restored}, which will count again"
     if preview.loss_before_nats is not None and preview.loss_after_nats is not None:
         before = nats_to_bits(preview.loss_before_nats)
@@ -94,20 +113,60 @@ def _describe_preview(preview: Outcome) -> Iterator[str]:
         yield f"held-out loss: {before:.4g} bpb now, {after:.4g} bpb afterward"
 
 
+def _describe_state(preview: Outcome) -> Iterator[str]:
+    if preview.newest_update_s is None:
+        yield "this node has no updates"
+    else:
+        yield f"this node's newest update is from {format_time_since(preview.newest_update_s)}"
+    if not preview.may_be_outdated:
+        return
+    yield "no other sealer responded, so this node may be out of date"
+    if preview.has_base:
+        yield "training that it has not seen may be discarded, and is not counted below"
+    if preview.closed_invites:
+        yield "users of the invite that it has not seen lose their membership too"
+
+
+def _describe_sum(preview: Outcome) -> Iterator[str]:
+    if preview.wrong_sum_signer is not None:
+        yield f"this node has found a wrong sum, signed by {preview.wrong_sum_signer[:ID_DIGITS]}"
+    if preview.is_reset:
+        yield "it has no restore point from before that, so this returns to the INITIAL WEIGHTS: all training is lost"
+        yield f"a member may have a better point. {MEMBER_POINT_HINT}"
+    elif preview.restore_point is not None:
+        yield f"this returns to the restore point {escape_name(preview.restore_point)}"
+    elif preview.removed_sealers and preview.num_unchecked_updates:
+        unchecked = format_count(preview.num_unchecked_updates, "update")
+        yield f"this node could not check the sum of the first {unchecked}, so a forgery in it would stay"
+        yield f"a member may have the model from before one. {MEMBER_POINT_HINT}"
+
+
 def _describe_result(outcome: Outcome, folder: Path) -> Iterator[str]:
     if outcome.excluded_keys:
         yield f"excluded {_format_keys(outcome.excluded_keys)}"
     if outcome.closed_invites:
         yield f"closed the invite {format_names(outcome.closed_invites)}, so its ticket admits nobody else"
-    if outcome.admitted_keys:
-        yield f"the invite's other users stay members: {_format_keys(outcome.admitted_keys)}"
+    if outcome.kept_keys:
+        yield f"the invite's other users stay members: {_format_keys(outcome.kept_keys)}"
         command = f"spikemesh admin ban {quote_path(folder)} --invite {quote_path(outcome.closed_invites[0])}"
         yield f"if those keys belong to the same person, also run: {command}"
+    if outcome.added_sealers:
+        yield f"named the sealer {', '.join(outcome.added_sealers)}"
+    if outcome.removed_sealers:
+        yield f"removed the sealer {_format_keys(outcome.removed_sealers)}"
+    if outcome.added_sealers or outcome.removed_sealers:
+        yield f"the run now has {format_count(len(outcome.sealers), 'sealer')}"
+    if outcome.is_reset:
+        yield "returned to the initial weights"
     if outcome.restore_point is not None:
         yield f"returned to the restore point {outcome.restore_point}"
     if outcome.removed_updates:
         yield f"removed {format_count(len(outcome.removed_updates), 'update')}; the model now has {outcome.num_updates}"
+    if outcome.pin is not None:
+        yield f"the model from before is pinned as {outcome.pin}, so that you can roll back to it"
+        yield f"once you no longer need it, run: spikemesh config {quote_path(folder)} --release-pins"
 
 
 def _format_keys(keys: Sequence[str]) -> str:
-    return format_names([key[:ID_DIGITS] for key in keys])
+    """List all keys, because the admin must check each one."""
+    return ", ".join(key[:ID_DIGITS] for key in keys)

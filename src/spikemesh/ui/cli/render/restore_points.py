@@ -18,7 +18,7 @@ from spikemesh.ui.display.health import format_age
 CHANGES = {
     PinReason.CAUGHT_UP: "before this node caught up without the deltas",
     PinReason.WRONG_SUM: "before a wrong sum was signed",
-    PinReason.DISCARDED_UPDATES: "before the admin key discarded updates",
+    PinReason.DISCARDED_UPDATES: "before updates were discarded",
 }
 
 
@@ -68,9 +68,9 @@ def build_restore_rows(folder: Path, entries: Sequence[Entry]) -> Iterator[tuple
         yield "", f"  {_describe(entry)}"
     for entry in entries:
         if entry.is_pinned and entry.pin_reason is not PinReason.CAUGHT_UP:
-            yield "warning", "Ask the admin about the pinned change. If it was intended:"
+            yield "warning", "If the pinned change was intended, or has been undone, release the pin:"
             yield "", f"  spikemesh config {quote_path(folder)} --release-pins"
-            yield "", "If the admin key was stolen, start a new run from a good model:"
+            yield "", "If the admin has lost control of the run, start a new one from a good model:"
             yield "", f"  spikemesh init NEW --from {quote_path(entry.path)}"
 
 

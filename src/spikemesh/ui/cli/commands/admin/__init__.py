@@ -3,13 +3,23 @@
 import typer
 
 from spikemesh.ui.cli.arguments import Subcommand
-from spikemesh.ui.cli.commands.admin import ban, invite, log, members, retract, rollback, sync
+from spikemesh.ui.cli.commands.admin import ban, invite, log, members, points, retract, rollback, sealer, sync
 
 admin = typer.Typer(
     help="Invite members and moderate a run.\n\n"
-    "Any node can list the members and the updates, and can sync. The other commands need the run's admin key.",
+    "Any member can run `members`, `log`, `points` and `sync`. The other commands need the run's admin key.",
     no_args_is_help=True,
 )
 
-for command in (invite.invite, members.members, log.log, ban.ban, retract.retract, rollback.rollback, sync.sync):
+for command in (
+    invite.invite,
+    sealer.sealer,
+    members.members,
+    log.log,
+    points.points,
+    ban.ban,
+    retract.retract,
+    rollback.rollback,
+    sync.sync,
+):
     admin.command(cls=Subcommand)(command)

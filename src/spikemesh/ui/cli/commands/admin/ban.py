@@ -9,7 +9,7 @@ import typer
 
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.folder import RunFolder
-from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION, PREVIEW_OPTION, YES_OPTION
+from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION, OUTDATED_OPTION, PREVIEW_OPTION, YES_OPTION
 from spikemesh.ui.cli.render.moderation import make_confirm, print_outcome
 
 
@@ -22,6 +22,7 @@ def ban(
         str | None, typer.Option(metavar="NAME", help="Ban this invite, and with it every key that has used it.")
     ] = None,
     retract: Annotated[bool, typer.Option("--retract", help="Also remove all earlier updates of these keys.")] = False,
+    force: Annotated[bool, OUTDATED_OPTION] = False,
     dry_run: Annotated[bool, PREVIEW_OPTION] = False,
     yes: Annotated[bool, YES_OPTION] = False,
     as_json: Annotated[bool, JSON_OPTION] = False,
@@ -30,6 +31,7 @@ def ban(
 
     Banning a key also closes its invite, because the banned person could otherwise return with a new key. The other
     keys that have published under that invite stay members. If the invite belongs to one person, ban the invite.
+    Banning a sealer also removes it, like `spikemesh admin sealer --remove`.
 
     To undo the damage that an update has done, also use `spikemesh admin rollback`. Only the run's admin can ban.
 
@@ -44,5 +46,5 @@ def ban(
 
     run = RunFolder.open_existing(folder)
     confirm = make_confirm(dry_run=dry_run, yes=yes, as_json=as_json)
-    outcome = commands.ban(run, SPIKING_MODEL, key, invite, retract=retract, confirm=confirm)
+    outcome = commands.ban(run, SPIKING_MODEL, key, invite, retract=retract, confirm=confirm, force=force)
     print_outcome(outcome, folder, as_json=as_json)

@@ -9,7 +9,7 @@ import typer
 
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.folder import RunFolder
-from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION, PREVIEW_OPTION, YES_OPTION
+from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION, OUTDATED_OPTION, PREVIEW_OPTION, YES_OPTION
 from spikemesh.ui.cli.render.moderation import make_confirm, print_outcome
 
 
@@ -18,6 +18,7 @@ def retract(
     updates: Annotated[
         list[str], typer.Argument(metavar="UPDATE...", help="The first digits of each ID from `spikemesh admin log`.")
     ],
+    force: Annotated[bool, OUTDATED_OPTION] = False,
     dry_run: Annotated[bool, PREVIEW_OPTION] = False,
     yes: Annotated[bool, YES_OPTION] = False,
     as_json: Annotated[bool, JSON_OPTION] = False,
@@ -36,5 +37,5 @@ def retract(
 
     run = RunFolder.open_existing(folder)
     confirm = make_confirm(dry_run=dry_run, yes=yes, as_json=as_json)
-    outcome = commands.retract(run, SPIKING_MODEL, updates, confirm)
+    outcome = commands.retract(run, SPIKING_MODEL, updates, confirm, force=force)
     print_outcome(outcome, folder, as_json=as_json)

@@ -9,7 +9,7 @@ import typer
 
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.folder import RunFolder
-from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION, PREVIEW_OPTION, YES_OPTION
+from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION, OUTDATED_OPTION, PREVIEW_OPTION, YES_OPTION
 from spikemesh.ui.cli.render.moderation import make_confirm, print_outcome
 
 
@@ -19,10 +19,11 @@ def rollback(
         str,
         typer.Argument(
             metavar="UPDATE",
-            help="The first update to remove, as an ID from `spikemesh admin log`, or the path of a restore point "
-            "from `spikemesh status`.",
+            help="The first update to remove, as an ID from `spikemesh admin log`. Or a restore point: a path from "
+            "`spikemesh status`, or a member's point from `spikemesh admin points`.",
         ),
     ],
+    force: Annotated[bool, OUTDATED_OPTION] = False,
     dry_run: Annotated[bool, PREVIEW_OPTION] = False,
     yes: Annotated[bool, YES_OPTION] = False,
     as_json: Annotated[bool, JSON_OPTION] = False,
@@ -38,10 +39,11 @@ def rollback(
     Examples:
       spikemesh admin rollback my-run 9b1de4a07c
       spikemesh admin rollback my-run my-run/restore-points/0007-20260314T090000Z.zip
+      spikemesh admin rollback my-run ecfccbd4b6:7
     """
     from spikemesh.run.admin import commands
 
     run = RunFolder.open_existing(folder)
     confirm = make_confirm(dry_run=dry_run, yes=yes, as_json=as_json)
-    outcome = commands.rollback(run, SPIKING_MODEL, update, confirm)
+    outcome = commands.rollback(run, SPIKING_MODEL, update, confirm, force=force)
     print_outcome(outcome, folder, as_json=as_json)

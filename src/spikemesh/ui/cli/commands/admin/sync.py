@@ -14,7 +14,7 @@ from spikemesh.ui.cli.render.moderation import describe_delivery
 from spikemesh.ui.cli.render.text import format_count, print_json
 
 if TYPE_CHECKING:
-    from spikemesh.run.admin.execution import Outcome
+    from spikemesh.run.admin.outcome import Outcome
 
 
 def sync(

@@ -1,0 +1,116 @@
+"""What an admin's command did or, in a preview, would do."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from spikemesh.swarm.crdt import RecordSet
+
+
+class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+    """What a command did or, in a preview, would do. The commands print the same fields with `--json`.
+
+    Attributes:
+        is_signed: Whether a decision or a manifest was signed. It is False for a preview.
+        is_delivered: Whether another member's node or a bucket has this node's decisions and manifest.
+        has_base: Whether the decision has a base, which replaces the manifest of every node.
+        num_decisions: The number of decisions that the admin has signed, as far as this node knows.
+        base_number: The number of the base that the run continues from.
+        num_reached: The number of reachable peers and buckets.
+        num_other_sealers: The number of sealers afterward, without this node.
+        num_reached_sealers: How many of those responded. If none did, this node's state may be outdated.
+        newest_update_s: The Unix time at which the newest update that this node knew was signed, if there is one.
+        num_updates: The number of updates in the model afterward.
+        removed_updates: The ids of the updates that the command removed from the model.
+        num_removed_tokens: The number of tokens that these updates were trained on.
+        num_restored_updates: The number of updates that count again, because a restore point has them.
+        restore_point: The file name of the restore point that the command returned to, if any.
+        is_reset: Whether it returned to the initial weights, for lack of a restore point from before a wrong sum.
+        wrong_sum_signer: The sealer that had signed a wrong sum, if this node had found one.
+        num_unchecked_updates: The number of updates whose sum this node has taken on trust.
+        pin: The path at which this node has pinned the model from before the command, if it has.
+        closed_invites: The names of the invites that it closed.
+        excluded_keys: The keys that it banned, or that lost their membership with their invite.
+        kept_keys: The keys that stay members although it closed their invite.
+        sealers: The keys of all sealers afterward.
+        added_sealers: The sealers that it named.
+        removed_sealers: The sealers that it removed.
+        loss_before_nats: The held-out loss with the removed updates. None if none are removed, or without an evaluator.
+        loss_after_nats: The held-out loss without them.
+        ticket: The ticket of a new invite. It is a secret.
+    """
+
+    is_signed: bool = False
+    is_delivered: bool = False
+    has_base: bool = False
+    num_decisions: int
+    base_number: int
+    num_reached: int = 0
+    num_other_sealers: int = 0
+    num_reached_sealers: int = 0
+    newest_update_s: int | None = None
+    num_updates: int
+    removed_updates: tuple[str, ...] = ()
+    num_removed_tokens: int = 0
+    num_restored_updates: int = 0
+    restore_point: str | None = None
+    is_reset: bool = False
+    wrong_sum_signer: str | None = None
+    num_unchecked_updates: int = 0
+    pin: str | None = None
+    closed_invites: tuple[str, ...] = ()
+    excluded_keys: tuple[str, ...] = ()
+    kept_keys: tuple[str, ...] = ()
+    sealers: tuple[str, ...] = ()
+    added_sealers: tuple[str, ...] = ()
+    removed_sealers: tuple[str, ...] = ()
+    loss_before_nats: float | None = None
+    loss_after_nats: float | None = None
+    ticket: str | None = None
+
+    @property
+    def may_be_outdated(self) -> bool:
+        """Whether there are other sealers, and none of them responded."""
+        return self.num_other_sealers > 0 and self.num_reached_sealers == 0
+
+
+def compare(before: RecordSet, after: RecordSet) -> Outcome:
+    """Describe the step from one record set to another."""
+    old = before.roster
+    new = after.roster
+    removed = list(before.iter_gained(after))
+    closed = [key for key in old.invites if old.is_open(key) and not new.is_open(key)]
+    users = {key for invite in closed for key in before.find_invite_users(invite)}
+    left_out = {key for key in users | old.admitted if before.is_member(key) and not after.is_member(key)}
+    # The bases also show the repetition of a removal that has lost to a rival base.
+    removed_before = old.bases[before.manifest.body.base].removed_sealers
+    removed_after = new.bases[after.manifest.body.base].removed_sealers
+    return Outcome(
+        has_base=after.manifest.body.base != before.manifest.body.base,
+        num_decisions=len(new.decisions) - 1,
+        base_number=after.manifest.body.base.number,
+        newest_update_s=_find_newest_time_s(before),
+        num_updates=after.num_visible,
+        removed_updates=tuple(record.id.hex() for record in removed),
+        num_removed_tokens=sum(record.body.num_tokens for record in removed),
+        num_restored_updates=sum(1 for _ in after.iter_gained(before)),
+        closed_invites=tuple(old.invites[key].name for key in closed),
+        excluded_keys=_format_keys((new.banned | left_out) - old.banned),
+        kept_keys=_format_keys({key for invite in closed for key in new.closed[invite]}),
+        sealers=_format_keys(new.sealers),
+        added_sealers=_format_keys(new.sealers - old.sealers),
+        removed_sealers=_format_keys(set(removed_after).difference(removed_before)),
+    )
+
+
+def _find_newest_time_s(records: RecordSet) -> int | None:
+    history = records.manifest.history
+    last_sealed = history.iter_range(max(0, len(history) - 1), len(history))
+    in_order = [*last_sealed, *records.unsealed.values()]
+    return in_order[-1].body.time_s if in_order else None
+
+
+def _format_keys(keys: Iterable[bytes]) -> tuple[str, ...]:
+    return tuple(key.hex() for key in sorted(keys))

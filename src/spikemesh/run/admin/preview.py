@@ -1,0 +1,121 @@
+"""Work out what a command would do, from the node's folder and before anything is signed."""
+
+from __future__ import annotations
+
+import contextlib
+
+from msgspec.structs import replace
+
+from spikemesh.advice import Remedy
+from spikemesh.errors import BlobMissing, ModerationError, StoreCorrupt, TicketError
+from spikemesh.run.admin.execution import Command, Reply
+from spikemesh.run.admin.history import measure_removal, measure_restore
+from spikemesh.run.admin.outcome import Outcome, compare
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import read_merged_weights
+from spikemesh.run.model_functions import ModelFunctions
+from spikemesh.run.restore.file import read_point_records, verify_point
+from spikemesh.run.restore.points import FOLDER_NAME, RestorePoint, list_points
+from spikemesh.swarm.crdt import Rank, RecordSet
+from spikemesh.swarm.crdt.moderation import Action, BanInvite, BanKey, decide
+from spikemesh.swarm.node.admin import check_base, make_beyond_archive_error, make_draft
+from spikemesh.swarm.node.pins import WrongSum
+from spikemesh.swarm.node.statistics import PinReason
+from spikemesh.swarm.store import get_blob_path
+
+
+def undo_wrong_sum(folder: RunFolder, records: RecordSet, command: Command, wrong: WrongSum) -> Command:
+    """If `command` removes a sealer, make it also return to this node's newest model from before the wrong sum."""
+    action = command.action
+    if action is None or command.restore_point is not None:
+        return command
+    if not compare(records, decide(records, action).records).removed_sealers:
+        return command
+    if isinstance(action, BanKey | BanInvite) and action.retract:
+        raise ModerationError(
+            f"{wrong.signer.hex()[:10]} has signed a wrong sum, so this ban returns to a restore point, and cannot "
+            "also retract updates.",
+            Remedy("ban first without retracting, and then repeat this command", retract=None),
+        )
+    point = _find_point_before(folder, records, wrong.rank)
+    if point is None:
+        return replace(command, should_reset=True)
+    return replace(command, restore_point=point.path.name)
+
+
+def _find_point_before(folder: RunFolder, records: RecordSet, rank: Rank) -> RestorePoint | None:
+    """Return the newest intact restore point whose manifest ranks below `rank`."""
+    genesis = folder.read_genesis()
+    roster = records.roster
+    restores = [ref for ref in roster.iter_lineage(rank.base) if roster.bases[ref].kind == "restore"]
+    for point in reversed(list_points(folder.path)):
+        with contextlib.suppress(ModerationError, StoreCorrupt, TicketError):
+            saved = read_point_records(point.path, genesis).manifest.rank
+            # A point from before the last restore may have the forgery which that restore has undone.
+            is_suspect = bool(restores) and saved.base < restores[0] and point.pin_reason is not PinReason.WRONG_SUM
+            if saved < rank and not is_suspect:
+                verify_point(point.path, genesis)
+                return point
+    return None
+
+
+def make_preview(
+    folder: RunFolder, model: ModelFunctions, records: RecordSet, command: Command, synced: Reply
+) -> Outcome:
+    """Return what `command` would do to `records`. `synced` is the node's reply to the sync before that.
+
+    Raises:
+        ModerationError: If the node would refuse the command.
+    """
+    earlier = _read_earlier(folder, command)
+    draft = make_draft(records, command.action, earlier)
+    if draft.decision.body.base is not None:
+        check_base(records, synced.sum_check, earlier, force=command.force)
+    preview = compare(records, draft.records)
+    if earlier is not None:
+        path = None if command.restore_point is None else folder.path / FOLDER_NAME / command.restore_point
+        loss_before, loss_after = measure_restore(folder, model, path)
+        preview = replace(preview, loss_before_nats=loss_before, loss_after_nats=loss_after)
+    elif command.action is not None and preview.removed_updates:
+        preview = _preview_removal(folder, model, command.action)
+    return add_context(preview, command, synced)
+
+
+def add_context(outcome: Outcome, command: Command, reply: Reply) -> Outcome:
+    """Add where the command returns to, whom the node has reached, and what it knew about the sum."""
+    wrong = reply.sum_check.wrong
+    other_sealers = set(outcome.sealers) - {reply.peers[0].id.hex()}
+    return replace(
+        outcome,
+        num_reached=reply.outcome.num_reached,
+        num_other_sealers=len(other_sealers),
+        num_reached_sealers=sum(key.hex() in other_sealers for key in reply.reached_sealers),
+        restore_point=command.restore_point,
+        is_reset=command.should_reset,
+        wrong_sum_signer=None if wrong is None else wrong.signer.hex(),
+        num_unchecked_updates=reply.sum_check.num_unchecked,
+    )
+
+
+def _read_earlier(folder: RunFolder, command: Command) -> RecordSet | None:
+    genesis = folder.read_genesis()
+    if command.should_reset:
+        return RecordSet.initial(genesis, folder.read_run_id())
+    if command.restore_point is None:
+        return None
+    path = folder.path / FOLDER_NAME / command.restore_point
+    verify_point(path, genesis)
+    return read_point_records(path, genesis)
+
+
+def _preview_removal(folder: RunFolder, model: ModelFunctions, action: Action) -> Outcome:
+    merged = read_merged_weights(folder.path)  # A running node may have more updates by now, so decide again.
+    after = decide(merged.records, action).records
+    bodies = [record.body for record in merged.records.iter_gained(after)]
+    if not all(get_blob_path(folder.path / "blobs", body.delta_hash).exists() for body in bodies):
+        raise make_beyond_archive_error()
+    try:
+        loss_before, loss_after = measure_removal(folder, model, merged, bodies)
+    except BlobMissing as error:
+        raise make_beyond_archive_error() from error
+    return replace(compare(merged.records, after), loss_before_nats=loss_before, loss_after_nats=loss_after)
