@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -10,10 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 
 import spikemesh
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.keys import require_admin_key
+from spikemesh.run.keys import ADMIN_KEYS_VARIABLE, require_admin_key
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Record
@@ -54,13 +56,26 @@ def make_noise(folder: RunFolder, scale: float, seed: int) -> bytes:
     return encode_delta(QuantizedDelta.from_values(values, np.arange(size), size, TOP_K, genesis.fixed_point_exponent))
 
 
-def add_update(folder: RunFolder, signer: int, delta: bytes, invite: str = DEFAULT_INVITE, **fields: Any) -> Record:
-    """Store an update in the folder of a stopped node that has the admin key, as if a member had sent it."""
-    genesis, run_id = folder.read_genesis(), folder.read_run_id()
+def join_elsewhere(ticket: str | Path, folder: Path | None = None, **options: Any) -> spikemesh.Run:
+    """Start a node as if on a machine without the admin key."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(ADMIN_KEYS_VARIABLE, "/nonexistent")
+        return spikemesh.join(ticket, folder, **LOOPBACK, **options)
+
+
+@contextlib.contextmanager
+def open_stopped_ledger(folder: RunFolder) -> Iterator[Ledger]:
+    genesis = folder.read_genesis()
     with Store.open(folder.path) as store:
-        ledger = Ledger(store, genesis, run_id, np.zeros(genesis.num_coordinates, np.float32))
-        key, clock = require_admin_key(genesis).derive_invite(invite), ledger.records.next_clock
-        record, _ = make_update(signer, clock, delta=delta, invite=key, run_id=run_id, clock=clock, **fields)
+        yield Ledger(store, genesis, folder.read_run_id(), np.zeros(genesis.num_coordinates, np.float32))
+
+
+def add_update(folder: RunFolder, signer: int, delta: bytes, invite: str = DEFAULT_INVITE, **fields: Any) -> Record:
+    """Store an update in the folder of a stopped node, as if a member had sent it. This needs the admin key."""
+    with open_stopped_ledger(folder) as ledger:
+        key = require_admin_key(ledger.genesis).derive_invite(invite)
+        clock = ledger.records.next_clock
+        record, _ = make_update(signer, clock, delta=delta, invite=key, run_id=ledger.run_id, clock=clock, **fields)
         assert ledger.insert([record], {record.body.delta_hash: delta})
     return record
 
@@ -102,7 +117,7 @@ class PoisonedRun:
 def assert_no_secrets(admin: RunFolder, *outputs: str | Path) -> None:
     """Check that no text or file contains the admin key or an invite, in any encoding that the project uses."""
     key = require_admin_key(admin.read_genesis())
-    invites = [key.derive_invite(invite.name) for invite in read_records(admin.path).manifest.body.invites]
+    invites = [key.derive_invite(invite.name) for invite in read_records(admin.path).roster.invites.values()]
     forms = [form for secret in (key, *invites) for form in _encode_secret(secret)]
     for output in outputs:
         data = output.read_bytes() if isinstance(output, Path) else output.encode()

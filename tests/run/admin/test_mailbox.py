@@ -37,7 +37,8 @@ def wait_for_request(folder: RunFolder) -> Path:
 def test_files_of_killed_senders_are_deleted_and_not_executed(folder: RunFolder) -> None:
     folder.commands_path.mkdir()
     for name, age_s in (("a.request", 2), ("b.request", -20), ("c.running", 2), ("d.reply", 2)):
-        (path := folder.commands_path / name).write_bytes(msgspec.msgpack.encode(Command(AddInvite(name, bytes(32)))))
+        path = folder.commands_path / name
+        path.write_bytes(msgspec.msgpack.encode(Command(action=AddInvite(name, bytes(32)))))
         os.utime(path, (time.time() - age_s * STALE_S,) * 2)
     with spikemesh.join(folder.path) as node:
         node.invite("alice")

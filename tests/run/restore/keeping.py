@@ -1,4 +1,4 @@
-"""A ledger on disk with a `RestoreKeeper` and a clock that the test sets, and manifests from a stolen admin key."""
+"""A ledger on disk with a `RestoreKeeper` and a clock that the test sets, and manifests from a stolen key."""
 
 from __future__ import annotations
 
@@ -8,15 +8,13 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from msgspec.structs import replace
-
 from spikemesh.run.restore.keeper import RestoreKeeper
 from spikemesh.run.restore.points import DAY_S, RestorePoint, find_pin, list_points
-from spikemesh.swarm.codec import sign_manifest
 from spikemesh.swarm.crdt import BlobRef, Manifest, Record, RecordSet
-from spikemesh.swarm.crdt.moderation import Seal, decide
+from spikemesh.swarm.crdt.moderation import seal
 from spikemesh.swarm.node import Event, Identity, Ledger
 from spikemesh.swarm.node.clock import run_inline
+from spikemesh.swarm.node.sealer import sign_draft
 from tests.support.sim.fixtures import ADMIN_KEY, make_update
 
 BUDGET_BYTES = 10**9
@@ -74,16 +72,15 @@ class Keeping:
         self.keeper.rotate(self.ledger.replica)
 
 
-def sign_erased(ledger: Ledger, draft: Manifest, key: Identity = ADMIN_KEY, **fields: Any) -> Manifest:
+def sign_erased(ledger: Ledger, draft: Manifest, key: Identity = ADMIN_KEY) -> Manifest:
     """Sign `draft` with a sum of zero."""
     zeros = (BlobRef.describe(b""),) * len(draft.body.chunks)
-    body = replace(draft.body, chunks=zeros, **fields)
-    return Manifest(sign_manifest(body, ledger.genesis, key.private_key), draft.history)
+    return sign_draft(ledger, draft, zeros, key)
 
 
 def make_wrong_sum(ledger: Ledger, key: Identity = ADMIN_KEY) -> Manifest:
     """Return a manifest that seals the tail, and claims that the sum of all updates is zero."""
-    return sign_erased(ledger, decide(ledger.records, Seal()), key)
+    return sign_erased(ledger, seal(ledger.records, key.id), key)
 
 
 def make_disguised_erasure(ledger: Ledger, key: Identity = ADMIN_KEY) -> Manifest:
@@ -91,4 +88,4 @@ def make_disguised_erasure(ledger: Ledger, key: Identity = ADMIN_KEY) -> Manifes
     number = len(ledger.records)
     phantom, _ = make_update(0, 1, delta=b"never sent %d" % number, run_id=ledger.run_id)
     tail: dict[bytes, Record] = {**ledger.records.tail, phantom.id: phantom}
-    return sign_erased(ledger, decide(RecordSet(ledger.manifest, tail), Seal()), key)
+    return sign_erased(ledger, seal(RecordSet(ledger.roster, ledger.manifest, tail), key.id), key)

@@ -36,7 +36,7 @@ Forge = Callable[[Ledger, Identity], Manifest]
 
 @pytest.fixture(scope="module")
 def template(tmp_path_factory: pytest.TempPathFactory, text: Path) -> PoisonedRun:
-    """A run whose only restore point has the founder's two updates, because the invite's manifest caused it."""
+    """A run whose only restore point has the founder's two updates, because the invite has caused it."""
     return PoisonedRun.create(tmp_path_factory.mktemp("restore") / "run", text)
 
 
@@ -52,8 +52,8 @@ def send_manifests(path: Path, forges: list[Forge]) -> None:
             running = asyncio.ensure_future(node.run())
             await connect_to_run(session, None)
             for forge in forges:
-                await node.admission.adopt(partial(forge, node.ledger, key))
-                while node.find_members() and not node.has_delivered(node.ledger.manifest.rank):
+                await node.admission.switch(partial(node.ledger.adopt, forge(node.ledger, key)))
+                while node.find_members() and not node.has_delivered():
                     await node.sync_with([peer.address for peer in node.find_members()])
                     await asyncio.sleep(0.005)
             running.cancel()
@@ -78,7 +78,7 @@ def test_a_member_starts_a_new_run_after_a_stolen_key_has_erased_the_model(
     stolen = template.copy(tmp_path / "stolen").path
     trained = read_merged_weights(stolen)
     with join_member(stolen, tmp_path / "member") as member:
-        send_manifests(stolen, [make_wrong_sum, *[make_disguised_erasure, make_wrong_sum] * 50])
+        send_manifests(stolen, [make_wrong_sum, *[make_disguised_erasure] * 100])
         assert read_records(member.path) == read_records(stolen)
     assert not np.array_equal(read_merged_weights(member.path).theta, trained.theta)
 
@@ -109,6 +109,7 @@ def test_rollback_to_a_restore_point_needs_no_deltas(template: PoisonedRun, tmp_
         assert read_records(admin.path).num_visible == 5
         outcome = admin.rollback(point.path)
         assert (outcome.is_delivered, outcome.num_updates) == (True, 2)
+        assert outcome.pin == str(admin.restore_points()[-1].path)
         assert read_merged_weights(member.path).digest.hex() == point.read_summary().digest
 
     # The rollback has pinned the model that it replaced, so it can be undone, also on a running node.
@@ -142,6 +143,35 @@ def test_a_restore_point_can_be_used_like_a_model_file(template: PoisonedRun, tm
     loss = spikemesh.evaluate(point.path, sample).bits_per_byte
     assert loss == spikemesh.evaluate(out, sample).bits_per_byte
     assert loss != spikemesh.evaluate(template.path, sample).bits_per_byte
+
+
+def test_a_misused_restore_point_gets_advice_that_works(template: PoisonedRun, tmp_path: Path, run: Run) -> None:
+    path = template.copy(tmp_path / "admin").path
+    (point,) = spikemesh.open(path).restore_points()
+    out = tmp_path / "model.safetensors"
+    for words in (("inspect", point.path), ("merge", point.path, point.path, "-o", out)):
+        assert f"Export it first with `spikemesh export {point.path} " in run(*words)[2]
+    for name in ("backup.zip", point.path.name):
+        backup = shutil.copy(point.path, tmp_path / name)
+        for words in (("eval", backup, "--data", __file__), ("export", backup, "-o", out)):
+            assert "Copy it back into restore-points/" in run(*words)[2]
+        assert f"copy it into {point.path.parent}" in run("admin", "rollback", path, backup, "--dry-run")[2]
+    copied_back = shutil.copy(tmp_path / "backup.zip", point.path.parent)
+    assert "this removes 3 updates" in run("admin", "rollback", path, copied_back, "--dry-run")[1]
+
+
+def test_a_lone_admin_without_blobs_is_told_to_start_a_new_run(template: PoisonedRun, tmp_path: Path, run: Run) -> None:
+    admin = spikemesh.open(template.copy(tmp_path / "admin").path)
+    admin.sync()
+    (point,) = admin.restore_points()
+    initial_weights = RunFolder(admin.path).read_genesis().init_hash.hex()
+    for blob in admin.path.glob("blobs/*/*"):
+        if blob.name != initial_weights:
+            blob.unlink()
+    assert "spikemesh init NEW_FOLDER --from POINT" in run("admin", "rollback", admin.path, point.path, "--yes")[2]
+    advice = run("export", admin.path, "-o", tmp_path / "model.safetensors")[2]
+    assert f"spikemesh init NEW_FOLDER --from {point.path}" in advice
+    assert run("init", tmp_path / "new", "--from", point.path)[0] == 0
 
 
 def make_model() -> torch.nn.Module:

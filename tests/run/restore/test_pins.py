@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from msgspec.structs import replace
 
 from spikemesh.errors import StoreFull
 from spikemesh.run.restore.file import open_sum, read_point_records
 from spikemesh.run.restore.keeper import ModelReplaced
 from spikemesh.run.restore.points import DAY_S, release_pins
-from spikemesh.swarm.codec import sign_manifest
-from spikemesh.swarm.crdt import Manifest, ManifestBody, Record, RecordSet
-from spikemesh.swarm.crdt.moderation import AddInvite, Retract, Rollback, Seal, decide, decide_restore
+from spikemesh.swarm.codec import sign_decision
+from spikemesh.swarm.crdt import BlobRef, RecordSet
+from spikemesh.swarm.crdt.moderation import AddInvite, Draft, Retract, Rollback, decide, decide_restore
 from spikemesh.swarm.node import Ledger
+from spikemesh.swarm.node.sealer import sign_draft
 from spikemesh.swarm.node.statistics import PinReason
-from tests.run.pruning_node import contribute, seal, sign
+from tests.run.pruning_node import contribute, seal
 from tests.run.restore.keeping import Keeping, make_disguised_erasure, make_wrong_sum
-from tests.support.sealing import get_visible
+from tests.support.sealing import apply_action, get_visible
 from tests.support.sim.fixtures import ADMIN_KEY
 
 
@@ -40,26 +40,26 @@ def disguise_erasure(ledger: Ledger) -> None:
 
 
 def roll_back_everything(ledger: Ledger) -> None:
-    sign(ledger, Rollback(next(iter(ledger.records)).id))
+    apply_action(ledger, Rollback(next(iter(ledger.records)).id), ADMIN_KEY)
 
 
 def drop_the_tail(ledger: Ledger) -> None:
     """Change the rollback id without sealing, which drops the unsealed updates together with their deltas."""
-    draft = decide(RecordSet(ledger.manifest), Seal())
-    body = replace(draft.body, rollback_id=draft.body.rollback_id + 1)
-    assert ledger.adopt(sign_body(ledger, body, draft.history))
+    sealed = RecordSet(ledger.roster, ledger.manifest)
+    adopt_base(ledger, decide_restore(sealed, sealed), ledger.manifest.body.chunks)
 
 
-def sign_body(ledger: Ledger, body: ManifestBody, history: tuple[Record, ...]) -> Manifest:
-    return Manifest(sign_manifest(body, ledger.genesis, ADMIN_KEY.private_key), history)
+def adopt_base(ledger: Ledger, draft: Draft, chunks: tuple[BlobRef, ...]) -> None:
+    decision = sign_decision(draft.decision.body, ledger.genesis, ADMIN_KEY.private_key)
+    assert ledger.adopt(sign_draft(ledger, draft.records.manifest, chunks, ADMIN_KEY), [decision])
 
 
 def retract_without_the_delta(ledger: Ledger) -> None:
     first = next(iter(ledger.records))
     draft = decide(ledger.records, Retract((first.id,)))
-    manifest = sign_body(ledger, replace(draft.body, chunks=ledger.seal(draft)), draft.history)
+    chunks = ledger.seal(draft.records.manifest)
     ledger.store.blobs.delete(first.body.delta_hash)
-    assert ledger.adopt(manifest)
+    adopt_base(ledger, draft, chunks)
 
 
 ATTACKS = [
@@ -94,15 +94,16 @@ def test_a_model_that_was_never_sealed_is_pinned(node: Keeping, attack: Callable
 def test_routine_decisions_pin_nothing(node: Keeping) -> None:
     train(node.ledger, num_sealed=5)
     ids = [record.id for record in node.ledger.records]
-    for decision in (Seal(), AddInvite("alice", bytes(32)), Retract((ids[0],)), Rollback(ids[-1])):
-        sign(node.ledger, decision)
+    seal(node.ledger)
+    for action in (AddInvite("alice", bytes(32)), Retract((ids[0],)), Rollback(ids[-1])):
+        apply_action(node.ledger, action, ADMIN_KEY)
     assert node.pin is None
 
 
 def test_many_small_retractions_are_pinned_while_half_of_the_updates_remain(node: Keeping) -> None:
     train(node.ledger, num_sealed=8, num_unsealed=0)
     for record in node.ledger.records:
-        sign(node.ledger, Retract((record.id,)))
+        apply_action(node.ledger, Retract((record.id,)), ADMIN_KEY)
     assert node.pin is not None and node.pin.read_summary().num_updates == 4
     assert node.points[0].read_summary().num_updates == 8
 
@@ -134,9 +135,11 @@ def test_no_number_of_manifests_or_days_takes_the_pin_away(node: Keeping) -> Non
     points = node.points
     pin = node.pin
     for number in range(100):
-        if number % 10 == 0:
+        if number % 10 == 0:  # A manifest must be longer than the one that it replaces.
             contribute(node.ledger)
-        (sign_wrong_sum, disguise_erasure)[number % 2](node.ledger)
+            sign_wrong_sum(node.ledger)
+        else:
+            disguise_erasure(node.ledger)
     assert node.points == points
     for _ in range(20):
         node.clock.advance(DAY_S)
@@ -175,9 +178,9 @@ def test_returning_to_the_pin_restores_its_updates_and_sum(node: Keeping, attack
     attack(ledger)
     assert node.pin is not None
     draft = decide_restore(ledger.records, read_point_records(node.pin.path, ledger.genesis))
-    assert draft.body.rollback_id != ledger.manifest.body.rollback_id
+    assert draft.records.manifest.body.rollback_id != ledger.manifest.body.rollback_id
     with open_sum(node.pin.path, ledger.genesis) as total:
-        body = replace(draft.body, chunks=ledger.sums.store_chunks(total))
-    assert ledger.adopt(sign_body(ledger, body, draft.history))
+        adopt_base(ledger, draft, ledger.sums.store_chunks(total))
+    assert ledger.sum_check.wrong is None
     assert get_visible(ledger.records) == get_visible(before.records)
     assert ledger.replica.accumulator == before.accumulator

@@ -23,7 +23,7 @@ from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.node import Identity, Listener
 from tests.hang import HANG_S, POLL_S, wait_until
-from tests.run.moderated import LOOPBACK, add_update, assert_no_secrets, create_tiny_run, set_options
+from tests.run.moderated import LOOPBACK, add_update, assert_no_secrets, create_tiny_run, join_elsewhere, set_options
 from tests.support.sim.fixtures import make_delta
 from tests.ui.cli.conftest import Run
 from tests.volunteers.join import create_fake_run
@@ -34,13 +34,6 @@ def keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Give each test its own folder of admin keys."""
     monkeypatch.setenv(ADMIN_KEYS_VARIABLE, str(tmp_path / "keys"))
     return tmp_path / "keys"
-
-
-def join_elsewhere(ticket: str | Path, folder: Path | None = None, **options: object) -> spikemesh.Run:
-    """Start a node as if on a machine without the admin key."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(ADMIN_KEYS_VARIABLE, "/nonexistent")
-        return spikemesh.join(ticket, folder, **LOOPBACK, **options)  # type: ignore[arg-type]
 
 
 def get_digest(run: spikemesh.Run) -> bytes:
@@ -122,7 +115,7 @@ def test_invited_volunteer_joins_and_trains_while_the_admin_is_offline(tmp_path:
         member = join_elsewhere(node.ticket, tmp_path / "member", train=False)
         wait_until(lambda: get_role(member) == "member", member.statistics)
     with member:
-        ticket = admin.invite("alice")  # This starts the admin's node only for a moment.
+        ticket = admin.invite("alice")  # This starts the founder's node only for a moment.
         with join_elsewhere(ticket, tmp_path / "alice", data=text) as alice:
             alice.wait(HANG_S)
             wait_until(lambda: get_digest(member) == get_digest(alice), member.statistics)
@@ -157,7 +150,7 @@ def test_ban_reaches_a_running_member(tmp_path: Path, run: Run) -> None:
 
 
 def test_bucket_only_run_is_driven_by_sync(tmp_path: Path, text: Path, run: Run) -> None:
-    """The admin's node never runs for longer than a command, and never while another node can reach it."""
+    """The only sealer never runs for longer than a command, and never while another node can reach it."""
     bucket = tmp_path / "bucket"
     admin = create_tiny_run(tmp_path / "admin", text, buckets=[bucket], public=True, rounds=1)
     options = {"buckets": [bucket], "data": text}
@@ -168,8 +161,8 @@ def test_bucket_only_run_is_driven_by_sync(tmp_path: Path, text: Path, run: Run)
         assert (outcome["num_updates"], outcome["is_signed"], outcome["is_delivered"]) == (1, True, True)
         guest.wait(HANG_S)
     (entry,) = admin.log()
-    assert (entry.is_guest, entry.loss_source, entry.worker) == (True, "admin", guest.statistics().id)
-    assert [member.role for member in admin.members().members] == ["guest", "admin"]
+    assert (entry.is_guest, entry.loss_source, entry.worker) == (True, "sealer", guest.statistics().id)
+    assert [member.role for member in admin.members().members] == ["guest", "sealer"]
 
     ticket = admin.invite("alice")
     assert admin.rollback(entry.id).is_delivered

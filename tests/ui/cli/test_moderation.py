@@ -81,13 +81,14 @@ def test_members_lists_who_contributes_what(poisoned: PoisonedRun, run: Run) -> 
     result = run_json(run, "admin", "members", poisoned.path)
     assert result == to_json(spikemesh.open(poisoned.path).members())
     assert [(m["name"], m["role"], m["invite"], m["num_updates"], m["num_tokens"]) for m in result["members"]] == [
-        ("founder", "admin", "default", 2, 2 * 4 * 4 * 32),
+        ("founder", "sealer", "default", 2, 2 * 4 * 4 * 32),
         ("laptop", "member", "alice", 1, 100),
         ("", "member", "alice", 1, 20),
         ("[/red]bob", "member", "default", 1, 3),
     ]
     code, out, _ = run("admin", "members", poisoned.path)
     assert code == 0 and "open invites: default, alice" in out and all(key[:10] in out for key in KEYS.values())
+    assert f"sealers: {result['members'][0]['key'][:10]}\n" in out
 
 
 def test_log_lists_updates_and_marks_unverified_losses(poisoned: PoisonedRun, run: Run) -> None:
@@ -119,7 +120,7 @@ def test_new_run_has_an_empty_log_and_one_member(tmp_path: Path, run: Run) -> No
         run("admin", "log", path)[:2] == (0, "this node has no updates yet\n")
         and run_json(run, "admin", "log", path) == []
     )
-    assert [member["role"] for member in run_json(run, "admin", "members", path)["members"]] == ["admin"]
+    assert [member["role"] for member in run_json(run, "admin", "members", path)["members"]] == ["sealer"]
 
 
 # Invites and tickets
@@ -131,17 +132,18 @@ def test_invite_prints_a_ticket_with_a_new_open_invite(poisoned: PoisonedRun, ru
     outcome = run_json(run, "admin", "invite", poisoned.path, "dave")
     assert outcome["is_signed"] and not outcome["is_delivered"] and outcome["num_updates"] == 5
     tickets = {"carol": out, "dave": outcome["ticket"], "erin": spikemesh.open(poisoned.path).invite("erin")}
-    manifest = read_records(poisoned.path).manifest
+    roster = read_records(poisoned.path).roster
     for name, ticket in tickets.items():
         decoded = decode_ticket(ticket)
-        invite = manifest.invites[Identity(decoded.invite or b"").id]
-        assert (invite.name, invite.is_open, decoded.peers[0].id) == (name, True, manifest.body.admin_node)
+        invite = roster.invites[Identity(decoded.invite or b"").id]
+        assert invite.name == name and roster.is_open(invite.key)
+        assert roster.sealers == {decoded.peers[0].id}
 
 
 def test_ticket_carries_the_chosen_invite(stopped: PoisonedRun, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     def get_invite_name(*options: str) -> str | None:
         secret = decode_ticket(run("ticket", stopped.path, *options)[1]).invite
-        return secret and read_records(stopped.path).manifest.invites[Identity(secret).id].name
+        return secret and read_records(stopped.path).roster.invites[Identity(secret).id].name
 
     with spikemesh.join(stopped.path, train=False) as node:
         options = [(), ("--invite", "alice"), ("--no-invite",)]
@@ -177,16 +179,16 @@ def test_banning_an_invite_can_retract_its_work(poisoned: PoisonedRun) -> None:
     preview = handle.ban(invite="alice", retract=True, dry_run=True)
     assert not preview.is_signed and poisoned.read_state() == before
     outcome = handle.ban(invite="alice", retract=True)
-    assert outcome == msgspec.structs.replace(preview, is_signed=True, revision=preview.revision + 1)
+    assert outcome == msgspec.structs.replace(preview, is_signed=True)
     assert (outcome.removed_updates, outcome.num_removed_tokens) == (poisoned.ids[2:4], 120)
-    assert set(outcome.excluded_keys) == {KEYS[LAPTOP], KEYS[DESKTOP]} and not outcome.admitted_keys
+    assert set(outcome.excluded_keys) == {KEYS[LAPTOP], KEYS[DESKTOP]} and not outcome.kept_keys
     assert get_states(poisoned.path) == ["merged", "merged", "retracted", "retracted", "merged"]
 
 
-def test_banning_the_default_invite_keeps_the_admins_node_and_its_work(stopped: PoisonedRun) -> None:
+def test_banning_the_default_invite_keeps_the_founder_and_its_work(stopped: PoisonedRun) -> None:
     outcome = spikemesh.open(stopped.path).ban(invite="default", retract=True)
     assert (outcome.excluded_keys, outcome.removed_updates) == ((KEYS[BOB],), stopped.ids[4:])
-    assert spikemesh.open(stopped.path).members().members[0].role == "admin"
+    assert spikemesh.open(stopped.path).members().members[0].role == "sealer"
 
 
 # Retractions and rollbacks
@@ -208,6 +210,7 @@ def test_rollback_previews_the_loss_and_restores_the_earlier_state(poisoned: Poi
     code, out, _ = run("admin", "rollback", poisoned.path, poisoned.poison[:4], "--yes")
     assert code == 0 and "removes 2 updates (23 tokens of training) and keeps 3" in out
     assert out.index("held-out loss:") < out.index("removed 2 updates")
+    assert "NO OTHER NODE HAS IT YET" in out
     assert poisoned.read_state()[1] == poisoned.digest_before_poison
     assert get_states(poisoned.path) == ["merged"] * 3 + ["rolled back"] * 2
     assert handle.log(3, measure=True)[0].loss_nats == pytest.approx(preview["loss_after_nats"], abs=0.01)
@@ -231,7 +234,7 @@ def test_removing_updates_needs_confirmation(
     for answer in ("n\n", "\n", ""):
         monkeypatch.setattr(sys, "stdin", Terminal(answer))
         assert "Traceback" not in run(*command)[2]
-    assert read_records(tmp_path).manifest.body.revision == 0
+    assert not read_records(tmp_path).roster.signed
     monkeypatch.setattr(sys, "stdin", Terminal("y\n"))
     assert run_json(run, *command)["is_signed"] and read_records(tmp_path).num_visible == 0
 
@@ -262,13 +265,20 @@ def test_running_volunteer_trains_again_after_a_rollback(stopped: PoisonedRun) -
 def test_impossible_commands_change_nothing(poisoned: PoisonedRun, run: Run) -> None:
     handle = spikemesh.open(poisoned.path)
     handle.ban(KEYS[BOB], retract=True)
-    before, admin_node = poisoned.read_state(), handle.members().members[0].key
+    before = poisoned.read_state()
+    (founder,) = handle.members().sealers
     cases = {
         ("invite", "alice"): "has been used already",
         ("invite", "default"): "has been used already",  # The ban has closed it.
         ("ban", "0123456789"): "no keys start with",
         ("ban", "alice"): "Pass it as an invite (--invite)",
-        ("ban", admin_node): "cannot be banned",
+        ("ban", founder): "without a sealer",
+        ("sealer", founder, "--remove", "--dry-run"): "without a sealer",
+        ("sealer", founder): "already a sealer",
+        ("sealer", KEYS[BOB], "--dry-run"): "which is permanent",
+        ("sealer", KEYS[LAPTOP], "--remove", "--yes"): "is not a sealer",
+        ("sealer", "0123456789"): "all 64 digits",
+        ("rollback", "0123456789:1", "--yes"): "no reachable members match",
         ("ban", KEYS[BOB]): "already banned",
         ("ban", "--invite", "nobody"): "no invite named 'nobody'",
         ("retract", poisoned.poison, "0123456789", "--yes"): "no updates start with",
@@ -309,7 +319,7 @@ def test_only_the_admin_can_moderate(poisoned: PoisonedRun, run: Run, monkeypatc
         ("ban", KEYS[BOB]),
         ("retract", poisoned.poison, "--yes"),
         ("rollback", poisoned.poison, "--yes"),
-        ("sync", "--take-over"),
+        ("sealer", KEYS[BOB]),
     ):
         code, out, err = run("admin", name, poisoned.path, *words)
         assert (code, out) == (MODERATION_ERROR, "") and f"no admin key at {key_path}" in err
@@ -320,17 +330,17 @@ def test_only_the_admin_can_moderate(poisoned: PoisonedRun, run: Run, monkeypatc
 def test_node_that_started_without_the_admin_key_explains_it(
     stopped: PoisonedRun, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    key_path, events = spikemesh.open(stopped.path).admin_key_path, list[object]()
+    key_path = spikemesh.open(stopped.path).admin_key_path
     monkeypatch.setenv(ADMIN_KEYS_VARIABLE, str(stopped.path.parent))
-    with spikemesh.join(stopped.path, train=False, on_event=events.append) as node:
-        assert not node.sync().is_signed
-        assert any(f"no admin key at {node.admin_key_path}" in str(event) for event in events)
-        assert "no admin key" in run("doctor", stopped.path, "--bind", "127.0.0.1:0")[1]
+    with spikemesh.join(stopped.path, train=False) as node:
+        assert node.sync().is_signed, "sealing needs no admin key"
         node.admin_key_path.write_bytes(bytes(32))
         assert "not this run's admin key" in run("admin", "invite", stopped.path, "carol")[2]
         shutil.copy(key_path, node.admin_key_path)
         with pytest.raises(ModerationError, match="Restart it"):
             node.invite("carol")
+        with pytest.raises(ModerationError, match="Restart it"):
+            node.ban(KEYS[BOB], dry_run=True)
 
 
 def test_rollback_reaches_exactly_as_far_as_status_shows(tmp_path: Path, run: Run) -> None:
@@ -356,11 +366,11 @@ def test_rollback_reaches_exactly_as_far_as_status_shows(tmp_path: Path, run: Ru
 def test_sync_seals_once(poisoned: PoisonedRun, run: Run) -> None:
     _, digest = poisoned.read_state()
     code, out, _ = run("admin", "sync", poisoned.path)
-    assert code == 0 and "reached nobody; the model has 5 updates" in out and "signed revision 2" in out
+    assert code == 0 and "reached nobody; the model has 5 updates" in out and "signed;" in out
     assert not read_records(poisoned.path).tail and poisoned.read_state()[1] == digest
     outcome = run_json(run, "admin", "sync", poisoned.path)
     assert outcome == to_json(spikemesh.open(poisoned.path).sync())
-    assert (outcome["is_signed"], outcome["revision"]) == (False, 2)
+    assert not outcome["is_signed"]
 
 
 def test_sync_fails_if_its_bucket_is_unreachable_and_warns_if_it_is_empty(
@@ -394,12 +404,13 @@ def test_python_commands_expect_ids_and_not_log_entries(stopped: PoisonedRun) ->
             command(handle.log()[-1])  # type: ignore[arg-type]
 
 
-def test_take_over_makes_a_new_key_the_admins_node(stopped: PoisonedRun, run: Run) -> None:
+def test_a_new_key_seals_once_the_admin_has_named_it(stopped: PoisonedRun, run: Run) -> None:
     assert run("config", stopped.path, "--new-identity")[0] == 0
-    assert not run_json(run, "admin", "sync", stopped.path)["is_signed"], "only the admin's node seals"
-    assert run_json(run, "admin", "sync", stopped.path, "--take-over")["is_signed"]
-    status = run_json(run, "status", stopped.path)
-    assert (status["role"], status["admin_node"]) == ("admin", Identity.load_or_create(stopped.path).id.hex())
+    key = Identity.load_or_create(stopped.path).id.hex()
+    assert not run_json(run, "admin", "sync", stopped.path)["is_signed"]
+    assert run_json(run, "admin", "sealer", stopped.path, key)["added_sealers"] == [key]
+    assert run_json(run, "admin", "sync", stopped.path)["is_signed"]
+    assert read_records(stopped.path).manifest.body.signer.hex() == key
 
 
 def test_command_on_a_stopped_node_keeps_its_options_and_training_status(stopped: PoisonedRun, run: Run) -> None:

@@ -137,17 +137,23 @@ async def _catch_up(node: Node, command: Command) -> None:
     # Proceed after a timeout, so that a member cannot delay its own ban by stalling the sync.
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(SYNC_TIMEOUT_S if command.should_seal else URGENT_SYNC_TIMEOUT_S):
-            await _greet_new_sealers(node)
+            await _greet_reported_sealers(node)
             await _sync(node)
             if command.should_seal:
                 await _validate_submissions(node)
 
 
-async def _greet_new_sealers(node: Node) -> None:
-    """Greet the sealers that this node has only heard of, for example because they were named after its backup."""
-    sealers = node.ledger.roster.sealers
-    new = [peer for peer in node.peers.list_untried() if peer.address.id in sealers and peer.own_address is None]
-    await asyncio.gather(*(node.gossip.greet(peer.address, PATIENT_GRACE_S) for peer in new))
+async def _greet_reported_sealers(node: Node) -> None:
+    """Try the addresses that other members have reported for sealers that are new to this node, or have moved."""
+    addresses = []
+    for key in node.ledger.roster.sealers:
+        peer = node.peers.get(key)
+        if peer is None or peer.is_reachable or peer.is_rumored:
+            continue
+        address = peer.reported_address or peer.address
+        if address != peer.own_address:
+            addresses.append(address)
+    await asyncio.gather(*(node.gossip.greet(address, PATIENT_GRACE_S) for address in addresses))
 
 
 def _is_reachable(node: Node, key: bytes) -> bool:

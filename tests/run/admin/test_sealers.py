@@ -1,0 +1,233 @@
+"""Naming and removing sealers, commands from outdated state, and undoing a wrong sum."""
+
+# ruff: noqa: F811  Fixtures are imported by name.
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+import spikemesh
+from spikemesh.errors import ModerationError
+from spikemesh.run.admin.execution import DELIVERY_BYTES_PER_S, DELIVERY_TIMEOUT_S, compute_delivery_timeout_s
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.keys import require_admin_key
+from spikemesh.run.merged_weights import read_records
+from spikemesh.run.restore.points import DAY_S, HOUR_S
+from spikemesh.swarm.codec import sign_decision
+from spikemesh.swarm.crdt import BlobRef, Manifest, RecordSet, SignedManifest
+from spikemesh.swarm.crdt.moderation import RemoveSealer, Retract, decide
+from spikemesh.swarm.node.admin import Change
+from spikemesh.swarm.transport import PeerAddress
+from tests.run.admin.group import get_digest, get_key, start_group, wait_for_same_records
+from tests.run.moderated import BOB, DESKTOP, LAPTOP, LOOPBACK, add_update, open_stopped_ledger, set_options
+from tests.run.restore.keeping import Keeping, make_wrong_sum
+from tests.support.sim import run_in_virtual_time
+from tests.support.sim.fixtures import make_delta, make_identity, make_proof, peer_id
+from tests.swarm.node.cluster import Cluster
+from tests.ui.cli.conftest import Run, run  # noqa: F401
+from tests.volunteers.join import create_fake_run
+
+MODERATION_ERROR = 12
+BOB_KEY = peer_id(BOB).hex()
+
+
+@pytest.fixture
+def admin(tmp_path: Path) -> spikemesh.Run:
+    """Return a run with one update from three days ago, whose other sealer, `BOB`, is offline."""
+    folder = create_fake_run(tmp_path / "admin")
+    set_options(folder.path, LOOPBACK)
+    add_update(folder, LAPTOP, make_delta(0), time_s=int(time.time()) - 3 * DAY_S)
+    handle = spikemesh.open(folder.path)
+    handle.add_sealer(BOB_KEY)
+    return handle
+
+
+def forge(admin: spikemesh.Run, seed: int, *, budget_bytes: int = 10**9) -> bytes:
+    """Have the admin's node adopt an update, and then a wrong sum from `BOB`. Return the digest of the true sum."""
+    folder = RunFolder(admin.path)
+    rollback_id = read_records(admin.path).manifest.body.rollback_id
+    add_update(folder, DESKTOP, make_delta(seed), rollback_id=rollback_id)
+    with open_stopped_ledger(folder) as ledger:
+        digest = ledger.replica.accumulator.digest
+        node = Keeping(admin.path, ledger, budget_bytes)
+        node.clock.now_s = time.time()
+        assert ledger.adopt(make_wrong_sum(ledger, make_identity(BOB)))
+    return digest
+
+
+def save_point_later(admin: spikemesh.Run, delay_s: float) -> Path:
+    with open_stopped_ledger(RunFolder(admin.path)) as ledger:
+        node = Keeping(admin.path, ledger)
+        node.clock.now_s = time.time() + delay_s
+        node.rotate()
+        assert node.points[-1].read_summary().digest == node.digest
+        return node.points[-1].path
+
+
+# Naming
+
+
+def test_a_prefix_names_a_member_peer_but_no_other_peer(admin: spikemesh.Run) -> None:
+    folder = RunFolder(admin.path)
+    invite = require_admin_key(folder.read_genesis()).derive_invite("default")
+    member = peer_id(11)
+    follower = peer_id(12)
+    with spikemesh.join(admin.path, train=False):  # A node that starts now would wait for these peers.
+        proofs = {member: make_proof(11, invite, folder.read_run_id())}
+        folder.write_peers((PeerAddress(id=member), PeerAddress(id=follower)), proofs)
+        with pytest.raises(ModerationError, match="no keys start with"):
+            admin.add_sealer(follower.hex()[:10])
+        assert admin.add_sealer(member.hex()[:4], dry_run=True).added_sealers == (member.hex(),)
+    assert member.hex() not in admin.members().sealers
+
+
+# Outdated state
+
+
+def test_a_ban_asks_for_confirmation_if_no_other_sealer_responds(
+    admin: spikemesh.Run, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_update(RunFolder(admin.path), DESKTOP, make_delta(1), time_s=int(time.time()) - 2 * DAY_S)
+    monkeypatch.setattr(sys, "stdin", io.StringIO())
+    code, out, err = run("admin", "ban", admin.path, peer_id(DESKTOP).hex())
+    assert code == MODERATION_ERROR and "--yes" in err
+    assert "newest update is from 2 d 00 h ago" in out and "no other sealer responded" in out
+    assert f"stay members: {peer_id(LAPTOP).hex()[:10]}\n" in out
+    assert not read_records(admin.path).roster.banned
+
+    assert f"this removes the sealer {BOB_KEY[:10]}" in run("admin", "ban", admin.path, BOB_KEY, "--yes")[1]
+    code, out, _ = run("admin", "ban", admin.path, peer_id(DESKTOP).hex())
+    assert code == 0 and "no other sealer" not in out
+
+
+def test_a_base_needs_force_while_a_higher_one_has_not_arrived(admin: spikemesh.Run, run: Run) -> None:
+    with open_stopped_ledger(RunFolder(admin.path)) as ledger:
+        (update,) = ledger.records
+        body = decide(ledger.records, Retract((update.id,))).decision.body
+        ledger.add_decisions([sign_decision(body, ledger.genesis, require_admin_key(ledger.genesis).private_key)])
+    for words in (("retract", update.id.hex()), ("rollback", update.id.hex()), ("ban", BOB_KEY)):
+        code, _, err = run("admin", words[0], admin.path, words[1], "--dry-run")
+        assert code == MODERATION_ERROR and "(--force)" in err
+        assert run("admin", words[0], admin.path, words[1], "--dry-run", "--force")[0] == 0
+    assert run("admin", "sealer", admin.path, BOB_KEY, "--remove", "--force", "--yes")[0] == 0
+    assert admin.members().sealers == (get_key(admin),)
+
+
+@pytest.mark.parametrize(
+    ("slow", "relay_url", "is_patient", "num_reached"),
+    [(0, None, True, 2), (0, None, False, 1), (2, None, True, 1), (2, "https://relay.example/", True, 2)],
+    ids=["sealer", "not a command", "member", "relayed member"],
+)
+def test_a_command_waits_for_a_slow_sealer_or_relay(
+    slow: int, relay_url: str | None, is_patient: bool, num_reached: int
+) -> None:
+    async def scenario() -> int:
+        async with Cluster(None) as cluster:
+            fast_node = await cluster.start(1)
+            slow_node = await cluster.start(slow)
+            handler = slow_node.handler
+
+            async def answer_slowly(peer: bytes, request: bytes) -> bytes:
+                await asyncio.sleep(3)
+                return await handler(peer, request)
+
+            slow_node.handler = answer_slowly
+            slow_address = PeerAddress(
+                id=slow_node.id, addresses=slow_node.transport.address.addresses, relay_url=relay_url
+            )
+            proofs = {peer_id(number): make_proof(number) for number in (1, slow)}
+            node = await cluster.start(3)
+            return await node.bootstrap((fast_node.transport.address, slow_address), proofs, is_patient=is_patient)
+
+    assert run_in_virtual_time(scenario()) == num_reached
+
+
+def test_only_a_base_waits_as_long_as_its_sum_takes_to_download(admin: spikemesh.Run) -> None:
+    before = read_records(admin.path)
+    after = decide(before, RemoveSealer(peer_id(BOB))).records
+    body = replace(after.manifest.body, chunks=(BlobRef(bytes(32), DELIVERY_BYTES_PER_S),) * 3600)
+    large = RecordSet(after.roster, Manifest(SignedManifest(b"", body, b"")))
+    assert compute_delivery_timeout_s(Change(before, large)) > 3600
+    assert compute_delivery_timeout_s(Change(large, large)) == DELIVERY_TIMEOUT_S
+
+
+# Wrong sums
+
+
+@pytest.mark.parametrize("words", [("sealer", "--remove"), ("ban",)], ids=["remove", "ban"])
+def test_removing_a_forger_returns_to_the_newest_point_before_its_sum(
+    admin: spikemesh.Run, run: Run, words: tuple[str, ...]
+) -> None:
+    digest = forge(admin, 1)
+    pin = admin.restore_points()[-1].path
+    forged = save_point_later(admin, 2 * HOUR_S)
+    update = admin.log()[0].id
+    for refused in (("retract", update), ("rollback", forged), ("ban", BOB_KEY, "--retract")):
+        code, _, err = run("admin", refused[0], admin.path, *refused[1:], "--dry-run")
+        assert code == MODERATION_ERROR and "wrong sum" in err
+
+    code, out, _ = run("admin", words[0], admin.path, BOB_KEY, *words[1:], "--yes")
+    assert code == 0 and f"wrong sum, signed by {BOB_KEY[:10]}" in out
+    assert f"this returns to the restore point {pin.name}" in out
+    assert get_digest(admin) == digest
+    records = read_records(admin.path)
+    assert records.manifest.body.base.number == 1 and peer_id(BOB) not in records.roster.sealers
+    assert admin.retract([update]).is_signed
+
+
+def test_a_damaged_pin_is_passed_over(admin: spikemesh.Run) -> None:
+    forge(admin, 1)
+    older, *newer = admin.restore_points()
+    for point in newer:
+        point.path.write_bytes(point.path.read_bytes().replace(b"chunks/0", b"chunks/1"))
+    assert admin.remove_sealer(BOB_KEY).restore_point == older.path.name
+    assert get_digest(admin).hex() == older.read_summary().digest
+
+
+def test_a_second_forgery_does_not_bring_back_the_first(admin: spikemesh.Run) -> None:
+    digest = forge(admin, 1)
+    pin = admin.restore_points()[-1].path
+    save_point_later(admin, 2 * HOUR_S)
+    admin.rollback(pin)
+    forge(admin, 2)  # The first pin still occupies the slot.
+    admin.remove_sealer(BOB_KEY)
+    assert get_digest(admin) == digest
+
+
+def test_without_a_point_the_removal_returns_to_the_initial_weights(admin: spikemesh.Run, run: Run) -> None:
+    forge(admin, 1, budget_bytes=0)
+    for point in admin.restore_points():
+        point.path.unlink()
+    code, out, _ = run("admin", "sealer", admin.path, BOB_KEY, "--remove", "--yes")
+    assert code == 0 and out.index("INITIAL WEIGHTS") < out.index("returned to the initial weights")
+    assert not admin.log()
+
+
+def test_an_admin_who_was_offline_returns_to_a_members_point(tmp_path: Path, run: Run) -> None:
+    path = create_fake_run(tmp_path / "admin").path
+    with start_group(path) as group:
+        bob = get_key(group.bob)
+        for member in (group.alice, group.bob):
+            assert group.admin.add_sealer(get_key(member)[:6]).is_delivered
+        wait_for_same_records(group.admin, group.alice, group.bob)
+        digest = group.let_bob_forge()
+
+        out = run("admin", "sealer", path, bob, "--remove", "--dry-run")[1]
+        assert "could not check the sum of the first 2 updates" in out and "no other sealer" not in out
+        points = json.loads(run("admin", "points", path, "--json")[1])
+        (pin,) = (point for point in points if point["pin_reason"] == "wrong-sum")
+        assert (pin["name"], pin["num_updates"], pin["wrong_sum_signer"]) == ("alice", 2, bob)
+        assert "no point with that number" in run("admin", "rollback", path, f"{pin['id']}99", "--yes")[2]
+
+        outcome = group.admin.rollback(pin["id"])
+        assert outcome.is_delivered and outcome.num_reached_sealers == 2
+        wait_for_same_records(group.admin, group.alice, group.bob)
+        assert {get_digest(node) for node in (group.admin, group.alice, group.bob)} == {digest}
