@@ -1,11 +1,12 @@
 """Attack a training run of real processes, and check that moderation, validation and the self-check protect it.
 
-The benchmark has four parts, and saves each as its own result file:
+The benchmark has these parts, and saves each as its own result file:
 
     poison          A member poisons the run. The admin finds the update, bans the member and rolls back.
     guests          A public run with and without a guest that sends gradient-ascent updates.
     learning_rate   A member whose optimizer runs at 500 times the run's learning rate.
     histories       Random histories of moderation and faults in the simulator, checked against an independent sum.
+    long_run        The memory and the speed of real nodes after a million updates. It needs 10 GB of disk space.
 
 In the first three, the admin's node does not train, and three honest volunteers train a fixed number of rounds on
 Python's standard library. The *clean run* has only these three, as members. Each run takes about two CPU minutes,
@@ -27,6 +28,7 @@ from typing import Any
 
 from benchmarks.byzantine.support.instrumented_node import ASCENT_SCALES, CLAIMED_LOSS_CHANGE, LR_FACTOR
 from benchmarks.byzantine.support.local_run import NUM_HONEST, LocalRun, Node
+from benchmarks.byzantine.support.long_run import measure_long_run
 from benchmarks.common.report import Report
 from spikemesh.diloco.outer.optimizer import MAX_LOSS_RATIO
 from tests.support.sim.history import InvariantViolation
@@ -41,11 +43,13 @@ class Runs:
     """Creates the runs of all parts, which share one clean run."""
 
     def __init__(self, root: Path, preset: str, num_rounds: int) -> None:
-        self._root, self._preset, self._num_rounds = root, preset, num_rounds
+        self.root = root
+        self._preset = preset
+        self._num_rounds = num_rounds
         self.description = f"`{preset}`, {NUM_HONEST} honest volunteers, {num_rounds} rounds each"
 
     def create(self, name: str, *, is_public: bool = False) -> LocalRun:
-        return LocalRun(self._root / name, self._preset, self._num_rounds, is_public=is_public)
+        return LocalRun(self.root / name, self._preset, self._num_rounds, is_public=is_public)
 
     def complete(self, name: str, *, is_public: bool = False, **others: str) -> LocalRun:
         """Return a finished run in which the admin did not intervene."""
@@ -97,7 +101,7 @@ def measure_poison(report: Report, runs: Runs) -> None:
         run.command("admin ban", found["signer"], "--yes")
         outcome = run.command("admin rollback", found["id"], "--yes")
         run.volunteers.remove(poisoner)  # It keeps running, but it can no longer finish its rounds.
-        run.wait_until(lambda: all(node.statistics().revision >= outcome["revision"] for node in run.honest))
+        run.wait_until(lambda: all(node.statistics().base_number >= outcome["base_number"] for node in run.honest))
     note = f"measured by `admin log --measure`; the poisoner reported {CLAIMED_LOSS_CHANGE}"
     report.record("found.loss_change", found["loss_change_nats"], NATS, note=note)
     report.record("loss.poisoned", outcome["loss_before_nats"], NATS, note="before the rollback, from its preview")
@@ -177,6 +181,7 @@ PARTS = {
     "guests": measure_guests,
     "learning_rate": measure_learning_rate,
     "histories": measure_histories,
+    "long_run": lambda report, runs: measure_long_run(report, runs.root, report.arguments.updates),
 }
 
 
@@ -190,6 +195,7 @@ def main() -> int:
     parser.add_argument("--preset", default="nano", help="the model that the runs train")
     parser.add_argument("--rounds", type=int, default=16, help="rounds per volunteer")
     parser.add_argument("--histories", type=int, default=1000, help="the number of random histories")
+    parser.add_argument("--updates", type=int, default=1_000_000, help="the length of the long run's history")
     arguments, code = parser.parse_known_args()[0], 0
     root = Path(tempfile.mkdtemp(prefix="membership-"))
     runs = Runs(root, arguments.preset, arguments.rounds)

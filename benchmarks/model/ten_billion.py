@@ -118,7 +118,7 @@ class Experiment:
             self._train(volunteer, follower)
             digests = {node.statistics().digest for node in nodes}
         self.report.at_most("digests", len(digests), "distinct", target=1, note="of the volunteer and the follower")
-        sizes = [body.delta_bytes for body in read_records(follower.folder.path).visible.values()]
+        sizes = [record.body.delta_bytes for record in read_records(follower.folder.path).iter_visible()]
         self.report.at_least("updates", len(sizes), "updates", target=NUM_ROUNDS, note="that the follower has merged")
         self._check("update", max(sizes, default=1), "bytes", "the largest")
 
@@ -142,9 +142,9 @@ class Experiment:
             status = volunteer.statistics()
             return status.worker.step if status and status.worker and status.num_starts == num_starts else 0
 
-        def has_followed(revision: int) -> bool:
+        def has_followed(num_sealed: int) -> bool:
             ours, theirs = (node.statistics() for node in nodes)
-            return theirs is not None and theirs.revision >= revision and theirs.set_digest == ours.set_digest
+            return theirs is not None and theirs.num_sealed >= num_sealed and theirs.set_digest == ours.set_digest
 
         self._lap_s = time.monotonic()
         volunteer.start(str(path))
@@ -161,8 +161,8 @@ class Experiment:
         wait("rounds", "the rest of the training", lambda: count_rounds(volunteer) >= NUM_ROUNDS)
         run_command("admin", "sync", path)
         self._record_phase("second_seal", "`spikemesh admin sync`")
-        revision = read_records(path).manifest.body.revision
-        wait("follow", "until the follower has adopted the last manifest", lambda: has_followed(revision))
+        num_sealed = read_records(path).manifest.body.num_updates
+        wait("follow", "until the follower has adopted the last manifest", lambda: has_followed(num_sealed))
 
     def measure_file(self, weight_format: str) -> Path:
         """Export the follower's model, and measure `generate` with that file."""

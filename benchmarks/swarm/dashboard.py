@@ -22,7 +22,6 @@ from playwright.sync_api import Browser, Page, sync_playwright
 
 import spikemesh
 from benchmarks.common.report import Report, Spread
-from benchmarks.swarm.support.history import seal_tail
 from benchmarks.swarm.support.spikemesh_peer import sample_delta
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import require_admin_key
@@ -35,6 +34,7 @@ from spikemesh.swarm.node import Identity, Ledger
 from spikemesh.swarm.node.events import PeerConnected
 from spikemesh.swarm.store import Store
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess
+from tests.support.sealing import seal_tail
 
 NUM_LOADS = 5
 WATCH_S = 60

@@ -24,10 +24,10 @@ from types import MappingProxyType
 from blake3 import blake3
 
 from benchmarks.common.report import RESULTS, Report
-from benchmarks.swarm.support.history import seal_tail
 from spikemesh.swarm.crdt import Replica
 from spikemesh.swarm.node import Ledger, Node
 from spikemesh.swarm.transport import PeerAddress
+from tests.support.sealing import seal_tail
 from tests.support.sim import Swarm, run_in_virtual_time
 from tests.support.sim.disk import MemoryStore
 from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, RUN_ID, THETA0, make_delta, make_update, peer_id
@@ -116,6 +116,7 @@ async def start_from_history(swarm: Swarm, index: int, history: Replica, patch: 
     ledger = Ledger(member.store, GENESIS, RUN_ID, THETA0)
     ledger.sums.store_chunks(history.accumulator)
     ledger.replica = history
+    ledger.stored_records = history.records
     ledger.recompute()  # The ledger then also knows the digest to compare with those of peers.
     return await swarm.open(member, ledger, patch)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
+import re
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,6 +19,12 @@ from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.scratch import MAX_HEAP_BYTES, Blob, map_file
 
 HASH_BYTES = 32
+
+FILES_PER_SCAN = 8192
+"""Opening a store examines about this many files. A larger store's other subfolders are examined when they are used."""
+
+_SUBFOLDER_NAME = re.compile("[0-9a-f]{2}")
+_BLOB_NAME = re.compile("[0-9a-f]{64}")
 
 
 class BlobStore:
@@ -41,17 +48,21 @@ class BlobStore:
         with os_errors("opening", folder):
             make_folder(folder)
             remove_temp_files(folder)
-            self._subfolders = {path.name for path in folder.iterdir() if _is_hex(path.name, 2) and path.is_dir()}
+            self._subfolders = {
+                path.name for path in folder.iterdir() if _SUBFOLDER_NAME.fullmatch(path.name) and path.is_dir()
+            }
             # Subfolders that need an fsync. At first all do: an earlier process may have died before syncing them.
             self._unsynced = self._subfolders.copy()
-            for subfolder in self._subfolders:
-                remove_temp_files(folder / subfolder)
-                self._total_bytes += sum(entry.stat().st_size for entry in _scan_blobs(folder / subfolder))
+            self._unscanned = self._subfolders.copy()
+            self._scan_some()
             fsync_path(folder)
 
     @property
     def total_bytes(self) -> int:
-        """The combined size of all stored blobs."""
+        """The combined size of all stored blobs. In a very large store, the first few calls return less."""
+        if self._unscanned:
+            with os_errors("listing", self._folder), self._lock:
+                self._scan_some()
         return self._total_bytes
 
     def put(self, data: Blob) -> bytes:
@@ -124,6 +135,7 @@ class BlobStore:
         """Delete a blob if it exists. The caller must ensure that the blob is no longer needed."""
         path = self._path(digest)
         with os_errors("deleting", path), self._lock, contextlib.suppress(FileNotFoundError):
+            self._scan(path.parent)
             num_bytes = path.stat().st_size
             path.unlink()
             self._total_bytes -= num_bytes
@@ -140,6 +152,23 @@ class BlobStore:
             with os_errors("listing", self._folder / subfolder):
                 names = sorted(entry.name for entry in _scan_blobs(self._folder / subfolder))
             yield from map(bytes.fromhex, names)
+
+    def _scan_some(self) -> None:
+        num_files = 0
+        for name in sorted(self._unscanned):
+            if num_files >= FILES_PER_SCAN:
+                return
+            num_files += self._scan(self._folder / name)
+
+    def _scan(self, subfolder: Path) -> int:
+        """Before this process changes a subfolder, clean it and add up its blobs. Return how many were added."""
+        if subfolder.name not in self._unscanned:
+            return 0
+        remove_temp_files(subfolder)
+        sizes = [entry.stat().st_size for entry in _scan_blobs(subfolder)]
+        self._total_bytes += sum(sizes)
+        self._unscanned.discard(subfolder.name)
+        return len(sizes)
 
     def _path(self, digest: bytes) -> Path:
         return get_blob_path(self._folder, digest)
@@ -173,6 +202,7 @@ class BlobStore:
             self._unsynced.discard(subfolder.name)
 
     def _make_subfolder(self, subfolder: Path) -> None:
+        self._scan(subfolder)
         if subfolder.name not in self._subfolders:
             with contextlib.suppress(FileExistsError):
                 subfolder.mkdir()
@@ -206,6 +236,7 @@ class BlobStore:
         raise StoreCorrupt(f"{path} is damaged, and was moved to {self._corrupt_folder}. Fetch it from a peer again.")
 
     def _set_aside(self, path: Path) -> None:
+        self._scan(path.parent)
         num_bytes = path.stat().st_size
         move_into(self._corrupt_folder, path)
         self._total_bytes -= num_bytes
@@ -242,9 +273,5 @@ def _reading(path: Path, digest: bytes) -> Iterator[None]:
 def _scan_blobs(subfolder: Path) -> Iterator[os.DirEntry[str]]:
     with os.scandir(subfolder) as entries:
         for entry in entries:
-            if _is_hex(entry.name, 2 * HASH_BYTES) and entry.is_file(follow_symlinks=False):
+            if _BLOB_NAME.fullmatch(entry.name) and entry.is_file(follow_symlinks=False):
                 yield entry
-
-
-def _is_hex(name: str, num_digits: int) -> bool:
-    return len(name) == num_digits and set(name) <= set("0123456789abcdef")
