@@ -10,8 +10,10 @@ from __future__ import annotations
 import logging
 import math
 import shutil
+import sys
 from dataclasses import dataclass
 from functools import cache
+from itertools import islice
 from pathlib import Path
 from typing import Annotated
 
@@ -56,6 +58,8 @@ MAX_HOST_BYTES = 220_000_000
 
 DATA_FOLDERS = "blobs", "pieces", "optimizer", FOLDER_NAME
 """The parts of a node's folder that grow with the model."""
+MAX_COUNTED_FILES = 16_384
+"""A node with this many files has evidently found room, and counting a million would delay each start by seconds."""
 SAMPLE_CHUNKS = 16
 """The number of chunks (fixed-size slices of an update) that are encoded to estimate an update's size."""
 LARGE_SWARM = 100
@@ -242,4 +246,7 @@ def _get_usable_bytes(folder: Path) -> int:
     with os_errors("reading", folder):
         existing = next(path for path in (folder, *folder.absolute().parents) if path.is_dir())
         paths = (path for name in DATA_FOLDERS for path in (folder / name).rglob("*"))
-        return shutil.disk_usage(existing).free + sum(path.lstat().st_size for path in paths)
+        sizes = [path.lstat().st_size for path in islice(paths, MAX_COUNTED_FILES)]
+        if len(sizes) == MAX_COUNTED_FILES:
+            return sys.maxsize
+        return shutil.disk_usage(existing).free + sum(sizes)

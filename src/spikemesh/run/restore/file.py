@@ -26,7 +26,7 @@ import msgspec
 from blake3 import blake3
 
 from spikemesh.advice import Remedy, Task
-from spikemesh.errors import BlobMissing, InvalidData, ModerationError, StoreCorrupt, TicketError
+from spikemesh.errors import InvalidData, ModerationError, TicketError
 from spikemesh.run.restore.points import (
     SUMMARY,
     Summary,
@@ -70,7 +70,7 @@ def write_point(path: Path, replica: Replica, max_records_bytes: int) -> None:
             make_folder(path.parent)
             with temp.open("xb") as file:
                 with zipfile.ZipFile(file, "w") as archive:
-                    for name, data in _iter_members(replica, max_records_bytes):
+                    for name, data in _iter_members(get_run_folder(path), replica, max_records_bytes):
                         archive.writestr(zipfile.ZipInfo(name), data)
                 file.flush()
                 os.fsync(file.fileno())
@@ -80,7 +80,7 @@ def write_point(path: Path, replica: Replica, max_records_bytes: int) -> None:
         discard(temp)
 
 
-def _iter_members(replica: Replica, max_records_bytes: int) -> Iterator[tuple[str, bytes]]:
+def _iter_members(folder: Path, replica: Replica, max_records_bytes: int) -> Iterator[tuple[str, bytes]]:
     manifest = replica.records.manifest
     summary = Summary(
         run_id=manifest.body.run_id.hex(),
@@ -103,11 +103,17 @@ def _iter_members(replica: Replica, max_records_bytes: int) -> Iterator[tuple[st
         free_bytes -= page.num_bytes + MEMBER_OVERHEAD_BYTES
         if free_bytes < 0:
             return
-        try:
-            records = manifest.history.get_page(number)
-        except (BlobMissing, StoreCorrupt):  # The weights matter more, and a peer may still have the page.
-            continue
-        yield f"pages/{page.hash.hex()}", pack_records(records)
+        data = _read_stored_page(folder, page.hash)
+        if data is None and number >= len(manifest.history.pages):
+            data = pack_records(manifest.history.get_page(number))
+        if data is not None:  # Otherwise the weights matter more, and a peer may still have the page.
+            yield f"pages/{page.hash.hex()}", bytes(data)
+
+
+def _read_stored_page(folder: Path, page_hash: bytes) -> Blob | None:
+    with contextlib.suppress(OSError):
+        return read_verified(get_blob_path(folder / "blobs", page_hash), page_hash)
+    return None
 
 
 @dataclass(frozen=True, eq=False)
@@ -187,9 +193,7 @@ def _read_page(path: Path, genesis: Genesis, page_hash: bytes) -> Blob:
             if blake3(data).digest() != page_hash:
                 raise InvalidData(f"page {page_hash.hex()[:8]} has the wrong hash")
             return data
-    stored = None
-    with contextlib.suppress(OSError):
-        stored = read_verified(get_blob_path(get_run_folder(path) / "blobs", page_hash), page_hash)
+    stored = _read_stored_page(get_run_folder(path), page_hash)
     if stored is None:
         raise _make_weights_only_error(path)
     return stored
