@@ -30,7 +30,7 @@ MAX_ROSTER_BYTES = 2 << 20
 """The limit for all decisions of a run together, because they travel in one message."""
 
 MAX_DECISIONS = MAX_ROSTER_BYTES // 128
-"""No decision is smaller than 128 bytes."""
+"""No decision that has an effect is smaller than 128 bytes."""
 
 _DECODER = msgspec.msgpack.Decoder(DecisionBody)
 _LIST_DECODER = msgspec.msgpack.Decoder(tuple[bytes, ...])
@@ -123,7 +123,9 @@ def _find_base_problems(base: Base) -> Iterator[str]:
     if base.parent is None:
         yield "a base must have a parent"
         return
-    yield from check_range("number of a base", base.number, max(0, base.parent.number) + 1, MAX_COUNTER)
+    yield from check_range("number of the parent's removed sealers", base.parent.num_removed_sealers, 0, MAX_COUNTER)
+    yield from check_range("number of the parent", base.parent.number, 0, MAX_COUNTER)
+    yield from check_range("number of a base", base.number, base.parent.number + 1, MAX_COUNTER)
     yield from check_range("rollback_id", base.rollback_id, 0, MAX_COUNTER)
     hashes = (base.parent.id, base.removals_hash, base.history_hash)
     yield from _check_sizes([*hashes, *base.removed_sealers, *base.removed_sample])

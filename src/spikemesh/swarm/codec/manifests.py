@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 DOMAIN = b"spikemesh/4 manifest\0"
 """Prepended to the signed data, so that a signature made for another purpose is never valid for a manifest."""
 
-MAX_MANIFEST_BYTES = 2 << 20
+MAX_MANIFEST_BYTES = 4 << 20
 """Enough for the largest model and 10 million updates."""
 
 _DECODER = msgspec.msgpack.Decoder(ManifestBody)

@@ -46,6 +46,9 @@ MAX_RANGES = 256
 MAX_RECORDS = 512
 """Maximum number of records, and of wanted ids, in one message."""
 
+MAX_SIGNED_BYTES = 4 << 20
+"""Maximum total size of the decisions and the manifest in one message. Either of them fits on its own."""
+
 HEX_DIGITS = "0123456789abcdef"
 
 
@@ -109,6 +112,8 @@ def respond(replica: Replica, message: SyncMessage, *, is_full: bool = False) ->
     if not is_level or message.set_digest == records.digest:
         decisions = _find_decisions_to_send(records, message)
         manifest = records.manifest.signed.wire if message.rank < records.rank else b""
+        if len(manifest) + sum(map(len, decisions)) > MAX_SIGNED_BYTES:
+            manifest = b""  # The peer could not verify it without the decisions, so it is the one to wait.
         return msgspec.structs.replace(make_push(replica, is_full=is_full), decisions=decisions, manifest=manifest)
     fingerprints, id_lists = _narrow_ranges(records, message.fingerprints)
     to_send = () if message.is_full else _find_records_to_send(records, message)
