@@ -7,8 +7,10 @@ from msgspec.structs import replace
 
 from spikemesh.swarm import codec, crdt
 from spikemesh.swarm.codec.canonical import encode
+from spikemesh.swarm.codec.messages import GetPoints, PointInfo, Points
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
-from spikemesh.swarm.crdt.manifest import Invite, Removal, describe_page, pack_records
+from spikemesh.swarm.crdt import moderation
+from spikemesh.swarm.crdt.history import pack_records
 from spikemesh.swarm.crdt.records import Guest
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
 from spikemesh.utils.files.safetensors_header import pack_header
@@ -23,9 +25,10 @@ RECORDS = (
     *(make_update(2, seq)[0] for seq in range(1, 19)),  # enough for a comparison to split the tail into ranges
 )
 HISTORY = RECORDS[:2]
-INITIAL_MANIFEST = crdt.Manifest.initial(GENESIS, RUN_ID)
-REPLICA = crdt.Replica(crdt.RecordSet(INITIAL_MANIFEST).insert(RECORDS), crdt.Accumulator.zero(NUM_COORDINATES))
-MANIFEST = replace(INITIAL_MANIFEST.body, revision=1, num_updates=len(HISTORY), pages=(describe_page(HISTORY),))
+INITIAL = crdt.RecordSet.initial(GENESIS, RUN_ID)
+REPLICA = crdt.Replica(INITIAL.insert(RECORDS), crdt.Accumulator.zero(NUM_COORDINATES))
+RUN = moderation.decide(INITIAL.insert(HISTORY), moderation.AddSealer(peer_id(1))).records
+"""A run with two sealers, and with `HISTORY` in its tail."""
 PEER = codec.PeerInfo(id=peer_id(1), addresses=("10.0.0.1:80", "[fe80::1%2]:443"), relay_url="https://relay.example")
 
 
@@ -51,15 +54,27 @@ def make_records() -> list[bytes]:
     return [record.wire[SIGNATURE_BYTES:] for record in RECORDS[:3]]
 
 
+def make_decisions() -> list[bytes]:
+    actions: list[moderation.Action] = [
+        moderation.AddInvite("lab", peer_id(5)),
+        moderation.AddSealer(peer_id(2)),
+        moderation.BanKey(peer_id(1)),
+        moderation.BanInvite("default", retract=True),
+        moderation.Rollback(HISTORY[1].id),
+    ]
+    return [encode(moderation.decide(RUN, action).decision.body) for action in actions]
+
+
+def make_rosters() -> list[bytes]:
+    wires = [bytes(SIGNATURE_BYTES) + body for body in make_decisions()]
+    return [encode(wires[:1]), encode(wires)]
+
+
 def make_manifests() -> list[bytes]:
-    moderated = replace(
-        MANIFEST,
-        rollback_id=1 << 40,
-        invites=(*MANIFEST.invites, Invite("closed", peer_id(5), is_open=False)),
-        banned=tuple(sorted(map(peer_id, (2, 3)))),
-        removals=(Removal(0, 1, "retracted"), Removal(1, 2, "rolled back")),
-    )
-    return [encode(manifest) for manifest in (replace(INITIAL_MANIFEST.body, revision=1), MANIFEST, moderated)]
+    sealed = moderation.seal(RUN, peer_id(1)).body
+    removals = (crdt.Removal(0, 1, "retracted"), crdt.Removal(1, 2, "rolled back"))
+    moderated = replace(sealed, base=crdt.BaseRef(1, 2, RUN_ID), rollback_id=1 << 40, removals=removals)
+    return [encode(body) for body in (INITIAL.manifest.body, sealed, moderated)]
 
 
 def make_pages() -> list[bytes]:
@@ -69,6 +84,7 @@ def make_pages() -> list[bytes]:
 def make_messages() -> list[bytes]:
     ids = tuple(record.id for record in RECORDS[:2])
     sync = replace(crdt.make_push(REPLICA), set_digest=bytes(32))
+    point = PointInfo(number=1, time_s=9, num_updates=2, pin_reason="wrong-sum", hash=RUN_ID, num_bytes=9)
     messages: list[codec.Message] = [
         codec.Hello(run_id=RUN_ID, address=PEER, name="ada", software="1.0", is_training=True, proof=make_proof(1)),
         codec.Welcome(peers=(PEER,)),
@@ -80,10 +96,13 @@ def make_messages() -> list[bytes]:
         codec.PartHashes(total_bytes=9, hashes=ids),
         codec.Submission(record=b"record"),
         codec.Verdict(state="refused", reason="harmful"),
+        GetPoints(admin_proof=make_proof(1)),
+        Points(points=(point,), wrong_sum_signer=peer_id(2)),
         codec.Refusal(reason="busy", text="try again"),
         replace(sync, fingerprints={"": bytes(16)}),
         replace(sync, fingerprints={"a": bytes(16)}, id_lists={ids[0].hex()[0]: (ids[0], RUN_ID)}),
         replace(sync, wanted=ids, records=(b"record",), manifest=b"manifest", is_full=True),
+        replace(sync, roster_digest=bytes(32), decisions=(b"decision",)),
     ]
     return [codec.encode_message(message) for message in messages]
 

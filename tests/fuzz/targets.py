@@ -10,7 +10,7 @@ import base64
 import os
 import tempfile
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import cache
@@ -24,10 +24,11 @@ import safetensors
 from spikemesh.checkpoint.io.safetensors_file import open_safetensors
 from spikemesh.errors import InvalidData, TicketError
 from spikemesh.swarm import codec, crdt
-from spikemesh.swarm.codec import manifests, ticket
+from spikemesh.swarm.codec import decisions, manifests, pages, ticket
 from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
-from spikemesh.swarm.crdt.manifest import pack_records
+from spikemesh.swarm.crdt.audit import audit
+from spikemesh.swarm.crdt.history import pack_records
 from tests.fuzz import seeds
 from tests.fuzz.mutators import mutate_delta, mutate_header, mutate_msgpack
 from tests.support.deltas import to_fixed_point
@@ -100,23 +101,55 @@ def check_record(body: bytes) -> bool:
     return True
 
 
+def check_decision(body: bytes) -> bool:
+    decision = try_decode(decisions._decode_body, SIGNATURE + body, RUN_ID)
+    if decision is None:
+        return False
+    assert encode(decision.body) == body
+    assert crdt.Decision.draft(decision.body).id == decision.id
+    if is_sampled(body):
+        assert try_decode(codec.decode_decision, decision.wire, GENESIS, run_id=RUN_ID) is None
+    _apply_decisions([decision])
+    return True
+
+
+def check_roster(data: bytes) -> bool:
+    roster = try_decode(decisions.decode_stored_roster, data, GENESIS, RUN_ID)
+    if roster is None:
+        return False
+    assert decisions.decode_stored_roster(decisions.encode_roster(roster), GENESIS, RUN_ID).digest == roster.digest
+    _apply_decisions(roster.signed)
+    return True
+
+
+def _apply_decisions(new: Sequence[crdt.Decision]) -> None:
+    """A node must be able to apply any valid decisions, and to report on them."""
+    records = seeds.RUN.with_decisions(new)
+    assert records.roster.admitted.isdisjoint(records.roster.banned)
+    assert records.tail.keys() <= seeds.RUN.tail.keys()
+    list(audit(records))
+
+
 def check_manifest(body: bytes) -> bool:
     if (signed := try_decode(manifests._decode_body, SIGNATURE + body, GENESIS, RUN_ID)) is None:
         return False
     assert encode(signed.body) == body
     if is_sampled(body):
         assert try_decode(codec.decode_manifest, signed.wire, GENESIS, run_id=RUN_ID) is None
+    if seeds.RUN.roster.find_flaw(signed.body) is None:
+        assert signed.body.signer in {GENESIS.admin, *seeds.RUN.roster.sealers}
+        assert not signed.body.removals
     if signed.body.num_updates <= len(seeds.HISTORY):
-        manifest = crdt.Manifest(signed, seeds.HISTORY[: signed.body.num_updates])
+        manifest = crdt.Manifest(signed, crdt.History(seeds.HISTORY[: signed.body.num_updates]))
         assert len(get_removed(manifest)) == sum(removal.stop - removal.start for removal in signed.body.removals)
         assert len(get_visible(manifest)) + len(get_removed(manifest)) == signed.body.num_updates
     return True
 
 
 def check_page(data: bytes) -> bool:
-    if (records := try_decode(codec.decode_page, data, seeds.MANIFEST, 0)) is None:
+    if (records := try_decode(pages.decode_page, data, RUN_ID, len(seeds.HISTORY))) is None:
         return False
-    assert pack_records(records) == data and len(records) == seeds.MANIFEST.num_updates
+    assert pack_records(records) == data and len(records) == len(seeds.HISTORY)
     return True
 
 
@@ -189,6 +222,8 @@ TARGETS = {
     "safetensors": Target(check_safetensors, seeds.make_tensor_files, mutate_header),
     "delta": Target(check_delta, seeds.make_deltas, mutate_delta),
     "record": Target(check_record, seeds.make_records, mutate_msgpack),
+    "decision": Target(check_decision, seeds.make_decisions, mutate_msgpack),
+    "roster": Target(check_roster, seeds.make_rosters, mutate_msgpack),
     "manifest": Target(check_manifest, seeds.make_manifests, mutate_msgpack),
     "page": Target(check_page, seeds.make_pages),
     "message": Target(check_message, seeds.make_messages, mutate_msgpack),

@@ -13,7 +13,7 @@ import pytest
 from benchmarks.byzantine.fuzz import run_fuzzer
 from spikemesh.errors import InvalidData
 from spikemesh.swarm import codec, crdt
-from spikemesh.swarm.codec import canonical, manifests, records
+from spikemesh.swarm.codec import canonical, decisions, manifests, pages, records
 from tests.fuzz.mutators import MALFORMED
 from tests.fuzz.targets import CRASHES, TARGETS
 from tests.hang import HANG_S
@@ -21,8 +21,10 @@ from tests.hang import HANG_S
 DECODERS = [
     ("delta", codec, "read_delta"),
     ("record", codec, "decode_stored_record"),
+    ("decision", decisions, "_decode_body"),
+    ("roster", decisions, "split_roster"),
     ("manifest", manifests, "_decode_body"),
-    ("page", codec, "decode_page"),
+    ("page", pages, "decode_page"),
     ("message", codec, "decode_message"),
     ("message", crdt, "respond"),
     ("ticket", codec, "decode_ticket"),

@@ -30,12 +30,31 @@ from spikemesh.swarm.codec import (
     compute_run_id,
     encode_genesis,
     encode_ticket,
+    sign_decision,
     sign_manifest,
     sign_proof,
     sign_record,
 )
-from spikemesh.swarm.crdt import Genesis, Guest, Invite, LocalTensor, ManifestBody, Removal, SyncMessage, Update
-from spikemesh.swarm.crdt.manifest import BlobRef, describe_page, pack_records
+from spikemesh.swarm.codec.decisions import encode_roster
+from spikemesh.swarm.codec.messages import GetPoints, PointInfo, Points
+from spikemesh.swarm.crdt import (
+    BaseRef,
+    BlobRef,
+    DecisionBody,
+    Genesis,
+    Guest,
+    History,
+    Invite,
+    LocalTensor,
+    ManifestBody,
+    Removal,
+    Roster,
+    SyncMessage,
+    Update,
+)
+from spikemesh.swarm.crdt.history import pack_records
+from spikemesh.swarm.crdt.manifest import hash_removals
+from spikemesh.swarm.crdt.roster import Base, Closure
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec, find_chunk_bounds
 
 CHUNK = CHUNK_COORDINATES
@@ -89,22 +108,53 @@ GUEST_UPDATE = sign_record(replace(BODY, proof=None, guest=Guest(b"\x03" * 32, 1
 
 HISTORY = (UPDATE, GUEST_UPDATE)
 PAGE = pack_records(HISTORY)
-MANIFEST = sign_manifest(
-    ManifestBody(
+REMOVALS = (Removal(1, 2, "retracted"),)
+
+DECISION = sign_decision(
+    DecisionBody(run_id=RUN_ID, seq=1, num_updates=0, invites=(Invite("lab", b"\x04" * 32),)), GENESIS, ADMIN_KEY
+)
+BASE_DECISION = sign_decision(
+    DecisionBody(
         run_id=RUN_ID,
-        revision=4,
-        rollback_id=5,
-        admin_node=AUTHOR,
-        invites=(Invite("default", INVITE), Invite("lab", b"\x04" * 32, is_open=False)),
-        admitted=(AUTHOR,),
-        banned=(b"\x01" * 32,),
+        seq=2,
         num_updates=len(HISTORY),
-        pages=(describe_page(HISTORY),),
-        removals=(Removal(1, 2, "retracted"),),
-        chunks=(BlobRef(b"\x09" * 32, 9),),
+        invites=(Invite("class", b"\x05" * 32),),
+        closures=(Closure(b"\x04" * 32, kept=(AUTHOR,)),),
+        banned=(b"\x01" * 32,),
+        sealers=(b"\x06" * 32,),
+        spared=(b"\x07" * 32,),
+        base=Base(
+            number=1,
+            parent=BaseRef(0, 0, RUN_ID),
+            kind="restore",
+            rollback_id=5,
+            removals_hash=hash_removals(REMOVALS),
+            history_hash=History(HISTORY).hash_prefix(len(HISTORY)),
+            removed_sealers=(b"\x01" * 32,),
+            removed_sample=(GUEST_UPDATE.id,),
+        ),
     ),
     GENESIS,
     ADMIN_KEY,
+)
+"""A decision that has every field, unlike `DECISION`."""
+
+ROSTER = Roster.initial(GENESIS, RUN_ID).insert([DECISION, BASE_DECISION])
+STORED_ROSTER = encode_roster(ROSTER)
+
+MANIFEST = sign_manifest(
+    ManifestBody(
+        run_id=RUN_ID,
+        signer=AUTHOR,
+        base=BASE_DECISION.base_ref,
+        rollback_id=5,
+        removals=REMOVALS,
+        num_updates=len(HISTORY),
+        pages=(BlobRef.describe(PAGE),),
+        chunks=(BlobRef(b"\x09" * 32, 9),),
+    ),
+    GENESIS,
+    KEY,
 )
 
 PEER = PeerInfo(id=AUTHOR, addresses=("192.0.2.7:4433", "[2001:db8::7]:4433"))
@@ -115,16 +165,19 @@ SECRET_TICKET = encode_ticket(RUN_ID, [PEER, RELAYED_PEER], ("s3://name/folder",
 
 HELLO = Hello(run_id=RUN_ID, address=PEER, name="Ada's laptop", software="0.2.0", is_training=True, proof=PROOF)
 SYNC = SyncMessage(
+    roster_digest=ROSTER.digest,
     rank=MANIFEST.rank,
     set_digest=b"\x05" * 32,
     accumulator_digest=b"\x06" * 32,
     is_full=True,
+    decisions=(DECISION.wire,),
     manifest=MANIFEST.wire,
     fingerprints={"": b"\x07" * 16, "0f": b"\x08" * 16},
     id_lists={"a": (b"\xa1" * 32, b"\xa2" * 32), "0f" * 32: ()},
     wanted=(b"\x0a" * 32,),
     records=(UPDATE.wire,),
 )
+POINT = PointInfo(number=3, time_s=1_700_000_000, num_updates=2, pin_reason="wrong-sum", hash=b"\x0b" * 32, num_bytes=9)
 MESSAGES: tuple[Message, ...] = (
     HELLO,
     Welcome(peers=(PEER, RELAYED_PEER), name="Bo", software="0.2.0", is_training=True, proof=PROOF),
@@ -137,6 +190,8 @@ MESSAGES: tuple[Message, ...] = (
     PartHashes(total_bytes=350, hashes=(b"\x02" * 32,)),
     Submission(record=UPDATE.wire),
     Verdict(state="refused", reason="the update raises the loss"),
+    GetPoints(admin_proof=sign_proof(RUN_ID, AUTHOR, ADMIN_KEY)),
+    Points(points=(POINT,), wrong_sum_signer=AUTHOR),
     Refusal(reason="busy", text="try again"),
 )
 """One small message of each type."""

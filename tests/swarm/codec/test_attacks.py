@@ -17,10 +17,10 @@ from hypothesis import strategies as st
 
 from spikemesh.errors import InvalidData, TicketError
 from spikemesh.swarm.codec import (
+    decode_decision,
     decode_genesis,
     decode_manifest,
     decode_message,
-    decode_page,
     decode_record,
     decode_ticket,
     encode_delta,
@@ -32,12 +32,16 @@ from spikemesh.swarm.codec import (
     write_tensors,
 )
 from spikemesh.swarm.codec.canonical import encode
-from spikemesh.swarm.crdt.manifest import pack_records
+from spikemesh.swarm.codec.decisions import split_roster
+from spikemesh.swarm.codec.pages import decode_page
+from spikemesh.swarm.crdt.history import pack_records
 from tests.kernels.implementations import ALL, using
 from tests.support.deltas import decode_delta
-from tests.swarm.codec.attacks import deltas, genesis, manifests, messages, records
+from tests.swarm.codec.attacks import decisions, deltas, genesis, manifests, messages, records
 from tests.swarm.codec.examples import (
+    BASE_DECISION,
     CHUNK,
+    DECISION,
     GENESIS,
     GUEST_UPDATE,
     HELLO,
@@ -45,6 +49,7 @@ from tests.swarm.codec.examples import (
     PAGE,
     RUN_ID,
     SECRET_TICKET,
+    STORED_ROSTER,
     SYNC,
     TICKET,
     UPDATE,
@@ -96,7 +101,17 @@ def reencode_manifest(data: bytes) -> bytes:
 
 
 def reencode_page(data: bytes) -> bytes:
-    return pack_records(decode_page(data, MANIFEST.body, 0))
+    return pack_records(decode_page(data, RUN_ID, MANIFEST.body.num_updates))
+
+
+def reencode_decision(data: bytes) -> bytes:
+    return decisions.sign(encode(decode_decision(data, GENESIS, run_id=RUN_ID).body))
+
+
+def reencode_roster(data: bytes) -> bytes:
+    for wire in split_roster(data):
+        assert reencode_decision(wire) == wire
+    return data  # Only each decision is hashed, so the list need not be canonical.
 
 
 Reencoder = Callable[[bytes], bytes]
@@ -106,6 +121,8 @@ FORMATS: dict[str, tuple[Reencoder, bytes]] = {
     "update": (reencode_record, UPDATE.wire),
     "guest's update": (reencode_record, GUEST_UPDATE.wire),
     "manifest": (reencode_manifest, MANIFEST.wire),
+    "decision": (reencode_decision, DECISION.wire),
+    "decision with a base": (reencode_decision, BASE_DECISION.wire),
     "page": (reencode_page, PAGE),
     "genesis": (reencode_genesis, encode_genesis(GENESIS)),
     "hello": (reencode_message, encode_message(HELLO)),
@@ -118,6 +135,7 @@ FORMATS: dict[str, tuple[Reencoder, bytes]] = {
     ),
 }
 FORMAT_NAMES = list(FORMATS)
+SIGNERS = {reencode_record: records.sign, reencode_manifest: manifests.sign, reencode_decision: decisions.sign}
 
 
 def is_accepted(reencode: Reencoder, data: bytes) -> bool:
@@ -137,6 +155,8 @@ ATTACKS = [
         ("large delta", reencode_large_delta, deltas.large_attacks()),
         ("record", reencode_record, records.attacks()),
         ("manifest", reencode_manifest, manifests.attacks()),
+        ("decision", reencode_decision, decisions.attacks()),
+        ("roster", reencode_roster, decisions.roster_attacks()),
         ("page", reencode_page, manifests.page_attacks()),
         ("genesis", reencode_genesis, genesis.attacks()),
         ("message", reencode_message, messages.attacks()),
@@ -154,8 +174,11 @@ def test_attacks_start_from_valid_values() -> None:
     """Otherwise an attack could be rejected for a reason other than its one change."""
     assert is_accepted(reencode_record, records.sign(encode([*records.VALID.values()])))
     assert is_accepted(reencode_manifest, manifests.sign(msgspec.msgpack.encode(manifests.VALID)))
+    assert is_accepted(reencode_decision, decisions.sign(msgspec.msgpack.encode(decisions.VALID)))
+    assert is_accepted(reencode_roster, STORED_ROSTER)
     assert is_accepted(reencode_genesis, msgspec.msgpack.encode(genesis.VALID))
     assert is_accepted(reencode_message, encode({"type": "sync", **messages.SYNC}))
+    assert is_accepted(reencode_message, encode({"type": "points", "points": [messages.POINT]}))
     assert is_accepted(reencode_message, encode({"type": "hello", "run_id": RUN_ID, "address": messages.PEER}))
 
 
@@ -212,7 +235,7 @@ def test_flipped_bits(name: str) -> None:
         flipped = bytearray(valid)
         flipped[position // 8] ^= 1 << position % 8
         decodes_to_other_value |= is_accepted(reencode, bytes(flipped)) and bytes(flipped).lower() != valid.lower()
-    assert decodes_to_other_value == (reencode not in (reencode_record, reencode_manifest, reencode_ticket))
+    assert decodes_to_other_value == (reencode not in (*SIGNERS, reencode_ticket))
 
 
 def test_flipped_bit_changes_delta() -> None:
@@ -228,9 +251,10 @@ def test_flipped_bit_changes_delta() -> None:
 
 @pytest.mark.parametrize("name", FORMAT_NAMES)
 def test_mutations_raise_only_invalid_data(name: str) -> None:
-    """A mutated record or manifest is signed again, so that it reaches the checks behind the signature."""
+    """A mutated body is signed again, so that it reaches the checks behind the signature."""
     reencode, valid = FORMATS[name]
-    rng, sign = random.Random(name), {reencode_record: records.sign, reencode_manifest: manifests.sign}.get(reencode)
+    rng = random.Random(name)
+    sign = SIGNERS.get(reencode)
     for _ in range(1000):
         data = bytearray(valid[64:] if sign else valid)
         for _ in range(rng.randint(1, 4)):
@@ -249,13 +273,15 @@ def test_random_bytes_raise_only_invalid_data(data: bytes) -> None:
         reencode_message,
         reencode_tensor_file,
         reencode_manifest,
+        reencode_decision,
+        reencode_roster,
         reencode_page,
     ):
         is_accepted(reencode, data)
     if len(data) >= 8:
         is_accepted(reencode_delta, deltas.VALID[: deltas.BODY_OFFSET] + data)
-        is_accepted(reencode_record, records.sign(data))
-        is_accepted(reencode_manifest, manifests.sign(data))
+        for reencode, sign in SIGNERS.items():
+            is_accepted(reencode, sign(data))
 
 
 @settings(max_examples=300, derandomize=True, deadline=None)

@@ -27,10 +27,12 @@ from spikemesh.swarm.codec import (
     encode_message,
     encode_ticket,
 )
+from spikemesh.swarm.codec.decisions import MAX_DECISIONS, MAX_ROSTER_BYTES
 from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
 from spikemesh.swarm.codec.messages import MAX_MESSAGE_BYTES, MAX_PEERS, _BoundedSyncMessage
 from spikemesh.swarm.codec.ticket import PREFIX, _compute_checksum
 from spikemesh.swarm.crdt import SyncMessage
+from spikemesh.swarm.crdt.sync import MAX_SIGNED_BYTES
 from tests.swarm.codec.examples import (
     AUTHOR,
     GOLDEN,
@@ -47,13 +49,18 @@ from tests.swarm.codec.examples import (
 
 HASH = bytes(range(32))
 ids = st.binary(min_size=32, max_size=32)
-EMPTY_SYNC = SyncMessage(rank=MANIFEST.rank, set_digest=HASH, accumulator_digest=HASH)
+EMPTY_SYNC = SyncMessage(roster_digest=HASH, rank=MANIFEST.rank, set_digest=HASH, accumulator_digest=HASH)
 
 EXTREME_MESSAGES: list[Message] = [
     Hello(run_id=RUN_ID, address=PeerInfo(id=AUTHOR)),
     Welcome(peers=()),
     Welcome(peers=(RELAYED_PEER,) * MAX_PEERS),
     EMPTY_SYNC,
+    msgspec.structs.replace(
+        EMPTY_SYNC,
+        decisions=(bytes(MAX_ROSTER_BYTES // MAX_DECISIONS),) * MAX_DECISIONS,
+        manifest=bytes(MAX_SIGNED_BYTES - MAX_ROSTER_BYTES),
+    ),
     msgspec.structs.replace(EMPTY_SYNC, manifest=bytes(MAX_MANIFEST_BYTES)),
     msgspec.structs.replace(
         EMPTY_SYNC,

@@ -1,4 +1,4 @@
-"""Tests for encoding, signing and validating records, manifests and the genesis."""
+"""Tests for encoding, signing and validating records, decisions, manifests and the genesis."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from spikemesh.errors import ModerationError, UnsupportedFormat
+from spikemesh.errors import InvalidData, ModerationError, UnsupportedFormat
 from spikemesh.swarm.codec import (
     MAX_RECORD_BYTES,
     compute_run_id,
@@ -18,22 +18,32 @@ from spikemesh.swarm.codec import (
     decode_record,
     decode_stored_manifest,
     encode_genesis,
+    sign_decision,
     sign_manifest,
     sign_record,
 )
 from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES
+from spikemesh.swarm.codec.decisions import (
+    MAX_DECISIONS,
+    MAX_ROSTER_BYTES,
+    decode_new_decisions,
+    decode_stored_roster,
+    encode_roster,
+)
 from spikemesh.swarm.codec.delta import MAX_COORDINATES
-from spikemesh.swarm.codec.manifests import MAX_PAGE_BYTES
-from spikemesh.swarm.crdt import WEIGHT_ONE, BlobRef, Genesis, Guest, Invite, Manifest
-from spikemesh.swarm.crdt.manifest import PAGE_RECORDS
+from spikemesh.swarm.codec.pages import MAX_PAGE_BYTES, LazyPageIndex
+from spikemesh.swarm.crdt import WEIGHT_ONE, BlobRef, Decision, DecisionBody, Genesis, Guest, Invite, Manifest, Roster
+from spikemesh.swarm.crdt.history import PAGE_RECORDS
 from spikemesh.swarm.crdt.records import FORMAT, MAX_COUNTER
 from spikemesh.utils.coordinates import TensorSpec, count_chunks
 from tests.swarm.codec.examples import (
     ADMIN,
     ADMIN_KEY,
     AUTHOR,
+    BASE_DECISION,
     BODY,
+    DECISION,
     GENESIS,
     GOLDEN,
     GUEST_UPDATE,
@@ -44,6 +54,7 @@ from tests.swarm.codec.examples import (
     MANIFEST,
     PAGE,
     PROOF,
+    ROSTER,
     RUN_ID,
     UPDATE,
 )
@@ -56,6 +67,8 @@ ENCODINGS = {
     "proof": encode(PROOF),
     "update": UPDATE.wire,
     "guest_update": GUEST_UPDATE.wire,
+    "decision": DECISION.wire,
+    "base_decision": BASE_DECISION.wire,
     "manifest": MANIFEST.wire,  # It holds the hash of `PAGE`, and so fixes that encoding as well.
 }
 
@@ -68,12 +81,22 @@ def test_golden_encoding(name: str) -> None:
 def test_ids_are_hashes_of_the_encodings() -> None:
     for name, digest in {"genesis": RUN_ID, "update": UPDATE.id, "manifest": MANIFEST.id}.items():
         assert digest == blake3(ENCODINGS[name]).digest()
+    for decision in (DECISION, BASE_DECISION):
+        assert decision.id == blake3(decision.wire[64:]).digest() == Decision.draft(decision.body).id
+
+
+def test_manifest_extends_the_base_whose_hashes_follow_the_specification() -> None:
+    base = BASE_DECISION.body.base
+    assert base.history_hash == blake3(blake3(PAGE).digest()).digest()
+    assert base.removals_hash == blake3(encode([[1, 2, "retracted"]])).digest()
+    assert ROSTER.find_flaw(MANIFEST.body) is None
 
 
 def test_signed_bytes_follow_the_specification() -> None:
     assert PROOF.signature == INVITE_KEY.sign(b"spikemesh/4 invite\0" + RUN_ID + AUTHOR)
     assert UPDATE.wire[:64] == KEY.sign(b"spikemesh/4 record\0" + UPDATE.wire[64:])
-    assert MANIFEST.wire[:64] == ADMIN_KEY.sign(b"spikemesh/4 manifest\0" + MANIFEST.wire[64:])
+    assert DECISION.wire[:64] == ADMIN_KEY.sign(b"spikemesh/4 decision\0" + DECISION.wire[64:])
+    assert MANIFEST.wire[:64] == KEY.sign(b"spikemesh/4 manifest\0" + MANIFEST.wire[64:])
 
 
 @given(
@@ -110,30 +133,54 @@ def test_sign_record_rejects_what_peers_would_reject() -> None:
 
 
 def test_sign_manifest_rejects_what_peers_would_reject() -> None:
+    with pytest.raises(ModerationError, match="no valid signature from its signer"):
+        sign_manifest(MANIFEST.body, GENESIS, ADMIN_KEY)
+    with pytest.raises(ModerationError, match="cannot have 0 pages"):
+        sign_manifest(replace(MANIFEST.body, pages=()), GENESIS, KEY)
+
+
+def test_sign_decision_rejects_what_peers_would_reject() -> None:
     with pytest.raises(ModerationError, match="no valid signature from the run's admin"):
-        sign_manifest(MANIFEST.body, GENESIS, KEY)
+        sign_decision(DECISION.body, GENESIS, KEY)
     with pytest.raises(ModerationError, match="length of an invite's name"):
-        sign_manifest(replace(MANIFEST.body, invites=(Invite("", INVITE),)), GENESIS, ADMIN_KEY)
+        sign_decision(replace(DECISION.body, invites=(Invite("", INVITE),)), GENESIS, ADMIN_KEY)
 
 
-def test_manifest_has_room_for_the_largest_model_and_five_million_updates() -> None:
+def test_manifest_has_room_for_the_largest_model_and_ten_million_updates() -> None:
     genesis = replace(GENESIS, tensors=(TensorSpec("w", (MAX_COORDINATES,), MAX_COORDINATES, False),))
-    keys = tuple(number.to_bytes(32, "big") for number in range(10_000))
+    num_pages = 10**7 // PAGE_RECORDS + 1
     body = replace(
         MANIFEST.body,
-        admitted=keys,
-        num_updates=5 * 10**6,
-        pages=(BlobRef(bytes(32), MAX_PAGE_BYTES),) * (5 * 10**6 // PAGE_RECORDS + 1),
+        num_updates=num_pages * PAGE_RECORDS,
+        pages=tuple(BlobRef(number.to_bytes(32, "little"), MAX_PAGE_BYTES) for number in range(num_pages)),
         chunks=(BlobRef(bytes(32), MAX_CHUNK_BYTES),) * count_chunks(MAX_COORDINATES),
     )
-    assert decode_manifest(sign_manifest(body, genesis, ADMIN_KEY).wire, genesis, run_id=RUN_ID).body == body
+    assert decode_manifest(sign_manifest(body, genesis, KEY).wire, genesis, run_id=RUN_ID).body == body
 
 
 def test_stored_manifest_round_trip() -> None:
-    read_blob = {blake3(PAGE).digest(): PAGE}.__getitem__
-    manifest = decode_stored_manifest(MANIFEST.wire, GENESIS, RUN_ID, read_blob)
-    assert (manifest.signed, manifest.history) == (MANIFEST, HISTORY)
-    assert decode_stored_manifest(b"", GENESIS, RUN_ID, read_blob).signed == Manifest.initial(GENESIS, RUN_ID).signed
+    index = LazyPageIndex(RUN_ID, {blake3(PAGE).digest(): PAGE}.__getitem__)
+    manifest = decode_stored_manifest(MANIFEST.wire, GENESIS, RUN_ID, index)
+    assert (manifest.signed, tuple(manifest.history)) == (MANIFEST, HISTORY)
+    assert decode_stored_manifest(b"", GENESIS, RUN_ID, index).signed == Manifest.initial(GENESIS, RUN_ID).signed
+
+
+@pytest.mark.parametrize("roster", [Roster.initial(GENESIS, RUN_ID), ROSTER], ids=["initial", "with decisions"])
+def test_stored_roster_round_trip(roster: Roster) -> None:
+    assert decode_stored_roster(encode_roster(roster), GENESIS, RUN_ID).decisions == roster.decisions
+
+
+def test_only_new_decisions_are_verified() -> None:
+    roster = Roster.initial(GENESIS, RUN_ID).insert([DECISION])
+    wires = [bytes(64) + DECISION.wire[64:], BASE_DECISION.wire, BASE_DECISION.wire]
+    assert decode_new_decisions(wires, roster, GENESIS, run_id=RUN_ID) == [BASE_DECISION]
+    with pytest.raises(InvalidData, match="no valid signature"):
+        decode_new_decisions([bytes(64) + BASE_DECISION.wire[64:]], roster, GENESIS, run_id=RUN_ID)
+
+
+def test_roster_of_the_smallest_decisions_fits_in_a_message() -> None:
+    smallest = sign_decision(DecisionBody(run_id=RUN_ID, seq=1, num_updates=0, banned=(AUTHOR,)), GENESIS, ADMIN_KEY)
+    assert MAX_ROSTER_BYTES // len(smallest.wire) <= MAX_DECISIONS
 
 
 @settings(max_examples=100, derandomize=True, deadline=None)

@@ -7,10 +7,10 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from spikemesh.swarm.codec import sign_record
-from spikemesh.swarm.crdt import WEIGHT_ONE, Accumulator, BlobRef, Manifest, RecordSet, Replica, start_comparison
+from spikemesh.swarm.crdt import WEIGHT_ONE, Accumulator, BlobRef, RecordSet, Replica, start_comparison
 from spikemesh.utils.coordinates import CHUNK_COORDINATES
 from tests.support.deltas import Delta
-from tests.swarm.codec.examples import BODY, GENESIS, KEY, RUN_ID
+from tests.swarm.codec.examples import BODY, DECISION, GENESIS, KEY, RUN_ID
 
 NUM_COORDINATES = CHUNK_COORDINATES + 1000
 
@@ -34,9 +34,10 @@ def test_golden_accumulator_digest_and_weights() -> None:
 
 def test_set_digest_and_fingerprint_follow_the_specification() -> None:
     tail = [sign_record(replace(BODY, rollback_id=0, seq=seq), KEY) for seq in range(1, 4)]
-    records = RecordSet(Manifest.initial(GENESIS, RUN_ID)).insert(tail)
+    records = RecordSet.initial(GENESIS, RUN_ID).with_decisions([DECISION]).insert(tail)
     message = start_comparison(Replica(records, Accumulator.zero(GENESIS.num_coordinates)))
     ids = b"".join(sorted(record.id for record in tail))
-    assert message.set_digest == blake3(RUN_ID + ids).digest()
+    assert message.roster_digest == blake3(b"".join(sorted([RUN_ID, DECISION.id]))).digest()
+    assert message.set_digest == blake3(message.roster_digest + bytes(32) + ids).digest()
     assert message.fingerprints == {"": blake3(ids).digest()[:16]}
     assert records.manifest.body.chunks == (BlobRef(blake3().digest(), 0),)

@@ -1,4 +1,4 @@
-"""Test the manifest that results from each of the admin's decisions, and the report of decisions lost in a fork."""
+"""Test the decision and the manifest that result from each of the admin's actions."""
 
 from __future__ import annotations
 
@@ -7,80 +7,102 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spikemesh.errors import ModerationError
-from spikemesh.swarm.codec import decode_page, sign_manifest
-from spikemesh.swarm.crdt import Guest, Invite, Record, RecordSet, Removal
-from spikemesh.swarm.crdt.manifest import PAGE_RECORDS, describe_page, pack_records
+from spikemesh.swarm.codec import sign_decision, sign_manifest
+from spikemesh.swarm.crdt import Invite, RecordSet, Removal
 from spikemesh.swarm.crdt.moderation import (
+    MAX_SPARED,
+    Action,
     AddInvite,
+    AddSealer,
     BanInvite,
     BanKey,
-    Decision,
+    RemoveSealer,
     Retract,
     Rollback,
-    Seal,
-    TakeOver,
     decide,
-    find_lost_decisions,
+    decide_restore,
 )
+from tests.support.sealing import get_removed, get_visible
 from tests.support.sim.fixtures import ADMIN_KEY, GENESIS
-from tests.swarm.crdt.builders import ADA, BO, CY, DEFAULT, FOUNDER, LAB, START, apply, make_record
+from tests.swarm.crdt.builders import (
+    ADA,
+    BO,
+    CY,
+    DEFAULT,
+    FOUNDER,
+    LAB,
+    START,
+    Seal,
+    Step,
+    apply,
+    apply_draft,
+    make_guest_record,
+    make_record,
+    merge,
+)
 
 FRESH = b"fresh".ljust(32)
 """A key that has never published."""
 
 UPDATES = (make_record(FOUNDER), make_record(ADA), make_record(BO), make_record(CY, invite=LAB), make_record(ADA, 2))
 IDS = [record.id for record in UPDATES]
-NAMES = [record_id.hex()[:10] for record_id in IDS]
 RUN = apply(START, AddInvite("lab", LAB), *UPDATES[:3], Seal(), *UPDATES[3:])
 """Three updates are sealed, and two are in the tail. Ada and Bo share the default invite."""
 
-DECISIONS = [
-    Seal(),
-    TakeOver(FRESH),
-    AddInvite("new", FRESH),
-    BanKey(ADA, retract=True),
-    BanInvite("default", retract=True),
-    Retract((IDS[3], IDS[0])),
-    Rollback(IDS[1]),
-]
-
 
 def list_visible(records: RecordSet) -> list[int]:
-    return [number for number, record_id in enumerate(IDS) if record_id in records.visible]
+    return [number for number, record_id in enumerate(IDS) if records.is_visible(record_id)]
 
 
 def can_publish(records: RecordSet, key: bytes, invite: bytes | None = DEFAULT) -> bool:
     return records.accepts(make_record(key, 99, invite, rollback_id=records.manifest.body.rollback_id))
 
 
-@pytest.mark.parametrize("decision", DECISIONS, ids=lambda decision: type(decision).__name__)
-def test_every_decision_seals_the_tail_in_a_valid_newer_manifest(decision: Decision) -> None:
-    draft = decide(RUN, decision)
-    assert draft.history == UPDATES and draft.body.revision == RUN.manifest.body.revision + 1
-    assert sign_manifest(draft.body, GENESIS, ADMIN_KEY.private_key).rank > RUN.manifest.rank
-    assert (draft.body.rollback_id != 0) == isinstance(decision, Rollback)
+@pytest.mark.parametrize("action", [AddInvite("new", FRESH), AddSealer(FRESH), BanKey(ADA), BanInvite("default")])
+def test_action_that_removes_nothing_signs_no_manifest(action: Action) -> None:
+    draft = decide(RUN, action)
+    assert sign_decision(draft.decision.body, GENESIS, ADMIN_KEY.private_key).id == draft.decision.id
+    assert draft.decision.body.base is None
+    assert draft.records.manifest is RUN.manifest
 
 
 @pytest.mark.parametrize(
-    ("old", "new"), [(0, 0), (0, 255), (0, 256), (0, 257), (255, 256), (255, 513), (256, 256), (256, 257), (257, 512)]
+    "action",
+    [
+        RemoveSealer(CY),
+        BanKey(CY),
+        BanInvite("lab"),
+        BanKey(ADA, retract=True),
+        BanInvite("default", retract=True),
+        Retract((IDS[3], IDS[0])),
+        Rollback(IDS[1]),
+    ],
 )
-def test_pages_do_not_depend_on_when_updates_were_sealed(old: int, new: int) -> None:
-    updates = [make_record(FOUNDER, seq, None) for seq in range(1, new + 1)]
-    manifest = apply(apply(START.insert(updates[:old]), Seal()).insert(updates), Seal()).manifest
-    pages = [tuple(updates[start : start + PAGE_RECORDS]) for start in range(0, new, PAGE_RECORDS)]
-    assert manifest.body.pages == tuple(map(describe_page, pages))
-    assert [decode_page(pack_records(manifest.get_page(n)), manifest.body, n) for n in range(len(pages))] == pages
+def test_removal_seals_the_tail_in_a_valid_manifest_on_a_new_base(action: Action) -> None:
+    draft = decide(apply(RUN, AddSealer(CY)), action)
+    decision = sign_decision(draft.decision.body, GENESIS, ADMIN_KEY.private_key)
+    roster = RUN.roster.insert([decision])
+    manifest = draft.records.manifest
+    assert tuple(manifest.history) == UPDATES
+    assert roster.find_flaw(manifest.body) is None
+    assert roster.starts_with_base(manifest)
+    assert sign_manifest(manifest.body, GENESIS, ADMIN_KEY.private_key).rank > RUN.manifest.rank
+    assert (manifest.body.rollback_id != 0) == isinstance(action, Rollback)
 
 
 def test_invite_admits_its_holders() -> None:
     assert not can_publish(START, ADA, LAB) and can_publish(RUN, ADA, LAB)
-    assert RUN.manifest.body.invites == (Invite("default", DEFAULT), Invite("lab", LAB))
+    assert list(RUN.roster.invites.values()) == [Invite("default", DEFAULT), Invite("lab", LAB)]
 
 
-def test_take_over_admits_the_node_and_moves_the_guests_to_it() -> None:
-    records = apply(RUN, BanKey(CY), TakeOver(CY))
-    assert can_publish(records, CY, None) and can_publish(records, FOUNDER, None)
-    assert [key for key in (FOUNDER, CY) if records.accepts(make_record(key, 9, guest=Guest(FRESH, 0)))] == [CY]
+def test_sealer_needs_no_invite_and_validates_guests_until_it_is_removed() -> None:
+    named = apply(RUN, AddSealer(CY))
+    assert can_publish(named, CY, None)
+    assert named.accepts(make_guest_record(CY, FRESH))
+    removed = apply(named, RemoveSealer(CY))
+    assert not can_publish(removed, CY, None)
+    assert not removed.accepts(make_guest_record(CY, FRESH))
+    assert can_publish(removed, CY, LAB)
 
 
 @pytest.mark.parametrize(("retract", "visible"), [(False, [0, 1, 2, 3, 4]), (True, [0, 2, 3])])
@@ -93,29 +115,46 @@ def test_ban_closes_the_invite_and_keeps_its_other_users(retract: bool, visible:
 
 def test_ban_closes_every_invite_that_the_key_has_used() -> None:
     records = apply(RUN, make_record(ADA, 3, LAB), BanKey(ADA))
-    assert not any(invite.is_open for invite in records.manifest.body.invites)
-    assert records.manifest.admitted == {FOUNDER, BO, CY}
+    assert not any(map(records.roster.is_open, records.roster.invites))
+    assert records.roster.admitted == {FOUNDER, BO, CY}
 
 
 def test_ban_does_not_readmit_keys_that_were_removed_before() -> None:
-    assert apply(RUN, BanInvite("default"), BanKey(ADA)).manifest.admitted == {FOUNDER}
-    assert apply(RUN, make_record(ADA, 3, LAB), BanKey(CY), BanKey(ADA), BanKey(BO)).manifest.admitted == {FOUNDER}
+    assert apply(RUN, BanInvite("default"), BanKey(ADA)).roster.admitted == {FOUNDER}
+    assert apply(RUN, make_record(ADA, 3, LAB), BanKey(CY), BanKey(ADA), BanKey(BO)).roster.admitted == {FOUNDER}
 
 
 def test_work_of_a_banned_key_can_be_retracted_later() -> None:
     assert list_visible(apply(RUN, BanKey(ADA), BanKey(ADA, retract=True))) == [0, 2, 3]
 
 
-def test_ban_of_a_guest_spares_the_admins_node_that_signed_for_it() -> None:
-    records = apply(RUN, make_record(FOUNDER, guest=Guest(FRESH, 0)), BanKey(FRESH, retract=True))
-    assert records.visible == RUN.visible and can_publish(records, BO)
+def test_ban_of_a_guest_does_not_affect_the_sealer_that_signed_for_it() -> None:
+    records = apply(RUN, make_guest_record(FOUNDER, FRESH), BanKey(FRESH, retract=True))
+    assert get_visible(records) == get_visible(RUN)
+    assert records.roster.sealers == {FOUNDER}
+    assert records.roster.is_open(DEFAULT)
+
+
+def test_ban_spares_only_the_oldest_updates_that_the_admin_has_seen() -> None:
+    flood = [make_record(ADA, seq, clock=seq) for seq in range(1, MAX_SPARED + 2)]
+    records = apply(START.insert(flood), BanKey(ADA), *flood)
+    assert list(records.unsealed.values()) == flood[:MAX_SPARED]
+    assert apply(records, Rollback(flood[1].id)).num_visible == 1
+
+
+def test_ban_from_old_state_neither_spares_nor_keeps_what_an_earlier_ban_has_excluded() -> None:
+    late = make_record(ADA, 3)
+    records = apply(RUN, BanInvite("default"))
+    stale = apply(RUN, late, BanKey(ADA))
+    assert stale.is_visible(late.id) and can_publish(stale, BO)
+    for merged in (merge(records, stale), merge(stale, records)):
+        assert not merged.is_visible(late.id)
+        assert not can_publish(merged, BO)
 
 
 @pytest.mark.parametrize("earlier", [Seal(), BanKey(ADA)], ids=["open", "closed by a ban"])
 @pytest.mark.parametrize(("retract", "visible"), [(False, [0, 1, 2, 3, 4]), (True, [0, 3])])
-def test_ban_of_an_invite_removes_all_users_but_the_admins_node(
-    earlier: Decision, retract: bool, visible: list[int]
-) -> None:
+def test_ban_of_an_invite_removes_all_users_but_the_founder(earlier: Step, retract: bool, visible: list[int]) -> None:
     records = apply(RUN, earlier, BanInvite("default", retract))
     assert list_visible(records) == visible
     assert [key for key in (FOUNDER, ADA, BO, FRESH) if can_publish(records, key)] == [FOUNDER]
@@ -132,7 +171,7 @@ def test_rollback_removes_later_updates_and_those_still_on_their_way() -> None:
     assert not records.accepts(make_record(BO, 2)) and can_publish(records, BO)
 
 
-def test_different_rollbacks_have_different_epochs() -> None:
+def test_different_rollbacks_have_different_ids() -> None:
     """Two machines with the same updates may order them differently, and then the same command removes other ones."""
     states = [apply(START, *order, Rollback(IDS[1])) for order in (UPDATES[:2], UPDATES[1::-1])]
     states.append(apply(states[0], Rollback(IDS[0])))
@@ -160,11 +199,16 @@ def test_rollback_over_a_retraction_gives_three_ranges() -> None:
 
 
 @pytest.mark.parametrize(
-    ("decision", "message"),
+    ("action", "message"),
     [
         (AddInvite("lab", FRESH), "'lab' has been used already"),
         (AddInvite("new", DEFAULT), "has been used already"),
-        (BanKey(FOUNDER), "is the admin's node"),
+        (AddSealer(FOUNDER), "is already a sealer"),
+        (AddSealer(CY), "which is permanent"),
+        (AddSealer(BO), "which is permanent"),
+        (RemoveSealer(BO), "is not a sealer"),
+        (RemoveSealer(FOUNDER), "without a sealer"),
+        (BanKey(FOUNDER), "without a sealer"),
         (BanKey(CY), "is already banned"),
         (BanInvite("new"), "no invite named 'new'"),
         (Retract((IDS[0], FRESH)), "is not in the model"),
@@ -173,45 +217,48 @@ def test_rollback_over_a_retraction_gives_three_ranges() -> None:
         (Rollback(IDS[1]), "has already been retracted"),
     ],
 )
-def test_invalid_decision_is_refused(decision: Decision, message: str) -> None:
+def test_invalid_action_is_refused(action: Action, message: str) -> None:
+    records = apply(RUN, AddSealer(BO), RemoveSealer(BO), BanKey(CY), Retract((IDS[1],)), Rollback(IDS[4]))
     with pytest.raises(ModerationError, match=message):
-        decide(apply(RUN, BanKey(CY), Retract((IDS[1],)), Rollback(IDS[4])), decision)
+        decide(records, action)
 
 
-@pytest.mark.parametrize(
-    ("shared", "lost", "expected"),
-    [
-        ([], [Seal()], []),
-        ([], [AddInvite("new", FRESH)], ["the creation of invite new"]),
-        ([], [AddInvite("new", FRESH), BanInvite("new")], []),
-        ([], [BanInvite("lab")], ["the ban of invite lab"]),
-        ([BanKey(ADA)], [BanInvite("default")], ["the ban of invite default"]),
-        ([], [BanKey(CY)], ["the ban of invite lab", f"the ban of key {CY.hex()[:10]}"]),
-        ([], [Retract((IDS[3], IDS[4]))], [f"the retraction of update {NAMES[3]}, {NAMES[4]}"]),
-        ([Retract((IDS[1],))], [Retract((IDS[2],))], [f"the retraction of update {NAMES[2]}"]),
-        ([], [Rollback(IDS[2])], [f"the rollback to before update {NAMES[2]}"]),
-    ],
-)
-def test_lost_decisions_are_reported(shared: list[Decision], lost: list[Decision], expected: list[str]) -> None:
-    base = apply(RUN, *shared)
-    winner = apply(base, make_record(FOUNDER, 2), Seal())
-    assert [*find_lost_decisions(apply(base, *lost).manifest, winner.manifest)] == expected
+@st.composite
+def continuations(draw: st.DrawFn, start: RecordSet) -> RecordSet:
+    """Generate a later state. Two of them may have some of the same updates, in another order."""
+    records = start
+    for number in draw(st.lists(st.integers(0, 5), max_size=8)):
+        rollback_id = records.manifest.body.rollback_id
+        steps: list[Step] = [make_record(BO, 10 + number, rollback_id=rollback_id), Seal()]
+        for target in list(get_visible(records))[::-1][number : number + 1]:
+            steps += [Retract((target,)), Rollback(target)]
+        records = apply(records, draw(st.sampled_from(steps)))
+    return records
 
 
-def test_lost_retraction_is_reported_before_the_winner_has_the_updates() -> None:
-    updates = [make_record(ADA, seq) for seq in range(1, 11)]
-    own = apply(START, *updates, Retract(tuple(record.id for record in updates)))
-    (description,) = find_lost_decisions(own.manifest, START.manifest)
-    assert updates[7].id.hex()[:10] in description and description.endswith(" and 2 more")
+@given(st.data(), st.sampled_from([None, BanKey(BO), RemoveSealer(CY)]))
+def test_restore_makes_exactly_the_updates_of_the_point_count(data: st.DataObject, action: Action | None) -> None:
+    """The point may be on the admin's own branch, or on one that has lost."""
+    shared = data.draw(continuations(apply(RUN, AddSealer(CY))))
+    point = data.draw(st.just(shared) | continuations(shared))
+    current = data.draw(continuations(shared))
+    restored = apply_draft(current, decide_restore(current, point, action))
+    manifest = restored.manifest
+
+    assert get_visible(restored) == get_visible(point)
+    assert restored.roster.find_flaw(manifest.body) is None
+    assert restored.roster.starts_with_base(manifest)
+    assert manifest.body.rollback_id not in (point.manifest.body.rollback_id, current.manifest.body.rollback_id)
+    assert (BO in restored.roster.banned) == isinstance(action, BanKey)
+    if isinstance(action, RemoveSealer):  # The sealer may have padded the history.
+        assert list(restored) == list(point)
+        assert restored.roster.sealers == {FOUNDER}
+    else:
+        assert list(restored)[: len(current)] == list(current)
 
 
-@given(st.permutations([*DECISIONS, BanKey(BO), BanKey(CY), make_record(BO, 2, LAB), make_record(ADA, 3, FRESH)]))
-def test_nothing_is_reported_without_a_fork(steps: list[Decision | Record]) -> None:
-    """A node that was offline skips manifests, so each one is compared with all later ones."""
-    states = [RUN]
-    for step in steps:
-        try:
-            states.append(apply(states[-1], step))
-        except ModerationError:
-            continue
-        assert not any([*find_lost_decisions(old.manifest, states[-1].manifest)] for old in states)
+def test_restore_keeps_later_retractions_of_later_updates() -> None:
+    later = [make_record(BO, 2), make_record(BO, 3)]
+    current = apply(RUN, *later, Retract((IDS[0], later[0].id)))
+    restored = apply_draft(current, decide_restore(current, RUN))
+    assert get_removed(restored.manifest) == {later[0].id: "retracted", later[1].id: "rolled back"}

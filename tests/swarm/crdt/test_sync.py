@@ -11,21 +11,25 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from spikemesh.swarm.codec import decode_message, encode_message
+from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES
+from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
 from spikemesh.swarm.crdt import (
     Accumulator,
+    Manifest,
     Record,
     RecordSet,
     Replica,
+    SignedManifest,
     SyncMessage,
     drop_unasked,
     make_push,
     respond,
     start_comparison,
 )
-from spikemesh.swarm.crdt.moderation import Seal
+from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, RemoveSealer
 from spikemesh.swarm.crdt.record_set import ID_DIGITS
 from spikemesh.swarm.crdt.sync import MAX_LISTED_IDS, MAX_RANGES, MAX_RECORDS
-from tests.swarm.crdt.builders import ADA, START, apply, make_record
+from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, START, Seal, apply, make_record
 
 BODY, ZERO = make_record(ADA).body, Accumulator.zero(1)
 MAX_MESSAGES = ID_DIGITS + 3
@@ -41,9 +45,8 @@ ID_SETS = st.sets(IDS, max_size=20) | st.sets(IDS, min_size=40, max_size=80)
 
 def make_replica(ids: Iterable[bytes]) -> Replica:
     """Return a replica with these ids in its tail. Each record's encoding is just its id."""
-    return Replica(
-        RecordSet(START.manifest, {record_id: Record(record_id, BODY, record_id) for record_id in ids}), ZERO
-    )
+    tail = {record_id: Record(record_id, BODY, record_id) for record_id in ids}
+    return Replica(RecordSet(START.roster, START.manifest, tail), ZERO)
 
 
 @cache
@@ -100,14 +103,14 @@ def test_repeated_comparisons_find_what_exceeds_one_message(first: slice, second
 
 def test_equal_nodes_exchange_two_small_messages() -> None:
     messages = compare([make_replica(make_ids(6000))] * 2)
-    assert len(messages) == 2 and count_bytes(messages) < 400
+    assert len(messages) == 2 and count_bytes(messages) < 520
 
 
 @pytest.mark.parametrize("num_missing", [1, 10, 100])
 def test_cost_grows_with_the_difference_and_not_with_the_tail(num_missing: int) -> None:
     for ids in (make_ids(6000)[:300], make_ids(6000)):
         messages = compare([make_replica(ids[num_missing:]), make_replica(ids)])
-        assert len(messages) <= 8 and count_bytes(messages) < 2000 + 800 * num_missing
+        assert len(messages) <= 8 and count_bytes(messages) < 2200 + 800 * num_missing
 
 
 @pytest.mark.parametrize("side", [0, 1])
@@ -121,13 +124,45 @@ def test_full_node_delivers_its_records_but_receives_none(side: int, size: int) 
 
 
 def test_only_the_higher_manifest_is_sent_and_tails_wait() -> None:
-    lower = Replica(apply(START, Seal(), make_record(ADA, 1)), ZERO)
-    higher = Replica(apply(START, Seal(), Seal(), make_record(ADA, 2)), ZERO)
+    lower = Replica(apply(START, make_record(BO, 1), Seal(), make_record(ADA, 1)), ZERO)
+    higher = Replica(apply(START, make_record(BO, 1), make_record(BO, 2), Seal(), make_record(ADA, 2)), ZERO)
     for message in (start_comparison(lower), make_push(lower)):
         assert transmit(respond(higher, message)) == replace(
             make_push(higher), manifest=higher.records.manifest.signed.wire
         )
     assert respond(lower, start_comparison(higher)) == make_push(lower)
+
+
+def test_all_decisions_are_sent_once_and_only_the_difference_comes_back() -> None:
+    shared = apply(START, AddSealer(ADA))
+    first = apply(shared, BanKey(BO), make_record(ADA, 1))
+    second = apply(shared, BanKey(CY), make_record(ADA, 2))
+    reply = transmit(respond(Replica(second, ZERO), start_comparison(Replica(first, ZERO))))
+    assert reply.decisions == tuple(decision.wire for decision in second.roster.signed)
+    assert not reply.id_lists
+
+    united = first.with_decisions(second.roster.signed)
+    answer = transmit(respond(Replica(united, ZERO), reply))
+    assert answer.decisions == (first.roster.signed[-1].wire,)
+
+
+def test_largest_manifest_follows_the_largest_roster_in_a_second_message() -> None:
+    records = apply(START, AddSealer(ADA), make_record(ADA), Seal())
+    decision = records.roster.signed[0]._replace(wire=bytes(MAX_ROSTER_BYTES))
+    signed = SignedManifest(records.rank.id, records.manifest.body, bytes(MAX_MANIFEST_BYTES))
+    behind = START.with_decisions([decision])
+    ahead = Replica(RecordSet(behind.roster, Manifest(signed)), ZERO)
+    assert transmit(respond(ahead, make_push(Replica(START, ZERO)))).decisions == (decision.wire,)
+    assert transmit(respond(ahead, make_push(Replica(behind, ZERO)))).manifest == signed.wire
+
+
+def test_void_manifest_is_not_offered() -> None:
+    shared = apply(START, AddSealer(ADA), AddSealer(BO), AddSealer(CY))
+    removal = apply(shared, RemoveSealer(ADA))
+    rival = apply(shared, RemoveSealer(BO), RemoveSealer(FOUNDER), make_record(CY), Seal(ADA))
+    newcomer = make_push(Replica(START, ZERO))
+    assert respond(Replica(rival, ZERO), newcomer).manifest
+    assert not respond(Replica(rival.with_decisions(removal.roster.signed), ZERO), newcomer).manifest
 
 
 def test_push_is_bounded_and_starts_no_comparison() -> None:

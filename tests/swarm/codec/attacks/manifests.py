@@ -1,4 +1,4 @@
-"""Invalid manifests and pages of the history. Most manifests are signed by the admin, to exercise the other checks."""
+"""Invalid manifests and pages of the history. Most manifests are correctly signed, to exercise the other checks."""
 
 from __future__ import annotations
 
@@ -7,22 +7,21 @@ from typing import Any
 
 import msgspec
 
-from spikemesh.swarm.codec import records
+from spikemesh.swarm.codec import decisions, records
 from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES
-from spikemesh.swarm.codec.manifests import DOMAIN, MAX_MANIFEST_BYTES, MAX_PAGE_BYTES
-from spikemesh.swarm.crdt.manifest import pack_records
-from tests.swarm.codec.examples import ADMIN_KEY, BODY, INVITE_KEY, KEY, MANIFEST, PAGE, UPDATE
+from spikemesh.swarm.codec.manifests import DOMAIN, MAX_MANIFEST_BYTES
+from spikemesh.swarm.codec.pages import MAX_PAGE_BYTES
+from spikemesh.swarm.crdt.history import pack_records
+from tests.swarm.codec.examples import ADMIN, ADMIN_KEY, BODY, KEY, MANIFEST, PAGE, UPDATE
 
-LOW, HIGH = bytes(32), b"\xff" * 32
+LOW = bytes(32)
 VALID: dict[str, Any] = msgspec.msgpack.decode(MANIFEST.wire[64:])
 
 INVALID_VALUES: dict[str, tuple[Any, ...]] = {
     "run_id": (LOW, b"", None),
-    "revision": (0, -1, (1 << 48) + 1, 1.0),
+    "signer": (ADMIN, LOW[1:], None),
+    "base": ([-1, 0, LOW], [0, -1, LOW], [1 << 49, 0, LOW], [0, 1 << 49, LOW], [0, 0, LOW[1:]], [0, LOW], None),
     "rollback_id": (-1, (1 << 48) + 1),
-    "admin_node": (LOW[1:], None),
-    "invites": ([["", LOW, True]], [["x" * 33, LOW, True]], [["a", LOW[1:], True]], [["a", LOW]], [["a", LOW, 1]]),
-    **dict.fromkeys(("admitted", "banned"), ([HIGH, LOW], [LOW, LOW], [LOW[1:]], None)),
     "num_updates": (-1, 0, 1, 257, 1 << 63),
     "pages": ([], [[LOW, 1]] * 2, [[LOW[1:], 1]], [[LOW, 0]], [[LOW, MAX_PAGE_BYTES + 1]]),
     "removals": (
@@ -38,7 +37,7 @@ INVALID_VALUES: dict[str, tuple[Any, ...]] = {
 
 
 def sign(body: bytes) -> bytes:
-    return ADMIN_KEY.sign(DOMAIN + body) + body
+    return KEY.sign(DOMAIN + body) + body
 
 
 def attacks() -> Iterator[tuple[str, bytes]]:
@@ -48,14 +47,16 @@ def attacks() -> Iterator[tuple[str, bytes]]:
         yield f"without {field}", sign(msgspec.msgpack.encode({k: v for k, v in VALID.items() if k != field}))
     yield "unknown field", sign(msgspec.msgpack.encode({**VALID, "more": 1}))
     yield "other order", sign(msgspec.msgpack.encode(dict(reversed(VALID.items()))))
-    too_many_keys = [number.to_bytes(32, "big") for number in range(MAX_MANIFEST_BYTES // 32)]
-    yield "too long", sign(msgspec.msgpack.encode({**VALID, "banned": too_many_keys}))
+    pages = [[number.to_bytes(32, "little"), 1] for number in range(MAX_MANIFEST_BYTES // 32)]
+    yield "too long", sign(msgspec.msgpack.encode({**VALID, "num_updates": 256 * len(pages), "pages": pages}))
+    for name, second_hash in (("repeated page", LOW), ("pages with one name in the index", LOW[1:] + b"\1")):
+        yield name, sign(msgspec.msgpack.encode({**VALID, "num_updates": 512, "pages": [[LOW, 1], [second_hash, 1]]}))
     body = MANIFEST.wire[64:]
-    yield "signed by the admin's node", KEY.sign(DOMAIN + body) + body
-    yield "signed by an invite", INVITE_KEY.sign(DOMAIN + body) + body
-    yield "signed as a record", ADMIN_KEY.sign(records.DOMAIN + body) + body
+    yield "signed by the admin in a sealer's name", ADMIN_KEY.sign(DOMAIN + body) + body
+    yield "signed as a record", KEY.sign(records.DOMAIN + body) + body
+    yield "signed as a decision", KEY.sign(decisions.DOMAIN + body) + body
     yield "trailing byte", sign(body + b"\0")
-    yield "huge array", sign(body.replace(b"\xa6banned\x91", b"\xa6banned\xdd\xff\xff\xff\xff"))
+    yield "huge array", sign(body.replace(b"\xa5pages\x91", b"\xa5pages\xdd\xff\xff\xff\xff"))
 
 
 def page_attacks() -> Iterator[tuple[str, bytes]]:

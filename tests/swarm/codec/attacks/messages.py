@@ -9,7 +9,9 @@ import msgspec
 
 HASH, PEER_ID = bytes(32), b"\x01" * 32
 PEER = {"id": PEER_ID, "addresses": ["127.0.0.1:4000"], "relay_url": None}
-SYNC = {"rank": [0, 0, HASH], "set_digest": HASH, "accumulator_digest": HASH}
+BASE = [0, 0, HASH]
+SYNC = {"roster_digest": HASH, "rank": [BASE, 0, HASH], "set_digest": HASH, "accumulator_digest": HASH}
+POINT = {"number": 1, "time_s": 0, "num_updates": 0, "hash": HASH, "num_bytes": 1}
 MIB = 1 << 20
 
 
@@ -25,6 +27,7 @@ def attacks() -> Iterator[tuple[str, bytes]]:
     yield "a million peers", b"\x82\xa4type\xa7welcome\xa5peers\xdd\x00\x10\x00\x00" + b"\x80" * MIB
     yield "four billion peers", b"\x82\xa4type\xa7welcome\xa5peers\xdd\xff\xff\xff\xff"
     yield "a million empty records", _encode_sync(b"\xa7records\xdd\x00\x10\x00\x00" + b"\xc4\x00" * MIB)
+    yield "a million decisions", _encode_sync(b"\xa9decisions\xdd\x00\x10\x00\x00" + b"\xc4\x00" * MIB)
     yield "a million fingerprints", _encode_sync(b"\xacfingerprints\xdf\x00\x10\x00\x00" + b"\xa0\xc4\x00" * MIB)
     yield "deep", _encode_sync(b"\xa6wanted" + b"\x91" * MIB)
     yield "deep unknown", _encode_sync(b"\xa4more" + b"\x91" * MIB)
@@ -32,7 +35,7 @@ def attacks() -> Iterator[tuple[str, bytes]]:
 
 
 def _encode_sync(last_field: bytes) -> bytes:
-    return b"\x85" + msgspec.msgpack.encode({"type": "sync", **SYNC})[1:] + last_field
+    return b"\x86" + msgspec.msgpack.encode({"type": "sync", **SYNC})[1:] + last_field
 
 
 def _invalid_messages() -> Iterator[tuple[str, dict[str, Any]]]:
@@ -88,6 +91,11 @@ def _invalid_messages() -> Iterator[tuple[str, dict[str, Any]]]:
     for proof in ([HASH, bytes(63)], [HASH, bytes(MIB)], [bytes(MIB), bytes(64)], [HASH], [HASH, bytes(64), 0]):
         yield "hello", {"proof": proof, "run_id": HASH, "address": PEER}
         yield "welcome", {"proof": proof, "peers": []}
+        yield "get_points", {"admin_proof": proof}
+    for change in ({"number": -1}, {"time_s": 1 << 49}, {"pin_reason": "x"}, {"hash": b""}, {"num_bytes": 0}):
+        yield "points", {"points": [{**change, **POINT, **change}]}
+    yield "points", {"points": [POINT] * 17}
+    yield "points", {"wrong_sum_signer": HASH[1:], "points": []}
     yield "submission", {"record": b""}
     yield "submission", {"record": bytes(1025)}
     yield "verdict", {"state": "maybe"}
@@ -99,8 +107,13 @@ def _invalid_messages() -> Iterator[tuple[str, dict[str, Any]]]:
 
 
 def _invalid_sync_fields() -> Iterator[dict[str, Any]]:
-    for rank in (None, [0, 0], [0, 0, HASH, 0], [-1, 0, HASH], [0, 1 << 49, HASH], [0, 0, HASH[1:]]):
+    for rank in (None, [BASE, 0], [BASE, 0, HASH, 0], [BASE, -1, HASH], [BASE, 1 << 49, HASH], [BASE, 0, HASH[1:]]):
         yield {"rank": rank}
+    for base in (0, [0, HASH], [-1, 0, HASH], [0, 1 << 49, HASH], [0, 0, HASH[1:]]):
+        yield {"rank": [base, 0, HASH]}
+    yield {"roster_digest": HASH[1:]}
+    for decisions in ([None], [b"x"] * 16_385):
+        yield {"decisions": decisions}
     yield {"set_digest": b""}
     yield {"accumulator_digest": HASH + b"\0"}
     yield {"is_full": 1}

@@ -201,11 +201,13 @@ def _check_late_updates_are_reported(change: Change) -> None:
     for key, position in last_positions.items():
         work = history[position]
         is_excluded = key in rules.banned if work.is_guest else not rules.is_welcome(work)
-        if not is_excluded or rules.is_spared(work):
+        if not is_excluded:
             require(key.hex() not in reported, 5, "a welcome update is reported as late")
             continue
         bans = [order for order in rules.orders if (order.banned or order.closed) and order.excludes(work)]
-        is_late = any(position >= order.num_updates for order in bans)
+        if key in rules.named:  # A closure alone does not exclude a sealer.
+            bans = [order for order in bans if key in order.banned]
+        is_late = any(position >= order.num_updates and work.id not in order.spared for order in bans)
         require(is_late == (key.hex() in reported), 5, "the report of an update that was sealed after a ban is wrong")
 
 

@@ -1,0 +1,96 @@
+"""Check that each race with a decision is reported until the admin has acted, and that nothing else is."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from spikemesh.errors import ModerationError
+from spikemesh.swarm.crdt import RecordSet
+from spikemesh.swarm.crdt.audit import BasePending, RemovalLost, SealedAfterBan, SealerNotRemoved, audit
+from spikemesh.swarm.crdt.moderation import Action, AddSealer, BanInvite, BanKey, RemoveSealer, Retract, Rollback
+from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, START, Seal, Step, apply, make_record, merge
+
+WORKER = b"worker".ljust(32)
+UPDATES = [make_record(WORKER, seq) for seq in (5, 6, 7)]
+RUN = apply(START, AddSealer(ADA), AddSealer(BO), AddSealer(CY), *UPDATES[:2], Seal(), UPDATES[2])
+"""A run with four sealers. Two updates are sealed, and one is in the tail."""
+
+
+def make_rival_removals() -> tuple[RecordSet, RecordSet]:
+    """Return a base that removes Ada, and a higher one that does not, on which Ada has sealed."""
+    removal = apply(RUN, RemoveSealer(ADA))
+    rival = apply(RUN, RemoveSealer(BO), RemoveSealer(CY), make_record(ADA), Seal(ADA))
+    return removal, rival
+
+
+def test_base_is_pending_until_a_manifest_on_it_arrives() -> None:
+    admin = apply(RUN, Rollback(UPDATES[1].id))
+    waiting = RUN.with_decisions(admin.roster.signed)
+    assert list(audit(waiting)) == [BasePending("rollback")]
+    assert not list(audit(merge(waiting, admin)))
+
+
+@pytest.mark.parametrize(
+    ("action", "kind"), [(Retract((UPDATES[1].id,)), "retraction"), (Rollback(UPDATES[1].id), "rollback")]
+)
+def test_lost_removal_is_reported_until_it_is_repeated(action: Action, kind: str) -> None:
+    records = merge(apply(RUN, action), apply(RUN, RemoveSealer(ADA)))
+    assert list(audit(records)) == [RemovalLost(kind, UPDATES[1].id.hex())]
+    assert not list(audit(apply(records, action)))
+
+
+def test_lost_removal_of_a_sealer_is_reported_until_it_is_repeated() -> None:
+    removal, rival = make_rival_removals()
+    records = merge(removal, apply(rival, make_record(BO), Seal(FOUNDER)))
+    assert list(audit(records)) == [SealerNotRemoved(ADA.hex())]
+    assert not list(audit(apply(records, RemoveSealer(ADA))))
+
+
+def test_sealer_that_was_banned_from_old_state_is_reported_until_it_is_removed() -> None:
+    records = merge(RUN, apply(START, BanKey(ADA)))
+    assert list(audit(records)) == [SealerNotRemoved(ADA.hex())]
+    assert not list(audit(apply(records, RemoveSealer(ADA))))
+
+
+def test_node_that_gives_up_a_void_manifest_for_a_lower_base_reports_that() -> None:
+    """This is the one case in which a node goes back to a lower base."""
+    removal, rival = make_rival_removals()
+    records = merge(rival, removal)
+    assert records.manifest is removal.manifest
+    assert list(audit(records)) == [BasePending("retraction")]
+
+
+@pytest.mark.parametrize("ban", [BanKey(WORKER), BanInvite("default")])
+@pytest.mark.parametrize("seq", [8, 1], ids=["true sequence number", "false sequence number"])
+def test_update_sealed_after_a_ban_is_reported_until_it_is_retracted(ban: Action, seq: int) -> None:
+    late = make_record(WORKER, seq)
+    records = merge(apply(RUN, ban), apply(RUN, late, Seal(ADA)))
+    assert list(audit(records)) == [SealedAfterBan(WORKER.hex(), late.id.hex())]
+    assert not list(audit(apply(records, Retract((late.id,)))))
+
+
+STEPS = [
+    Seal(),
+    RemoveSealer(ADA),
+    BanKey(BO),
+    BanKey(WORKER),
+    BanInvite("default"),
+    Retract((UPDATES[0].id,)),
+    Rollback(UPDATES[1].id),
+    make_record(WORKER, 8),
+    make_record(CY),
+]
+
+
+@settings(max_examples=300)
+@given(st.permutations(STEPS))
+def test_nothing_is_reported_without_a_race(steps: list[Step]) -> None:
+    records = RUN
+    for step in steps:
+        try:
+            records = apply(records, step)
+        except ModerationError:
+            continue
+        assert not list(audit(records))
