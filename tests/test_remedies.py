@@ -38,6 +38,9 @@ OPTION_USERS = {
 }
 """The function and the subcommand whose options the remedies in each part name. Other parts name those of `join`."""
 
+SINGLE_OPTION_USERS = {("swarm/node/admin.py", "force"): (spikemesh.Run.rollback, "admin rollback")}
+"""The same for single options, in modules whose other remedies are for `join`."""
+
 
 def iter_messages(path: Path) -> Iterator[str]:
     """Yield the strings of a module, except for its docstrings."""
@@ -86,8 +89,9 @@ def test_remedies_name_options_that_exist_in_both_interfaces() -> None:
     checked = set()
     for path in MODULES:
         users = [user for part, user in OPTION_USERS.items() if path.is_relative_to(PACKAGE / part)]
-        function, subcommand = users[0] if users else (spikemesh.join, "join")
+        default = users[0] if users else (spikemesh.join, "join")
         for name in iter_remedy_options(path):
+            function, subcommand = SINGLE_OPTION_USERS.get((path.relative_to(PACKAGE).as_posix(), name), default)
             assert name in get_python_options(function), path
             assert get_flag(name) in flags[subcommand], path
             checked.add(name)

@@ -83,7 +83,7 @@ def test_timestamp_includes_the_date_of_another_day() -> None:
         ("http://a b", "'http://a b' has a space"),
         ("https://name:secret@a", "has credentials"),
         ("name:secret,more@a", "does not start with http://"),
-        (",".join(["http://a"] * 5), "at most 4 relays, got 5"),
+        (",".join(["http://a"] * 5), "5 relays, and at most 4"),
     ],
 )
 def test_malformed_relay_is_quoted_with_its_flaw_unless_it_may_hold_a_secret(text: str, phrase: str) -> None:

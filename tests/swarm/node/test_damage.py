@@ -14,7 +14,7 @@ from spikemesh.swarm.codec import PART_BYTES, GetPartHashes, Refusal, decode_mes
 from spikemesh.swarm.crdt import Record, Replica
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, Retract
 from spikemesh.swarm.node import Ledger, Node, repair
-from spikemesh.swarm.node.events import FileDamaged, PeerDiverged, Recomputed
+from spikemesh.swarm.node.events import FileDamaged, ImportantFailure, PeerDiverged, Recomputed
 from spikemesh.swarm.node.recovery import list_copies
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.store.blobs import get_blob_path
@@ -109,6 +109,21 @@ def test_damaged_sealed_state_is_repaired_once_a_peer_is_back(tmp_path: Path, ki
         await mesh.connect(1)
         await mesh.settle(3)
         assert not node.ledger.is_damaged
+
+    run_in_mesh("gossip", scenario, tmp_path)
+
+
+def test_damaged_node_says_that_its_peer_is_too_old(tmp_path: Path) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        await start_two_nodes(mesh)
+        lose_sealed_blob(mesh, 1, "chunk")
+        await mesh.stop(1)
+        await mesh.stop(0)
+        outdated = await mesh.join(2)
+        await mesh.join(1)
+        await mesh.clock.sleep(30)
+        messages = [str(event) for event in mesh.find_events(1, ImportantFailure)]
+        assert any("too old" in message and outdated.id.hex()[:10] in message for message in messages)
 
     run_in_mesh("gossip", scenario, tmp_path)
 

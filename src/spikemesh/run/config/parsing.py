@@ -107,18 +107,17 @@ def check_relay(text: str) -> str:
     """Check that `text` is `none`, `public`, or URLs of the form `http(s)://host[:port]`, separated by commas."""
     if text in ("none", "public"):
         return text
+    expected = "expected a relay as http(s)://host or http(s)://host:port, or else none or public"
     urls = text.split(",")
     if len(urls) > MAX_RELAYS:
-        raise ValueError(f"expected at most {MAX_RELAYS} relays, got {len(urls)}")
+        raise ValueError(f"{expected}, but got {len(urls)} relays, and at most {MAX_RELAYS} are allowed")
     if len(text) > MAX_RELAY_CHARS:
-        raise ValueError(f"expected relays with at most {MAX_RELAY_CHARS} characters in all, got {len(text)}")
+        raise ValueError(f"{expected}, but got {len(text)} characters, and at most {MAX_RELAY_CHARS} are allowed")
     for url in urls:
         flaw = _find_relay_flaw(url)
         if flaw is not None:
             shown = "this one" if set("@?#") & set(text) else f"{url!r:.80}"  # It may contain credentials.
-            raise ValueError(
-                f"expected a relay as http(s)://host or http(s)://host:port, or else none or public, but {shown} {flaw}"
-            )
+            raise ValueError(f"{expected}, but {shown} {flaw}")
     return text
 
 

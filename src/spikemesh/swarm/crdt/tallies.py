@@ -5,7 +5,6 @@ Each new manifest changes them by its difference from the last one. They never d
 
 from __future__ import annotations
 
-import copy
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Literal, NamedTuple
@@ -158,7 +157,7 @@ class _Editor:
         worker = record.body.worker
         if worker not in self._changed:
             first = Tally(latest=record.body, last_id=record.id, last_position=entry.position)
-            self._changed[worker] = copy.copy(self._old.workers.get(worker, first))
+            self._changed[worker] = msgspec.structs.replace(self._old.workers.get(worker, first))
         return self._changed[worker]
 
     def _set_latest(self, tally: Tally, entry: Entry) -> None:
