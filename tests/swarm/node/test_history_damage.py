@@ -19,6 +19,7 @@ from spikemesh.swarm.store.index import FILE_NAME, DiskKeyTable
 from tests.support.sim.disk import MemoryStore
 from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0
 from tests.swarm.node.bucket_run import delete, flip, truncate
+from tests.swarm.node.crash_sweep import Upstream
 from tests.swarm.node.long_history import make_pairs, seal_pairs
 from tests.swarm.node.mesh import Mesh, run_in_mesh
 
@@ -160,6 +161,23 @@ def test_node_that_lost_an_old_page_and_its_index_recovers_from_a_peer(tmp_path:
         await mesh.connect(0)
         await mesh.wait_until_equal(node, peer)
         check_index(node.ledger)
+
+    run_in_mesh("gossip", scenario, tmp_path)
+
+
+def test_loser_of_a_race_that_lost_a_page_recovers_without_its_index(tmp_path: Path, image: Path) -> None:
+    folder = shutil.copytree(image, tmp_path / "node-0")
+
+    async def scenario(mesh: Mesh) -> None:
+        await restart_with_lost_page(mesh, delete)
+        await mesh.stop(0)
+        (folder / FILE_NAME).unlink()
+        winner = Ledger(MemoryStore(), GENESIS, RUN_ID, THETA0)
+        seal_pairs(winner, make_pairs(6, len(PAIRS) + 1))
+        blobs = {digest: winner.store.blobs.get(digest) for digest in winner.store.blobs.hashes()}
+        node = await mesh.join(0)
+        assert await node.catch_up.adopt(winner.manifest.signed, [Upstream(blobs=blobs)])
+        assert node.ledger.replica == winner.replica
 
     run_in_mesh("gossip", scenario, tmp_path)
 
