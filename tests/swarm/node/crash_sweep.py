@@ -115,8 +115,7 @@ async def run_session(folder: Path, seed: int, log_fd: int, announced: Sequence[
             await node.admin.apply(AddSealer(node.id))
         await node.sealer.seal()
         if not get_removed(ledger.manifest):
-            *_, newest = ledger.manifest.history
-            await node.admin.apply(Retract((newest.id,)))
+            await node.admin.apply(Retract((ledger.manifest.history[NUM_SEALED - 1].id,)))
         check(ledger, announced)
         own = [record.body for record in ledger.records if record.body.signer == node.id]
         assert len({body.seq for body in own}) == len({body.round for body in own}) == NUM_ROUNDS
