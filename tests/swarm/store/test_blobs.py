@@ -10,7 +10,7 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.errors import BlobMissing, StoreBusy, StoreCorrupt, StoreError
-from spikemesh.swarm.store import Store
+from spikemesh.swarm.store import Store, blobs, get_blob_path
 from spikemesh.utils.files import write_file_atomic
 
 DATA = b"some delta"
@@ -177,3 +177,20 @@ def test_failed_atomic_write_leaves_no_temp_file(folder: Path) -> None:
     with pytest.raises(StoreError):
         write_file_atomic(folder / "status.json", b"new")
     assert [path.name for path in folder.iterdir()] == ["status.json"]
+
+
+def test_large_store_is_counted_and_cleaned_after_it_has_opened(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(blobs, "FILES_PER_SCAN", 2)
+    with Store.open(tmp_path) as store:
+        digests = sorted(store.blobs.put(b"blob %02d" % number) for number in range(20))
+    leftover = get_blob_path(tmp_path / "blobs", digests[-2]).with_suffix(".unfinished")
+    leftover.touch()
+    with Store.open(tmp_path) as store:
+        assert leftover.exists()
+        store.blobs.delete(digests[-1])
+        store.blobs.put(DATA)
+        totals = [store.blobs.total_bytes for _ in digests]
+    assert totals[0] < totals[-1] == 19 * len(b"blob 00") + len(DATA)
+    assert not leftover.exists()

@@ -67,5 +67,5 @@ def test_unknown_format_is_refused(folder: Path) -> None:
     database.execute("DROP TABLE value")
     database.execute("PRAGMA user_version = 1")
     database.close()
-    with pytest.raises(StoreError, match="has format 1, but this spikemesh reads format 6"):
+    with pytest.raises(StoreError, match="has format 1, but this spikemesh reads format 7"):
         Store.open(folder)
