@@ -34,7 +34,7 @@ OPTION_USERS = {
     "checkpoint": (spikemesh.merge, "merge"),
     "lm/create.py": (spikemesh.create, "init"),
     "lm/export": (spikemesh.export_hf, "export"),
-    "run/admin/preview.py": (spikemesh.Run.ban, "admin ban"),
+    "run/admin": (spikemesh.Run.ban, "admin ban"),
 }
 """The function and the subcommand whose options the remedies in each part name. Other parts name those of `join`."""
 

@@ -83,7 +83,7 @@ def _explain_finding(found: AuditFinding) -> Explanation:
             problem = f"the key {key} is no longer a sealer, but the model may still build on its seals"
             remedy = Remedy("the admin should remove it again", Task.REMOVE_SEALER)
         case "sealed_after_ban":
-            problem = f"updates of {key}, up to {update}, were sealed after the admin had excluded it, and still count"
+            problem = f"updates of {key}, up to {update}, were sealed after the admin had excluded that key"
             remedy = Remedy("if they are harmful, the admin should remove them", Task.RETRACT)
         case _:
             assert_never(found.finding)
