@@ -122,7 +122,7 @@ class Swarm:
         ledger = ledger or Ledger(member.store, GENESIS, RUN_ID, THETA0, member.budget_bytes)
         stack = AsyncExitStack()
         rng = random.Random(f"node {self._seed} {member.index} {self.history.counts['start']}")
-        transport = SimulatedTransport(self._network, id=peer_id(member.index))
+        transport = self.make_transport(member.index)
         node = Node(
             identity=make_identity(member.index),
             ledger=ledger,
@@ -140,6 +140,10 @@ class Swarm:
         stack.push_async_callback(_cancel_and_wait, asyncio.ensure_future(node.run()))
         member.node, self._running[member.index] = node, stack
         return node
+
+    def make_transport(self, index: int) -> SimulatedTransport:
+        """Return a connection to the network for the key with this index. It is not started yet."""
+        return SimulatedTransport(self._network, id=peer_id(index))
 
     async def crash(self, index: int) -> None:
         """Kill a node abruptly, and check that its records are still on its disk.

@@ -1,0 +1,165 @@
+"""Check the recorded states of the nodes against the invariants of docs/design/membership.md.
+
+Every switch of every node is checked, and not only the final state. A node drops an update only in a switch, a crash
+(which `Swarm.crash` checks) or the return to a backup. Together with convergence, this shows that no work is lost
+without a reason that the design accepts.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from spikemesh.swarm.crdt import Guest, Record
+from spikemesh.swarm.crdt.audit import BasePending, RemovalLost, SealerNotRemoved, audit
+from spikemesh.swarm.crdt.moderation import MAX_SAMPLED
+from spikemesh.swarm.node import Identity, Node
+from spikemesh.swarm.node.statistics import PinReason
+from tests.support.sim.fixtures import ADMIN_KEY, peer_id
+from tests.support.sim.membership.oracle import Oracle, View
+from tests.support.sim.membership.world import Switch, World
+from tests.support.sim.scenarios import expect
+
+FRESH_KEY = 40
+
+
+def check_view(oracle: Oracle, view: View) -> None:
+    """Check what must hold for any state of an honest node."""
+    membership = oracle.get_membership(view.decisions)
+    expect(view.signer in membership.named | {ADMIN_KEY.id}, "invariant 2: a node has a non-sealer's manifest")
+    expect(all(map(membership.allows, view.tail)), "invariants 1 and 5: a tail has an update that is not allowed")
+
+    deltas = {oracle.records[record_id].body.delta_hash for record_id in view.counting}
+    expect(len(deltas) == len(view.counting), "invariant 7: a delta counts twice")
+
+    base = oracle.get_base(view.base)
+    expect(base.kept.issubset(view.counting), "invariant 5: an update of the base does not count")
+    expect(base.removed.isdisjoint(view.counting), "invariant 5: an update counts that the base has removed")
+    later = (oracle.records[record_id] for record_id in view.counting if record_id not in base.kept)
+    is_current = all(record.body.rollback_id == base.rollback_id for record in later)
+    expect(is_current, "invariant 5: an update from before a rollback counts")
+
+
+def check_sum(oracle: Oracle, view: View, forgers: set[bytes]) -> None:
+    """Only a sealer that the base has not removed can add an error to the sum."""
+    named = oracle.get_membership(view.decisions).named
+    if not (forgers & named) - oracle.effects[view.base].removed_sealers:
+        is_right = np.array_equal(oracle.compute_error(view), oracle.get_base(view.base).error)
+        expect(is_right, "invariants 2 and 8: an accumulator is not the sum of the updates that count")
+
+
+def check_switches(oracle: Oracle, switches: Sequence[Switch], forgers: set[bytes], events: Counter[str]) -> None:
+    """Check the switches of one disk, and count the notable ones in `events`."""
+    adopted_removals = set[bytes]()
+    for switch in switches:
+        for view in (switch.before, switch.after):
+            check_view(oracle, view)
+            check_sum(oracle, view, forgers)
+        expect(switch.before.decisions <= switch.after.decisions, "invariant 6: a node has forgotten a decision")
+        if switch.after.signer != switch.before.signer:
+            expect(switch.after.signer not in adopted_removals, "invariant 8: a node has adopted a removed sealer's seal")
+        adopted_removals |= oracle.effects[switch.after.base].removed_sealers
+        events.update(_check_base_change(oracle, switch))
+        events.update(_check_losses(oracle, switch))
+        events.update(_check_report_of_sum(oracle, switch))
+
+
+def _check_base_change(oracle: Oracle, switch: Switch) -> Iterator[str]:
+    old = switch.before.base
+    new = switch.after.base
+    if old in oracle.list_lineage(new):
+        return
+    yield "rival base"
+    if switch.before.signer in oracle.get_membership(switch.after.decisions).removed_sealers:
+        return  # Its manifest may be void, and then any other replaces it.
+    expect(new not in oracle.list_lineage(old), "invariant 5: a seal has undone a base")
+    is_informed = len(oracle.effects[new].removed_sealers) >= len(oracle.effects[old].removed_sealers)
+    expect(is_informed, "invariant 6: a base from old state has replaced the removal of a sealer")
+
+
+def _check_losses(oracle: Oracle, switch: Switch) -> Iterator[str]:
+    """An update that still qualifies may leave the model only if the node lacks its delta, and reports the loss."""
+    before = switch.before
+    after = switch.after
+    was_sealed = set(before.counting).difference(record.id for record in before.tail)
+    if any(record.id in was_sealed for record in after.tail):
+        yield "return to the tail"
+    for record_id in set(before.counting).difference(after.counting):
+        record = oracle.records[record_id]
+        if qualifies(oracle, record, after):
+            expect(record.body.delta_hash not in switch.blobs, "invariant 7: a node has dropped an update that counts")
+            expect(switch.review.pin_reason is not None, "invariant 7: a node has lost an update without a report")
+            yield "loss in a race"
+
+
+def qualifies(oracle: Oracle, record: Record, view: View) -> bool:
+    """Return whether an update that does not count in `view` belongs in its tail."""
+    if record.body.rollback_id != view.rollback_id:
+        return False
+    if any(other.body.delta_hash == record.body.delta_hash for other in view.log):
+        return False  # The admin has removed it, or another sealer has validated the same guest's delta.
+    return oracle.get_membership(view.decisions).allows(record)
+
+
+def _check_report_of_sum(oracle: Oracle, switch: Switch) -> Iterator[str]:
+    """A node reports a new error in the sum exactly if it has the deltas to notice it."""
+    before = switch.before
+    after = switch.after
+    new_bases = set(oracle.list_lineage(after.base)).difference(oracle.list_lineage(before.base))
+    if any(oracle.get_base(base).is_restore for base in new_bases):
+        expect(switch.review.sum_check.wrong is None, "a node still reports a wrong sum after a restore")
+        return
+    changed = set(before.counting).symmetric_difference(after.counting)
+    can_check = all(oracle.records[record_id].body.delta_hash in switch.blobs for record_id in changed)
+    is_wrong = not np.array_equal(oracle.compute_error(before), oracle.compute_error(after))
+    is_reported = switch.review.pin_reason is PinReason.WRONG_SUM
+    expect(is_reported == (can_check and is_wrong), "a node has missed a wrong sum, or reported a right one")
+    if is_reported:
+        yield "reported sum"
+
+
+def check_archive(oracle: Oracle, switches: Sequence[Switch]) -> None:
+    """A node with room keeps each delta of its log. Otherwise, a race would cost more updates than it must."""
+    for switch in switches:
+        listed = {record.body.delta_hash for record in switch.after.log}
+        held = {oracle.records[record_id].body.delta_hash for record_id in switch.before.counting} & switch.blobs
+        expect(listed & held <= switch.kept_blobs, "a node has deleted a delta that fits its budget")
+
+
+def check_reports(oracle: Oracle, node: Node) -> list[str]:
+    """Check that a node reports each command that has not had its full effect. Return the names of the findings."""
+    view = View.copy(node.ledger.replica)
+    findings = list(audit(node.ledger.records))
+    names = [type(finding).__name__ for finding in findings]
+    if any(isinstance(finding, BasePending) for finding in findings):
+        return names
+
+    lineage = oracle.list_lineage(view.base)
+    lost = [effect.base for decision, effect in oracle.effects.items() if effect.base and decision not in lineage]
+    is_undone = any(set(base.newly_removed[:MAX_SAMPLED]).intersection(view.counting) for base in lost)
+    is_reported = any(isinstance(finding, RemovalLost) for finding in findings)
+    expect(is_reported == is_undone, "invariant 6: a lost retraction or rollback is not reported correctly")
+
+    membership = oracle.get_membership(view.decisions)
+    remaining = membership.named - membership.sealers - oracle.effects[view.base].removed_sealers
+    reported = {bytes.fromhex(finding.key) for finding in findings if isinstance(finding, SealerNotRemoved)}
+    expect(reported == remaining, "invariant 6: a lost removal of a sealer is not reported correctly")
+    return names
+
+
+def check_who_may_publish(world: World, holders: Sequence[tuple[int, Identity]]) -> None:
+    """Check that every command that was ever signed is in force, by offering new updates of these keys and invites."""
+    membership = world.oracle.get_membership(world.oracle.effects)
+    rollback_id = world.nodes[0].ledger.manifest.body.rollback_id
+    probes = []
+    for index, invite in holders:
+        probes.append(world.sign(index, invite=invite, rollback_id=rollback_id))
+        probes.append(world.sign(index, invite=None, guest=Guest(peer_id(FRESH_KEY), 0), rollback_id=rollback_id))
+    for invite in dict.fromkeys(invite for _, invite in holders):
+        probes.append(world.sign(FRESH_KEY, invite=invite, rollback_id=rollback_id))
+    for node in world.nodes:
+        for record, _ in probes:
+            is_right = node.ledger.records.accepts(record) == membership.allows(record)
+            expect(is_right, "invariants 5 and 6: the admin's commands do not decide who may publish")
