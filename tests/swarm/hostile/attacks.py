@@ -55,7 +55,12 @@ async def send_message(attacker: Node, node: Node, message: Message) -> Message:
 
 def agree_with(message: SyncMessage) -> SyncMessage:
     """Return a reply that claims to have the same state as the sender of `message`."""
-    return SyncMessage(rank=message.rank, set_digest=message.set_digest, accumulator_digest=message.accumulator_digest)
+    return SyncMessage(
+        roster_digest=message.roster_digest,
+        rank=message.rank,
+        set_digest=message.set_digest,
+        accumulator_digest=message.accumulator_digest,
+    )
 
 
 def forge_addresses(attacker: Node) -> None:

@@ -26,15 +26,16 @@ from spikemesh.swarm.codec import (
     encode_delta,
     encode_message,
 )
-from spikemesh.swarm.crdt import WEIGHT_ONE, Proof, Record, SignedManifest, SyncMessage, Update
+from spikemesh.swarm.crdt import WEIGHT_ONE, Proof, Record, SignedManifest, SyncMessage, Update, make_push
 from spikemesh.swarm.crdt.moderation import Action
 from spikemesh.swarm.node import BucketBackend, BucketClient, BucketConfig, Identity, Node, Validation
-from spikemesh.swarm.node.backends.bucket.layout import Folder, format_rank
+from spikemesh.swarm.node.backends.bucket.layout import Folder
 from spikemesh.swarm.node.clock import run_inline
 from tests.support.deltas import decode_delta, to_fixed_point
 from tests.support.sealing import get_visible
 from tests.support.sim.disk import MemoryBucket
 from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, THETA0, make_proof, make_update, peer_id
+from tests.support.sim.forgery import Forgery
 from tests.swarm.hostile.attacks import agree_with
 from tests.swarm.node.cluster import Cluster, run_in_cluster
 from tests.swarm.transport.memory import MemoryTransport
@@ -65,7 +66,7 @@ def make_step(loss_change: float, seed: int) -> bytes:
 
 
 class Run:
-    """The honest nodes of a run. Node 0 is the admin's node. With a bucket, the nodes do not know each other."""
+    """The honest nodes of a run. Node 0 is the founder, and has the admin key. With a bucket, the nodes do not know each other."""
 
     def __init__(self, cluster: Cluster, backend: Backend) -> None:
         self.cluster, self.bucket = cluster, MemoryBucket() if backend == "bucket" else None
@@ -124,11 +125,16 @@ class Run:
         await self.admin.admin.apply(action)
         await self.converge()
 
+    async def seal(self) -> None:
+        """Let the founder seal its tail, and wait until all nodes have the manifest."""
+        assert await self.admin.sealer.seal()
+        await self.converge()
+
     async def converge(self) -> None:
         await self.cluster.wait_until_equal(*self.nodes.values())
 
     def list_guest_updates(self) -> list[Update]:
-        """Return the validated updates of guests that count at the admin's node, oldest first."""
+        """Return the validated updates of guests that count at the founder's node, oldest first."""
         return [body for body in get_visible(self.admin.ledger.records).values() if body.guest is not None]
 
     def assert_exact_sum(self, node: Node) -> None:
@@ -182,8 +188,8 @@ class Attacker:
                 await node.buckets[0].sync()
             return
         for node in nodes:
-            message = SyncMessage(rank=node.ledger.manifest.rank, set_digest=bytes(32), accumulator_digest=bytes(32))
-            await self.send(0, node, replace(message, records=tuple(record.wire for record in records)))
+            message = make_push(node.ledger.replica, records)
+            await self.send(0, node, replace(message, set_digest=bytes(32), accumulator_digest=bytes(32)))
 
     async def submit(self, records: Sequence[Record]) -> list[Verdict | None]:
         """Submit updates once as a guest does, and return the verdicts so far."""
@@ -209,16 +215,28 @@ class Attacker:
             await self._run.cluster.clock.sleep(0.5)
         raise AssertionError(f"{len(waiting)} submissions got no verdict")
 
-    async def offer(self, key: int, signed: SignedManifest, blobs: dict[bytes, bytes], nodes: Sequence[Node]) -> None:
+    async def offer(self, key: int, forgery: Forgery, nodes: Sequence[Node]) -> None:
         """Offer a manifest and its blobs. As a peer, the key number `key` keeps offering it from now on."""
-        self._run.deltas |= blobs
-        if (bucket := self._run.bucket) is not None:
-            bucket.objects |= {f"blobs/{digest.hex()}": blob for digest, blob in blobs.items()}
-            bucket.objects |= {f"{name}/{format_rank(signed.rank)}": signed.wire for name in ("manifests", "snapshots")}
+        self._run.deltas |= forgery.blobs
+        if self._run.bucket is not None:
+            forgery.upload(self._run.bucket)
             return
-        self._manifests[key] = signed
+        self._manifests[key] = forgery.signed
         for node in nodes:
-            await self.send(key, node, _make_offer(signed))
+            await self.send(key, node, self._make_offer(key))
+
+    def _make_offer(self, key: int) -> SyncMessage:
+        """Include the admin's decisions, because a node ignores the manifest of a peer that has another roster."""
+        signed = self._manifests[key]
+        roster = self._run.admin.ledger.roster
+        return SyncMessage(
+            roster_digest=roster.digest,
+            rank=signed.rank,
+            set_digest=bytes(32),
+            accumulator_digest=bytes(32),
+            decisions=tuple(decision.wire for decision in roster.signed),
+            manifest=signed.wire,
+        )
 
     async def send(self, key: int, node: Node, message: Message) -> Message:
         """Greet a node under the key number `key` unless it knows that key, send a message, and return the reply."""
@@ -235,7 +253,7 @@ class Attacker:
     async def _answer(self, key: int, message: Message) -> bytes:
         match message:
             case SyncMessage() if key in self._manifests:
-                return encode_message(_make_offer(self._manifests[key]))
+                return encode_message(self._make_offer(key))
             case SyncMessage():
                 return encode_message(replace(agree_with(message), accumulator_digest=bytes(32)))
             case GetBlob():
@@ -254,7 +272,3 @@ class Attacker:
             if (digest := record.body.delta_hash) not in self.withheld:
                 self._run.bucket.put(f"{delta_folder}/{digest.hex()}", self._run.deltas[digest])
             self._run.bucket.put(f"{record_folder}/{record.id.hex()}", record.wire)
-
-
-def _make_offer(signed: SignedManifest) -> SyncMessage:
-    return SyncMessage(rank=signed.rank, set_digest=bytes(32), accumulator_digest=bytes(32), manifest=signed.wire)

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from spikemesh.swarm.codec.round_result import RoundResult
-from spikemesh.swarm.crdt.moderation import Rollback, Seal
+from spikemesh.swarm.crdt.moderation import Rollback
 from tests.support.sim.fixtures import make_delta, make_update
 from tests.swarm.node.cluster import NumpyTrainer
 from tests.swarm.node.mesh import ROUND_S, Mesh, run_in_mesh
@@ -18,7 +18,7 @@ def test_many_records_with_one_delta_push_out_only_one_delta() -> None:
     async def scenario(mesh: Mesh) -> None:
         admin = await mesh.join(0, budget_bytes=0)
         honest = await mesh.publish(0, 10)
-        await mesh.decide(Seal())
+        await mesh.seal()
         delta = make_delta(7777)
         repeats = [make_update(1, seq, delta=delta)[0] for seq in range(1, 200)]
         admin.ledger.store.blobs.put_verified(repeats[0].body.delta_hash, delta)
@@ -37,7 +37,7 @@ def test_replaying_the_archive_does_not_block_a_rollback() -> None:
         admin = await mesh.join(0, budget_bytes=0)
         for _ in range(4):
             await mesh.publish(0, 20)
-            await mesh.decide(Seal())
+            await mesh.seal()
         (target,) = await mesh.publish(0)
         ledger = admin.ledger
         archived = [ledger.sums.read_blob(record.body.delta_hash) for record in ledger.manifest.history]
@@ -45,9 +45,9 @@ def test_replaying_the_archive_does_not_block_a_rollback() -> None:
         for seq, delta in enumerate(deltas[:-1], 1):
             replay, _ = make_update(1, seq, delta=delta, clock=ledger.records.next_clock)
             await admin.admission.admit([replay.wire], admin.transport.address)
-        await mesh.decide(Seal())
+        await mesh.seal()
         await mesh.publish(0, 10)
-        await mesh.decide(Seal())
+        await mesh.seal()
         await mesh.decide(Rollback(target.id))
         await mesh.settle(80)
 
@@ -71,7 +71,7 @@ def test_worker_that_repeats_its_delta_finishes_without_an_error(tmp_path: Path)
         trainer.compute_update = repeat  # type: ignore[method-assign]
         training = asyncio.ensure_future(worker.run())
         await mesh.clock.sleep(2.5 * ROUND_S)
-        await mesh.decide(Seal())
+        await mesh.seal()
         await training
         await mesh.settle(2)
         assert trainer.step == 6 * trainer.inner_steps

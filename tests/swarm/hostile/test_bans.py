@@ -11,6 +11,7 @@ from spikemesh.swarm.node import admission
 from spikemesh.swarm.node.catch_up import MAX_SOURCES
 from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import ADMIN_KEY, peer_id
+from tests.support.sim.forgery import Forgery
 from tests.swarm.hostile.runs import BACKENDS, FIRST_KEY, Attacker, Backend, Run, run_scenario
 
 INVITE = ADMIN_KEY.derive_invite("attacker")
@@ -65,18 +66,18 @@ def test_keys_that_survive_the_ban_of_a_key_end_with_the_ban_of_its_invite() -> 
 
 
 def test_banned_keys_cannot_displace_the_honest_sources_of_their_ban(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They offer the ban's manifest far more often than the admin's node does, and never deliver its history."""
+    """They offer the manifest of their retraction far more often than the admin does, and never deliver its history."""
     monkeypatch.setattr(admission, "MAX_OTHER_SOURCES", 0)  # With enough keys, the random peers are the attacker's too.
 
     async def scenario(run: Run) -> None:
         attacker, victim = await start_with_member(run, MAX_SOURCES), run.nodes[1]
         assert run.admin.admin is not None
         run.cluster.network.link = lambda sender, receiver, rng: 0.2 if sender == run.admin.id else 0.001
-        ban = (await run.admin.admin.apply(BanInvite("attacker"))).after
+        ban = (await run.admin.admin.apply(BanInvite("attacker", retract=True))).after.manifest
         async with asyncio.timeout(15):
             while victim.ledger.manifest.rank < ban.rank:
                 for key in range(MAX_SOURCES):
-                    await attacker.offer(key, ban.signed, {}, [victim])
+                    await attacker.offer(key, Forgery(ban.signed, {}), [victim])
                 await run.cluster.clock.sleep(0.02)
 
     run_scenario(scenario, "gossip", is_public=False)

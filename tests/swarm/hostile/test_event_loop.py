@@ -9,12 +9,14 @@ from unittest import mock
 
 import pytest
 from blake3 import blake3
+from msgspec.structs import replace
 
 from spikemesh.swarm.codec import GetBlob, GetPartHashes, Message
 from spikemesh.swarm.codec.records import MAX_RECORD_BYTES
-from spikemesh.swarm.crdt import Rank, SyncMessage
+from spikemesh.swarm.crdt import BaseRef, Rank, SyncMessage
 from spikemesh.swarm.crdt.sync import MAX_RECORDS
 from tests.support.sim.fixtures import make_update
+from tests.swarm.hostile.attackers import EMPTY_MESSAGE
 from tests.swarm.hostile.attacks import ATTACKER, send_message
 from tests.swarm.node.cluster import Cluster, run_in_cluster
 
@@ -24,7 +26,7 @@ READ_BLOB = "tests.support.sim.disk.MemoryBlobs.read_range"
 
 
 def make_sync(**fields: Any) -> SyncMessage:
-    return SyncMessage(rank=Rank(1, 1, bytes(32)), set_digest=bytes(32), accumulator_digest=bytes(32), **fields)
+    return replace(EMPTY_MESSAGE, rank=Rank(BaseRef(0, 1, bytes(32)), 1, bytes(32)), **fields)
 
 
 EXPENSIVE_CALLS = {
@@ -37,6 +39,7 @@ EXPENSIVE_CALLS = {
         make_sync(records=(make_update(ATTACKER, 1)[0].wire,)),
     ),
     "manifest": ("spikemesh.swarm.node.catch_up.decode_manifest", make_sync(manifest=b"forged")),
+    "decision": ("spikemesh.swarm.codec.decisions.decode_decision", make_sync(decisions=(b"forged",))),
     "blob": (READ_BLOB, GetBlob(hash=BLOB_HASH, offset=0, length=len(BLOB))),
     "part hashes": (READ_BLOB, GetPartHashes(hash=BLOB_HASH)),
 }

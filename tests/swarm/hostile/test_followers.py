@@ -20,8 +20,8 @@ from spikemesh.swarm.codec import (
     decode_message,
     encode_message,
 )
-from spikemesh.swarm.crdt import Rank, SyncMessage
-from spikemesh.swarm.crdt.moderation import BanKey, Seal
+from spikemesh.swarm.crdt import BaseRef, Rank, SyncMessage
+from spikemesh.swarm.crdt.moderation import BanKey
 from spikemesh.swarm.node import Node, peers
 from spikemesh.swarm.node.node import NON_MEMBER_TIMEOUT_S
 from spikemesh.swarm.node.service import MAX_NON_MEMBER_THREADS
@@ -134,7 +134,8 @@ def test_slow_followers_that_claim_a_newer_manifest_do_not_delay_the_admin(has_m
     """Case N6. A command on a stopped node waits for the node to start."""
 
     def claim_newer(_request: Message, reply: Message) -> Message:
-        return replace(reply, rank=Rank(10**6, 1, bytes(32))) if isinstance(reply, SyncMessage) else reply
+        newer = Rank(BaseRef(0, 10**6, bytes(32)), 1, bytes(32))
+        return replace(reply, rank=newer) if isinstance(reply, SyncMessage) else reply
 
     async def scenario(cluster: Cluster) -> None:
         prepare = rewrite_replies(claim_newer, wait_s=2.5)
@@ -159,16 +160,19 @@ def test_fast_follower_does_not_hide_a_slower_member_at_startup() -> None:
     run_in_cluster(None, scenario)
 
 
-def test_ban_interrupts_a_download_from_a_follower() -> None:
+def test_retraction_interrupts_a_download_from_a_follower() -> None:
     async def scenario(cluster: Cluster) -> None:
         admin = await cluster.start(0, prepare=keep_quiet)
         assert admin.admin is not None
-        await admin.publish(*make_update(0, 1))
-        older = (await admin.admin.apply(Seal())).after
+        await admin.publish(*make_update(5, 1))
+        await admin.sealer.seal()
+        older = admin.ledger.manifest
         follower = await cluster.start(ATTACKER, admin, invite=None, prepare=keep_quiet)
         delay_replies(9)(follower)
-        ban = (await admin.admin.apply(BanKey(peer_id(5)))).after
+        await admin.admin.apply(BanKey(peer_id(5), retract=True))
+        ban = admin.ledger.manifest
         node = await cluster.start(1, prepare=keep_quiet)
+        node.ledger.add_decisions(admin.ledger.roster.signed)
         node.catch_up.offer(older.signed, follower.transport.address)
         await cluster.clock.sleep(1)
         node.catch_up.offer(ban.signed, admin.transport.address)

@@ -1,4 +1,4 @@
-"""The admin's node accepts a guest's update only if it is not harmful, directly and through a bucket."""
+"""A sealer accepts a guest's update only if it is not harmful, directly and through a bucket."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ class Guest:
 
 
 def run_public(scenario: Callable[[Run], Awaitable[None]], backend: Backend) -> None:
-    """Run `scenario` with the admin's node, a member that has trained one round, and a guest's node."""
+    """Run `scenario` with a sealer, a member that has trained one round, and a guest's node."""
 
     async def main(run: Run) -> None:
         await run.start(0)
@@ -127,7 +127,7 @@ def test_helpful_updates_count_and_credit_the_guest(backend: Backend, tmp_path: 
     run_public(scenario, backend)
 
 
-def test_admin_sets_the_weight_the_round_and_the_clock(backend: Backend) -> None:
+def test_sealer_sets_the_weight_the_round_and_the_clock(backend: Backend) -> None:
     async def scenario(run: Run) -> None:
         attacker = Attacker(run, None)
         await attacker.wait_for_verdicts([attacker.sign(0, weight=WEIGHT_ONE, round=MAX_ROUNDS, clock=1 << 40)])
@@ -236,7 +236,7 @@ def test_delta_counts_once_under_any_key_even_after_a_retraction_and_a_restart(b
 
 
 def test_members_update_cannot_be_replayed_as_a_submission(backend: Backend) -> None:
-    """The attacker reaches the admin's node first. The update would count twice, and turn the member into a guest."""
+    """The attacker reaches the sealer first. The update would count twice, and turn the member into a guest."""
 
     async def scenario(run: Run) -> None:
         record = run.sign(1, seq=2)
@@ -281,7 +281,7 @@ def test_flood_is_bounded_and_does_not_delay_a_guest_that_has_helped(backend: Ba
     run_public(scenario, backend)
 
 
-def test_guest_waits_for_an_absent_admin_while_members_train(backend: Backend, tmp_path: Path) -> None:
+def test_guest_waits_for_an_absent_sealer_while_members_train(backend: Backend, tmp_path: Path) -> None:
     async def scenario(run: Run) -> None:
         await run.stop(0)
         async with (guest := Guest(run, tmp_path, [HELPFUL, make_step(-0.05, seed=901)])).training():
@@ -321,7 +321,7 @@ def test_rollback_discards_the_update_that_a_guest_is_waiting_for(backend: Backe
 def test_guest_that_trains_alone_is_not_slowed_by_idle_polling(
     backend: Backend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody else publishes, so the submissions must keep the admin's node from polling its bucket ever more rarely."""
+    """Nobody else publishes, so the submissions must keep the sealer from polling its bucket ever more rarely."""
     monkeypatch.setattr(runs, "BUCKET", BucketConfig(period_s=1.0, max_period_s=64.0))
 
     async def scenario(run: Run) -> None:

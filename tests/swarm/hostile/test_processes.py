@@ -19,10 +19,9 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from spikemesh.errors import PeerRefused
-from spikemesh.swarm.codec import decode_ticket, sign_manifest
-from spikemesh.swarm.codec.chunks import encode_chunk
+from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.codec.records import MAX_ROUNDS
-from spikemesh.swarm.crdt import BlobRef, Manifest, Replica
+from spikemesh.swarm.crdt import Manifest, Replica, Roster
 from spikemesh.swarm.crdt.records import MAX_COUNTER
 from spikemesh.swarm.crdt.sync import MAX_RECORDS
 from spikemesh.swarm.node import Identity, to_peer_address
@@ -32,6 +31,7 @@ from spikemesh.swarm.store import Store
 from spikemesh.swarm.transport import Limits, PeerAddress
 from spikemesh.ui.demo.processes import LocalSwarm
 from tests.support.sim.fixtures import make_delta, peer_id
+from tests.support.sim.forgery import forge_manifest
 from tests.swarm.hostile.attackers import EMPTY_MESSAGE, Attacker, in_background
 from tests.swarm.hostile.attacks import ATTACKER
 from tests.volunteers.audit import audit
@@ -241,13 +241,19 @@ def test_member_causes_neither_disagreement_nor_a_forged_accumulator(tmp_path: P
             for address, seed in zip(swarm.addresses, (11, 12, 11), strict=True):
                 await attacker.push(address, [attacker.sign(1, make_delta(seed)).wire])
             await swarm.train_and_converge(num_others=2)
-            chunk = encode_chunk(np.ones(genesis.num_coordinates, np.int64))
-            attacker.blobs[(ref := BlobRef.describe(chunk)).hash] = chunk
-            body = replace(Manifest.initial(genesis, folder.read_run_id()).body, revision=9, chunks=(ref,))
-            forged = sign_manifest(body, replace(genesis, admin=attacker.identity.id), attacker.identity.private_key)
-            claim = replace(EMPTY_MESSAGE, rank=replace(forged.rank, num_updates=MAX_COUNTER), manifest=forged.wire)
+            initial = Manifest.initial(genesis, folder.read_run_id()).body
+            template = replace(initial, signer=attacker.identity.id)
+            padding = [attacker.sign(seq, make_delta(seq)) for seq in range(100, 200)]
+            forgery = forge_manifest(template, padding, np.ones(genesis.num_coordinates, np.int64), attacker.identity)
+            attacker.blobs |= forgery.blobs
+            claim = replace(
+                EMPTY_MESSAGE,
+                roster_digest=Roster.initial(genesis, folder.read_run_id()).digest,
+                rank=replace(forgery.signed.rank, num_updates=MAX_COUNTER),
+                manifest=forgery.signed.wire,
+            )
             for address in swarm.addresses:
-                with pytest.raises(PeerRefused, match="no valid signature"):
+                with pytest.raises(PeerRefused, match="is not a sealer"):
                     await attacker.send(address, claim)
             await swarm.train_and_converge(num_others=2)
 

@@ -13,15 +13,14 @@ from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
 
 
 async def start_pair(cluster: Cluster, events: list[Event]) -> tuple[Node, Node]:
-    """Start the admin's node and a member, with a sealed update and one in the tail. Record the member's events."""
-    admin = await cluster.start(0)
-    assert admin.admin is not None
-    await admin.publish(*make_update(0, 1))
-    await admin.sealer.seal()
-    await admin.publish(*make_update(0, 2))
-    member = await cluster.start(1, admin, events=EventBus(cluster.clock, events.append))
-    await cluster.wait_until_equal(admin, member)
-    return admin, member
+    """Start a sealer and a member, with a sealed update and one in the tail. Record the member's events."""
+    sealer = await cluster.start(0)
+    await sealer.publish(*make_update(0, 1))
+    await sealer.sealer.seal()
+    await sealer.publish(*make_update(0, 2))
+    member = await cluster.start(1, sealer, events=EventBus(cluster.clock, events.append))
+    await cluster.wait_until_equal(sealer, member)
+    return sealer, member
 
 
 def get_corrections(events: list[Event]) -> list[bool]:
@@ -32,14 +31,14 @@ def get_corrections(events: list[Event]) -> list[bool]:
 @pytest.mark.parametrize("is_member", [True, False])
 def test_false_digests_cause_at_most_one_recomputation_per_pause_and_no_download(is_member: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
-        admin, member = await start_pair(cluster, events := list[Event]())
+        sealer, member = await start_pair(cluster, events := list[Event]())
         before, num_fetched = get_digests(member), member.admission.num_deltas_fetched
-        attacker = await cluster.start(ATTACKER, admin, member, invite=INVITE if is_member else None)
+        attacker = await cluster.start(ATTACKER, sealer, member, invite=INVITE if is_member else None)
         attacker.ledger.replica = forge_replica(attacker.ledger.replica)
         attacker.catch_up.report_mismatch = lambda: None  # type: ignore[method-assign]
         await cluster.clock.sleep(RECOMPUTE_PAUSE_S / 20)
         assert get_corrections(events) == ([False] if is_member else [])
-        assert get_digests(member) == get_digests(admin) == before
+        assert get_digests(member) == get_digests(sealer) == before
         assert member.admission.num_deltas_fetched == num_fetched
 
     run_in_cluster(None, scenario)
@@ -47,11 +46,11 @@ def test_false_digests_cause_at_most_one_recomputation_per_pause_and_no_download
 
 def test_accumulator_corrupted_in_memory_is_corrected() -> None:
     async def scenario(cluster: Cluster) -> None:
-        admin, member = await start_pair(cluster, events := list[Event]())
+        sealer, member = await start_pair(cluster, events := list[Event]())
         member.ledger.replica = forge_replica(member.ledger.replica)
-        await admin.publish(*make_update(0, 3))  # A real fault also changes the digest only at the next update.
-        before = get_digests(admin)
-        await cluster.wait_until_equal(admin, member)
+        await sealer.publish(*make_update(0, 3))  # A real fault also changes the digest only at the next update.
+        before = get_digests(sealer)
+        await cluster.wait_until_equal(sealer, member)
         assert get_corrections(events) == [True]
         assert get_digests(member) == before
 

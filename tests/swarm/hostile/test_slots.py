@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.swarm.node import GossipConfig, Node
+from spikemesh.swarm.node import GossipConfig, Identity, Node
 from spikemesh.swarm.transport import FairSlots
-from tests.support.sim.fixtures import RUN_ID, make_identity, make_update
+from tests.support.sim.fixtures import INVITE, RUN_ID, make_identity, make_update
 from tests.swarm.hostile.attackers import Attacker, in_background
 from tests.swarm.hostile.attacks import ATTACKER, delay_replies, forge_update, push_records
 from tests.swarm.node.cluster import Cluster, run_in_cluster
@@ -19,7 +19,7 @@ from tests.swarm.transport.memory import MemoryTransport
 NUM_SYBILS = 40
 
 
-def measure_delivery_s(folder: Path, prepare: Callable[[Node], None], num_announced: int) -> float:
+def measure_delivery_s(prepare: Callable[[Node], None], num_announced: int, invite: Identity | None) -> float:
     """Return the virtual time for two contributors to exchange ten updates each, among many Sybils."""
     spent_s = 0.0
 
@@ -31,7 +31,7 @@ def measure_delivery_s(folder: Path, prepare: Callable[[Node], None], num_announ
             await node.publish(*make_update(number, 1))
         await cluster.wait_until_equal(first, second)
         others = [
-            await cluster.start(ATTACKER + n, first, second, invite=None, prepare=prepare) for n in range(NUM_SYBILS)
+            await cluster.start(ATTACKER + n, first, second, invite=invite, prepare=prepare) for n in range(NUM_SYBILS)
         ]
         announced = [
             asyncio.ensure_future(push_records(other, node, forge_update(b"never sent %d" % n, 1, signer=ATTACKER + n)))
@@ -48,14 +48,15 @@ def measure_delivery_s(folder: Path, prepare: Callable[[Node], None], num_announ
         for task in announced:
             task.cancel()
 
-    run_in_cluster(folder, scenario)
+    run_in_cluster(None, scenario)
     return spent_s
 
 
-def test_withheld_deltas_do_not_delay_contributors(tmp_path: Path) -> None:
-    """Each Sybil, which has no invite, announces a valid update to both nodes and ignores requests for its delta."""
-    baseline_s = measure_delivery_s(tmp_path / "calm", lambda node: None, 0)
-    assert measure_delivery_s(tmp_path / "attacked", delay_replies(3600), NUM_SYBILS) <= 3 * baseline_s
+@pytest.mark.parametrize("invite", [None, INVITE], ids=["followers", "members that have not published"])
+def test_withheld_deltas_do_not_delay_contributors(invite: Identity | None) -> None:
+    """Each Sybil announces a valid update to both nodes, and ignores requests for its delta."""
+    baseline_s = measure_delivery_s(lambda node: None, 0, invite)
+    assert measure_delivery_s(delay_replies(3600), NUM_SYBILS, invite) <= 3 * baseline_s
 
 
 def test_sybils_do_not_absorb_pushes_between_contributors(tmp_path: Path) -> None:

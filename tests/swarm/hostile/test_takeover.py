@@ -13,17 +13,14 @@ import pytest
 from blake3 import blake3
 from msgspec.structs import replace
 
-from spikemesh.swarm.codec.canonical import encode
-from spikemesh.swarm.codec.chunks import encode_chunk
-from spikemesh.swarm.codec.manifests import DOMAIN
 from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
-from spikemesh.swarm.crdt import BlobRef, Record, SignedManifest
-from spikemesh.swarm.crdt.moderation import AddInvite, BanKey, Retract, Seal
+from spikemesh.swarm.crdt import Record, SignedManifest
+from spikemesh.swarm.crdt.moderation import AddInvite, BanKey, Retract
 from spikemesh.swarm.node import Identity, Node, RoundManager
 from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import ADMIN_KEY, make_identity
-from tests.swarm.hostile.attacks import forge_replica
+from tests.support.sim.forgery import Forgery, forge_manifest, read_sum
 from tests.swarm.hostile.runs import BACKENDS, FIRST_KEY, GUEST_SLOTS, NEWCOMER, Attacker, Backend, Run, run_scenario
 from tests.swarm.node.cluster import get_digests
 
@@ -62,17 +59,19 @@ class Attack:
 
     async def offer_forged_snapshots(self, nodes: Sequence[Node]) -> None:
         """Offer a false accumulator in manifests with every signature that the attacker can make or copy."""
-        genuine = self.run.admin.ledger.manifest.signed
-        chunks = [encode_chunk(c.values) for c in forge_replica(self.run.admin.ledger.replica).accumulator.chunks]
-        body = replace(genuine.body, revision=1000, chunks=tuple(map(BlobRef.describe, chunks)))
-        data, signers = encode(body), (make_identity(FIRST_KEY), ATTACKER_INVITE)
-        signatures = [*(signer.private_key.sign(DOMAIN + data) for signer in signers), genuine.wire[:SIGNATURE_BYTES]]
-        for key, signature in enumerate(signatures):
-            forged = SignedManifest(blake3(signature + data).digest(), body, signature + data)
-            await self.attacker.offer(key, forged, {blake3(chunk).digest(): chunk for chunk in chunks}, nodes)
-        # The last offer is the admin's own manifest, but with false data in place of its chunks.
-        false_chunks = {ref.hash: bytes(ref.num_bytes) for ref in genuine.body.chunks}
-        await self.attacker.offer(len(signatures), genuine, false_chunks, nodes)
+        replica = self.run.admin.ledger.replica
+        genuine = replica.records.manifest.signed
+        longer = [*replica.records, self.attacker.sign(0, 200)]
+        own_key = make_identity(FIRST_KEY)
+        forgeries = []
+        for signer in (own_key.id, genuine.body.signer, ADMIN_KEY.id):
+            template = replace(genuine.body, signer=signer)
+            forgeries.append(forge_manifest(template, longer, read_sum(replica) + 1, own_key))
+        forgeries.append(copy_signature(genuine, forgeries[1]))
+        # The last offer is the sealer's own manifest, but with false data in place of its chunks.
+        forgeries.append(Forgery(genuine, {ref.hash: bytes(ref.num_bytes) for ref in genuine.body.chunks}))
+        for key, forgery in enumerate(forgeries):
+            await self.attacker.offer(key, forgery, nodes)
         await self.run.cluster.clock.sleep(10)
 
     async def assert_unharmed(self) -> None:
@@ -85,6 +84,11 @@ class Attack:
             for body in (visible[record_id] for record_id in visible.keys() - self.run.honest_ids):
                 is_validated = body.signer == self.run.admin.id and (body.loss_change or 0.0) < 0
                 assert self.role == "member" or (self.role == "guest" and is_validated)
+
+
+def copy_signature(genuine: SignedManifest, forgery: Forgery) -> Forgery:
+    wire = genuine.wire[:SIGNATURE_BYTES] + forgery.signed.wire[SIGNATURE_BYTES:]
+    return Forgery(SignedManifest(blake3(wire).digest(), forgery.signed.body, wire), forgery.blobs)
 
 
 def run_attack(scenario: Callable[[Attack], Awaitable[None]], backend: Backend, role: str) -> None:
@@ -108,7 +112,7 @@ def test_a1_a2_forged_snapshot_is_never_adopted(
         run, attacker = attack.run, attack.attacker
         await attack.start(num_members, num_rounds)
         await attack.send([attacker.sign(0, seq) for seq in range(2, 2 + num_updates)])
-        await run.decide(Seal())
+        await run.seal()
         withheld = attacker.sign(0, 100)
         attacker.withheld.add(withheld.body.delta_hash)
         await attack.send([withheld])
@@ -159,7 +163,7 @@ def test_a4_junk_does_not_make_an_update_permanent(backend: Backend, role: str) 
         run, attacker = attack.run, attack.attacker
         await attack.start(budget_bytes=0)
         await attack.send([first := attacker.sign(1)])
-        await run.decide(Seal())
+        await run.seal()
         num_junk = 1 + run.admin.ledger.budget_bytes // first.body.delta_bytes
         await attack.send([attacker.sign(key % 40, 2, loss_change=0.001) for key in range(num_junk)])
         await attack.assert_unharmed()

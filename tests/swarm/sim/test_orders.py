@@ -1,15 +1,17 @@
-"""A thousand ledgers converge when given the same records and manifests in different orders and batches."""
+"""A thousand ledgers converge when given the same records, decisions and manifests in any order and batching."""
 
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
+from typing import NamedTuple
 
-from spikemesh.swarm.crdt import Accumulator, Manifest, Record
+from spikemesh.swarm.crdt import Accumulator, Decision, Manifest, Record
 from spikemesh.swarm.crdt.moderation import BanKey, Retract
 from spikemesh.swarm.node import Ledger
-from tests.support.sim import Swarm, run_in_virtual_time
+from tests.support.sealing import apply_action, seal_tail
 from tests.support.sim.disk import MemoryStore
-from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_delta, make_update, peer_id
+from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, RUN_ID, THETA0, make_delta, make_identity, make_update, peer_id
 
 NUM_NODES = 1000
 
@@ -19,31 +21,49 @@ RECORDS = [record for record, _ in PAIRS]
 DELTAS = {record.body.delta_hash: delta for record, delta in PAIRS}
 
 
-async def sign_manifests() -> list[tuple[Manifest, Accumulator]]:
-    """Return a manifest that retracts two updates and a later one that bans a signer, each with its sum."""
-    decisions, results = (Retract((RECORDS[0].id, RECORDS[1].id)), BanKey(peer_id(4))), []
-    async with Swarm() as swarm:
-        node = await swarm.start(0)
-        assert node.admin is not None
-        for decision, records in zip(decisions, (RECORDS[:5], RECORDS[5:10]), strict=True):
-            await node.admission.insert(records, DELTAS)
-            results.append(((await node.admin.apply(decision)).after, node.ledger.replica.accumulator))
-    return results
+class Seal(NamedTuple):
+    """A manifest, its sum, and the decisions that its signer knew."""
+
+    manifest: Manifest
+    total: Accumulator
+    decisions: tuple[Decision, ...]
+
+
+def make_news() -> list[Seal | Decision]:
+    """Return the manifest that retracts two updates, a later seal, and the ban of a signer that follows it."""
+    ledger = Ledger(MemoryStore(), GENESIS, RUN_ID, THETA0)
+    ledger.insert(RECORDS[:5], DELTAS)
+    apply_action(ledger, Retract((RECORDS[0].id, RECORDS[1].id)), ADMIN_KEY)
+    retraction = Seal(ledger.manifest, ledger.replica.accumulator, ledger.roster.signed)
+    ledger.insert(RECORDS[5:10], DELTAS)
+    seal_tail(ledger, make_identity(0))
+    seal = Seal(ledger.manifest, ledger.replica.accumulator, ledger.roster.signed)
+    apply_action(ledger, BanKey(peer_id(4)), ADMIN_KEY)
+    return [retraction, seal, ledger.roster.signed[-1]]
+
+
+def deliver(ledger: Ledger, batch: Sequence[Record | Seal | Decision]) -> None:
+    ledger.insert([item for item in batch if isinstance(item, Record)], DELTAS)
+    for item in batch:
+        if isinstance(item, Decision):
+            ledger.add_decisions([item])
+        elif isinstance(item, Seal):
+            ledger.add_decisions(item.decisions)
+            ledger.sums.store_chunks(item.total)
+            ledger.adopt(item.manifest)
 
 
 def test_a_thousand_orders_give_one_digest() -> None:
-    items: list[Record | tuple[Manifest, Accumulator]] = [*RECORDS, *run_in_virtual_time(sign_manifests())]
+    items = [*RECORDS, *make_news()]
     digests = set()
     for seed in range(NUM_NODES):
-        rng, ledger = random.Random(seed), Ledger(MemoryStore(), GENESIS, RUN_ID, THETA0)
+        rng = random.Random(seed)
+        ledger = Ledger(MemoryStore(), GENESIS, RUN_ID, THETA0)
         remaining = rng.sample(items, len(items)) + rng.sample(items, 3)
         while remaining:
             size = rng.randrange(1, 6)
-            batch, remaining = remaining[:size], remaining[size:]
-            ledger.insert([item for item in batch if isinstance(item, Record)], DELTAS)
-            for manifest, sealed in (item for item in batch if not isinstance(item, Record)):
-                ledger.sums.store_chunks(sealed)
-                ledger.adopt(manifest)
+            deliver(ledger, remaining[:size])
+            del remaining[:size]
         digests.add((ledger.records.digest, ledger.replica.accumulator.digest))
     assert len(digests) == 1
     assert ledger.records.num_visible == len(RECORDS) - 3
