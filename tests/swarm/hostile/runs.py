@@ -126,8 +126,8 @@ class Run:
         await self.converge()
 
     async def seal(self) -> None:
-        """Let the founder seal its tail, and wait until all nodes have the manifest."""
-        assert await self.admin.sealer.seal()
+        """Let the founder seal its tail, unless it has just done so, and wait until all nodes have the manifest."""
+        await self.admin.sealer.seal()
         await self.converge()
 
     async def converge(self) -> None:

@@ -1,29 +1,58 @@
-"""Real nodes converge to an independently computed sum after random mixes of moderation, attacks and faults."""
+"""Real nodes keep the invariants of docs/design/membership.md in random mixes of moderation, attacks and faults."""
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 
+from tests.support.sim.history import InvariantViolation
 from tests.support.sim.membership import run_random_history
 
 SITUATIONS = {
-    *("AddInvite", "BanKey", "BanInvite", "Retract", "Rollback", "TakeOver", "absent admin", "admin fork"),
-    *("equivocation", "outsider", "withheld delta", "withholding node"),
-    *("bucket", "crash", "partition", "pause", "pruning", "snapshot"),
+    *("AddInvite", "AddSealer", "RemoveSealer", "BanKey", "BanInvite", "Retract", "Rollback", "restore"),
+    *("absent admin", "stale admin", "stale sealer", "rival base", "race", "return to the tail"),
+    *("dishonest seal", "reported sum", "seal by a removed sealer", "seal by a non-sealer"),
+    *("equivocation", "guest", "outsider", "withheld delta", "withholding node"),
+    *("gossip", "bucket", "mixed", "crash", "partition", "pause", "pruning", "snapshot", "full pages"),
 }
 
+BROKEN_RULES: dict[str, tuple[str, Callable[..., Any]]] = {
+    "anyone may publish": ("crdt.roster.Roster.is_member", lambda *_: True),
+    "a ban spares nothing": ("crdt.roster.Roster.spares", lambda *_: False),
+    "anyone may seal": ("crdt.roster.Roster.find_flaw", lambda *_: None),
+    "a removed sealer may seal": ("crdt.roster.Roster.is_void", lambda *_: False),
+    "a removed update may return": ("crdt.manifest.Manifest.leaves_room_for", lambda *_: True),
+    "no sum is checked": ("node.pins._recompute", lambda *_: None),
+    "a base may have a wrong sum": ("node.admin.check_base", lambda *_, **__: None),
+    "no sealer steps in": ("node.sealer.compute_turn_s", lambda _: 1e6),
+    "the archive is empty": ("node.archive._find_start", lambda manifest, _: len(manifest.history)),
+    "the archive has no limit": ("node.archive._find_start", lambda *_: 0),
+    "the index finds nothing": ("codec.pages.PageIndex.find", lambda *_: []),
+}
+"""Functions in `spikemesh.swarm`, and what to replace them with. The model in tests/swarm/crdt breaks the others."""
 
-@pytest.mark.parametrize("num_histories", [30, pytest.param(1000, marks=pytest.mark.long)])
-def test_nodes_converge_to_the_sum_of_the_updates_that_count(
-    num_histories: int, caplog: pytest.LogCaptureFixture
-) -> None:
+
+@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 500), marks=pytest.mark.long)], ids=str)
+def test_no_history_breaks_an_invariant(seeds: range, caplog: pytest.LogCaptureFixture) -> None:
     events = Counter[str]()
-    for seed in range(num_histories):
+    for seed in seeds:
         events.update(run_random_history(seed).events)
     assert events.keys() >= SITUATIONS
     assert not caplog.records  # A request handler that raised would have logged an error.
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("target", "broken"), BROKEN_RULES.values(), ids=BROKEN_RULES)
+def test_some_history_fails_if_a_rule_is_broken(
+    target: str, broken: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(f"spikemesh.swarm.{target}", broken)
+    with pytest.raises(InvariantViolation):
+        for seed in range(100):
+            run_random_history(seed)
 
 
 def test_history_depends_only_on_its_seed() -> None:

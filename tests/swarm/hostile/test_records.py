@@ -107,15 +107,16 @@ def test_peer_that_sends_invalid_records_is_throttled(tmp_path: Path) -> None:
         node = await cluster.start(1)
         attacker = await cluster.start(ATTACKER, node)
         record, delta = make_update(ATTACKER, 1)
-        attacker.ledger.store.blobs.put(delta)
         for number in range(20):
             await push_records(attacker, node, replace(record, wire=bytes([number]) * 100))
             await cluster.clock.sleep(0.1)
         assert node.admission.num_rejected == 1
+        attacker.ledger.store.blobs.put(delta)
         await push_records(attacker, node, record)
         await cluster.clock.sleep(0.1)
         assert not node.ledger.replica.records
         await cluster.clock.sleep(THROTTLE_S)
+        attacker.ledger.store.blobs.put(delta)  # Its node has deleted the delta meanwhile, as garbage.
         await push_records(attacker, node, record)
         await cluster.clock.sleep(0.1)
         assert record.id in node.ledger.records

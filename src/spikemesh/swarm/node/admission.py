@@ -187,6 +187,15 @@ class Admission:
             finally:
                 self.num_waiting -= len(records)
 
+    def has_priority(self, peer_id: bytes) -> bool:
+        """Return whether a peer's records get the reserved slots: it is a sealer, or a member whose updates count.
+
+        Membership is not enough, because one invite admits any number of keys, which could all withhold their deltas.
+        """
+        records = self._ledger.records
+        has_contributed = records.get_latest(peer_id) is not None and self._peers.is_member(peer_id)
+        return has_contributed or peer_id in records.roster.sealers
+
     async def change(self, work: Callable[..., Result], *args: Any) -> Result:
         """Run `work(*args)`, which changes the ledger, outside the event loop and with no other change in progress."""
         async with self._changed:
@@ -394,7 +403,7 @@ class Admission:
         from a slow sender releases its slot immediately.
         """
         # The announcer decides, because anyone can announce a member's record and then withhold the delta.
-        has_priority = not isinstance(source, PeerAddress) or self._peers.is_member(source.id)
+        has_priority = not isinstance(source, PeerAddress) or self.has_priority(source.id)
         async with self._fetch_slots.slot(has_priority=has_priority):
             is_needed = self._ledger.records.accepts(record) and not self._ledger.is_full
             if not is_needed or self._is_backed_up() or not claims.try_claim(record.id):

@@ -222,15 +222,15 @@ class GossipBackend:
     async def _admit_forever(self) -> None:
         """Admit the records that peers pushed. A peer that is slow to deliver deltas does not delay the others."""
 
-        async def admit(peer: Peer, wires: tuple[bytes, ...], is_member: bool) -> None:
-            async with self._admission_slots.slot(has_priority=is_member):
-                self._inbox_slots.release(has_priority=is_member)
+        async def admit(peer: Peer, wires: tuple[bytes, ...], has_priority: bool) -> None:
+            async with self._admission_slots.slot(has_priority=has_priority):
+                self._inbox_slots.release(has_priority=has_priority)
                 await self._admission.admit(wires, peer.address)
 
         async with asyncio.TaskGroup() as admissions:
             while True:
-                peer, wires, is_member = await self._inbound.get()
-                admissions.create_task(admit(peer, wires, is_member))
+                peer, wires, has_priority = await self._inbound.get()
+                admissions.create_task(admit(peer, wires, has_priority))
 
     async def greet(self, address: PeerAddress, timeout_s: float = REQUEST_TIMEOUT_S) -> bool:
         """Send this node's address to a peer and learn of other peers. Return False if the greeting fails."""
@@ -329,11 +329,11 @@ class GossipBackend:
             return Refusal(reason="busy", text="you recently sent invalid data; try again in a minute")
         await self._read_state(peer, message)
         if message.records:
-            is_member = self._peers.is_member(peer_id)
-            if not self._inbox_slots.is_available(has_priority=is_member):
+            has_priority = self._admission.has_priority(peer_id)
+            if not self._inbox_slots.is_available(has_priority=has_priority):
                 return Refusal(reason="busy", text="too many records are awaiting admission; try again")
-            self._inbox_slots.acquire_nowait(has_priority=is_member)
-            self._inbound.put_nowait((peer, message.records, is_member))
+            self._inbox_slots.acquire_nowait(has_priority=has_priority)
+            self._inbound.put_nowait((peer, message.records, has_priority))
         return self._respond(message)
 
     def _respond(self, message: SyncMessage) -> SyncMessage:

@@ -1,0 +1,77 @@
+"""A removed sealer cannot affect the model, however long the histories that it signs."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from spikemesh.swarm.crdt import Guest, Replica
+from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer
+from spikemesh.swarm.node.backends.bucket.manifests import MAX_MANIFEST_READS
+from tests.support.sealing import get_visible
+from tests.support.sim.fixtures import INVITE, make_identity, peer_id
+from tests.support.sim.forgery import Forgery, forge_manifest, read_sum
+from tests.swarm.hostile.runs import BACKENDS, FIRST_KEY, NEWCOMER, Attacker, Backend, Run, run_scenario
+
+SEALER = make_identity(FIRST_KEY)
+NUM_PADDING = 40
+
+pytestmark = pytest.mark.parametrize("backend", BACKENDS)
+
+
+def forge_seal(attacker: Attacker, replica: Replica, num_padding: int = NUM_PADDING) -> Forgery:
+    """Seal `replica` and some updates of the sealer's own, with a wrong sum."""
+    padding = [attacker.sign(0, seq) for seq in range(1, 1 + num_padding)]
+    template = replace(replica.records.manifest.body, signer=SEALER.id)
+    return forge_manifest(template, [*replica.records, *padding], read_sum(replica) + 1, SEALER)
+
+
+async def start_with_sealer(run: Run) -> Attacker:
+    await run.start(0)
+    await run.start(1)
+    await run.decide(AddSealer(SEALER.id))
+    await run.train()
+    return Attacker(run, INVITE)
+
+
+def test_current_sealers_forgery_is_adopted_and_reported(backend: Backend) -> None:
+    """This also shows that only the removal stops the forgeries in the next test."""
+
+    async def scenario(run: Run) -> None:
+        attacker = await start_with_sealer(run)
+        forgery = forge_seal(attacker, run.admin.ledger.replica, num_padding=0)
+        await attacker.offer(0, forgery, list(run.nodes.values()))
+        ledgers = [node.ledger for node in run.nodes.values()]
+        await run.cluster.wait_until(lambda: all(ledger.sum_check.wrong for ledger in ledgers), timeout_s=10)
+        for ledger in ledgers:
+            assert ledger.manifest.signed.id == forgery.signed.id
+            assert ledger.sum_check.wrong is not None
+            assert ledger.sum_check.wrong.signer == SEALER.id
+
+    run_scenario(scenario, backend, is_public=False)
+
+
+@pytest.mark.parametrize("base", ["old", "new"])
+def test_removed_sealer_has_no_effect_on_members_or_newcomers(backend: Backend, base: str) -> None:
+    """It signs more manifests than a node reads in one poll of a bucket, and validates a guest."""
+
+    async def scenario(run: Run) -> None:
+        attacker = await start_with_sealer(run)
+        before = run.admin.ledger.replica
+        await run.decide(RemoveSealer(SEALER.id))
+        replica = before if base == "old" else run.admin.ledger.replica
+        for key in range(MAX_MANIFEST_READS + 2):
+            await attacker.offer(key, forge_seal(attacker, replica), list(run.nodes.values()))
+        attacker.invite = None
+        await attacker.publish([attacker.sign(0, guest=Guest(peer_id(FIRST_KEY + 1), 0))])
+
+        await run.train()
+        await run.seal()
+        await run.start(NEWCOMER)
+        await run.converge()
+        for node in run.nodes.values():
+            assert get_visible(node.ledger.records).keys() == run.honest_ids
+            assert node.ledger.sum_check.wrong is None
+            run.assert_exact_sum(node)
+
+    run_scenario(scenario, backend, is_public=True)
