@@ -168,7 +168,9 @@ def measure_histories(report: Report, _: Runs) -> None:
     report.at_most("failed", num_histories - len(results), "histories", target=0, note=note)
     report.record("counted", sum(r.num_counted for r in results), "updates", note="in the final models")
     report.record("moderated", sum(r.num_moderated for r in results), "updates", note="excluded by a decision")
-    note = "lost with a disk that returned to a backup, under a rival base, or in a race after their deltas were deleted"
+    note = (
+        "lost with a disk that returned to a backup, under a rival base, or in a race after their deltas were deleted"
+    )
     report.record("lost", sum(r.num_lost for r in results), "updates", note=note)
     note = "virtual time from the end of all faults until convergence, largest"
     report.record("healing", max((r.healing_s for r in results), default=0), "s", note=note)

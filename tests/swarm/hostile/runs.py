@@ -66,7 +66,7 @@ def make_step(loss_change: float, seed: int) -> bytes:
 
 
 class Run:
-    """The honest nodes of a run. Node 0 is the founder, and has the admin key. With a bucket, the nodes do not know each other."""
+    """The honest nodes of a run. Node 0 is the founder and the admin. With a bucket, no node knows another."""
 
     def __init__(self, cluster: Cluster, backend: Backend) -> None:
         self.cluster, self.bucket = cluster, MemoryBucket() if backend == "bucket" else None

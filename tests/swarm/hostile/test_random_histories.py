@@ -27,7 +27,7 @@ BROKEN_RULES: dict[str, tuple[str, Callable[..., Any]]] = {
     "a removed update may return": ("crdt.manifest.Manifest.leaves_room_for", lambda *_: True),
     "no sum is checked": ("node.pins._recompute", lambda *_: None),
     "a base may have a wrong sum": ("node.admin.check_base", lambda *_, **__: None),
-    "no sealer steps in": ("node.sealer.compute_turn_s", lambda _: 1e6),
+    "no sealer seals unasked": ("node.sealer.is_seal_due", lambda _: False),
     "the archive is empty": ("node.archive._find_start", lambda manifest, _: len(manifest.history)),
     "the archive has no limit": ("node.archive._find_start", lambda *_: 0),
     "the index finds nothing": ("codec.pages.PageIndex.find", lambda *_: []),

@@ -11,7 +11,16 @@ from spikemesh.swarm.crdt.moderation import BanKey, Retract
 from spikemesh.swarm.node import Ledger
 from tests.support.sealing import apply_action, seal_tail
 from tests.support.sim.disk import MemoryStore
-from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, RUN_ID, THETA0, make_delta, make_identity, make_update, peer_id
+from tests.support.sim.fixtures import (
+    ADMIN_KEY,
+    GENESIS,
+    RUN_ID,
+    THETA0,
+    make_delta,
+    make_identity,
+    make_update,
+    peer_id,
+)
 
 NUM_NODES = 1000
 

@@ -59,7 +59,9 @@ def check_switches(oracle: Oracle, switches: Sequence[Switch], forgers: set[byte
             check_sum(oracle, view, forgers)
         expect(switch.before.decisions <= switch.after.decisions, "invariant 6: a node has forgotten a decision")
         if switch.after.signer != switch.before.signer:
-            expect(switch.after.signer not in adopted_removals, "invariant 8: a node has adopted a removed sealer's seal")
+            expect(
+                switch.after.signer not in adopted_removals, "invariant 8: a node has adopted a removed sealer's seal"
+            )
         adopted_removals |= oracle.effects[switch.after.base].removed_sealers
         events.update(_check_base_change(oracle, switch))
         events.update(_check_losses(oracle, switch))

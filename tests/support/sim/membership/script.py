@@ -132,7 +132,9 @@ class _RandomHistory:
             self._world.set_withholding(index, False)
         await self._start_all()
         admin = self._swarm.node(0).ledger
-        await self._wait_until(lambda: len(admin.roster.decisions) == len(self._oracle.effects), "delivery of decisions")
+        await self._wait_until(
+            lambda: len(admin.roster.decisions) == len(self._oracle.effects), "delivery of decisions"
+        )
         if not self._list_honest_sealers():  # Without one, nodes with full disks cannot converge.
             self._events["no sealer left"] += 1
             index = await self._world.add_node(await self._actions.open_invite(0))

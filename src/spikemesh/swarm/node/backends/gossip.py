@@ -175,12 +175,18 @@ class GossipBackend:
 
         If this node is a member, the result includes at least `min_members` other members, provided that enough are
         known. Without this rule, an attacker's fake identities could make up the whole sample. A member that has been
-        slow to deliver deltas does not count toward the minimum.
+        slow to deliver deltas does not count toward the minimum. Because fake identities may have an invite, a node
+        that has priority also prefers members that have it.
         """
         chosen = self._peers.choose(count)
-        if not self._context.is_member:
-            return chosen
-        return self._peers.mix_in(chosen, self._is_fast_member, min_members)[:count]
+        if self._context.is_member:
+            chosen = self._peers.mix_in(chosen, self._is_fast_member, min_members)
+        if self._admission.has_priority(self._context.identity.id):
+            chosen = self._peers.mix_in(chosen, self._is_fast_contributor, min_members)
+        return chosen[:count]
+
+    def _is_fast_contributor(self, peer: Peer) -> bool:
+        return self._admission.has_priority(peer.address.id) and self._is_fast_member(peer)
 
     def _is_fast_member(self, peer: Peer) -> bool:
         peer_id = peer.address.id

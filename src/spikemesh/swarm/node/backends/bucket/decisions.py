@@ -16,7 +16,7 @@ from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.backends.bucket.backoff import Backoff
 from spikemesh.swarm.node.backends.bucket.client import BucketClient, ObjectUnusable
 from spikemesh.swarm.node.backends.bucket.layout import Folder, name_by_hash
-from spikemesh.swarm.node.events import BucketObjectDamaged
+from spikemesh.swarm.node.events import BucketObjectDamaged, ImportantFailure
 
 MAX_UNUSABLE_READS = 16
 """Maximum number of damaged or forged objects to read per poll. The next one continues with the rest."""
@@ -62,7 +62,17 @@ class BucketDecisions:
             if num_unusable == MAX_UNUSABLE_READS:
                 break
         if wires:
+            await self._admit(wires)
+
+    async def _admit(self, wires: list[bytes]) -> None:
+        """Add valid decisions. If the roster has no room for them, the poll must still go on to the records."""
+        try:
             await self._context.admission.admit_decisions(wires)
+        except InvalidData as error:
+            summary = "could not apply the admin's decisions"
+            self._context.events.emit(ImportantFailure(peer=str(self._client), summary=summary, reason=str(error)))
+            for wire in wires:
+                self._backoff.postpone(blake3(wire).digest())
 
     async def _read(self, digest: bytes) -> bytes | None:
         """Return a valid decision's encoding, or None. Report and request a damaged one."""
