@@ -6,6 +6,7 @@ The benchmark has these parts, and saves each as its own result file:
     guests          A public run with and without a guest that sends gradient-ascent updates.
     learning_rate   A member whose optimizer runs at 500 times the run's learning rate.
     histories       Random histories of moderation and faults in the simulator, checked against an independent sum.
+    rules           Random histories in a pure model of the membership rules, also with each rule broken on purpose.
     long_run        The memory and the speed of real nodes after a million updates. It needs 10 GB of disk space.
 
 In the first three, the admin's node does not train, and three honest volunteers train a fixed number of rounds on
@@ -33,6 +34,7 @@ from benchmarks.common.report import Report
 from spikemesh.diloco.outer.optimizer import MAX_LOSS_RATIO
 from tests.support.sim.history import InvariantViolation
 from tests.support.sim.membership import run_random_history
+from tests.swarm.crdt.model import count_violations
 
 NATS = "nats per byte"
 ROUNDS_UNNOTICED = 2
@@ -178,11 +180,27 @@ def measure_histories(report: Report, _: Runs) -> None:
         report.record(f"with.{event.replace(' ', '_')}", count, "histories", note="in which this occurred")
 
 
+def measure_rules(report: Report, _: Runs) -> None:
+    num_histories = report.arguments.histories
+    counts = count_violations(num_histories)
+    for violation in counts.violations:
+        print(violation, file=sys.stderr)
+    report.record("histories", num_histories, "histories", note="the production rules, without nodes or signatures")
+    note = "histories that broke an invariant of docs/design/membership.md"
+    report.at_most("failed", len(counts.violations), "histories", target=0, note=note)
+    report.record("broken_rules", len(counts.mutations), "rules", note="each broken on purpose, one at a time")
+    num_unnoticed = sum(violation is None for violation in counts.mutations.values())
+    report.at_most("unnoticed", num_unnoticed, "rules", target=0, note="broken rules under which no history failed")
+    for fault, count in sorted(counts.faults.items()):
+        report.record(f"faults.{fault.replace(' ', '_')}", count, "events", note="in all histories together")
+
+
 PARTS = {
     "poison": measure_poison,
     "guests": measure_guests,
     "learning_rate": measure_learning_rate,
     "histories": measure_histories,
+    "rules": measure_rules,
     "long_run": lambda report, runs: measure_long_run(report, runs.root, report.arguments.updates),
 }
 
