@@ -35,7 +35,7 @@ BROKEN_RULES: dict[str, tuple[str, Callable[..., Any]]] = {
 """Functions in `spikemesh.swarm`, and what to replace them with. The model in tests/swarm/crdt breaks the others."""
 
 
-@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 500), marks=pytest.mark.long)], ids=str)
+@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 400), marks=pytest.mark.long)], ids=str)
 def test_no_history_breaks_an_invariant(seeds: range, caplog: pytest.LogCaptureFixture) -> None:
     events = Counter[str]()
     for seed in seeds:

@@ -58,6 +58,8 @@ def check_switches(oracle: Oracle, switches: Sequence[Switch], forgers: set[byte
             check_view(oracle, view)
             check_sum(oracle, view, forgers)
         expect(switch.before.decisions <= switch.after.decisions, "invariant 6: a node has forgotten a decision")
+        if _gives_up_void_manifest(oracle, switch):
+            adopted_removals.clear()
         if switch.after.signer != switch.before.signer:
             expect(
                 switch.after.signer not in adopted_removals, "invariant 8: a node has adopted a removed sealer's seal"
@@ -68,14 +70,23 @@ def check_switches(oracle: Oracle, switches: Sequence[Switch], forgers: set[byte
         events.update(_check_report_of_sum(oracle, switch))
 
 
+def _gives_up_void_manifest(oracle: Oracle, switch: Switch) -> bool:
+    """After rival removals of sealers, a node may leave its base for any other, or it might never converge."""
+    if switch.before.base in oracle.list_lineage(switch.after.base):
+        return False
+    num_removed = len(oracle.effects[switch.before.base].removed_sealers)
+    removals = (oracle.effects[decision].removed_sealers for decision in switch.after.decisions)
+    return any(switch.before.signer in keys and len(keys) <= num_removed for keys in removals)
+
+
 def _check_base_change(oracle: Oracle, switch: Switch) -> Iterator[str]:
     old = switch.before.base
     new = switch.after.base
     if old in oracle.list_lineage(new):
         return
     yield "rival base"
-    if switch.before.signer in oracle.get_membership(switch.after.decisions).removed_sealers:
-        return  # Its manifest may be void, and then any other replaces it.
+    if _gives_up_void_manifest(oracle, switch):
+        return
     expect(new not in oracle.list_lineage(old), "invariant 5: a seal has undone a base")
     is_informed = len(oracle.effects[new].removed_sealers) >= len(oracle.effects[old].removed_sealers)
     expect(is_informed, "invariant 6: a base from old state has replaced the removal of a sealer")
