@@ -72,6 +72,7 @@ nav:
       - how-to/train-together.md
       - how-to/attach.md
       - how-to/dashboard.md
+      - how-to/group.md
       - how-to/moderate.md
       - how-to/restore.md
       - how-to/large-models.md

@@ -1,0 +1,218 @@
+"""A run of real processes that outlives its admin's folder and key. The test and the membership benchmark share it.
+
+The nodes have a fake trainer that needs no torch, the smallest disk budget, and the usual waits between seals.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import shutil
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from unittest import mock
+
+import spikemesh
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
+from spikemesh.run.merged_weights import read_merged_weights, read_records
+from spikemesh.swarm.node import Identity
+from spikemesh.ui.demo.processes import LocalSwarm
+from tests.run.moderated import BOB, add_update, set_options
+from tests.support.sim.fixtures import make_delta, peer_id
+from tests.volunteers.join import create_fake_run
+from tests.volunteers.processes import ControlledVolunteer, wait_for
+
+NUM_BUDGETS = 3
+FEW_ROUNDS = 2
+
+
+@dataclass(frozen=True, kw_only=True)
+class Figures:
+    """What `run_without_admin` has observed.
+
+    Attributes:
+        num_budgets: The size of the deltas published without the admin before the kill, in disk budgets.
+        takeover_s: The time from killing the sealer that had sealed last until the other one had sealed.
+        num_digests_without_admin: The number of different models among the remaining nodes and the newcomer.
+        num_digests: The same after the admin has returned, including its node.
+        num_published: The number of updates that the nodes have acknowledged to their trainers.
+        num_lost: How many of those are missing from some node's model in the end.
+        num_nodes_without_ban: The nodes that lack the ban, or have its invite open, in the end.
+        has_admin_kept_key: Whether the restored node still has its key.
+    """
+
+    num_budgets: float
+    takeover_s: float
+    num_digests_without_admin: int
+    num_digests: int
+    num_published: int
+    num_lost: int
+    num_nodes_without_ban: int
+    has_admin_kept_key: bool
+
+
+class Volunteer(ControlledVolunteer):
+    num_allowed_rounds = 0
+    """How many rounds the current process may run in total."""
+
+
+def make_node(root: Path, name: str, seed: int) -> Volunteer:
+    options = ["--bind", "127.0.0.1:0", "--keep-gb", "0", "--seed", str(seed)]
+    return Volunteer(root / name, options, step_s=0.005)
+
+
+def get_id(node: Volunteer) -> bytes:
+    return Identity.load_or_create(node.folder.path).id
+
+
+def start_held(node: Volunteer, source: str | Path) -> None:
+    """Start a node from a ticket or its folder, and wait until it is ready for its first round."""
+    node.num_allowed_rounds = 0
+    node.hold()
+    node.start(str(source))
+    wait_for(lambda: node.is_held, [node])
+
+
+def stop(node: Volunteer) -> None:
+    node.request_stop()
+    node.wait_until_stopped()
+
+
+def train(nodes: Sequence[Volunteer], num_rounds: int) -> None:
+    """Let each node publish this many more updates, and hold it again."""
+    targets = [len(node.acknowledged()) + num_rounds for node in nodes]
+    for node in nodes:
+        node.num_allowed_rounds += num_rounds
+        node.hold(after=node.num_allowed_rounds)
+    for node, target in zip(nodes, targets, strict=True):
+        wait_for(lambda node=node, target=target: len(node.acknowledged()) >= target, nodes)
+
+
+def wait_until_synced(nodes: Sequence[Volunteer]) -> None:
+    """Wait until all nodes report the same records, including all that they have published. This ignores the sums."""
+
+    def is_synced() -> bool:
+        reports = [node.current_statistics() for node in nodes]
+        return all(reports) and len({report.set_digest for report in reports if report}) == 1
+
+    wait_for(is_synced, nodes)
+
+
+def count_digests(nodes: Sequence[Volunteer]) -> int:
+    wait_until_synced(nodes)
+    return len({read_merged_weights(node.folder.path).digest for node in nodes})
+
+
+def found_group(admin: Volunteer, sealers: Sequence[Volunteer], member: Volunteer) -> spikemesh.Run:
+    """Start all nodes of a new run, in which `BOB` has published under the invite "mallory", and name the sealers."""
+    path = admin.folder.path
+    create_fake_run(path)
+    set_options(path, {"bind": "127.0.0.1:0"})
+    handle = spikemesh.open(path)
+    handle.invite("mallory")
+    add_update(RunFolder(path), BOB, make_delta(0), "mallory")
+    start_held(admin, path)
+    for node in (*sealers, member):
+        start_held(node, handle.ticket)
+    for node in sealers:
+        handle.add_sealer(get_id(node).hex())
+    wait_until_synced([admin, *sealers, member])
+    return handle
+
+
+def run_without_admin(root: Path) -> Figures:
+    """Play the scenario in the empty folder `root`. It takes about three minutes, most of which is waiting."""
+    nodes = [make_node(root, name, seed) for seed, name in enumerate(("admin", "alice", "bob", "carol", "newcomer"))]
+    environment = {ADMIN_KEYS_VARIABLE: str(root / "keys"), "SPIKEMESH_PUBLIC_RELAYS": "none"}
+    with mock.patch.dict(os.environ, environment), LocalSwarm([*nodes]):
+        return _play(root, nodes)
+
+
+def _play(root: Path, nodes: Sequence[Volunteer]) -> Figures:
+    admin, alice, bob, carol, newcomer = nodes
+    handle = found_group(admin, [alice, bob], carol)
+    admin_id = get_id(admin)
+
+    # The backup lacks the ban, and also two updates that the admin's node signs with the same key.
+    stop(admin)
+    shutil.copytree(admin.folder.path, root / "backup")
+    start_held(admin, admin.folder.path)
+    train([admin], FEW_ROUNDS)
+    handle.ban(peer_id(BOB).hex())
+    wait_until_synced([admin, alice, bob, carol])
+    published = set(admin.acknowledged())
+    admin.kill()
+    shutil.rmtree(admin.folder.path)
+    (root / "keys").rename(root / "offline keys")
+
+    num_budgets = _train_for_budgets([alice, bob, carol])
+    last_signer = read_records(carol.folder.path).manifest.body.signer
+    victim, survivor = (alice, bob) if last_signer == get_id(alice) else (bob, alice)
+    victim.kill()
+    takeover_s = _train_until_sealed(survivor, carol)
+    start_held(newcomer, carol.wait_for_ticket())
+    remaining = [survivor, carol, newcomer]
+    train(remaining, FEW_ROUNDS)
+    num_digests_without_admin = count_digests(remaining)
+
+    shutil.copytree(root / "backup", admin.folder.path)
+    (root / "offline keys").rename(root / "keys")
+    start_held(admin, admin.folder.path)
+    handle.invite("dave")
+    everyone = [admin, *remaining]
+    train(everyone, FEW_ROUNDS)
+    num_digests = count_digests(everyone)
+
+    published.update(record_id for node in nodes for record_id in node.acknowledged())
+    record_sets = [read_records(node.folder.path) for node in everyone]
+    lost = [update for update in published if not all(records.is_visible(update) for records in record_sets)]
+    return Figures(
+        num_budgets=num_budgets,
+        takeover_s=takeover_s,
+        num_digests_without_admin=num_digests_without_admin,
+        num_digests=num_digests,
+        num_published=len(published),
+        num_lost=len(lost),
+        num_nodes_without_ban=sum(not _has_ban(node) for node in everyone),
+        has_admin_kept_key=get_id(admin) == admin_id,
+    )
+
+
+def _train_for_budgets(nodes: Sequence[Volunteer]) -> float:
+    """Publish `NUM_BUDGETS` times the disk budget, and return the exact multiple."""
+    path = nodes[0].folder.path
+    budget_bytes = nodes[0].statistics().budget_bytes
+    sizes = [record.body.delta_bytes for record in read_records(path)]
+    num_rounds = math.ceil(NUM_BUDGETS * budget_bytes / (len(nodes) * max(sizes)))
+    while True:
+        train(nodes, num_rounds)
+        wait_until_synced(nodes)
+        published_bytes = sum(record.body.delta_bytes for record in read_records(path)) - sum(sizes)
+        if published_bytes >= NUM_BUDGETS * budget_bytes:
+            return published_bytes / budget_bytes
+        num_rounds = 1
+
+
+def _train_until_sealed(sealer: Volunteer, member: Volunteer) -> float:
+    """Make a seal due, and return the seconds until `member` has one from `sealer`."""
+    start_s = time.monotonic()
+    path = member.folder.path
+    before = member.statistics()
+    smallest_bytes = min(record.body.delta_bytes for record in read_records(path))
+    # Together they publish two thirds of a budget, and half of one makes a seal due.
+    train([sealer, member], math.ceil(before.budget_bytes / (3 * smallest_bytes)))
+
+    def has_new_seal() -> bool:
+        report = member.statistics()
+        return report.num_sealed > before.num_sealed and report.sealers[0] == get_id(sealer).hex()
+
+    wait_for(has_new_seal, [sealer, member])
+    return time.monotonic() - start_s
+
+
+def _has_ban(node: Volunteer) -> bool:
+    is_banned = peer_id(BOB) in read_records(node.folder.path).roster.banned
+    return is_banned and "mallory" in spikemesh.open(node.folder.path).members().closed_invites
