@@ -7,6 +7,7 @@ The benchmark has these parts, and saves each as its own result file:
     learning_rate   A member whose optimizer runs at 500 times the run's learning rate.
     histories       Random histories of moderation and faults in the simulator, checked against an independent sum.
     rules           Random histories in a pure model of the membership rules, also with each rule broken on purpose.
+    absent_admin    Real processes continue without the admin and lose a sealer. The admin returns from a backup.
     long_run        The memory and the speed of real nodes after a million updates. It needs 10 GB of disk space.
 
 In the first three, the admin's node does not train, and three honest volunteers train a fixed number of rounds on
@@ -32,6 +33,7 @@ from benchmarks.byzantine.support.local_run import NUM_HONEST, LocalRun, Node
 from benchmarks.byzantine.support.long_run import measure_long_run
 from benchmarks.common.report import Report
 from spikemesh.diloco.outer.optimizer import MAX_LOSS_RATIO
+from tests.run.admin.absent_admin import NUM_BUDGETS, run_without_admin
 from tests.support.sim.history import InvariantViolation
 from tests.support.sim.membership import run_random_history
 from tests.swarm.crdt.model import count_violations
@@ -195,12 +197,29 @@ def measure_rules(report: Report, _: Runs) -> None:
         report.record(f"faults.{fault.replace(' ', '_')}", count, "events", note="in all histories together")
 
 
+def measure_absent_admin(report: Report, runs: Runs) -> None:
+    root = runs.root / "absent_admin"
+    root.mkdir()
+    figures = run_without_admin(root)
+    note = "published by two sealers and a member, without the admin's folder and key"
+    report.at_least("trained", figures.num_budgets, "disk budgets", target=NUM_BUDGETS, note=note)
+    note = "from killing the active sealer until a member has a seal from the other"
+    report.record("takeover", figures.takeover_s, "s", note=note)
+    note = "among the surviving nodes and a newcomer"
+    report.at_most("digests.without_admin", figures.num_digests_without_admin, "digests", target=1, note=note)
+    note = "after the admin has returned from a backup that predates a ban"
+    report.at_most("digests", figures.num_digests, "digests", target=1, note=note)
+    report.at_most("lost", figures.num_lost, "updates", target=0, note=f"of {figures.num_published} published")
+    report.at_most("without_ban", figures.num_nodes_without_ban, "nodes", target=0, note="in the end")
+
+
 PARTS = {
     "poison": measure_poison,
     "guests": measure_guests,
     "learning_rate": measure_learning_rate,
     "histories": measure_histories,
     "rules": measure_rules,
+    "absent_admin": measure_absent_admin,
     "long_run": lambda report, runs: measure_long_run(report, runs.root, report.arguments.updates),
 }
 
