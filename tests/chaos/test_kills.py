@@ -35,8 +35,8 @@ ROOT = Path(__file__).parent.parent.parent
 SEED = 5
 NUM_VOLUNTEERS = 5
 
-LAST_CALL = 350
-"""The latest disk call at which a fault occurs. Startup makes a few dozen calls, and a round about ten."""
+LAST_CALL = 500
+"""The latest disk call at which a fault occurs. Startup makes about a hundred calls, and a round about ten."""
 
 FIRST_KILLS = 10
 """Kills among the other volunteers before the first one, whose ticket they all use, is killed too."""

@@ -50,12 +50,17 @@ class Gate:
         self._gate = folder / GATE
         self._waiting = folder / WAITING
         self._num_rounds = 0
+        self._last_round: tuple[bytes, int] | None = None
         self._parent = os.getppid()
         self._rounds = volunteer.rounds
         self._start_round = volunteer.start_round
 
     def start_round(self, evaluate: Callable[[], float | None]) -> None:
         self._start_round(evaluate)
+        this_round = (self._rounds.records.manifest.body.rollback_id, self._rounds.num_completed)
+        if this_round == self._last_round:  # Training continues after a pause.
+            return
+        self._last_round = this_round
         while self._is_held() and not self._rounds.is_stopping:
             self._waiting.touch()
             time.sleep(POLL_S)

@@ -95,8 +95,9 @@ def wait_until_synced(nodes: Sequence[Volunteer]) -> None:
     """Wait until all nodes report the same records, including all that they have published. This ignores the sums."""
 
     def is_synced() -> bool:
-        reports = [node.current_statistics() for node in nodes]
-        return all(reports) and len({report.set_digest for report in reports if report}) == 1
+        reports = [node.statistics() for node in nodes]
+        stored = {read_records(node.folder.path).digest.hex() for node in nodes}
+        return len(stored) == 1 and all(report is not None and report.set_digest in stored for report in reports)
 
     wait_for(is_synced, nodes)
 

@@ -152,7 +152,9 @@ def test_damage_never_yields_other_weights_or_another_error(node: Keeping) -> No
 @pytest.mark.parametrize("fault", ["flip", "truncate", "delete"])
 def test_a_starting_node_names_a_damaged_point_and_deletes_nothing(node: Keeping, fault: str) -> None:
     path = save_mixed_point(node)
-    last_stats = SimpleNamespace(restore_point_numbers=[point.number for point in node.points])
+    last_stats = SimpleNamespace(
+        restore_point_numbers=[point.number for point in node.points], damaged_restore_points=()
+    )
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
     if fault == "delete":

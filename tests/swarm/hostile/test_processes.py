@@ -137,11 +137,12 @@ def test_records_with_wrong_blobs_crash_no_volunteer(tmp_path: Path) -> None:
             start = await fetch_blob(attacker.transport, swarm.addresses, genesis.init_hash, genesis.init_bytes)
             sizes = [(start, len(start)), (start, len(delta)), (delta, len(start)), (delta, len(delta) + 1)]
             forged = [attacker.sign(2, blob, delta_bytes=size).wire for blob, size in sizes]
+            num_invalid = len(forged) - 1  # Once the real delta is sealed, the last one is ignored as a repeat.
             await swarm.push_to_all(attacker, forged)
-            await swarm.wait_for_all(lambda member: count_rejected(member) >= len(forged))
+            await swarm.wait_for_all(lambda member: count_rejected(member) >= num_invalid)
             await swarm.restart_all()
             await swarm.push_to_all(attacker, forged)
-            await swarm.wait_for_all(lambda member: count_rejected(member) >= len(forged))
+            await swarm.wait_for_all(lambda member: count_rejected(member) >= num_invalid)
         await swarm.add_volunteer()
         await swarm.train_and_converge(num_others=1)
 

@@ -310,12 +310,16 @@ def find_key(folder: RunFolder, records: RecordSet, prefix: str) -> bytes:
     members = list_members(records)
     if any(invite.name == prefix for invite in records.roster.invites.values()):
         raise ModerationError(
-            f"{prefix!r} is the name of an invite and not a key.", Remedy("pass it as an invite", invite=...)
+            f"{prefix!r} is the name of an invite and not a key.",
+            Remedy("to ban its users, pass it as an invite", invite=...),
+            Remedy("list the keys", Task.MEMBERS),
         )
     # A node could name itself after another's key, so anything that looks like a key is treated as one.
     is_hex = not prefix.lower().strip("0123456789abcdef")
     if not is_hex and (named := {member.key[:10] for member in members if member.name == prefix}):
         raise ModerationError(f"{prefix!r} is a node's name. Pass its key instead: {', '.join(sorted(named)[:5])}.")
+    if prefix.lower() == records.manifest.body.run_id.hex():
+        raise ModerationError("this is the id of the run, and not a key. A node's status shows its key as `node`.")
     if len(prefix) == 64 and is_hex:
         return bytes.fromhex(prefix)
     # Other peers are left out, because anyone can connect with a key that starts like a member's.

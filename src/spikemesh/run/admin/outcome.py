@@ -35,6 +35,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         excluded_keys: The keys that it banned, or that lost their membership with their invite.
         kept_keys: The keys that stay members although it closed their invite.
         sealers: The keys of all sealers afterward.
+        unseen_sealers: Those of them, except the founder, that have never published. Their invites are unknown.
         added_sealers: The sealers that it named.
         removed_sealers: The sealers that it removed.
         loss_before_nats: The held-out loss with the removed updates. None if none are removed, or without an evaluator.
@@ -64,6 +65,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     excluded_keys: tuple[str, ...] = ()
     kept_keys: tuple[str, ...] = ()
     sealers: tuple[str, ...] = ()
+    unseen_sealers: tuple[str, ...] = ()
     added_sealers: tuple[str, ...] = ()
     removed_sealers: tuple[str, ...] = ()
     loss_before_nats: float | None = None
@@ -87,6 +89,7 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
     # The bases also show the repetition of a removal that has lost to a rival base.
     removed_before = old.bases[before.manifest.body.base].removed_sealers
     removed_after = new.bases[after.manifest.body.base].removed_sealers
+    founder = set(new.decisions[after.manifest.body.run_id].body.sealers)
     return Outcome(
         has_base=after.manifest.body.base != before.manifest.body.base,
         num_decisions=len(new.decisions) - 1,
@@ -100,6 +103,7 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
         excluded_keys=_format_keys((new.banned | left_out) - old.banned),
         kept_keys=_format_keys({key for invite in closed for key in new.closed[invite]}),
         sealers=_format_keys(new.sealers),
+        unseen_sealers=_format_keys(new.sealers - founder - {key for key in new.sealers if after.get_latest(key)}),
         added_sealers=_format_keys(new.sealers - old.sealers),
         removed_sealers=_format_keys(set(removed_after).difference(removed_before)),
     )

@@ -145,6 +145,10 @@ class WrongSum(_State, frozen=True):
     signer: str
 
 
+class NoSealer(_State, frozen=True):
+    """Rival decisions have removed all sealers."""
+
+
 class OnlyOneSealer(_State, frozen=True):
     """The run has several members, but depends on the node of one."""
 
@@ -196,7 +200,7 @@ Problem = (
     | NeuronsSilent
     | LossRisen
 )
-Notice = WrongSum | AuditFinding | OnlyOneSealer
+Notice = WrongSum | AuditFinding | NoSealer | OnlyOneSealer
 SealingWarning = NoSealerReachable | SealOverdue | Notice
 Activity = Following | AboutToTrain | Training | Paused | Finished
 Health = NeverStarted | Starting | Stopped | Unresponsive | Problem | Activity
@@ -239,6 +243,8 @@ def find_notices(stats: NodeStatistics) -> list[Notice]:
     notices: list[Notice] = []
     if sealing.wrong_sum_signer:
         notices.append(WrongSum(sealing.wrong_sum_signer))
+    if sealing.has_other_members and not sealing.contacts:
+        notices.append(NoSealer())
     notices += list_findings(stats)
     if len(sealing.contacts) == 1 and sealing.has_other_members:
         notices.append(OnlyOneSealer())

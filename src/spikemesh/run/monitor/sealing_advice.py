@@ -27,6 +27,9 @@ def explain(warning: health.SealingWarning) -> Explanation:
         case health.SealOverdue():
             problem = f"the newest updates have been waiting for a sealer for {format_duration(warning.due_s)}"
             return _explain_missing_seal(problem, warning.budget)
+        case health.NoSealer():
+            problem = "this run has no sealer, so training will pause when the disk budget is full"
+            return Explanation(problem, [Remedy("the admin should name one", Task.ADD_SEALER)])
         case health.OnlyOneSealer():
             problem = "this run has only one sealer, so training will pause if that node stays offline for long"
             return Explanation(problem, [Remedy("the admin should name a second one", Task.ADD_SEALER)])

@@ -239,6 +239,8 @@ class Node:
             )  # A contact that does not respond now is retried later.
         reachable = await self._greet(contacts[:MAX_GREETED], is_patient=is_patient)
         await self.sync_with(reachable)
+        if self.admission.num_waiting:  # An exchange that a peer has started may be fetching the same records.
+            await self.clock.sleep(GREET_GRACE_S)
         num_buckets = 0
         for bucket in self.buckets:
             if await bucket.sync():

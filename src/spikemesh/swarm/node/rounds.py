@@ -354,7 +354,7 @@ class RoundManager:
         def is_from_copy(record: Record) -> bool:
             body = record.body
             is_own_key = body.signer == self._node.id and body.guest is None
-            is_new = body.seq >= first_seq and body.time_s >= self._start_time_s
+            is_new = body.seq >= first_seq and body.time_s > self._start_time_s
             return is_own_key and is_new and record.id not in self._published
 
         newest = list[Record]()

@@ -182,10 +182,10 @@ class GossipBackend:
         if self._context.is_member:
             chosen = self._peers.mix_in(chosen, self._is_fast_member, min_members)
         if self._admission.has_priority(self._context.identity.id):
-            chosen = self._peers.mix_in(chosen, self._is_fast_contributor, min_members)
+            chosen = self._peers.mix_in(chosen, self._is_fast_with_priority, min_members)
         return chosen[:count]
 
-    def _is_fast_contributor(self, peer: Peer) -> bool:
+    def _is_fast_with_priority(self, peer: Peer) -> bool:
         return self._admission.has_priority(peer.address.id) and self._is_fast_member(peer)
 
     def _is_fast_member(self, peer: Peer) -> bool:

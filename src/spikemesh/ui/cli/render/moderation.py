@@ -101,6 +101,7 @@ def _describe_preview(preview: Outcome) -> Iterator[str]:
         yield f"the invite's other users stay members: {_format_keys(preview.kept_keys)}"
     if preview.removed_sealers:
         yield f"this removes the sealer {_format_keys(preview.removed_sealers)}, for good"
+    yield from _describe_unseen_sealers(preview)
     yield from _describe_sum(preview)
     removed = format_count(len(preview.removed_updates), "update")
     yield f"this removes {removed} ({preview.num_removed_tokens:,} tokens of training) and keeps {preview.num_updates}"
@@ -125,6 +126,17 @@ def _describe_state(preview: Outcome) -> Iterator[str]:
         yield "training that it has not seen may be discarded, and is not counted below"
     if preview.closed_invites:
         yield "users of the invite that it has not seen lose their membership too"
+
+
+def _describe_unseen_sealers(outcome: Outcome) -> Iterator[str]:
+    if not outcome.unseen_sealers:
+        return
+    keys = _format_keys(outcome.unseen_sealers)
+    if outcome.closed_invites:
+        yield f"these sealers stay, and the run does not know which invite they have: {keys}"
+        yield "if one belongs to the same person, ban it by its key"
+    elif outcome.added_sealers or outcome.removed_sealers:
+        yield f"these sealers have never published an update, so check that their keys are right: {keys}"
 
 
 def _describe_sum(preview: Outcome) -> Iterator[str]:
@@ -156,6 +168,7 @@ def _describe_result(outcome: Outcome, folder: Path) -> Iterator[str]:
         yield f"removed the sealer {_format_keys(outcome.removed_sealers)}"
     if outcome.added_sealers or outcome.removed_sealers:
         yield f"the run now has {format_count(len(outcome.sealers), 'sealer')}"
+    yield from _describe_unseen_sealers(outcome)
     if outcome.is_reset:
         yield "returned to the initial weights"
     if outcome.restore_point is not None:
