@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import gc
+import socket
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -29,6 +31,14 @@ def wait_for_same_records(*runs: spikemesh.Run) -> None:
         return {read_records(run.path).digest for run in runs}
 
     wait_until(lambda: len(read_all()) == 1, lambda: [run.statistics() for run in runs])
+
+
+def is_released(port: int) -> bool:
+    gc.collect()
+    with socket.socket(type=socket.SOCK_DGRAM) as probe, contextlib.suppress(OSError):
+        probe.bind(("127.0.0.1", port))
+        return True
+    return False
 
 
 def forge_sum(path: Path) -> None:
@@ -60,6 +70,9 @@ class Group:
     @contextlib.contextmanager
     def _restart_bob(self) -> Iterator[None]:
         self.bob.leave()
+        # Within a process, iroh may keep the old socket for a few seconds, and refuse connections on it.
+        port = RunFolder(self.bob.path).read_port()
+        wait_until(lambda: is_released(port), lambda: f"port {port} is still in use")
         yield
         self.bob = join_elsewhere(self.bob.path, train=False)
         wait_for_same_records(self.alice, self.bob)

@@ -89,6 +89,13 @@ def test_a_prefix_names_a_member_peer_but_no_other_peer(admin: spikemesh.Run) ->
     assert member.hex() not in admin.members().sealers
 
 
+def test_a_mistyped_sealer_is_refused_or_pointed_out(admin: spikemesh.Run, run: Run) -> None:
+    run_id = RunFolder(admin.path).read_run_id().hex()
+    assert "the id of the run" in run("admin", "sealer", admin.path, run_id)[2]
+    out = run("admin", "sealer", admin.path, peer_id(LAPTOP).hex(), "--yes")[1]
+    assert f"check that their keys are right: {BOB_KEY[:10]}\n" in out
+
+
 # Outdated state
 
 

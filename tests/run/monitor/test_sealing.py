@@ -138,6 +138,8 @@ def test_member_is_told_when_it_is_named_and_removed() -> None:
         stats = watcher.poll()
         assert health.find_notices(stats) == health.find_notices(Watcher(founder).poll()) == [health.OnlyOneSealer()]
         assert isinstance(health.diagnose(stats, is_running=True, now_s=stats.time_s), health.Following)
+        orphaned = replace(stats, sealing=replace(stats.sealing, contacts=()))
+        assert health.find_notices(orphaned) == [health.NoSealer()]
 
         await mesh.decide(AddSealer(node.id))
         await mesh.settle()
