@@ -161,6 +161,8 @@ def _play(root: Path, nodes: Sequence[Volunteer]) -> Figures:
 
     shutil.copytree(root / "backup", admin.folder.path)
     (root / "offline keys").rename(root / "keys")
+    # With its old seed, the fake trainer would repeat the deltas that the backup lacks, and a repeat is ignored.
+    admin.options += ["--seed", str(len(nodes))]
     start_held(admin, admin.folder.path)
     handle.invite("dave")
     everyone = [admin, *remaining]
