@@ -58,6 +58,10 @@ class Volunteer(ControlledVolunteer):
     num_allowed_rounds = 0
     """How many rounds the current process may run in total."""
 
+    def set_seed(self, seed: int) -> None:
+        """Choose the seed for the next start."""
+        self._options[self._options.index("--seed") + 1] = str(seed)
+
 
 def make_node(root: Path, name: str, seed: int) -> Volunteer:
     options = ["--bind", "127.0.0.1:0", "--keep-gb", "0", "--seed", str(seed)]
@@ -162,7 +166,7 @@ def _play(root: Path, nodes: Sequence[Volunteer]) -> Figures:
     shutil.copytree(root / "backup", admin.folder.path)
     (root / "offline keys").rename(root / "keys")
     # With its old seed, the fake trainer would repeat the deltas that the backup lacks, and a repeat is ignored.
-    admin.options += ["--seed", str(len(nodes))]
+    admin.set_seed(len(nodes))
     start_held(admin, admin.folder.path)
     handle.invite("dave")
     everyone = [admin, *remaining]
