@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
@@ -11,6 +11,8 @@ import pytest
 from tests.support.sim.history import InvariantViolation
 from tests.support.sim.membership import run_random_history
 
+SHORT_SEEDS = [*range(30), 811]
+"""In history 811, only an admin who is no member has the base that the other nodes must download from a bucket."""
 SITUATIONS = {
     *("AddInvite", "AddSealer", "RemoveSealer", "BanKey", "BanInvite", "Retract", "Rollback", "restore"),
     *("absent admin", "stale admin", "stale sealer", "rival base", "race", "return to the tail"),
@@ -35,8 +37,10 @@ BROKEN_RULES: dict[str, tuple[str, Callable[..., Any]]] = {
 """Functions in `spikemesh.swarm`, and what to replace them with. The model in tests/swarm/crdt breaks the others."""
 
 
-@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 400), marks=pytest.mark.long)], ids=str)
-def test_no_history_breaks_an_invariant(seeds: range, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(
+    "seeds", [SHORT_SEEDS, pytest.param(range(30, 400), marks=pytest.mark.long)], ids=["short", "long"]
+)
+def test_no_history_breaks_an_invariant(seeds: Sequence[int], caplog: pytest.LogCaptureFixture) -> None:
     events = Counter[str]()
     for seed in seeds:
         events.update(run_random_history(seed).events)

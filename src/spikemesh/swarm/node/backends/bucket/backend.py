@@ -142,8 +142,12 @@ class BucketBackend:
         return await self._record_outcome(self._upload_state())
 
     async def repair(self) -> None:
-        """On a member, serve some requests and check a sample. This can take long, so `sync` does not wait for it."""
-        if not self._context.is_member or self.error is not None:
+        """Serve some requests and check a sample. This can take long, so `sync` does not wait for it.
+
+        Members do this, and so does an admin who is no member, because no member may have the base that it has signed.
+        """
+        may_repair = self._context.is_member or self._context.has_admin_key
+        if not may_repair or self.error is not None:
             return
         try:
             await self._repair.run_once()
