@@ -36,7 +36,7 @@ SEED = 5
 NUM_VOLUNTEERS = 5
 
 LAST_CALL = 500
-"""The latest disk call at which a fault occurs. Startup makes about a hundred calls, and a round about ten."""
+"""The latest disk call at which a fault occurs. It is late enough for most processes to publish first."""
 
 FIRST_KILLS = 10
 """Kills among the other volunteers before the first one, whose ticket they all use, is killed too."""
