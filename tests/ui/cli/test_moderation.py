@@ -271,7 +271,7 @@ def test_impossible_commands_change_nothing(poisoned: PoisonedRun, run: Run) -> 
         ("invite", "alice"): "has been used already",
         ("invite", "default"): "has been used already",  # The ban has closed it.
         ("ban", "0123456789"): "no keys start with",
-        ("ban", "alice"): "Pass it as an invite (--invite)",
+        ("ban", "alice"): "pass it as an invite (--invite)",
         ("ban", founder): "without a sealer",
         ("sealer", founder, "--remove", "--dry-run"): "without a sealer",
         ("sealer", founder): "already a sealer",
