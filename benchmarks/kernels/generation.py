@@ -23,7 +23,7 @@ from benchmarks.common.report import Report, Spread
 from spikemesh.kernels import instruction_set
 from spikemesh.lm.data import Corpus, sample_batch
 from spikemesh.lm.inference import EventEngine
-from spikemesh.lm.model import Graph, ModelState, SpikingLM, initialize
+from spikemesh.lm.model import ModelLayout, ModelState, SpikingLM, initialize
 from spikemesh.lm.model.quantization import WeightFormat
 from spikemesh.lm.presets import PRESET_NAMES, load_preset
 
@@ -47,10 +47,10 @@ def make_torch_step(model: SpikingLM) -> Step:
     return step
 
 
-def make_dense_step(graph: Graph) -> Step:
-    num_weights = sum(math.prod(graph.compact_shapes[name]) for name in graph.projections)
-    matrix = torch.rand(num_weights // graph.d_model, graph.d_model)
-    x = torch.rand(graph.d_model)
+def make_dense_step(layout: ModelLayout) -> Step:
+    num_weights = sum(math.prod(layout.compact_shapes[name]) for name in layout.matrices)
+    matrix = torch.rand(num_weights // layout.d_model, layout.d_model)
+    x = torch.rand(layout.d_model)
     return lambda _token: torch.mv(matrix, x)
 
 
@@ -80,7 +80,7 @@ def main() -> int:
     sessions = {name: EventEngine(*weights, weight_format=name).new_session() for name in FORMATS}
     steps: dict[str, Step] = {name: session.step for name, session in sessions.items()}
     steps["torch"] = make_torch_step(model)
-    steps["dense"] = make_dense_step(model.graph)
+    steps["dense"] = make_dense_step(model.config.layout)
     text = np.asarray(corpus.held_out_text[: (1 + report.arguments.turns) * BYTES_PER_TURN], np.uint8).tobytes()
     seconds = time_in_turns(steps, text)
 

@@ -75,7 +75,7 @@ def train(preset: Preset) -> dict[str, Any]:
     return {
         "loss": round(evaluate_loss(model, held_out), 4),
         "rates": {name: round(rate, 4) for name, rate in rates.items()},
-        "num_parameters": model.graph.num_parameters,
+        "num_parameters": model.config.layout.num_parameters,
     }
 
 

@@ -116,8 +116,8 @@ def create(
     else:
         column = column or "text"
         preset = preset or DEFAULT_PRESET
-        graph = load_preset(preset, overrides).model.graph
-        check_initial_weights_fit(run_folder.path, graph.num_parameters)
+        layout = load_preset(preset, overrides).model.layout
+        check_initial_weights_fit(run_folder.path, layout.num_parameters)
         corpus = Corpus.load(data, column=column)
         options = {**make_eval_options(_to_path(eval_data), column), **make_dataset_options(_to_path(data), column)}
         create_run(

@@ -31,7 +31,7 @@ def test_every_recipe_has_its_size_within_half_a_percent(kind: Kind) -> None:
     trials = tune(kind, lambda recipe: -recipe.table_share - recipe.num_layers)
     for recipe in (*(trial.recipe for trial in trials), *(replace(STARTS[kind], size=size) for size in SIZES[kind])):
         if kind == "spiking":
-            count = recipe.spiking_config.graph.num_parameters
+            count = recipe.spiking_config.layout.num_parameters
         else:
             count = sum(values.numel() for values in AidedTransformer(recipe).parameters())
         assert count == pytest.approx(recipe.size, rel=0.005)

@@ -24,8 +24,8 @@ ROOT = Path(__file__).parents[2]
 )
 def test_estimate_matches_the_built_model(name: str, overrides: dict[str, int], tmp_path: Path) -> None:
     preset = load_preset(name, overrides)
-    size, graph = estimate_size(preset), preset.model.graph
-    weights = ModelWeights.from_flat(preset.model, np.ones(graph.num_parameters, np.float32))
+    size, layout = estimate_size(preset), preset.model.layout
+    weights = ModelWeights.from_flat(preset.model, np.ones(layout.num_parameters, np.float32))
     dense = weights.to_dense()
     assert size.num_weights == sum(tensor.size for tensor in dense.values())
     assert size.num_parameters == sum(np.count_nonzero(tensor) for tensor in dense.values())
@@ -35,7 +35,7 @@ def test_estimate_matches_the_built_model(name: str, overrides: dict[str, int], 
         header_bytes = save_weights(tmp_path / "m.safetensors", weights, kind).stat().st_size - num_bytes
         assert 0 < header_bytes < 4096 * size.num_layers
 
-    events = preset.model.target_rate * sum(np.count_nonzero(dense[name]) for name in graph.projections)
+    events = preset.model.target_rate * sum(np.count_nonzero(dense[name]) for name in layout.matrices)
     assert size.synaptic_events == pytest.approx(events, abs=1)
 
 

@@ -24,9 +24,9 @@ class _DenseLinear(nn.Module):
 def to_dense_model(config: ModelConfig, tensors: Mapping[str, Floats]) -> SpikingLM:
     """Build a model whose parameters are the dense `tensors`. It can run and compute gradients, but not be saved."""
     model = SpikingLM(config)
-    for name in config.graph.populations:
+    for name in config.layout.populations:
         model.set_submodule(f"{name}.shuffle", nn.Identity())
-    for name, projection in config.graph.projections.items():
+    for name, projection in config.layout.matrices.items():
         model.set_submodule(projection.name, _DenseLinear(tensors[name].shape))
     with torch.no_grad():
         for name, parameter in model.named_parameters():

@@ -46,8 +46,8 @@ def report_times(report: Report, name: str, seconds: Mapping[str, list[float]], 
 
 
 def measure_projection(report: Report, config: ModelConfig, precisions: list[str]) -> None:
-    projection = config.graph.projections["blocks.0.w_in.weight"]
-    outputs, inputs = config.graph.shape(projection)
+    projection = config.layout.matrices["blocks.0.w_in.weight"]
+    outputs, inputs = config.layout.shape(projection)
     layer = BlockSparseLinear(inputs, outputs, projection.num_groups)
     spikes = to_feature_major((torch.rand(SEQ_LEN, BATCH_SIZE, inputs) < 0.2).float()).requires_grad_()
     grad = to_feature_major(torch.randn(SEQ_LEN, BATCH_SIZE, outputs))
@@ -98,7 +98,7 @@ def measure_speed(report: Report, preset: str) -> None:
     keep_freed_memory()
     torch.set_num_threads(1)
     config, train_config, _ = load_preset(preset, {"train.batch_size": BATCH_SIZE, "train.seq_len": SEQ_LEN})
-    precisions = [*dict.fromkeys(("fp32", select_precision("auto", "cpu", config.graph)))]
+    precisions = [*dict.fromkeys(("fp32", select_precision("auto", "cpu", config.layout)))]
     measure_projection(report, config, precisions)
 
     text = Corpus.load(None).train_text

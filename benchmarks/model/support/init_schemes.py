@@ -86,7 +86,7 @@ def _apply_stdp(model: SpikingLM, tokens: Tensor, *, shuffle: bool) -> None:
     for projection, neurons in _iter_plastic_pairs(model):
         pre = torch.cat([spikes[name] for name in projection.sources], -1)
         post = spikes[neurons.name][order] if shuffle else spikes[neurons.name]
-        rows, columns = model.graph.get_block_indices(projection)
+        rows, columns = model.config.layout.get_block_indices(projection)
         drift = stdp_drift(pre, post, StdpWindow())[rows[:, None, :], columns[:, :, None]]
         weight = model.get_parameter(projection.weight_name)
         updated = weight + STDP_STEP_SIZE * weight.norm() / drift.norm() * drift
@@ -99,7 +99,7 @@ def _iter_plastic_pairs(model: SpikingLM) -> Iterator[tuple[Projection, Populati
     The readout drives no population. Populations behind fast weights are skipped, because their spikes do not pair with
     the projection's input spikes.
     """
-    parts = model.graph.parts
+    parts = model.config.layout.parts
     for index, part in enumerate(parts):
         if isinstance(part, Projection):
             downstream = (p for p in parts[index:] if isinstance(p, Population) and p.current == part.target)
@@ -116,7 +116,7 @@ def _match_moments(weights: Tensor, *, like: Tensor) -> Tensor:
 @torch.no_grad()
 def _restore_rates(model: SpikingLM, tokens: Tensor) -> None:
     """Scale each population's thresholds by the factor at which it fires at its target rate, found by bisection."""
-    for name, population in model.graph.populations.items():
+    for name, population in model.config.layout.populations.items():
         threshold = model.get_parameter(f"{name}.threshold")
         original = threshold.clone()
         low = 1 / MAX_THRESHOLD_FACTOR

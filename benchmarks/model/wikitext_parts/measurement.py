@@ -141,7 +141,7 @@ def measure_operations(model: Model, text: bytes) -> dict[str, Any]:
     sequences = take_spaced_sequences(np.frombuffer(text, np.uint8), num_sequences=32, seq_len=1024)
     rates = measure_spike_rates(model, torch.from_numpy(sequences))
     return {
-        "operations_per_byte": round(sum(count_operations(model.graph, rates))),
+        "operations_per_byte": round(sum(count_operations(model.config.layout, rates))),
         "spike_rates": {name: round(rate, 3) for name, rate in rates.items()},
     }
 

@@ -71,14 +71,14 @@ class Recipe:
         )
 
         def count(d_model: int, d_ff: int) -> int:
-            return config.replace(d_model=d_model, d_ff=d_ff).graph.num_parameters
+            return config.replace(d_model=d_model, d_ff=d_ff).layout.num_parameters
 
         d_model, d_ff = self._fit_widths(count, width_step=16, hidden_step=config.num_groups)
         return config.replace(d_model=d_model, d_ff=d_ff)
 
     @cached_property
     def transformer_shape(self) -> Shape:
-        shapes = self.aids.graph.tensor_shapes
+        shapes = self.aids.layout.tensor_shapes
         names = [name for name in shapes if name.startswith(("ngrams.", "recall."))] if self.kind == "aided" else []
         num_aid_parameters = sum(math.prod(shapes[name]) for name in names)
 

@@ -32,10 +32,10 @@ class AidedTransformer(nn.Module):
 
     def __init__(self, recipe: Recipe) -> None:
         super().__init__()
-        graph = recipe.aids.graph
-        self.recipe, self._history_length = recipe, graph.history_length
+        layout = recipe.aids.layout
+        self.recipe, self._history_length = recipe, layout.history_length
         self.decoder = Transformer(recipe.transformer_shape, seed=recipe.seed)
-        self._specs = graph.ngrams if recipe.kind == "aided" else ()
+        self._specs = layout.ngrams if recipe.kind == "aided" else ()
         rng = torch.Generator().manual_seed(recipe.seed)
         tables = (NGRAM_STD * torch.randn(spec.num_rows, spec.width, generator=rng) for spec in self._specs)
         self.tables = nn.ParameterList(tables)

@@ -7,7 +7,7 @@ fires at the spike rate that the model config asks for.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Iterable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -23,7 +23,7 @@ from spikemesh.lm.data import Corpus, take_spaced_sequences
 from spikemesh.lm.data.corpus import DEFAULT_COLUMN
 from spikemesh.lm.evaluator import make_eval_options
 from spikemesh.lm.loading import read_model, read_model_config
-from spikemesh.lm.model import ModelConfig, ModelWeights, write_initial_weights, write_pretrained_weights
+from spikemesh.lm.model import ModelConfig, ModelWeights
 from spikemesh.lm.presets import Preset, build_preset, find_closest_preset, flatten_sections, load_preset
 from spikemesh.lm.size import estimate_footprint
 from spikemesh.lm.train import TrainConfig
@@ -86,7 +86,7 @@ def create_run(
     config, train_config, outer_config = configs
     _check_capacity(folder, configs, node_options)
     corpus = data if isinstance(data, Corpus) else Corpus.load(data)
-    is_huge = config.graph.num_parameters > HUGE_MODEL_PARAMETERS
+    is_huge = config.layout.num_parameters > HUGE_MODEL_PARAMETERS
     seq_len = min(train_config.seq_len, HUGE_MODEL_SEQ_LEN) if is_huge else train_config.seq_len
     num_sequences = min(CALIBRATION_SEQUENCES, math.ceil(CALIBRATION_TOKENS / seq_len))
     sample = take_spaced_sequences(corpus.train_text, num_sequences=num_sequences, seq_len=seq_len)
@@ -184,7 +184,7 @@ def _format_values(values: Mapping[str, object]) -> str:
 
 def _get_layout_key(config: ModelConfig) -> tuple[object, ...]:
     """Return the parts of a config that determine the model's tensor shapes and shuffles."""
-    return config.shuffle_seed, config.graph.tensor_specs()
+    return config.shuffle_seed, config.layout.tensor_specs()
 
 
 def create_run_from_model(
@@ -210,7 +210,7 @@ def _check_capacity(folder: RunFolder, preset: Preset, node_options: Mapping[str
         folder.path,
         estimate_footprint(preset),
         num_rounds=preset.train.num_rounds,
-        training_bytes=estimate_cpu_worker_bytes(preset.model.graph, preset.train),
+        training_bytes=estimate_cpu_worker_bytes(preset.model.layout, preset.train),
         config=config,
     )
 
@@ -220,7 +220,7 @@ def _describe_model(config: ModelConfig, train_config: TrainConfig, outer_config
         "model": config.to_dict(),
         "train": train_config.to_dict(),
         "outer": outer_config.to_dict(),
-        "tensors": config.graph.tensor_specs(),
+        "tensors": config.layout.tensor_specs(),
     }
 
 
@@ -246,21 +246,32 @@ def store_initial_weights(
     Returns:
         The hash of the blob.
     """
-    write = partial(write_initial_weights, config, sample, seed=seed, num_threads=usable_cores(), progress=progress)
-    return _write_weights_blob(store, config, write)
+    from spikemesh.lm.model import iter_initial_tensors  # This imports torch, which a run from a model file does not need.
+
+    progress.begin("initializing weights", config.layout.num_parameters, "weights")
+    return _write_weights_blob(store, config, iter_initial_tensors(config, sample, seed=seed), progress)
 
 
 def _store_pretrained_weights(store: Store, *, weights: ModelWeights, progress: Progress) -> bytes:
-    return _write_weights_blob(store, weights.config, partial(write_pretrained_weights, weights, progress=progress))
+    progress.begin("writing initial weights", weights.config.layout.num_parameters, "weights")
+    tensors = ((name, weights.get_floats(name)) for name in weights.tensors)
+    return _write_weights_blob(store, weights.config, tensors, progress)
 
 
-def _write_weights_blob(store: Store, config: ModelConfig, write: Callable[..., None]) -> bytes:
-    file = TensorFileLayout.from_shapes(get_initial_shapes(config.graph.tensor_specs()))
+def _write_weights_blob(
+    store: Store, config: ModelConfig, tensors: Iterable[tuple[str, npt.NDArray[np.float32]]], progress: Progress
+) -> bytes:
+    """Write each named tensor to its place in the flat parameter vector, and return the hash of the blob."""
+    specs = config.layout.tensor_specs()
+    file = TensorFileLayout.from_shapes(get_initial_shapes(specs))
+    starts = {}
+    end = 0
+    for spec in specs:
+        starts[spec.name] = end
+        end += spec.num_coordinates
     with store.blobs.writing(file.num_bytes) as blob:
-
-        def sink(start: int, values: npt.NDArray[np.float32]) -> None:
-            blob.write(file.offsets[INITIAL_WEIGHTS_KEY] + start * values.itemsize, values.data)
-
         blob.write(0, file.header)
-        write(sink=sink)
+        for name, values in tensors:
+            blob.write(file.offsets[INITIAL_WEIGHTS_KEY] + starts[name] * values.itemsize, values.reshape(-1).data)
+            progress.advance(values.size)
     return blob.digest

@@ -36,7 +36,7 @@ def read_model_config(genesis: Genesis) -> ModelConfig:
     if genesis.is_attached:
         refuse_attached_model()
     config = parse_model_config(genesis.model)
-    if config.graph.tensor_specs() != genesis.tensors:
+    if config.layout.tensor_specs() != genesis.tensors:
         raise InvalidData("the run's tensor layout does not match its model config; another version created the run")
     return config
 

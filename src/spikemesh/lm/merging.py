@@ -78,7 +78,7 @@ def _require_same_architecture(configs: Configs) -> None:
 def _reject_sparse_state_dicts(models: Sequence[Checkpoint], configs: Configs) -> None:
     """Reject a `SpikingLM` state dict with sparse layers next to a model file, because it cannot be expanded."""
     for model, (path, config) in product(models, configs.items()):
-        shapes = config.graph.tensor_shapes
+        shapes = config.layout.tensor_shapes
         is_state_dict = model.path not in configs and SHUFFLE_SEED_NAME in model.tensors
         if is_state_dict and any(len(t.shape) != len(shapes.get(name, t.shape)) for name, t in model.tensors.items()):
             raise CheckpointError(
@@ -100,10 +100,10 @@ def _describe_blocks(configs: Configs) -> tuple[str, ...]:
 
 def _get_architecture(config: ModelConfig) -> tuple[object, ...]:
     """Return what determines a model's output besides its dense tensors. Shuffles and initialization do not."""
-    graph = config.graph
-    populations = [(p.name, p.reads, p.bursts, p.fast_weights) for p in graph.populations.values()]
-    projections = [(p.name, p.sources, p.target) for p in graph.projections.values()]
-    return graph.tensor_shapes, graph.ngrams, populations, projections
+    layout = config.layout
+    populations = [(p.name, p.reads, p.bursts, p.fast_weights) for p in layout.populations.values()]
+    projections = [(p.name, p.sources, p.target) for p in layout.matrices.values()]
+    return layout.tensor_shapes, layout.ngrams, populations, projections
 
 
 def _get_pattern(file: Checkpoint) -> tuple[object, ...] | None:
@@ -114,8 +114,8 @@ def _get_pattern(file: Checkpoint) -> tuple[object, ...] | None:
 
 
 def _get_blocks(config: ModelConfig) -> tuple[object, ...]:
-    graph = config.graph
-    return graph.shuffle_seed, tuple(graph.compact_shapes.items())
+    layout = config.layout
+    return layout.shuffle_seed, tuple(layout.compact_shapes.items())
 
 
 def _convert(file: Checkpoint, *, dense: bool) -> Checkpoint:
@@ -141,8 +141,8 @@ class _Reader:
     """Reads a model's tensors as float32 bytes, from any thread. Only the latest tensors are kept dequantized."""
 
     def __init__(self, weights: ModelWeights, *, dense: bool) -> None:
-        graph = weights.config.graph
-        self.shapes = graph.tensor_shapes if dense else graph.compact_shapes
+        layout = weights.config.layout
+        self.shapes = layout.tensor_shapes if dense else layout.compact_shapes
         self._weights = weights
         self._is_dense = dense
         self._lock = threading.Lock()
@@ -152,7 +152,7 @@ class _Reader:
         """Return a function that maps (start, stop) to those rows of the tensor."""
         values = self._weights.get_floats(name)
         if self._is_dense:
-            return DenseView(self._weights.config.graph, name, values).get_rows
+            return DenseView(self._weights.config.layout, name, values).get_rows
         return lambda start, stop: values[start:stop]
 
     def read(self, name: str, start: int, out: memoryview) -> None:

@@ -1,6 +1,6 @@
 """Estimate a model's parameter count, memory use, compute and network traffic without building it.
 
-Everything is derived from the training config and the model's graph. No weights are allocated, so the estimate is fast
+Everything is derived from the training config and the model's layout. No weights are allocated, so the estimate is fast
 for any model size. The memory for training comes from `train/memory.py`, and a node's other needs from
 `run/capacity.py`.
 """
@@ -15,7 +15,7 @@ import msgspec
 
 from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, NUM_KEY_GROUPS
 from spikemesh.lm.layers.connectivity import COPY_WINDOW
-from spikemesh.lm.model.graph import VOCAB_SIZE
+from spikemesh.lm.model.layout import VOCAB_SIZE
 from spikemesh.lm.model.quantization import WeightFormat, get_stored_shapes
 from spikemesh.lm.train.memory import (
     PROCESS_BYTES,
@@ -26,8 +26,8 @@ from spikemesh.lm.train.memory import (
 from spikemesh.run.capacity import FOLLOWER_PROCESS_BYTES, Footprint, estimate_host_bytes
 
 if TYPE_CHECKING:
-    from spikemesh.lm.model import Graph
-    from spikemesh.lm.model.graph import Projection
+    from spikemesh.lm.model import ModelLayout
+    from spikemesh.lm.model.layout import Projection
     from spikemesh.lm.presets import Preset
 
 BYTE_MATCH_RATE = 1 / 16
@@ -81,30 +81,30 @@ class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
 
 def estimate_footprint(preset: Preset) -> Footprint:
     """Estimate what a worker stores and sends when it trains a preset's model."""
-    graph = preset.model.graph
-    return Footprint(graph.num_parameters, preset.outer.topk_fraction, estimate_state_bytes(graph, preset.train))
+    layout = preset.model.layout
+    return Footprint(layout.num_parameters, preset.outer.topk_fraction, estimate_state_bytes(layout, preset.train))
 
 
 def estimate_size(preset: Preset) -> SizeEstimate:
     """Estimate the size and cost of a preset's model."""
-    graph = preset.model.graph
+    layout = preset.model.layout
     config = preset.train
     formats = get_args(WeightFormat)
-    num_synapses = graph.num_synapses
-    num_parameters = graph.num_parameters
-    operations = count_operations(graph)
+    num_synapses = layout.num_synapses
+    num_parameters = layout.num_parameters
+    operations = count_operations(layout)
     footprint = estimate_footprint(preset)
     return SizeEstimate(
-        num_layers=graph.num_layers,
-        num_neurons=sum(population.size for population in graph.populations.values()),
-        num_weights=graph.num_weights,
+        num_layers=layout.num_layers,
+        num_neurons=sum(population.size for population in layout.populations.values()),
+        num_weights=layout.num_weights,
         num_synapses=num_synapses,
         num_other_parameters=num_parameters - num_synapses,
         num_parameters=num_parameters,
-        file_bytes={kind: _count_file_bytes(graph, kind) for kind in formats},
-        inference_bytes={kind: _estimate_inference_bytes(graph, kind) for kind in formats},
-        train_bytes=estimate_cpu_worker_bytes(graph, config),
-        gpu_bytes=estimate_device_bytes(graph, config, on_cpu=False, half=True),
+        file_bytes={kind: _count_file_bytes(layout, kind) for kind in formats},
+        inference_bytes={kind: _estimate_inference_bytes(layout, kind) for kind in formats},
+        train_bytes=estimate_cpu_worker_bytes(layout, config),
+        gpu_bytes=estimate_device_bytes(layout, config, on_cpu=False, half=True),
         gpu_host_bytes=PROCESS_BYTES + estimate_host_bytes(num_parameters, has_gpu=True),
         follower_bytes=FOLLOWER_PROCESS_BYTES + estimate_host_bytes(num_parameters),
         folder_bytes=footprint.estimate_folder_bytes(),
@@ -128,38 +128,38 @@ class Operations(NamedTuple):
     """Membrane potential updates, which happen whether or not any neuron fires."""
 
 
-def count_operations(graph: Graph, rates: Mapping[str, float] | None = None) -> Operations:
+def count_operations(layout: ModelLayout, rates: Mapping[str, float] | None = None) -> Operations:
     """Count the operations per token that inference with this model needs.
 
     Args:
-        graph: The model's graph.
+        layout: The model's layout.
         rates: Each population's spikes per neuron per token. None uses the rates of a newly initialized model.
     """
     if rates is None:
-        rates = {name: population.target_rate for name, population in graph.populations.items()}
-    spikes = {name: rates[name] * population.size for name, population in graph.populations.items()}
+        rates = {name: population.target_rate for name, population in layout.populations.items()}
+    spikes = {name: rates[name] * population.size for name, population in layout.populations.items()}
     synaptic = 0.0
-    for projection in graph.projections.values():
-        num_inputs = graph.shape(projection)[1]
-        synaptic += sum(spikes[name] for name in projection.sources) * _count_synapses(graph, projection) / num_inputs
-    embedding_events = graph.conv_size * graph.d_model + sum(table.width for table in graph.ngrams)
-    copy_head_events = 0.0 if graph.copy_head is None else COPY_WINDOW * BYTE_MATCH_RATE
-    num_heads = sum(population.num_heads for population in graph.populations.values())
+    for projection in layout.matrices.values():
+        num_inputs = layout.shape(projection)[1]
+        synaptic += sum(spikes[name] for name in projection.sources) * _count_synapses(layout, projection) / num_inputs
+    embedding_events = layout.conv_size * layout.d_model + sum(table.width for table in layout.ngrams)
+    copy_head_events = 0.0 if layout.copy_head is None else COPY_WINDOW * BYTE_MATCH_RATE
+    num_heads = sum(population.num_heads for population in layout.populations.values())
     fast_weight_events = num_heads * ROWS_PER_HEAD * HEAD_DIM
-    num_neurons = sum(population.size for population in graph.populations.values())
+    num_neurons = sum(population.size for population in layout.populations.values())
     return Operations(synaptic, embedding_events + copy_head_events + fast_weight_events, num_neurons + VOCAB_SIZE)
 
 
-def _count_synapses(graph: Graph, projection: Projection) -> int:
-    return math.prod(graph.compact_shapes[projection.weight_name])
+def _count_synapses(layout: ModelLayout, projection: Projection) -> int:
+    return math.prod(layout.compact_shapes[projection.weight_name])
 
 
-def _count_file_bytes(graph: Graph, weight_format: WeightFormat) -> int:
+def _count_file_bytes(layout: ModelLayout, weight_format: WeightFormat) -> int:
     """Return the size of a model file's tensors. The header adds a few kilobytes."""
-    return sum(dtype.itemsize * math.prod(shape) for dtype, shape in get_stored_shapes(graph, weight_format).values())
+    return sum(dtype.itemsize * math.prod(shape) for dtype, shape in get_stored_shapes(layout, weight_format).values())
 
 
-def _estimate_inference_bytes(graph: Graph, weight_format: WeightFormat) -> int:
+def _estimate_inference_bytes(layout: ModelLayout, weight_format: WeightFormat) -> int:
     """Add up the process, the mapped file, and the engine's float32 copy of a quantized embedding."""
-    embedding_bytes = 0 if weight_format == "float" else 4 * VOCAB_SIZE * graph.d_model
-    return INFERENCE_PROCESS_BYTES + _count_file_bytes(graph, weight_format) + embedding_bytes
+    embedding_bytes = 0 if weight_format == "float" else 4 * VOCAB_SIZE * layout.d_model
+    return INFERENCE_PROCESS_BYTES + _count_file_bytes(layout, weight_format) + embedding_bytes

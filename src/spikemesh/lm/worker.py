@@ -164,19 +164,19 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     from spikemesh.lm.train import TrainConfig, plan_training
 
     config = training.config
-    graph = read_model_config(genesis).graph
+    layout = read_model_config(genesis).layout
     train_config = TrainConfig.from_dict(genesis.train)
     thread = training.get_or_make_thread()
     planning = thread.submit(
         plan_training,
-        graph,
+        layout,
         train_config,
         device=config.device,
         precision=config.precision,
         micro_batch=config.micro_batch,
     )
     return replace(
-        training, plan=planning.result(), thread=thread, state_bytes=estimate_state_bytes(graph, train_config)
+        training, plan=planning.result(), thread=thread, state_bytes=estimate_state_bytes(layout, train_config)
     )
 
 
@@ -225,7 +225,7 @@ def build_trainer(session: NodeSession, training: TrainingSetup) -> Trainer:
         events.emit(DuplicateDataShard(folder=str(folder)))
     genesis = session.node.ledger.genesis
     model_config = read_model_config(genesis)
-    events.emit(DeviceChosen(size=model_config.graph.describe_size(), plan=str(training.plan)))
+    events.emit(DeviceChosen(size=model_config.layout.describe_size(), plan=str(training.plan)))
     return Trainer(
         model_config,
         TrainConfig.from_dict(genesis.train),

@@ -22,7 +22,7 @@ def test_vector_is_in_name_order_and_row_major(model: SpikingLM) -> None:
 
 
 def test_copy_sets_every_parameter(model: SpikingLM) -> None:
-    weights = np.random.default_rng(0).standard_normal(model.graph.num_parameters).astype(np.float32)
+    weights = np.random.default_rng(0).standard_normal(model.config.layout.num_parameters).astype(np.float32)
     ParameterVector(model).copy_(weights)
     assert np.array_equal(ParameterVector(model)[:], weights)
     with pytest.raises(ValueError, match="coordinates"):

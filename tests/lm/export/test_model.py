@@ -80,7 +80,7 @@ def test_quantized_model_and_weights_outside_the_blocks(ours: SpikingLM, tmp_pat
 def test_copy_window_slides_in_a_state_of_fixed_size(tmp_path: Path) -> None:
     ours = make_model(CONFIG.replace(num_layers=1, fast_weight_heads=0, word_embedding=False))
     ours.recall.decay_logit.fill_(12)
-    ours.get_parameter(next(reversed(ours.graph.projections))).zero_()  # Spikes no longer affect the logits.
+    ours.get_parameter(next(reversed(ours.layout.matrices))).zero_()  # Spikes no longer affect the logits.
     window = connectivity.COPY_WINDOW
     tokens = torch.tensor([[*SOURCE[:period], *SOURCE[:100]][: window + 99] for period in (window, window + 1)])
     model = load_model(export_model(ours, tmp_path))

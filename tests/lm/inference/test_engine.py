@@ -202,7 +202,7 @@ def test_all_forms_of_the_tensors_give_identical_logits(trained: SpikingLM, weig
 def test_blocks_and_tables_are_not_copied(weight_format: WeightFormat) -> None:
     """In every format, the blocks of one projection or the rows of one table would take at least 1 MB."""
     config = ModelConfig(d_model=512, d_ff=8192, density=0.5, ngram_rows=8192, ngram_dim=256)
-    weights = ModelWeights.from_flat(config, np.ones(config.graph.num_parameters, np.float32)).quantize(weight_format)
+    weights = ModelWeights.from_flat(config, np.ones(config.layout.num_parameters, np.float32)).quantize(weight_format)
     tracemalloc.start()
     engine = EventEngine(*weights)
     used = tracemalloc.get_traced_memory()[0]
@@ -248,7 +248,7 @@ def test_sessions_in_threads_are_independent(trained: SpikingLM) -> None:
 @given(configs())
 def test_graph_tensor_shapes_match_model(config: ModelConfig) -> None:
     shapes = {name: tuple(parameter.shape) for name, parameter in SpikingLM(config).named_parameters()}
-    assert config.graph.compact_shapes == shapes
+    assert config.layout.compact_shapes == shapes
 
 
 def test_invalid_tensors_are_rejected(trained: SpikingLM) -> None:
@@ -308,7 +308,7 @@ def test_engine_runs_without_torch() -> None:
         "from spikemesh.lm.inference import EventEngine, generate\n"
         "from spikemesh.lm.model import ModelConfig\n"
         "config = ModelConfig(d_model=32, d_ff=4)\n"
-        "tensors = {name: np.ones(shape, np.float32) for name, shape in config.graph.compact_shapes.items()}\n"
+        "tensors = {name: np.ones(shape, np.float32) for name, shape in config.layout.compact_shapes.items()}\n"
         "assert len(generate(EventEngine(config, tensors), b'a', num_bytes=3, temperature=0)) == 3\n"
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S, check=False)

@@ -26,7 +26,7 @@ def model(request: pytest.FixtureRequest) -> ModelWeights:
     torch.set_num_threads(1)
     text = np.frombuffer(Path(argparse.__file__).read_bytes()[: 8 * 64], np.uint8)
     model = initialize(CONFIGS[request.param], text.reshape(8, 64).astype(np.int64), seed=1)
-    if model.graph.copy_head is not None:
+    if model.config.layout.copy_head is not None:
         model.recall.gain.data.fill_(0.9)
     return model.to_weights()
 
@@ -55,7 +55,7 @@ def test_trace_has_every_spike(model: ModelWeights, trace: SpikeTrace) -> None:
     session.feed(trace.text)
     assert trace.rates == pytest.approx(session.rates())
     assert {name: spikes.shape for name, spikes in trace.spikes.items()} == {
-        name: (len(trace.text), population.size) for name, population in model[0].graph.populations.items()
+        name: (len(trace.text), population.size) for name, population in model[0].layout.populations.items()
     }
     assert min(trace.rates.values()) > 0
 
@@ -73,11 +73,11 @@ def test_binning_preserves_spike_counts(trace: SpikeTrace, num_bins: int) -> Non
 def test_copy_logits_match_torch_copy_head(model: ModelWeights, trace: SpikeTrace) -> None:
     """Summing the contributions of all positions with the same byte gives that byte's copy logit."""
     config, tensors = model
-    if config.graph.copy_head is None:
+    if config.layout.copy_head is None:
         assert trace.copy_logits is None and trace.top_copy_sources(9, 3) == []
         return
     assert trace.copy_logits is not None
-    module, tokens = CopyHead(config.graph.copy_head.max_match), torch.tensor([*trace.text])
+    module, tokens = CopyHead(config.layout.copy_head.max_match), torch.tensor([*trace.text])
     module.load_state_dict({name: torch.from_numpy(tensors[f"recall.{name}"]) for name in module.state_dict()})
     with torch.no_grad():
         parts = [

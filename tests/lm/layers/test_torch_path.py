@@ -83,7 +83,7 @@ def test_backward_pass_saves_little(layer: Layer, max_bytes_per_current: int) ->
         sizes.append(tensor.nbytes)
         return tensor
 
-    with torch.autograd.graph.saved_tensors_hooks(record, lambda tensor: tensor):
+    with torch.autograd.layout.saved_tensors_hooks(record, lambda tensor: tensor):
         layer(x)
     assert 0 < sum(sizes) < (max_bytes_per_current + 0.25) * x.numel()
 

@@ -12,7 +12,7 @@ import torch
 from spikemesh.errors import InvalidData
 from spikemesh.lm.inference import EventEngine, generate
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize, read_model_file
-from spikemesh.lm.model.graph import READOUT
+from spikemesh.lm.model.layout import READOUT
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import AdamW, TrainConfig, train_step
 from tests.lm.model.conftest import FULL_CONFIG, LIF_CONFIG
@@ -89,9 +89,9 @@ def test_invalid_config_is_rejected(values: dict[str, object]) -> None:
 
 
 def test_heads_and_letters_are_grouped_as_documented() -> None:
-    graph = load_preset("1b").model.graph
-    for projection in graph.projections.values():
-        rows = graph.get_block_indices(projection).rows
+    layout = load_preset("1b").model.layout
+    for projection in layout.matrices.values():
+        rows = layout.get_block_indices(projection).rows
         if projection.target == READOUT:
             assert np.isin(rows, [*b"abcdefghijklmnopqrstuvwxyz"]).any(axis=1).all()
         elif projection.name.endswith("w_memory"):
@@ -99,15 +99,15 @@ def test_heads_and_letters_are_grouped_as_documented() -> None:
 
 
 def test_1b_has_the_promised_size() -> None:
-    graph = load_preset("1b").model.graph
-    assert graph.num_weights == pytest.approx(1.088e9, rel=0.005) and graph.num_layers == 7
-    assert 1 - graph.num_parameters / graph.num_weights == pytest.approx(0.93, abs=0.006)
+    layout = load_preset("1b").model.layout
+    assert layout.num_weights == pytest.approx(1.088e9, rel=0.005) and layout.num_layers == 7
+    assert 1 - layout.num_parameters / layout.num_weights == pytest.approx(0.93, abs=0.006)
 
 
 def test_10b_has_the_promised_size() -> None:
-    graph = load_preset("10b").model.graph
-    assert graph.num_weights == pytest.approx(1e10, rel=0.01)
-    assert 1 - graph.num_parameters / graph.num_weights == pytest.approx(0.93, abs=0.006)
+    layout = load_preset("10b").model.layout
+    assert layout.num_weights == pytest.approx(1e10, rel=0.01)
+    assert 1 - layout.num_parameters / layout.num_weights == pytest.approx(0.93, abs=0.006)
 
 
 def test_only_trainable_parameters_count_toward_the_size_limit() -> None:

@@ -33,7 +33,7 @@ TOKENS = torch.tensor([[*b"def area(width, height):"]])
 
 
 def make_weights(config: ModelConfig, seed: int = 0) -> ModelWeights:
-    theta = np.random.default_rng(seed).normal(0, 0.5, config.graph.num_parameters).astype(np.float32)
+    theta = np.random.default_rng(seed).normal(0, 0.5, config.layout.num_parameters).astype(np.float32)
     return ModelWeights.from_flat(config, theta)
 
 
@@ -49,7 +49,7 @@ def test_saved_model_loads_trains_and_saves_onto_its_own_file(config: ModelConfi
     model = make_model(config)
     path = model.save_pretrained(tmp_path / "new" / "folder")
     assert path.name == "model.safetensors"
-    assert sum(tensor.numel() for tensor in load_file(path).values()) == config.graph.num_parameters + 1
+    assert sum(tensor.numel() for tensor in load_file(path).values()) == config.layout.num_parameters + 1
     loaded, mapped = SpikingLM.from_pretrained(path.parent), read_model_file(path)
     assert torch.equal(loaded(TOKENS)[0], model(TOKENS)[0])
     loaded(TOKENS)[0].square().mean().backward()

@@ -23,7 +23,7 @@ def record_spikes(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> dict[str, 
     outputs: dict[str, Tensor] = {}
     hooks = [
         model.get_submodule(name).register_forward_hook(lambda _m, _x, y, name=name: outputs.update({name: y[0]}))
-        for name in model.graph.populations
+        for name in model.config.layout.populations
     ]
     with torch.no_grad():
         model(torch.from_numpy(tokens))
@@ -38,12 +38,12 @@ def relative_drifts(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> dict[str
     A burst counts as one spike, as it does during initialization.
     """
     spikes = {name: counts.sign() for name, counts in record_spikes(model, tokens).items()}
-    masks = ModelWeights.from_flat(model.config, np.ones(model.graph.num_parameters, np.float32)).to_dense()
+    masks = ModelWeights.from_flat(model.config, np.ones(model.config.layout.num_parameters, np.float32)).to_dense()
     posts = {"blocks.0.w_in.weight": "blocks.0.hidden", "blocks.0.w_out.weight": "blocks.1.stream"}
     posts |= {"blocks.1.w_in.weight": "blocks.1.hidden", "blocks.1.w_out.weight": "output"}
     drifts = {}
     for layer, population in posts.items():
-        pre = torch.cat([spikes[name] for name in model.graph.projections[layer].sources], 2)
+        pre = torch.cat([spikes[name] for name in model.config.layout.matrices[layer].sources], 2)
         mask = torch.from_numpy(masks[layer])
         drift = (stdp_drift(pre, spikes[population], StdpWindow()) * mask).sum(1)
         causal = (stdp_drift(pre, spikes[population], StdpWindow(depression_ratio=0.0)) * mask).sum(1)
@@ -53,9 +53,9 @@ def relative_drifts(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> dict[str
 
 def test_every_population_fires_at_the_target_rate(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> None:
     outputs = record_spikes(model, tokens)
-    assert set(outputs) == {*model.graph.populations}
+    assert set(outputs) == {*model.config.layout.populations}
     for name, spikes in outputs.items():
-        population = model.graph.populations[name]
+        population = model.config.layout.populations[name]
         # Initialization controls how often bursts occur, but not their size.
         expected_rate = population.target_rate / (init.MEAN_BURST_SIZE if population.bursts else 1)
         rates = (spikes > 0).double().mean((0, 1))
@@ -125,7 +125,7 @@ def test_golden_digests_on_every_kernel_backend(name: str, num_threads: int) -> 
 
 
 def test_every_coordinate_is_written_once(config: ModelConfig, tokens: npt.NDArray[np.int64]) -> None:
-    counts = np.zeros(config.graph.num_parameters, np.int64)
+    counts = np.zeros(config.layout.num_parameters, np.int64)
 
     def count(start: int, values: npt.NDArray[np.float32]) -> None:
         counts[start : start + len(values)] += 1

@@ -55,13 +55,13 @@ def test_state_size_is_constant(model: SpikingLM, tokens: npt.NDArray[np.int64])
 
 def test_every_projection_input_is_spikes(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> None:
     matrices = {name for name, values in model.named_parameters() if values.ndim > 1}
-    embeddings = {"embedding", "delay_mix", *(table.name for table in model.graph.ngrams)}
+    embeddings = {"embedding", "delay_mix", *(table.name for table in model.config.layout.ngrams)}
     seen: dict[str, set[float]] = {}
 
     def record_inputs(name: str, _layer: object, inputs: tuple[Tensor, ...]) -> None:
         seen.setdefault(name, set()).update(torch.cat(inputs, 2).unique().tolist())
 
-    for name, projection in model.graph.projections.items():
+    for name, projection in model.config.layout.matrices.items():
         model.get_submodule(projection.name).register_forward_pre_hook(partial(record_inputs, name))
     _, state = model(torch.from_numpy(tokens[:, :20]))
     model(torch.from_numpy(tokens[:, 20:]), state)
@@ -75,8 +75,8 @@ def test_loss_and_gradients_equal_those_of_the_dense_matrices(model: SpikingLM, 
     losses = [next_byte_loss(variant.double(), torch.from_numpy(tokens[:4, :32])) for variant in (model, dense)]
     torch.testing.assert_close(*losses)
     sum(losses).backward()
-    for name, projection in model.graph.projections.items():
-        rows, columns = model.graph.get_block_indices(projection)
+    for name, projection in model.config.layout.matrices.items():
+        rows, columns = model.config.layout.get_block_indices(projection)
         expected = dense.get_parameter(name).grad[rows[:, None, :], columns[:, :, None]]
         torch.testing.assert_close(model.get_parameter(name).grad, expected)
 

@@ -27,21 +27,21 @@ from tests.lm.model.conftest import CONFIGS, FULL_CONFIG
 def test_tensors_have_the_stored_shapes_and_round_trip(
     config: ModelConfig, weight_format: WeightFormat, tolerance: float
 ) -> None:
-    graph, rng, arrays = config.graph, np.random.default_rng(0), {}
-    for name, shape in graph.compact_shapes.items():
+    layout, rng, arrays = config.layout, np.random.default_rng(0), {}
+    for name, shape in layout.compact_shapes.items():
         values = rng.standard_normal(shape, np.float32)
-        tensor = quantize_tensor(graph, name, values, weight_format)
+        tensor = quantize_tensor(layout, name, values, weight_format)
         is_quantized = isinstance(tensor, QuantizedTensor)
         arrays |= {name: tensor.values, f"{name}.scale": tensor.scale} if is_quantized else {name: tensor}
-        restored = dequantize_tensor(graph, name, tensor)
+        restored = dequantize_tensor(layout, name, tensor)
         assert restored.dtype == np.float32 and restored.shape == shape
         assert np.linalg.norm(restored - values) <= tolerance * np.linalg.norm(values)
-    assert {key: (array.dtype, array.shape) for key, array in arrays.items()} == get_stored_shapes(graph, weight_format)
+    assert {key: (array.dtype, array.shape) for key, array in arrays.items()} == get_stored_shapes(layout, weight_format)
 
 
 @pytest.mark.parametrize(("weight_format", "limit"), [("float", 350e6), ("int8", 100e6), ("int4", 55e6)])
 def test_1b_fits_the_promised_file_sizes(weight_format: WeightFormat, limit: float) -> None:
-    stored = get_stored_shapes(load_preset("1b").model.graph, weight_format)
+    stored = get_stored_shapes(load_preset("1b").model.layout, weight_format)
     assert sum(dtype.itemsize * np.prod(shape) for dtype, shape in stored.values()) < limit
 
 

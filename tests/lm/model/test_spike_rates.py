@@ -11,6 +11,6 @@ from spikemesh.lm.model import SpikingLM, measure_spike_rates
 
 def test_spike_rates_cover_every_population(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> None:
     rates = measure_spike_rates(model, torch.from_numpy(tokens))
-    assert set(rates) == {*model.graph.populations}
+    assert set(rates) == {*model.config.layout.populations}
     assert all(0.05 < rate < 0.3 for rate in rates.values())
     assert not any(m._forward_hooks for m in model.modules()), "the meter must remove its hooks"

@@ -20,7 +20,7 @@ def test_flat_vector_round_trips(model: SpikingLM, config: ModelConfig) -> None:
 
 
 def test_tensor_specs_describe_the_flat_vector(model: SpikingLM) -> None:
-    specs = [(spec.name, spec.shape, spec.num_coordinates) for spec in model.graph.tensor_specs()]
+    specs = [(spec.name, spec.shape, spec.num_coordinates) for spec in model.config.layout.tensor_specs()]
     assert specs == [(name, values.shape, values.numel()) for name, values in sorted(model.named_parameters())]
 
 
@@ -36,15 +36,15 @@ def test_invalid_flat_vector_is_rejected(model: SpikingLM, config: ModelConfig) 
 
 
 def test_dense_matrices_are_balanced_and_have_the_density(config: ModelConfig) -> None:
-    weights = ModelWeights.from_flat(config, np.ones(config.graph.num_parameters, np.float32))
+    weights = ModelWeights.from_flat(config, np.ones(config.layout.num_parameters, np.float32))
     dense = weights.to_dense()
     other = ModelWeights(config.replace(shuffle_seed=1), weights.tensors).to_dense()
-    for name, projection in config.graph.projections.items():
+    for name, projection in config.layout.matrices.items():
         assert (dense[name].sum(1) == projection.fan_in).all()
         assert dense[name].mean() == (0.5 if "w_memory" in name else 0.25)  # Two heads make at most two groups.
         assert not np.array_equal(dense[name], other[name])
-    matrices = [dense[name].ravel() for name in config.graph.projections]
-    assert config.graph.density == pytest.approx(np.concatenate(matrices).mean())
+    matrices = [dense[name].ravel() for name in config.layout.matrices]
+    assert config.layout.density == pytest.approx(np.concatenate(matrices).mean())
 
 
 def test_zero_valued_synapse_is_kept(model: SpikingLM, config: ModelConfig) -> None:

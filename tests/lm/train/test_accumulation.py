@@ -74,7 +74,7 @@ def test_bf16_on_a_cpu_still_uses_the_compiled_neurons(
     monkeypatch.setattr(compiled, "lif_forward", lambda *args, **kwargs: calls.append(forward(*args, **kwargs)))
     trainer = make_trainer(plan=DevicePlan(precision="bf16", micro_batch=4))
     trainer.train(1, 0.5)
-    assert len(calls) == len(trainer.model.graph.populations) + 1  # The readout uses the same kernel.
+    assert len(calls) == len(trainer.model.layout.populations) + 1  # The readout uses the same kernel.
 
 
 def fail_in_backward(model: SpikingLM, should_fail: Callable[[], bool], error: Exception) -> None:

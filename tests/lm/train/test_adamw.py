@@ -67,9 +67,9 @@ def test_8_bit_steps_are_close_for_projections_and_exact_for_the_rest() -> None:
         if error := np.linalg.norm(actual[span] - expected[span]):
             assert error < 0.05 * np.linalg.norm(expected[span]), name
             inexact.add(name)
-    graph = full.model.graph
-    assert inexact == select_quantized(graph, 8)
-    assert set() < inexact < set(graph.projections)  # The smallest projection is not quantized.
+    layout = full.model.layout
+    assert inexact == select_quantized(layout, 8)
+    assert set() < inexact < set(layout.matrices)  # The smallest projection is not quantized.
 
 
 def test_tiles_do_not_change_the_result(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,7 +85,7 @@ def test_state_has_the_estimated_size_and_resumes_bit_for_bit(moment_bits: int) 
     resumed.weights.copy_(first.train([1, 2]))
     state: dict[str, Any] = first.save()
     num_bytes = sum(values.nbytes for key, values in state.items() if key != "adam.counters")
-    assert num_bytes == estimate_moment_bytes(first.model.graph, moment_bits)
+    assert num_bytes == estimate_moment_bytes(first.model.layout, moment_bits)
     resumed.optimizer.load_state({key: SlicesOnly(values) for key, values in state.items()})
     assert np.array_equal(first.train([3, 4]), resumed.train([3, 4]))
 
@@ -112,12 +112,12 @@ def test_invalid_state_is_rejected() -> None:
 
 def test_planning_refuses_8_bits_without_bitsandbytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "bitsandbytes", None)
-    plan_training(CONFIG.graph, TrainConfig(), device="cpu")
+    plan_training(CONFIG.layout, TrainConfig(), device="cpu")
     with pytest.raises(MissingPackage, match=r"moment_bits = 8.*bitsandbytes.*\[adam8\]"):
-        plan_training(CONFIG.graph, TrainConfig(moment_bits=8), device="cpu")
+        plan_training(CONFIG.layout, TrainConfig(moment_bits=8), device="cpu")
 
 
 def test_planning_refuses_8_bits_on_an_apple_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(device, "_has_device", lambda name: name == "mps")
     with pytest.raises(SpikemeshError, match=r"not supported on the mps device.*device='cpu'"):
-        plan_training(CONFIG.graph, TrainConfig(moment_bits=8), device="mps")
+        plan_training(CONFIG.layout, TrainConfig(moment_bits=8), device="mps")

@@ -76,7 +76,7 @@ def test_compute_update_sends_top_k(make_trainer: MakeTrainer, train_config: Tra
     assert (update.num_tokens, update.weight) == (3 * 4 * 32, compute_update_weight(0.25, 4))
     delta = decode_delta(update.delta, num_coordinates=len(base))
     assert len(delta.indices) == update.num_sent == -(-len(base) // 4)
-    tensors = trainer.model.graph.tensor_specs()
+    tensors = trainer.model.layout.tensor_specs()
     lr_multipliers = np.repeat(
         [2.0 if t.name == "embedding" else 1.0 for t in tensors], [t.num_coordinates for t in tensors]
     )

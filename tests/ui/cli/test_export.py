@@ -30,7 +30,7 @@ def source(parents: list[Path], tmp_path: Path) -> Path:
 def test_safetensors(run: Run, source: Path, tmp_path: Path) -> None:
     compact, out = tmp_path / "compact.safetensors", tmp_path / "out.safetensors"
     code, output, _ = run("export", source, "--out", compact)
-    assert code == 0 and f"{CONFIG.graph.num_weights:,} weights ({CONFIG.graph.num_parameters:,} trainable" in output
+    assert code == 0 and f"{CONFIG.layout.num_weights:,} weights ({CONFIG.layout.num_parameters:,} trainable" in output
     assert output.splitlines()[1].rpartition(", ")[0] in run("inspect", compact)[1]
     assert run("export", compact, "--out", out, "--dense")[0] == 0
     assert read_metadata(out.read_bytes()) == {"format": "pt", **build_model_metadata(CONFIG)}
@@ -45,7 +45,7 @@ def test_dense_export_round_trips(run: Run, parents: list[Path], tmp_path: Path)
     dense, compact = tmp_path / "dense.safetensors", tmp_path / "compact.safetensors"
     assert run("export", parents[0], "-o", dense, "--dense")[0] == 0
     tensors = read_tensor_file(dense.read_bytes())
-    assert {name: values.shape for name, values in tensors.items()} == CONFIG.graph.tensor_shapes
+    assert {name: values.shape for name, values in tensors.items()} == CONFIG.layout.tensor_shapes
     tokens = torch.tensor([[*b"def area(width, height):"]])
     logits, _ = to_dense_model(CONFIG, tensors).double()(tokens)
     torch.testing.assert_close(logits, load_model_file(parents[0]).double()(tokens)[0])

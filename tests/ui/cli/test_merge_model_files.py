@@ -86,7 +86,7 @@ def test_merge_of_different_shuffles_loads_with_density_1(run: Run) -> None:
     inputs = save(0), save(1, CONFIG.replace(shuffle_seed=1))
     merged = merge("merged", *inputs)
     dense = read_tensor_file(merged.read_bytes())
-    for name in CONFIG.graph.projections:
+    for name in CONFIG.layout.matrices:
         first, second = (read_model_file(path).to_dense()[name] != 0 for path in inputs)
         assert (first != second).any() and np.array_equal(dense[name] != 0, first | second)
     model = SpikingLM.from_pretrained(merged)

@@ -8,9 +8,9 @@ set(STRICT -O3 -ffp-contract=off -fno-math-errno -fno-trapping-math -Wno-psabi)
 set(PER_INSTRUCTION_SET
   merge/combine.cpp
   delta/accumulate.cpp delta/positions.cpp delta/quantize.cpp delta/select.cpp
-  spiking/currents.cpp spiking/events.cpp spiking/fast_weights.cpp spiking/lif_feature_major.cpp
-  spiking/lif_time_major.cpp spiking/copy_head.cpp spiking/calibration.cpp)
-set_source_files_properties(spiking/lif_feature_major.cpp spiking/lif_time_major.cpp
+  spiking/conv.cpp spiking/events.cpp spiking/fast_weights.cpp spiking/lif_feature_major.cpp
+  spiking/lif_time_major.cpp spiking/copy_head.cpp)
+set_source_files_properties(spiking/conv.cpp spiking/lif_feature_major.cpp spiking/lif_time_major.cpp
   PROPERTIES COMPILE_OPTIONS "-ffp-contract=fast")
 
 function(add_kernels name)
@@ -26,7 +26,7 @@ macro(add_instruction_set name)
   target_compile_options(kernels_${name} PRIVATE ${ARGN})
 endmacro()
 
-add_kernels(exact merge/exact.cpp spiking/rng.cpp)
+add_kernels(exact merge/exact.cpp)
 add_instruction_set(generic)
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64|amd64")
   add_instruction_set(avx2 -march=x86-64-v3)

@@ -5,12 +5,10 @@
 namespace spikemesh {
 
 void bind_combine(nanobind::module_& m);
-void bind_currents(nanobind::module_& m);
-void bind_rng(nanobind::module_& m);
+void bind_conv(nanobind::module_& m);
 void bind_fast_weights(nanobind::module_& m);
 void bind_lif(nanobind::module_& m);
 void bind_copy_head(nanobind::module_& m);
-void bind_calibration(nanobind::module_& m);
 void bind_delta(nanobind::module_& m);
 void bind_events(nanobind::module_& m);
 

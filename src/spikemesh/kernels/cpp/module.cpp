@@ -27,12 +27,10 @@ NB_MODULE(_native, m) {
     m.attr("instruction_sets") = spikemesh::list_supported_sets();
     m.def("use_instruction_set", &spikemesh::use_instruction_set, spikemesh::nb::arg("name"));
     spikemesh::bind_combine(m);
-    spikemesh::bind_currents(m);
-    spikemesh::bind_rng(m);
+    spikemesh::bind_conv(m);
     spikemesh::bind_fast_weights(m);
     spikemesh::bind_lif(m);
     spikemesh::bind_copy_head(m);
-    spikemesh::bind_calibration(m);
     spikemesh::bind_delta(m);
     spikemesh::bind_events(m);
 }

@@ -1,12 +1,12 @@
 """Forward and backward kernels for leaky integrate-and-fire (LIF) neurons over a sequence.
 
     u[t] = leak * v[t-1] + x[t]
-    s[t] = 1 if u[t] >= threshold else 0
+    s[t] = unit * min(1 + floor((u[t] - threshold) / unit), max_event) if u[t] >= threshold else 0
     v[t] = 0 if s[t] else u[t]
 
-Here x is the input current, s is the spike, and u and v are the membrane potential before and after the reset.
+Here x is the input current, s is the event, and u and v are the membrane potential before and after the reset.
 
-`lm/layers/functional.py` has the gradient equations and the torch reference implementation. Spikes and potentials
+`lm/layers/functional.py` has the gradient equations and the torch reference implementation. Events and potentials
 match the reference bit for bit, provided that both implementations use the CPU's fused multiply-add instruction.
 
 Arrays are float32 with the shape [L, B, N] or [B, N]. All arrays of a call must have the same memory layout. In the
@@ -18,6 +18,8 @@ Shapes: L tokens, B batch, N neurons.
 
 from __future__ import annotations
 
+import math
+
 import numpy as np
 import numpy.typing as npt
 
@@ -25,14 +27,30 @@ from spikemesh.kernels.dispatch import native
 
 Floats = npt.NDArray[np.float32]
 
+MAX_EVENT = 127
+"""The upper limit of `max_event`. An event then fits in 7 bits, and is exact in bfloat16."""
+
+
+def get_event_unit(max_event: int) -> float:
+    """Return the value of the smallest event: 1 for binary spikes, and 1 / 8 for a `max_event` of 127.
+
+    Inputs have a standard deviation of about 1. More levels are spent half on a finer unit and half on a wider range.
+
+    Raises:
+        ValueError: `max_event` is not an integer from 1 to 127.
+    """
+    if max_event not in range(1, MAX_EVENT + 1):
+        raise ValueError(f"max_event must be an integer from 1 to {MAX_EVENT}, got {max_event}")
+    return math.sqrt(2 / (max_event + 1))
+
 
 def lif_forward(
     x: Floats,
     v0: Floats | None,
     leak: Floats,
-    threshold: Floats | None,
+    threshold: Floats,
     *,
-    bursts: bool = False,
+    max_event: int = 1,
     v: Floats,
     y: Floats,
     num_threads: int = 1,
@@ -43,13 +61,14 @@ def lif_forward(
         x: Input currents [L, B, N].
         v0: Initial potentials [B, N], or None for zeros.
         leak: Fraction of the potential that is kept at each step [N], often called beta.
-        threshold: Firing thresholds [N]. If None, the neurons never fire and `y` receives the potentials.
-        bursts: Whether to emit one spike per multiple of the threshold that u reaches, up to 3 per token.
+        threshold: Firing thresholds [N].
+        max_event: The largest event, in multiples of `get_event_unit(max_event)`.
         v: Receives the final potentials [B, N].
-        y: Receives the spike counts [L, B, N].
+        y: Receives the events [L, B, N].
     """
     layout = _Layout(x)
-    inputs = layout.flatten(x), layout.flatten_optional(v0), leak, threshold, bursts
+    unit = get_event_unit(max_event)
+    inputs = layout.flatten(x), layout.flatten_optional(v0), leak, threshold, max_event, unit
     outputs = layout.flatten(y), layout.flatten(v)
     native.lif_forward(*inputs, *outputs, *layout.arguments, num_threads)
 
@@ -58,16 +77,16 @@ def lif_backward(
     x: Floats,
     v0: Floats | None,
     leak: Floats,
-    threshold: Floats | None,
+    threshold: Floats,
     surrogate_slope: float,
     grad_y: Floats,
     grad_v: Floats | None,
     *,
-    bursts: bool = False,
+    max_event: int = 1,
     grad_x: Floats,
     grad_v0: Floats | None,
     grad_leak: Floats,
-    grad_threshold: Floats | None,
+    grad_threshold: Floats,
     num_threads: int = 1,
 ) -> None:
     """Write the gradients of the inputs of `lif_forward`, given the gradients of its outputs `y` and `v`.
@@ -77,7 +96,8 @@ def lif_backward(
     `threshold` are summed in double precision, in an order that does not depend on `num_threads`.
     """
     layout = _Layout(x)
-    inputs = layout.flatten(x), layout.flatten_optional(v0), leak, threshold, bursts, surrogate_slope
+    unit = get_event_unit(max_event)
+    inputs = layout.flatten(x), layout.flatten_optional(v0), leak, threshold, max_event, unit, surrogate_slope
     output_grads = layout.flatten(grad_y), layout.flatten_optional(grad_v)
     input_grads = layout.flatten(grad_x), layout.flatten_optional(grad_v0), grad_leak, grad_threshold
     native.lif_backward(*inputs, *output_grads, *input_grads, *layout.arguments, num_threads)

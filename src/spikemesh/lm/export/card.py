@@ -45,7 +45,7 @@ def render_card(weights: ModelWeights, run: MergedWeights | None, measurement: M
     """Return the text of `README.md`. `run` is None for a model that comes from a file."""
     title = "spikemesh model" if run is None else _sanitize(run.genesis.name)
     summary = (
-        f"A byte-level spiking language model with {weights.config.graph.num_parameters:,} trainable parameters. "
+        f"A byte-level spiking language model with {weights.config.layout.num_parameters:,} trainable parameters. "
         f"Exported by spikemesh {__version__}."
     )
     sections = [

@@ -18,8 +18,8 @@ from spikemesh.lm.export.card import Measurement, render_card
 from spikemesh.lm.export.tokenizer import SPECIAL_IDS, build_tokenizer, build_tokenizer_config
 from spikemesh.lm.generation import DEFAULT_TEMPERATURE
 from spikemesh.lm.loading import read_model_and_run
-from spikemesh.lm.model import Graph, ModelWeights, Population, Projection
-from spikemesh.lm.model.graph import VOCAB_SIZE
+from spikemesh.lm.model import ModelLayout, ModelWeights, Population, Projection
+from spikemesh.lm.model.layout import VOCAB_SIZE
 from spikemesh.swarm.codec import iter_tensor_file_parts
 from spikemesh.utils.files.atomic import Data, write_folder_atomic
 from spikemesh.utils.files.capacity import check_space
@@ -100,7 +100,7 @@ def export_hf(
     parameters, indices = _convert_tensors(weights)
     files: dict[str, Data] = {
         "README.md": render_card(weights, run, measurement).encode(),
-        "config.json": _encode_json(_build_config(weights.config.graph, parameters, indices)),
+        "config.json": _encode_json(_build_config(weights.config.layout, parameters, indices)),
         "generation_config.json": _encode_json(_build_generation_config()),
         "model.safetensors": iter_tensor_file_parts({**parameters, **indices}, {"format": "pt"}),
         f"{MODULE}.py": _read_model_code(),
@@ -132,17 +132,17 @@ def _check_destination(out: Path, *, force: bool) -> None:
 
 def _convert_tensors(weights: ModelWeights) -> tuple[Arrays, Arrays]:
     """Return the parameters and the block indices, so that a reader needs no seed to place the blocks."""
-    graph = weights.config.graph
-    parameters = {name: weights.get_floats(name) for name in graph.tensor_shapes}
+    layout = weights.config.layout
+    parameters = {name: weights.get_floats(name) for name in layout.tensor_shapes}
     indices = {}
-    for projection in graph.projections.values():
-        rows, columns = graph.get_block_indices(projection)
+    for projection in layout.matrices.values():
+        rows, columns = layout.get_block_indices(projection)
         indices[f"{projection.name}.input_indices"] = columns
         indices[f"{projection.name}.output_indices"] = rows.reshape(-1).argsort()
     return parameters, indices
 
 
-def _build_config(graph: Graph, parameters: Arrays, indices: Arrays) -> dict[str, Any]:
+def _build_config(layout: ModelLayout, parameters: Arrays, indices: Arrays) -> dict[str, Any]:
     """Return the fields of `SpikemeshConfig`."""
     return {
         "model_type": "spikemesh",
@@ -154,10 +154,10 @@ def _build_config(graph: Graph, parameters: Arrays, indices: Arrays) -> dict[str
         "dtype": "float32",
         "vocab_size": VOCAB_SIZE,
         **TOKEN_IDS,
-        "shuffle_seed": graph.shuffle_seed,  # Only `spikemesh merge` reads it, to refuse different connections.
-        "history_length": graph.history_length,
-        "ngrams": [{"name": t.name, "order": t.order, "first_channel": t.first_channel} for t in graph.ngrams],
-        "parts": [_describe_part(part) for part in graph.parts],
+        "shuffle_seed": layout.shuffle_seed,  # Only `spikemesh merge` reads it, to refuse different connections.
+        "history_length": layout.history_length,
+        "ngrams": [{"name": t.name, "order": t.order, "first_channel": t.first_channel} for t in layout.ngrams],
+        "parts": [_describe_part(part) for part in layout.parts],
         "parameter_shapes": {name: array.shape for name, array in parameters.items()},
         "index_shapes": {name: array.shape for name, array in indices.items()},
     }

@@ -23,7 +23,7 @@ import numpy.typing as npt
 from spikemesh.kernels.spiking.events import EventRunner, EventState
 from spikemesh.kernels.spiking.events_reference import Copies, ReferenceRunner
 from spikemesh.lm.inference.network import build_network
-from spikemesh.lm.model.graph import VOCAB_SIZE
+from spikemesh.lm.model.layout import VOCAB_SIZE
 
 if TYPE_CHECKING:
     from spikemesh.lm.model import ModelConfig
@@ -49,8 +49,8 @@ class EventEngine:
             ValueError: `weight_format` is unknown.
         """
         self.config = config
-        self._runner = EventRunner(build_network(config.graph, tensors, weight_format))
-        self._population_names = list(config.graph.populations)
+        self._runner = EventRunner(build_network(config.layout, tensors, weight_format))
+        self._population_names = list(config.layout.populations)
 
     def new_session(self) -> Session:
         """Start a new text."""

@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.lm.inference.engine import EventEngine
-from spikemesh.lm.model.graph import VOCAB_SIZE
+from spikemesh.lm.model.layout import VOCAB_SIZE
 from spikemesh.utils.progress import SILENT, Progress
 
 BLOCK_BYTES = 128

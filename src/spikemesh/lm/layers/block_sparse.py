@@ -6,7 +6,6 @@ Shapes: G groups, I inputs, O outputs, T tokens (all leading axes together).
 from __future__ import annotations
 
 import math
-from functools import reduce
 from typing import Any
 
 import torch
@@ -41,7 +40,6 @@ class BlockSparseLinear(nn.Module):
         num_groups: The number of blocks, G. It must divide both I and O.
         seed: The seed of the permutation, which is the same on every machine. `load_state_dict` restores it. None
             turns the shuffle off. Use None if several layers read one input that you pass through `Shuffle` yourself.
-        interleave: Put output n in group n mod G. By default, each group is a run of consecutive outputs.
 
     Attributes:
         weight: The blocks [G, I / G, O / G], initialized as `nn.Linear` initializes a layer with I / G inputs.
@@ -51,7 +49,7 @@ class BlockSparseLinear(nn.Module):
     """
 
     def __init__(
-        self, in_features: int, out_features: int, num_groups: int, *, seed: int | None = 0, interleave: bool = False
+        self, in_features: int, out_features: int, num_groups: int, *, seed: int | None = 0
     ) -> None:
         super().__init__()
         if min(in_features, out_features, num_groups) < 1 or in_features % num_groups or out_features % num_groups:
@@ -62,7 +60,6 @@ class BlockSparseLinear(nn.Module):
         self.in_features = in_features
         self.out_features = out_features
         self.num_groups = num_groups
-        self.interleave = interleave
         self.shuffle = None if seed is None else Shuffle(in_features, seed=seed)
         self.weight = nn.Parameter(torch.empty(num_groups, in_features // num_groups, out_features // num_groups))
         self.reset_parameters()
@@ -72,30 +69,18 @@ class BlockSparseLinear(nn.Module):
         bound = 1 / math.sqrt(self.weight.shape[1])
         nn.init.uniform_(self.weight, -bound, bound)
 
-    def forward(self, *inputs: Tensor) -> Tensor:
-        """Project an input [..., I] to [..., O].
-
-        Without a shuffle, the input can come in several parts whose sizes are multiples of G and add up to I. Each
-        group then reads 1 / G of every part, and the parts are never concatenated.
-
-        Raises:
-            ValueError: The inputs have the wrong sizes.
-        """
-        sizes = [x.shape[-1] for x in inputs]
-        groups = self.num_groups
-        if sum(sizes) != self.in_features or any(size % groups for size in sizes):
-            raise ValueError(f"expected {self.in_features} input features in multiples of {groups}, got {sizes}")
+    def forward(self, x: Tensor) -> Tensor:
+        """Project `x` [..., I] to [..., O]. Raise `ValueError` if its last axis has another size."""
+        if x.shape[-1:] != (self.in_features,):
+            raise ValueError(f"expected {self.in_features} input features, got a tensor {[*x.shape]}")
         if self.shuffle is not None:
-            if len(inputs) > 1:
-                raise ValueError("a layer with a shuffle takes one input; concatenate the inputs or pass seed=None")
-            inputs = (self.shuffle(inputs[0]),)
+            x = self.shuffle(x)
+        leading_shape = x.shape[:-1]
+        # The output gets the memory format of the input, so that the CPU's neuron kernels need no transposes.
+        feature_major = _has_features_outermost(x)
+        groups = x.to(get_compute_dtype(x)).movedim(-1, 0).reshape(*self.weight.shape[:2], -1)
         dtype = get_compute_dtype(self.weight)
-        leading_shape = inputs[0].shape[:-1]
-        # The output gets the memory format of the inputs, so that the CPU's neuron kernels need no transposes.
-        feature_major = all(map(_has_features_outermost, inputs))
-        parts = [x.to(get_compute_dtype(x)).movedim(-1, 0).reshape(groups, x.shape[-1] // groups, -1) for x in inputs]
-        y: Tensor = _BlockProduct.apply(self.weight, dtype, feature_major, *parts)  # type: ignore[no-untyped-call]
-        y = y.transpose(0, 1) if self.interleave else y
+        y: Tensor = _BlockProduct.apply(self.weight, groups, dtype, feature_major)  # type: ignore[no-untyped-call]
         if feature_major:
             return y.reshape(self.out_features, *leading_shape).movedim(0, -1)
         return y.permute(2, 0, 1).reshape(*leading_shape, self.out_features)
@@ -103,8 +88,6 @@ class BlockSparseLinear(nn.Module):
     def to_matrix(self) -> Tensor:
         """Return the dense matrix [O, I] for which `self(x)` equals `F.linear(x, matrix)`."""
         matrix: Tensor = torch.block_diag(*self.weight.mT)  # type: ignore[no-untyped-call]
-        if self.interleave:
-            matrix = matrix.view(self.num_groups, -1, self.in_features).transpose(0, 1).flatten(0, 1)
         return matrix if self.shuffle is None else matrix[:, self.shuffle.inverse]
 
     def _save_to_state_dict(self, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
@@ -123,38 +106,26 @@ class BlockSparseLinear(nn.Module):
 
 
 class _BlockProduct(torch.autograd.Function):
-    """Multiplies `weight` [G, I / G, O / G] in `dtype` by the parts of an input [G, I / G, T], giving [G, O / G, T].
+    """Multiplies `weight` [G, I / G, O / G] in `dtype` by an input [G, I / G, T], giving [G, O / G, T].
 
-    Autograd could derive the backward pass, but would transpose, concatenate and convert the weight's gradient in
-    separate copies. Here each part's gradient is converted straight into place.
+    Autograd could derive the backward pass, but would not keep the memory format of the input's gradient.
     """
 
     @staticmethod
-    def forward(ctx: Any, weight: Tensor, dtype: torch.dtype, feature_major: bool, *parts: Tensor) -> Tensor:
-        blocks = [block.to(dtype) for block in torch.split(weight, [x.shape[1] for x in parts], 1)]
-        ctx.save_for_backward(*blocks, *parts)
+    def forward(ctx: Any, weight: Tensor, x: Tensor, dtype: torch.dtype, feature_major: bool) -> Tensor:
+        blocks = weight.to(dtype)
+        ctx.save_for_backward(blocks, x)
         ctx.feature_major = feature_major
         ctx.weight_dtype = weight.dtype
-        products = (_multiply(block.mT, x, feature_major) for block, x in zip(blocks, parts, strict=True))
-        return reduce(Tensor.add_, products)
+        return _multiply(blocks.mT, x, feature_major)
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
-        saved = ctx.saved_tensors
-        blocks = saved[: len(saved) // 2]
-        parts = saved[len(saved) // 2 :]
-        sizes = [x.shape[1] for x in parts]
-        grad_weight = None
-        if ctx.needs_input_grad[0]:
-            grad_weight = grad.new_empty(len(grad), sum(sizes), grad.shape[1], dtype=ctx.weight_dtype)
-            for grad_block, x in zip(torch.split(grad_weight, sizes, 1), parts, strict=True):
-                grad_block.copy_(torch.bmm(x, grad.mT))
-        grad_parts = [
-            _multiply(block, grad, ctx.feature_major) if is_needed else None
-            for block, is_needed in zip(blocks, ctx.needs_input_grad[3:], strict=True)
-        ]
-        return grad_weight, None, None, *grad_parts
+        blocks, x = ctx.saved_tensors
+        grad_weight = torch.bmm(x, grad.mT).to(ctx.weight_dtype) if ctx.needs_input_grad[0] else None
+        grad_x = _multiply(blocks, grad, ctx.feature_major) if ctx.needs_input_grad[1] else None
+        return grad_weight, grad_x, None, None
 
 
 def _multiply(matrices: Tensor, x: Tensor, feature_major: bool) -> Tensor:

@@ -4,7 +4,7 @@ The wrappers take float32 tensors and hand them to the kernels as NumPy views, w
 axes [L, B, N] and are stored in one of two orders. A *time-major* tensor is contiguous as [L, B, N], and a
 *feature-major* tensor is contiguous as [N, L, B].
 
-Shapes: L tokens (time), B batch, N neurons, D model width, K convolution size.
+Shapes: L tokens (time), B batch, N neurons.
 """
 
 from __future__ import annotations
@@ -17,14 +17,12 @@ import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
-from spikemesh.kernels import currents_backward, currents_forward, lif_backward, lif_forward
+from spikemesh.kernels import lif_backward, lif_forward
 from spikemesh.kernels.spiking.copy_head import copy_head_backward, copy_head_forward
 from spikemesh.lm.layers.memory_format import (
-    empty_feature_major,
     empty_like,
     is_feature_major,
     match_format,
-    to_feature_major,
     use_huge_pages,
 )
 
@@ -67,8 +65,7 @@ def _empty_state(x: Tensor) -> Tensor:
 class CompiledLif(torch.autograd.Function):
     """Leaky integrate-and-fire (LIF) neurons over a sequence. `functional.lif` describes the arguments.
 
-    It returns the spikes [L, B, N] and the final potentials [B, N]. If `threshold` is None, the neurons never fire, and
-    the first output holds their potentials instead of spikes, as in `functional.leaky_integral`.
+    It returns the events [L, B, N] and the final potentials [B, N].
     """
 
     @staticmethod
@@ -77,21 +74,22 @@ class CompiledLif(torch.autograd.Function):
         x: Tensor,
         v0: Tensor | None,
         beta: Tensor,
-        threshold: Tensor | None,
+        threshold: Tensor,
         surrogate_slope: float,
-        bursts: bool,
+        max_event: int,
     ) -> tuple[Tensor, Tensor]:
         x = x if is_feature_major(x) else x.contiguous()
-        v0, beta = _match_state_format(v0, x), beta.contiguous()
-        threshold = None if threshold is None else threshold.contiguous()
+        v0 = _match_state_format(v0, x)
+        beta = beta.contiguous()
+        threshold = threshold.contiguous()
         y = empty_like(x)
         v = _empty_state(x)
-        inputs = _as_numpy(x), _maybe_numpy(v0), _as_numpy(beta), _maybe_numpy(threshold)
-        lif_forward(*inputs, bursts=bursts, y=_as_numpy(y), v=_as_numpy(v), num_threads=torch.get_num_threads())
+        inputs = _as_numpy(x), _maybe_numpy(v0), _as_numpy(beta), _as_numpy(threshold)
+        lif_forward(*inputs, max_event=max_event, y=_as_numpy(y), v=_as_numpy(v), num_threads=torch.get_num_threads())
         ctx.save_for_backward(x, v0, beta, threshold)
         ctx.set_materialize_grads(False)
         ctx.surrogate_slope = surrogate_slope
-        ctx.bursts = bursts
+        ctx.max_event = max_event
         return y, v
 
     @staticmethod
@@ -101,62 +99,23 @@ class CompiledLif(torch.autograd.Function):
         grad_x = empty_like(x)
         grad_beta = torch.empty_like(beta)
         grad_v0 = torch.empty_like(v0) if ctx.needs_input_grad[1] else None
-        grad_threshold = None if threshold is None else torch.empty_like(threshold)
+        grad_threshold = torch.empty_like(threshold)
         lif_backward(
             _as_numpy(x),
             _maybe_numpy(v0),
             _as_numpy(beta),
-            _maybe_numpy(threshold),
+            _as_numpy(threshold),
             ctx.surrogate_slope,
             _as_numpy(torch.zeros_like(x) if grad_y is None else match_format(grad_y, x)),
             _maybe_numpy(_match_state_format(grad_v, x)),
-            bursts=ctx.bursts,
+            max_event=ctx.max_event,
             grad_x=_as_numpy(grad_x),
             grad_v0=_maybe_numpy(grad_v0),
             grad_leak=_as_numpy(grad_beta),
-            grad_threshold=_maybe_numpy(grad_threshold),
+            grad_threshold=_as_numpy(grad_threshold),
             num_threads=torch.get_num_threads(),
         )
         return grad_x, grad_v0, grad_beta, grad_threshold, None, None
-
-
-class InputCurrents(torch.autograd.Function):
-    """An embedding lookup fused with a depthwise causal convolution over the last K tokens.
-
-        u[t] = sum over k of mix[k] * embedding[token[t - k]]
-
-    `history` [K - 1 + L, B] holds the L input tokens, preceded by the K - 1 tokens that came before them. `embedding`
-    [vocabulary, D] is the embedding table, and `mix` [K, D] is the convolution kernel. The output u [L, B, D] is
-    feature-major. The optional tensor `extra` [L, B, M], with M <= D, is added to the first M channels of u.
-    """
-
-    @staticmethod
-    def forward(ctx: Any, history: Tensor, embedding: Tensor, mix: Tensor, extra: Tensor | None) -> Tensor:
-        history, embedding, mix = history.contiguous(), embedding.contiguous(), mix.contiguous()
-        (conv_size, channels) = mix.shape
-        (length, batch) = history.shape
-        u = empty_feature_major((length - conv_size + 1, batch, channels), embedding)
-        inputs = history.numpy(), _as_numpy(embedding), _as_numpy(mix)
-        currents_forward(*inputs, u=_as_matrix(u), num_threads=torch.get_num_threads())
-        if extra is not None:
-            u[:, :, : extra.shape[2]] += extra
-        ctx.save_for_backward(history, embedding, mix)
-        ctx.extra_width = None if extra is None else extra.shape[2]
-        return u
-
-    @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, grad_u: Tensor) -> tuple[Tensor | None, ...]:
-        history, embedding, mix = ctx.saved_tensors
-        grad_embedding = torch.empty_like(embedding)
-        grad_mix = torch.empty_like(mix)
-        inputs = history.numpy(), _as_numpy(embedding), _as_numpy(mix), _as_matrix(to_feature_major(grad_u))
-        threads = torch.get_num_threads()
-        currents_backward(
-            *inputs, grad_embedding=_as_numpy(grad_embedding), grad_mix=_as_numpy(grad_mix), num_threads=threads
-        )
-        grad_extra = None if ctx.extra_width is None else grad_u[:, :, : ctx.extra_width].contiguous()
-        return None, grad_embedding, grad_mix, grad_extra
 
 
 class CompiledCopyHead(torch.autograd.Function):
@@ -188,9 +147,3 @@ class CompiledCopyHead(torch.autograd.Function):
         gradients = copy_head_backward(tokens, weight, decay, prior, gain, _as_numpy(grad.contiguous()))
         grad_weight, grad_decay, grad_scalars = map(torch.from_numpy, gradients)
         return None, None, grad_weight, grad_decay, grad_scalars[:1], grad_scalars[1:]
-
-
-def _as_matrix(x: Tensor) -> FloatArray:
-    """View a feature-major tensor [L, B, N] as an array [N, L * B]."""
-    length, batch, neurons = x.shape
-    return _as_numpy(x.permute(2, 0, 1)).reshape(neurons, length * batch)

@@ -1,4 +1,4 @@
-"""The shuffles of block-sparse layers, and the constants of the copy head (see `copy_head`).
+"""The shuffles of block-sparse layers, and the constants of the norm and the copy head (see `copy_head`).
 
 This module must not import torch. The model configuration and the inference engine import this module, and they must
 work without torch.
@@ -6,11 +6,13 @@ work without torch.
 
 from __future__ import annotations
 
+import hashlib
+
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.kernels.spiking.rng import sample_normals
-
+NORM_EPSILON = 1e-6
+"""Added to the mean square in the RMS norm, so that an input of zeros gives zeros."""
 COPY_GAIN_SCALE = 8.0
 """The copy head's output is scaled by this constant times a learned `gain`.
 
@@ -29,4 +31,6 @@ The head divides by `exp(prior) + total weight of the matches`. The bound preven
 
 def sample_permutation(size: int, *, seed: int = 0, name: str = "") -> npt.NDArray[np.int64]:
     """Sample a random permutation of `range(size)`. The same `seed` and `name` give the same result on any machine."""
-    return np.argsort(sample_normals(seed, f"{name}.shuffle", range(1), count=size, std=1.0)[0], kind="stable")
+    # A standardized hash, because the random generators of NumPy and torch may change between releases.
+    random_bytes = hashlib.shake_128(f"{seed}:{name}".encode()).digest(8 * size)
+    return np.argsort(np.frombuffer(random_bytes, "<u8"), kind="stable")

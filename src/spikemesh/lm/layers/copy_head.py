@@ -7,10 +7,10 @@ Let n[t, d] be the number of final bytes that the two have in common, capped at 
 n[t, d] > 0, there is a *match*, which votes for the byte that came next in the earlier text. Longer and closer matches
 can get more weight, and the logit of a byte x grows with its share of the votes:
 
-    weight[t, d] = exp(agreement[n[t, d]]) * decay**d, or 0 if n[t, d] = 0
+    weight[t, d] = exp(match_logit[n[t, d]]) * decay**d, or 0 if n[t, d] = 0
     logits[t, x] = gain * (sum of weight[t, d] where token[t - d + 1] == x) / (exp(prior) + sum of weight[t, d])
 
-The head learns only K + 3 numbers. `agreement` holds one log weight per match length, `decay` discounts distant
+The head learns only K + 3 numbers. `match_logit` holds one log weight per match length, `decay` discounts distant
 matches, `prior` damps the output while the matches are weak, and `gain` scales the output. The output stays between 0
 and `gain`, however often the text repeats itself.
 
@@ -22,6 +22,8 @@ Shapes: T context tokens, B batch, D distances, K maximum match length.
 
 from __future__ import annotations
 
+import math
+
 import torch
 from torch import Tensor, nn
 
@@ -32,6 +34,11 @@ from spikemesh.lm.layers.functional import call_with_recomputation
 NUM_BYTES = 256
 CHUNK_TOKENS = 256
 """Tokens that the torch implementation processes at once. Peak memory grows with `CHUNK_TOKENS * COPY_WINDOW`."""
+MATCH_LOGIT_RANGE = -4.0, 2.0
+"""Initial log weights of the shortest and the longest match. Those of other lengths are interpolated linearly."""
+INITIAL_DECAY = 0.998
+"""Initial factor by which a match's weight shrinks per token of distance."""
+INITIAL_GAIN = 0.25
 
 
 class CopyHead(nn.Module):
@@ -43,12 +50,12 @@ class CopyHead(nn.Module):
 
     def __init__(self, max_match: int) -> None:
         super().__init__()
-        self.agreement = nn.Parameter(torch.zeros(max_match))
-        """Log weight of a match of length 1 to K. Do not rename this attribute: checkpoints use it as a key."""
-        self.decay_logit = nn.Parameter(torch.zeros(1))
+        self.match_logit = nn.Parameter(torch.linspace(*MATCH_LOGIT_RANGE, max_match))
+        """Log weight of a match of length 1 to K."""
+        self.decay_logit = nn.Parameter(torch.tensor([math.log(INITIAL_DECAY / (1 - INITIAL_DECAY))]))
         self.prior = nn.Parameter(torch.zeros(1))
         """Matches have little effect on the output until their total weight approaches exp(prior)."""
-        self.gain = nn.Parameter(torch.zeros(1))
+        self.gain = nn.Parameter(torch.tensor([INITIAL_GAIN]))
 
     def forward(self, tokens: Tensor, num_steps: int, num_generated: int = 0) -> Tensor:
         """Compute the copy logits [num_steps, B, 256] at the last `num_steps` positions.
@@ -62,7 +69,7 @@ class CopyHead(nn.Module):
                 has been copied, the match in the original is no longer than the ignored match in the copy.
         """
         distances = torch.arange(1, max(1, min(COPY_WINDOW, len(tokens) - 1)) + 1, device=tokens.device)
-        weight = torch.cat([self.agreement.new_zeros(1), torch.exp(self.agreement.clamp_max(MAX_MATCH_LOGIT))])
+        weight = torch.cat([self.match_logit.new_zeros(1), torch.exp(self.match_logit.clamp_max(MAX_MATCH_LOGIT))])
         decay = torch.sigmoid(self.decay_logit) ** distances
         prior = torch.exp(self.prior.clamp_min(MIN_LOG_PRIOR))
         gain = COPY_GAIN_SCALE * self.gain

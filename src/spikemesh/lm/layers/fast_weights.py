@@ -63,9 +63,9 @@ def fast_weights(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
     """
     restore_format = to_feature_major if is_feature_major(x) else to_time_major
     x = to_time_major(x)
-    if has_kernels(x):
-        y, state = _CompiledFastWeights.apply(x, state)  # type: ignore[no-untyped-call]
-        return restore_format(y), state
+    if has_kernels(state):
+        y, state = _CompiledFastWeights.apply(x.float(), state)  # type: ignore[no-untyped-call]
+        return restore_format(y.to(x.dtype)), state
     outputs = []
     device_type = x.device.type
     with torch.autocast(device_type, enabled=False) if torch.amp.is_autocast_available(device_type) else nullcontext():

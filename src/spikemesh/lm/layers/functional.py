@@ -1,7 +1,9 @@
 """Leaky integrate-and-fire (LIF) neurons as pure functions, with one time step per token.
 
-A neuron adds its input current to its membrane potential, and emits a spike when the potential reaches a threshold.
-`beta` is the fraction of the potential that is retained from one step to the next, as in snnTorch.
+A neuron adds its input current to its membrane potential, and sends an *event* when the potential reaches a threshold.
+`beta` is the fraction of the potential that is retained from one step to the next, as in snnTorch. With `max_event=1`,
+an event is a binary spike. Otherwise it is a graded spike, as on Loihi 2 (Orchard et al. 2021): a small integer that
+says how far the potential exceeded the threshold.
 
 The backward loops are written by hand. If autograd differentiated the indexing `x[t]`, every step would allocate a
 gradient for the whole sequence, which takes quadratic time. The loops in this module are the reference implementation
@@ -26,7 +28,7 @@ import torch
 from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
-from spikemesh.kernels import MAX_BURST
+from spikemesh.kernels.spiking.lif import MAX_EVENT, get_event_unit
 from spikemesh.lm.layers.compiled import CompiledLif, has_kernels
 
 log = logging.getLogger("spikemesh.lm.layers")
@@ -34,52 +36,50 @@ log = logging.getLogger("spikemesh.lm.layers")
 T = TypeVar("T")
 
 
-def lif_step(x: Tensor, v: Tensor, beta: Tensor, threshold: Tensor, *, bursts: bool = False) -> tuple[Tensor, Tensor]:
+def lif_step(x: Tensor, v: Tensor, beta: Tensor, threshold: Tensor, *, max_event: int = 1) -> tuple[Tensor, Tensor]:
     """Advance LIF neurons by one step, with a hard reset to zero.
 
         u[t] = beta * v[t-1] + x[t]
-        s[t] = 1 if u[t] >= threshold else 0
+        s[t] = unit * min(1 + floor((u[t] - threshold) / unit), max_event) if u[t] >= threshold else 0
         v[t] = 0 if s[t] else u[t]
+
+    The unit is sqrt(2 / (max_event + 1)), so a binary spike has the value 1.
 
     Args:
         x: Input currents [B, N].
         v: Membrane potentials after the previous step [B, N].
         beta: Fraction of the potential that is retained [N].
         threshold: Firing thresholds [N].
-        bursts: Emit up to 3 spikes: s[t] is the number of k in 1..3 with u[t] >= k * threshold.
+        max_event: The largest event in units, from 1 to 127.
 
     Returns:
-        The spikes s and the potentials v after the reset, both [B, N].
+        The events s and the potentials v after the reset, both [B, N].
     """
     u = torch.addcmul(x, beta, v)
-    return _count_spikes(u, threshold, bursts, u.dtype), u * (u < threshold)
+    return _compute_events(u, threshold, max_event), u * (u < threshold)
 
 
-def _count_spikes(u: Tensor, threshold: Tensor, bursts: bool, dtype: torch.dtype) -> Tensor:
-    s = (u >= threshold).to(dtype)
-    for k in range(2, MAX_BURST + 1 if bursts else 2):
-        s += u >= k * threshold
-    return s
+def _compute_events(u: Tensor, threshold: Tensor, max_event: int) -> Tensor:
+    unit = get_event_unit(max_event)
+    if max_event == 1:
+        return (u >= threshold).to(u.dtype)
+    units_above = (u - threshold).detach().mul_(1 / unit)
+    levels = units_above.floor_().add_(1).clamp_(0, max_event)
+    return levels.mul_(unit)
 
 
-def arctan_surrogate(distance: Tensor, surrogate_slope: float) -> Tensor:
-    """Return the surrogate gradient ds/du at `distance` = u - threshold (Fang et al. 2021).
+def arctan_surrogate(excess: Tensor, surrogate_slope: float, max_event: int = 1) -> Tensor:
+    """Return the surrogate gradient ds/du at `excess` = u - threshold (Fang et al. 2021).
 
-    ds/du = (surrogate_slope / 2) / (1 + (pi / 2 * surrogate_slope * distance)**2)
+        ds/du = (surrogate_slope / 2) / (1 + (pi / 2 * surrogate_slope * distance / unit)**2)
+
+    `distance` is measured from the interval in which events grow with u, so the gradient is constant there. For binary
+    spikes, that interval is the threshold itself.
     """
-    return distance.mul(math.pi / 2 * surrogate_slope).square_().add_(1.0).reciprocal_().mul_(surrogate_slope / 2)
-
-
-def _compute_distance(u: Tensor, threshold: Tensor, bursts: bool) -> Tensor:
-    """Return the argument of the surrogate gradient: how far the potential `u` is from the threshold.
-
-    With bursts, a neuron fires at 1, 2 and 3 times the threshold. The result is then the distance from the interval
-    [threshold, 3.5 * threshold], which includes a margin beyond the last spike. The surrogate gradient is constant
-    within that interval and falls off outside it.
-    """
-    if not bursts:
-        return u - threshold
-    return (threshold - u).clamp_min_(u - (MAX_BURST + 0.5) * threshold).clamp_min_(0)
+    unit = get_event_unit(max_event)
+    distance = excess - excess.clamp(0, (max_event - 1) * unit)
+    distance.mul_(math.pi / 2 * surrogate_slope / unit)
+    return distance.square_().add_(1.0).reciprocal_().mul_(surrogate_slope / 2)
 
 
 class _Lif(torch.autograd.Function):
@@ -87,10 +87,10 @@ class _Lif(torch.autograd.Function):
 
     The notation follows `lif_step`. Below, ds, dx, dbeta and dthreshold are loss gradients, and g is that of u:
 
-    g[t] = ds[t] * surrogate(u[t] - threshold) + beta * (1 - s[t]) * g[t+1]
+    g[t] = ds[t] * surrogate(u[t] - threshold) + beta * (s[t] == 0) * g[t+1]
     dx[t] = g[t]
     dbeta = sum g[t] * v[t-1]
-    dthreshold = -sum ds[t] * surrogate(u[t] - threshold) * max(s[t], 1)
+    dthreshold = -sum ds[t] * surrogate(u[t] - threshold)
 
     Only the potentials u are saved. Saving half-precision currents instead would halve the memory, but recomputing u
     takes three more kernel launches per step, and launches are what limits these loops on a GPU.
@@ -98,7 +98,7 @@ class _Lif(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        ctx: Any, x: Tensor, v0: Tensor, beta: Tensor, threshold: Tensor, surrogate_slope: float, bursts: bool = False
+        ctx: Any, x: Tensor, v0: Tensor, beta: Tensor, threshold: Tensor, surrogate_slope: float, max_event: int = 1
     ) -> tuple[Tensor, Tensor]:
         potentials = x.to(v0.dtype, copy=True)
         v = v0
@@ -109,17 +109,16 @@ class _Lif(torch.autograd.Function):
             v = torch.where(u_t >= threshold, zero, u_t)
         ctx.save_for_backward(potentials, v0, beta, threshold)
         ctx.surrogate_slope = surrogate_slope
-        ctx.bursts = bursts
-        return _count_spikes(potentials, threshold, bursts, x.dtype), v.clone()
+        ctx.max_event = max_event
+        return _compute_events(potentials, threshold, max_event).to(x.dtype), v.clone()
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
-        grad_spikes, grad_v = grads
+        grad_events, grad_v = grads
         potentials, v0, beta, threshold = ctx.saved_tensors
-        grad_u = arctan_surrogate(_compute_distance(potentials, threshold, ctx.bursts), ctx.surrogate_slope)
-        grad_u.mul_(grad_spikes)
-        spikes = _count_spikes(potentials, threshold, ctx.bursts, torch.uint8)
-        grad_threshold = -(grad_u * spikes.clamp_min_(1)).sum((0, 1))
+        grad_u = arctan_surrogate(potentials - threshold, ctx.surrogate_slope, ctx.max_event)
+        grad_u.mul_(grad_events)
+        grad_threshold = -grad_u.sum((0, 1))
         silent = potentials < threshold
         carry = grad_v
         for g_t, silent_t in zip(reversed(grad_u.unbind()), reversed(silent.to(grad_u.dtype).unbind()), strict=True):
@@ -135,11 +134,11 @@ def _shift_in(first: Tensor, sequence: Tensor) -> Tensor:
 
 
 def lif(
-    x: Tensor, v0: Tensor | None, beta: Tensor, threshold: Tensor, surrogate_slope: float = 2.0, *, bursts: bool = False
+    x: Tensor, v0: Tensor | None, beta: Tensor, threshold: Tensor, surrogate_slope: float = 2.0, *, max_event: int = 1
 ) -> tuple[Tensor, Tensor]:
     """Apply `lif_step` along a sequence.
 
-    The backward pass uses `arctan_surrogate` for the spikes and treats the reset as a constant.
+    The backward pass uses `arctan_surrogate` for the events and treats the reset as a constant.
 
     Args:
         x: Input currents [L, B, N]. They may be half precision even if `v0`, `beta` and `threshold` are float32.
@@ -147,24 +146,31 @@ def lif(
         beta: Fraction of the potential that is retained per step [N].
         threshold: Firing thresholds [N].
         surrogate_slope: Larger values narrow the surrogate gradient.
-        bursts: Emit up to 3 spikes per step.
+        max_event: The largest event in units, from 1 to 127.
 
     Returns:
-        The spikes [L, B, N] with the dtype of `x`, and the final potentials [B, N].
+        The events [L, B, N] with the dtype of `x`, and the final potentials [B, N].
+
+    Raises:
+        ValueError: The shapes do not match, or `max_event` is out of range.
     """
     _check_shapes(x, v0, beta, threshold)
+    if has_kernels(beta, threshold) and x.dtype in (torch.float16, torch.bfloat16):
+        # Under autocast, matrices return half precision, which the compiled kernels do not read.
+        events, v = lif(x.float(), v0, beta, threshold, surrogate_slope, max_event=max_event)
+        return events.to(x.dtype), v
     if v0 is None:
         if has_kernels(x, beta, threshold):
-            spikes, v = CompiledLif.apply(x, None, beta, threshold, surrogate_slope, bursts)  # type: ignore[no-untyped-call]
-            return spikes, v
+            events, v = CompiledLif.apply(x, None, beta, threshold, surrogate_slope, max_event)  # type: ignore[no-untyped-call]
+            return events, v
         v0 = x.new_zeros(x.shape[1:], dtype=beta.dtype)
     kernel = _select_kernel(x, v0, beta, threshold)
     if kernel is not None:
-        spikes, v = kernel.apply(x, v0, beta, threshold, surrogate_slope, bursts)
+        events, v = kernel.apply(x, v0, beta, threshold, surrogate_slope, max_event)
     else:
         dtype = torch.promote_types(v0.dtype, beta.dtype)
-        spikes, v = _Lif.apply(x, v0.to(dtype), beta, threshold, surrogate_slope, bursts)  # type: ignore[no-untyped-call]
-    return spikes, v
+        events, v = _Lif.apply(x, v0.to(dtype), beta, threshold, surrogate_slope, max_event)  # type: ignore[no-untyped-call]
+    return events, v
 
 
 def _check_shapes(x: Tensor, v0: Tensor | None, *per_neuron: Tensor) -> None:
@@ -210,8 +216,8 @@ def _list_fused_dtypes(device: torch.device) -> tuple[torch.dtype, ...]:
 def find_fused_lif_problem(device: torch.device) -> str | None:
     """Test the fused Triton neuron kernel on a device, against the plain-torch loops.
 
-    Triton does not officially support GPUs below compute capability 8.0, such as the T4. `lif` and `leaky_integral`
-    therefore call this function, and use plain torch if it finds a problem. The test runs once per GPU, and a problem
+    Triton does not officially support GPUs below compute capability 8.0, such as the T4. `lif` therefore calls
+    this function, and uses plain torch if it finds a problem. The test runs once per GPU, and a problem
     is logged once. It uses neither autograd nor the global random generator, so it can run inside any forward pass.
 
     Args:
@@ -239,9 +245,9 @@ def _test_gpu(device: torch.device) -> str | None:
 def _test_fused_lif(device: torch.device) -> str | None:
     try:
         for dtype in _list_fused_dtypes(device):
-            for max_spikes in (0, 1, MAX_BURST):
-                if not _matches_reference(_import_fused_lif(), device, dtype, max_spikes):
-                    return f"wrong result for {dtype} currents and max_spikes={max_spikes}"
+            for max_event in (1, MAX_EVENT):
+                if not _matches_reference(_import_fused_lif(), device, dtype, max_event):
+                    return f"wrong result for {dtype} currents and max_event={max_event}"
     except torch.OutOfMemoryError:
         raise
     except Exception as error:  # Triton, its C compiler and the driver raise many unrelated types
@@ -253,7 +259,7 @@ def _test_fused_lif(device: torch.device) -> str | None:
     return None
 
 
-def _matches_reference(kernel: Any, device: torch.device, dtype: torch.dtype, max_spikes: int) -> bool:
+def _matches_reference(kernel: Any, device: torch.device, dtype: torch.dtype, max_event: int) -> bool:
     """Return whether a kernel's outputs and gradients match the torch loops, for more than one block of lanes."""
     generator = torch.Generator().manual_seed(0)
 
@@ -268,14 +274,9 @@ def _matches_reference(kernel: Any, device: torch.device, dtype: torch.dtype, ma
     v0, grad_v = (draw(-3, 4, batch, neurons) for _ in range(2))
     beta = draw(0, 4, neurons)
     threshold = draw(1, 6, neurons)
-    if max_spikes:
-        args = (x, v0, beta, threshold, 2.0, max_spikes > 1)
-        actual, expected = (_run_both_passes(function, args, (grad_y, grad_v)) for function in (kernel, _Lif))
-    else:
-        grads = (grad_y.float(), torch.zeros_like(v0))
-        actual = _run_both_passes(kernel, (x, v0, beta, None, 0.0, False), grads)
-        expected = _run_both_passes(_LeakyIntegral, (x, v0, beta), grads[:1])
-        expected.insert(1, expected[0][-1])
+    args = (x, v0, beta, threshold, 2.0, max_event)
+    actual = _run_both_passes(kernel, args, (grad_y, grad_v))
+    expected = _run_both_passes(_Lif, args, (grad_y, grad_v))
     return all(
         torch.allclose(one.float(), other.float(), rtol=1e-4 + torch.finfo(one.dtype).eps, atol=1e-4)
         for one, other in zip(actual, expected, strict=True)
@@ -289,56 +290,8 @@ def _run_both_passes(function: Any, args: tuple[object, ...], grads: tuple[Tenso
     """
     ctx = SimpleNamespace()
     ctx.save_for_backward = lambda *tensors: setattr(ctx, "saved_tensors", tensors)
-    outputs = function.forward(ctx, *args)
-    results = (*(outputs if isinstance(outputs, tuple) else [outputs]), *function.backward(ctx, *grads))
+    results = (*function.forward(ctx, *args), *function.backward(ctx, *grads))
     return [result for result in results if result is not None]
-
-
-class _LeakyIntegral(torch.autograd.Function):
-    """Reference implementation of `leaky_integral`.
-
-    With dx and dy as the loss gradients of x and y, the backward pass computes dx[t] = dy[t] + beta * dx[t+1].
-    """
-
-    @staticmethod
-    def forward(ctx: Any, x: Tensor, y0: Tensor, beta: Tensor) -> Tensor:
-        y = x.to(y0.dtype, copy=True)
-        last = y0
-        for y_t in y.unbind():
-            last = y_t.addcmul_(beta, last)
-        ctx.save_for_backward(y, y0, beta)
-        return y
-
-    @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        y, y0, beta = ctx.saved_tensors
-        grad = grads[0].clone()
-        carry = torch.zeros_like(y0)
-        for g_t in reversed(grad.unbind()):
-            carry = g_t.addcmul_(beta, carry)
-        return grad, beta * carry, _shift_in(y0, y).mul_(grad).sum((0, 1))
-
-
-def leaky_integral(x: Tensor, y0: Tensor, beta: Tensor) -> Tensor:
-    """Integrate currents without spiking: y[t] = beta * y[t-1] + x[t].
-
-    Args:
-        x: Input currents [L, B, N].
-        y0: Potentials before the first step [B, N].
-        beta: Fraction of the potential that is retained per step [N].
-
-    Returns:
-        The potentials [L, B, N] with the dtype of `y0`.
-    """
-    _check_shapes(x, y0, beta)
-    if has_kernels(y0, beta):
-        x = x.to(y0.dtype)  # the C++ kernel reads only float32
-    kernel = _select_kernel(x, y0, beta)
-    if kernel is not None:
-        y, _ = kernel.apply(x, y0, beta, None, 0.0, False)
-    else:
-        y = _LeakyIntegral.apply(x, y0, beta)  # type: ignore[no-untyped-call]
-    return y  # type: ignore[no-any-return]
 
 
 def call_with_recomputation(function: Callable[..., T], *args: object) -> T:

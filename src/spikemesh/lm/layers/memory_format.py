@@ -50,15 +50,24 @@ def match_format(x: Tensor, like: Tensor) -> Tensor:
     return to_feature_major(x) if is_feature_major(like) else x.contiguous()
 
 
+def split_features(x: Tensor, num_parts: int) -> tuple[Tensor, ...]:
+    """Return `x.chunk(num_parts, 2)`. Unlike there, the gradient of `x` keeps its memory format."""
+    if not is_feature_major(x):
+        return x.chunk(num_parts, 2)
+    parts = x.permute(2, 0, 1).chunk(num_parts)
+    return tuple(part.permute(1, 2, 0) for part in parts)
+
+
+def concat_features(first: Tensor, second: Tensor) -> Tensor:
+    """Return `torch.cat([first, second], 2)` in the memory format of `first`."""
+    if not is_feature_major(first):
+        return torch.cat([first, second], 2)
+    return torch.cat([first.permute(2, 0, 1), second.permute(2, 0, 1)]).permute(1, 2, 0)
+
+
 def empty_like(x: Tensor) -> Tensor:
     """Allocate an uninitialized tensor like `x`, backed by the operating system's huge pages where possible."""
     return use_huge_pages(torch.empty_like(x))
-
-
-def empty_feature_major(shape: tuple[int, int, int], like: Tensor) -> Tensor:
-    """Allocate an uninitialized feature-major tensor [L, B, N] with the dtype and device of `like`."""
-    length, batch, neurons = shape
-    return use_huge_pages(like.new_empty(neurons, length, batch)).permute(1, 2, 0)
 
 
 def use_huge_pages(x: Tensor) -> Tensor:

@@ -22,8 +22,8 @@ If both neurons spike at the same token, the pre spike counts as earlier, becaus
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
-from decimal import Decimal
 
 
 @dataclass(frozen=True)
@@ -42,19 +42,14 @@ class StdpWindow:
 
     @property
     def potentiation_decay(self) -> float:
-        return _compute_decay(self.potentiation_tau)
+        return math.exp(-1 / self.potentiation_tau)
 
     @property
     def depression_decay(self) -> float:
-        return _compute_decay(self.depression_tau)
+        return math.exp(-1 / self.depression_tau)
 
     @property
     def depression(self) -> float:
         """The amplitude at which total depression is `depression_ratio` times total potentiation."""
         total_potentiation = self.potentiation / (1 - self.potentiation_decay)
         return self.depression_ratio * total_potentiation * (1 - self.depression_decay)
-
-
-def _compute_decay(tau: float) -> float:
-    """Return exp(-1 / tau). `Decimal` gives the same result on every platform, which `math.exp` does not."""
-    return float((-1 / Decimal(tau)).exp())

@@ -1,4 +1,4 @@
-"""Spiking language models: configs, the graph that describes a model, its torch module and its initialization.
+"""Spiking language models: configs, the layout that describes a model, its torch module and its initialization.
 
 Exports are loaded lazily, so that describing a model or running it with `spikemesh.lm.inference` does not import torch.
 """

@@ -1,21 +1,20 @@
 from .config import ModelConfig, parse_model_config
 from .file_format import read_model_file, write_model_file
-from .graph import Graph, Population, Projection
-from .init import initialize, write_initial_weights
+from .init import initialize, iter_initial_tensors
+from .layout import Matrix, ModelLayout, Role
 from .metadata import MODEL_KEY, build_model_metadata
 from .module import ModelState, SpikingLM
-from .random_init import write_pretrained_weights
 from .spike_rates import SpikeMeter, measure_spike_rates
 from .weights import ModelWeights
 
 __all__ = [
     "MODEL_KEY",
-    "Graph",
+    "Matrix",
     "ModelConfig",
+    "ModelLayout",
     "ModelState",
     "ModelWeights",
-    "Population",
-    "Projection",
+    "Role",
     "SpikeMeter",
     "SpikingLM",
     "build_model_metadata",
@@ -23,7 +22,6 @@ __all__ = [
     "measure_spike_rates",
     "parse_model_config",
     "read_model_file",
-    "write_initial_weights",
+    "iter_initial_tensors",
     "write_model_file",
-    "write_pretrained_weights",
 ]

@@ -1,25 +1,28 @@
 """The architecture of the spiking language model: residual blocks of leaky integrate-and-fire (LIF) neurons.
 
-With u the residual stream, the model computes:
+With u as the residual stream, the model computes for each token:
 
-    each block:  a = LIF(u);  h = [LIF(W_in a), LIF(fast_weights(W_memory a))];  u = u + W_out h
-    output head: logits = readout(W_head [h of every block, LIF(u)]) + copy head
+    u = embedding of the byte + embeddings of the n-grams, the word and the column that end in it
+    each block:
+        a    = LIF(conv(norm(u)))
+        x, g = W_in a
+        h    = LIF([norm(x * silu(g)), norm(fast_weights(W_memory a))])
+        u    = u + W_out h
+    logits = W_head LIF(conv(norm(u))) + copy head
 
-The stream u starts as a causal convolution over the embeddings of the last `conv_size` bytes, plus the embeddings of
-hashed byte n-grams, of the current word and of the column within the line. `readout` is a leaky integrator that does
-not spike. Every matrix W is block-sparse (see `snn.BlockSparseLinear`).
+`norm` is an RMS norm without weights, and `conv` is a causal convolution per channel. The matrices of a block are
+block-sparse (see `snn.BlockSparseLinear`). Every matrix multiplies only events, because the real-valued stream passes
+through neurons first. This is the membrane shortcut of MS-ResNet (Hu et al. 2021). The gate is that of SwiGLU (Shazeer
+2020).
 
-The residual stream is real-valued, but it passes through LIF neurons before it reaches a matrix. Every matrix therefore
-multiplies only spikes. This design is the membrane shortcut of MS-ResNet (Hu et al. 2021).
-
-Bursts, the embedding tables, the fast weights and the copy head can each be turned off. docs/findings.md reports how
-much each one helps.
+The gate, the norms, the tables, the fast weights and the copy head can each be turned off. With `max_event = 1`, that
+leaves a network of binary LIF neurons.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping
 from functools import cached_property
 from typing import Annotated
 
@@ -27,24 +30,16 @@ from msgspec import Meta
 
 from spikemesh.advice import Remedy
 from spikemesh.errors import UnsupportedFormat
-from spikemesh.kernels.spiking.fast_weights import HEAD_DIM
-from spikemesh.kernels.spiking.ngrams import LINE, WORD
-from spikemesh.lm.model.graph import (
-    MAX_COPY_LENGTH,
-    READOUT,
-    STREAM,
-    CopyHeadSpec,
-    Graph,
-    NgramTable,
-    Population,
-    Projection,
-)
+from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS
+from spikemesh.kernels.spiking.lif import MAX_EVENT
+from spikemesh.kernels.spiking.ngrams import LINE, WORD, context_length
+from spikemesh.lm.layers.connectivity import COPY_WINDOW
+from spikemesh.lm.model.layout import EMBEDDING, VOCAB_SIZE, Matrix, ModelLayout, NgramTable, Role
 from spikemesh.utils.config import BaseConfig
 
-STREAM_GAIN = 0.5
-"""Initial standard deviation of what all blocks together add to the residual stream."""
-HEAD_GAIN = 0.1
-"""Initial standard deviation of the logits. It is small so that the first predictions are nearly uniform."""
+MAX_PARAMETERS = 1 << 31
+"""The most trainable parameters that a model may have."""
+MAX_COPY_LENGTH = 255
 DENSITIES = 1, 0.5, 0.25, 0.125, 0.0625, 0.03125
 """The supported densities. The number of groups must divide the 32 neurons of a fast-weight head."""
 MAX_COLUMN = 127
@@ -61,25 +56,29 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
     """
 
     d_model: Annotated[int, Meta(ge=1, le=1 << 14, description="Width of the residual stream.")] = 512
-    d_ff: Annotated[int, Meta(ge=1, le=1 << 16, description="Hidden neurons per block.")] = 1024
-    num_layers: Annotated[int, Meta(ge=1, le=64, description="Number of blocks.")] = 1
-    conv_size: Annotated[int, Meta(ge=1, le=32, description="Recent bytes mixed into each token's input.")] = 4
+    d_ff: Annotated[int, Meta(ge=1, le=1 << 16, description="Hidden neurons per block, without those of the fast weights.")] = 1024
+    num_layers: Annotated[int, Meta(ge=1, le=512, description="Number of blocks.")] = 1
+    conv_size: Annotated[int, Meta(ge=1, le=32, description="Recent tokens that each convolution mixes.")] = 4
     density: Annotated[
-        float, Meta(description="Fraction of each weight matrix that is trained: 1, 0.5, 0.25, ..., 0.03125.")
+        float, Meta(description="Trained fraction of each block's matrices: 1, 0.5, 0.25, ..., 0.03125.")
     ] = 0.25
     shuffle_seed: Annotated[int, Meta(ge=0, le=1 << 53, description="Seed that chooses which weights are trained.")] = 0
 
-    target_rate: Annotated[float, Meta(ge=1e-3, le=0.9, description="Initial spikes per neuron and token.")] = 0.2
+    max_event: Annotated[
+        int, Meta(ge=1, le=MAX_EVENT, description="Largest event that a neuron sends. 1 gives binary spikes.")
+    ] = MAX_EVENT
+    gate: Annotated[bool, Meta(description="Multiply the hidden neurons' currents by a learned gate.")] = True
+    norm: Annotated[bool, Meta(description="Normalize the currents of every population.")] = True
+    block_rate: Annotated[float, Meta(ge=1e-3, le=0.9, description="Initial firing rate in the blocks.")] = 0.2
+    head_rate: Annotated[float, Meta(ge=1e-3, le=0.9, description="Initial firing rate in the output layer.")] = 0.4
     beta_init: Annotated[
         float, Meta(ge=1e-3, le=0.999, description="Initial fraction of the membrane potential retained per token.")
     ] = 0.15
     surrogate_slope: Annotated[
         float, Meta(ge=1e-3, le=1e3, description="Sharpness of the surrogate gradient of a spike. Larger is narrower.")
-    ] = 1.0
-    bursts: Annotated[bool, Meta(description="Neurons emit 0 to 3 spikes per token instead of 0 or 1.")] = True
-    leaky_readout: Annotated[bool, Meta(description="Add a fraction of each token's logits to the next one's.")] = True
+    ] = 2.0
 
-    ngram_order: Annotated[int, Meta(ge=1, description="Longest byte n-gram to embed. 1 disables n-grams.")] = 3
+    ngram_order: Annotated[int, Meta(ge=1, le=32, description="Longest byte n-gram to embed. 1 disables n-grams.")] = 3
     word_embedding: Annotated[bool, Meta(description="Embed the letters of the current word so far.")] = True
     ngram_rows: Annotated[int, Meta(ge=1, le=1 << 24, description="Rows in each hashed n-gram or word table.")] = 1024
     ngram_dim: Annotated[int, Meta(ge=1, description="Width of the n-gram and word embeddings.")] = 32
@@ -98,7 +97,6 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
         super().__post_init__()
         self._check_density()
         self._check_sizes()
-        _ = self.graph  # building the graph rejects a model with too many weights
 
     def _check_density(self) -> None:
         if self.density not in DENSITIES:
@@ -110,84 +108,103 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
             )
 
     def _check_sizes(self) -> None:
-        if self.ngram_order > self.conv_size:
-            raise ValueError(f"ngram_order must be at most conv_size ({self.conv_size}), got {self.ngram_order}")
-        min_d_model = max((table.channels.stop for table in self._build_tables()), default=1)
+        min_d_model = max((table.channels.stop for table in self.tables), default=1)
         if self.d_model < min_d_model:
             raise ValueError(
                 f"d_model must be at least {min_d_model} to hold the embeddings; raise it or reduce ngram_dim"
             )
+        if self.layout.num_parameters > MAX_PARAMETERS:
+            raise ValueError(f"the model has {self.layout.num_parameters} parameters, more than {MAX_PARAMETERS}")
 
     @property
     def num_groups(self) -> int:
         """The number of groups of a block-sparse matrix."""
         return round(1 / self.density)
 
+    @property
+    def num_hidden(self) -> int:
+        """The size of a block's hidden population, including the neurons that the fast weights drive."""
+        return self.d_ff + HEAD_DIM * self.fast_weight_heads
+
     @cached_property
-    def graph(self) -> Graph:
-        """The model's layers and connections. Training, initialization and inference all work from this graph."""
-        return Graph(
-            d_model=self.d_model,
-            conv_size=self.conv_size,
-            readout_beta=self.beta_init if self.leaky_readout else 0.0,
-            shuffle_seed=self.shuffle_seed,
-            parts=tuple(self._build_parts()),
-            ngrams=tuple(self._build_tables()),
-            copy_head=CopyHeadSpec(max_match=self.copy_length) if self.copy_length else None,
-        )
-
-    def _build_tables(self) -> Iterator[NgramTable]:
+    def tables(self) -> tuple[NgramTable, ...]:
+        """The embedding tables other than that of the bytes."""
+        tables = []
         if self.column_embedding:
-            yield NgramTable(order=LINE, num_rows=MAX_COLUMN + 1, width=COLUMN_DIM, first_channel=self.ngram_dim)
+            tables.append(NgramTable(order=LINE, num_rows=MAX_COLUMN + 1, width=COLUMN_DIM, first_channel=self.ngram_dim))
         if self.word_embedding:
-            yield NgramTable(order=WORD, num_rows=self.ngram_rows, width=self.ngram_dim)
+            tables.append(NgramTable(order=WORD, num_rows=self.ngram_rows, width=self.ngram_dim))
         for order in range(2, self.ngram_order + 1):
-            yield NgramTable(order=order, num_rows=self.ngram_rows, width=self.ngram_dim)
+            tables.append(NgramTable(order=order, num_rows=self.ngram_rows, width=self.ngram_dim))
+        return tuple(tables)
 
-    def _build_parts(self) -> Iterator[Population | Projection]:
-        """Yield the populations and projections in execution order."""
-        groups = self.num_groups
-        # The keys of one fast-weight head compete, so a head must not straddle two groups.
-        memory_groups = math.gcd(groups, self.fast_weight_heads)
-        stream_gain = STREAM_GAIN / self.num_layers**0.5
-        head_inputs: list[Population] = []
-        for index in range(self.num_layers):
-            block = f"blocks.{index}"
-            stream = self._make_population(f"{block}.stream", self.d_model, reads=STREAM)
-            hidden = self._make_population(f"{block}.hidden", self.d_ff)
-            outputs = [hidden]
-            yield stream
-            yield _connect(f"{block}.w_in", [stream], hidden.name, groups)
-            if self.fast_weight_heads:
-                memory = self._make_population(f"{block}.memory", HEAD_DIM * self.fast_weight_heads, fast_weights=True)
-                outputs.append(memory)
-                yield _connect(f"{block}.w_memory", [stream], memory.name, memory_groups)
-            yield from outputs
-            yield _connect(f"{block}.w_out", outputs, STREAM, groups, gain=stream_gain)
-            head_inputs += outputs
-        output = self._make_population("output", self.d_model, reads=STREAM)
-        yield output
-        yield _connect("head", [*head_inputs, output], READOUT, groups, gain=HEAD_GAIN)
+    @property
+    def history_length(self) -> int:
+        """How many previous tokens the tables and the copy head read."""
+        lengths = [context_length(table.order, table.num_rows) for table in self.tables]
+        if self.copy_length:
+            lengths.append(COPY_WINDOW + self.copy_length)
+        return max(lengths, default=1) - 1
 
-    def _make_population(self, name: str, size: int, *, reads: str = "", fast_weights: bool = False) -> Population:
-        return Population(
-            name=name,
-            size=size,
-            reads=reads,
-            target_rate=self.target_rate,
-            beta=self.beta_init,
-            surrogate_slope=self.surrogate_slope,
-            bursts=self.bursts,
-            fast_weights=fast_weights,
+    @cached_property
+    def layout(self) -> ModelLayout:
+        """The names and shapes of the model's tensors."""
+        blocks = [f"blocks.{index}" for index in range(self.num_layers)]
+        populations = {}
+        for block in blocks:
+            populations[f"{block}.input"] = self.d_model
+            populations[f"{block}.hidden"] = self.num_hidden
+        populations["head.input"] = self.d_model
+        matrices = self._list_matrices(blocks)
+
+        shapes: dict[str, tuple[int, ...]] = {EMBEDDING: (VOCAB_SIZE, self.d_model)}
+        shapes |= {table.name: (table.num_rows, table.width) for table in self.tables}
+        table_names = frozenset(shapes)
+        shapes |= {f"{layer}.conv.weight": (self.d_model, self.conv_size) for layer in (*blocks, "head")}
+        shapes |= {f"{name}.leak_logit": (size,) for name, size in populations.items()}
+        shapes |= {f"{name}.threshold": (size,) for name, size in populations.items()}
+        shapes |= {name: (matrix.num_outputs, matrix.num_inputs) for name, matrix in matrices.items()}
+        if self.copy_length:
+            shapes["copy_head.match_logit"] = (self.copy_length,)
+            shapes |= dict.fromkeys(("copy_head.decay_logit", "copy_head.prior", "copy_head.gain"), (1,))
+        return ModelLayout(
+            shuffle_seed=self.shuffle_seed,
+            populations=populations,
+            matrices=matrices,
+            tensor_shapes=shapes,
+            table_names=table_names,
         )
 
-
-def _connect(name: str, sources: Sequence[Population], target: str, groups: int, *, gain: float = 1.0) -> Projection:
-    num_inputs = sum(source.size for source in sources)
-    names = tuple(source.name for source in sources)
-    return Projection(
-        name=name, sources=names, target=target, num_groups=groups, fan_in=num_inputs // groups, gain=gain
-    )
+    def _list_matrices(self, blocks: list[str]) -> dict[str, Matrix]:
+        matrices = {}
+        for block in blocks:
+            matrices[f"{block}.w_in.weight"] = Matrix(
+                role=Role.IN,
+                source=f"{block}.input",
+                num_inputs=self.d_model,
+                num_outputs=2 * self.d_ff if self.gate else self.d_ff,
+                num_groups=self.num_groups,
+            )
+            if self.fast_weight_heads:
+                matrices[f"{block}.w_memory.weight"] = Matrix(
+                    role=Role.MEMORY,
+                    source=f"{block}.input",
+                    num_inputs=self.d_model,
+                    num_outputs=HEAD_INPUTS * self.fast_weight_heads,
+                    # The keys of one fast-weight head compete, so a head must not straddle two groups.
+                    num_groups=math.gcd(self.num_groups, self.fast_weight_heads),
+                )
+            matrices[f"{block}.w_out.weight"] = Matrix(
+                role=Role.OUT,
+                source=f"{block}.hidden",
+                num_inputs=self.num_hidden,
+                num_outputs=self.d_model,
+                num_groups=self.num_groups,
+            )
+        matrices["head.w_out.weight"] = Matrix(
+            role=Role.HEAD, source="head.input", num_inputs=self.d_model, num_outputs=VOCAB_SIZE, num_groups=1
+        )
+        return matrices
 
 
 def parse_model_config(values: Mapping[str, object]) -> ModelConfig:

@@ -68,20 +68,20 @@ def _parse_compact(config: ModelConfig, arrays: Mapping[str, npt.NDArray[Any]], 
     """Validate the arrays of a compact file."""
     if weight_format not in get_args(WeightFormat):
         raise UnsupportedFormat(f"unknown weight format {weight_format[:40]!r}. Upgrade spikemesh")
-    graph = config.graph
-    stored = get_stored_shapes(graph, cast("WeightFormat", weight_format))
+    layout = config.layout
+    stored = get_stored_shapes(layout, cast("WeightFormat", weight_format))
     stored[SHUFFLE_SEED_NAME] = np.dtype(np.int64), ()
     expected = {name: f"{dtype} {[*shape]}" for name, (dtype, shape) in stored.items()}
     found = {name: f"{array.dtype} {[*array.shape]}" for name, array in arrays.items()}
     for name in sorted(expected.keys() | found.keys()):
         if (wanted := expected.get(name, "no tensor")) != (actual := found.get(name, "no tensor")):
             raise InvalidData(f"expected {wanted} under {name[:100]!r}, got {actual:.100}")
-    if (seed := int(arrays[SHUFFLE_SEED_NAME])) != graph.shuffle_seed:
-        raise InvalidData(f"the tensors are for shuffle_seed {seed}, but the config has {graph.shuffle_seed}")
+    if (seed := int(arrays[SHUFFLE_SEED_NAME])) != layout.shuffle_seed:
+        raise InvalidData(f"the tensors are for shuffle_seed {seed}, but the config has {layout.shuffle_seed}")
     for name, array in arrays.items():
         if array.dtype == np.float32:
             _require_finite(name, array)
-    scales = {name: arrays.get(name + SCALE_SUFFIX) for name in graph.compact_shapes}
+    scales = {name: arrays.get(name + SCALE_SUFFIX) for name in layout.compact_shapes}
     return ModelWeights(
         config, {name: arrays[name] if s is None else QuantizedTensor(arrays[name], s) for name, s in scales.items()}
     )
@@ -99,15 +99,15 @@ def write_model_file(
     Raises:
         StoreFull: If the disk has too little space. Nothing is written.
     """
-    graph = weights.config.graph
+    layout = weights.config.layout
     metadata = {"format": "pt", **build_model_metadata(weights.config), **(metadata or {})}
     tensors: dict[str, npt.NDArray[Any] | LazyTensor] = {}
     if dense:
-        for name, shape in graph.tensor_shapes.items():
+        for name, shape in layout.tensor_shapes.items():
             tensors[name] = LazyTensor(np.dtype(np.float32), shape, partial(_iter_dense_tiles, weights, name))
     else:
         metadata[WEIGHT_FORMAT_KEY] = weights.weight_format
-        tensors[SHUFFLE_SEED_NAME] = np.array(graph.shuffle_seed, np.int64)
+        tensors[SHUFFLE_SEED_NAME] = np.array(layout.shuffle_seed, np.int64)
         for name, tensor in weights.tensors.items():
             if isinstance(tensor, QuantizedTensor):
                 tensors |= {name: tensor.values, name + SCALE_SUFFIX: tensor.scale}
@@ -120,7 +120,7 @@ def write_model_file(
 
 
 def _iter_dense_tiles(weights: ModelWeights, name: str) -> Iterator[Floats]:
-    return DenseView(weights.config.graph, name, weights.get_floats(name)).iter_tiles()
+    return DenseView(weights.config.layout, name, weights.get_floats(name)).iter_tiles()
 
 
 def save_weights(path: Path, weights: ModelWeights, weight_format: WeightFormat) -> Path:

@@ -1,338 +1,232 @@
-"""Data-dependent weight initialization for spiking models.
+"""Data-dependent initialization of a spiking model.
 
-Layers are initialized in order on a sample of real text, because each layer's input depends on the layers before it.
-Each layer takes three steps:
+The layers run once on a sample of real text, and each part is calibrated on its input just before it runs:
 
-1. Fluctuation-driven weights (Rossbroich, Gygax & Zenke 2022). Weights have zero mean, so that spikes are caused by
-   fluctuations of the input. Each projection specifies `gain`, the desired standard deviation of its output. To reach
-   that value, the weights get the standard deviation gain / sqrt(fan_in * rate), where `fan_in` is the number of
-   synapses per neuron and `rate` is the firing rate of the inputs.
-2. Rate calibration. Bisection finds the threshold at which each neuron fires at `target_rate` on the sample. A
-   *bursting* neuron emits one spike per multiple of its threshold, up to 3 per token. A threshold near zero would make
-   the neuron emit 3 spikes at almost every token, so such a threshold is raised, even if the rate then becomes too low.
-3. Balance under spike-timing-dependent plasticity (STDP, see `layers.plasticity`). Each neuron gets one offset, which
-   is added to all of its incoming weights. Bisection finds the offset at which STDP would change the weights least, and
-   repeats step 2 for every trial offset. STDP serves only as this criterion, and training does not use it.
+1. A matrix gets random weights with zero mean, so that fluctuations of the input cause the events (Rossbroich, Gygax &
+   Zenke 2022). They are scaled to give the output a chosen standard deviation.
+2. The synapses between a block's two populations are balanced under spike-timing-dependent plasticity (STDP), so that
+   STDP would change them little. STDP serves only as this criterion, and training does not use it.
+3. Bisection finds the threshold at which each neuron fires at its target rate.
 
-The same config, sample and seed give bit-identical weights on every machine and with any number of threads.
-Random numbers come from a counter-based generator, and no result depends on a math library's rounding.
+Only one block is in memory at a time. The same seed gives the same weights on one machine. Other machines may round
+differently, which does not matter, because joiners download the initial weights.
 
-The neurons of a layer are independent, so they are sampled, calibrated and written to a `WeightSink` in *tiles* of a
-few rows. Memory holds only one tile, the residual stream and one block's bit-packed spikes, never the whole model.
-
-The fast weights and the copy head are written without calibration.
-
-Shapes: L tokens per sequence, B sequences in the sample, D model width, N neurons, H fast-weight heads.
+Shapes: L tokens per sequence, B sequences, N neurons, G groups.
 """
 
 from __future__ import annotations
 
 import math
-import statistics
-from collections.abc import Sequence
-from dataclasses import dataclass
-from decimal import Decimal, localcontext
-from functools import cached_property
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+import torch
+from torch import Tensor, nn
 
-from spikemesh.kernels import MAX_BURST
-from spikemesh.kernels.spiking.calibration import (
-    CalibrationConfig,
-    IncomingSynapses,
-    calibrate_bursts,
-    calibrate_neurons,
-)
-from spikemesh.kernels.spiking.fast_weights import HEAD_INPUTS, HEAD_STATE_SIZE, step_fast_weights
-from spikemesh.kernels.spiking.spikes import Bits, join_spikes, num_bit_bytes, unpack_rows
-from spikemesh.lm.layers.plasticity import StdpWindow
+from spikemesh.kernels.spiking.fast_weights import HEAD_INPUTS
+from spikemesh.lm.layers import LIF, BlockSparseLinear, StdpWindow
+from spikemesh.lm.layers.conv import CausalConv
+from spikemesh.lm.layers.copy_head import CopyHead
+from spikemesh.lm.model.blocks import Block, Embedding, Head
 from spikemesh.lm.model.config import ModelConfig
-from spikemesh.lm.model.graph import EMBEDDING, READOUT, STREAM, VOCAB_SIZE, CopyHeadSpec, Population, Projection
-from spikemesh.lm.model.random_init import WeightSink, WeightWriter, iter_tiles
-from spikemesh.lm.model.weights import Floats
-from spikemesh.utils.progress import SILENT, Progress
-
-if TYPE_CHECKING:
-    from spikemesh.lm.model.module import SpikingLM
+from spikemesh.lm.model.module import SpikingLM
+from spikemesh.lm.model.weights import Floats, ModelWeights
 
 Tokens = npt.NDArray[np.int64]
 
-MIX_STD = 0.5
-"""Initial standard deviation of the weights of the convolution over the byte embeddings."""
 NGRAM_STD = 0.5
-GATE_WEIGHT_SCALE = 2.0**-10
-"""Shrinks the initial weights that compute the *gate* of the fast weights. The gate sets the strength of each write.
+"""Initial standard deviation of the n-gram tables. That of the byte embedding is 1."""
+TAP_STD = 0.5
+"""Initial standard deviation of a convolution's taps, relative to the one main tap of each channel."""
+STREAM_STD = 0.5
+"""Initial standard deviation of what all blocks together add to the residual stream."""
+LOGIT_STD = 0.1
+"""Initial standard deviation of the logits. It is small so that the first predictions are nearly uniform."""
+WRITE_GATE_SCALE = 2.0**-10
+"""Shrinks the weights that compute the write gate of the fast weights, so that all writes start at half strength.
 
-With tiny weights, the gate starts near 0, which means half strength. The weights cannot be exactly 0, because merging
-reads a zero as a missing synapse.
+The weights cannot be exactly 0, because merging reads a zero as a missing synapse.
 """
-MEAN_BURST_SIZE = 2
-"""Typical spikes per burst.
-
-To emit `target_rate` spikes per token, a bursting neuron should fire on a fraction `target_rate / 2` of the tokens.
-"""
-MATCH_LOGIT_RANGE = -4.0, 2.0
-"""Initial log scores of the shortest and the longest match. The scores of other lengths are interpolated linearly."""
-COPY_DECAY_RATE = 0.002
-"""Initial fraction by which a match's score shrinks per token of distance."""
-RATE_STEPS = 12
-"""Bisection steps for a threshold."""
-DRIFT_STEPS = 11
-"""Bisection steps for a weight offset."""
-MAX_OFFSET = 2.0
-"""The largest weight offset that is tried, in standard deviations of the neuron's weights."""
+MAX_OFFSET = 1.0
+"""The largest change of a neuron's mean weight by STDP balancing, in standard deviations of the weights."""
+BISECTION_STEPS = 12
+THRESHOLD_RANGE = 3.0
+"""Thresholds are searched within this many standard deviations of a neuron's mean current."""
+MIN_STD = 0.1
+"""Stands in for the spread of a signal that barely varies, as on a sample that repeats one byte."""
+DEFAULT_WINDOW = StdpWindow()
 
 
-def initialize(
-    config: ModelConfig,
-    tokens: Tokens,
-    *,
-    seed: int,
-    window: StdpWindow | None = None,
-    num_threads: int = 1,
-    progress: Progress = SILENT,
-) -> SpikingLM:
+def initialize(config: ModelConfig, tokens: Tokens, *, seed: int, window: StdpWindow | None = DEFAULT_WINDOW) -> SpikingLM:
     """Create a model with calibrated initial weights.
 
     Args:
+        config: The model's architecture.
         tokens: A few thousand bytes of training text [B, L] to calibrate on.
         seed: Seed of the weights. The shuffles use `shuffle_seed` from the config.
-        window: How STDP changes a weight as a function of spike timing. None uses the default `StdpWindow`.
-    """
-    from spikemesh.lm.model.module import SpikingLM
-
-    theta = np.zeros(config.graph.num_parameters, np.float32)
-
-    def sink(start: int, values: Floats) -> None:
-        theta[start : start + len(values)] = values
-
-    write_initial_weights(
-        config, tokens, seed=seed, sink=sink, window=window, num_threads=num_threads, progress=progress
-    )
-    return SpikingLM.from_flat(config, theta)
-
-
-def write_initial_weights(
-    config: ModelConfig,
-    tokens: Tokens,
-    *,
-    seed: int,
-    sink: WeightSink,
-    window: StdpWindow | None = None,
-    num_threads: int = 1,
-    progress: Progress = SILENT,
-) -> None:
-    """Stream the weights that `initialize` would create to `sink`, without holding the model in memory.
+        window: How STDP changes a weight as a function of spike timing. None skips the balancing.
 
     Raises:
         ValueError: `seed` is outside 0..2**64-1, or `tokens` is not a non-empty array [B, L].
     """
-    graph = config.graph
-    progress.begin("initializing weights", graph.num_synapses, "synapses")
-    writer = WeightWriter(graph, sink, seed=seed, num_threads=num_threads, progress=progress)
-    _Initializer(writer, tokens, window or StdpWindow()).write()
+    tensors = dict(iter_initial_tensors(config, tokens, seed=seed, window=window))
+    return SpikingLM.from_weights(ModelWeights(config, tensors))
 
 
-@dataclass(frozen=True, eq=False)
-class _RecordedSpikes:
-    """The spikes of `num_inputs` neurons on the calibration sample. `rate` is the neurons' target firing rate."""
+def iter_initial_tensors(
+    config: ModelConfig, tokens: Tokens, *, seed: int, window: StdpWindow | None = DEFAULT_WINDOW
+) -> Iterator[tuple[str, Floats]]:
+    """Yield the name and the compact values of each tensor of `initialize`, without holding the model in memory."""
+    if tokens.ndim != 2 or tokens.size == 0:
+        raise ValueError(f"expected a non-empty array of tokens [B, L], got shape {tokens.shape}")
+    if not 0 <= seed < 1 << 64:
+        raise ValueError(f"expected a seed from 0 to 2**64 - 1, got {seed}")
+    initializer = _Initializer(config, seed, window)
+    embedding = Embedding(config)
+    u = initializer.init_embedding(embedding, tokens)
+    yield from _iter_tensors("embedding", embedding)
+    for index in range(config.num_layers):
+        block = Block(config, index)
+        u = initializer.init_block(block, u)
+        yield from _iter_tensors(f"blocks.{index}", block)
+    head = Head(config)
+    initializer.init_head(head, u)
+    yield from _iter_tensors("head", head)
+    if config.copy_length:
+        yield from _iter_tensors("copy_head", CopyHead(config.copy_length))
 
-    spikes: tuple[Bits, ...]
-    """One bit array per *burst level*.
 
-    Array k marks the tokens with more than k spikes. Neurons that cannot burst have only array 0.
-    """
-    num_inputs: int
-    rate: float
-
-    @cached_property
-    def stacked_bits(self) -> Bits:
-        """The burst levels concatenated along the neuron axis, as if each were a binary population."""
-        return join_spikes(self.spikes, [self.num_inputs] * len(self.spikes))
+def _iter_tensors(prefix: str, module: nn.Module) -> Iterator[tuple[str, Floats]]:
+    for name, parameter in module.named_parameters(prefix):
+        yield name, parameter.detach().numpy()
 
 
 class _Initializer:
-    """Initializes the parts of a graph in execution order."""
+    """Fills in layers. It calibrates in forward pre-hooks, so that it does not repeat the layers' equations."""
 
-    def __init__(self, writer: WeightWriter, tokens: Tokens, window: StdpWindow) -> None:
-        if tokens.ndim != 2 or tokens.size == 0:
-            raise ValueError(f"expected a non-empty array of tokens [B, L], got shape {tokens.shape}")
-        self.graph = writer.graph
-        self.writer = writer
-        self.tokens = tokens
+    def __init__(self, config: ModelConfig, seed: int, window: StdpWindow | None) -> None:
+        self.config = config
         self.window = window
+        # torch's CPU generator would ignore the upper 32 bits of the seed.
+        self.rng = np.random.default_rng(seed)
 
-    def write(self) -> None:
-        """Write all tensors. A projection is calibrated together with the next population that reads its output."""
-        u = self._init_input()
-        recorded: dict[str, _RecordedSpikes] = {}
-        pending: dict[str, tuple[Projection, _RecordedSpikes]] = {}
-        calibrated = [projection for projection in self.graph.projections.values() if projection.target != READOUT]
-        last_readers = {name: projection for projection in calibrated for name in projection.sources}
-        for part in self.graph.parts:
-            if isinstance(part, Population):
-                currents = u if part.reads == STREAM else None
-                source = pending.pop(part.current, None)
-                if part.fast_weights and source is not None:
-                    currents, source = self._init_fast_weights(*source), None
-                recorded[part.name] = self._init_population(part, currents, source)
-            elif part.target == READOUT:
-                self._init_head(part)
-            elif part.target in pending:
-                raise ValueError(
-                    f"cannot initialize {part.name}: an earlier projection also targets {part.target!r}. "
-                    "Put a population that reads this target between the two projections"
-                )
-            else:
-                pending[part.target] = part, _concat_spikes([recorded[name] for name in part.sources])
-                recorded = {name: spikes for name, spikes in recorded.items() if last_readers.get(name) is not part}
-        if self.graph.readout_beta:
-            self.writer.put("readout.leak_logit", 0, np.full(VOCAB_SIZE, _logit(self.graph.readout_beta), np.float32))
-        self.writer.put("readout.bias", 0, np.zeros(VOCAB_SIZE, np.float32))
-        if self.graph.copy_head is not None:
-            self._init_copy_head(self.graph.copy_head)
-
-    def _init_input(self) -> Floats:
-        """Write the embeddings and the input convolution, and return the residual stream [D, L * B]."""
-        d_model = self.graph.d_model
-        conv_size = self.graph.conv_size
-        channels = np.arange(d_model)
-        embedding = self.writer.sample_normals(EMBEDDING, range(VOCAB_SIZE), d_model, 1.0)
-        self.writer.put(EMBEDDING, 0, embedding)
-        mix = self.writer.sample_normals("delay_mix", range(conv_size), d_model, MIX_STD)
-        mix[channels % conv_size, channels] = 1.0  # at first, channel c mostly sees the token (c % conv_size) steps ago
-        self.writer.put("delay_mix", 0, mix)
-        u = _convolve_embeddings(embedding, mix, self.tokens)
-        context = np.pad(self.tokens.T, ((self.graph.history_length, 0), (0, 0)), constant_values=-1)
-        for table in self.graph.ngrams:
-            rows = self.writer.sample_normals(table.name, range(table.num_rows), table.width, NGRAM_STD)
-            self.writer.put(table.name, 0, rows)
-            u[table.channels] += rows[table.lookup_rows(context, self.tokens.shape[1]).reshape(-1)].T
+    @torch.no_grad()
+    def init_embedding(self, embedding: Embedding, tokens: Tokens) -> Tensor:
+        """Fill in the tables, and return the residual stream of `tokens`."""
+        self._fill_normal(embedding.bytes, 1.0)
+        for table in embedding.ngrams.values():
+            self._fill_normal(table, NGRAM_STD)
+        context = np.pad(tokens.T.astype(np.int64), ((self.config.history_length, 0), (0, 0)), constant_values=-1)
+        u: Tensor = embedding(torch.from_numpy(context), tokens.shape[1])
         return u
 
-    def _init_copy_head(self, spec: CopyHeadSpec) -> None:
-        agreement = np.linspace(*MATCH_LOGIT_RANGE, spec.max_match, dtype=np.float32)
-        self.writer.put("recall.agreement", 0, agreement)
-        self.writer.put("recall.decay_logit", 0, np.array([_logit(1 - COPY_DECAY_RATE)], np.float32))
-        self.writer.put("recall.prior", 0, np.zeros(1, np.float32))
-        self.writer.put("recall.gain", 0, np.full(1, 0.25, np.float32))
+    @torch.no_grad()
+    def init_block(self, block: Block, u: Tensor) -> Tensor:
+        """Fill in a block that reads the residual stream `u`, and return the stream after it."""
+        self._init_conv(block.conv)
+        _before_next_call(block.input, partial(calibrate_thresholds, rate=self.config.block_rate))
+        _before_next_call(block.w_in, self._init_w_in)
+        if block.w_memory is not None:
+            _before_next_call(block.w_memory, self._init_w_memory)
+        _before_next_call(block.hidden, partial(calibrate_thresholds, rate=self.config.block_rate))
+        _before_next_call(block.w_out, partial(self._init_matrix, std=STREAM_STD / math.sqrt(self.config.num_layers)))
+        u, _ = block(u, block.initial_state(u.shape[1]))
+        return u
 
-    def _init_population(
-        self, population: Population, currents: Floats | None, source: tuple[Projection, _RecordedSpikes] | None
-    ) -> _RecordedSpikes:
-        """Calibrate a population together with its incoming projection, and return the population's spikes.
+    @torch.no_grad()
+    def init_head(self, head: Head, u: Tensor) -> None:
+        self._init_conv(head.conv)
+        _before_next_call(head.input, partial(calibrate_thresholds, rate=self.config.head_rate))
+        _before_next_call(head.w_out, partial(self._init_matrix, std=LOGIT_STD))
+        head(u, head.initial_state(u.shape[1]))
 
-        The population's input is `currents` [N, L * B] plus the output of the projection. `source` holds the projection
-        and the spikes that the projection reads. Either `currents` or `source` can be None.
-        """
-        calibration = _make_calibration_config(population, self.tokens, self.window)
-        size = population.size
-        num_levels = MAX_BURST if population.bursts else 1
-        spikes = tuple(np.zeros(num_bit_bytes(size, calibration.num_tokens), np.uint8) for _ in range(num_levels))
-        fan_in = 0 if source is None else source[0].fan_in
-        for rows in iter_tiles(size, fan_in):
-            x = np.zeros((len(rows), calibration.num_tokens), np.float32)
-            if currents is not None:
-                x = currents[rows.start : rows.stop]
-            incoming = None if source is None else self._sample_synapses(*source, rows)
-            threads = self.writer.num_threads
-            thresholds = calibrate_neurons(
-                calibration,
-                x,
-                incoming,
-                spikes=spikes[0],
-                first_neuron=rows.start,
-                num_neurons=size,
-                num_threads=threads,
-            )
-            if population.bursts:
-                calibrate_bursts(calibration, x, thresholds, spikes=spikes, first_neuron=rows.start, num_neurons=size)
-            self.writer.put(f"{population.name}.threshold", rows.start, thresholds)
-            if source is not None and incoming is not None:
-                self.writer.put_rows(source[0], rows, incoming.weights[:, :fan_in])
-        self.writer.put(f"{population.name}.leak_logit", 0, np.full(size, _logit(population.beta), np.float32))
-        return _RecordedSpikes(spikes, size, population.target_rate)
+    def _init_conv(self, conv: CausalConv) -> None:
+        """Let channel c mostly see the token (c mod taps) steps ago, and keep the variance of independent tokens."""
+        num_channels, num_taps = conv.weight.shape
+        channels = torch.arange(num_channels)
+        self._fill_normal(conv.weight, TAP_STD)
+        conv.weight[channels, channels % num_taps] = 1.0
+        conv.weight.div_(conv.weight.norm(dim=1, keepdim=True))
 
-    def _init_fast_weights(self, projection: Projection, source: _RecordedSpikes) -> Floats:
-        """Write the fast-weight projection without calibrating it, and return the memory's output [N, L * B]."""
-        spikes = np.zeros((source.num_inputs, self.tokens.size), np.float32)
-        for bits in source.spikes:
-            spikes += unpack_rows(bits, source.num_inputs, self.tokens.size)
-        num_outputs, _ = self.graph.shape(projection)
-        x = np.zeros((*self.tokens.T.shape, num_outputs), np.float32)
-        for rows in iter_tiles(num_outputs, projection.fan_in):
-            columns = self.writer.get_columns(projection, rows)
-            weights = self._sample_weights(projection, rows, source.rate)
-            weights[np.arange(rows.start, rows.stop) % HEAD_INPUTS == HEAD_INPUTS - 1] *= GATE_WEIGHT_SCALE
-            self.writer.put_rows(projection, rows, weights)
-            currents = np.zeros((len(rows), self.tokens.size), np.float32)
-            for k in range(projection.fan_in):  # a fixed summation order keeps the result reproducible
-                currents += weights[:, k, None] * spikes[columns[:, k]]
-            x[:, :, rows.start : rows.stop] = currents.T.reshape(*self.tokens.T.shape, -1)
-        heads = x.reshape(len(x), -1, HEAD_INPUTS)
-        state = np.zeros((heads.shape[1], HEAD_STATE_SIZE), np.float32)
-        outputs = np.stack([step_fast_weights(inputs, state) for inputs in heads])  # [L, B * H, 32]
-        return np.ascontiguousarray(outputs.reshape(self.tokens.size, -1).T)
+    def _init_matrix(self, layer: BlockSparseLinear, events: Tensor, *, std: float) -> None:
+        """Draw weights that turn `events` into an output with the standard deviation `std`."""
+        fan_in = layer.weight.shape[1]
+        event_rms = max(float(events.square().mean().sqrt()), MIN_STD)
+        self._fill_normal(layer.weight, std / (math.sqrt(fan_in) * event_rms))
 
-    def _init_head(self, head: Projection) -> None:
-        """Write the output head. It needs no calibration, because the readout does not spike."""
-        rate = statistics.mean(self.graph.populations[name].target_rate for name in head.sources)
-        for rows in iter_tiles(VOCAB_SIZE, head.fan_in):
-            self.writer.put_rows(head, rows, self._sample_weights(head, rows, rate))
+    def _init_w_in(self, layer: BlockSparseLinear, events: Tensor) -> None:
+        self._init_matrix(layer, events, std=1.0)
+        if self.window is not None:
+            balance_stdp(layer, events, self.window)
 
-    def _sample_weights(self, projection: Projection, rows: range, input_rate: float) -> Floats:
-        """Sample the fluctuation-driven weights [rows, fan-in] of a projection whose inputs fire at `input_rate`."""
-        std = projection.gain / math.sqrt(projection.fan_in * input_rate)
-        return self.writer.sample_normals(projection.weight_name, rows, projection.fan_in, std)
+    def _init_w_memory(self, layer: BlockSparseLinear, events: Tensor) -> None:
+        self._init_matrix(layer, events, std=1.0)
+        layer.weight[:, :, HEAD_INPUTS - 1 :: HEAD_INPUTS] *= WRITE_GATE_SCALE
 
-    def _sample_synapses(self, projection: Projection, source: _RecordedSpikes, rows: range) -> IncomingSynapses:
-        """Sample the weights of `rows`. The caller writes them after calibration."""
-        columns = self.writer.get_columns(projection, rows)
-        weights = self._sample_weights(projection, rows, source.rate)
-        levels = len(source.spikes)  # a burst of n spikes is treated as n binary inputs that share one weight
-        columns = np.concatenate([columns + k * source.num_inputs for k in range(levels)], axis=1)
-        return IncomingSynapses(columns, np.tile(weights, levels), source.stacked_bits, source.num_inputs * levels)
+    def _fill_normal(self, values: Tensor, std: float) -> None:
+        self.rng.standard_normal(dtype=np.float32, out=values.detach().numpy())
+        values.mul_(std)
 
 
-def _concat_spikes(sources: Sequence[_RecordedSpikes]) -> _RecordedSpikes:
-    """Concatenate the spikes of several populations, and average their rates."""
-    sizes = [source.num_inputs for source in sources]
-    levels = zip(*(source.spikes for source in sources), strict=True)
-    spikes = tuple(join_spikes(level, sizes) for level in levels)
-    return _RecordedSpikes(spikes, sum(sizes), statistics.mean(source.rate for source in sources))
+def _before_next_call(module: nn.Module, calibrate: Callable[[Any, Tensor], None]) -> None:
+    """Call `calibrate(module, its first input)` once, just before `module` runs."""
+
+    def hook(_: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+        handle.remove()
+        calibrate(module, inputs[0])
+
+    handle = module.register_forward_pre_hook(hook)
 
 
-def _convolve_embeddings(embedding: Floats, mix: Floats, tokens: Tokens) -> Floats:
-    """Compute u[t] = sum_k mix[k] * embedding[token[t - k]] in a fixed order: tokens [B, L] -> u [D, L * B]."""
-    batch, length = tokens.shape
-    u = np.zeros((mix.shape[1], length, batch), np.float32)
-    for channel, row in enumerate(u):
-        embedded = embedding[:, channel][tokens.T]
-        for k, weight in enumerate(mix[:, channel]):
-            row[k:] += weight * embedded[: max(0, length - k)]
-    return u.reshape(len(u), -1)
+@torch.no_grad()
+def calibrate_thresholds(neurons: LIF, x: Tensor, *, rate: float) -> None:
+    """Set each neuron's threshold so that it fires on a fraction `rate` of the currents `x` [L, B, N]."""
+    mean = x.mean((0, 1))
+    std = (x - mean).square_().mean((0, 1)).sqrt_()
+    step = THRESHOLD_RANGE * std.clamp_min(MIN_STD)
+    neurons.threshold.copy_(mean)
+    for _ in range(BISECTION_STEPS):
+        events, _ = neurons(x)
+        fires_too_often = events.sign_().mean((0, 1)) > rate
+        step /= 2
+        neurons.threshold.add_(torch.where(fires_too_often, step, -step))
 
 
-def _make_calibration_config(population: Population, tokens: Tokens, window: StdpWindow) -> CalibrationConfig:
-    return CalibrationConfig(
-        num_steps=tokens.shape[1],
-        num_sequences=tokens.shape[0],
-        max_spikes=math.floor(population.target_rate * tokens.size / (MEAN_BURST_SIZE if population.bursts else 1)),
-        leak=population.beta,
-        rate_steps=RATE_STEPS,
-        drift_steps=DRIFT_STEPS,
-        potentiation_leak=window.potentiation_decay,
-        depression_leak=window.depression_decay,
-        potentiation=window.potentiation,
-        depression=window.depression,
-        max_offset=MAX_OFFSET,
-    )
+@torch.no_grad()
+def balance_stdp(layer: BlockSparseLinear, events: Tensor, window: StdpWindow) -> None:
+    """Add one offset to all weights of each output, so that STDP would not change their sum.
+
+    If a neuron fires at token t, STDP changes the sum of its weights by an amount `change[t]`, which depends only on
+    when its inputs fire (see `layers.plasticity`). The neuron tends to fire when its current is high, so the weights
+    drift if the current is correlated with `change`. An offset adds a multiple of the summed inputs to the current.
+    Solving cov(current + offset * summed inputs, change) = 0 gives the offset.
+
+    Args:
+        layer: A layer without a shuffle.
+        events: Its input [L, B, N].
+        window: How STDP changes a weight as a function of spike timing.
+    """
+    inputs = events.unflatten(2, (layer.num_groups, -1))
+    change = _sum_stdp_changes(inputs.sign().sum(3), window)
+    change -= change.mean((0, 1))
+    covariance = (inputs * change.unsqueeze(3)).mean((0, 1))  # of each input with `change`, [G, fan-in]
+    total = covariance.sum(1).view(-1, 1, 1)
+    offsets = -(covariance.unsqueeze(1) @ layer.weight) / total
+    limit = MAX_OFFSET * float(layer.weight.square().mean().sqrt())
+    # On a sample without variation, the equation has no solution.
+    layer.weight.add_(offsets.nan_to_num(0.0).clamp(-limit, limit))
 
 
-def _logit(p: float) -> float:
-    """Return log(p / (1 - p)), correctly rounded. `math.log` can differ between platforms."""
-    with localcontext(prec=40):
-        exact = Decimal(p)
-        return float((exact / (1 - exact)).ln())
+def _sum_stdp_changes(num_firing: Tensor, window: StdpWindow) -> Tensor:
+    """Return how an event at each token would change the sum of a neuron's weights.
+
+    `num_firing` [L, B, G] counts the inputs of each group that fire. The result has the same shape.
+    """
+    tokens = torch.arange(len(num_firing))
+    lag = tokens.unsqueeze(1) - tokens  # from the input's event to the neuron's
+    potentiation = window.potentiation * window.potentiation_decay ** lag.clamp_min(0)
+    depression = window.depression * window.depression_decay ** (-lag - 1).clamp_min(0)
+    return torch.tensordot(torch.where(lag >= 0, potentiation, -depression), num_firing, dims=1)

@@ -2,7 +2,7 @@
 
 | tensor                                         | `int8` | `int4` | one scale per |
 |------------------------------------------------|--------|--------|---------------|
-| projection [G, I / G, O / G]                   | 8 bits | 4 bits | output neuron |
+| matrix [G, I / G, O / G]                   | 8 bits | 4 bits | output neuron |
 | blocks of the output head and of fast weights  | 8 bits | 8 bits | output neuron |
 | embedding or n-gram table [rows, width]        | 8 bits | 8 bits | row           |
 
@@ -18,7 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.kernels.spiking.quantization import QuantizedTensor, WeightDType, quantize_blocks, quantize_rows
-from spikemesh.lm.model.graph import READOUT, Graph
+from spikemesh.lm.model.layout import ModelLayout, Role
 
 __all__ = [
     "SCALE_SUFFIX",
@@ -37,7 +37,7 @@ SCALE_SUFFIX = ".scale"
 """A model file stores the scales of the quantized tensor `NAME` under the key `NAME.scale`."""
 
 
-def get_weight_dtype(graph: Graph, name: str, weight_format: WeightFormat) -> WeightDType:
+def get_weight_dtype(layout: ModelLayout, name: str, weight_format: WeightFormat) -> WeightDType:
     """Return the type in which `weight_format` stores the tensor `name`.
 
     Raises:
@@ -46,41 +46,40 @@ def get_weight_dtype(graph: Graph, name: str, weight_format: WeightFormat) -> We
     if weight_format not in get_args(WeightFormat):
         raise ValueError(f"the weight format must be one of {', '.join(get_args(WeightFormat))}, got {weight_format!r}")
     dtype = WeightDType[weight_format.upper()]
-    if name in graph.table_names:
+    if name in layout.table_names:
         return min(dtype, WeightDType.INT8)
-    projection = graph.projections.get(name)
-    if projection is None:
+    matrix = layout.matrices.get(name)
+    if matrix is None:
         return WeightDType.FLOAT
-    target = graph.populations.get(projection.target)
     # These blocks are a small part of a large model, and their rounding errors do not pass through a spike threshold
     # before they reach the logits or the memory.
-    is_sensitive = projection.target == READOUT or (target is not None and target.fast_weights)
+    is_sensitive = matrix.role in (Role.HEAD, Role.MEMORY)
     return min(dtype, WeightDType.INT8) if is_sensitive else dtype
 
 
-def quantize_tensor(graph: Graph, name: str, values: Floats, weight_format: WeightFormat) -> Floats | QuantizedTensor:
+def quantize_tensor(layout: ModelLayout, name: str, values: Floats, weight_format: WeightFormat) -> Floats | QuantizedTensor:
     """Quantize the finite, compact tensor `name`. Return `values` itself if `weight_format` keeps it in float32."""
-    dtype = get_weight_dtype(graph, name, weight_format)
+    dtype = get_weight_dtype(layout, name, weight_format)
     if dtype is WeightDType.FLOAT:
         return values
-    if name in graph.projections:
+    if name in layout.matrices:
         return quantize_blocks(values, dtype)
     return quantize_rows(values)
 
 
-def dequantize_tensor(graph: Graph, name: str, tensor: Floats | QuantizedTensor) -> Floats:
+def dequantize_tensor(layout: ModelLayout, name: str, tensor: Floats | QuantizedTensor) -> Floats:
     """Return the tensor `name` as a compact float32 array. An array is returned unchanged."""
     if not isinstance(tensor, QuantizedTensor):
         return tensor
-    values: Floats = tensor.unpack(graph.compact_shapes[name][-1]) * tensor.scale[:, None]
+    values: Floats = tensor.unpack(layout.compact_shapes[name][-1]) * tensor.scale[:, None]
     return values
 
 
-def get_stored_shapes(graph: Graph, weight_format: WeightFormat) -> dict[str, tuple[np.dtype[Any], tuple[int, ...]]]:
+def get_stored_shapes(layout: ModelLayout, weight_format: WeightFormat) -> dict[str, tuple[np.dtype[Any], tuple[int, ...]]]:
     """Return the dtype and shape of every array in a compact model file, by key (`NAME` or `NAME.scale`)."""
     stored: dict[str, tuple[np.dtype[Any], tuple[int, ...]]] = {}
-    for name, shape in graph.compact_shapes.items():
-        dtype = get_weight_dtype(graph, name, weight_format)
+    for name, shape in layout.compact_shapes.items():
+        dtype = get_weight_dtype(layout, name, weight_format)
         if dtype is WeightDType.FLOAT:
             stored[name] = np.dtype(np.float32), shape
             continue

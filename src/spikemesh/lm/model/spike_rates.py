@@ -1,4 +1,4 @@
-"""Measure spike rates. The rate of a population is its mean number of spikes per neuron and token."""
+"""Measure spike rates. The rate of a population is the fraction of its neurons that send an event per token."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ class SpikeMeter:
 
     def _make_hook(self, name: str) -> Any:
         def hook(_module: nn.Module, _inputs: tuple[Tensor, ...], outputs: tuple[Tensor, Tensor]) -> None:
-            spikes, _ = outputs
-            self._rates[name] = spikes.detach().mean(dtype=torch.float32)
+            events, _ = outputs
+            self._rates[name] = events.detach().sign().mean(dtype=torch.float32)
 
         return hook
 

@@ -1,6 +1,6 @@
 """The state dict hooks of `SpikingLM`.
 
-The blocks of a projection have the same shape for every `shuffle_seed`, but connect different neurons. A state
+The blocks of a matrix have the same shape for every `shuffle_seed`, but connect different neurons. A state
 dict therefore holds the seed as a scalar, and loading checks it. A dense matrix needs no seed, because the positions of
 its nonzero weights say which neurons are connected.
 """
@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from spikemesh.lm.model.graph import Graph
+from spikemesh.lm.model.layout import ModelLayout
 from spikemesh.lm.model.quantization import SCALE_SUFFIX
 from spikemesh.lm.model.weights import compact_tensor
 from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME
@@ -20,7 +20,7 @@ from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME
 
 def add_shuffle_seed(model: Any, state_dict: dict[str, Any], prefix: str, _metadata: object) -> None:
     """The `state_dict` hook."""
-    state_dict[prefix + SHUFFLE_SEED_NAME] = torch.tensor(model.graph.shuffle_seed)
+    state_dict[prefix + SHUFFLE_SEED_NAME] = torch.tensor(model.config.layout.shuffle_seed)
 
 
 def convert_state_dict(
@@ -39,30 +39,30 @@ def convert_state_dict(
     Raises:
         RuntimeError: If the weights are quantized or belong to other synapses. The model is then unchanged.
     """
-    graph: Graph = model.graph
-    if any(prefix + name + SCALE_SUFFIX in state_dict for name in graph.tensor_shapes):
+    layout: ModelLayout = model.config.layout
+    if any(prefix + name + SCALE_SUFFIX in state_dict for name in layout.tensor_shapes):
         raise RuntimeError("cannot load quantized tensors into a state dict. Use SpikingLM.from_pretrained(path).")
     seed = state_dict.pop(prefix + SHUFFLE_SEED_NAME, None)
     has_blocks = False
-    for name in graph.projections:
+    for name in layout.matrices:
         values = state_dict.get(prefix + name)
         if not isinstance(values, Tensor) or values.is_meta:
             continue
-        if values.shape == graph.tensor_shapes[name]:
-            state_dict[prefix + name] = _extract_blocks(graph, name, values)
-        elif values.shape == graph.compact_shapes[name]:
+        if values.shape == layout.tensor_shapes[name]:
+            state_dict[prefix + name] = _extract_blocks(layout, name, values)
+        elif values.shape == layout.compact_shapes[name]:
             has_blocks = True
     if has_blocks and seed is None:
         missing_keys.append(prefix + SHUFFLE_SEED_NAME)
-    elif has_blocks and int(seed) != graph.shuffle_seed:
+    elif has_blocks and int(seed) != layout.shuffle_seed:
         raise RuntimeError(
-            f"the state dict is for shuffle_seed={int(seed)}, but this model has shuffle_seed={graph.shuffle_seed}, so "
+            f"the state dict is for shuffle_seed={int(seed)}, but this model has shuffle_seed={layout.shuffle_seed}, so "
             "the weights belong to other synapses. Build the model from the config of the state dict."
         )
 
 
-def _extract_blocks(graph: Graph, name: str, dense: Tensor) -> Tensor:
-    blocks = compact_tensor(graph, name, dense.detach().to("cpu", torch.float32).numpy())
+def _extract_blocks(layout: ModelLayout, name: str, dense: Tensor) -> Tensor:
+    blocks = compact_tensor(layout, name, dense.detach().to("cpu", torch.float32).numpy())
     if blocks is None:
         raise RuntimeError(
             f"{name} has nonzero weights where this model has no synapse. It comes from a model with another "

@@ -1,6 +1,6 @@
 """A model's weights as NumPy arrays, with conversions between their forms. This module does not need torch.
 
-A projection has two forms. The *compact* form holds only its blocks, in the shape that `Graph.compact_shapes` gives.
+A matrix has two forms. The *compact* form holds only its blocks, in the shape that `ModelLayout.compact_shapes` gives.
 Their positions follow from the config's `shuffle_seed`. The *dense* form is the full matrix [outputs, inputs], with
 zeros outside the blocks. All other tensors are the same in both forms.
 """
@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from spikemesh.errors import CheckpointError
 from spikemesh.lm.model.config import ModelConfig
-from spikemesh.lm.model.graph import Graph
+from spikemesh.lm.model.layout import ModelLayout
 from spikemesh.lm.model.quantization import QuantizedTensor, WeightFormat, dequantize_tensor, quantize_tensor
 from spikemesh.utils.files.capacity import require_memory
 
@@ -44,10 +44,10 @@ class ModelWeights(NamedTuple):
         Raises:
             InvalidData: If the tensors do not match `config`.
         """
-        config.graph.validate_tensors(tensors)
+        config.layout.validate_tensors(tensors)
         compact = {}
         for name, dense in tensors.items():
-            values = compact_tensor(config.graph, name, dense)
+            values = compact_tensor(config.layout, name, dense)
             if values is None:
                 return cls.from_dense(ModelConfig.from_dict({**config.to_dict(), "density": 1.0}), tensors)
             compact[name] = values
@@ -58,7 +58,7 @@ class ModelWeights(NamedTuple):
         """Split a flat parameter vector into tensors, without copying it."""
         tensors = {}
         start = 0
-        for spec in config.graph.tensor_specs():
+        for spec in config.layout.tensor_specs():
             stop = start + spec.num_coordinates
             tensors[spec.name] = theta[start:stop].reshape(spec.shape)
             start = stop
@@ -72,13 +72,13 @@ class ModelWeights(NamedTuple):
 
     def get_floats(self, name: str) -> Floats:
         """Return one tensor in float32, dequantizing it if necessary."""
-        return dequantize_tensor(self.config.graph, name, self.tensors[name])
+        return dequantize_tensor(self.config.layout, name, self.tensors[name])
 
     def to_dense(self) -> dict[str, Floats]:
         """Return all tensors in their dense form. Raise `SpikemeshError` if they would not fit in memory."""
-        graph = self.config.graph
-        require_memory(4 * graph.num_weights, "the dense form of this model")
-        return {name: expand_tensor(graph, name, self.get_floats(name)) for name in self.tensors}
+        layout = self.config.layout
+        require_memory(4 * layout.num_weights, "the dense form of this model")
+        return {name: expand_tensor(layout, name, self.get_floats(name)) for name in self.tensors}
 
     def check_quantizable(self, weight_format: WeightFormat) -> None:
         """Raise `CheckpointError` if quantizing to `weight_format` would round the weights a second time."""
@@ -97,8 +97,8 @@ class ModelWeights(NamedTuple):
         if weight_format == self.weight_format:
             return self
         self.check_quantizable(weight_format)
-        graph = self.config.graph
-        tensors = {name: quantize_tensor(graph, name, self.get_floats(name), weight_format) for name in self.tensors}
+        layout = self.config.layout
+        tensors = {name: quantize_tensor(layout, name, self.get_floats(name), weight_format) for name in self.tensors}
         return ModelWeights(self.config, tensors)
 
 
@@ -109,17 +109,17 @@ class DenseView:
         values: The compact form of the tensor `name`.
     """
 
-    def __init__(self, graph: Graph, name: str, values: Floats) -> None:
-        self.shape = graph.tensor_shapes[name]
+    def __init__(self, layout: ModelLayout, name: str, values: Floats) -> None:
+        self.shape = layout.tensor_shapes[name]
         self._values = values
-        projection = graph.projections.get(name)
-        self._blocks = None if projection is None else graph.get_block_indices(projection)
+        matrix = layout.matrices.get(name)
+        self._blocks = None if matrix is None else layout.get_block_indices(matrix)
 
     def get_rows(self, start: int, stop: int) -> Floats:
         """Return `dense[start:stop]`."""
         if self._blocks is None:
             return self._values[start:stop]
-        groups, positions = self._blocks.locate_rows(range(start, stop))
+        groups, positions = np.divmod(np.arange(start, stop), self._blocks.rows.shape[1])
         rows = np.zeros((stop - start, self.shape[1]), np.float32)
         np.put_along_axis(rows, self._blocks.columns[groups], self._values[groups, :, positions], axis=1)
         return rows
@@ -132,23 +132,23 @@ class DenseView:
             yield self.get_rows(start, min(start + step, num_rows))
 
 
-def expand_tensor(graph: Graph, name: str, values: Floats) -> Floats:
+def expand_tensor(layout: ModelLayout, name: str, values: Floats) -> Floats:
     """Convert the tensor `name` from its compact form to its dense form.
 
     Raises:
         SpikemeshError: If the result would not fit in memory.
     """
-    if name not in graph.projections:
+    if name not in layout.matrices:
         return values
-    shape = graph.tensor_shapes[name]
+    shape = layout.tensor_shapes[name]
     require_memory(4 * math.prod(shape), f"the dense form of {name}")
-    return DenseView(graph, name, values).get_rows(0, shape[0])
+    return DenseView(layout, name, values).get_rows(0, shape[0])
 
 
-def compact_tensor(graph: Graph, name: str, dense: Floats) -> Floats | None:
+def compact_tensor(layout: ModelLayout, name: str, dense: Floats) -> Floats | None:
     """Invert `expand_tensor`. Return None if `dense` has a nonzero weight outside the blocks."""
-    if name not in graph.projections:
+    if name not in layout.matrices:
         return dense
-    rows, columns = graph.get_block_indices(graph.projections[name])
+    rows, columns = layout.get_block_indices(layout.matrices[name])
     values: Floats = np.ascontiguousarray(dense[rows[:, None, :], columns[:, :, None]])
     return values if np.count_nonzero(values) == np.count_nonzero(dense) else None

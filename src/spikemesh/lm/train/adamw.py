@@ -14,8 +14,7 @@ from torch.optim.adamw import adamw
 
 from spikemesh.diloco.outer.optimizer import State
 from spikemesh.errors import InvalidData
-from spikemesh.lm.model import Graph, SpikingLM
-from spikemesh.lm.model.graph import READOUT, STREAM
+from spikemesh.lm.model import ModelConfig, Role, SpikingLM
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.memory import select_quantized
 from spikemesh.lm.train.quantized_moments import QuantizedMoments
@@ -29,7 +28,7 @@ class AdamW:
     """AdamW (Loshchilov and Hutter 2019) with per-tensor learning rates, using PyTorch's fused kernel.
 
     This class replaces `torch.optim.AdamW`, whose constructor imports PyTorch's compiler (140 MB and one second). If
-    `train_config.moment_bits` is 8, the large projections use `QuantizedMoments` instead of the fused kernel.
+    `train_config.moment_bits` is 8, the large matrices use `QuantizedMoments` instead of the fused kernel.
 
     Raises:
         SpikemeshError: The config asks for 8-bit moments, but bitsandbytes is missing or does not support the device.
@@ -44,9 +43,9 @@ class AdamW:
         """The float32 first and second moments of the gradient, by parameter name."""
         self._quantized: dict[str, QuantizedMoments] = {}
         self._vectors: dict[str, list[Tensor]] = {}  # Each saved vector is the concatenation of its buffers.
-        quantized_names = select_quantized(model.graph, train_config.moment_bits)
+        quantized_names = select_quantized(model.config.layout, train_config.moment_bits)
         for name, values in self._parameters.items():
-            self._groups.setdefault(_get_param_group(name, model.graph, train_config), []).append(name)
+            self._groups.setdefault(_get_param_group(name, model.config, train_config), []).append(name)
             if name in quantized_names:
                 self._quantized[name] = QuantizedMoments(values)
                 buffers = self._quantized[name].buffers
@@ -157,19 +156,17 @@ class _ParamGroup(NamedTuple):
     weight_decay: float
 
 
-def _get_param_group(name: str, graph: Graph, train_config: TrainConfig) -> _ParamGroup:
-    """Return the learning-rate multiplier and the weight decay of the parameter `name`.
-
-    Only projections have weight decay. The projection that targets `READOUT` is the output head.
-    """
-    if name in graph.table_names:
+def _get_param_group(name: str, config: ModelConfig, train_config: TrainConfig) -> _ParamGroup:
+    """Return the learning-rate multiplier and the weight decay of the parameter `name`. Only matrices decay."""
+    layout = config.layout
+    if name in layout.table_names:
         return _ParamGroup(train_config.embedding_lr_mult, 0.0)
-    if name not in graph.projections:
+    if name not in layout.matrices:
         return _ParamGroup(1.0, 0.0)
-    projection = graph.projections[name]
-    multiplier = train_config.head_lr_mult if projection.target == READOUT else 1.0
-    if projection.target == STREAM:  # Every layer adds to the residual stream, so their changes add up.
-        multiplier /= graph.num_layers**train_config.depth_lr_exponent
+    matrix = layout.matrices[name]
+    multiplier = train_config.head_lr_mult if matrix.role is Role.HEAD else 1.0
+    if matrix.role is Role.OUT:  # Every layer adds to the residual stream, so their changes add up.
+        multiplier /= config.num_layers**train_config.depth_lr_exponent
     if train_config.lr_base_fan_in:  # As in muP, a wider layer needs smaller steps for the same change in its output.
-        multiplier *= train_config.lr_base_fan_in / projection.fan_in
+        multiplier *= train_config.lr_base_fan_in / matrix.fan_in
     return _ParamGroup(multiplier, train_config.weight_decay)

@@ -80,7 +80,7 @@ def measure_device(
     Raises:
         InsufficientMemory: The device ran out of memory even with the smallest plan.
     """
-    tune_allocator(config.graph)
+    tune_allocator(config.layout)
     sample = sample_batch(text, seed=0, step=0, batch_size=SAMPLE_SEQUENCES, seq_len=SAMPLE_SEQ_LEN)
 
     def make_model(config: ModelConfig) -> SpikingLM:
@@ -108,7 +108,7 @@ def measure_device(
         neuron_kernel=_describe_neuron_kernel(plan),
         bytes_per_s=train_config.batch_size * train_config.seq_len / statistics.median(seconds[1:]),
         peak_bytes=_get_peak_bytes(plan.device),
-        estimated_bytes=accumulator.plan.estimate_bytes(config.graph, train_config),
+        estimated_bytes=accumulator.plan.estimate_bytes(config.layout, train_config),
         first_loss_bpb=nats_to_bits(losses[0]),
         last_loss_bpb=nats_to_bits(losses[-1]),
         agreements=agreements,

@@ -15,7 +15,7 @@ import torch
 from spikemesh.advice import Remedy
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.layers.functional import find_fused_lif_problem
-from spikemesh.lm.model import Graph
+from spikemesh.lm.model import ModelLayout
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.memory import estimate_device_bytes
 from spikemesh.lm.train.quantized_moments import import_kernels
@@ -59,10 +59,10 @@ class DevicePlan:
             return replace(self, micro_batch=self.micro_batch // 2)
         return None if self.checkpointing else replace(self, checkpointing=True)
 
-    def estimate_bytes(self, graph: Graph, config: TrainConfig) -> int:
+    def estimate_bytes(self, layout: ModelLayout, config: TrainConfig) -> int:
         """Estimate the peak memory on the device during a step."""
         return estimate_device_bytes(
-            graph,
+            layout,
             config,
             on_cpu=self.device == "cpu",
             micro_batch=self.micro_batch,
@@ -76,7 +76,7 @@ class DevicePlan:
 
 
 def plan_training(
-    graph: Graph,
+    layout: ModelLayout,
     config: TrainConfig,
     *,
     device: str = "auto",
@@ -87,7 +87,7 @@ def plan_training(
     """Choose the fastest plan that is expected to fit in the memory that is free now.
 
     Args:
-        graph: The model's graph.
+        layout: The model's layout.
         config: Gives the batch size, the sequence length and the size of Adam's moments.
         device: "cpu", "cuda", "mps" or "auto". See `select_device`.
         precision: "fp32", "bf16", "fp16" or "auto". See `select_precision`.
@@ -98,20 +98,20 @@ def plan_training(
         SpikemeshError: The machine lacks the device, the device lacks the precision, or 8-bit moments are unavailable.
         InsufficientMemory: Even one sequence at a time does not fit.
     """
-    device = select_device(device, graph)
-    precision = select_precision(precision, device, graph)
+    device = select_device(device, layout)
+    precision = select_precision(precision, device, layout)
     if config.moment_bits == 8:
         import_kernels(device)  # Fail early, and let the import take its memory before the free memory is measured.
     plan = DevicePlan(
         device=device, precision=precision, micro_batch=min(micro_batch or config.batch_size, config.batch_size)
     )
-    host_bytes = estimate_host_bytes(graph.num_parameters, has_gpu=device == "cuda") * is_worker
+    host_bytes = estimate_host_bytes(layout.num_parameters, has_gpu=device == "cuda") * is_worker
     available_bytes = available_memory_bytes()
     free_bytes = _get_free_device_bytes(device, available_bytes - host_bytes)
     if micro_batch:
-        return replace(plan, checkpointing=plan.estimate_bytes(graph, config) > free_bytes)
+        return replace(plan, checkpointing=plan.estimate_bytes(layout, config) > free_bytes)
     for candidate in _iter_candidates(plan):
-        needed_bytes = candidate.estimate_bytes(graph, config)
+        needed_bytes = candidate.estimate_bytes(layout, config)
         # A process that exhausts the main memory is killed and cannot retry, so only the last resort may use it all.
         margin = (1 - USABLE_FRACTION) * available_bytes if device == "cpu" and candidate.micro_batch > 1 else 0
         if needed_bytes + margin <= free_bytes and host_bytes <= available_bytes:
@@ -127,7 +127,7 @@ def plan_training(
     if is_worker:
         remedies.append(Remedy("only forward updates, which needs less", train=False))
     raise InsufficientMemory(
-        f"this model has {graph.describe_size()}. Training it on one sequence of {config.seq_len} bytes at a time "
+        f"this model has {layout.describe_size()}. Training it on one sequence of {config.seq_len} bytes at a time "
         f"needs about {needs}.",
         *remedies,
         Remedy("try anyway", micro_batch=1),
@@ -147,7 +147,7 @@ def _iter_candidates(largest: DevicePlan) -> Iterator[DevicePlan]:
         plan = plan.shrink()
 
 
-def select_device(name: str, graph: Graph | None = None) -> str:
+def select_device(name: str, layout: ModelLayout | None = None) -> str:
     """Resolve "auto", or check that the machine has the device `name`.
 
     "auto" prefers CUDA, then Apple's MPS, then the CPU. A small model such as `nano` stays on the CPU.
@@ -156,7 +156,7 @@ def select_device(name: str, graph: Graph | None = None) -> str:
         SpikemeshError: torch does not find the device.
     """
     if name == "auto":
-        suits_gpu = graph is None or graph.num_parameters >= SMALL_MODEL_PARAMETERS
+        suits_gpu = layout is None or layout.num_parameters >= SMALL_MODEL_PARAMETERS
         return next((gpu for gpu in ("cuda", "mps") if suits_gpu and _has_device(gpu)), "cpu")
     if name != "cpu" and not _has_device(name):
         kind = "NVIDIA" if name == "cuda" else "Apple"
@@ -166,7 +166,7 @@ def select_device(name: str, graph: Graph | None = None) -> str:
     return name
 
 
-def select_precision(name: str, device: str, graph: Graph) -> str:
+def select_precision(name: str, device: str, layout: ModelLayout) -> str:
     """Resolve "auto", or check that `device` supports the precision `name`.
 
     "auto" is bf16 where the hardware has it natively, fp16 on other GPUs such as the T4, and fp32 on other CPUs. On a
@@ -175,7 +175,7 @@ def select_precision(name: str, device: str, graph: Graph) -> str:
     Raises:
         SpikemeshError: The precision is not supported.
     """
-    if name == "auto" and device == "cpu" and graph.num_parameters < SMALL_MODEL_PARAMETERS:
+    if name == "auto" and device == "cpu" and layout.num_parameters < SMALL_MODEL_PARAMETERS:
         return "fp32"
     if name == "auto":
         return "bf16" if _has_native_bf16(device) else "fp32" if device == "cpu" else "fp16"

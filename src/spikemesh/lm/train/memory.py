@@ -1,4 +1,4 @@
-"""Estimate the memory that training needs, from a model's graph alone. This module does not need torch.
+"""Estimate the memory that training needs, from a model's layout alone. This module does not need torch.
 
 `run/capacity.py` estimates what a node needs apart from training.
 
@@ -13,7 +13,7 @@ import math
 
 from spikemesh.lm.data.corpus import INTERLEAVE_STEPS
 from spikemesh.lm.layers.connectivity import COPY_WINDOW
-from spikemesh.lm.model.graph import VOCAB_SIZE, Graph
+from spikemesh.lm.model.layout import VOCAB_SIZE, ModelLayout
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.run.capacity import WEIGHT_BYTES, estimate_host_bytes
 from spikemesh.utils.system import keep_freed_memory
@@ -30,52 +30,52 @@ MIN_QUANTIZED_SIZE = 4096
 """A matrix with fewer trainable weights keeps float32 moments."""
 
 
-def tune_allocator(graph: Graph) -> None:
+def tune_allocator(layout: ModelLayout) -> None:
     """Keep freed memory for the next step, except for the large tensors of a model like `1b` or larger.
 
     Gradients fit badly into the gaps that activations leave, so keeping everything costs such a model up to gigabytes.
     """
-    keep_freed_memory(8 << 20 if graph.num_parameters > 1 << 26 else 1 << 30)
+    keep_freed_memory(8 << 20 if layout.num_parameters > 1 << 26 else 1 << 30)
 
 
-def estimate_cpu_worker_bytes(graph: Graph, config: TrainConfig) -> int:
+def estimate_cpu_worker_bytes(layout: ModelLayout, config: TrainConfig) -> int:
     """Estimate all the memory of a worker that trains on a CPU, one sequence at a time."""
-    device_bytes = estimate_device_bytes(graph, config, on_cpu=True)
-    return PROCESS_BYTES + estimate_host_bytes(graph.num_parameters) + device_bytes
+    device_bytes = estimate_device_bytes(layout, config, on_cpu=True)
+    return PROCESS_BYTES + estimate_host_bytes(layout.num_parameters) + device_bytes
 
 
-def select_quantized(graph: Graph, moment_bits: int) -> set[str]:
-    """Return the names of the parameters that have 8-bit Adam moments: the large projections, if `moment_bits` is 8.
+def select_quantized(layout: ModelLayout, moment_bits: int) -> set[str]:
+    """Return the names of the parameters that have 8-bit Adam moments: the large matrices, if `moment_bits` is 8.
 
     Embedding tables are never quantized. Most of their rows get no gradient in a step, and 8 bits cannot represent the
     moments of such rows next to those of frequent rows.
     """
-    names = graph.projections if moment_bits == 8 else ()
-    return {name for name in names if math.prod(graph.compact_shapes[name]) >= MIN_QUANTIZED_SIZE}
+    names = layout.matrices if moment_bits == 8 else ()
+    return {name for name in names if math.prod(layout.compact_shapes[name]) >= MIN_QUANTIZED_SIZE}
 
 
-def estimate_moment_bytes(graph: Graph, moment_bits: int) -> int:
+def estimate_moment_bytes(layout: ModelLayout, moment_bits: int) -> int:
     """Return the size of Adam's two moments of all trainable parameters, on the device or in a saved state."""
-    sizes = [math.prod(graph.compact_shapes[name]) for name in select_quantized(graph, moment_bits)]
+    sizes = [math.prod(layout.compact_shapes[name]) for name in select_quantized(layout, moment_bits)]
     num_blocks = sum(math.ceil(size / MOMENT_BLOCK_SIZE) for size in sizes)
-    return 2 * sum(sizes) + FLOAT_MOMENT_BYTES * (num_blocks + graph.num_parameters - sum(sizes))
+    return 2 * sum(sizes) + FLOAT_MOMENT_BYTES * (num_blocks + layout.num_parameters - sum(sizes))
 
 
-def estimate_state_bytes(graph: Graph, config: TrainConfig) -> int:
+def estimate_state_bytes(layout: ModelLayout, config: TrainConfig) -> int:
     """Estimate the size of the trainer's saved state: the unpublished changes and Adam's moments."""
-    return WEIGHT_BYTES * graph.num_parameters + estimate_moment_bytes(graph, config.moment_bits)
+    return WEIGHT_BYTES * layout.num_parameters + estimate_moment_bytes(layout, config.moment_bits)
 
 
-def count_carried_state_bytes(graph: Graph, config: TrainConfig) -> int:
+def count_carried_state_bytes(layout: ModelLayout, config: TrainConfig) -> int:
     """Return the size of the neuron states that truncated backpropagation through time keeps between steps."""
     if config.tbptt_sequences == 1:
         return 0
-    num_floats = VOCAB_SIZE + sum(population.state_size for population in graph.populations.values())
-    return INTERLEAVE_STEPS * config.batch_size * (4 * num_floats + 8 * graph.history_length)
+    num_floats = VOCAB_SIZE + sum(population.state_size for population in layout.populations.values())
+    return INTERLEAVE_STEPS * config.batch_size * (4 * num_floats + 8 * layout.history_length)
 
 
 def estimate_device_bytes(
-    graph: Graph,
+    layout: ModelLayout,
     config: TrainConfig,
     *,
     on_cpu: bool,
@@ -86,27 +86,27 @@ def estimate_device_bytes(
     """Estimate the peak memory of weights, gradients, Adam's moments, neuron states and activations during a step.
 
     Args:
-        graph: The model's graph.
+        layout: The model's layout.
         config: The training options.
         on_cpu: True for a CPU, which runs the compiled kernels, and False for a GPU.
         micro_batch: The sequences in one forward pass.
         half: Whether matrix products use 16-bit floats.
         checkpointing: Whether the backward pass recomputes each block's activations.
     """
-    num_bytes = DEVICE_BYTES_PER_PARAMETER * graph.num_parameters + estimate_moment_bytes(graph, config.moment_bits)
-    num_bytes += count_carried_state_bytes(graph, config)
+    num_bytes = DEVICE_BYTES_PER_PARAMETER * layout.num_parameters + estimate_moment_bytes(layout, config.moment_bits)
+    num_bytes += count_carried_state_bytes(layout, config)
     if half and not checkpointing:
-        num_bytes += 2 * graph.num_parameters  # The backward pass keeps a 16-bit copy of each matrix.
+        num_bytes += 2 * layout.num_parameters  # The backward pass keeps a 16-bit copy of each matrix.
     num_tokens = micro_batch * config.seq_len
-    return num_bytes + num_tokens * _estimate_token_bytes(graph, on_cpu, 2 if half else 4, checkpointing)
+    return num_bytes + num_tokens * _estimate_token_bytes(layout, on_cpu, 2 if half else 4, checkpointing)
 
 
-def _estimate_token_bytes(graph: Graph, on_cpu: bool, spike_bytes: int, checkpointing: bool) -> int:
+def _estimate_token_bytes(layout: ModelLayout, on_cpu: bool, spike_bytes: int, checkpointing: bool) -> int:
     """Estimate the bytes of activations per token."""
-    currents = [graph.num_channels(population.current) for population in graph.populations.values()]
+    currents = [layout.num_channels(population.current) for population in layout.populations.values()]
     # The output head reads the spikes of every block, so these spikes and their gradients are never recomputed.
     num_bytes = 2 * spike_bytes * sum(currents) + 16 * max(currents)
-    num_bytes += 4 * (sum(currents) // graph.num_layers if checkpointing else sum(currents))
-    if graph.copy_head is not None and not on_cpu:
+    num_bytes += 4 * (sum(currents) // layout.num_layers if checkpointing else sum(currents))
+    if layout.copy_head is not None and not on_cpu:
         num_bytes += 8 * COPY_WINDOW
     return num_bytes

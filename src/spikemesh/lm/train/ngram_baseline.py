@@ -12,7 +12,7 @@ import numpy.typing as npt
 
 from spikemesh.lm.data.corpus import Corpus
 from spikemesh.lm.data.documents import MAX_IN_MEMORY_BYTES, Text
-from spikemesh.lm.model.graph import VOCAB_SIZE
+from spikemesh.lm.model.layout import VOCAB_SIZE
 
 PSEUDO_COUNT = 0.05
 """Added to the count of every n-gram, so that an unseen n-gram does not get probability 0."""

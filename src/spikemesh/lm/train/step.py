@@ -53,7 +53,7 @@ def clip_and_step(model: SpikingLM, optimizer: AdamW, grad_norm: Tensor, lr: flo
 
 def next_byte_loss(model: SpikingLM, sequences: Tensor) -> Tensor:
     """Return the mean next-byte cross-entropy of `sequences` [B, L + 1], in nats."""
-    sequences = sequences.to(model.delay_mix.device)
+    sequences = sequences.to(model.device)
     logits, _ = model(sequences[:, :-1])
     return F.cross_entropy(logits.flatten(0, 1), sequences[:, 1:].flatten())
 
@@ -74,7 +74,7 @@ def tbptt_loss(
     Returns:
         The mean loss in nats, and the final state, detached from the autograd graph.
     """
-    sequences = sequences.to(model.delay_mix.device)
+    sequences = sequences.to(model.device)
     logits, state = forward_with_resets(model, sequences[:, :-1], resets, state)
     return F.cross_entropy(logits.flatten(0, 1), sequences[:, 1:].flatten()), state.detach()
 

@@ -99,7 +99,7 @@ class Trainer:
         ranks: Ranks | None = None,
         scratch_folder: Path | None = None,
     ) -> None:
-        tune_allocator(config.graph)
+        tune_allocator(config.layout)
         plan = plan or DevicePlan(micro_batch=train_config.batch_size)
         self.train_config = train_config
         self._accumulator = GradientAccumulator(plan, on_shrink)

@@ -90,7 +90,7 @@ def evaluate_demo(folder: Path, state: DemoState, corpus: Corpus, progress: Prog
         num_rounds=state.num_rounds,
         full_rounds=state.full_rounds,
         num_parameters=num_parameters,
-        density=model.graph.density,
+        density=model.config.layout.density,
         workers=[
             WorkerResult(
                 name=name,

@@ -41,6 +41,11 @@ LifShape make_shape(int64_t num_steps, int64_t batch_size, const In<float>& leak
     return {num_steps, batch_size, static_cast<int64_t>(leak.size())};
 }
 
+EventScale make_scale(int max_event, float unit) {
+    require(max_event >= 1 && unit > 0, "expected a positive max_event and unit");
+    return {max_event, unit};
+}
+
 // Returns the number of parts. This number depends only on the shape, so the gradient sums are rounded in the same way
 // for any number of threads.
 int64_t num_parts(const LifShape& shape, bool feature_major) {
@@ -64,7 +69,7 @@ void for_each_part(const LifShape& shape, bool feature_major, int num_threads, c
     });
 }
 
-void lif_forward(In<float> x, OptionalIn v0, In<float> leak, OptionalIn threshold, bool bursts, Out<float> y, Out<float> v,
+void lif_forward(In<float> x, OptionalIn v0, In<float> leak, In<float> threshold, int max_event, float unit, Out<float> y, Out<float> v,
                  int64_t num_steps, int64_t batch_size, bool feature_major, int num_threads) {
     const LifShape shape = make_shape(num_steps, batch_size, leak);
     const int64_t num_neurons = shape.num_neurons, num_lanes = batch_size * num_neurons;
@@ -74,7 +79,7 @@ void lif_forward(In<float> x, OptionalIn v0, In<float> leak, OptionalIn threshol
     require_size(v, num_lanes);
     require_size(threshold, num_neurons);
     require(num_threads > 0, "expected at least one thread");
-    const LifForward job{shape, bursts, x.data(), data_or_null(v0), leak.data(), data_or_null(threshold), y.data(), v.data()};
+    const LifForward job{shape, make_scale(max_event, unit), x.data(), data_or_null(v0), leak.data(), threshold.data(), y.data(), v.data()};
     for_each_part(shape, feature_major, num_threads, [&](int64_t, int64_t first, int64_t last, float* scratch) {
         (feature_major ? DISPATCH(lif_forward_feature_major) : DISPATCH(lif_forward_time_major))(job, first, last, scratch);
     });
@@ -89,9 +94,9 @@ void reduce_parts(const std::vector<double>& sums, int64_t num_neurons, float* o
     }
 }
 
-void lif_backward(In<float> x, OptionalIn v0, In<float> leak, OptionalIn threshold, bool bursts, float surrogate_slope,
+void lif_backward(In<float> x, OptionalIn v0, In<float> leak, In<float> threshold, int max_event, float unit, float surrogate_slope,
                   In<float> grad_y, OptionalIn grad_v, Out<float> grad_x, OptionalOut grad_v0, Out<float> grad_leak,
-                  OptionalOut grad_threshold, int64_t num_steps, int64_t batch_size, bool feature_major, int num_threads) {
+                  Out<float> grad_threshold, int64_t num_steps, int64_t batch_size, bool feature_major, int num_threads) {
     const LifShape shape = make_shape(num_steps, batch_size, leak);
     const int64_t num_neurons = shape.num_neurons, num_lanes = batch_size * num_neurons;
     for (const auto* array : {&x, &grad_y}) require_size(*array, num_steps * num_lanes);
@@ -100,11 +105,10 @@ void lif_backward(In<float> x, OptionalIn v0, In<float> leak, OptionalIn thresho
     require_size(grad_v, num_lanes);
     require_size(grad_v0, num_lanes);
     require_size(grad_leak, num_neurons);
-    require(threshold.has_value() == grad_threshold.has_value(), "expected a threshold and its gradient, or neither");
     require_size(threshold, num_neurons);
     require_size(grad_threshold, num_neurons);
     require(num_threads > 0, "expected at least one thread");
-    const LifBackward job{shape, surrogate_slope, bursts, x.data(), data_or_null(v0), leak.data(), data_or_null(threshold),
+    const LifBackward job{shape, make_scale(max_event, unit), surrogate_slope, x.data(), data_or_null(v0), leak.data(), threshold.data(),
                           grad_y.data(), data_or_null(grad_v), grad_x.data(), grad_v0 ? grad_v0->data() : nullptr};
     // In the feature-major layout each neuron belongs to a single part, so one set of sums is enough.
     const int64_t sets = feature_major ? 1 : num_parts(shape, false);
@@ -115,17 +119,17 @@ void lif_backward(In<float> x, OptionalIn v0, In<float> leak, OptionalIn thresho
         backward(job, first, last, scratch, leaks.data() + set, thresholds.data() + set);
     });
     reduce_parts(leaks, num_neurons, grad_leak.data());
-    if (grad_threshold) reduce_parts(thresholds, num_neurons, grad_threshold->data());
+    reduce_parts(thresholds, num_neurons, grad_threshold.data());
 }
 
 }  // namespace
 
 void bind_lif(nb::module_& m) {
-    m.def("lif_forward", &lif_forward, nb::arg("x"), nb::arg("v0").none(), nb::arg("leak"), nb::arg("threshold").none(), nb::arg("bursts"),
+    m.def("lif_forward", &lif_forward, nb::arg("x"), nb::arg("v0").none(), nb::arg("leak"), nb::arg("threshold"), nb::arg("max_event"), nb::arg("unit"),
           nb::arg("y"), nb::arg("v"), nb::arg("num_steps"), nb::arg("batch_size"), nb::arg("feature_major"), nb::arg("num_threads"));
-    m.def("lif_backward", &lif_backward, nb::arg("x"), nb::arg("v0").none(), nb::arg("leak"), nb::arg("threshold").none(),
-          nb::arg("bursts"), nb::arg("surrogate_slope"), nb::arg("grad_y"), nb::arg("grad_v").none(), nb::arg("grad_x"),
-          nb::arg("grad_v0").none(), nb::arg("grad_leak"), nb::arg("grad_threshold").none(), nb::arg("num_steps"),
+    m.def("lif_backward", &lif_backward, nb::arg("x"), nb::arg("v0").none(), nb::arg("leak"), nb::arg("threshold"),
+          nb::arg("max_event"), nb::arg("unit"), nb::arg("surrogate_slope"), nb::arg("grad_y"), nb::arg("grad_v").none(), nb::arg("grad_x"),
+          nb::arg("grad_v0").none(), nb::arg("grad_leak"), nb::arg("grad_threshold"), nb::arg("num_steps"),
           nb::arg("batch_size"), nb::arg("feature_major"), nb::arg("num_threads"));
 }
 

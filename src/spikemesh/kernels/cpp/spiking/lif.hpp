@@ -1,6 +1,6 @@
 // Forward and backward passes of leaky integrate-and-fire (LIF) neurons over a sequence. At each step, the potential
-// becomes leak * v + x. If it reaches the threshold, the neuron spikes and resets to zero. lm/layers/functional.py has the
-// gradient equations.
+// becomes leak * v + x. If it reaches the threshold, the neuron sends an event and resets to zero.
+// lm/layers/functional.py has the equations of the event and of the gradients.
 //
 // A *lane* is one neuron in one batch row. A lane's steps depend on each other, so the kernels vectorize across lanes.
 // There are two memory layouts:
@@ -23,21 +23,24 @@ struct LifShape {
     int64_t num_steps, batch_size, num_neurons;
 };
 
-// Arguments of the forward pass.
-// - If `v0` is null, the potentials start at zero.
-// - If `threshold` is null, the neurons never fire and `y` receives the potentials.
-// - With `bursts`, a neuron emits up to 3 spikes per step.
+// An event is `unit` times an integer from 1 to `max_event`. A binary spike has 1 for both.
+struct EventScale {
+    int max_event;
+    float unit;
+};
+
+// Arguments of the forward pass. If `v0` is null, the potentials start at zero.
 struct LifForward {
     LifShape shape;
-    bool bursts;
+    EventScale scale;
     const float *x, *v0, *leak, *threshold;
     float *y, *v;
 };
 
 struct LifBackward {
     LifShape shape;
+    EventScale scale;
     float surrogate_slope;
-    bool bursts;
     const float *x, *v0, *leak, *threshold;
     const float *grad_y, *grad_v;  // grad_v may be null
     float *grad_x, *grad_v0;       // grad_v0 may be null

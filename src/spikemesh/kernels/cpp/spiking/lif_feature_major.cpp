@@ -182,18 +182,18 @@ struct NeuronParams {
 INLINE NeuronParams load_neurons(const LifShape& shape, const Tile& tile, const float* leak, const float* threshold) {
     NeuronParams neurons;
     broadcast_parameter(shape, tile, leak, 0.0f, neurons.leak);
-    if (threshold) broadcast_parameter(shape, tile, threshold, 1.0f, neurons.threshold);
+    broadcast_parameter(shape, tile, threshold, 1.0f, neurons.threshold);
     return neurons;
 }
 
 template <Firing firing, bool streaming, int x_parts, int y_parts>
-INLINE void forward_steps(const NeuronParams& neurons, int64_t num_steps, const TileView<const float, x_parts>& x,
+INLINE void forward_steps(const NeuronParams& neurons, EventScale scale, int64_t num_steps, const TileView<const float, x_parts>& x,
                           Floats* v, const TileView<float, y_parts>& y) {
     for (int64_t t = 0; t < num_steps; ++t)
         for (int i = 0; i < kVectors; ++i) {
             const Floats u = read(x, i, t) + neurons.leak[i] * v[i];
-            write<streaming>(y, i, t, firing != Firing::never ? count_spikes<firing>(u, neurons.threshold[i]) : u);
-            v[i] = zero_if_fired<firing>(u, u, neurons.threshold[i]);
+            write<streaming>(y, i, t, compute_event<firing>(u, neurons.threshold[i], scale));
+            v[i] = zero_if_fired(u, u, neurons.threshold[i]);
         }
 }
 
@@ -208,12 +208,12 @@ static void forward(const LifForward& job, int64_t first, int64_t last, float* s
         load_lanes(tile, job.v0, v);
         const int parts = count_parts(shape, tile);
         if (parts == 1) {
-            forward_steps<firing, streaming>(neurons, num_steps, view_in_place<1>(shape, tile, job.x), v, view_in_place<1>(shape, tile, job.y));
+            forward_steps<firing, streaming>(neurons, job.scale, num_steps, view_in_place<1>(shape, tile, job.x), v, view_in_place<1>(shape, tile, job.y));
         } else if (parts == 2) {
-            forward_steps<firing, false>(neurons, num_steps, view_in_place<2>(shape, tile, job.x), v, view_in_place<2>(shape, tile, job.y));
+            forward_steps<firing, false>(neurons, job.scale, num_steps, view_in_place<2>(shape, tile, job.x), v, view_in_place<2>(shape, tile, job.y));
         } else {
             gather(shape, tile, job.x, scratch);
-            forward_steps<firing, false>(neurons, num_steps, view_scratch<const float>(scratch), v, view_scratch(scratch));
+            forward_steps<firing, false>(neurons, job.scale, num_steps, view_scratch<const float>(scratch), v, view_scratch(scratch));
             scatter(shape, tile, scratch, job.y);
         }
         store_lanes(tile, v, job.v);
@@ -240,7 +240,7 @@ struct Sums {
 constexpr int64_t kPrefetchDistance = 256;
 
 // Recomputes the potentials u[t] of two vectors, starting at vector `first`. The forward pass does not store them.
-template <Firing firing, int parts>
+template <int parts>
 INLINE void recompute(const NeuronParams& neurons, int first, int64_t num_steps, const TileView<const float, parts>& x,
                       const Floats* v0, float* potentials) {
     Floats v[kPair];
@@ -250,7 +250,7 @@ INLINE void recompute(const NeuronParams& neurons, int first, int64_t num_steps,
             __builtin_prefetch(x.ptr[(first + i) * parts] + t * x.step + kPrefetchDistance);
             const Floats u = read(x, first + i, t) + neurons.leak[first + i] * v[i];
             store(potentials + (t * kPair + i) * kVecSize, u);
-            v[i] = zero_if_fired<firing>(u, u, neurons.threshold[first + i]);
+            v[i] = zero_if_fired(u, u, neurons.threshold[first + i]);
         }
 }
 
@@ -286,18 +286,18 @@ INLINE void backward_tile(const LifBackward& job, const Tile& tile, const TileVi
                           float* potentials, double* grad_leak, double* grad_threshold) {
     const LifShape& shape = job.shape;
     const NeuronParams neurons = load_neurons(shape, tile, job.leak, job.threshold);
-    const Surrogate surrogate = make_surrogate(job.surrogate_slope);
+    const Surrogate surrogate = make_surrogate(job.surrogate_slope, job.scale);
     Floats v0[kVectors], grad_v[kVectors];
     Sums sums;
     load_lanes(tile, job.v0, v0);
     load_lanes(tile, job.grad_v, grad_v);
     for (int first = 0; first < kVectors; first += kPair) {
-        recompute<firing>(neurons, first, shape.num_steps, x, v0, potentials);
+        recompute(neurons, first, shape.num_steps, x, v0, potentials);
         backward_pair<firing, streaming>(neurons, first, shape.num_steps, surrogate, potentials, v0, grad_y, grad_x, grad_v, sums);
     }
     if (job.grad_v0) store_lanes(tile, grad_v, job.grad_v0);
     reduce_to_neurons(shape, tile, sums.leak, grad_leak);
-    if (firing != Firing::never) reduce_to_neurons(shape, tile, sums.threshold, grad_threshold);
+    reduce_to_neurons(shape, tile, sums.threshold, grad_threshold);
 }
 
 template <Firing firing, bool streaming>

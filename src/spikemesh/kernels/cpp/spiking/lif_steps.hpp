@@ -6,9 +6,8 @@
 
 namespace spikemesh::ISA {
 
-// How a neuron fires: never, at most once per step, or once per multiple of the threshold.
-enum class Firing { never, once, bursts };
-constexpr int kMaxBurst = 3;
+// Binary spikes are graded events with `max_event` 1. They have their own code only because it is faster.
+enum class Firing { binary, graded };
 
 template <Firing firing>
 struct FiringTag {
@@ -18,15 +17,7 @@ struct FiringTag {
 // Returns choose(tag), where the tag gives the job's firing mode as a compile-time constant.
 template <class Job, class Choose>
 INLINE auto dispatch_firing(const Job& job, const Choose& choose) {
-    return !job.threshold ? choose(FiringTag<Firing::never>{}) : job.bursts ? choose(FiringTag<Firing::bursts>{}) : choose(FiringTag<Firing::once>{});
-}
-
-template <Firing firing>
-INLINE Floats count_spikes(Floats u, Floats threshold) {
-    Floats spikes = u >= threshold ? splat(1.0f) : Floats{};
-    if (firing == Firing::bursts)
-        for (int k = 2; k <= kMaxBurst; ++k) spikes += u >= splat(static_cast<float>(k)) * threshold ? splat(1.0f) : Floats{};
-    return spikes;
+    return job.scale.max_event == 1 ? choose(FiringTag<Firing::binary>{}) : choose(FiringTag<Firing::graded>{});
 }
 
 // Passes a compile-time bool to a generic lambda.
@@ -35,49 +26,47 @@ struct BoolTag {
     static constexpr bool value = flag;
 };
 
+// Returns the event that a neuron sends at the potential u, or 0.
+template <Firing firing>
+INLINE Floats compute_event(Floats u, Floats threshold, EventScale scale) {
+    if (firing == Firing::binary) return u >= threshold ? splat(1.0f) : Floats{};
+    const Floats units_above = max((u - threshold) * (1.0f / scale.unit), Floats{});
+    const Floats capped = min(units_above, splat(static_cast<float>(scale.max_event - 1)));
+    const Ints level = __builtin_convertvector(capped, Ints) + 1;
+    return u >= threshold ? __builtin_convertvector(level, Floats) * scale.unit : Floats{};
+}
+
 // Returns x, with zeros in the lanes that fired.
-template <Firing firing>
-INLINE Floats zero_if_fired(Floats x, Floats u, Floats threshold) {
-    return firing != Firing::never ? u >= threshold ? Floats{} : x : x;
-}
+INLINE Floats zero_if_fired(Floats x, Floats u, Floats threshold) { return u >= threshold ? Floats{} : x; }
 
-INLINE Floats max(Floats a, Floats b) { return a > b ? a : b; }
-
-// Returns the argument of the surrogate gradient, normally u - threshold. For bursts, it returns the distance of u from
-// the interval [threshold, 3.5 * threshold]. The gradient is thus constant over the range in which the spike count
-// grows.
-template <Firing firing>
-INLINE Floats distance_to_threshold(Floats u, Floats threshold) {
-    if (firing != Firing::bursts) return u - threshold;
-    return max(max(threshold - u, u - (kMaxBurst + 0.5f) * threshold), Floats{});
-}
-
-// The arctangent surrogate gradient. With a = surrogate_slope and d = u - threshold:
+// The arctangent surrogate gradient. Events grow while u - threshold is between 0 and `span`. With a = surrogate_slope
+// and d as the distance from that interval:
 //
-//     ds/du = (a / 2) / (1 + (pi / 2 * a * d)**2) = 1 / (floor + (slope * d)**2)
+//     d event / du = (a / 2) / (1 + (pi / 2 * a * d / unit)**2) = 1 / (floor + (slope * d)**2)
 struct Surrogate {
-    Floats slope, floor;
+    Floats slope, floor, span;
 };
 
-INLINE Surrogate make_surrogate(float surrogate_slope) {
-    return {splat(3.14159265358979323846f * __builtin_sqrtf(surrogate_slope / 2)), splat(2 / surrogate_slope)};
+INLINE Surrogate make_surrogate(float surrogate_slope, EventScale scale) {
+    const float slope = 3.14159265358979323846f * __builtin_sqrtf(surrogate_slope / 2) / scale.unit;
+    const float span = static_cast<float>(scale.max_event - 1) * scale.unit;
+    return {splat(slope), splat(2 / surrogate_slope), splat(span)};
 }
 
 // Backpropagates through one token.
 //
-// `grad_y` is the gradient of the spikes, or of u for neurons that never fire. On entry, `grad` is the gradient of the
-// next token's input current. For the `last` token, it is the gradient of the final potential instead. On return,
-// `grad` is the gradient of this token's input current. `sum_leak` and `sum_threshold` accumulate the parameter
-// gradients.
+// `grad_y` is the gradient of the events. On entry, `grad` is the gradient of the next token's input current. For the
+// `last` token, it is the gradient of the final potential instead. On return, `grad` is the gradient of this token's
+// input current. `sum_leak` and `sum_threshold` accumulate the parameter gradients.
 template <Firing firing, bool last>
 INLINE void backward_step(Floats u, Floats grad_y, Floats leak, Floats threshold, const Surrogate& surrogate,
                           Floats& grad, Floats& sum_leak, Floats& sum_threshold) {
-    if (firing != Firing::never) {
-        const Floats distance = distance_to_threshold<firing>(u, threshold) * surrogate.slope;
-        grad_y = fast_divide(grad_y, distance * distance + surrogate.floor);
-        sum_threshold -= firing == Firing::bursts ? grad_y * max(count_spikes<firing>(u, threshold), splat(1.0f)) : grad_y;
-    }
-    const Floats carried = zero_if_fired<firing>(grad, u, threshold);
+    Floats distance = u - threshold;
+    if (firing == Firing::graded) distance -= min(max(distance, Floats{}), surrogate.span);
+    distance *= surrogate.slope;
+    grad_y = fast_divide(grad_y, distance * distance + surrogate.floor);
+    sum_threshold -= grad_y;
+    const Floats carried = zero_if_fired(grad, u, threshold);
     if (!last) sum_leak += carried * u;
     grad = last ? grad_y + carried : grad_y + leak * carried;
 }

@@ -42,7 +42,7 @@ template <class Job>
 INLINE void load_neurons(const Job& job, int64_t lane, int64_t num_lanes, const Block& block) {
     for_each_run(job.shape.num_neurons, lane, num_lanes, [&](int64_t offset, int64_t neuron, int64_t count) {
         copy(job.leak + neuron, count, block.leak + offset);
-        if (job.threshold) copy(job.threshold + neuron, count, block.threshold + offset);
+        copy(job.threshold + neuron, count, block.threshold + offset);
     });
 }
 
@@ -97,12 +97,12 @@ INLINE void write(float* data, Floats x, int64_t count) {
     streaming ? stream_store(data, x) : store_partial(data, x, count);
 }
 
-enum class Output { potentials, spikes };
+enum class Output { potentials, events };
 
-// Advances the lanes from the potentials `v0` through `count` steps and writes potentials or spikes to `out`. The
+// Advances the lanes from the potentials `v0` through `count` steps and writes potentials or events to `out`. The
 // strides between steps are `step` for x and `out_step` for `out`.
 template <Firing firing, Output output, bool streaming, int count>
-INLINE void forward_steps(const Block& block, int64_t num_lanes, const float* v0, const float* x, int64_t step,
+INLINE void forward_steps(const Block& block, EventScale scale, int64_t num_lanes, const float* v0, const float* x, int64_t step,
                           float* out, int64_t out_step, Prefetcher prefetcher) {
     for_each_vector(num_lanes, [&](int64_t offset, auto vectors, int64_t lanes) {
         Floats leak[vectors.value], threshold[vectors.value], v[vectors.value];
@@ -114,8 +114,8 @@ INLINE void forward_steps(const Block& block, int64_t num_lanes, const float* v0
             for (int i = 0; i < vectors.value; ++i) {
                 const int64_t lane = offset + i * kVecSize;
                 const Floats u = load_partial(x + t * step + lane, lanes) + leak[i] * v[i];
-                write<streaming>(out + t * out_step + lane, output == Output::spikes ? count_spikes<firing>(u, threshold[i]) : u, lanes);
-                v[i] = zero_if_fired<firing>(u, u, threshold[i]);
+                write<streaming>(out + t * out_step + lane, output == Output::events ? compute_event<firing>(u, threshold[i], scale) : u, lanes);
+                v[i] = zero_if_fired(u, u, threshold[i]);
             }
         for (int i = 0; i < vectors.value; ++i) store(block.v + offset + i * kVecSize, v[i]);
         prefetcher.fetch<vectors.value, count>();
@@ -165,7 +165,6 @@ INLINE void write_step(const float* values, int64_t num_lanes, float* out) {
 
 template <Firing firing, bool streaming>
 static void forward(const LifForward& job, int64_t first, int64_t last, float* scratch) {
-    constexpr Output output = firing == Firing::never ? Output::potentials : Output::spikes;
     const int64_t num_steps = job.shape.num_steps, step = job.shape.batch_size * job.shape.num_neurons;
     const Block block(scratch);
     for (int64_t lane = first; lane < last; lane += kBlockLanes) {
@@ -174,7 +173,7 @@ static void forward(const LifForward& job, int64_t first, int64_t last, float* s
         const float* v = block.or_zeros(job.v0, lane);
         for (int64_t t = 0; t < num_steps; ++t, v = block.v) {
             const float* x = job.x + t * step + lane;
-            forward_steps<firing, output, streaming, 1>(block, num_lanes, v, x, step, job.y + t * step + lane, step, {x + kBlockLanes, step});
+            forward_steps<firing, Output::events, streaming, 1>(block, job.scale, num_lanes, v, x, step, job.y + t * step + lane, step, {x + kBlockLanes, step});
         }
         copy(v, num_lanes, job.v + lane);
     }
@@ -183,7 +182,7 @@ static void forward(const LifForward& job, int64_t first, int64_t last, float* s
 template <Firing firing, bool streaming>
 static void backward(const LifBackward& job, int64_t first, int64_t last, float* scratch, double* grad_leak, double* grad_threshold) {
     const int64_t num_steps = job.shape.num_steps, step = job.shape.batch_size * job.shape.num_neurons;
-    const Surrogate surrogate = make_surrogate(job.surrogate_slope);
+    const Surrogate surrogate = make_surrogate(job.surrogate_slope, job.scale);
     const Block block(scratch);
     for (int64_t lane = first; lane < last; lane += kBlockLanes) {
         const int64_t num_lanes = min(kBlockLanes, last - lane);
@@ -192,7 +191,7 @@ static void backward(const LifBackward& job, int64_t first, int64_t last, float*
         // then prefetches the currents of the next block.
         for_each_step_group(num_steps, [&](int64_t t, auto count) {
             const float *v0 = t == 0 ? block.or_zeros(job.v0, lane) : block.v, *x = job.x + t * step + lane;
-            forward_steps<firing, Output::potentials, false, count.value>(block, num_lanes, v0, x, step,
+            forward_steps<firing, Output::potentials, false, count.value>(block, job.scale, num_lanes, v0, x, step,
                                                                           block.steps + t * kBlockLanes, kBlockLanes,
                                                                {job.grad_y + t * step + lane, step});
         });
@@ -218,8 +217,7 @@ static void backward(const LifBackward& job, int64_t first, int64_t last, float*
             for (int64_t offset = 0; offset < num_lanes; ++offset) job.grad_v0[lane + offset] = block.grad[offset] * block.leak[offset];
         for_each_run(job.shape.num_neurons, lane, num_lanes, [&](int64_t offset, int64_t neuron, int64_t count) {
             for (int64_t l = 0; l < count; ++l) grad_leak[neuron + l] += block.grad_leak[offset + l];
-            if (firing != Firing::never)
-                for (int64_t l = 0; l < count; ++l) grad_threshold[neuron + l] += block.grad_threshold[offset + l];
+            for (int64_t l = 0; l < count; ++l) grad_threshold[neuron + l] += block.grad_threshold[offset + l];
         });
     }
 }

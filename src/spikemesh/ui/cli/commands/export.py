@@ -93,7 +93,7 @@ def export(
     with show_progress() as progress:
         progress.begin(f"reading {source.name}", 0)
         weights, run = read_model_and_run(source)
-        size = format_model_size(weights.config.graph.num_weights, weights.config.graph.num_parameters)
+        size = format_model_size(weights.config.layout.num_weights, weights.config.layout.num_parameters)
         progress.begin(f"writing {out.name}", 0)
         write_model_file(out, weights if dense else weights.quantize(quantize.weight_format), dense=dense)
     contents = "dense matrices" if dense else "the trainable parameters"

@@ -188,8 +188,8 @@ def _print_summary(run: RunFolder, options: _Options) -> None:
     genesis = run.read_genesis()
     print(f"run {run.read_run_id().hex()} in {run.path}")
     if not genesis.is_attached:
-        graph = read_model_config(genesis).graph
-        print(f"the model has {format_model_size(graph.num_weights, graph.num_parameters)}")
+        layout = read_model_config(genesis).layout
+        print(f"the model has {format_model_size(layout.num_weights, layout.num_parameters)}")
     print(f"the admin key is {escape_name(get_admin_key_path(genesis.admin))}")
     print("back it up and keep it secret: whoever has it controls the run, and it cannot be replaced")
     command = f"spikemesh admin sealer {quote_path(run.path)} KEY"
@@ -238,7 +238,7 @@ def _create_from_scratch(run: RunFolder, seed: int, options: _Options) -> None:
     preset = options.preset or DEFAULT_PRESET
     column = options.column or "text"
     configs = parse_option(partial(load_preset, overrides=options.overrides), preset)
-    check_initial_weights_fit(run.path, configs.model.graph.num_parameters)
+    check_initial_weights_fit(run.path, configs.model.layout.num_parameters)
     eval_options = make_eval_options(options.eval_data, column)
     from spikemesh.lm.data import Corpus
 

@@ -69,8 +69,8 @@ def _describe_model(path: Path) -> dict[str, Any] | None:
     except InvalidData:  # `inspect` is how users examine damaged files.
         return None
     return {
-        "num_weights": weights.config.graph.num_weights,
-        "num_parameters": weights.config.graph.num_parameters,
+        "num_weights": weights.config.layout.num_weights,
+        "num_parameters": weights.config.layout.num_parameters,
         "weight_format": weights.weight_format,
     }
 

@@ -30,7 +30,7 @@ def run_benchmark(
     from spikemesh.lm.train.benchmark import measure_device
 
     plan = plan_training(
-        configs.model.graph,
+        configs.model.layout,
         configs.train,
         device=device.value,
         precision=precision.value,
@@ -45,7 +45,7 @@ def run_benchmark(
         measurements = msgspec.to_builtins(report)
         print_json({"preset": preset, "device_name": device_name, "hardware": detect_hardware(), **measurements})
     else:
-        print(f"{escape_name(preset)}: {configs.model.graph.describe_size()}")
+        print(f"{escape_name(preset)}: {configs.model.layout.describe_size()}")
         batch = f"{configs.train.batch_size} x {configs.train.seq_len} bytes"
         for label, value in (("hardware", device_name), ("batch", batch), *_iter_rows(report)):
             print(f"  {label:<18}{value}")

@@ -1,0 +1,136 @@
+"""The layers of the spiking language model. `config.py` has the equations on one page.
+
+Each layer's `forward` takes the state before the first token, and returns the state after the last one. The
+constructors leave the weights at zero, and `init.py` fills them in.
+
+Shapes: L tokens (time), B batch, D model width, T tokens including the earlier text. The order of the axes in memory
+depends on the device (see `layers.memory_format`).
+"""
+
+from __future__ import annotations
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from spikemesh.lm.layers import LIF, BlockSparseLinear, Shuffle
+from spikemesh.lm.layers.compiled import has_kernels
+from spikemesh.lm.layers.conv import CausalConv
+from spikemesh.lm.layers.fast_weights import fast_weights, initial_state
+from spikemesh.lm.layers.memory_format import concat_features, split_features, to_feature_major, to_time_major
+from spikemesh.lm.layers.norm import rms_norm
+from spikemesh.lm.model.config import ModelConfig
+from spikemesh.lm.model.layout import VOCAB_SIZE, Matrix
+
+LayerState = dict[str, Tensor]
+"""What a layer carries from one token to the next, by the name of the part that it belongs to. The batch comes first."""
+
+
+class Embedding(nn.Module):
+    """Starts the residual stream: the embedding of each byte, plus those of the n-grams that end in it."""
+
+    def __init__(self, config: ModelConfig) -> None:
+        super().__init__()
+        self.tables = config.tables
+        self.bytes = nn.Parameter(torch.zeros(VOCAB_SIZE, config.d_model))
+        self.ngrams = nn.ParameterDict({table.key: torch.zeros(table.num_rows, table.width) for table in self.tables})
+
+    def forward(self, context: Tensor, length: int) -> Tensor:
+        """Embed the last `length` bytes of `context` [T, B] as [L, B, D]. `context` is -1 before the start of a text."""
+        u = F.embedding(context[-length:], self.bytes)
+        if self.tables:
+            num_channels = max(table.channels.stop for table in self.tables)
+            ngrams = u.new_zeros(*u.shape[:2], num_channels)
+            for table in self.tables:
+                ngrams[:, :, table.channels] += F.embedding(table.lookup_rows(context, length), self.ngrams[table.key])
+            u[:, :, :num_channels] += ngrams
+        return to_feature_major(u) if has_kernels(u) else u
+
+
+class Block(nn.Module):
+    """A residual block with two populations of LIF neurons, `input` and `hidden`.
+
+    Args:
+        config: The model's config.
+        index: The block's position in the model, which selects its shuffles.
+    """
+
+    def __init__(self, config: ModelConfig, index: int) -> None:
+        super().__init__()
+        name = f"blocks.{index}"
+        matrices = config.layout.matrices
+        self.config = config
+        self.conv = CausalConv(config.d_model, config.conv_size)
+        self.input = _make_neurons(config, config.d_model)
+        self.input_shuffle = Shuffle(config.d_model, seed=config.shuffle_seed, name=f"{name}.input")
+        self.w_in = _make_linear(matrices[f"{name}.w_in.weight"])
+        self.w_memory = _make_linear(matrices[f"{name}.w_memory.weight"]) if config.fast_weight_heads else None
+        self.hidden = _make_neurons(config, config.num_hidden)
+        self.hidden_shuffle = Shuffle(config.num_hidden, seed=config.shuffle_seed, name=f"{name}.hidden")
+        self.w_out = _make_linear(matrices[f"{name}.w_out.weight"])
+
+    def initial_state(self, batch_size: int) -> LayerState:
+        state = {
+            "conv": self.conv.initial_state(batch_size),
+            "input": self.input.initial_state(batch_size),
+            "hidden": self.hidden.initial_state(batch_size),
+        }
+        if self.w_memory is not None:
+            state["memory"] = initial_state(self.w_memory.weight, batch_size, self.config.fast_weight_heads)
+        return state
+
+    def forward(self, u: Tensor, state: LayerState) -> tuple[Tensor, LayerState]:
+        """Add this block's output to the residual stream `u` [L, B, D]."""
+        state = dict(state)
+        x, state["conv"] = self.conv(_norm(self.config, u), state["conv"])
+        a, state["input"] = self.input(x, state["input"])
+        a = self.input_shuffle(a)
+
+        x = self.w_in(a)
+        if self.config.gate:
+            x, gate = split_features(x, 2)
+            x = x * F.silu(gate)
+        x = _norm(self.config, x)
+        if self.w_memory is not None:
+            recalled, state["memory"] = fast_weights(self.w_memory(a), state["memory"])
+            x = concat_features(x, _norm(self.config, recalled))
+        h, state["hidden"] = self.hidden(x, state["hidden"])
+
+        return u + self.w_out(self.hidden_shuffle(h)), state
+
+
+class Head(nn.Module):
+    """The output layer. It reads the residual stream as a block does, and has one dense matrix."""
+
+    def __init__(self, config: ModelConfig) -> None:
+        super().__init__()
+        self.config = config
+        self.conv = CausalConv(config.d_model, config.conv_size)
+        self.input = _make_neurons(config, config.d_model)
+        self.w_out = _make_linear(config.layout.matrices["head.w_out.weight"])
+
+    def initial_state(self, batch_size: int) -> LayerState:
+        return {"conv": self.conv.initial_state(batch_size), "input": self.input.initial_state(batch_size)}
+
+    def forward(self, u: Tensor, state: LayerState) -> tuple[Tensor, LayerState]:
+        """Turn the residual stream `u` [L, B, D] into time-major logits [L, B, 256], with the dtype of `u`."""
+        state = dict(state)
+        x, state["conv"] = self.conv(_norm(self.config, u), state["conv"])
+        a, state["input"] = self.input(x, state["input"])
+        return to_time_major(self.w_out(a)).to(u.dtype), state
+
+
+def _norm(config: ModelConfig, x: Tensor) -> Tensor:
+    return rms_norm(x) if config.norm else x
+
+
+def _make_neurons(config: ModelConfig, size: int) -> LIF:
+    return LIF(size, beta=config.beta_init, surrogate_slope=config.surrogate_slope, max_event=config.max_event)
+
+
+def _make_linear(matrix: Matrix) -> BlockSparseLinear:
+    """Create a layer with zero weights. It has no shuffle of its own, because several layers may share one."""
+    with torch.device("meta"):  # skips the random initialization
+        layer = BlockSparseLinear(matrix.num_inputs, matrix.num_outputs, matrix.num_groups, seed=None)
+    layer.weight = nn.Parameter(torch.zeros(layer.weight.shape))
+    return layer
