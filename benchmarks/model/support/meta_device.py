@@ -85,4 +85,4 @@ def report_device_memory(report: Report, preset: str, *, micro_batch: int, targe
         peak_bytes = step_on_meta(config, train_config, plan)
         note = f"{micro_batch} x 512 bytes, plain torch; {plan}; not a real GPU"
         report.at_most(name, peak_bytes, "bytes", target=target_bytes, note=note)
-        report_estimate(report, name, peak_bytes, plan.estimate_bytes(config.layout, train_config))
+        report_estimate(report, name, peak_bytes, plan.estimate_bytes(config, train_config))

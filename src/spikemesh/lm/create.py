@@ -210,7 +210,7 @@ def _check_capacity(folder: RunFolder, preset: Preset, node_options: Mapping[str
         folder.path,
         estimate_footprint(preset),
         num_rounds=preset.train.num_rounds,
-        training_bytes=estimate_cpu_worker_bytes(preset.model.layout, preset.train),
+        training_bytes=estimate_cpu_worker_bytes(preset.model, preset.train),
         config=config,
     )
 

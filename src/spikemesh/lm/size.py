@@ -1,8 +1,7 @@
 """Estimate a model's parameter count, memory use, compute and network traffic without building it.
 
-Everything is derived from the training config and the model's layout. No weights are allocated, so the estimate is fast
-for any model size. The memory for training comes from `train/memory.py`, and a node's other needs from
-`run/capacity.py`.
+Everything is derived from the configs. No weights are allocated, so the estimate is fast for any model size. The memory
+for training comes from `train/memory.py`, and a node's other needs from `run/capacity.py`.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple, get_args
 
 import msgspec
 
-from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, NUM_KEY_GROUPS
+from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, NUM_KEY_GROUPS, NUM_KEYS
 from spikemesh.lm.layers.connectivity import COPY_WINDOW
 from spikemesh.lm.model.layout import VOCAB_SIZE
 from spikemesh.lm.model.quantization import WeightFormat, get_stored_shapes
@@ -26,8 +25,7 @@ from spikemesh.lm.train.memory import (
 from spikemesh.run.capacity import FOLLOWER_PROCESS_BYTES, Footprint, estimate_host_bytes
 
 if TYPE_CHECKING:
-    from spikemesh.lm.model import ModelLayout
-    from spikemesh.lm.model.layout import Projection
+    from spikemesh.lm.model import ModelConfig, ModelLayout
     from spikemesh.lm.presets import Preset
 
 BYTE_MATCH_RATE = 1 / 16
@@ -35,11 +33,11 @@ BYTE_MATCH_RATE = 1 / 16
 
 The measured fraction is 0.06 in English prose (Debian's `anarchism` package) and 0.10 in Python's standard library.
 """
-ROWS_PER_HEAD = 3 * NUM_KEY_GROUPS
-"""The number of memory rows that one fast-weight head accesses per token.
+OPERATIONS_PER_HEAD = NUM_KEYS + (3 * NUM_KEY_GROUPS + 3) * HEAD_DIM
+"""The operations of one fast-weight head per token.
 
-A key selects `NUM_KEY_GROUPS` rows. The head reads the rows of the current token's key, and both reads and writes the
-rows of the previous token's key.
+The head compares its key scores to select `NUM_KEY_GROUPS` rows. It reads those rows, and both reads and writes the
+rows of the previous token. It also computes the error, scales the error, and scales the output.
 """
 INFERENCE_PROCESS_BYTES = 50_000_000
 """The memory of `spikemesh generate` with no model loaded."""
@@ -54,7 +52,7 @@ class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
     """The dense weight count: the entries of all tensors, including those that are always zero."""
     num_synapses: int
     num_other_parameters: int
-    """Trainable parameters other than synapses: embedding tables, firing thresholds and membrane decay factors."""
+    """Trainable parameters other than synapses: tables, convolutions, thresholds, leaks and the copy head."""
     num_parameters: int
     """The number of trainable parameters: `num_synapses + num_other_parameters`."""
     file_bytes: dict[str, int]
@@ -72,7 +70,7 @@ class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
     folder_bytes: int
     """The peak size of a worker's folder in a long run, without the updates that it keeps for peers."""
     synaptic_events: int
-    """The number of times per token that a spike crosses a synapse, at the spike rates of an untrained model."""
+    """The number of times per token that an event crosses a synapse, at the spike rates of an untrained model."""
     operations: int
     """All operations per token, including synaptic events. See `Operations`."""
     update_bytes: int
@@ -87,24 +85,24 @@ def estimate_footprint(preset: Preset) -> Footprint:
 
 def estimate_size(preset: Preset) -> SizeEstimate:
     """Estimate the size and cost of a preset's model."""
-    layout = preset.model.layout
-    config = preset.train
+    config = preset.model
+    layout = config.layout
     formats = get_args(WeightFormat)
     num_synapses = layout.num_synapses
     num_parameters = layout.num_parameters
-    operations = count_operations(layout)
+    operations = count_operations(config)
     footprint = estimate_footprint(preset)
     return SizeEstimate(
-        num_layers=layout.num_layers,
-        num_neurons=sum(population.size for population in layout.populations.values()),
+        num_layers=config.num_layers,
+        num_neurons=sum(layout.populations.values()),
         num_weights=layout.num_weights,
         num_synapses=num_synapses,
         num_other_parameters=num_parameters - num_synapses,
         num_parameters=num_parameters,
         file_bytes={kind: _count_file_bytes(layout, kind) for kind in formats},
-        inference_bytes={kind: _estimate_inference_bytes(layout, kind) for kind in formats},
-        train_bytes=estimate_cpu_worker_bytes(layout, config),
-        gpu_bytes=estimate_device_bytes(layout, config, on_cpu=False, half=True),
+        inference_bytes={kind: _estimate_inference_bytes(config, kind) for kind in formats},
+        train_bytes=estimate_cpu_worker_bytes(config, preset.train),
+        gpu_bytes=estimate_device_bytes(config, preset.train, on_cpu=False, half=True),
         gpu_host_bytes=PROCESS_BYTES + estimate_host_bytes(num_parameters, has_gpu=True),
         follower_bytes=FOLLOWER_PROCESS_BYTES + estimate_host_bytes(num_parameters),
         folder_bytes=footprint.estimate_folder_bytes(),
@@ -115,43 +113,58 @@ def estimate_size(preset: Preset) -> SizeEstimate:
 
 
 class Operations(NamedTuple):
-    """The additions and multiply-adds that inference needs per token.
+    """The operations that inference needs per token. Their sum is the total.
 
-    The byte comparisons with which the copy head searches the earlier text are not counted.
+    One operation is an addition, a multiplication, a multiply-add, a comparison, or a function such as SiLU of one
+    number. Moving data is free. Work that is done once per vector, such as a hash or the square root of a norm, is not
+    counted. Neither are the byte comparisons with which the copy head searches the earlier text.
     """
 
     synaptic_events: float
-    """One addition each time a spike crosses a synapse. If a neuron emits several spikes at once, each spike counts."""
-    other_events: float
-    """Additions for summing embedding vectors, accessing fast-weight rows, and scoring the copy head's matches."""
-    updates: float
-    """Membrane potential updates, which happen whether or not any neuron fires."""
+    """One each time an event crosses a synapse: an addition for a binary spike, and a multiply-add for a graded one."""
+    neurons: float
+    """Two per neuron, to integrate and to compare. A neuron that fires adds its reset, and two for a graded event."""
+    norms: float
+    """Two per element, to sum the squares and to scale."""
+    convolutions: float
+    """One per channel and tap."""
+    gates: float
+    """Two per gated neuron: the SiLU and the product."""
+    residuals: float
+    """One per block and channel of the residual stream."""
+    fast_weights: float
+    """`OPERATIONS_PER_HEAD` for each head."""
+    tables: float
+    """One per element that a table adds to the byte embedding."""
+    copy_head: float
+    """One per match, and one per logit."""
 
 
-def count_operations(layout: ModelLayout, rates: Mapping[str, float] | None = None) -> Operations:
-    """Count the operations per token that inference with this model needs.
+def count_operations(config: ModelConfig, rates: Mapping[str, float] | None = None) -> Operations:
+    """Count the operations per token that inference with a model needs. `Operations` gives the counting rule.
 
     Args:
-        layout: The model's layout.
-        rates: Each population's spikes per neuron per token. None uses the rates of a newly initialized model.
+        config: The model's config.
+        rates: The fraction of each population's neurons that fire per token, by the names of
+            `config.layout.populations`. None uses the rates of a newly initialized model.
     """
+    layout = config.layout
     if rates is None:
-        rates = {name: population.target_rate for name, population in layout.populations.items()}
-    spikes = {name: rates[name] * population.size for name, population in layout.populations.items()}
-    synaptic = 0.0
-    for projection in layout.matrices.values():
-        num_inputs = layout.shape(projection)[1]
-        synaptic += sum(spikes[name] for name in projection.sources) * _count_synapses(layout, projection) / num_inputs
-    embedding_events = layout.conv_size * layout.d_model + sum(table.width for table in layout.ngrams)
-    copy_head_events = 0.0 if layout.copy_head is None else COPY_WINDOW * BYTE_MATCH_RATE
-    num_heads = sum(population.num_heads for population in layout.populations.values())
-    fast_weight_events = num_heads * ROWS_PER_HEAD * HEAD_DIM
-    num_neurons = sum(population.size for population in layout.populations.values())
-    return Operations(synaptic, embedding_events + copy_head_events + fast_weight_events, num_neurons + VOCAB_SIZE)
-
-
-def _count_synapses(layout: ModelLayout, projection: Projection) -> int:
-    return math.prod(layout.compact_shapes[projection.weight_name])
+        rates = dict.fromkeys(layout.populations, config.block_rate) | {"head.input": config.head_rate}
+    events = {name: rates[name] * size for name, size in layout.populations.items()}
+    operations_per_event = 1 if config.max_event == 1 else 3
+    num_neurons = sum(layout.populations.values())
+    return Operations(
+        synaptic_events=sum(events[matrix.source] * matrix.fan_out for matrix in layout.matrices.values()),
+        neurons=2 * num_neurons + operations_per_event * sum(events.values()),
+        norms=2 * num_neurons if config.norm else 0,  # Each neuron has one normalized element in its input.
+        convolutions=(config.num_layers + 1) * config.d_model * config.conv_size,
+        gates=2 * config.num_layers * config.d_ff if config.gate else 0,
+        residuals=config.num_layers * config.d_model,
+        fast_weights=config.num_layers * config.fast_weight_heads * OPERATIONS_PER_HEAD,
+        tables=sum(table.width for table in config.tables),
+        copy_head=COPY_WINDOW * BYTE_MATCH_RATE + VOCAB_SIZE if config.copy_length else 0,
+    )
 
 
 def _count_file_bytes(layout: ModelLayout, weight_format: WeightFormat) -> int:
@@ -159,7 +172,7 @@ def _count_file_bytes(layout: ModelLayout, weight_format: WeightFormat) -> int:
     return sum(dtype.itemsize * math.prod(shape) for dtype, shape in get_stored_shapes(layout, weight_format).values())
 
 
-def _estimate_inference_bytes(layout: ModelLayout, weight_format: WeightFormat) -> int:
+def _estimate_inference_bytes(config: ModelConfig, weight_format: WeightFormat) -> int:
     """Add up the process, the mapped file, and the engine's float32 copy of a quantized embedding."""
-    embedding_bytes = 0 if weight_format == "float" else 4 * VOCAB_SIZE * layout.d_model
-    return INFERENCE_PROCESS_BYTES + _count_file_bytes(layout, weight_format) + embedding_bytes
+    embedding_bytes = 0 if weight_format == "float" else 4 * VOCAB_SIZE * config.d_model
+    return INFERENCE_PROCESS_BYTES + _count_file_bytes(config.layout, weight_format) + embedding_bytes

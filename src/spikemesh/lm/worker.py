@@ -164,20 +164,19 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     from spikemesh.lm.train import TrainConfig, plan_training
 
     config = training.config
-    layout = read_model_config(genesis).layout
+    model_config = read_model_config(genesis)
     train_config = TrainConfig.from_dict(genesis.train)
     thread = training.get_or_make_thread()
     planning = thread.submit(
         plan_training,
-        layout,
+        model_config,
         train_config,
         device=config.device,
         precision=config.precision,
         micro_batch=config.micro_batch,
     )
-    return replace(
-        training, plan=planning.result(), thread=thread, state_bytes=estimate_state_bytes(layout, train_config)
-    )
+    state_bytes = estimate_state_bytes(model_config.layout, train_config)
+    return replace(training, plan=planning.result(), thread=thread, state_bytes=state_bytes)
 
 
 async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:

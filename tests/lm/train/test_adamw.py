@@ -112,12 +112,12 @@ def test_invalid_state_is_rejected() -> None:
 
 def test_planning_refuses_8_bits_without_bitsandbytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "bitsandbytes", None)
-    plan_training(CONFIG.layout, TrainConfig(), device="cpu")
+    plan_training(CONFIG, TrainConfig(), device="cpu")
     with pytest.raises(MissingPackage, match=r"moment_bits = 8.*bitsandbytes.*\[adam8\]"):
-        plan_training(CONFIG.layout, TrainConfig(moment_bits=8), device="cpu")
+        plan_training(CONFIG, TrainConfig(moment_bits=8), device="cpu")
 
 
 def test_planning_refuses_8_bits_on_an_apple_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(device, "_has_device", lambda name: name == "mps")
     with pytest.raises(SpikemeshError, match=r"not supported on the mps device.*device='cpu'"):
-        plan_training(CONFIG.layout, TrainConfig(moment_bits=8), device="mps")
+        plan_training(CONFIG, TrainConfig(moment_bits=8), device="mps")

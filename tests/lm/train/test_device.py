@@ -36,7 +36,7 @@ class Machine:
             patch.setattr(torch.backends.mps, "is_available", lambda: self.gpu == "mps")
             patch.setattr(torch.mps, "recommended_max_memory", lambda: int(self.gpu_gb * 1e9))
             patch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: self.has_cpu_bf16)
-            return plan_training(config.layout, train_config, **options)
+            return plan_training(config, train_config, **options)
 
 
 @pytest.mark.parametrize(

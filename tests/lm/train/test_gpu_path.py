@@ -75,7 +75,7 @@ def test_estimate_matches_the_memory_that_8_bit_moments_save() -> None:
     plan = DevicePlan(device="meta", micro_batch=1)
     train_configs = [TrainConfig(batch_size=1, seq_len=2, moment_bits=bits) for bits in (32, 8)]
     full, compact = (step_on_meta(config, train_config, plan) for train_config in train_configs)
-    estimates = [plan.estimate_bytes(config.layout, train_config) for train_config in train_configs]
+    estimates = [plan.estimate_bytes(config, train_config) for train_config in train_configs]
     assert compact / full < 0.8 and estimates[1] / estimates[0] == pytest.approx(compact / full, rel=0.05)
 
 
@@ -86,4 +86,4 @@ def test_1b_fits_a_t4_and_the_estimate_matches_live_tensors(checkpointing: bool)
     plan = DevicePlan(device="meta", precision="fp16", micro_batch=256, checkpointing=checkpointing)
     peak_bytes = step_on_meta(config, train_config, plan)
     assert peak_bytes < (6.5e9 if checkpointing else 8e9)
-    assert plan.estimate_bytes(config.layout, train_config) == pytest.approx(peak_bytes, rel=0.1)
+    assert plan.estimate_bytes(config, train_config) == pytest.approx(peak_bytes, rel=0.1)

@@ -143,5 +143,5 @@ def test_restart_continues_from_initial_neuron_state(
 def test_memory_estimate_counts_the_carried_states(config: ModelConfig) -> None:
     state = SpikingLM(config).initial_state(INTERLEAVE_STEPS * 4)
     tensors = state.last_tokens, *state.potentials.values(), *state.fast_weights.values()
-    estimates = [count_carried_state_bytes(config.layout, TrainConfig(batch_size=4, tbptt_sequences=n)) for n in (1, 5)]
+    estimates = [count_carried_state_bytes(config, TrainConfig(batch_size=4, tbptt_sequences=n)) for n in (1, 5)]
     assert estimates == [0, sum(tensor.nbytes for tensor in tensors)]

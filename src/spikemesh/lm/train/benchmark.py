@@ -21,12 +21,14 @@ from spikemesh.lm.train.device import DevicePlan
 from spikemesh.lm.train.memory import tune_allocator
 from spikemesh.lm.train.tbptt import TBPTTRunner
 from spikemesh.utils.progress import SILENT, Progress
-from spikemesh.utils.system import peak_rss_bytes, usable_cores
+from spikemesh.utils.system import peak_rss_bytes
 from spikemesh.utils.units import nats_to_bits
 
-SAMPLE_SEQUENCES, SAMPLE_SEQ_LEN = 2, 128
+SAMPLE_SEQUENCES = 2
+SAMPLE_SEQ_LEN = 128
 """The shape of the batch for calibrating the model and comparing gradients. It is small, because a CPU runs both."""
-MAX_LOSS_DIFFERENCE_BPB, MAX_GRADIENT_ERROR = 0.05, 0.5
+MAX_LOSS_DIFFERENCE_BPB = 0.05
+MAX_GRADIENT_ERROR = 0.5
 """The limits within which a device agrees with the CPU.
 
 They are loose, because rounding makes a few neurons near their threshold fire differently. Each such spike changes the
@@ -82,13 +84,13 @@ def measure_device(
     """
     tune_allocator(config.layout)
     sample = sample_batch(text, seed=0, step=0, batch_size=SAMPLE_SEQUENCES, seq_len=SAMPLE_SEQ_LEN)
-
-    def make_model(config: ModelConfig) -> SpikingLM:
-        return initialize(config, sample[:, :-1], seed=0, num_threads=usable_cores(), progress=progress)
-
+    shallow_config = config.replace(num_layers=1)
     with explain_out_of_memory():
-        agreements = _compare_with_cpu(make_model(config.replace(num_layers=1)), Batch(torch.from_numpy(sample)), plan)
-        model = make_model(config).to(plan.device)
+        progress.begin("comparing with the CPU", 0)
+        model = initialize(shallow_config, sample[:, :-1], seed=0)
+        agreements = _compare_with_cpu(model, Batch(torch.from_numpy(sample)), plan)
+        progress.begin("initializing weights", 0)
+        model = initialize(config, sample[:, :-1], seed=0).to(plan.device)
         accumulator = GradientAccumulator(plan)
         optimizer = AdamW(model, train_config)
     runner = TBPTTRunner(text, train_config, seed=0, accumulator=accumulator)
@@ -108,7 +110,7 @@ def measure_device(
         neuron_kernel=_describe_neuron_kernel(plan),
         bytes_per_s=train_config.batch_size * train_config.seq_len / statistics.median(seconds[1:]),
         peak_bytes=_get_peak_bytes(plan.device),
-        estimated_bytes=accumulator.plan.estimate_bytes(config.layout, train_config),
+        estimated_bytes=accumulator.plan.estimate_bytes(config, train_config),
         first_loss_bpb=nats_to_bits(losses[0]),
         last_loss_bpb=nats_to_bits(losses[-1]),
         agreements=agreements,

@@ -80,7 +80,7 @@ def _build(ranks: Ranks, setup: _Setup) -> tuple[SpikingLM, DataParallelRunner]:
     config = parse_model_config(setup.model)
     train_config = TrainConfig.from_dict(setup.train)
     plan = plan_training(
-        config.layout, train_config, device=setup.plan.device, precision=setup.plan.precision, is_worker=False
+        config, train_config, device=setup.plan.device, precision=setup.plan.precision, is_worker=False
     )
     model = SpikingLM(config).to(plan.device)
     no_text = np.empty(0, np.uint8)

@@ -15,7 +15,7 @@ import torch
 from spikemesh.advice import Remedy
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.layers.functional import find_fused_lif_problem
-from spikemesh.lm.model import ModelLayout
+from spikemesh.lm.model import ModelConfig, ModelLayout
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.memory import estimate_device_bytes
 from spikemesh.lm.train.quantized_moments import import_kernels
@@ -59,11 +59,11 @@ class DevicePlan:
             return replace(self, micro_batch=self.micro_batch // 2)
         return None if self.checkpointing else replace(self, checkpointing=True)
 
-    def estimate_bytes(self, layout: ModelLayout, config: TrainConfig) -> int:
+    def estimate_bytes(self, config: ModelConfig, train_config: TrainConfig) -> int:
         """Estimate the peak memory on the device during a step."""
         return estimate_device_bytes(
-            layout,
             config,
+            train_config,
             on_cpu=self.device == "cpu",
             micro_batch=self.micro_batch,
             half=self.precision != "fp32",
@@ -76,8 +76,8 @@ class DevicePlan:
 
 
 def plan_training(
-    layout: ModelLayout,
-    config: TrainConfig,
+    config: ModelConfig,
+    train_config: TrainConfig,
     *,
     device: str = "auto",
     precision: str = "auto",
@@ -87,8 +87,8 @@ def plan_training(
     """Choose the fastest plan that is expected to fit in the memory that is free now.
 
     Args:
-        layout: The model's layout.
-        config: Gives the batch size, the sequence length and the size of Adam's moments.
+        config: The model's config.
+        train_config: Gives the batch size, the sequence length and the size of Adam's moments.
         device: "cpu", "cuda", "mps" or "auto". See `select_device`.
         precision: "fp32", "bf16", "fp16" or "auto". See `select_precision`.
         micro_batch: Sequences per pass. 0 chooses the most that fit. Any other value is used even if it may not fit.
@@ -98,20 +98,20 @@ def plan_training(
         SpikemeshError: The machine lacks the device, the device lacks the precision, or 8-bit moments are unavailable.
         InsufficientMemory: Even one sequence at a time does not fit.
     """
+    layout = config.layout
     device = select_device(device, layout)
     precision = select_precision(precision, device, layout)
-    if config.moment_bits == 8:
+    if train_config.moment_bits == 8:
         import_kernels(device)  # Fail early, and let the import take its memory before the free memory is measured.
-    plan = DevicePlan(
-        device=device, precision=precision, micro_batch=min(micro_batch or config.batch_size, config.batch_size)
-    )
+    batch_size = train_config.batch_size
+    plan = DevicePlan(device=device, precision=precision, micro_batch=min(micro_batch or batch_size, batch_size))
     host_bytes = estimate_host_bytes(layout.num_parameters, has_gpu=device == "cuda") * is_worker
     available_bytes = available_memory_bytes()
     free_bytes = _get_free_device_bytes(device, available_bytes - host_bytes)
     if micro_batch:
-        return replace(plan, checkpointing=plan.estimate_bytes(layout, config) > free_bytes)
+        return replace(plan, checkpointing=plan.estimate_bytes(config, train_config) > free_bytes)
     for candidate in _iter_candidates(plan):
-        needed_bytes = candidate.estimate_bytes(layout, config)
+        needed_bytes = candidate.estimate_bytes(config, train_config)
         # A process that exhausts the main memory is killed and cannot retry, so only the last resort may use it all.
         margin = (1 - USABLE_FRACTION) * available_bytes if device == "cpu" and candidate.micro_batch > 1 else 0
         if needed_bytes + margin <= free_bytes and host_bytes <= available_bytes:
@@ -127,8 +127,8 @@ def plan_training(
     if is_worker:
         remedies.append(Remedy("only forward updates, which needs less", train=False))
     raise InsufficientMemory(
-        f"this model has {layout.describe_size()}. Training it on one sequence of {config.seq_len} bytes at a time "
-        f"needs about {needs}.",
+        f"this model has {layout.describe_size()}. Training it on one sequence of {train_config.seq_len} bytes at a "
+        f"time needs about {needs}.",
         *remedies,
         Remedy("try anyway", micro_batch=1),
     )

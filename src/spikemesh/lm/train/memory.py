@@ -1,4 +1,4 @@
-"""Estimate the memory that training needs, from a model's layout alone. This module does not need torch.
+"""Estimate the memory that training needs, from the configs alone. This module does not need torch.
 
 `run/capacity.py` estimates what a node needs apart from training.
 
@@ -11,9 +11,11 @@ from __future__ import annotations
 
 import math
 
+from spikemesh.kernels.spiking.fast_weights import HEAD_STATE_SIZE
 from spikemesh.lm.data.corpus import INTERLEAVE_STEPS
 from spikemesh.lm.layers.connectivity import COPY_WINDOW
-from spikemesh.lm.model.layout import VOCAB_SIZE, ModelLayout
+from spikemesh.lm.model.config import ModelConfig
+from spikemesh.lm.model.layout import ModelLayout
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.run.capacity import WEIGHT_BYTES, estimate_host_bytes
 from spikemesh.utils.system import keep_freed_memory
@@ -38,10 +40,10 @@ def tune_allocator(layout: ModelLayout) -> None:
     keep_freed_memory(8 << 20 if layout.num_parameters > 1 << 26 else 1 << 30)
 
 
-def estimate_cpu_worker_bytes(layout: ModelLayout, config: TrainConfig) -> int:
+def estimate_cpu_worker_bytes(config: ModelConfig, train_config: TrainConfig) -> int:
     """Estimate all the memory of a worker that trains on a CPU, one sequence at a time."""
-    device_bytes = estimate_device_bytes(layout, config, on_cpu=True)
-    return PROCESS_BYTES + estimate_host_bytes(layout.num_parameters) + device_bytes
+    device_bytes = estimate_device_bytes(config, train_config, on_cpu=True)
+    return PROCESS_BYTES + estimate_host_bytes(config.layout.num_parameters) + device_bytes
 
 
 def select_quantized(layout: ModelLayout, moment_bits: int) -> set[str]:
@@ -61,22 +63,29 @@ def estimate_moment_bytes(layout: ModelLayout, moment_bits: int) -> int:
     return 2 * sum(sizes) + FLOAT_MOMENT_BYTES * (num_blocks + layout.num_parameters - sum(sizes))
 
 
-def estimate_state_bytes(layout: ModelLayout, config: TrainConfig) -> int:
+def estimate_state_bytes(layout: ModelLayout, train_config: TrainConfig) -> int:
     """Estimate the size of the trainer's saved state: the unpublished changes and Adam's moments."""
-    return WEIGHT_BYTES * layout.num_parameters + estimate_moment_bytes(layout, config.moment_bits)
+    return WEIGHT_BYTES * layout.num_parameters + estimate_moment_bytes(layout, train_config.moment_bits)
 
 
-def count_carried_state_bytes(layout: ModelLayout, config: TrainConfig) -> int:
-    """Return the size of the neuron states that truncated backpropagation through time keeps between steps."""
-    if config.tbptt_sequences == 1:
+def count_carried_state_bytes(config: ModelConfig, train_config: TrainConfig) -> int:
+    """Return the size of the model states that truncated backpropagation through time keeps between steps."""
+    if train_config.tbptt_sequences == 1:
         return 0
-    num_floats = VOCAB_SIZE + sum(population.state_size for population in layout.populations.values())
-    return INTERLEAVE_STEPS * config.batch_size * (4 * num_floats + 8 * layout.history_length)
+    return INTERLEAVE_STEPS * train_config.batch_size * _count_sequence_state_bytes(config)
+
+
+def _count_sequence_state_bytes(config: ModelConfig) -> int:
+    """Return the size of the `ModelState` of one sequence."""
+    num_floats = sum(config.layout.populations.values())
+    num_floats += (config.num_layers + 1) * (config.conv_size - 1) * config.d_model
+    num_floats += config.num_layers * config.fast_weight_heads * HEAD_STATE_SIZE
+    return 4 * num_floats + 8 * config.history_length
 
 
 def estimate_device_bytes(
-    layout: ModelLayout,
-    config: TrainConfig,
+    config: ModelConfig,
+    train_config: TrainConfig,
     *,
     on_cpu: bool,
     micro_batch: int = 1,
@@ -86,27 +95,26 @@ def estimate_device_bytes(
     """Estimate the peak memory of weights, gradients, Adam's moments, neuron states and activations during a step.
 
     Args:
-        layout: The model's layout.
-        config: The training options.
+        config: The model's config.
+        train_config: The training options.
         on_cpu: True for a CPU, which runs the compiled kernels, and False for a GPU.
         micro_batch: The sequences in one forward pass.
         half: Whether matrix products use 16-bit floats.
         checkpointing: Whether the backward pass recomputes each block's activations.
     """
-    num_bytes = DEVICE_BYTES_PER_PARAMETER * layout.num_parameters + estimate_moment_bytes(layout, config.moment_bits)
-    num_bytes += count_carried_state_bytes(layout, config)
+    layout = config.layout
+    num_bytes = DEVICE_BYTES_PER_PARAMETER * layout.num_parameters
+    num_bytes += estimate_moment_bytes(layout, train_config.moment_bits)
+    num_bytes += count_carried_state_bytes(config, train_config)
     if half and not checkpointing:
         num_bytes += 2 * layout.num_parameters  # The backward pass keeps a 16-bit copy of each matrix.
-    num_tokens = micro_batch * config.seq_len
-    return num_bytes + num_tokens * _estimate_token_bytes(layout, on_cpu, 2 if half else 4, checkpointing)
+    num_tokens = micro_batch * train_config.seq_len
+    return num_bytes + num_tokens * _estimate_token_bytes(config, on_cpu, 2 if half else 4, checkpointing)
 
 
-def _estimate_token_bytes(layout: ModelLayout, on_cpu: bool, spike_bytes: int, checkpointing: bool) -> int:
+def _estimate_token_bytes(config: ModelConfig, on_cpu: bool, spike_bytes: int, checkpointing: bool) -> int:
     """Estimate the bytes of activations per token."""
-    currents = [layout.num_channels(population.current) for population in layout.populations.values()]
-    # The output head reads the spikes of every block, so these spikes and their gradients are never recomputed.
-    num_bytes = 2 * spike_bytes * sum(currents) + 16 * max(currents)
-    num_bytes += 4 * (sum(currents) // layout.num_layers if checkpointing else sum(currents))
-    if layout.copy_head is not None and not on_cpu:
+    num_bytes = 16 * sum(config.layout.populations.values())
+    if config.copy_length and not on_cpu:
         num_bytes += 8 * COPY_WINDOW
     return num_bytes

@@ -30,7 +30,7 @@ def run_benchmark(
     from spikemesh.lm.train.benchmark import measure_device
 
     plan = plan_training(
-        configs.model.layout,
+        configs.model,
         configs.train,
         device=device.value,
         precision=precision.value,
