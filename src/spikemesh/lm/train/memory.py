@@ -11,11 +11,11 @@ from __future__ import annotations
 
 import math
 
-from spikemesh.kernels.spiking.fast_weights import HEAD_STATE_SIZE
+from spikemesh.kernels.spiking.fast_weights import HEAD_INPUTS, HEAD_STATE_SIZE
 from spikemesh.lm.data.corpus import INTERLEAVE_STEPS
 from spikemesh.lm.layers.connectivity import COPY_WINDOW
 from spikemesh.lm.model.config import ModelConfig
-from spikemesh.lm.model.layout import ModelLayout
+from spikemesh.lm.model.layout import VOCAB_SIZE, ModelLayout
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.run.capacity import WEIGHT_BYTES, estimate_host_bytes
 from spikemesh.utils.system import keep_freed_memory
@@ -107,14 +107,34 @@ def estimate_device_bytes(
     num_bytes += estimate_moment_bytes(layout, train_config.moment_bits)
     num_bytes += count_carried_state_bytes(config, train_config)
     if half and not checkpointing:
-        num_bytes += 2 * layout.num_parameters  # The backward pass keeps a 16-bit copy of each matrix.
-    num_tokens = micro_batch * train_config.seq_len
-    return num_bytes + num_tokens * _estimate_token_bytes(config, on_cpu, 2 if half else 4, checkpointing)
+        num_bytes += 2 * layout.num_synapses  # The backward pass keeps a 16-bit copy of each matrix.
+    token_bytes = _estimate_token_bytes(config, on_cpu, 2 if half else 4, checkpointing)
+    state_bytes = 2 * _count_sequence_state_bytes(config)  # before the first token and after the last one
+    return num_bytes + micro_batch * (train_config.seq_len * token_bytes + state_bytes)
 
 
-def _estimate_token_bytes(config: ModelConfig, on_cpu: bool, spike_bytes: int, checkpointing: bool) -> int:
-    """Estimate the bytes of activations per token."""
-    num_bytes = 16 * sum(config.layout.populations.values())
+def _estimate_token_bytes(config: ModelConfig, on_cpu: bool, value_bytes: int, checkpointing: bool) -> int:
+    """Estimate the bytes of activations per token, if the matrices read and write values of `value_bytes`."""
+    block_bytes = _count_saved_bytes(config, on_cpu, value_bytes)
+    if checkpointing:
+        saved_bytes = config.num_layers * 4 * config.d_model + block_bytes
+    else:
+        saved_bytes = config.num_layers * block_bytes
+
+    # On top of what the blocks saved, the peak is either in the output layer or in the last block's backward pass.
+    head_bytes = 28 * config.d_model + 12 * VOCAB_SIZE
     if config.copy_length and not on_cpu:
-        num_bytes += 8 * COPY_WINDOW
-    return num_bytes
+        head_bytes += 8 * COPY_WINDOW
+    backward_bytes = 4 * config.d_model + (4 if on_cpu else 16) * config.num_hidden
+    return saved_bytes + max(head_bytes, backward_bytes)
+
+
+def _count_saved_bytes(config: ModelConfig, on_cpu: bool, value_bytes: int) -> int:
+    """Return the bytes per token that one block saves for the backward pass."""
+    num_bytes = (4 + value_bytes) * (config.d_model + config.num_hidden)  # potentials and events
+    num_bytes += 4 * config.d_model  # the input of the convolution
+    if config.norm:
+        num_bytes += 4 * config.d_model + value_bytes * config.num_hidden
+    if config.gate:
+        num_bytes += 3 * value_bytes * config.d_ff  # both factors, and the input of the SiLU
+    return num_bytes + (4 if on_cpu else value_bytes) * HEAD_INPUTS * config.fast_weight_heads
