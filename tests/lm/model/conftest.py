@@ -16,9 +16,17 @@ FULL_CONFIG = ModelConfig(
     d_model=48, d_ff=64, num_layers=2, ngram_rows=64, ngram_dim=16, column_embedding=True, fast_weight_heads=2
 )
 LIF_CONFIG = ModelConfig(
-    d_model=48, d_ff=64, num_layers=2, bursts=False, ngram_order=1, word_embedding=False, copy_length=0
+    d_model=48,
+    d_ff=64,
+    num_layers=2,
+    max_event=1,
+    gate=False,
+    norm=False,
+    ngram_order=1,
+    word_embedding=False,
+    copy_length=0,
 )
-"""Binary spikes, and no tables, fast weights or copy head."""
+"""Binary spikes, and no gate, norms, tables, fast weights or copy head."""
 CONFIGS = {"full": FULL_CONFIG, "lif": LIF_CONFIG}
 
 
