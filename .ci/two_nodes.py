@@ -1,6 +1,7 @@
 """Synchronize two `spikemesh join` processes over loopback, in an installation without torch.
 
-Nodes cannot train without torch, so this script writes random updates into their folders while they are stopped.
+Initialization and training need torch. The run therefore starts from random weights, and this script writes random
+updates into the nodes' folders while they are stopped.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ from pathlib import Path
 import numpy as np
 from blake3 import blake3
 
-from spikemesh.lm.create import create_run
+from spikemesh.lm.create import PretrainedModel, create_run_from_model
+from spikemesh.lm.model import ModelWeights
+from spikemesh.lm.presets import load_preset
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.swarm.codec import DENSE, QuantizedDelta, encode_delta, sign_proof, sign_record
@@ -27,6 +30,13 @@ from spikemesh.swarm.node import Identity, Ledger
 from spikemesh.swarm.store import Store
 
 HANG_S = 120
+
+
+def create_random_run(folder: RunFolder) -> None:
+    preset = load_preset("tiny")
+    theta = np.random.default_rng(0).uniform(-1, 1, preset.model.layout.num_parameters).astype(np.float32)
+    model = PretrainedModel(ModelWeights.from_flat(preset.model, theta), preset.train, preset.outer, "tiny")
+    create_run_from_model(folder, model, name="smoke")
 
 
 def add_update(folder: RunFolder, seed: int) -> None:
@@ -101,7 +111,7 @@ def main(root: Path) -> None:
     os.environ["SPIKEMESH_PUBLIC_RELAYS"] = "none"
     founder = RunFolder(root / "founder")
     member = RunFolder(root / "member")
-    create_run(founder, data=None, name="smoke", preset="tiny", seed=0)
+    create_random_run(founder)
     initial_digest = read_merged_weights(founder.path).digest
 
     add_update(founder, seed=1)

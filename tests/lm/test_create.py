@@ -1,7 +1,8 @@
-"""Tests for starting a new run from a trained model (`init --from` and `create(init_from=)`)."""
+"""Tests for starting a run from new weights, or from a trained model (`init --from` and `create(init_from=)`)."""
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -10,10 +11,12 @@ import numpy as np
 import pytest
 
 import spikemesh
-from spikemesh.errors import DataError
+from spikemesh.errors import DataError, MissingPackage
+from spikemesh.lm.create import store_initial_weights
 from spikemesh.lm.evaluator import make_evaluator
 from spikemesh.lm.loading import read_model, read_model_config
-from spikemesh.lm.model import ModelWeights, write_model_file
+from spikemesh.lm.model import ModelWeights, initialize, write_model_file
+from spikemesh.lm.model_functions import RASTER_LAYERS, sample_model
 from spikemesh.lm.presets import PRESET_NAMES, find_closest_preset, load_preset
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
@@ -41,6 +44,35 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Any:
     file = folder.path.with_suffix(".safetensors")
     write_model_file(file, ModelWeights.from_flat(read_model_config(genesis), theta), dense=True)
     return SimpleNamespace(folder=folder, file=file, genesis=genesis, theta=theta)
+
+
+def test_stored_weights_are_those_of_initialize(tmp_path: Path) -> None:
+    config = load_preset("tiny", {"model.num_layers": 2, "model.fast_weight_heads": 1}).model
+    sample = np.random.default_rng(0).integers(0, 256, (2, 32))
+    with Store.open(tmp_path) as store:
+        digest = store_initial_weights(store, config, sample, seed=3)
+        stored = ModelWeights.from_flat(config, read_tensor_file(store.blobs.get(digest))["theta0"])
+        np.testing.assert_equal(stored.tensors, initialize(config, sample, seed=3).to_weights().tensors)
+
+
+def test_init_without_torch_writes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run: Run) -> None:  # noqa: F811
+    monkeypatch.setitem(sys.modules, "torch", None)
+    code, _, err = run("init", tmp_path / "new", "--preset", "tiny")
+    assert code == 1 and "needs torch" in err and ".[train]" in err
+    with pytest.raises(MissingPackage, match="needs torch"):
+        spikemesh.create(tmp_path / "new", preset="tiny")
+    assert not (tmp_path / "new").exists()
+
+
+def test_dashboard_sample_of_a_deep_model_has_a_few_shaded_layers(tmp_path: Path) -> None:
+    folder = RunFolder(tmp_path / "deep")
+    spikemesh.create(folder.path, preset="tiny", overrides={"model.num_layers": 5})
+    layers = sample_model(folder.read_genesis(), read_merged_weights(folder.path).theta, b"", 0).layers
+    assert len(layers) == RASTER_LAYERS
+    assert (layers[0].name, layers[-1].name) == ("blocks.0.input", "head.input")
+    for layer in layers:
+        assert 0 < layer.rate < 1
+        assert set("".join(layer.raster)) == set("0123")
 
 
 def test_init_from_run_copies_weights_and_configs(trained: Any, tmp_path: Path, run: Run) -> None:  # noqa: F811

@@ -2,7 +2,7 @@
 
 The model:
     layers: Neurons and block-sparse layers. Their public name is `spikemesh.snn`.
-    model: The config, the layout, the torch module and model files.
+    model: The config, the torch modules, initialization and model files.
     presets: Named configs of the model and its training.
     data: Datasets as bytes.
     train: The inner training loop.

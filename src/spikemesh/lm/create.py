@@ -7,7 +7,7 @@ fires at the spike rate that the model config asks for.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Callable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -40,7 +40,6 @@ from spikemesh.swarm.codec import TensorFileLayout
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes
 from spikemesh.utils.progress import SILENT, Progress
-from spikemesh.utils.system import usable_cores
 
 CALIBRATION_SEQUENCES = 16
 """The number of training sequences on which the initial weights are calibrated."""
@@ -234,7 +233,7 @@ def store_initial_weights(
 ) -> bytes:
     """Initialize a model and stream its weights into a blob of the store.
 
-    The result is bit-identical on every machine and for any number of threads.
+    Only one block is in memory at a time. Other machines may round differently, and so get another hash.
 
     Args:
         store: The store that receives the blob.
@@ -246,7 +245,8 @@ def store_initial_weights(
     Returns:
         The hash of the blob.
     """
-    from spikemesh.lm.model import iter_initial_tensors  # This imports torch, which a run from a model file does not need.
+    # This imports torch, which a run from a model file does not need.
+    from spikemesh.lm.model import iter_initial_tensors
 
     progress.begin("initializing weights", config.layout.num_parameters, "weights")
     return _write_weights_blob(store, config, iter_initial_tensors(config, sample, seed=seed), progress)

@@ -7,6 +7,7 @@ import numpy.typing as npt
 
 from spikemesh.diloco.model_functions import make_weight_rule
 from spikemesh.lm.evaluator import check_eval_data, make_evaluator
+from spikemesh.lm.inference.shading import shade_events, spread_indices
 from spikemesh.lm.loading import load_model_file, read_model_config
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.model_sample import LayerActivity, ModelSample
@@ -31,29 +32,21 @@ def sample_model(genesis: Genesis, theta: npt.NDArray[np.float32], digest: bytes
     config, tensors = ModelWeights.from_flat(read_model_config(genesis), theta)
     with np.errstate(all="ignore"):  # A poisoned model can overflow.
         trace = watch(config, tensors, b"", num_bytes=NUM_BYTES, temperature=TEMPERATURE, seed=num_updates)
-    drawn = set(_spread(len(trace.spikes), RASTER_LAYERS))
-    layers = tuple(
-        LayerActivity(
-            name=name,
-            num_neurons=spikes.shape[1],
-            rate=trace.rates[name],
-            raster=_encode_raster(spikes[trace.prompt_length :]) if index in drawn else (),
-        )
-        for index, (name, spikes) in enumerate(trace.spikes.items())
-    )
+    names = list(trace.spikes)
+    layers = []
+    for index in spread_indices(len(names), RASTER_LAYERS):
+        name = names[index]
+        levels = trace.spikes[name][trace.prompt_length :]
+        raster = _encode_raster(levels)
+        layers.append(LayerActivity(name=name, num_neurons=levels.shape[1], rate=trace.rates[name], raster=raster))
     text = trace.text[trace.prompt_length :].decode(errors="replace")
-    return ModelSample(digest=digest.hex(), num_updates=num_updates, text=text, layers=layers)
+    return ModelSample(digest=digest.hex(), num_updates=num_updates, text=text, layers=tuple(layers))
 
 
-def _encode_raster(spikes: npt.NDArray[np.uint8]) -> tuple[str, ...]:
-    digits = np.minimum(spikes[:RASTER_BYTES, _spread(spikes.shape[1], RASTER_NEURONS)], 9) + ord("0")
+def _encode_raster(levels: npt.NDArray[np.uint8]) -> tuple[str, ...]:
+    neurons = spread_indices(levels.shape[1], RASTER_NEURONS)
+    digits = shade_events(levels)[:RASTER_BYTES, neurons] + ord("0")
     return tuple(neuron.tobytes().decode() for neuron in digits.T)
-
-
-def _spread(size: int, limit: int) -> list[int]:
-    """Return at most `limit` evenly spaced indices below `size`."""
-    count = min(size, limit)
-    return [index * size // count for index in range(count)]
 
 
 SPIKING_MODEL = ModelFunctions(

@@ -49,7 +49,8 @@ def test_bench_fails_if_the_device_computes_a_wrong_gradient(
 
     def faulty(self: BlockSparseLinear, *inputs: torch.Tensor) -> torch.Tensor:
         y = forward(self, *inputs)
-        is_faulty = y.dtype != torch.float32 and self.out_features == 128  # `w_in` has a tiny share of the gradient.
+        is_w_in = self.weight.shape == (4, 16, 64)  # It has a small share of the gradient.
+        is_faulty = is_w_in and y.dtype != torch.float32
         return y.detach() + 0 * y if is_faulty else y
 
     monkeypatch.setattr(BlockSparseLinear, "forward", faulty)

@@ -11,19 +11,17 @@ import torch
 from spikemesh.lm.loading import load_model_file
 from spikemesh.lm.model import build_model_metadata, read_model_file
 from spikemesh.swarm.codec import read_metadata, read_tensor_file, write_tensors
-from tests.support.dense_model import to_dense_model
+from tests.support.dense_model import DenseModel
 from tests.ui.cli.conftest import Run
 from tests.ui.cli.test_model_files import CONFIG, parents
 
 assert parents  # A fixture, imported for pytest.
 
-FIXED = {"readout.bias": np.linspace(-1, 1, 256, dtype=np.float32)}
-
 
 @pytest.fixture
 def source(parents: list[Path], tmp_path: Path) -> Path:
     path = tmp_path / "source.safetensors"
-    path.write_bytes(write_tensors(read_model_file(parents[0]).to_dense() | FIXED, build_model_metadata(CONFIG)))
+    path.write_bytes(write_tensors(read_model_file(parents[0]).to_dense(), build_model_metadata(CONFIG)))
     return path
 
 
@@ -47,7 +45,7 @@ def test_dense_export_round_trips(run: Run, parents: list[Path], tmp_path: Path)
     tensors = read_tensor_file(dense.read_bytes())
     assert {name: values.shape for name, values in tensors.items()} == CONFIG.layout.tensor_shapes
     tokens = torch.tensor([[*b"def area(width, height):"]])
-    logits, _ = to_dense_model(CONFIG, tensors).double()(tokens)
+    logits = DenseModel(CONFIG, tensors)(tokens)
     torch.testing.assert_close(logits, load_model_file(parents[0]).double()(tokens)[0])
     assert run("export", dense, "-o", compact)[0] == 0
     assert compact.read_bytes() == parents[0].read_bytes()

@@ -15,7 +15,14 @@ from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from tests.ui.cli.conftest import Run
 from tests.volunteers.processes import wait_for
 
-PURE_LIF = ["model.bursts=false", "model.ngram_order=1", "model.word_embedding=false", "model.copy_length=0"]
+PURE_LIF = [
+    "model.max_event=1",
+    "model.gate=false",
+    "model.norm=false",
+    "model.ngram_order=1",
+    "model.word_embedding=false",
+    "model.copy_length=0",
+]
 
 
 @pytest.mark.parametrize("overrides", [[], PURE_LIF], ids=["default", "lif"])

@@ -10,26 +10,30 @@ import pytest
 
 from spikemesh.lm.inference.watch import SpikeTrace
 from spikemesh.ui.display.raster import ASCII, BLOCKS, render_raster
-from spikemesh.ui.display.spike_figure import FORMATS, SpikeFigure
+from spikemesh.ui.display.spike_figure import FORMATS, MAX_POPULATIONS, SpikeFigure
 
 TEXT = b"a\tb\n<b> & \xc3\xab\x1b[2J ab"
 
 
-def make_trace(sizes: Mapping[str, int], *, recalls: bool) -> SpikeTrace:
+def make_trace(sizes: Mapping[str, int], *, recalls: bool, max_event: int = 127) -> SpikeTrace:
     rng, length = np.random.default_rng(len(sizes)), len(TEXT)
+    spikes = {}
+    for name, size in sizes.items():
+        fires = rng.random((length, size)) < 0.3
+        spikes[name] = fires * rng.integers(1, max_event + 1, (length, size), np.uint8)
     return SpikeTrace(
         text=TEXT,
         prompt_length=length - 3,
-        spikes={name: rng.integers(0, 4, (length, size), np.uint8) for name, size in sizes.items()},
+        spikes=spikes,
         copy_logits=np.tril(rng.random((length, length), np.float32), -1) if recalls else None,
     )
 
 
 @pytest.mark.parametrize("columns", [40, 80, 133])
-@pytest.mark.parametrize("num_blocks", [1, 64])
+@pytest.mark.parametrize("num_blocks", [1, 834])
 @pytest.mark.parametrize("recalls", [False, True])
 def test_raster_fits_the_terminal(columns: int, num_blocks: int, recalls: bool) -> None:
-    sizes = {f"blocks.{number}.hidden": 9 * (number + 1) for number in range(num_blocks)} | {"output": 70}
+    sizes = {f"blocks.{number}.hidden": 9 * (number % 64 + 1) for number in range(num_blocks)} | {"output": 70}
     lines = [*render_raster(make_trace(sizes, recalls=recalls), columns, plain=False)]
     assert max(map(len, lines)) <= columns
     assert all(line.isprintable() for line in lines)
@@ -37,22 +41,46 @@ def test_raster_fits_the_terminal(columns: int, num_blocks: int, recalls: bool) 
 
 
 @pytest.mark.parametrize(("plain", "letters"), [(False, BLOCKS), (True, ASCII)])
-def test_raster_shows_exact_spikes_with_one_column_per_neuron(plain: bool, letters: str) -> None:
-    trace = make_trace({"output": 30}, recalls=False)
-    first = [*render_raster(trace, 80, plain=plain)][2]
-    row = first[5:].ljust(30)
-    assert [letters.index(letter) for letter in row] == trace.spikes["output"][0].tolist()
+@pytest.mark.parametrize(("max_event", "expected_shades"), [(1, {0, 3}), (127, {0, 1, 2, 3})])
+def test_raster_shows_larger_events_darker(
+    plain: bool, letters: str, max_event: int, expected_shades: set[int]
+) -> None:
+    trace = make_trace({"output": 30}, recalls=False, max_event=max_event)
+    rows = [line[5:].ljust(30) for line in render_raster(trace, 80, plain=plain) if not line.startswith("generated")]
+    shades = np.array([letters.index(letter) for row in rows[2:] for letter in row])
+    levels = trace.spikes["output"].ravel()
+    assert set(shades) == expected_shades
+    assert np.array_equal(shades > 0, levels > 0)
+    assert (np.diff(shades[np.argsort(levels)]) >= 0).all()
     assert not plain or all(line.isascii() for line in render_raster(trace, 80, plain=plain))
 
 
 @pytest.mark.parametrize("recalls", [False, True])
 def test_figure_contains_the_text_and_each_population(recalls: bool) -> None:
-    trace = make_trace({"blocks.0.stream": 30, "keys": 1000}, recalls=recalls)
+    trace = make_trace({"blocks.0.input": 30, "keys": 1000}, recalls=recalls)
     svg = ElementTree.fromstring(SpikeFigure(trace).render(".svg"))
     labels = [element.text or "" for element in svg.iter("{http://www.w3.org/2000/svg}text")]
     assert "a·b↵<b>·&····[2J·ab" in "".join(labels)
-    assert {"0.stream", "30 neurons", "keys", "40 of 1,000 neurons", f"{trace.rates['keys']:.2f}"} <= {*labels}
+    assert {"0.input", "30 neurons", "keys", "40 of 1,000 neurons", f"{trace.rates['keys']:.2f}"} <= {*labels}
     assert ("copy head" in labels) == recalls
+
+
+@pytest.mark.parametrize("size", [30, 1000])
+def test_silent_population_is_blank(size: int) -> None:
+    trace = make_trace({"output": size}, recalls=False)
+    trace.spikes["output"][:] = 0
+    assert not set(BLOCKS[1:]) & set("".join(render_raster(trace, 80, plain=False)))
+
+
+def test_views_of_a_deep_model_span_its_depth() -> None:
+    sizes = {f"blocks.{block}.{part}": 8 for block in range(417) for part in ("input", "hidden")}
+    trace = make_trace(sizes | {"head.input": 8}, recalls=False)
+    svg = ElementTree.fromstring(SpikeFigure(trace).render(".svg"))
+    labels = [element.text or "" for element in svg.iter("{http://www.w3.org/2000/svg}text")]
+    assert labels.count("8 neurons") == MAX_POPULATIONS
+    assert {"0.input", "head.input"} <= {*labels}
+    titles = next(render_raster(trace, 80, plain=True)).split()
+    assert (titles[0], titles[-1]) == ("0.in", "head")
 
 
 def test_figure_format_follows_the_suffix() -> None:

@@ -17,7 +17,7 @@ STALE_AFTER_S = 60.0
 """The age at which statistics are stale. A running node saves them twice per second, except while it starts."""
 
 MIN_SPIKE_RATE = 0.01
-"""Warn below this many spikes per neuron per token, because silent neurons do not learn. New models start at 0.2."""
+"""Warn if a smaller fraction of the neurons fires, because silent neurons do not learn. New blocks start at 0.2."""
 
 MIN_FREE_BYTES = 1_000_000_000
 FULL_BUDGET_FRACTION = 0.9

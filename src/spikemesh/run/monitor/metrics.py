@@ -50,7 +50,7 @@ def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, st
     yield "train_active", int(worker.state == "training"), "1 while training, and 0 while paused or finished."
     yield "train_rounds", worker.round, "Completed rounds."
     yield "train_tokens_per_second", worker.tokens_per_s, "Training speed."
-    yield "train_spike_rate", worker.spike_rate, "Spikes per neuron and token."
+    yield "train_spike_rate", worker.spike_rate, "Fraction of the neurons that fire per token."
     yield "train_unpublished_updates_total", worker.num_unpublished, "Own updates that were withheld or refused."
     if worker.state == "paused":  # The model keeps changing, but its loss is not measured.
         return

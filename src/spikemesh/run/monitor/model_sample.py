@@ -16,9 +16,9 @@ class LayerActivity(msgspec.Struct, frozen=True, kw_only=True):
     """The spikes of one layer of neurons.
 
     Attributes:
-        rate: The mean number of spikes per neuron and byte.
-        raster: One string for each of a few evenly spaced neurons, with one digit per byte of text: the
-            number of spikes. It is empty for all but a few evenly spaced layers.
+        rate: The fraction of the neurons that fire per byte.
+        raster: One string for each of a few evenly spaced neurons, with one digit per byte of text: 0 for
+            silence, and 1 to 3 for a small, medium or large event.
     """
 
     name: str
@@ -28,7 +28,10 @@ class LayerActivity(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ModelSample(msgspec.Struct, frozen=True, kw_only=True):
-    """Text from the merged model with this digest and number of updates. The text is untrusted."""
+    """Text from the merged model with this digest and number of updates. The text is untrusted.
+
+    `layers` has only a few evenly spaced layers of a deep model.
+    """
 
     digest: str
     num_updates: int

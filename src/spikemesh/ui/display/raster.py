@@ -8,14 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from spikemesh.lm.inference.shading import NUM_SHADES, shade_events, spread_indices
 from spikemesh.lm.inference.watch import SpikeTrace
 
 BLOCKS, ASCII = " ░▓█", " .o#"
-"""The glyphs for 0 to 3 spikes, in Unicode and in ASCII."""
+"""The glyphs for silence and for the three shades of an event, in Unicode and in ASCII."""
 
 LABEL_COLUMNS = 5
 MIN_COLUMNS = 4
-"""The minimum width of a population, in characters. If some populations do not fit, the first ones are left out."""
+"""The minimum width of a population, in characters. If not all populations fit, evenly spaced ones are shown."""
 CONTEXT_BEFORE, CONTEXT_AFTER = 7, 4
 """The number of bytes of text that are shown before and after a copy source."""
 COPY_COLUMNS = 10 + CONTEXT_BEFORE + CONTEXT_AFTER + 3
@@ -24,9 +25,9 @@ COPY_COLUMNS = 10 + CONTEXT_BEFORE + CONTEXT_AFTER + 3
 def render_raster(trace: SpikeTrace, columns: int, *, plain: bool) -> Iterator[str]:
     """Yield the lines of the raster.
 
-    Normally each character shows the spike count of one neuron. If a population has too many neurons for that, each
-    character stands for a group of neurons. For a group, the glyphs for 1, 2 and 3 spikes mean that the group fired at
-    1, 2 and 3 times the population's mean rate.
+    Normally each character shows the size of one neuron's event. If a population has too many neurons for that, each
+    character stands for a group of neurons. The three shades then mean that the group fired at 1, 2 and 3 times
+    the population's mean rate.
 
     Args:
         trace: The recorded spikes.
@@ -34,7 +35,9 @@ def render_raster(trace: SpikeTrace, columns: int, *, plain: bool) -> Iterator[s
         plain: Whether to use only ASCII glyphs.
     """
     available = columns - LABEL_COLUMNS - (0 if trace.copy_logits is None else COPY_COLUMNS)
-    names = [*trace.spikes][-max(1, available // (MIN_COLUMNS + 1)) :]
+    all_names = list(trace.spikes)
+    num_fitting = max(1, available // (MIN_COLUMNS + 1))
+    names = [all_names[index] for index in spread_indices(len(all_names), num_fitting)]
     width = max(MIN_COLUMNS, available // len(names) - 1)
     rasters = {name: _render_population(trace, name, width, ASCII if plain else BLOCKS) for name in names}
     titles = [name.removeprefix("blocks.")[:width].ljust(len(rows[0])) for name, rows in rasters.items()]
@@ -51,10 +54,13 @@ def render_raster(trace: SpikeTrace, columns: int, *, plain: bool) -> Iterator[s
 
 def _render_population(trace: SpikeTrace, name: str, columns: int, glyphs: str) -> Sequence[str]:
     """Return one row of glyphs per byte of text."""
-    bins = trace.bin_spikes(name, columns)
-    is_single = bins.shape[1] == trace.spikes[name].shape[1]
-    unit = 1.0 if is_single else trace.rates[name] or 1.0
-    return ["".join(glyphs[min(3, round(spikes / unit))] for spikes in row) for row in bins.tolist()]
+    levels = trace.spikes[name]
+    if levels.shape[1] <= columns:
+        shades = shade_events(levels)
+    else:
+        bins = trace.bin_spikes(name, columns)
+        shades = (bins / (trace.rates[name] or 1.0)).round().clip(0, NUM_SHADES).astype(levels.dtype)
+    return ["".join(glyphs[shade] for shade in row) for row in shades.tolist()]
 
 
 def _format_copy_source(trace: SpikeTrace, position: int) -> str:
@@ -82,4 +88,4 @@ def _to_char(byte: int) -> str:
 def format_legend(*, plain: bool) -> str:
     """Return a sentence that explains the raster's glyphs."""
     glyphs = ASCII if plain else BLOCKS
-    return f"{glyphs[1:]} mean 1, 2 and 3 spikes, or 1, 2 and 3 times the layer's mean rate if neurons share a column."
+    return f"{glyphs[1:]} are small to large events, or 1 to 3 times the layer's mean rate if neurons share a column."

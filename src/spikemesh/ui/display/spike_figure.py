@@ -1,8 +1,8 @@
 """Draw the figure of `spikemesh generate --watch` as SVG or PNG.
 
 The figure shows a language model's spikes on a piece of text, which runs from left to right. Below the text is a spike
-raster for each population. If the model has a copy head, an arc above the text links each byte to its *source*, which
-is the earlier byte that got the most attention.
+raster for each of up to `MAX_POPULATIONS` evenly spaced populations. If the model has a copy head, an arc above the
+text links each byte to its *source*, which is the earlier byte that got the most attention.
 
 All lengths are in points, measured from the top left corner.
 """
@@ -19,6 +19,7 @@ from matplotlib.figure import Figure
 from matplotlib.patches import PathPatch
 from matplotlib.path import Path
 
+from spikemesh.lm.inference.shading import shade_events, spread_indices
 from spikemesh.lm.inference.watch import SpikeTrace
 
 FORMATS = (".svg", ".png")
@@ -29,6 +30,7 @@ LABEL_WIDTH = 106.0
 RATE_WIDTH = 52.0
 COLUMN_WIDTH, FONT_SIZE = 7.4, 10.5
 """The width of one byte's column, and the font size in which the byte is printed."""
+MAX_POPULATIONS = 12
 MAX_ROWS, ROW_HEIGHT = 40, 2.2
 """A raster shows at most `MAX_ROWS` evenly spaced neurons. Each shown neuron gets a row of height `ROW_HEIGHT`."""
 GAP = 17.0
@@ -40,7 +42,7 @@ The area above the text is at least `MIN_ARC_AREA_HEIGHT` high, so that the "cop
 MIN_ARC_WEIGHT = 0.05
 """An arc is drawn only if its source got at least this share of the copy head's attention."""
 SHADES = (0.35, 0.65, 1.0)
-"""The opacity of the mark for a neuron that fires one, two or three spikes on one byte."""
+"""The opacity of the mark for a small, a medium and a large event."""
 TITLE = "The spikes of a spiking language model as it reads a prompt and continues it"
 WHITESPACE_GLYPHS = {" ": "·", "\n": "↵"}
 
@@ -121,7 +123,9 @@ def _add_dark_theme(svg: str) -> str:
 
 
 def _build_figure(trace: SpikeTrace) -> Figure:
-    steps = {name: -(-spikes.shape[1] // MAX_ROWS) for name, spikes in trace.spikes.items()}
+    all_names = list(trace.spikes)
+    names = [all_names[index] for index in spread_indices(len(all_names), MAX_POPULATIONS)]
+    steps = {name: -(-trace.spikes[name].shape[1] // MAX_ROWS) for name in names}
     heights = {name: ROW_HEIGHT * len(range(0, trace.spikes[name].shape[1], step)) for name, step in steps.items()}
     arcs = [*_find_arcs(trace)]
     text_y = MARGIN + FONT_SIZE + (2 + max(MIN_ARC_AREA_HEIGHT, *(arc.height for arc in arcs)) if arcs else 0.0)
@@ -191,19 +195,17 @@ def _draw_arcs(axes: Axes, trace: SpikeTrace, arcs: Sequence[Arc], y: float) -> 
 
 def _draw_spikes(axes: Axes, trace: SpikeTrace, name: str, step: int, top: float) -> None:
     """Draw the raster of the population `name`, showing every `step`-th neuron, downward from the y position `top`."""
-    spikes = trace.spikes[name][:, ::step]
-    max_count = int(trace.spikes[name].max())
-    for count in range(1, max_count + 1):
+    shades = shade_events(trace.spikes[name])[:, ::step]
+    for shade, alpha in enumerate(SHADES, start=1):
         lines = [
             [(_get_column_x(position) + shift, top + ROW_HEIGHT * (row + 0.5)) for shift in (0.7, COLUMN_WIDTH - 0.7)]
-            for position, row in zip(*(spikes == count).nonzero(), strict=True)
+            for position, row in zip(*(shades == shade).nonzero(), strict=True)
         ]
         if lines:
             path = Path([point for line in lines for point in line], [Path.MOVETO, Path.LINETO] * len(lines))
-            shade = SHADES[count - 1] if max_count > 1 else 1.0
             axes.add_patch(
                 PathPatch(
-                    path, fill=False, edgecolor=LIGHT["ink"], linewidth=0.75 * ROW_HEIGHT, capstyle="butt", alpha=shade
+                    path, fill=False, edgecolor=LIGHT["ink"], linewidth=0.75 * ROW_HEIGHT, capstyle="butt", alpha=alpha
                 )
             )
 

@@ -27,4 +27,4 @@ def save_spikes(trace: SpikeTrace, out: Path) -> None:
 
     image = SpikeFigure(trace).render(out.suffix)
     write_file_atomic(out, image)
-    print(f"{out}: {len(trace.text)} bytes of text, {len(trace.spikes)} layers of neurons.")
+    print(f"{out}: {len(trace.text)} bytes of text, from a model with {len(trace.spikes)} layers of neurons.")

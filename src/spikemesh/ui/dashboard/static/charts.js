@@ -127,7 +127,7 @@ function drawBand(spans, start, end) {
   return element("div", { className: "band", role: "img", ariaLabel }, ...parts);
 }
 
-/** Draw one row per neuron and one column per byte. Stronger marks are bursts of several spikes. */
+/** Draw one row per neuron and one column per byte. Stronger marks are larger events. */
 function drawRaster({ name, raster }) {
   const [width, height] = [8, 4];
   const canvas = element("canvas", { role: "img", ariaLabel: `Spike raster of ${name}` });
@@ -135,8 +135,8 @@ function drawRaster({ name, raster }) {
   const context = canvas.getContext("2d");
   context.fillStyle = cssColor("blue");
   raster.forEach((neuron, y) => {
-    [...neuron].forEach((count, x) => {
-      context.globalAlpha = count === "0" ? 0 : Math.min(1, 0.3 + 0.25 * count);
+    [...neuron].forEach((shade, x) => {
+      context.globalAlpha = shade === "0" ? 0 : Math.min(1, 0.3 + 0.25 * shade);
       context.fillRect(x * width + 1, y * height, width - 2, height - 1);
     });
   });

@@ -260,7 +260,7 @@ function showModel() {
       ),
       layer.rate.toFixed(3),
     ),
-    ...(layer.raster.length ? [drawRaster(layer)] : []),
+    drawRaster(layer),
   ]);
   byId("layers").replaceChildren(...layers);
 }
