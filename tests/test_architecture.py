@@ -104,7 +104,7 @@ LAYERS: Mapping[str, Layer] = {
     "lm.data": _layer("a dataset is bytes for any model", "utils.files", "numpy msgspec", "pyarrow datasets"),
     "lm.train": _layer(
         "training runs without a network, once its dataset is loaded",
-        f"{UTILS} swarm.codec run diloco diloco.outer diloco.ranks lm.layers lm.model lm.data",
+        f"{UTILS} kernels swarm.codec run diloco diloco.outer diloco.ranks lm.layers lm.model lm.data",
         "numpy torch msgspec",
         "bitsandbytes",
     ),
