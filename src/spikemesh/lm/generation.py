@@ -97,7 +97,7 @@ def watch(
         seed: The random seed. The text is the same as from `generate` with this seed and temperature.
 
     Returns:
-        The text of L bytes, and the spike counts [L, N] of each layer of N neurons.
+        The text of L bytes, and the events [L, N] of each layer of N neurons, as integers from 0 to `max_event`.
 
     Raises:
         ValueError: If the prompt and the generated text together exceed 1,000 bytes.

@@ -1,7 +1,7 @@
 """The arrays of a spiking network, laid out for `events`, which runs the network.
 
-Shapes: D residual stream width, K tokens mixed into the input, N neurons, I inputs, T tokens of history, M maximum
-match length, S maximum distance of a match, G groups (blocks) of a projection.
+Shapes: D residual stream width, K taps of a convolution, N neurons, G groups of a matrix, T tokens of history, M
+maximum match length, S maximum distance of a match.
 """
 
 from __future__ import annotations
@@ -12,64 +12,54 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.kernels.spiking.fast_weights import HEAD_DIM
+from spikemesh.kernels.spiking.fast_weights import HEAD_INPUTS
 from spikemesh.kernels.spiking.ngrams import context_length
 from spikemesh.kernels.spiking.quantization import QuantizedTensor, WeightDType
 
 Floats = npt.NDArray[np.float32]
-
-NUM_READOUTS = 256
-TO_STREAM = -1
-"""The target of a projection that is added to the residual stream."""
-TO_READOUT = -2
-"""The target of the projection that produces the logits."""
+Weights = Floats | QuantizedTensor
+"""A C-contiguous table, or a block-sparse matrix [G, inputs / G, outputs / G]."""
 
 
 @dataclass(frozen=True, eq=False)
 class EventPopulation:
-    """A group of LIF neurons, driven either by the residual stream or by a single projection."""
+    """A layer of LIF neurons."""
 
     leak: Floats
     """Fraction of its potential that each neuron keeps per token [N]."""
     threshold: Floats
-    reads_stream: bool
-    slots: npt.NDArray[np.uint16]
-    """Each neuron's position after the population's shuffle [N]."""
-    bursts: bool = False
-    """Whether a neuron emits one spike per multiple of its threshold that it reaches, up to three per token."""
-    fast_weights: bool = False
-    """Whether the input first passes through fast weights, an associative memory that is updated at every token.
-
-    The memory consists of *heads* (see the `fast_weights` module). Each head reads 97 outputs of the incoming
-    projection and drives 32 neurons.
-    """
-
-    @property
-    def num_heads(self) -> int:
-        return len(self.leak) // HEAD_DIM if self.fast_weights else 0
+    permutation: npt.NDArray[np.int32]
+    """The neuron at each input of the matrices that read this population [N]."""
 
 
 @dataclass(frozen=True, eq=False)
-class EventProjection:
-    """A block-sparse weight matrix.
+class EventInput:
+    """A convolution over the residual stream, and the population that it drives."""
 
-    Its input is the concatenated spikes of `sources`, which are ascending population indices. Once the last source has
-    fired, the projection's `size` outputs go to `target`: `TO_STREAM`, `TO_READOUT` or the index of a later population.
-    """
+    taps: Floats
+    """The convolution's weights [K, D]. Row k multiplies the stream of k tokens ago."""
+    neurons: EventPopulation
 
-    sources: tuple[int, ...]
-    target: int
-    size: int
-    blocks: Floats | QuantizedTensor
-    """C-contiguous blocks [G, I / G, size / G].
 
-    Block g has the rows of the g-th slice of each shuffled source in turn. Its outputs are consecutive, except in the
-    readout, where byte b is in group b mod G.
-    """
+@dataclass(frozen=True, kw_only=True, eq=False)
+class EventBlock:
+    """A residual block. `lm/model/config.py` has its equations."""
+
+    input: EventInput
+    w_in: Weights
+    w_memory: Weights | None
+    hidden: EventPopulation
+    w_out: Weights
 
     @property
-    def num_groups(self) -> int:
-        return len(get_values(self.blocks))
+    def num_heads(self) -> int:
+        """The number of fast-weight heads. Each reads 97 outputs of `w_memory` and drives 32 hidden neurons."""
+        if self.w_memory is None:
+            return 0
+        scale = get_scale(self.w_memory)
+        num_groups, _, fan_out = get_values(self.w_memory).shape
+        num_outputs: int = num_groups * fan_out if scale is None else len(scale)
+        return num_outputs // HEAD_INPUTS
 
 
 @dataclass(frozen=True, eq=False)
@@ -83,7 +73,7 @@ class EventNgrams:
     """
     first_channel: int
     """Index of the first stream channel that the table is added to."""
-    rows: Floats | QuantizedTensor
+    rows: Weights
     """The table [rows, channels], as float32 or 8-bit integers."""
 
     @property
@@ -105,47 +95,49 @@ class EventCopyHead:
     """Factor that converts the normalized scores to logits."""
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True, kw_only=True, eq=False)
 class EventNetwork:
-    """All arrays of a model. Either all projections are quantized, or none is."""
+    """All arrays and settings of a model."""
 
     embedding: Floats
     """Token embeddings [256, D]."""
-    delay_mix: Floats
-    """Convolution kernel of the input [K, D]. Row k multiplies the embedding of the token k steps back."""
-    populations: tuple[EventPopulation, ...]
-    """The populations in firing order."""
-    projections: tuple[EventProjection, ...]
-    readout_leak: Floats
-    bias: Floats
-    ngrams: tuple[EventNgrams, ...] = ()
-    copy_head: EventCopyHead | None = None
+    ngrams: tuple[EventNgrams, ...]
+    blocks: tuple[EventBlock, ...]
+    head_input: EventInput
+    w_head: Weights
+    copy_head: EventCopyHead | None
+    max_event: int
+    gate: bool
+    norm_epsilon: float | None
+    """Added to the mean square in the RMS norms. None turns the norms off."""
 
     @property
     def history_length(self) -> int:
-        """The number of recent tokens, T, that the input currents depend on."""
-        return max([len(self.delay_mix), *(context_length(table.order, table.shape[0]) for table in self.ngrams)])
+        """The number of recent tokens, T, that the embeddings depend on."""
+        return max((context_length(table.order, table.shape[0]) for table in self.ngrams), default=1)
 
     @property
-    def num_neurons(self) -> int:
-        return sum(len(population.leak) for population in self.populations)
+    def population_sizes(self) -> list[int]:
+        """The number of neurons in each population, in execution order."""
+        populations = [population for block in self.blocks for population in (block.input.neurons, block.hidden)]
+        return [len(population.leak) for population in (*populations, self.head_input.neurons)]
 
 
-def get_values(tensor: Floats | QuantizedTensor) -> npt.NDArray[Any]:
+def get_values(tensor: Weights) -> npt.NDArray[Any]:
     """Return the array that stores the weights of `tensor`."""
     return tensor.values if isinstance(tensor, QuantizedTensor) else tensor
 
 
-def get_scale(tensor: Floats | QuantizedTensor) -> Floats | None:
+def get_scale(tensor: Weights) -> Floats | None:
     """Return the scales of a quantized `tensor` as a vector, or None if it holds floats."""
     return tensor.scale.reshape(-1) if isinstance(tensor, QuantizedTensor) else None
 
 
-def get_dtype(tensor: Floats | QuantizedTensor) -> WeightDType:
+def get_dtype(tensor: Weights) -> WeightDType:
     """Return the number format of `tensor`."""
     return tensor.weight_dtype if isinstance(tensor, QuantizedTensor) else WeightDType.FLOAT
 
 
-def get_bytes(tensor: Floats | QuantizedTensor) -> npt.NDArray[np.uint8]:
+def get_bytes(tensor: Weights) -> npt.NDArray[np.uint8]:
     """Return a flat view of the bytes that store the weights of `tensor`."""
     return get_values(tensor).reshape(-1).view(np.uint8)

@@ -1,17 +1,8 @@
-"""Run a spiking network one token at a time, reading only the weights of neurons that spiked.
+"""Run a spiking network one token at a time, reading only the weights of neurons that fired.
 
-A network consists of *populations* (layers of leaky integrate-and-fire neurons) and *projections* (block-sparse weight
-matrices). One step has four stages:
-
-1. The embeddings of the last K tokens are mixed into a vector of currents, the *residual stream*.
-2. The populations fire in order. Each reads the residual stream or the output of one projection. Projections carry
-   the spikes to a later population, back into the residual stream, or to the readout of stage 3.
-3. The *readout*, a layer of 256 non-spiking neurons, produces the logits of the next byte.
-4. The optional *copy head* searches the earlier text for *matches* of the most recent bytes, and raises the logits of
-   the bytes that followed those matches.
-
-Each spike adds one contiguous row of a block. The blocks are read in place, so they can be views of a memory-mapped
-file. `event_network` describes the arrays, and defines the letters in their shapes.
+`lm/model/config.py` has the model's equations. Each event adds one contiguous row of a block-sparse matrix, times the
+event's integer *level*. The matrices are read in place, so they can be views of a memory-mapped file. All instruction
+sets give bit-identical results. `event_network` describes the arrays, and defines the letters in their shapes.
 """
 
 from __future__ import annotations
@@ -24,16 +15,20 @@ import numpy.typing as npt
 
 from spikemesh.kernels.dispatch import native
 from spikemesh.kernels.spiking.event_network import (
-    NUM_READOUTS,
+    EventBlock,
+    EventInput,
     EventNetwork,
     EventNgrams,
-    EventProjection,
+    EventPopulation,
     Floats,
+    Weights,
     get_bytes,
     get_dtype,
     get_scale,
+    get_values,
 )
 from spikemesh.kernels.spiking.fast_weights import HEAD_STATE_SIZE
+from spikemesh.kernels.spiking.lif import get_event_unit
 
 
 @dataclass(frozen=True, eq=False)
@@ -42,10 +37,14 @@ class EventState:
 
     tokens: npt.NDArray[np.int32]
     """Ring buffer of recent tokens [T], indexed by token position, with -1 where there is none yet."""
+    conv_inputs: Floats
+    """Ring buffers of each convolution's recent inputs [(blocks + 1) * K * D]."""
     potentials: Floats
-    """Membrane potentials of the populations in order, and then of the readout."""
+    """Membrane potentials of the populations in execution order."""
+    levels: npt.NDArray[np.uint8]
+    """Each neuron's event at the latest token in units, or 0 if it did not fire."""
     spike_counts: npt.NDArray[np.int64]
-    """Total number of spikes so far in each population."""
+    """Total number of events so far in each population."""
     context: npt.NDArray[np.uint8]
     """Recent tokens for the copy head [2 * S], newest first.
 
@@ -58,17 +57,20 @@ class EventState:
     The last 8 entries are padding, because the kernel reads 8 entries at a time.
     """
     fast_state: Floats
-    """Memory contents of the fast-weight heads of all populations [heads * `HEAD_STATE_SIZE`]."""
+    """Memory contents of the fast-weight heads of all blocks [heads * `HEAD_STATE_SIZE`]."""
 
     @classmethod
     def initial(cls, network: EventNetwork) -> EventState:
         """Return the state before the first token."""
         span = 0 if network.copy_head is None else len(network.copy_head.decay)
-        num_heads = sum(population.num_heads for population in network.populations)
+        num_heads = sum(block.num_heads for block in network.blocks)
+        sizes = network.population_sizes
         return cls(
             tokens=np.full(network.history_length, -1, np.int32),
-            potentials=np.zeros(network.num_neurons + NUM_READOUTS, np.float32),
-            spike_counts=np.zeros(len(network.populations), np.int64),
+            conv_inputs=np.zeros((len(network.blocks) + 1) * network.head_input.taps.size, np.float32),
+            potentials=np.zeros(sum(sizes), np.float32),
+            levels=np.zeros(sum(sizes), np.uint8),
+            spike_counts=np.zeros(len(sizes), np.int64),
             context=np.zeros(2 * span, np.uint8),
             match_lengths=np.zeros(span + 8 if span else 0, np.uint8),
             fast_state=np.zeros(num_heads * HEAD_STATE_SIZE, np.float32),
@@ -84,7 +86,14 @@ class EventRunner:
 
     def __init__(self, network: EventNetwork) -> None:
         self.network = network
-        self._compiled = native.EventRunner(*_list_arguments(network))
+        self._compiled = native.EventRunner(
+            _describe_network(network),
+            num_taps=len(network.head_input.taps),
+            max_event=network.max_event,
+            unit=get_event_unit(network.max_event),
+            gate=network.gate,
+            norm_epsilon=network.norm_epsilon,
+        )
 
     def step(self, position: int, token: int, state: EventState, logits: Floats, *, num_generated: int = 0) -> None:
         """Advance a text by one token.
@@ -106,7 +115,9 @@ class EventRunner:
             token,
             num_generated,
             state.tokens,
+            state.conv_inputs,
             state.potentials,
+            state.levels,
             state.spike_counts,
             state.context,
             state.match_lengths,
@@ -115,32 +126,41 @@ class EventRunner:
         )
 
 
-def _list_arguments(network: EventNetwork) -> list[Any]:
-    """Return the arguments of the compiled `EventRunner`, which `bind_events.cpp` describes."""
+def _describe_network(network: EventNetwork) -> tuple[Any, ...]:
+    """Return the arrays as the nested tuples that `bind_events.cpp` describes."""
     copy_head = network.copy_head
-    return [
+    return (
         network.embedding.reshape(-1),
-        network.delay_mix.reshape(-1),
-        [_describe_population(network, index) for index in range(len(network.populations))],
-        [_describe_projection(projection) for projection in network.projections],
-        network.readout_leak,
-        network.bias,
         [_describe_ngrams(table) for table in network.ngrams],
+        [_describe_block(block) for block in network.blocks],
+        _describe_input(network.head_input),
+        _describe_matrix(network.w_head),
         copy_head and (copy_head.weight, copy_head.decay, copy_head.prior, copy_head.gain),
-    ]
+    )
 
 
-def _describe_population(network: EventNetwork, index: int) -> tuple[Any, ...]:
-    neurons = network.populations[index]
-    outgoing = [i for i, projection in enumerate(network.projections) if index in projection.sources]
-    flags = neurons.reads_stream, neurons.bursts, neurons.fast_weights
-    return neurons.leak, neurons.threshold, *flags, neurons.slots, outgoing
+def _describe_block(block: EventBlock) -> tuple[Any, ...]:
+    return (
+        _describe_input(block.input),
+        _describe_matrix(block.w_in),
+        block.num_heads,
+        None if block.w_memory is None else _describe_matrix(block.w_memory),
+        _describe_population(block.hidden),
+        _describe_matrix(block.w_out),
+    )
 
 
-def _describe_projection(projection: EventProjection) -> tuple[Any, ...]:
-    blocks = projection.blocks
-    dtype = int(get_dtype(blocks))
-    return projection.size, projection.target, dtype, projection.num_groups, get_bytes(blocks), get_scale(blocks)
+def _describe_input(layer: EventInput) -> tuple[Any, ...]:
+    return layer.taps.reshape(-1), _describe_population(layer.neurons)
+
+
+def _describe_population(neurons: EventPopulation) -> tuple[Any, ...]:
+    return neurons.leak, neurons.threshold, neurons.permutation
+
+
+def _describe_matrix(matrix: Weights) -> tuple[Any, ...]:
+    num_groups = len(get_values(matrix))
+    return int(get_dtype(matrix)), num_groups, get_bytes(matrix), get_scale(matrix)
 
 
 def _describe_ngrams(table: EventNgrams) -> tuple[Any, ...]:

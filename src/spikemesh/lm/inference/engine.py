@@ -1,7 +1,7 @@
 """An event-driven inference engine that does not need torch.
 
-Every weight matrix of a model takes spikes as its input, so the engine needs no matrix multiplication. For each neuron
-that fired, it adds one contiguous row of a block to the inputs of the next layer. It reads the blocks in place, so a
+Every weight matrix of a model takes events as its input. For each neuron that fired, the engine adds one contiguous row
+of weights, times the size of the event, to the inputs of the next layer. It reads the matrices in place, so a
 memory-mapped model file needs no other memory.
 
 Shapes: L tokens (bytes), N neurons in a population.
@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 import numpy.typing as npt
 
+from spikemesh.kernels.spiking.event_network import EventCopyHead
 from spikemesh.kernels.spiking.events import EventRunner, EventState
-from spikemesh.kernels.spiking.events_reference import Copies, ReferenceRunner
 from spikemesh.lm.inference.network import build_network
 from spikemesh.lm.model.layout import VOCAB_SIZE
 
@@ -37,7 +37,7 @@ class EventEngine:
     """A model's weights, prepared for inference. The engine is read-only, so threads can share it."""
 
     def __init__(self, config: ModelConfig, tensors: ModelTensors, *, weight_format: WeightFormat = "float") -> None:
-        """Prepare a model for inference. Blocks and n-gram tables are not copied, so do not modify them afterwards.
+        """Prepare a model for inference. Matrices and tables are not copied, so do not modify them afterwards.
 
         Args:
             tensors: The tensors by name, as in `ModelWeights`. They may be read-only.
@@ -49,7 +49,7 @@ class EventEngine:
             ValueError: `weight_format` is unknown.
         """
         self.config = config
-        self._runner = EventRunner(build_network(config.layout, tensors, weight_format))
+        self._runner = EventRunner(build_network(config, tensors, weight_format))
         self._population_names = list(config.layout.populations)
 
     def new_session(self) -> Session:
@@ -58,13 +58,13 @@ class EventEngine:
 
     def new_tracing_session(self) -> TracingSession:
         """Start a new text, and record which neurons fire at each token."""
-        return TracingSession(ReferenceRunner(self._runner.network), self._population_names)
+        return TracingSession(self._runner, self._population_names)
 
 
 class Session:
     """The recurrent state of one text. The state does not grow as the text gets longer."""
 
-    def __init__(self, runner: EventRunner | ReferenceRunner, population_names: Sequence[str]) -> None:
+    def __init__(self, runner: EventRunner, population_names: Sequence[str]) -> None:
         self.num_tokens = 0
         """The number of tokens processed so far."""
         self._num_generated = 0
@@ -100,33 +100,43 @@ class Session:
         return self._logits
 
     def rates(self) -> dict[str, float]:
-        """Return the mean spikes per neuron and token so far, by population name."""
-        sizes = np.array([len(population.leak) for population in self._runner.network.populations])
+        """Return the mean fraction of neurons that fired per token so far, by population name."""
+        sizes = np.array(self._runner.network.population_sizes)
         rates = self._state.spike_counts / (max(1, self.num_tokens) * sizes)
         return dict(zip(self._names, rates.tolist(), strict=True))
 
 
 class TracingSession(Session):
-    """A session that records every spike. It runs in NumPy and gives the same logits as a `Session`."""
+    """A session that records every event. It gives the same logits as a `Session`."""
 
-    _runner: ReferenceRunner
-
-    def __init__(self, runner: ReferenceRunner, population_names: Sequence[str]) -> None:
+    def __init__(self, runner: EventRunner, population_names: Sequence[str]) -> None:
         super().__init__(runner, population_names)
-        self._spikes: dict[str, list[npt.NDArray[np.uint8]]] = {name: [] for name in population_names}
-        self._copies: list[Copies] = []
+        self._levels: list[npt.NDArray[np.uint8]] = []
+        self._copy_logits: list[Floats] = []
 
     def step(self, token: int, *, generated: bool = False) -> Floats:
         logits = super().step(token, generated=generated)
-        for name, spikes in zip(self._names, self._runner.spikes, strict=True):
-            self._spikes[name].append(spikes)
-        if self._runner.copies is not None:
-            self._copies.append(self._runner.copies)
+        self._levels.append(self._state.levels.copy())
+        copy_head = self._runner.network.copy_head
+        if copy_head is not None:
+            self._copy_logits.append(self._compute_copy_logits(copy_head))
+        return logits
+
+    def _compute_copy_logits(self, copy_head: EventCopyHead) -> Floats:
+        """Return what the match at each distance added to a logit at the latest step, nearest first."""
+        num_distances = min(self.num_tokens - 1, len(copy_head.decay))
+        lengths = self._state.match_lengths[:num_distances]
+        longest_ignored = lengths[: self._num_generated].max(initial=0)
+        scores = copy_head.weight[lengths].astype(np.float64) * copy_head.decay[:num_distances]
+        scores[lengths <= longest_ignored] = 0
+        logits: Floats = (copy_head.gain * scores / (copy_head.prior + scores.sum())).astype(np.float32)
         return logits
 
     def spikes(self) -> dict[str, npt.NDArray[np.uint8]]:
-        """Return the spike counts [L, N] so far, by population name."""
-        return {name: np.stack(spikes) for name, spikes in self._spikes.items()}
+        """Return the events [L, N] so far, by population name. They count units, from 0 to the model's `max_event`."""
+        ends = np.cumsum(self._runner.network.population_sizes)
+        levels = np.split(np.stack(self._levels), ends[:-1], axis=1)
+        return dict(zip(self._names, levels, strict=True))
 
     def copy_logits(self) -> Floats | None:
         """Return the copy head's additions to the logits [L, L], or None if the model has no copy head.
@@ -137,6 +147,6 @@ class TracingSession(Session):
         if self._runner.network.copy_head is None:
             return None
         logits = np.zeros((self.num_tokens, self.num_tokens), np.float32)
-        for position, copies in enumerate(self._copies):
-            logits[position, position - copies.distances] = copies.logits
+        for position, by_distance in enumerate(self._copy_logits):
+            logits[position, position - np.arange(len(by_distance))] = by_distance
         return logits

@@ -42,7 +42,7 @@ class SpikeTrace:
     prompt_length: int
     """The length of the prompt at the start of `text`. The model generated the rest."""
     spikes: Mapping[str, npt.NDArray[np.uint8]] = field(repr=False)
-    """Spike counts [L, N] by population name, in execution order."""
+    """Events [L, N] by population name, in execution order. They count units, from 0 to the model's `max_event`."""
     copy_logits: npt.NDArray[np.float32] | None = field(repr=False)
     """The copy head's additions to the logits [L, L], or None if the model has no copy head.
 
@@ -52,8 +52,8 @@ class SpikeTrace:
 
     @cached_property
     def rates(self) -> Mapping[str, float]:
-        """The mean spikes per neuron and byte, by population name."""
-        return {name: float(spikes.mean()) for name, spikes in self.spikes.items()}
+        """The mean fraction of neurons that fire per byte, by population name."""
+        return {name: int(np.count_nonzero(spikes)) / spikes.size for name, spikes in self.spikes.items()}
 
     def top_copy_sources(self, position: int, limit: int) -> list[CopySource]:
         """Return up to `limit` positions that the copy head used most to predict the byte at `position`."""
@@ -64,11 +64,11 @@ class SpikeTrace:
         return [CopySource(int(source), float(row[source]) / total) for source in order if row[source] > 0]
 
     def bin_spikes(self, name: str, num_bins: int) -> npt.NDArray[np.float64]:
-        """Average the spikes of population `name` over bins of adjacent neurons: [L, min(num_bins, N)]."""
+        """Return the fraction that fired in each bin of adjacent neurons of a population: [L, min(num_bins, N)]."""
         spikes = self.spikes[name]
         size = spikes.shape[1]
         starts = np.arange(min(num_bins, size)) * size // min(num_bins, size)
-        sums = np.add.reduceat(spikes, starts, axis=1, dtype=np.float64)
+        sums = np.add.reduceat(spikes > 0, starts, axis=1, dtype=np.float64)
         return np.asarray(sums / np.diff(np.append(starts, size)))
 
 
@@ -95,8 +95,7 @@ def watch(
 ) -> SpikeTrace:
     """Generate up to `num_bytes` bytes after `prompt` and record the model's activity.
 
-    The generated text is the same as `sample` gives with the same seed and temperature. The model runs in NumPy instead
-    of the compiled kernels, so large models are slow.
+    The generated text is the same as `sample` gives with the same seed and temperature.
 
     Args:
         tensors: The tensors by name, as in `ModelWeights`.

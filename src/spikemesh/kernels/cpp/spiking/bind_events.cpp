@@ -6,7 +6,6 @@
 #include <nanobind/stl/vector.h>
 
 #include <algorithm>
-#include <memory>
 #include <optional>
 #include <tuple>
 #include <vector>
@@ -20,183 +19,149 @@
 namespace spikemesh {
 namespace {
 
-// leak, threshold, reads_stream, bursts, fast_weights, slots, outgoing projection indices
-using PopulationArrays = std::tuple<In<float>, In<float>, bool, bool, bool, In<uint16_t>, std::vector<int>>;
-// size, target, weight dtype, number of groups, blocks as raw bytes, scale per output if the blocks are integers
-using ProjectionArrays = std::tuple<int, int, int, int, In<uint8_t>, std::optional<In<float>>>;
+constexpr int kMaxHistory = 1 << 16;  // tokens that an embedding table or a convolution reads
+
+// leak, threshold, permutation
+using PopulationArrays = std::tuple<In<float>, In<float>, In<int32_t>>;
+// taps of the convolution, neurons
+using InputArrays = std::tuple<In<float>, PopulationArrays>;
+// weight dtype, number of groups, weights as raw bytes, scale per output if the weights are integers
+using MatrixArrays = std::tuple<int, int, In<uint8_t>, std::optional<In<float>>>;
+// input, w_in, number of fast-weight heads, w_memory, hidden, w_out
+using BlockArrays = std::tuple<InputArrays, MatrixArrays, int, std::optional<MatrixArrays>, PopulationArrays, MatrixArrays>;
 // order, first channel, width, rows as raw bytes, scale per row if the rows are int8
 using NgramArrays = std::tuple<int, int, int, In<uint8_t>, std::optional<In<float>>>;
-using CopyHeadArrays = std::tuple<In<float>, In<float>, float, float>;  // weight, decay, prior, gain
+// weight, decay, prior, gain
+using CopyHeadArrays = std::tuple<In<float>, In<float>, float, float>;
+// embedding, n-gram tables, blocks, the head's input, the head's matrix, copy head
+using NetworkArrays = std::tuple<In<float>, std::vector<NgramArrays>, std::vector<BlockArrays>, InputArrays, MatrixArrays,
+                                 std::optional<CopyHeadArrays>>;
 
-// Keeps references to the Python arrays, so that their memory stays valid.
+bool is_float_aligned(const In<uint8_t>& bytes) { return reinterpret_cast<uintptr_t>(bytes.data()) % alignof(float) == 0; }
+
 class EventRunner {
   public:
-    EventRunner(In<float> embedding, In<float> delay_mix, std::vector<PopulationArrays> populations,
-                std::vector<ProjectionArrays> projections, In<float> readout_leak, In<float> bias,
-                std::vector<NgramArrays> ngrams, std::optional<CopyHeadArrays> copy_head)
-        : embedding_(embedding), delay_mix_(delay_mix), readout_leak_(readout_leak), bias_(bias),
-          population_arrays_(std::move(populations)), projection_arrays_(std::move(projections)),
-          ngram_arrays_(std::move(ngrams)), copy_head_arrays_(std::move(copy_head)) {
+    EventRunner(NetworkArrays arrays, int num_taps, int max_event, float unit, bool gate, std::optional<float> norm_epsilon)
+        : arrays_(std::move(arrays)) {
+        const auto& [embedding, ngrams, blocks, head_input, w_head, copy_head] = arrays_;
         require(embedding.size() > 0 && embedding.size() % kVocab == 0, "expected an embedding of 256 rows");
-        const int width = network_.width = static_cast<int>(embedding.size() / kVocab);
-        require(width <= kMaxNeurons, "expected a stream of at most 65,536 channels");
-        require(delay_mix.size() > 0 && delay_mix.size() % width == 0, "expected `delay_mix` of shape [delays, channels]");
-        require(readout_leak.size() == kVocab && bias.size() == kVocab, "expected 256 readout neurons");
-        network_.num_input_delays = network_.history_length = static_cast<int>(delay_mix.size() / width);
+        require(embedding.size() / kVocab <= kMaxNeurons, "expected a stream of at most 131,072 channels");
+        require(num_taps > 0 && num_taps <= kMaxHistory, "expected convolutions with 1 to 65,536 taps");
+        require(max_event >= 1 && max_event <= kMaxEvent, "expected a max_event of 1 to 127");
+        network_.width = static_cast<int>(embedding.size() / kVocab);
+        network_.num_taps = num_taps;
+        network_.history_length = 1;
+        network_.scale = {max_event, unit};
+        network_.gate = gate;
+        network_.norm = norm_epsilon.has_value();
+        network_.norm_epsilon = norm_epsilon.value_or(0.0f);
         network_.embedding = embedding.data();
-        network_.delay_mix = delay_mix.data();
-        network_.readout_leak = readout_leak.data();
-        network_.bias = bias.data();
-        for (const auto& arrays : projection_arrays_) add(arrays);
-        for (const auto& arrays : population_arrays_) add(arrays);
-        check_data_flow();
-        split_blocks();
-        for (const auto& arrays : ngram_arrays_) add(arrays);
-        if (copy_head_arrays_) add(*copy_head_arrays_);
+
+        for (const auto& table : ngrams) add_ngrams(table);
         network_.num_ngrams = static_cast<int>(ngrams_.size());
         network_.ngrams = ngrams_.data();
-        network_.num_populations = static_cast<int>(populations_.size());
-        network_.populations = populations_.data();
-        network_.projections = projections_.data();
+
+        for (const auto& block : blocks) blocks_.push_back(make_block(block));
+        network_.num_blocks = static_cast<int>(blocks_.size());
+        network_.blocks = blocks_.data();
+
+        network_.head_input = make_input(head_input);
+        network_.w_head = make_matrix(w_head, network_.width, kVocab);
+        if (copy_head) {
+            copy_head_ = std::apply(make_copy_head, *copy_head);
+            network_.copy_head = &copy_head_;
+        }
     }
 
-    void step(int64_t position, int32_t token, int64_t num_generated, Out<int32_t> tokens, Out<float> potentials,
-              Out<int64_t> spike_counts, Out<uint8_t> context, Out<uint8_t> match_lengths, Out<float> fast_state, Out<float> logits) const {
+    void step(int64_t position, int32_t token, int64_t num_generated, Out<int32_t> tokens, Out<float> conv_inputs,
+              Out<float> potentials, Out<uint8_t> levels, Out<int64_t> spike_counts, Out<uint8_t> context,
+              Out<uint8_t> match_lengths, Out<float> fast_state, Out<float> logits) const {
         require(position >= 0 && num_generated >= 0, "position and num_generated must not be negative");
         require(token >= 0 && token < kVocab, "expected a token in 0..255");
         require(tokens.size() == static_cast<size_t>(network_.history_length), "the token history has the wrong size");
         for (size_t i = 0; i < tokens.size(); ++i) require(tokens(i) >= -1 && tokens(i) < kVocab, "expected past tokens in -1..255");
-        require(potentials.size() == static_cast<size_t>(network_.num_neurons + kVocab), "expected a potential per neuron");
-        require(spike_counts.size() == populations_.size() && logits.size() == kVocab, "spike counts or logits have the wrong size");
+        require(conv_inputs.size() == (blocks_.size() + 1) * network_.num_taps * network_.width, "the convolutions' state has the wrong size");
+        require(potentials.size() == num_neurons_ && levels.size() == num_neurons_, "expected a potential and a level per neuron");
+        require(spike_counts.size() == 2 * blocks_.size() + 1, "expected a spike count per population");
+        require(logits.size() == kVocab, "expected 256 logits");
         const size_t span = static_cast<size_t>(copy_head_.span);
         const size_t padded_span = network_.copy_head ? span + 8 : 0;
         require(context.size() == 2 * span && match_lengths.size() == padded_span, "the copy head state has the wrong size");
-        require(fast_state.size() == static_cast<size_t>(network_.num_heads) * kHeadStateSize, "the fast-weight state has the wrong size");
-        const EventState state{position, token, num_generated, tokens.data(), potentials.data(), spike_counts.data(),
-                               context.data(), match_lengths.data(), fast_state.data(), logits.data(), scratch()};
+        require(fast_state.size() == num_heads_ * kHeadStateSize, "the fast-weight state has the wrong size");
+        const EventState state{position, token, num_generated, tokens.data(), conv_inputs.data(), potentials.data(), levels.data(),
+                               spike_counts.data(), context.data(), match_lengths.data(), fast_state.data(), logits.data(), scratch()};
         run_without_gil([&] { DISPATCH(step_events)(network_, state); });
     }
 
   private:
-    void add(const ProjectionArrays& arrays) {
-        const auto& [size, target, type, groups, weights, scale] = arrays;
-        require(size > 0 && size <= kMaxNeurons, "expected projections with 1 to 65,536 outputs");
+    EventMatrix make_matrix(const MatrixArrays& arrays, int num_inputs, int num_outputs) {
+        const auto& [type, groups, weights, scale] = arrays;
         require(type >= 0 && type <= 2, "unknown weight dtype");
         const auto dtype = static_cast<WeightDType>(type);
-        const bool quantized = dtype != WeightDType::Float;
-        if (projections_.empty()) network_.quantized = quantized;
-        require(quantized == network_.quantized, "expected all blocks to be floats, or none");
-        require(!quantized || (scale && scale->size() == static_cast<size_t>(size)), "integer weights need one scale per output");
-        require(groups > 0 && size % groups == 0 && weights.size() % groups == 0, "expected blocks of equal size");
-        const int length = size / groups;
+        if (dtype == WeightDType::Float)
+            require(is_float_aligned(weights), "expected aligned float weights");
+        else
+            require(scale && scale->size() == static_cast<size_t>(num_outputs), "integer weights need one scale per output");
+        require(groups > 0 && num_inputs % groups == 0 && num_outputs % groups == 0, "expected groups of equal size");
+        const int length = num_outputs / groups;
         const int row_bytes = dtype == WeightDType::Float ? 4 * length : dtype == WeightDType::Int8 ? length : (length + 1) / 2;
-        projections_.push_back({size, target, scale ? scale->data() : nullptr, -1, -1, 0, groups});
-        projection_rows_.push_back({dtype, groups, length, row_bytes, static_cast<int64_t>(weights.size() / groups), weights.data()});
-        network_.max_outputs = std::max(network_.max_outputs, size);
+        require(weights.size() == static_cast<size_t>(num_inputs) * row_bytes, "expected a row of weights per input");
+        network_.max_size = std::max(network_.max_size, num_outputs);
+        return {dtype, groups, num_inputs / groups, length, row_bytes, weights.data(), scale ? scale->data() : nullptr};
     }
 
-    void add(const PopulationArrays& arrays) {
-        const auto& [leak, threshold, reads_stream, bursts, fast_weights, slots, projections] = arrays;
-        require(leak.size() > 0 && leak.size() <= kMaxNeurons && leak.size() == threshold.size(),
-                "expected a leak and a threshold for each of 1 to 65,536 neurons");
+    // Gives the population the next free neurons of the state.
+    EventPopulation make_population(const PopulationArrays& arrays) {
+        const auto& [leak, threshold, permutation] = arrays;
+        require(leak.size() > 0 && leak.size() <= kMaxNeurons, "expected populations of 1 to 131,072 neurons");
+        require(threshold.size() == leak.size() && permutation.size() == leak.size(),
+                "expected a leak, a threshold and a shuffled position per neuron");
         const int size = static_cast<int>(leak.size());
-        const int index = static_cast<int>(populations_.size());
-        require(!reads_stream || size == network_.width, "expected as many neurons as the stream has channels");
-        require(!fast_weights || (!reads_stream && size % kHeadDim == 0),
-                "a fast-weight population needs its own projection and a multiple of 32 neurons");
-        require(slots.size() == leak.size(), "expected a slot per neuron");
-        for (int n = 0; n < size; ++n) require(slots(n) < size, "a neuron's slot is out of range");
-        for (const int projection_index : projections) {
-            require(projection_index >= 0 && projection_index < static_cast<int>(projections_.size()), "a projection index is out of range");
-            EventProjection& projection = projections_[projection_index];
-            require(projection.last != index, "expected a projection to read a population once");
-            if (projection.first < 0) projection.first = index;
-            projection.last = index;
-        }
-        populations_.push_back({size, leak.data(), threshold.data(), reads_stream, bursts, fast_weights, slots.data(),
-                                static_cast<int>(projections.size()), projections.data(), nullptr, network_.num_neurons, network_.num_heads});
-        network_.num_neurons += size;
-        network_.max_population = std::max(network_.max_population, size);
-        if (fast_weights) {
-            const int64_t num_heads = size / kHeadDim;
-            network_.num_heads += num_heads;
-            network_.max_head_floats = std::max(network_.max_head_floats, num_heads * (kHeadInputs + kHeadDim));
-        }
+        for (int n = 0; n < size; ++n) require(permutation(n) >= 0 && permutation(n) < size, "a shuffle's index is out of range");
+        const auto first_neuron = static_cast<int64_t>(num_neurons_);
+        num_neurons_ += size;
+        network_.max_size = std::max(network_.max_size, size);
+        return {size, leak.data(), threshold.data(), permutation.data(), first_neuron};
     }
 
-    // Points each population at its rows in the blocks, and checks that the sources' rows exactly fill the blocks.
-    void split_blocks() {
-        std::vector<int64_t> used_bytes(projections_.size());  // per block
-        population_rows_.resize(populations_.size());
-        for (size_t i = 0; i < populations_.size(); ++i) {
-            EventPopulation& population = populations_[i];
-            for (int j = 0; j < population.num_projections; ++j) {
-                BlockRows rows = projection_rows_[population.projections[j]];
-                int64_t& used = used_bytes[population.projections[j]];
-                require(population.size % rows.num_groups == 0, "expected a population to split into equal groups");
-                rows.weights += used;
-                used += static_cast<int64_t>(population.size / rows.num_groups) * rows.row_bytes;
-                require(used <= rows.block_bytes, "expected a row of weights per source neuron");
-                population_rows_[i].push_back(rows);
-            }
-            population.blocks = population_rows_[i].data();
-        }
-        for (size_t i = 0; i < projections_.size(); ++i)
-            require(used_bytes[i] == projection_rows_[i].block_bytes, "expected a row of weights per source neuron");
+    EventInput make_input(const InputArrays& arrays) {
+        const auto& [taps, neurons] = arrays;
+        require(taps.size() == static_cast<size_t>(network_.num_taps) * network_.width, "expected a convolution [taps, channels]");
+        const EventInput input{taps.data(), make_population(neurons)};
+        require(input.neurons.size == network_.width, "expected as many input neurons as the stream has channels");
+        return input;
     }
 
-    void add(const NgramArrays& arrays) {
+    EventBlock make_block(const BlockArrays& arrays) {
+        const auto& [input, w_in, num_heads, w_memory, hidden, w_out] = arrays;
+        EventBlock block{};
+        block.input = make_input(input);
+        block.hidden = make_population(hidden);
+        require(num_heads >= 0 && num_heads <= (block.hidden.size - 1) / kHeadDim, "expected more hidden neurons than the fast weights drive");
+        require(w_memory.has_value() == (num_heads > 0), "expected w_memory if and only if there are fast-weight heads");
+        const int d_ff = block.hidden.size - num_heads * kHeadDim;
+        block.w_in = make_matrix(w_in, network_.width, network_.gate ? 2 * d_ff : d_ff);
+        if (w_memory) block.w_memory = make_matrix(*w_memory, network_.width, num_heads * kHeadInputs);
+        block.w_out = make_matrix(w_out, block.hidden.size, network_.width);
+        block.num_heads = num_heads;
+        block.first_head = static_cast<int64_t>(num_heads_);
+        num_heads_ += num_heads;
+        return block;
+    }
+
+    void add_ngrams(const NgramArrays& arrays) {
         const auto& [order, first, width, rows, scale] = arrays;
-        require(order >= kByLine && order <= network_.num_input_delays, "an n-gram order is invalid or exceeds the number of input delays");
+        require(order >= kByLine && order <= kMaxHistory, "an n-gram order is out of range");
         require(first >= 0 && width > 0 && first <= network_.width - width, "an n-gram table's channels are outside the stream");
         const size_t row_bytes = static_cast<size_t>(width) * (scale ? 1 : sizeof(float));
         require(rows.size() > 0 && rows.size() % row_bytes == 0 && rows.size() / row_bytes <= INT32_MAX,
                 "expected an n-gram table of shape [rows, width]");
         const int num_rows = static_cast<int>(rows.size() / row_bytes);
-        require(scale ? scale->size() == static_cast<size_t>(num_rows) : reinterpret_cast<uintptr_t>(rows.data()) % alignof(float) == 0,
+        require(scale ? scale->size() == static_cast<size_t>(num_rows) : is_float_aligned(rows),
                 "expected an n-gram table of aligned floats, or of integers with one scale per row");
-        require(order != kByLine || (num_rows > 1 && num_rows <= kMaxNeurons), "expected a line table of 2 to 65,536 rows");
+        require(order != kByLine || (num_rows > 1 && num_rows <= kMaxHistory), "expected a line table of 2 to 65,536 rows");
         network_.history_length = std::max(network_.history_length, order == kByLine ? num_rows - 1 : order == kByWord ? kMaxWord : order);
         ngrams_.push_back({order, num_rows, first, width, rows.data(), scale ? scale->data() : nullptr});
-    }
-
-    void add(const CopyHeadArrays& arrays) {
-        const auto& [weight, decay, prior, gain] = arrays;
-        copy_head_ = make_copy_head(weight, decay, prior, gain);
-        network_.copy_head = &copy_head_;
-    }
-
-    // Checks that each population and the readout get exactly one input, and that this input is complete before it is
-    // read. Also assigns scratch space to each projection with several source populations. That space holds the
-    // projection's sums until its last source has fired.
-    void check_data_flow() {
-        std::vector<bool> driven(populations_.size());
-        bool has_readout = false;
-        for (EventProjection& projection : projections_) {
-            require(projection.first >= 0, "a projection has no source population");
-            if (projection.first != projection.last) {
-                projection.partial_offset = network_.num_partials;
-                network_.num_partials += projection.size;
-            }
-            const int target = projection.target;
-            if (target == kToStream) {
-                require(projection.size == network_.width, "expected one output per channel of the stream");
-            } else if (target == kToReadout) {
-                require(projection.size == kVocab && !has_readout, "expected one projection to the 256 neurons of the readout");
-                has_readout = true;
-            } else {
-                require(target > projection.last && target < static_cast<int>(populations_.size()),
-                        "a projection must target a population that comes after its sources");
-                const EventPopulation& population = populations_[target];
-                const int num_currents = population.fast_weights ? population.size / kHeadDim * kHeadInputs : population.size;
-                require(num_currents == projection.size && !population.reads_stream && !driven[target],
-                        "expected one projection to each population that does not read the stream");
-                driven[target] = true;
-            }
-        }
-        require(has_readout, "expected a projection to the readout");
-        for (size_t i = 0; i < populations_.size(); ++i)
-            require(populations_[i].reads_stream || driven[i], "a population has no input current");
     }
 
     // Returns thread-local scratch memory, which grows to fit the largest network used so far.
@@ -208,16 +173,11 @@ class EventRunner {
     }
 
     static constexpr size_t kCacheLine = 64;
-    In<float> embedding_, delay_mix_, readout_leak_, bias_;
-    std::vector<PopulationArrays> population_arrays_;
-    std::vector<ProjectionArrays> projection_arrays_;
-    std::vector<NgramArrays> ngram_arrays_;
-    std::optional<CopyHeadArrays> copy_head_arrays_;
-    std::vector<BlockRows> projection_rows_;               // all rows of each projection
-    std::vector<std::vector<BlockRows>> population_rows_;  // each population's rows in each projection that reads it
-    std::vector<EventPopulation> populations_;
-    std::vector<EventProjection> projections_;
+    NetworkArrays arrays_;  // references to the Python arrays, so that their memory stays valid
     std::vector<EventNgrams> ngrams_;
+    std::vector<EventBlock> blocks_;
+    size_t num_neurons_ = 0;
+    size_t num_heads_ = 0;
     CopyHead copy_head_{};
     EventNetwork network_{};
 };
@@ -226,11 +186,9 @@ class EventRunner {
 
 void bind_events(nb::module_& m) {
     nb::class_<EventRunner>(m, "EventRunner")
-        .def(nb::init<In<float>, In<float>, std::vector<PopulationArrays>, std::vector<ProjectionArrays>, In<float>, In<float>,
-                      std::vector<NgramArrays>, std::optional<CopyHeadArrays>>())
-        // The outputs must not be converted, or the results would go to a temporary copy.
-        .def("step", &EventRunner::step, nb::arg(), nb::arg(), nb::arg(), nb::arg().noconvert(), nb::arg().noconvert(), nb::arg().noconvert(),
-             nb::arg().noconvert(), nb::arg().noconvert(), nb::arg().noconvert(), nb::arg().noconvert());
+        .def(nb::init<NetworkArrays, int, int, float, bool, std::optional<float>>(), nb::arg("arrays"), nb::arg("num_taps"),
+             nb::arg("max_event"), nb::arg("unit"), nb::arg("gate"), nb::arg("norm_epsilon").none())
+        .def("step", &EventRunner::step);
 }
 
 }  // namespace spikemesh

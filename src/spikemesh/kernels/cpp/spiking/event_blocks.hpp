@@ -1,5 +1,5 @@
-// Propagates spikes through block-sparse projections (see events.hpp). Each spike adds one contiguous row of a
-// block to the sums of that block's outputs.
+// Multiplies events by a block-sparse matrix (see events.hpp). Each event adds one contiguous row of weights, times its
+// level, to the sums of its group's outputs.
 //
 // Rows are added kBatch at a time, so that the sums are loaded and stored once per batch. Reading the rows from memory
 // takes most of the time, so later rows are prefetched at the pace at which the current ones are read.
@@ -12,11 +12,11 @@
 namespace spikemesh::ISA {
 namespace {
 
-constexpr int kBatch = 8;  // 8 rows times 3 spikes times an 8-bit weight fit in 16 bits
+constexpr int kBatch = 8;
 constexpr int kLineBytes = 64;
 constexpr int kPrefetchBytes = 8192;  // how far ahead rows are prefetched
 
-// The type in which weights are summed, and the type that holds a weight times a spike count.
+// The type in which weights are summed, and the type that holds a weight times a level.
 template <WeightDType dtype>
 using SumOf = std::conditional_t<dtype == WeightDType::Float, float, int32_t>;
 template <WeightDType dtype>
@@ -24,11 +24,11 @@ using ProductOf = std::conditional_t<dtype == WeightDType::Float, float, int16_t
 
 INLINE int32_t low_nibble(uint8_t pair) { return static_cast<int8_t>(pair << 4) >> 4; }
 
-// Rows of one block that are added together.
+// Rows of one group that are added together.
 struct RowBatch {
     const uint8_t* rows[kBatch];
     const uint8_t* later[kBatch];  // the rows to prefetch
-    uint8_t num_spikes[kBatch];    // 0 for the rows that pad a group's last batch
+    uint8_t levels[kBatch];        // 0 for the rows that pad a group's last batch
 };
 
 template <class T, int lanes>
@@ -71,34 +71,39 @@ INLINE void add_widened(int32_t* sums, Shorts x) {
 
 // Adds the floats from index j of each row, in row order.
 template <WeightDType, int lanes>
-INLINE void add_columns(const RowBatch& batch, const float* counts, int j, int, float* __restrict sums) {
+INLINE void add_columns(const RowBatch& batch, const float* levels, int j, int, float* __restrict sums) {
     using Part = typename Vector<float, lanes>::Type;
     Part total = load_vector<Part>(sums + j);
 #pragma GCC unroll 8
-    for (int r = 0; r < kBatch; ++r) total += counts[r] * load_vector<Part>(batch.rows[r] + 4 * j);
+    for (int r = 0; r < kBatch; ++r) total += levels[r] * load_vector<Part>(batch.rows[r] + 4 * j);
     std::memcpy(sums + j, &total, sizeof total);
 }
 
 // Adds the bytes from index j of each row. With 4-bit weights, the high nibbles belong to the outputs from `half` on.
 template <WeightDType dtype, int lanes>
-INLINE void add_columns(const RowBatch& batch, const int16_t* counts, int j, int half, int32_t* __restrict sums) {
+INLINE void add_columns(const RowBatch& batch, const int16_t* levels, int j, int half, int32_t* __restrict sums) {
     using Shorts = typename Vector<int16_t, lanes>::Type;
-    Shorts low{}, high{};
+    constexpr int run = dtype == WeightDType::Int4 ? kBatch : 2;  // this many products add up within 16 bits
+    Shorts high{};
+#pragma GCC unroll 4
+    for (int first = 0; first < kBatch; first += run) {
+        Shorts low{};
 #pragma GCC unroll 8
-    for (int r = 0; r < kBatch; ++r) {
-        const Shorts x = load_widened<lanes>(batch.rows[r] + j);
-        low += counts[r] * (dtype == WeightDType::Int4 ? x << 12 >> 12 : x);
-        if constexpr (dtype == WeightDType::Int4) high += counts[r] * (x >> 4);
+        for (int r = first; r < first + run; ++r) {
+            const Shorts x = load_widened<lanes>(batch.rows[r] + j);
+            low += levels[r] * (dtype == WeightDType::Int4 ? x << 12 >> 12 : x);
+            if constexpr (dtype == WeightDType::Int4) high += levels[r] * (x >> 4);
+        }
+        add_widened<lanes>(sums + j, low);
     }
-    add_widened<lanes>(sums + j, low);
     if constexpr (dtype == WeightDType::Int4) add_widened<lanes>(sums + half + j, high);
 }
 
 // Adds the columns [j, end) with vectors of decreasing size, so that nothing beyond a row is read.
-template <WeightDType dtype, int lanes, class Count, class Sum>
-INLINE void add_tail(const RowBatch& batch, const Count* counts, int j, int end, int half, Sum* sums) {
-    for (; j + lanes <= end; j += lanes) add_columns<dtype, lanes>(batch, counts, j, half, sums);
-    if constexpr (lanes > 1) add_tail<dtype, (lanes > 8 ? lanes / 2 : 1)>(batch, counts, j, end, half, sums);
+template <WeightDType dtype, int lanes, class Level, class Sum>
+INLINE void add_tail(const RowBatch& batch, const Level* levels, int j, int end, int half, Sum* sums) {
+    for (; j + lanes <= end; j += lanes) add_columns<dtype, lanes>(batch, levels, j, half, sums);
+    if constexpr (lanes > 1) add_tail<dtype, (lanes > 8 ? lanes / 2 : 1)>(batch, levels, j, end, half, sums);
 }
 
 // Prefetches into the L2 cache, which can wait for more lines at once than L1. That makes large models much faster.
@@ -108,59 +113,64 @@ INLINE void prefetch_rows(const RowBatch& batch, int offset) {
 }
 
 template <WeightDType dtype>
-INLINE void add_batch(const RowBatch& batch, const BlockRows& blocks, SumOf<dtype>* __restrict sums) {
-    using Count = ProductOf<dtype>;
-    constexpr int lanes = kRegisterBytes / sizeof(Count), column_bytes = dtype == WeightDType::Float ? 4 : 1;
+INLINE void add_batch(const RowBatch& batch, const EventMatrix& matrix, SumOf<dtype>* __restrict sums) {
+    using Level = ProductOf<dtype>;
+    constexpr int lanes = kRegisterBytes / sizeof(Level), column_bytes = dtype == WeightDType::Float ? 4 : 1;
     constexpr int per_line = kLineBytes / column_bytes;
-    Count counts[kBatch];
-    for (int r = 0; r < kBatch; ++r) counts[r] = batch.num_spikes[r];
-    const int half = blocks.row_bytes, end = dtype == WeightDType::Int4 ? blocks.row_length / 2 : blocks.row_length;
+    Level levels[kBatch];
+    for (int r = 0; r < kBatch; ++r) levels[r] = batch.levels[r];
+    const int half = matrix.row_bytes, end = dtype == WeightDType::Int4 ? matrix.row_length / 2 : matrix.row_length;
     int j = 0;
     for (; j + per_line <= end; j += per_line) {
         prefetch_rows(batch, j * column_bytes);
-        for (int k = 0; k < per_line; k += lanes) add_columns<dtype, lanes>(batch, counts, j + k, half, sums);
+        for (int k = 0; k < per_line; k += lanes) add_columns<dtype, lanes>(batch, levels, j + k, half, sums);
     }
     if (j < end) prefetch_rows(batch, j * column_bytes);
     prefetch_rows(batch, half - 1);  // rows are not aligned to cache lines
-    add_tail<dtype, lanes>(batch, counts, j, end, half, sums);
+    add_tail<dtype, lanes>(batch, levels, j, end, half, sums);
     if (dtype == WeightDType::Int4 && end < half)  // the last byte of an odd row holds only one weight
-        for (int r = 0; r < kBatch; ++r) sums[end] += counts[r] * low_nibble(batch.rows[r][end]);
+        for (int r = 0; r < kBatch; ++r) sums[end] += levels[r] * low_nibble(batch.rows[r][end]);
 }
 
-// Adds the rows of `events`, which are positions in a shuffled population of `size` neurons, to the projection's `sums`.
-// `rows` is scratch space for one pointer per event.
+// Writes the sum of the events' rows, each times its level, to `sums`. `rows` has room for one pointer per event.
 template <WeightDType dtype>
-__attribute__((noinline)) static void add_rows(const BlockRows& blocks, int size, const SpikeList& events, const uint8_t** __restrict rows,
-                                               SumOf<dtype>* __restrict sums) {
-    const int per_group = size / blocks.num_groups, count = events.count;
-    for (int group = 0, i = 0; group < blocks.num_groups; ++group) {
-        const uint8_t* block = blocks.weights + group * blocks.block_bytes;
-        for (const int first = group * per_group; i < count && events.neurons[i] < first + per_group; ++i)
-            rows[i] = block + static_cast<int64_t>(events.neurons[i] - first) * blocks.row_bytes;
-    }
-    const int ahead = max(kBatch, kPrefetchBytes / max(blocks.row_bytes, kLineBytes));
+__attribute__((noinline)) static void sum_event_rows(const EventMatrix& matrix, const EventList& events,
+                                                     const uint8_t** __restrict rows, SumOf<dtype>* __restrict sums) {
+    std::memset(sums, 0, matrix.num_groups * matrix.row_length * sizeof *sums);
+    const int count = events.count;
+    for (int i = 0; i < count; ++i) rows[i] = matrix.weights + static_cast<int64_t>(events.inputs[i]) * matrix.row_bytes;
+    const int ahead = max(kBatch, kPrefetchBytes / max(matrix.row_bytes, kLineBytes));
     for (int i = 0; i < count;) {
-        const int group = events.neurons[i] / per_group, end = (group + 1) * per_group;
+        const int group = events.inputs[i] / matrix.fan_in;
+        const int end = (group + 1) * matrix.fan_in;
         int length = min(kBatch, count - i);
-        while (events.neurons[i + length - 1] >= end) --length;
+        while (events.inputs[i + length - 1] >= end) --length;
         RowBatch batch;
 #pragma GCC unroll 8
         for (int r = 0; r < kBatch; ++r) {
             batch.rows[r] = rows[r < length ? i + r : i];
-            batch.num_spikes[r] = r < length ? events.num_spikes[i + r] : 0;
+            batch.levels[r] = r < length ? events.levels[i + r] : 0;
             batch.later[r] = rows[min(i + ahead + r, count - 1)];
         }
-        add_batch<dtype>(batch, blocks, sums + group * blocks.row_length);
+        add_batch<dtype>(batch, matrix, sums + group * matrix.row_length);
         i += length;
     }
 }
 
-INLINE void add_rows(const BlockRows& blocks, int size, const SpikeList& events, const uint8_t** rows, float* sums) {
-    add_rows<WeightDType::Float>(blocks, size, events, rows, sums);
-}
-INLINE void add_rows(const BlockRows& blocks, int size, const SpikeList& events, const uint8_t** rows, int32_t* sums) {
-    blocks.dtype == WeightDType::Int4 ? add_rows<WeightDType::Int4>(blocks, size, events, rows, sums)
-                                      : add_rows<WeightDType::Int8>(blocks, size, events, rows, sums);
+// Writes the product of a matrix and a population's events to y.
+static void multiply(const EventMatrix& matrix, const EventList& events, const Scratch& scratch, float* __restrict y) {
+    const int size = matrix.num_groups * matrix.row_length;
+    const float unit = events.unit;
+    if (matrix.dtype == WeightDType::Float) {
+        sum_event_rows<WeightDType::Float>(matrix, events, scratch.rows, y);
+        for (int n = 0; n < size; ++n) y[n] *= unit;
+        return;
+    }
+    if (matrix.dtype == WeightDType::Int8)
+        sum_event_rows<WeightDType::Int8>(matrix, events, scratch.rows, scratch.sums);
+    else
+        sum_event_rows<WeightDType::Int4>(matrix, events, scratch.rows, scratch.sums);
+    for (int n = 0; n < size; ++n) y[n] = static_cast<float>(scratch.sums[n]) * matrix.scale[n] * unit;
 }
 
 }  // namespace

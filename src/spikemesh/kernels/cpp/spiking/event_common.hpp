@@ -1,4 +1,4 @@
-// Helpers for event-driven inference (see events.hpp): the token history, input currents and the copy head.
+// Helpers for event-driven inference (see events.hpp): scratch memory, the embeddings and the copy head.
 //
 // Only events.cpp includes the event_*.hpp files. Multiply-adds are fused only where the code says so.
 #pragma once
@@ -13,19 +13,44 @@
 namespace spikemesh::ISA {
 namespace {
 
-// Returns leak * v + x with a single rounding, like torch.addcmul.
-INLINE float integrate(float leak, float v, float x) { return __builtin_fmaf(leak, v, x); }
-
-// The neurons that spiked, in ascending order.
-struct SpikeList {
-    uint16_t* neurons;
-    uint8_t* num_spikes;  // spike count per entry
+// The events of one population at one token.
+struct EventList {
+    const int32_t* inputs;  // ascending positions after the shuffle
+    const uint8_t* levels;
     int count;
+    float unit;
 };
 
-// Converts the summed weights of output n to a current.
-INLINE float current(float sum, const float*, int) { return sum; }
-INLINE float current(int32_t sum, const float* scale, int n) { return scale[n] * static_cast<float>(sum); }
+// The temporary buffers of a step. event_scratch_size in events.hpp counts their bytes.
+struct Scratch {
+    float* stream;
+    float* currents;        // the input of a population
+    float* outputs;         // the output of W_memory or W_out
+    int32_t* sums;          // the output of an integer matrix before it is scaled
+    int32_t* event_inputs;  // the arrays of the latest EventList
+    uint8_t* event_levels;
+    const uint8_t** rows;   // each event's row of weights
+};
+
+// Takes `count` elements from `memory`, and advances it to the next cache line.
+template <class T>
+INLINE T* take_scratch(uint8_t*& memory, int count) {
+    T* data = reinterpret_cast<T*>(memory);
+    memory += (static_cast<size_t>(count) * sizeof(T) + 63) / 64 * 64;
+    return data;
+}
+
+INLINE Scratch split_scratch(uint8_t* memory, int count) {
+    Scratch scratch;
+    scratch.stream = take_scratch<float>(memory, count);
+    scratch.currents = take_scratch<float>(memory, count);
+    scratch.outputs = take_scratch<float>(memory, count);
+    scratch.sums = take_scratch<int32_t>(memory, count);
+    scratch.event_inputs = take_scratch<int32_t>(memory, count);
+    scratch.event_levels = take_scratch<uint8_t>(memory, count);
+    scratch.rows = take_scratch<const uint8_t*>(memory, count);
+    return scratch;
+}
 
 // Returns the token from k steps ago, or -1 if there is none.
 INLINE int32_t token_before(const EventNetwork& net, const EventState& state, int k) {
@@ -55,19 +80,9 @@ INLINE int64_t lookup_row(const EventNgrams& table, const EventNetwork& net, con
     return (value * 2654435761 >> 7) % table.num_rows;
 }
 
-// Writes the input currents of the residual stream to u.
-INLINE void input_currents(const EventNetwork& net, const EventState& state, float* __restrict u) {
-    const int width = net.width;
-    for (int k = 0; k < net.num_input_delays; ++k) {
-        const int32_t token = token_before(net, state, k);
-        if (token < 0) continue;  // never happens for k = 0, which is the current token
-        const float* __restrict e = net.embedding + static_cast<int64_t>(token) * width;
-        const float* __restrict mix = net.delay_mix + static_cast<int64_t>(k) * width;
-        if (k == 0)
-            for (int d = 0; d < width; ++d) u[d] = mix[d] * e[d];
-        else
-            for (int d = 0; d < width; ++d) u[d] += mix[d] * e[d];
-    }
+// Writes the sum of the current token's embeddings to u.
+INLINE void embed(const EventNetwork& net, const EventState& state, float* __restrict u) {
+    std::memcpy(u, net.embedding + state.token * net.width, net.width * sizeof(float));
     for (int i = 0; i < net.num_ngrams; ++i) {
         const EventNgrams& table = net.ngrams[i];
         const int64_t index = lookup_row(table, net, state);
@@ -80,14 +95,6 @@ INLINE void input_currents(const EventNetwork& net, const EventState& state, flo
             for (int d = 0; d < table.width; ++d) u[table.first + d] += row[d];
         }
     }
-}
-
-// Takes `count` elements from the scratch buffer, aligned to a cache line.
-template <class T>
-INLINE T* take_scratch(uint8_t*& scratch, int64_t count) {
-    T* data = reinterpret_cast<T*>(scratch);
-    scratch += (static_cast<size_t>(count) * sizeof(T) + 63) / 64 * 64;
-    return data;
 }
 
 // Adds the copy head's output to the logits. The copy head predicts the bytes that followed earlier occurrences

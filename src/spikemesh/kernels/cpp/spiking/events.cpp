@@ -1,7 +1,7 @@
 // Advances a spiking network by one token. events.hpp describes the data structures.
 //
-// The file is compiled once per instruction set. The compiler may not fuse multiply-adds on its own, so all instruction
-// sets give bit-identical results.
+// The file is compiled once per instruction set. The compiler may not fuse multiply-adds or reorder sums on its own, and
+// the exponential does not come from a library, so all instruction sets give bit-identical results.
 #include <cstring>
 
 #include "event_blocks.hpp"
@@ -10,129 +10,146 @@
 namespace spikemesh::ISA {
 namespace {
 
-// Lists the neurons that spiked in `events`, and returns the number of spikes. `spiked` is padded to a multiple of 64.
-INLINE int64_t list_spikes(const uint8_t* spiked, int size, SpikeList& events) {
-    int64_t num_spikes = 0;
-    events.count = 0;
-    // Pack 64 flags into one word, then iterate over its set bits.
-    for (int start = 0; start < size; start += 64) {
-        uint64_t word = 0;
-        for (int part = 0; part < 8; ++part) {
-            uint64_t flags;
-            std::memcpy(&flags, spiked + start + 8 * part, 8);
-            flags = (flags | flags >> 1) & 0x0101010101010101u;
-            word |= ((flags * 0x0102040810204080u) >> 56) << (8 * part);
-        }
-        for (; word; word &= word - 1) {
-            const int n = start + __builtin_ctzll(word);
-            events.neurons[events.count] = static_cast<uint16_t>(n);
-            events.num_spikes[events.count] = spiked[n];
-            ++events.count;
-            num_spikes += spiked[n];
-        }
-    }
-    return num_spikes;
+// Scales x to a root mean square of 1, if the network has norms.
+static void normalize(const EventNetwork& net, float* x, int size) {
+    if (!net.norm) return;
+    constexpr int lanes = 32;  // the same for every instruction set
+    float squares[lanes] = {};
+    int n = 0;
+    for (; n + lanes <= size; n += lanes)
+        for (int lane = 0; lane < lanes; ++lane) squares[lane] += x[n + lane] * x[n + lane];
+    float total = 0;
+    for (; n < size; ++n) total += x[n] * x[n];
+    for (const float sum : squares) total += sum;
+    const float scale = 1.0f / __builtin_sqrtf(total / static_cast<float>(size) + net.norm_epsilon);
+    for (n = 0; n < size; ++n) x[n] *= scale;
 }
 
-// Updates a population's potentials v with the currents x. Writes each neuron's spike count to `spiked`, zero-padded to
-// a multiple of 64.
-template <bool bursts>
-INLINE void fire(const EventPopulation& p, const float* __restrict x, float* __restrict v, uint8_t* __restrict spiked) {
+// Returns x limited to [low, high]. A NaN gives `low`.
+INLINE float clamp(float x, float low, float high) {
+    x = x > low ? x : low;
+    return x < high ? x : high;
+}
+
+// Returns exp(x) as 2**n * exp(r), with the polynomial of Cephes' expf. Saturates where floats would overflow.
+INLINE float exponential(float x) {
+    x = clamp(x, -87.0f, 87.0f);
+    const int32_t biased_exponent = static_cast<int32_t>(x * 1.44269504f + 127.5f);
+    const float n = static_cast<float>(biased_exponent - 127);
+    const float r = x - n * 0.693359375f + n * 2.12194440e-4f;  // log(2) in two parts
+    float series = 1.9875691500e-4f;
+    series = series * r + 1.3981999507e-3f;
+    series = series * r + 8.3334519073e-3f;
+    series = series * r + 4.1665795894e-2f;
+    series = series * r + 1.6666665459e-1f;
+    series = series * r + 5.0000001201e-1f;
+    const int32_t bits = biased_exponent << 23;
+    float power;
+    std::memcpy(&power, &bits, sizeof power);
+    return (series * r * r + r + 1.0f) * power;
+}
+
+// Multiplies x by silu(gate).
+INLINE void apply_gate(float* __restrict x, const float* __restrict gate, int size) {
+    for (int n = 0; n < size; ++n) x[n] *= gate[n] / (1.0f + exponential(-gate[n]));
+}
+
+// Updates the potentials v with the currents x, and writes each neuron's level. Mirrors compute_event in lif_steps.hpp.
+INLINE void update_neurons(const EventPopulation& p, EventScale scale, const float* __restrict x, float* __restrict v,
+                           uint8_t* __restrict levels) {
     const float* __restrict leak = p.leak;
     const float* __restrict threshold = p.threshold;
-    for (int n = 0; n < p.size; ++n) {
-        const float u = integrate(leak[n], v[n], x[n]);
-        const bool spike = u >= threshold[n];
-        v[n] = spike ? 0.0f : u;
-        spiked[n] = static_cast<uint8_t>(bursts ? spike + (u >= 2 * threshold[n]) + (u >= 3 * threshold[n]) : spike);
-    }
-    for (int n = p.size; n % 64; ++n) spiked[n] = 0;
-}
-INLINE void fire(const EventPopulation& p, const float* x, float* v, uint8_t* spiked) {
-    p.bursts ? fire<true>(p, x, v, spiked) : fire<false>(p, x, v, spiked);
-}
-
-// Lists the population's spikes in `events` by their positions after its shuffle, and returns the number of spikes.
-// `shuffled` is scratch space.
-INLINE int64_t list_shuffled_spikes(const EventPopulation& p, const uint8_t* spiked, uint8_t* __restrict shuffled, SpikeList& events) {
-    list_spikes(spiked, p.size, events);
-    std::memset(shuffled, 0, static_cast<size_t>((p.size + 63) / 64 * 64));
-    for (int i = 0; i < events.count; ++i) shuffled[p.slots[events.neurons[i]]] = events.num_spikes[i];
-    return list_spikes(shuffled, p.size, events);
-}
-
-// Integrates the readout's input and writes the logits. The sums are in the order of the groups, not of the bytes.
-template <class Sum>
-INLINE void step_readout(const EventNetwork& net, const EventState& state, const EventProjection& projection, const Sum* __restrict sums) {
-    const int groups = projection.num_groups;
-    const int length = kVocab / groups;
-    float x[kVocab];
-    for (int group = 0, n = 0; group < groups; ++group)
-        for (int i = 0; i < length; ++i, ++n) x[i * groups + group] = current(sums[n], projection.scale, n);
-    float* y = state.potentials + net.num_neurons;
-    for (int n = 0; n < kVocab; ++n) {
-        y[n] = integrate(net.readout_leak[n], y[n], x[n]);
-        state.logits[n] = y[n] + net.bias[n];
+    const int size = p.size;
+    const float inverse_unit = 1.0f / scale.unit;
+    const float max_above = static_cast<float>(scale.max_event - 1);
+    for (int n = 0; n < size; ++n) {
+        const float u = __builtin_fmaf(leak[n], v[n], x[n]);
+        const int level = 1 + static_cast<int>(clamp((u - threshold[n]) * inverse_unit, 0.0f, max_above));
+        const bool fired = u >= threshold[n];
+        v[n] = fired ? 0.0f : u;
+        levels[n] = static_cast<uint8_t>(fired ? level : 0);
     }
 }
 
-// Passes the currents x through a population's fast-weight heads, and returns their outputs, which are stored after x.
-INLINE float* step_heads(const EventPopulation& p, const EventState& state, float* x) {
-    const int num_heads = p.size / kHeadDim;
-    float* y = x + num_heads * kHeadInputs;
-    for (int head = 0; head < num_heads; ++head)
-        step_fast_weights(x + head * kHeadInputs, state.fast_state + (p.first_head + head) * kHeadStateSize, y + head * kHeadDim);
-    return y;
+// Drives a population with `scratch.currents`, and lists its events in shuffled order. They replace the previous list.
+static EventList fire(const EventNetwork& net, const EventPopulation& p, const EventState& state, const Scratch& scratch) {
+    uint8_t* __restrict levels = state.levels + p.first_neuron;
+    update_neurons(p, net.scale, scratch.currents, state.potentials + p.first_neuron, levels);
+    const int32_t* __restrict permutation = p.permutation;
+    int32_t* __restrict event_inputs = scratch.event_inputs;
+    uint8_t* __restrict event_levels = scratch.event_levels;
+    const int size = p.size;
+    int count = 0;
+    for (int input = 0; input < size; ++input) {  // without a branch, which the CPU could not predict
+        const uint8_t level = levels[permutation[input]];
+        event_inputs[count] = input;
+        event_levels[count] = level;
+        count += level != 0;
+    }
+    return {event_inputs, event_levels, count, net.scale.unit};
 }
 
-// `Sum` is float for float weights, and int32_t for quantized ones.
-template <class Sum>
-static void step(const EventNetwork& net, const EventState& state) {
-    uint8_t* scratch = state.scratch;
-    float* u = take_scratch<float>(scratch, net.width);
-    float* x = take_scratch<float>(scratch, net.max_population + net.max_head_floats);
-    Sum* outputs = take_scratch<Sum>(scratch, net.max_outputs);
-    Sum* partials = take_scratch<Sum>(scratch, net.num_partials);
-    uint8_t* spiked = take_scratch<uint8_t>(scratch, net.num_neurons + 64 * net.num_populations);  // each population is padded to 64
-    uint8_t* shuffled = take_scratch<uint8_t>(scratch, net.max_population + 64);
-    const uint8_t** rows = take_scratch<const uint8_t*>(scratch, net.max_population);
-    SpikeList events{};
-    events.neurons = take_scratch<uint16_t>(scratch, net.max_population);
-    events.num_spikes = take_scratch<uint8_t>(scratch, net.max_population);
+// Returns the events LIF(conv(norm(stream))) of a block. `layer` is its index, or the number of blocks for the head.
+static EventList read_stream(const EventNetwork& net, const EventInput& input, int layer, const EventState& state,
+                             const Scratch& scratch) {
+    const int width = net.width;
+    const int64_t num_taps = net.num_taps;
+    const int64_t slot = state.position % num_taps;
+    float* history = state.conv_inputs + layer * num_taps * width;
+    std::memcpy(history + slot * width, scratch.stream, width * sizeof(float));
+    normalize(net, history + slot * width, width);
 
-    state.tokens[state.position % net.history_length] = state.token;
-    input_currents(net, state, u);
-    for (int i = 0; i < net.num_populations; ++i) {
-        const EventPopulation& p = net.populations[i];
-        uint8_t* fired = spiked + p.first_neuron + 64 * i;
-        if (p.reads_stream) fire(p, u, state.potentials + p.first_neuron, fired);
-        state.spike_counts[i] += list_shuffled_spikes(p, fired, shuffled, events);
-        for (int j = 0; j < p.num_projections; ++j) {
-            const EventProjection& projection = net.projections[p.projections[j]];
-            const int size = projection.size;
-            Sum* sums = projection.first == projection.last ? outputs : partials + projection.partial_offset;
-            if (i == projection.first) std::memset(sums, 0, size * sizeof(Sum));
-            add_rows(p.blocks[j], p.size, events, rows, sums);
-            if (i != projection.last) continue;
-            if (projection.target == kToStream) {
-                for (int n = 0; n < size; ++n) u[n] += current(sums[n], projection.scale, n);
-            } else if (projection.target == kToReadout) {
-                step_readout(net, state, projection, sums);
-            } else {
-                const EventPopulation& target = net.populations[projection.target];
-                for (int n = 0; n < size; ++n) x[n] = current(sums[n], projection.scale, n);
-                const float* input = target.fast_weights ? step_heads(target, state, x) : x;
-                fire(target, input, state.potentials + target.first_neuron, spiked + target.first_neuron + 64 * projection.target);
-            }
-        }
+    float* __restrict x = scratch.currents;
+    std::memset(x, 0, width * sizeof(float));
+    for (int64_t k = 0; k < num_taps; ++k) {
+        const float* __restrict taps = input.taps + k * width;
+        const float* __restrict past = history + (slot + num_taps - k) % num_taps * width;
+        for (int d = 0; d < width; ++d) x[d] += taps[d] * past[d];
     }
-    if (net.copy_head) step_copy_head(*net.copy_head, state);
+    const EventList events = fire(net, input.neurons, state, scratch);
+    state.spike_counts[2 * layer] += events.count;
+    return events;
+}
+
+// Writes norm(fast_weights(W_memory events)) to `recalled`.
+INLINE void recall(const EventNetwork& net, const EventBlock& block, const EventList& events, const EventState& state,
+                   const Scratch& scratch, float* recalled) {
+    multiply(block.w_memory, events, scratch, scratch.outputs);
+    for (int head = 0; head < block.num_heads; ++head) {
+        float* memory = state.fast_state + (block.first_head + head) * kHeadStateSize;
+        step_fast_weights(scratch.outputs + head * kHeadInputs, memory, recalled + head * kHeadDim);
+    }
+    normalize(net, recalled, block.num_heads * kHeadDim);
+}
+
+// Adds a block's output to the residual stream.
+INLINE void step_block(const EventNetwork& net, int index, const EventState& state, const Scratch& scratch) {
+    const EventBlock& block = net.blocks[index];
+    const EventList input = read_stream(net, block.input, index, state, scratch);
+
+    const int d_ff = block.hidden.size - block.num_heads * kHeadDim;
+    float* x = scratch.currents;
+    multiply(block.w_in, input, scratch, x);
+    if (net.gate) apply_gate(x, x + d_ff, d_ff);
+    normalize(net, x, d_ff);
+    if (block.num_heads) recall(net, block, input, state, scratch, x + d_ff);
+    const EventList hidden = fire(net, block.hidden, state, scratch);
+    state.spike_counts[2 * index + 1] += hidden.count;
+
+    multiply(block.w_out, hidden, scratch, scratch.outputs);
+    for (int d = 0; d < net.width; ++d) scratch.stream[d] += scratch.outputs[d];
 }
 
 }  // namespace
 
-void step_events(const EventNetwork& network, const EventState& state) {
-    network.quantized ? step<int32_t>(network, state) : step<float>(network, state);
+void step_events(const EventNetwork& net, const EventState& state) {
+    const Scratch scratch = split_scratch(state.scratch, net.max_size);
+    state.tokens[state.position % net.history_length] = state.token;
+    embed(net, state, scratch.stream);
+    for (int index = 0; index < net.num_blocks; ++index) step_block(net, index, state, scratch);
+    const EventList events = read_stream(net, net.head_input, net.num_blocks, state, scratch);
+    multiply(net.w_head, events, scratch, state.logits);
+    if (net.copy_head) step_copy_head(*net.copy_head, state);
 }
 
 }  // namespace spikemesh::ISA

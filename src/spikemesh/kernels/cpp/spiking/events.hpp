@@ -1,71 +1,61 @@
-// Event-driven inference: advances a spiking network by one token and reads only the weights of neurons that spiked.
+// Event-driven inference: advances a spiking network by one token and reads only the weights of neurons that fired.
+// lm/model/config.py has the model's equations.
 //
-// A *population* is a layer of neurons. A *projection* is a block-sparse weight matrix, which carries spikes to a later
-// population, to the residual *stream*, or to the *readout* layer that produces the logits. A model can also have *fast
-// weights*, an associative memory made of *heads* (fast_weights.hpp), and a *copy head*, which predicts bytes by
-// copying from earlier text (copy_head.hpp).
+// A *population* is a layer of neurons. An event is the network's unit times an integer *level* from 1 to `max_event`.
+// A matrix splits its shuffled inputs into G groups, and an event adds one contiguous row of its group, times its level.
+// A model can also have *fast weights* (fast_weights.hpp) and a *copy head* (copy_head.hpp).
 //
-// Each population's neurons are shuffled and split into G groups, and a spike adds one contiguous row of its group's
-// block. Rows are added in shuffled order, as in events_reference.py, so the two give bit-identical results.
-//
-// A *bursting* neuron emits up to three spikes per token. A burst of n spikes adds the single product n * weight, so
-// each row is read only once.
-//
-// Shapes: D residual stream width, K tokens whose embeddings are mixed into the input, T token history length.
+// Shapes: D residual stream width, K taps of a convolution, T token history length.
 #pragma once
 #include <cstddef>
 #include <cstdint>
 
 #include "../inline.hpp"
-#include "fast_weights.hpp"
 #include "copy_head.hpp"
+#include "fast_weights.hpp"
+#include "lif.hpp"
 
 namespace spikemesh {
 
-// Must match WeightDType in kernels/spiking/quantization.py. Int4 packs two weights per byte; see BlockRows.
+// Must match WeightDType in kernels/spiking/quantization.py. Int4 packs two weights per byte; see EventMatrix.
 enum class WeightDType : int { Float = 0, Int8 = 1, Int4 = 2 };
 
 constexpr int kVocab = 256;
 constexpr int kMaxWord = 16;          // trailing characters of a word that select its row in an EventNgrams table
-constexpr int kMaxNeurons = 1 << 16;  // per population, so that neuron indices fit in 16 bits
+constexpr int kMaxEvent = 127;        // so that two levels times 8-bit weights add up within 16 bits
+constexpr int kMaxNeurons = 1 << 17;  // per population, so that all its levels times 8-bit weights add up within 32 bits
 
-// The rows of a block-sparse projection [G, inputs / G, outputs / G] that belong to one source population. In a row of
-// 4-bit weights, byte j holds the outputs j (low nibble) and row_bytes + j (high nibble).
-struct BlockRows {
+// A block-sparse matrix [G, inputs / G, outputs / G]. In a row of 4-bit weights, byte j holds the outputs j (low nibble)
+// and row_bytes + j (high nibble).
+struct EventMatrix {
     WeightDType dtype;
-    int num_groups, row_length, row_bytes;
-    int64_t block_bytes;     // distance between blocks, which also hold the rows of the other sources
-    const uint8_t* weights;  // the population's first row in the first block
-};
-
-// Special projection targets. Any other target is the index of a population. That population is updated as soon as all
-// sources of the projection have been processed.
-constexpr int kToStream = -1, kToReadout = -2;
-
-// A weight matrix. If it has several source populations, the sums from the earlier sources (its *partial sums*) are
-// kept until the last source has fired.
-struct EventProjection {
-    int size;  // number of outputs
-    int target;
-    const float* scale;      // per output, converts summed integer weights to a current; null for float weights
-    int first, last;         // indices of the first and last source populations
-    int64_t partial_offset;  // offset in the partial sums, if it has several sources
-    int num_groups;          // in the readout, byte b is in group b mod G
+    int num_groups, fan_in, row_length, row_bytes;
+    const uint8_t* weights;
+    const float* scale;  // per output, for integer weights
 };
 
 struct EventPopulation {
     int size;
     const float* leak;
     const float* threshold;
-    bool reads_stream;
-    bool bursts;        // emits one spike per multiple of the threshold, up to three
-    bool fast_weights;  // the currents pass through fast-weight heads before they reach the neurons
-    const uint16_t* slots;  // [size]: each neuron's position after the shuffle
-    int num_projections;
-    const int* projections;   // [num_projections]: the indices of the projections that read this population
-    const BlockRows* blocks;  // [num_projections]: its rows in each of them
-    int64_t first_neuron;     // offset among all neurons
-    int64_t first_head;       // offset among all fast-weight heads
+    const int32_t* permutation;  // [size]: the neuron at each input of the matrices that read this population
+    int64_t first_neuron;        // offset among all neurons
+};
+
+// A convolution over the residual stream, and the population that it drives.
+struct EventInput {
+    const float* taps;  // [K, D]; row k multiplies the stream of k tokens ago
+    EventPopulation neurons;
+};
+
+struct EventBlock {
+    EventInput input;
+    EventMatrix w_in;
+    int num_heads;         // of the fast weights, which drive the last hidden neurons
+    int64_t first_head;    // offset among all heads
+    EventMatrix w_memory;  // unused if there are no heads
+    EventPopulation hidden;
+    EventMatrix w_out;
 };
 
 // An n-gram embedding table. The last `order` tokens select a row, which is added to the stream channels starting at
@@ -78,25 +68,22 @@ struct EventNgrams {
 };
 
 struct EventNetwork {
-    bool quantized;  // whether all blocks hold integers, of either type, or all hold floats
-    int width, num_input_delays;
-    int history_length;      // T
+    int width;           // D
+    int num_taps;        // K
+    int history_length;  // T
+    EventScale scale;
+    bool gate;
+    bool norm;
+    float norm_epsilon;
     const float* embedding;  // [256, D]
-    const float* delay_mix;  // [K, D]
-    int num_populations;
-    const EventPopulation* populations;
-    const EventProjection* projections;
-    const float* readout_leak;
-    const float* bias;
-    int64_t num_neurons;      // total over all populations
-    int max_population;       // size of the largest population
-    int64_t num_heads;        // fast-weight heads, total over all populations
-    int64_t max_head_floats;  // maximum over the populations of their heads' inputs plus outputs
-    int max_outputs;          // size of the largest projection
-    int64_t num_partials;     // total outputs of the projections that have several sources
     int num_ngrams;
     const EventNgrams* ngrams;
+    int num_blocks;
+    const EventBlock* blocks;
+    EventInput head_input;
+    EventMatrix w_head;
     const CopyHead* copy_head;  // null if the model has no copy head
+    int max_size;               // the most neurons of a population, or outputs of a matrix
 };
 
 // The inputs, recurrent state and outputs of a step.
@@ -105,23 +92,22 @@ struct EventState {
     int32_t token;
     int64_t num_generated;   // how many of the latest tokens, including this one, the model generated
     int32_t* tokens;         // [T]: a ring buffer, indexed by position modulo T; -1 means no token yet
-    float* potentials;       // the populations in order, then the readout
-    int64_t* spike_counts;   // [populations]: running totals
+    float* conv_inputs;      // [blocks + 1, K, D]: ring buffers, indexed by position modulo K
+    float* potentials;       // [neurons]
+    uint8_t* levels;         // [neurons]: this token's events, with 0 for none
+    int64_t* spike_counts;   // [populations]: running totals of events
     uint8_t* context;        // [2 * copy_head->span]: recent tokens, newest first; see step_copy_head
     uint8_t* match_lengths;  // [copy_head->span + 8]: match length at each distance
-    float* fast_state;       // [num_heads, kHeadStateSize]
+    float* fast_state;       // [heads, kHeadStateSize]
     float* logits;           // [256]
     uint8_t* scratch;        // event_scratch_size(network) bytes, aligned to a cache line
 };
 
-// Returns the size in bytes of the buffers that a step takes from its scratch memory, including their padding.
+// Returns the size in bytes of a step's scratch memory: seven buffers of `max_size` elements, each of which starts at a
+// cache line. See Scratch in event_common.hpp.
 INLINE size_t event_scratch_size(const EventNetwork& net) {
-    const int64_t currents = 4 * (net.width + net.max_population + net.max_head_floats);
-    const int64_t sums = 4 * (net.max_outputs + net.num_partials);
-    const int64_t spike_flags = net.num_neurons + 64 * net.num_populations + net.max_population + 64;
-    const int64_t spike_list = net.max_population * static_cast<int64_t>(sizeof(uint16_t) + sizeof(uint8_t) + sizeof(void*));
-    const int64_t alignment = 9 * 64;  // each of nine buffers starts at a cache line
-    return static_cast<size_t>(currents + sums + spike_flags + spike_list + alignment);
+    const size_t element_bytes = 3 * sizeof(float) + 2 * sizeof(int32_t) + sizeof(uint8_t) + sizeof(void*);
+    return static_cast<size_t>(net.max_size) * element_bytes + 7 * 64;
 }
 
 #define SPIKEMESH_DECLARE(isa)                                              \
