@@ -9,13 +9,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from unittest import mock
 
-from tests.support.reference_kernels import calibration, delta, rng
+from tests.support.reference_kernels import delta
 
-REFERENCES = {
-    "spikemesh.kernels.delta.delta": delta,
-    "spikemesh.kernels.spiking.calibration": calibration,
-    "spikemesh.kernels.spiking.rng": rng,
-}
+REFERENCES = {"spikemesh.kernels.delta.delta": delta}
 """The modules that call compiled kernels, each with the reference that can take the compiled module's place."""
 
 
