@@ -89,7 +89,7 @@ def find_closest_preset(model: ModelConfig) -> str:
         other = load_preset(name).model
         values = other.to_dict()
         num_different = sum(values.get(key) != value for key, value in model.to_dict().items())
-        return num_different, abs(other.layout.num_weights - model.config.layout.num_weights)
+        return num_different, abs(other.layout.num_weights - model.layout.num_weights)
 
     return min(PRESET_NAMES, key=measure_distance)
 
