@@ -3,8 +3,8 @@
 An untrained model of the preset reads Python's standard library on one core. There are two baselines:
 
     torch   the same model as a `SpikingLM`
-    dense   one float32 matrix-vector product with as many weights as the model's projections have parameters, which
-            is a lower bound for the time of any dense float32 model of that size
+    dense   one float32 matrix-vector product with as many weights as the model's matrices have parameters, which is
+            a lower bound for the time of any dense float32 model of that size
 
 The contenders take turns, and each turn measures the CPU time of a few bytes. The median over the turns is reported.
 """
@@ -12,7 +12,6 @@ The contenders take turns, and each turn measures the CPU time of a few bytes. T
 from __future__ import annotations
 
 import argparse
-import math
 import time
 from collections.abc import Callable, Mapping
 
@@ -23,7 +22,7 @@ from benchmarks.common.report import Report, Spread
 from spikemesh.kernels import instruction_set
 from spikemesh.lm.data import Corpus, sample_batch
 from spikemesh.lm.inference import EventEngine
-from spikemesh.lm.model import ModelLayout, ModelState, SpikingLM, initialize
+from spikemesh.lm.model import ModelConfig, ModelState, SpikingLM, initialize
 from spikemesh.lm.model.quantization import WeightFormat
 from spikemesh.lm.presets import PRESET_NAMES, load_preset
 
@@ -47,10 +46,9 @@ def make_torch_step(model: SpikingLM) -> Step:
     return step
 
 
-def make_dense_step(layout: ModelLayout) -> Step:
-    num_weights = sum(math.prod(layout.compact_shapes[name]) for name in layout.matrices)
-    matrix = torch.rand(num_weights // layout.d_model, layout.d_model)
-    x = torch.rand(layout.d_model)
+def make_dense_step(config: ModelConfig) -> Step:
+    matrix = torch.rand(config.layout.num_synapses // config.d_model, config.d_model)
+    x = torch.rand(config.d_model)
     return lambda _token: torch.mv(matrix, x)
 
 
@@ -80,13 +78,13 @@ def main() -> int:
     sessions = {name: EventEngine(*weights, weight_format=name).new_session() for name in FORMATS}
     steps: dict[str, Step] = {name: session.step for name, session in sessions.items()}
     steps["torch"] = make_torch_step(model)
-    steps["dense"] = make_dense_step(model.config.layout)
+    steps["dense"] = make_dense_step(model.config)
     text = np.asarray(corpus.held_out_text[: (1 + report.arguments.turns) * BYTES_PER_TURN], np.uint8).tobytes()
     seconds = time_in_turns(steps, text)
 
     report.record("kernels", instruction_set, "instruction set", note="")
     rate = float(np.mean(list(sessions["float"].rates().values())))
-    report.record("rate", rate, "spikes per neuron and byte", note="the mean over the populations")
+    report.record("rate", rate, "events per neuron and byte", note="the mean over the populations")
     for name, values in seconds.items():
         report.record(f"{name}.speed", Spread.from_values([1 / value for value in values]), "bytes/s", note="")
     for name in FORMATS:

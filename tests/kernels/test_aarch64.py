@@ -1,7 +1,7 @@
 """Test the generic kernels on ARM (as on a Raspberry Pi or a Mac) by cross-compiling them and running them in qemu.
 
-Merging, deltas, events and input currents must be bit-identical to the host. Potentials and gradients must match
-within the tolerance of the other tests.
+Merging, deltas and the event engine must be bit-identical to the host. The neuron and convolution kernels may fuse
+multiply-adds, and must match within the tolerance of the other tests.
 """
 
 from __future__ import annotations
@@ -18,8 +18,7 @@ pytestmark = pytest.mark.long
 """These tests recompile all kernels, which takes two minutes."""
 
 SET = "generic"
-LIF = [f"lif_{way}_{layout}_major" for way in ("backward", "forward") for layout in ("feature", "time")]
-NOT_EXACT = ("currents_backward", *LIF)
+NOT_EXACT = ("conv_", "lif_")
 
 
 def test_arm_has_the_same_kernels() -> None:
@@ -32,7 +31,7 @@ def test_arm_results_match_the_host() -> None:
         (work, host), (arm_work, arm) = native_driver().run(SET, kernel), aarch64_driver().run(SET, kernel)
         assert work == arm_work and host.keys() == arm.keys() and host
         for name, values in host.items():
-            _compare(f"{kernel}: {name}", values, arm[name], exact=kernel not in NOT_EXACT)
+            _compare(f"{kernel}: {name}", values, arm[name], exact=not kernel.startswith(NOT_EXACT))
 
 
 def _compare(label: str, host: npt.NDArray[Any], arm: npt.NDArray[Any], *, exact: bool) -> None:

@@ -23,19 +23,21 @@ MEASURED: dict[str, tuple[float, float]] = {
     "combine_sign_bf16": (10.171, 31.171),
     "combine_sum_f16": (5.713, 27.921),
     "combine_trimmed_f32": (11.403, 30.253),
-    "currents_backward": (13.332, 16.684),
-    "currents_forward": (6.138, 8.702),
+    "conv_backward": (10.090, 19.581),
+    "conv_forward": (7.139, 12.130),
     "decode_sections": (14.844, 31.809),
     "encode_positions": (37.328, 47.977),
-    "events_float": (25206, 49660),
-    "events_int4": (18016, 41919),
-    "events_int8": (35370, 65306),
+    "events_float": (34564, 69434),
+    "events_int4": (37593, 74167),
+    "events_int8": (35377, 75579),
     "fast_weights_backward": (2426, 6095),
     "fast_weights_forward": (607, 1491),
     "accumulate": (38.808, 46.111),
     "lif_backward_feature_major": (3.411, 8.351),
+    "lif_backward_graded": (3.916, 9.862),
     "lif_backward_time_major": (3.597, 9.313),
     "lif_forward_feature_major": (1.241, 3.333),
+    "lif_forward_graded": (2.529, 6.408),
     "lif_forward_time_major": (1.847, 4.476),
     "quantize": (39.907, 116),
     "scan": (8.503, 32.000),
@@ -43,9 +45,9 @@ MEASURED: dict[str, tuple[float, float]] = {
 }
 """Instructions per unit of work as (AVX2, generic), measured with GCC 12.2. The units are:
 
-- lif, currents: one neuron (or channel) and token
+- lif, conv: one neuron (or channel) and token. The `graded` cases are feature-major, and the others send binary spikes
 - fast_weights: one head and token
-- events: one token, with 128 channels, 512 hidden neurons, 8 groups, n-grams and the copy head
+- events: one token, with 128 channels, 512 gated hidden neurons, 8 groups, n-grams and the copy head
 - select_largest: one value
 - quantize, encode_positions, decode_sections, accumulate: one sent value
 - combine, scan: one coordinate of one input

@@ -11,7 +11,7 @@
 
 #include "delta/delta.hpp"
 #include "merge/combine.hpp"
-#include "spiking/currents.hpp"
+#include "spiking/conv.hpp"
 #include "spiking/events.hpp"
 #include "spiking/lif.hpp"
 
@@ -22,7 +22,7 @@ using namespace spikemesh;
 // Kernels holds a function pointer for each kernel of one instruction set.
 #define FOR_KERNELS(X)                                                                                              \
     X(combine) X(scan) X(select_largest) X(quantize) X(encode_positions) X(decode_sections) X(accumulate)           \
-    X(currents_forward) X(currents_backward) X(step_events)                                                         \
+    X(conv_forward) X(conv_backward) X(step_events)                                                                 \
     X(lif_forward_feature_major) X(lif_backward_feature_major) X(lif_forward_time_major) X(lif_backward_time_major) \
     X(fast_weights_forward) X(fast_weights_backward)
 struct Kernels {

@@ -15,7 +15,7 @@ from spikemesh.lm.layers.copy_head import CopyHead
 from spikemesh.lm.model import ModelConfig, ModelWeights, initialize
 
 CONFIGS = {
-    "pure-lif": ModelConfig(d_model=32, d_ff=48, bursts=False, ngram_order=1, word_embedding=False, copy_length=0),
+    "pure-lif": ModelConfig(d_model=32, d_ff=48, max_event=1, ngram_order=1, word_embedding=False, copy_length=0),
     "full": ModelConfig(d_model=32, d_ff=48, ngram_rows=64, ngram_dim=16, fast_weight_heads=1),
 }
 PROMPT = b"def name(self, name):\n    self."
@@ -26,8 +26,8 @@ def model(request: pytest.FixtureRequest) -> ModelWeights:
     torch.set_num_threads(1)
     text = np.frombuffer(Path(argparse.__file__).read_bytes()[: 8 * 64], np.uint8)
     model = initialize(CONFIGS[request.param], text.reshape(8, 64).astype(np.int64), seed=1)
-    if model.config.layout.copy_head is not None:
-        model.recall.gain.data.fill_(0.9)
+    if model.copy_head is not None:
+        model.copy_head.gain.data.fill_(0.9)
     return model.to_weights()
 
 
@@ -55,7 +55,7 @@ def test_trace_has_every_spike(model: ModelWeights, trace: SpikeTrace) -> None:
     session.feed(trace.text)
     assert trace.rates == pytest.approx(session.rates())
     assert {name: spikes.shape for name, spikes in trace.spikes.items()} == {
-        name: (len(trace.text), population.size) for name, population in model[0].layout.populations.items()
+        name: (len(trace.text), size) for name, size in model[0].layout.populations.items()
     }
     assert min(trace.rates.values()) > 0
 
@@ -67,18 +67,19 @@ def test_binning_preserves_spike_counts(trace: SpikeTrace, num_bins: int) -> Non
         size = spikes.shape[1]
         sizes = np.diff([size * k // bins.shape[1] for k in range(bins.shape[1] + 1)])
         assert bins.shape[1] == min(num_bins, size)
-        np.testing.assert_allclose(bins @ sizes, spikes.sum(axis=1))
+        np.testing.assert_allclose(bins @ sizes, np.count_nonzero(spikes, axis=1))
 
 
 def test_copy_logits_match_torch_copy_head(model: ModelWeights, trace: SpikeTrace) -> None:
     """Summing the contributions of all positions with the same byte gives that byte's copy logit."""
     config, tensors = model
-    if config.layout.copy_head is None:
+    if not config.copy_length:
         assert trace.copy_logits is None and trace.top_copy_sources(9, 3) == []
         return
     assert trace.copy_logits is not None
-    module, tokens = CopyHead(config.layout.copy_head.max_match), torch.tensor([*trace.text])
-    module.load_state_dict({name: torch.from_numpy(tensors[f"recall.{name}"]) for name in module.state_dict()})
+    module = CopyHead(config.copy_length)
+    tokens = torch.tensor([*trace.text])
+    module.load_state_dict({name: torch.from_numpy(tensors[f"copy_head.{name}"]) for name in module.state_dict()})
     with torch.no_grad():
         parts = [
             module(tokens[:end].unsqueeze(1), 1, max(0, end - trace.prompt_length)) for end in range(1, len(tokens))
