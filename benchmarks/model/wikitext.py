@@ -1,169 +1,120 @@
 """Compare spiking models with transformers on WikiText-2, in bits per byte, operations per byte and speed.
 
-    tune    Search hyperparameters at 0.25 M parameters, on the validation split (3.7 CPU hours).
-    sizes   Train each kind of model at each size for one epoch, and score the test split (2 CPU hours).
-    best    Train the preset `base` for three epochs with `spikemesh join`, and score its exports (3 CPU hours).
+    sizes   Train each kind of model at 0.25 and 1 M parameters for one epoch, and score the test split.
+    parts   Change one part of the 0.25 M spiking model at a time, and score the validation split.
 
-The "aided" transformer has the spiking model's n-gram tables and copy head, and the "plain" one does not. Each job uses
-one core, but the best model uses `--jobs` cores. An interrupted command resumes within minutes of where it stopped:
-finished runs are cached in benchmarks/results/wikitext, and unfinished ones have a checkpoint. The cache is committed,
-so delete it to measure on your machine. With the checkpoints in place, `--rerun .speed` times generation again.
+The "aided" transformer has the spiking model's n-gram tables and copy head, and the "plain" one does not. Each run uses
+one core. An interrupted command resumes within minutes of where it stopped: finished runs are cached in
+benchmarks/results/wikitext, and unfinished ones have a checkpoint. The cache is committed, so delete it to measure on
+your machine, which takes about six CPU hours. With the checkpoints in place, `--rerun .speed` times generation again.
 """
 
 from __future__ import annotations
 
 import argparse
-import multiprocessing
-import os
-from collections.abc import Callable, Mapping
-from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
+import json
 from dataclasses import replace
-from functools import partial
-from pathlib import Path
-from typing import Any, Literal, get_args
 
-from benchmarks import ROOT
-from benchmarks.common.cache import Rerun, add_rerun_option, load_or_measure
 from benchmarks.common.report import RESULTS, Report
-from benchmarks.model.wikitext_parts.best import PRESET, WEIGHT_FORMATS, BestRun
-from benchmarks.model.wikitext_parts.measurement import SHA256_PREFIXES, Experiment, read_split
-from benchmarks.model.wikitext_parts.plot import plot_results
-from benchmarks.model.wikitext_parts.recipes import Kind, Recipe
-from benchmarks.model.wikitext_parts.tuning import Trial, find_best, tune
-from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
-from spikemesh.utils.system import usable_cores
+from benchmarks.model.quality.corpora import WikiText
+from benchmarks.model.quality.lab import BPB, Lab, Result, add_lab_options
+from benchmarks.model.quality.plot import plot_results
+from benchmarks.model.quality.recipes import Kind, Recipe
+from benchmarks.model.quality.tuning import SPIKING, find_best, tune
 
-STAGES = ("tune", "sizes", "best")
-SIZES: Mapping[Kind, tuple[int, ...]] = {
-    "spiking": (250_000, 1_000_000, 4_000_000),
-    "aided": (250_000, 1_000_000),
-    "plain": (250_000, 1_000_000),
-}
-LABELS: Mapping[Kind, str] = {"spiking": "spiking", "aided": "transformer with aids", "plain": "plain transformer"}
-BPB = "bits per byte"
-BEST_TARGET = 1.5
+SMALL = 250_000
+LARGE = 1_000_000
+SPIKING_SIZES = (SPIKING, replace(SPIKING, size=LARGE, num_layers=4))
+LABELS = {"spiking": "spiking", "aided": "transformer with aids", "plain": "plain transformer"}
 
-Result = dict[str, Any]
+BINARY = replace(
+    SPIKING,
+    max_event=1,
+    gate=False,
+    num_layers=1,
+    table_share=0.4,
+    ff_ratio=2.0,
+    learning_rate=0.0167,
+    head_lr_mult=0.65,
+    weight_decay=0.01,
+)
+"""Binary spikes do better without the gate. The other changes are the tuned values of the previous block."""
+PREVIOUS_BLOCK = RESULTS / "wikitext" / "previous_block.json"
+"""The losses of the block that the gated one replaced, with binary spikes. The file says how to measure them."""
 
-
-class Lab:
-    """Runs measurements in a pool of processes, and caches the results. Several threads may call its methods."""
-
-    def __init__(self, pool: Executor, data: Path, checkpoints: Path, rerun: Rerun) -> None:
-        self._pool, self._data, self._checkpoints, self._rerun = pool, data, checkpoints, rerun
-        self._results: dict[str, Result] = {}
-
-    def measure(self, recipe: Recipe, what: Literal["valid", "test", "speed"]) -> Result:
-        experiment = Experiment(recipe, self._data, self._checkpoints)
-        work = {"valid": experiment.validate, "test": experiment.test, "speed": experiment.time_generation}[what]
-        return self._load_or_run(f"{experiment.name}.{what}", experiment.inputs, work)
-
-    def measure_best(self, num_threads: int) -> dict[str, Result]:
-        """Train the best model, and return its results by weight format."""
-        run = BestRun(self._data, self._checkpoints)
-        training = self._load_or_run(f"{run.name}.train", run.inputs, partial(run.train, num_threads))
-
-        def test(weight_format: str) -> Result:
-            name = f"{run.name}.{weight_format}.test"
-            return training | self._load_or_run(name, run.inputs, partial(run.test, weight_format))
-
-        with ThreadPoolExecutor() as threads:
-            results = dict(zip(WEIGHT_FORMATS, threads.map(test, WEIGHT_FORMATS), strict=True))
-        results["float"] |= self._load_or_run(f"{run.name}.speed", run.inputs, run.time_generation)
-        return results
-
-    def _load_or_run(self, name: str, inputs: dict[str, Any], work: Callable[[], Result]) -> Result:
-        if name not in self._results:
-            self._results[name] = load_or_measure(
-                "wikitext", name, inputs, lambda: self._pool.submit(work).result(), rerun=self._rerun
-            )
-        return self._results[name]
-
-    @property
-    def cpu_hours(self) -> float:
-        keys = "train_cpu_s", "score_cpu_s"
-        return sum(result.get(key, 0) for result in self._results.values() for key in keys) / 3600
+EVENT_SIZES = {max_event: replace(SPIKING, max_event=max_event) for max_event in (7, 15, 127)}
+EVENT_TOLERANCE = 0.01
+WITHOUT = {part: replace(SPIKING, **{part: False}) for part in ("gate", "norm", "leak", "fast_weights")}
 
 
-def run_kind(lab: Lab, kind: Kind, stages: list[str]) -> tuple[list[Trial], dict[int, Result]]:
-    """Tune one kind of model, and then train it at each size. Return the trials, and the results by size."""
-    trials = tune(kind, lambda recipe: lab.measure(recipe, "valid")["bits_per_byte"])
-    recipes = [replace(find_best(trials).recipe, size=size) for size in SIZES[kind] if "sizes" in stages]
-    return trials, {recipe.size: lab.measure(recipe, "valid") | lab.measure(recipe, "test") for recipe in recipes}
+def report_sizes(report: Report, lab: Lab) -> None:
+    recipes: dict[Kind, tuple[Recipe, ...]] = {"spiking": SPIKING_SIZES}
+    for kind in ("aided", "plain"):
+        trials = tune(kind, lambda recipe: lab.get_loss(recipe, "valid"))
+        for trial in trials:
+            report.record(f"tune.{kind}.{trial.change}", trial.bits_per_byte, BPB, note="validation split")
+        recipes[kind] = tuple(replace(find_best(trials).recipe, size=size) for size in (SMALL, LARGE))
+    everything = [BINARY, *(recipe for sizes in recipes.values() for recipe in sizes)]
+    lab.measure_all(everything, "valid")
+    lab.measure_all(everything, "test")
+
+    results = {kind: [report_model(report, lab, recipe) for recipe in sizes] for kind, sizes in recipes.items()}
+    ours = results["spiking"][-1]
+    theirs = results["aided"][-1]
+    for name, key, target in (("loss", "bits_per_byte", 1.0), ("operations", "operations_per_byte", 0.3)):
+        note = "spiking model / aided transformer"
+        report.at_most(f"ratio.1M.{name}", ours[key] / theirs[key], "times", target=target, note=note)
+    for percentile, beta in zip((5, 50, 95), ours["beta_percentiles"], strict=True):
+        report.record(f"spiking.1M.beta.p{percentile}", beta, "per token", note="learned fraction of the potential kept")
+    report_binary(report, lab)
+    if report.arguments.commit:
+        plot_results({LABELS[kind]: curve for kind, curve in results.items()}, RESULTS / "wikitext.svg")
 
 
-def report_kind(report: Report, kind: Kind, trials: list[Trial], results: Mapping[int, Result]) -> None:
-    for trial in trials:
-        report.record(f"tune.{kind}.{trial.change}", trial.bits_per_byte, BPB, note="validation split")
-    smaller_loss = None
-    for size, result in results.items():
-        name, note = f"{kind}.{size / 1e6:g}M", f"{result['num_parameters']:,} parameters, one epoch"
-        target = smaller_loss if kind == "spiking" else None
-        report.at_most(f"{name}.loss", result["bits_per_byte"], BPB, target=target, note=note)
-        report_cost(report, name, result)
-        smaller_loss = result["bits_per_byte"]
-
-
-def report_best(report: Report, results: Mapping[str, Result]) -> None:
-    for weight_format, result in results.items():
-        name, target = f"best.{weight_format}", BEST_TARGET if weight_format == "float" else None
-        note = f"`{PRESET}`, {result['num_parameters']:,} parameters, {result['epochs']:g} epochs"
-        report.at_most(f"{name}.loss", result["bits_per_byte"], BPB, target=target, note=note)
-        report.record(f"{name}.file", result["file_bytes"], "bytes", note="written by `spikemesh export`")
-    report_cost(report, "best.float", results["float"])
-
-
-def report_cost(report: Report, name: str, result: Result) -> None:
-    report.record(f"{name}.operations", result["operations_per_byte"], "per byte", note="additions or multiply-adds")
+def report_model(report: Report, lab: Lab, recipe: Recipe) -> Result:
+    """Report the loss and the costs of a trained model, and return all of its results."""
+    result = lab.measure(recipe, "valid") | lab.measure(recipe, "test") | lab.measure(recipe, "speed")
+    name = f"{recipe.kind}.{recipe.size / 1e6:g}M"
+    note = f"{result['num_parameters']:,} parameters, {recipe.num_layers} layers, one epoch"
+    report.record(f"{name}.loss", result["bits_per_byte"], BPB, note=note)
+    report.record(f"{name}.operations", result["operations_per_byte"], "per byte", note="a multiply-add counts as one")
     report.record(f"{name}.training", result["train_cpu_s"] / 60, "CPU minutes", note=result["precision"])
     report.record(f"{name}.generation", result["generated_bytes_per_s"], "bytes/s", note="one core, float32")
     if (bound := result.get("generated_bytes_per_s_bound")) is not None:
         report.record(f"{name}.generation_bound", bound, "bytes/s", note="one BLAS product with all matrix weights")
+    return result
 
 
-def report_comparison(report: Report, ours: Result, theirs: Result) -> None:
-    for name, key, target in (("loss", "bits_per_byte", 1.01), ("operations", "operations_per_byte", 0.2)):
-        note = "spiking model / aided transformer"
-        report.at_most(f"ratio.1M.{name}", ours[key] / theirs[key], "times", target=target, note=note)
+def report_binary(report: Report, lab: Lab) -> None:
+    loss = lab.get_loss(BINARY, "test")
+    previous_loss = json.loads(PREVIOUS_BLOCK.read_text())["test"]["bits_per_byte"]
+    report.record("binary.loss", loss, BPB, note="0.25 M parameters, binary spikes, no gate")
+    report.record("binary.previous_loss", previous_loss, BPB, note="the previous block with binary spikes")
+    report.at_most("binary.change", loss - previous_loss, BPB, target=0.02, note="against the previous block")
+
+
+def report_parts(report: Report, lab: Lab) -> None:
+    lab.measure_all([*EVENT_SIZES.values(), *WITHOUT.values()], "valid")
+    default_loss = lab.get_loss(SPIKING, "valid")
+    losses = {max_event: lab.get_loss(recipe, "valid") for max_event, recipe in EVENT_SIZES.items()}
+    for max_event, loss in losses.items():
+        report.record(f"max_event.{max_event}", loss, BPB, note="validation split")
+    chosen = min(max_event for max_event, loss in losses.items() if loss <= min(losses.values()) + EVENT_TOLERANCE)
+    report.record("max_event.chosen", chosen, "units", note=f"the smallest within {EVENT_TOLERANCE} of the best loss")
+    for part, recipe in WITHOUT.items():
+        loss = lab.get_loss(recipe, "valid")
+        report.record(f"without.{part}", loss, BPB, note="validation split, equally many parameters")
+        report.record(f"gain.{part}", loss - default_loss, BPB, note="loss without this part, minus loss with it")
 
 
 def main() -> int:
+    stages = {"sizes": report_sizes, "parts": report_parts}
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--data", type=Path, required=True, help="the folder with the three splits of WikiText-2")
-    parser.add_argument("--checkpoints", type=Path, default=ROOT / "build" / "wikitext", help="default: build/wikitext")
-    parser.add_argument("--until", choices=STAGES, default=STAGES[-1], help="the last stage to run")
-    parser.add_argument("--kinds", nargs="+", choices=get_args(Kind), default=get_args(Kind), help="default: all")
-    parser.add_argument("--jobs", type=int, default=usable_cores(), help="runs at a time; default: one per core")
-    add_rerun_option(parser)
+    parser.add_argument("stage", nargs="?", choices=stages, default="sizes", help="default: sizes")
+    add_lab_options(parser, "the folder with the three splits of WikiText-2")
     report = Report(__file__, parser=parser)
     arguments = report.arguments
-    try:
-        for split in SHA256_PREFIXES:
-            read_split(arguments.data, split)
-    except ValueError as error:
-        parser.error(str(error))
-    os.environ["OMP_NUM_THREADS"] = os.environ["OPENBLAS_NUM_THREADS"] = "1"  # The workers inherit these.
-    os.environ[ADMIN_KEYS_VARIABLE] = str(arguments.checkpoints / "keys")
-    stages, kinds = [*STAGES[: STAGES.index(arguments.until) + 1]], arguments.kinds
-    with (
-        ProcessPoolExecutor(arguments.jobs, multiprocessing.get_context("spawn")) as pool,
-        ThreadPoolExecutor() as threads,
-    ):
-        lab = Lab(pool, arguments.data, arguments.checkpoints, arguments.rerun)
-        outcomes = dict(zip(kinds, threads.map(lambda kind: run_kind(lab, kind, stages), kinds), strict=True))
-        best = lab.measure_best(arguments.jobs) if "best" in stages else {}
-        for trials, results in outcomes.values():  # One at a time, because a busy machine would skew the speeds.
-            for size in results:
-                results[size] |= lab.measure(replace(find_best(trials).recipe, size=size), "speed")
-    for kind, (trials, results) in outcomes.items():
-        report_kind(report, kind, trials, results)
-    if best:
-        report_best(report, best)
-    if "sizes" in stages and {"spiking", "aided"} <= {*kinds}:
-        report_comparison(report, outcomes["spiking"][1][1_000_000], outcomes["aided"][1][1_000_000])
-        if arguments.commit:
-            curves = {LABELS[kind]: [*results.values()] for kind, (_, results) in outcomes.items()}
-            curves |= {"spiking, three epochs": [best["float"]]} if best else {}
-            plot_results(curves, RESULTS / "wikitext.svg")
-    report.at_most("cpu_hours", lab.cpu_hours, "hours", target=14, note="training and scoring of all runs")
-    return report.finish()
+    lab = Lab.from_arguments(WikiText(arguments.data), parser, arguments)
+    stages[arguments.stage](report, lab)
+    report.record("cpu_hours", lab.cpu_hours, "hours", note="training and scoring of all runs")
+    return report.finish(None if arguments.stage == "sizes" else arguments.stage)

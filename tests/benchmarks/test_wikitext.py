@@ -15,11 +15,11 @@ import torch.nn.functional as F
 from benchmarks.common.cache import load_cached
 from benchmarks.model.support.baselines import KVCache
 from benchmarks.model.wikitext import SIZES
-from benchmarks.model.wikitext_parts.measurement import STRIDE, Experiment, compute_window_losses, read_split
-from benchmarks.model.wikitext_parts.recipes import SEQ_LEN, Kind, Recipe
-from benchmarks.model.wikitext_parts.training import Training
-from benchmarks.model.wikitext_parts.transformer import AidedTransformer
-from benchmarks.model.wikitext_parts.tuning import STARTS, find_best, tune
+from benchmarks.model.quality.measurement import STRIDE, Experiment, compute_window_losses, read_split
+from benchmarks.model.quality.recipes import SEQ_LEN, Kind, Recipe
+from benchmarks.model.quality.training import Training
+from benchmarks.model.quality.transformer import AidedTransformer
+from benchmarks.model.quality.tuning import STARTS, find_best, tune
 from spikemesh.lm.data.corpus import INTERLEAVE_STEPS
 
 TEXT = Path(argparse.__file__).read_bytes()

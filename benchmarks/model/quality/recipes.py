@@ -9,6 +9,7 @@ from functools import cached_property
 from typing import Literal
 
 from benchmarks.model.support.baselines import VOCAB, Shape
+from spikemesh.kernels.spiking.lif import MAX_EVENT
 from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.model.config import COLUMN_DIM
 from spikemesh.lm.train import TrainConfig
@@ -62,24 +63,9 @@ class Recipe:
         return ModelConfig(ngram_dim=width, ngram_rows=rows, column_embedding=True)
 
     @cached_property
-    def spiking_config(self) -> ModelConfig:
-        config = self.aids.replace(
-            d_model=1024,
-            density=self.density,
-            num_layers=self.num_layers,
-            fast_weight_heads=max(1, round(2 * self.scale / self.num_layers)),
-        )
-
-        def count(d_model: int, d_ff: int) -> int:
-            return config.replace(d_model=d_model, d_ff=d_ff).layout.num_parameters
-
-        d_model, d_ff = self._fit_widths(count, width_step=16, hidden_step=config.num_groups)
-        return config.replace(d_model=d_model, d_ff=d_ff)
-
-    @cached_property
     def transformer_shape(self) -> Shape:
         shapes = self.aids.layout.tensor_shapes
-        names = [name for name in shapes if name.startswith(("ngrams.", "recall."))] if self.kind == "aided" else []
+        names = [name for name in shapes if name.startswith(("embedding.ngrams.", "copy_head."))] if self.kind == "aided" else []
         num_aid_parameters = sum(math.prod(shapes[name]) for name in names)
 
         def count(width: int, hidden: int) -> int:
@@ -101,7 +87,7 @@ class Recipe:
         return width, round_hidden(hidden_step * (1 + (self.size - fixed) / per_step))
 
     def make_train_config(self, num_train_bytes: int) -> TrainConfig:
-        """Return the batch shape, schedule and optimizer options. The fan-in options apply only to spiking models."""
+        """Return the batch shape, schedule and optimizer options."""
         return TrainConfig(
             num_rounds=1,
             inner_steps=round(num_train_bytes / (BATCH_SIZE * SEQ_LEN)),
@@ -111,7 +97,46 @@ class Recipe:
             learning_rate=self.learning_rate,
             embedding_lr_mult=self.embedding_lr_mult,
             weight_decay=self.weight_decay,
-            lr_base_fan_in=100,
-            head_lr_mult=0.65,
-            depth_lr_exponent=1.0,
         )
+
+
+@dataclass(frozen=True, kw_only=True)
+class SpikingRecipe(Recipe):
+    """The recipe of a spiking model. Attributes that `ModelConfig` or `TrainConfig` have mean the same here.
+
+    Attributes:
+        leak: Whether potentials carry over to the next token. Only an ablation turns this off.
+        fast_weights: Whether the blocks have fast weights.
+    """
+
+    kind: Kind = "spiking"
+    head_lr_mult: float
+    max_event: int = MAX_EVENT
+    gate: bool = True
+    norm: bool = True
+    leak: bool = True
+    fast_weights: bool = True
+
+    @cached_property
+    def spiking_config(self) -> ModelConfig:
+        # At a given size, a model's width falls with the square root of its depth, and its heads per block follow.
+        num_heads = max(1, round(2 * self.scale / self.num_layers**0.5))
+        config = self.aids.replace(
+            d_model=1024,
+            density=self.density,
+            num_layers=self.num_layers,
+            fast_weight_heads=num_heads if self.fast_weights else 0,
+            max_event=self.max_event,
+            gate=self.gate,
+            norm=self.norm,
+        )
+
+        def count(d_model: int, d_ff: int) -> int:
+            return config.replace(d_model=d_model, d_ff=d_ff).layout.num_parameters
+
+        d_model, d_ff = self._fit_widths(count, width_step=8, hidden_step=config.num_groups)
+        return config.replace(d_model=d_model, d_ff=d_ff)
+
+    def make_train_config(self, num_train_bytes: int) -> TrainConfig:
+        config = super().make_train_config(num_train_bytes)
+        return config.replace(lr_base_fan_in=100, head_lr_mult=self.head_lr_mult, depth_lr_exponent=1.0)

@@ -5,7 +5,6 @@ Shapes: B windows in a batch, L bytes in a window.
 
 from __future__ import annotations
 
-import gzip
 import hashlib
 import json
 import statistics
@@ -20,41 +19,27 @@ import torch
 import torch.nn.functional as F
 
 from benchmarks.model.support.baselines import KVCache
-from benchmarks.model.wikitext_parts.recipes import SEQ_LEN, Recipe
-from benchmarks.model.wikitext_parts.training import PRECISION, Model, Training
-from benchmarks.model.wikitext_parts.transformer import AidedTransformer
+from benchmarks.model.quality.corpora import Corpus
+from benchmarks.model.quality.recipes import SEQ_LEN, Recipe, SpikingRecipe
+from benchmarks.model.quality.training import PRECISION, Model, Training
+from benchmarks.model.quality.transformer import AidedTransformer
 from spikemesh.lm.data import take_spaced_sequences
-from spikemesh.lm.inference import EventEngine, sample, score_documents
+from spikemesh.lm.inference import EventEngine, sample
 from spikemesh.lm.inference.sampling import sample_token
+from spikemesh.lm.layers import LIF
 from spikemesh.lm.model import ModelState, SpikingLM, measure_spike_rates
 from spikemesh.lm.size import count_operations
 from spikemesh.utils.system import keep_freed_memory
 from spikemesh.utils.units import nats_to_bits
 
-SHA256_PREFIXES = {"train": "9e9fa1ad55b1c2c9", "valid": "f0737ed31fc13290", "test": "d790b833ef8cf03a"}
-
 STRIDE = 128
 """A transformer scores the last `STRIDE` bytes of each window, so every byte has 128 to 255 bytes to attend to."""
 
 WINDOWS_PER_BATCH = 16
+CHUNK_BYTES = 2048
+"""A spiking model scores a text in chunks of this size, and carries its state from each to the next."""
 CURVE_POINTS = 20
 GENERATED_BYTES, TIMING_REPEATS = 1024, 5
-
-
-def read_split(folder: Path, split: str) -> bytes:
-    """Read a split's file. Raise `ValueError` unless it is that split of tokenized WikiText-2."""
-    if not folder.is_dir():
-        raise ValueError(f"there is no folder {folder.resolve()}. Pass the folder with the three splits of WikiText-2")
-    names = f"{split}.txt", f"{split}.txt.gz", f"wiki.{split}.tokens"
-    path = next((folder / name for name in names if (folder / name).is_file()), None)
-    if path is None:
-        raise ValueError(f"{folder} has no {' or '.join(names)}. docs/how-to/wikitext.md shows how to download them")
-    text = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
-    if not hashlib.sha256(text).hexdigest().startswith(SHA256_PREFIXES[split]):
-        raise ValueError(
-            f"{path} is not from wikitext-2-v1, so its results would not be comparable. See docs/how-to/wikitext.md"
-        )
-    return text
 
 
 @dataclass(frozen=True)
@@ -62,14 +47,14 @@ class Experiment:
     """The measurements of one recipe. Each method trains the model first, unless `checkpoints` has it already."""
 
     recipe: Recipe
-    data: Path
+    corpus: Corpus
     checkpoints: Path
 
     @property
     def inputs(self) -> dict[str, Any]:
         """Everything that the results depend on."""
         recipe = self.recipe
-        shape = recipe.spiking_config.to_dict() if recipe.kind == "spiking" else asdict(recipe.transformer_shape)
+        shape = recipe.spiking_config.to_dict() if isinstance(recipe, SpikingRecipe) else asdict(recipe.transformer_shape)
         return {"recipe": asdict(recipe), "shape": shape}
 
     @property
@@ -82,9 +67,10 @@ class Experiment:
         training, start_s = self._train(), time.process_time()
         curve = [nats_to_bits(part.mean()) for part in np.array_split(np.array(training.losses), CURVE_POINTS)]
         return {
-            "bits_per_byte": round(score(training.model, read_split(self.data, "valid")), 4),
+            "bits_per_byte": round(score(training.model, self.corpus.read("valid")), 4),
             "training_curve": " ".join(f"{bits:.3f}" for bits in curve),
             "num_parameters": sum(values.numel() for values in training.model.parameters()),
+            **measure_leaks(training.model),
             "precision": PRECISION,
             "train_cpu_s": round(training.cpu_s),
             "score_cpu_s": round(time.process_time() - start_s),
@@ -92,7 +78,7 @@ class Experiment:
 
     def test(self) -> dict[str, Any]:
         """Return the test loss and the operations per byte."""
-        model, text, start_s = self._train().model, read_split(self.data, "test"), time.process_time()
+        model, text, start_s = self._train().model, self.corpus.read("test"), time.process_time()
         result = {"bits_per_byte": round(score(model, text), 4), **measure_operations(model, text)}
         return result | {"score_cpu_s": round(time.process_time() - start_s)}
 
@@ -102,16 +88,27 @@ class Experiment:
     def _train(self) -> Training:
         torch.set_num_threads(1)
         keep_freed_memory()
-        training = Training(self.recipe, np.frombuffer(read_split(self.data, "train"), np.uint8))
-        training.run(self.checkpoints / f"{self.name}.safetensors")
+        training = Training(self.recipe, np.frombuffer(self.corpus.read("train"), np.uint8))
+        training.run(self.checkpoints / self.corpus.name / f"{self.name}.safetensors")
         return training
 
 
 def score(model: Model, text: bytes) -> float:
     """Return the mean loss over every byte of `text`, in bits. The first byte is predicted from a newline."""
-    if isinstance(model, SpikingLM):
-        return nats_to_bits(score_documents(EventEngine(*model.to_weights()), [text]).total_nats / len(text))
-    return nats_to_bits(float(compute_window_losses(model, text).double().mean()))
+    compute_losses = compute_stream_losses if isinstance(model, SpikingLM) else compute_window_losses
+    return nats_to_bits(float(compute_losses(model, text).double().mean()))
+
+
+@torch.no_grad()
+def compute_stream_losses(model: SpikingLM, text: bytes) -> torch.Tensor:
+    """Return each byte's loss in nats, given all bytes before it."""
+    tokens = torch.tensor([*b"\n", *text])
+    state = None
+    losses = []
+    for inputs, targets in zip(tokens[:-1].split(CHUNK_BYTES), tokens[1:].split(CHUNK_BYTES), strict=True):
+        logits, state = model(inputs.unsqueeze(0), state)
+        losses.append(F.cross_entropy(logits[0], targets, reduction="none"))
+    return torch.cat(losses)
 
 
 @torch.no_grad()
@@ -127,11 +124,20 @@ def compute_window_losses(model: AidedTransformer, text: bytes) -> torch.Tensor:
         batch = starts[first : first + WINDOWS_PER_BATCH]
         rows = torch.stack([tokens[start : start + len(padding) + length + 1] for start in batch])
         earlier, window = rows.split([len(padding), length + 1], 1)
-        logits, _ = model(window[:, :-1], ModelState(earlier.T, {}, {}))
+        logits, _ = model(window[:, :-1], ModelState(earlier.T))
         row_losses = F.cross_entropy(logits.transpose(1, 2), window[:, 1:], reduction="none")
         for start, values in reversed([*zip(batch, row_losses, strict=True)]):
             losses[start : start + length] = values
     return losses
+
+
+def measure_leaks(model: Model) -> dict[str, list[float]]:
+    """Return the 5th, 50th and 95th percentile of the fraction of its potential that a neuron retains per token."""
+    logits = [neurons.leak_logit.detach() for neurons in model.modules() if isinstance(neurons, LIF)]
+    if not logits:
+        return {}
+    percentiles = np.percentile(torch.cat(logits).sigmoid().numpy(), [5, 50, 95])
+    return {"beta_percentiles": [round(float(beta), 3) for beta in percentiles]}
 
 
 def measure_operations(model: Model, text: bytes) -> dict[str, Any]:
@@ -141,7 +147,7 @@ def measure_operations(model: Model, text: bytes) -> dict[str, Any]:
     sequences = take_spaced_sequences(np.frombuffer(text, np.uint8), num_sequences=32, seq_len=1024)
     rates = measure_spike_rates(model, torch.from_numpy(sequences))
     return {
-        "operations_per_byte": round(sum(count_operations(model.config.layout, rates))),
+        "operations_per_byte": round(sum(count_operations(model.config, rates))),
         "spike_rates": {name: round(rate, 3) for name, rate in rates.items()},
     }
 

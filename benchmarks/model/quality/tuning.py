@@ -1,11 +1,10 @@
-"""Tune a recipe at the smallest size, on the validation split.
+"""The recipe of the spiking model, and the search that tunes the transformers at the smallest size.
 
-Each trial changes one hyperparameter of the best recipe so far, and the change is kept if it lowers the loss. Trials
-train for a full epoch, because shorter runs prefer other values.
+Each trial changes one hyperparameter of the best recipe so far, and the change is kept if it lowers the validation
+loss. Trials train for a full epoch, because shorter runs prefer other values. The plain transformer only shows what the
+aids are worth, so only its learning rate is tuned.
 
-The spiking model and the aided transformer get the same number of trials, over the same kinds of hyperparameters. Both
-start from the best settings of earlier experiments on other text. The plain transformer only shows what the aids are
-worth, so only its learning rate is tuned.
+The spiking recipe was chosen by hand on the same validation split, with more trials than the transformers had.
 """
 
 from __future__ import annotations
@@ -14,20 +13,21 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
-from benchmarks.model.wikitext_parts.recipes import Kind, Recipe
+from benchmarks.model.quality.recipes import Kind, Recipe, SpikingRecipe
+
+SPIKING = SpikingRecipe(
+    num_layers=2,
+    table_share=0.27,
+    ff_ratio=1.5,
+    density=0.25,
+    learning_rate=0.014,
+    embedding_lr_mult=4.0,
+    head_lr_mult=1.5,
+    weight_decay=0.03,
+)
 
 _TRANSFORMER = {"ff_ratio": 2.67, "learning_rate": 0.006, "embedding_lr_mult": 8.0, "weight_decay": 0.1}
 STARTS: Mapping[Kind, Recipe] = {
-    "spiking": Recipe(
-        kind="spiking",
-        num_layers=1,
-        table_share=0.27,
-        ff_ratio=2.0,
-        density=0.25,
-        learning_rate=0.025,
-        embedding_lr_mult=4.0,
-        weight_decay=0.005,
-    ),
     "aided": Recipe(kind="aided", num_layers=3, table_share=0.27, **_TRANSFORMER),
     "plain": Recipe(kind="plain", num_layers=4, table_share=0.0, **_TRANSFORMER),
 }
@@ -35,7 +35,6 @@ STARTS: Mapping[Kind, Recipe] = {
 LR_FACTOR = 1.5
 
 CHANGES: Mapping[Kind, Mapping[str, float]] = {
-    "spiking": {"table_share": 0.4, "density": 0.125, "num_layers": 2, "embedding_lr_mult": 1.5, "weight_decay": 0.02},
     "aided": {"table_share": 0.4, "ff_ratio": 1.5, "num_layers": 4, "embedding_lr_mult": 3.0, "weight_decay": 0.025},
     "plain": {},
 }

@@ -12,11 +12,11 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from benchmarks.model.support.baselines import KVCache, Transformer
-from benchmarks.model.wikitext_parts.recipes import SEQ_LEN, Recipe
+from benchmarks.model.quality.recipes import SEQ_LEN, Recipe
 from spikemesh.lm.layers.connectivity import COPY_WINDOW
 from spikemesh.lm.layers.copy_head import CopyHead
 from spikemesh.lm.model import ModelState
-from spikemesh.lm.model.init import COPY_DECAY_RATE, MATCH_LOGIT_RANGE, NGRAM_STD
+from spikemesh.lm.model.init import NGRAM_STD
 from spikemesh.lm.size import BYTE_MATCH_RATE
 
 COPY_HEAD_LR = 0.025
@@ -32,17 +32,17 @@ class AidedTransformer(nn.Module):
 
     def __init__(self, recipe: Recipe) -> None:
         super().__init__()
-        layout = recipe.aids.layout
-        self.recipe, self._history_length = recipe, layout.history_length
+        self.recipe = recipe
+        self._history_length = recipe.aids.history_length
         self.decoder = Transformer(recipe.transformer_shape, seed=recipe.seed)
-        self._specs = layout.ngrams if recipe.kind == "aided" else ()
+        self._specs = recipe.aids.tables if recipe.kind == "aided" else ()
         rng = torch.Generator().manual_seed(recipe.seed)
         tables = (NGRAM_STD * torch.randn(spec.num_rows, spec.width, generator=rng) for spec in self._specs)
         self.tables = nn.ParameterList(tables)
-        self.copy_head = _make_copy_head(recipe.aids.copy_length) if recipe.kind == "aided" else None
+        self.copy_head = CopyHead(recipe.aids.copy_length) if recipe.kind == "aided" else None
 
     def initial_state(self, batch_size: int) -> ModelState:
-        return ModelState(torch.full((self._history_length, batch_size), -1), {}, {})
+        return ModelState(torch.full((self._history_length, batch_size), -1))
 
     def forward(
         self, tokens: Tensor, state: ModelState, caches: Sequence[KVCache] | None = None
@@ -56,7 +56,7 @@ class AidedTransformer(nn.Module):
         logits = self.decoder.decode(x, caches)
         if self.copy_head is not None:
             logits = logits + self.copy_head(context, length).transpose(0, 1)
-        return logits, ModelState(context[length:], {}, {})
+        return logits, ModelState(context[length:])
 
     def count_operations(self) -> float:
         """Return the multiply-adds and additions per byte, when generating with a full cache of `SEQ_LEN` tokens.
@@ -84,12 +84,3 @@ class AidedTransformer(nn.Module):
             {"params": copy_head, "lr_mult": COPY_HEAD_LR / recipe.learning_rate},
         ]
         return torch.optim.AdamW(groups, betas=(0.9, 0.99), weight_decay=0.0, fused=True)
-
-
-def _make_copy_head(max_match: int) -> CopyHead:
-    head = CopyHead(max_match)
-    with torch.no_grad():
-        head.agreement.copy_(torch.linspace(*MATCH_LOGIT_RANGE, max_match))
-        head.decay_logit.copy_(torch.logit(torch.tensor(1 - COPY_DECAY_RATE)))
-        head.gain.fill_(0.25)
-    return head

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,17 +14,18 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from benchmarks.model.wikitext_parts.recipes import Recipe
-from benchmarks.model.wikitext_parts.transformer import AidedTransformer
-from spikemesh.lm.create import CALIBRATION_SEQUENCES
+from benchmarks.model.quality.recipes import SEQ_LEN, Recipe, SpikingRecipe
+from benchmarks.model.quality.transformer import AidedTransformer
 from spikemesh.lm.data import Text, take_spaced_sequences
 from spikemesh.lm.data.corpus import INTERLEAVE_STEPS, sample_tbptt_batch
+from spikemesh.lm.layers import LIF
 from spikemesh.lm.model import ModelState, SpikingLM, initialize
 from spikemesh.lm.train import AdamW
 from spikemesh.lm.train.step import forward_with_resets
 from spikemesh.utils.files import write_file_atomic
 
 CHECKPOINT_PERIOD_S = 60.0
+CALIBRATION_SEQUENCES = 16
 
 PRECISION = "bf16" if torch.cpu._is_avx512_bf16_supported() else "fp32"
 """Matrix products are trained in bfloat16 if the CPU has instructions for it. Scoring always uses float32."""
@@ -40,12 +42,13 @@ class Training:
     """
 
     def __init__(self, recipe: Recipe, text: Text) -> None:
-        self._recipe, self._text, self.config = recipe, text, recipe.make_train_config(len(text))
+        self._recipe = recipe
+        self._text = text
+        self.config = recipe.make_train_config(len(text))
         self.model: Model
         self._optimizer: AdamW | torch.optim.AdamW
-        if recipe.kind == "spiking":
-            sample = take_spaced_sequences(text, num_sequences=CALIBRATION_SEQUENCES, seq_len=self.config.seq_len)
-            self.model = initialize(recipe.spiking_config, sample, seed=recipe.seed)
+        if isinstance(recipe, SpikingRecipe):
+            self.model = _make_spiking_model(recipe, text)
             self._optimizer = AdamW(self.model, self.config)
         else:
             self.model = AidedTransformer(recipe)
@@ -121,7 +124,17 @@ class Training:
             yield from _iter_state_tensors(state)
 
 
+def _make_spiking_model(recipe: SpikingRecipe, text: Text) -> SpikingLM:
+    sample = take_spaced_sequences(text, num_sequences=CALIBRATION_SEQUENCES, seq_len=SEQ_LEN)
+    model = initialize(recipe.spiking_config, sample, seed=recipe.seed)
+    if not recipe.leak:
+        for neurons in model.modules():
+            if isinstance(neurons, LIF):
+                neurons.leak_logit.requires_grad_(False).fill_(-math.inf)
+    return model
+
+
 def _iter_state_tensors(state: ModelState) -> Iterator[Tensor]:
     yield state.last_tokens
-    for tensors in (state.potentials, state.fast_weights):
-        yield from (tensors[name] for name in sorted(tensors))
+    for layer in state.layers:
+        yield from (layer[name] for name in sorted(layer))

@@ -1,0 +1,1 @@
+"""Trains and scores models for the `wikitext` and `scaling` benchmarks."""

@@ -1,1 +1,0 @@
-"""The models, training loop, measurements and plot of the `wikitext` benchmark."""
