@@ -2,7 +2,7 @@
 
 The benchmark has three parts, and saves each as its own result file:
 
-    speed       The time of a projection, of a training step and of generation, on one core. 3 minutes.
+    speed       The time of a matrix product, of a training step and of generation, on one core. 3 minutes.
     device      GPU memory at 8 x 512 bytes, from counting live tensors on the `meta` device. 3 minutes.
     swarm       Two volunteers, one of them killed, and a late peer that does not train. 45 minutes of training.
 

@@ -247,7 +247,7 @@ def run_part(report: Report, part: str, root: Path) -> None:
                 experiment.measure_file(weight_format)
     elif part == "init":
         is_short = preset == "10b" and shutil.disk_usage(root).free < DISK_BYTES
-        num_layers = load_preset(preset).model.layout.num_layers
+        num_layers = load_preset(preset).model.num_layers
         experiment.measure_init(preset, {"model.num_layers": num_layers // 2} if is_short else {})
     elif part == "run":
         experiment.measure_run()

@@ -11,8 +11,13 @@ import numpy as np
 import pytest
 
 import spikemesh
-from spikemesh.errors import DataError, MissingPackage
-from spikemesh.lm.create import store_initial_weights
+from spikemesh.errors import DataError, MissingPackage, SpikemeshError
+from spikemesh.lm.create import (
+    CALIBRATION_SEQUENCES,
+    estimate_init_bytes,
+    get_max_calibration_length,
+    store_initial_weights,
+)
 from spikemesh.lm.evaluator import make_evaluator
 from spikemesh.lm.loading import read_model, read_model_config
 from spikemesh.lm.model import ModelWeights, initialize, write_model_file
@@ -104,9 +109,12 @@ def test_init_from_file_uses_the_closest_preset(trained: Any, tmp_path: Path, ru
     assert find_closest_preset(load_preset("base", {"model.d_model": 512}).model) == "base"
 
 
-@pytest.mark.parametrize(("seq_len", "num_sequences"), [(256, 16), (65_536, 1)])
-def test_long_sequences_do_not_multiply_the_calibration_sample(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seq_len: int, num_sequences: int
+@pytest.mark.parametrize(
+    ("preset", "seq_len", "expected_length"),
+    [("tiny", 32, 32), ("tiny", 65_536, 256), ("base", 256, 256), ("1b", 256, 147)],
+)
+def test_the_calibration_sample_is_bounded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, preset: str, seq_len: int, expected_length: int
 ) -> None:
     shapes = []
 
@@ -117,8 +125,21 @@ def test_long_sequences_do_not_multiply_the_calibration_sample(
     monkeypatch.setattr("spikemesh.lm.create.store_initial_weights", store_weights)
     (tmp_path / "text.txt").write_text("some prose " * 10_000)
     overrides = {"train.seq_len": seq_len}
-    spikemesh.create(tmp_path / "run", preset="tiny", data=tmp_path / "text.txt", overrides=overrides)
-    assert shapes == [(num_sequences, seq_len)]
+    spikemesh.create(tmp_path / "run", preset=preset, data=tmp_path / "text.txt", overrides=overrides)
+    assert shapes == [(16, expected_length)]
+
+
+@pytest.mark.parametrize("preset", PRESET_NAMES)
+def test_every_preset_initializes_in_2_gb(preset: str) -> None:
+    config = load_preset(preset).model
+    assert estimate_init_bytes(config, CALIBRATION_SEQUENCES * get_max_calibration_length(config)) < 2e9
+
+
+def test_init_without_enough_memory_writes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("spikemesh.utils.files.capacity.available_memory_bytes", lambda: 500_000_000)
+    with pytest.raises(SpikemeshError, match=r"initializing this model would take 1\.\d+ GB"):
+        spikemesh.create(tmp_path / "run", preset="1b")
+    assert not (tmp_path / "run").exists()
 
 
 def test_init_from_run_keeps_the_dataset_and_options(tmp_path: Path, run: Run) -> None:  # noqa: F811

@@ -51,7 +51,7 @@ def test_the_admin_may_be_away_until_the_budget_is_full() -> None:
     assert plan(keep_gb=30).sealers_away_s - plan(keep_gb=20).sealers_away_s == pytest.approx(10e9 / bytes_per_s)
 
 
-@pytest.mark.parametrize("preset", ["1b", "10b"])
+@pytest.mark.parametrize("preset", ["1b", "1b-deep", "10b"])
 def test_large_presets_suit_200_workers_at_home(preset: str) -> None:
     assert plan(preset, mbit=20).bottleneck == "training"
     assert plan(preset, {"outer.topk_fraction": 0.25}).bottleneck == "network"

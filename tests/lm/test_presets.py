@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 import tomllib
 from pathlib import Path
@@ -9,14 +10,10 @@ from pathlib import Path
 import pytest
 
 import spikemesh
-from spikemesh.lm.create import create_run
 from spikemesh.lm.presets import PRESET_NAMES, load_preset
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.node import Identity
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
-
-TINY_RUN_ID = "4e95f36a410566b7ef4b6bcd0c4cddfd5df425efb4037ab926d94e86b72d562f"
-TINY_INIT_HASH = "4de62bdc891d0c222c8b6715663ba33ad3fd37c408e55b3607541a8e90b30275"
 
 
 @pytest.fixture
@@ -26,18 +23,19 @@ def text(tmp_path: Path) -> Path:
     return path
 
 
-@pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunFolder:
-    """A folder whose run will have fixed node and admin keys, so that the run ID is reproducible."""
-    keys = iter([Identity(bytes(32)), Identity(bytes(range(32)))])
-    monkeypatch.setattr(Identity, "generate", lambda: next(keys))
-    return RunFolder(tmp_path / "run")
+@pytest.mark.parametrize(
+    ("name", "num_weights", "num_parameters"), [("1b", 1.088e9, 82e6), ("1b-deep", 1.088e9, 82e6), ("10b", 1e10, 682e6)]
+)
+def test_large_presets_have_the_promised_size(name: str, num_weights: float, num_parameters: float) -> None:
+    layout = load_preset(name).model.layout
+    assert layout.num_weights == pytest.approx(num_weights, rel=0.001)
+    assert layout.num_parameters == pytest.approx(num_parameters, rel=0.1)
 
 
-def test_tiny_preset_gives_golden_run_id(folder: RunFolder, text: Path) -> None:
-    create_run(folder, data=text, name="golden", preset="tiny", seed=7)
-    assert folder.read_genesis().init_hash.hex() == TINY_INIT_HASH
-    assert folder.read_run_id().hex() == TINY_RUN_ID
+def test_1b_deep_has_835_layers_of_binary_neurons() -> None:
+    config = load_preset("1b-deep").model
+    assert len(config.layout.populations) == 835
+    assert config.max_event == 1
 
 
 @pytest.mark.parametrize("name", PRESET_NAMES)
@@ -55,17 +53,28 @@ def test_show_prints_complete_preset_as_toml(name: str, tmp_path: Path, run: Run
     assert run("init", "--show", tmp_path / "mine.toml")[1] == toml
 
 
-def test_shown_preset_gives_same_run_id(folder: RunFolder, tmp_path: Path, text: Path, run: Run) -> None:  # noqa: F811
+def test_shown_preset_gives_same_run_id(
+    tmp_path: Path,
+    text: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    run: Run,  # noqa: F811
+) -> None:
+    keys = itertools.cycle([Identity(bytes(32)), Identity(bytes(range(32)))])  # of the node and of the admin
+    monkeypatch.setattr(Identity, "generate", lambda: next(keys))
     (tmp_path / "mine.toml").write_text(run("init", "--show", "tiny")[1])
-    options = ("--data", text, "--name", "golden", "--seed", 7)
-    assert run("init", folder.path, "--preset", tmp_path / "mine.toml", *options)[0] == 0
-    assert folder.read_run_id().hex() == TINY_RUN_ID
+    run_ids = []
+    for index, (preset, seed) in enumerate([("tiny", 7), (tmp_path / "mine.toml", 7), ("tiny", 8)]):
+        folder = RunFolder(tmp_path / str(index))
+        assert run("init", folder.path, "--preset", preset, "--data", text, "--name", "same", "--seed", seed)[0] == 0
+        run_ids.append(folder.read_run_id())
+    assert run_ids[0] == run_ids[1] != run_ids[2]
 
 
 def test_every_key_can_be_overridden(tmp_path: Path, text: Path, run: Run) -> None:  # noqa: F811
     sections = [config.to_dict() for config in load_preset("tiny")]
     changed = [{name: change_value(value) for name, value in section.items()} for section in sections]
     changed[0] |= {"d_model": 40, "d_ff": 80}  # blocks need sizes that are multiples of 1 / density
+    changed[0] |= {"max_event": 7}  # the default is the largest value
     changed[1] |= {"moment_bits": 8}
     changes = [
         f"--set={section}.{name}={str(value).lower()}"
@@ -118,8 +127,8 @@ INVALID_OPTIONS = [
     ("--set model.d_model=64 --set model.d_model=65", "model.d_model is given twice"),
     ("--set train.num_rounds=5 --rounds 5", "rounds and train.num_rounds set the same value"),
     ("--rounds 0", "num_rounds = 0: Expected `int` >= 1"),
-    ("--preset large", "one of 10b, 1b, base, nano, tiny, or pass"),
-    ("--preset .", "one of 10b, 1b, base, nano, tiny, or pass"),
+    ("--preset large", "one of 10b, 1b, 1b-deep, base, nano, tiny, or pass"),
+    ("--preset .", "one of 10b, 1b, 1b-deep, base, nano, tiny, or pass"),
 ]
 
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from spikemesh.lm.model import ModelWeights
+from spikemesh.lm.model import ModelConfig, ModelWeights
 from spikemesh.lm.model.file_format import save_weights
 from spikemesh.lm.presets import PRESET_NAMES, load_preset
-from spikemesh.lm.size import estimate_size
+from spikemesh.lm.size import count_operations, estimate_size
 from spikemesh.run.capacity import Footprint
 from spikemesh.utils.units import format_bytes
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
@@ -29,14 +29,38 @@ def test_estimate_matches_the_built_model(name: str, overrides: dict[str, int], 
     dense = weights.to_dense()
     assert size.num_weights == sum(tensor.size for tensor in dense.values())
     assert size.num_parameters == sum(np.count_nonzero(tensor) for tensor in dense.values())
-    assert size.num_synapses == sum(np.count_nonzero(t) for t in dense.values() if not t.all())
+    synapses = {name: np.count_nonzero(dense[name]) for name in layout.matrices}
+    assert size.num_synapses == sum(synapses.values())
     assert size.num_layers == preset.model.to_dict()["num_layers"]
     for kind, num_bytes in size.file_bytes.items():
         header_bytes = save_weights(tmp_path / "m.safetensors", weights, kind).stat().st_size - num_bytes
         assert 0 < header_bytes < 4096 * size.num_layers
 
-    events = preset.model.target_rate * sum(np.count_nonzero(dense[name]) for name in layout.matrices)
+    head_synapses = synapses.pop("head.w_out.weight")
+    events = preset.model.block_rate * sum(synapses.values()) + preset.model.head_rate * head_synapses
     assert size.synaptic_events == pytest.approx(events, abs=1)
+
+
+def test_operations_match_a_count_by_hand() -> None:
+    config = ModelConfig(d_model=16, d_ff=32, density=0.5, fast_weight_heads=1, ngram_dim=8)
+    rates = {"blocks.0.input": 0.5, "blocks.0.hidden": 0.25, "head.input": 0.125}  # 8, 16 and 2 events
+    assert count_operations(config, rates)._asdict() == {
+        "synaptic_events": 8 * (32 + 97) + 16 * 8 + 2 * 256,
+        "neurons": 2 * (16 + 64 + 16) + 3 * (8 + 16 + 2),
+        "norms": 2 * (16 + 32 + 32 + 16),
+        "convolutions": 2 * 16 * 4,
+        "gates": 2 * 32,
+        "residuals": 16,
+        "fast_weights": 64 + 24 * 32 + 3 * 32,
+        "tables": 3 * 8,
+        "copy_head": 4096 / 16 + 256,
+    }
+
+
+def test_parts_that_are_turned_off_cost_no_operations() -> None:
+    config = ModelConfig(gate=False, norm=False, ngram_order=1, word_embedding=False, copy_length=0, max_event=1)
+    parts = {name for name, count in count_operations(config)._asdict().items() if count}
+    assert parts == {"synaptic_events", "neurons", "convolutions", "residuals"}
 
 
 def test_update_size_matches_the_benchmark() -> None:

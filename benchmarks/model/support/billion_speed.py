@@ -21,7 +21,7 @@ from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import AdamW, DevicePlan, TBPTTRunner, TrainConfig
 from spikemesh.lm.train.accumulation import GradientAccumulator
 from spikemesh.lm.train.device import select_precision
-from spikemesh.utils.system import keep_freed_memory, usable_cores
+from spikemesh.utils.system import keep_freed_memory
 
 BATCH_SIZE = 4
 SEQ_LEN = 256
@@ -45,10 +45,11 @@ def report_times(report: Report, name: str, seconds: Mapping[str, list[float]], 
         report.record(f"{name}.{variant}", Spread.from_values([1000 * s for s in values]), "ms", note=note)
 
 
-def measure_projection(report: Report, config: ModelConfig, precisions: list[str]) -> None:
-    projection = config.layout.matrices["blocks.0.w_in.weight"]
-    outputs, inputs = config.layout.shape(projection)
-    layer = BlockSparseLinear(inputs, outputs, projection.num_groups)
+def measure_matrix(report: Report, config: ModelConfig, precisions: list[str]) -> None:
+    matrix = config.layout.matrices["blocks.0.w_in.weight"]
+    inputs = matrix.num_inputs
+    outputs = matrix.num_outputs
+    layer = BlockSparseLinear(inputs, outputs, matrix.num_groups)
     spikes = to_feature_major((torch.rand(SEQ_LEN, BATCH_SIZE, inputs) < 0.2).float()).requires_grad_()
     grad = to_feature_major(torch.randn(SEQ_LEN, BATCH_SIZE, outputs))
 
@@ -59,7 +60,7 @@ def measure_projection(report: Report, config: ModelConfig, precisions: list[str
 
     functions = {precision: partial(forward_and_backward, precision) for precision in precisions}
     note = f"{inputs} to {outputs}, forward and backward, {BATCH_SIZE * SEQ_LEN} tokens, shuffle included"
-    report_times(report, "projection", time_in_turns(functions, 7), note)
+    report_times(report, "matrix", time_in_turns(functions, 7), note)
 
 
 def make_step(weights: ModelWeights, text: Text, train_config: TrainConfig, precision: str) -> Callable[[], object]:
@@ -99,11 +100,11 @@ def measure_speed(report: Report, preset: str) -> None:
     torch.set_num_threads(1)
     config, train_config, _ = load_preset(preset, {"train.batch_size": BATCH_SIZE, "train.seq_len": SEQ_LEN})
     precisions = [*dict.fromkeys(("fp32", select_precision("auto", "cpu", config.layout)))]
-    measure_projection(report, config, precisions)
+    measure_matrix(report, config, precisions)
 
     text = Corpus.load(None).train_text
     sample = sample_batch(text, seed=0, step=0, batch_size=4, seq_len=128)[:, :-1]
-    weights = initialize(config, sample, seed=0, num_threads=usable_cores()).to_weights()
+    weights = initialize(config, sample, seed=0).to_weights()
     measure_generation(report, weights, text)
 
     steps = {precision: make_step(weights, text, train_config, precision) for precision in precisions}

@@ -26,10 +26,14 @@ class MetaGpu(TorchDispatchMode):
     """Treats `meta` as a GPU: rejects operations that mix it with the CPU, and counts the bytes of its live tensors.
 
     As on a GPU, transfers and zero-dimensional CPU tensors are allowed.
+
+    Args:
+        counted_device: The device whose tensors are counted.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, counted_device: str = "meta") -> None:
         super().__init__()
+        self._counted_device = counted_device
         self.live_bytes = self.peak_bytes = 0
         self._storages: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
 
@@ -43,7 +47,8 @@ class MetaGpu(TorchDispatchMode):
             raise RuntimeError(f"{func} mixes the devices {sorted(devices)}")
         result = func(*args, **(kwargs or {}))
         for x in tree_leaves(result):
-            if isinstance(x, Tensor) and x.is_meta and (storage := x.untyped_storage()) not in self._storages:
+            is_counted = isinstance(x, Tensor) and x.device.type == self._counted_device
+            if is_counted and (storage := x.untyped_storage()) not in self._storages:
                 self._storages.add(storage)
                 self._add_bytes(storage.nbytes())
                 weakref.finalize(storage, self._add_bytes, -storage.nbytes())

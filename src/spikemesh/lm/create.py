@@ -6,7 +6,6 @@ fires at the spike rate that the model config asks for.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -27,8 +26,8 @@ from spikemesh.lm.model import ModelConfig, ModelWeights
 from spikemesh.lm.presets import Preset, build_preset, find_closest_preset, flatten_sections, load_preset
 from spikemesh.lm.size import estimate_footprint
 from spikemesh.lm.train import TrainConfig
-from spikemesh.lm.train.memory import estimate_cpu_worker_bytes
-from spikemesh.run.capacity import check_new_run
+from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_cpu_worker_bytes
+from spikemesh.run.capacity import WEIGHT_BYTES, check_new_run
 from spikemesh.run.config.node_config import (
     decode_path,
     make_dataset_options,
@@ -39,15 +38,17 @@ from spikemesh.run.restore.points import get_run_folder
 from spikemesh.swarm.codec import TensorFileLayout
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes
+from spikemesh.utils.files.capacity import require_memory
 from spikemesh.utils.progress import SILENT, Progress
 
 CALIBRATION_SEQUENCES = 16
 """The number of training sequences on which the initial weights are calibrated."""
-CALIBRATION_TOKENS = 1 << 14
-"""Fewer sequences are used if they would exceed this many tokens, because calibration needs memory for each token."""
-HUGE_MODEL_PARAMETERS = 1 << 28
-HUGE_MODEL_SEQ_LEN = 64
-"""A larger model is calibrated on shorter sequences, because calibration takes time per parameter and token."""
+MAX_CALIBRATION_LENGTH = 256
+"""The longest calibration sequence. STDP balancing needs memory for each pair of positions."""
+MAX_CALIBRATION_ACTIVATIONS = 1 << 25
+"""A wide model is calibrated on shorter sequences, so that tokens times neurons per block stay below this number."""
+BYTES_PER_ACTIVATION = 24
+"""The peak memory of calibration per token and neuron of a block."""
 
 
 def create_run(
@@ -79,19 +80,33 @@ def create_run(
         ValueError: If the preset or an override is invalid.
         TicketError: If the folder already holds a run.
         StoreFull: If the initial weights do not fit on the disk.
+        SpikemeshError: If there is too little memory to initialize the weights.
     """
     folder.require_new()
     configs = load_preset(preset, overrides)
     config, train_config, outer_config = configs
     _check_capacity(folder, configs, node_options)
+    seq_len = min(train_config.seq_len, get_max_calibration_length(config))
+    require_memory(estimate_init_bytes(config, CALIBRATION_SEQUENCES * seq_len), "initializing this model")
     corpus = data if isinstance(data, Corpus) else Corpus.load(data)
-    is_huge = config.layout.num_parameters > HUGE_MODEL_PARAMETERS
-    seq_len = min(train_config.seq_len, HUGE_MODEL_SEQ_LEN) if is_huge else train_config.seq_len
-    num_sequences = min(CALIBRATION_SEQUENCES, math.ceil(CALIBRATION_TOKENS / seq_len))
-    sample = take_spaced_sequences(corpus.train_text, num_sequences=num_sequences, seq_len=seq_len)
+    sample = take_spaced_sequences(corpus.train_text, num_sequences=CALIBRATION_SEQUENCES, seq_len=seq_len)
     store_weights = partial(store_initial_weights, config=config, sample=sample, seed=seed, progress=progress)
     description = _describe_model(config, train_config, outer_config)
     write_run_folder(folder, name, description, store_weights, node_options, public=public)
+
+
+def get_max_calibration_length(config: ModelConfig) -> int:
+    """Return the longest sequences on which a model is calibrated. They depend on its width, and not on its depth."""
+    num_tokens = MAX_CALIBRATION_ACTIVATIONS // (config.d_model + config.num_hidden)
+    return min(MAX_CALIBRATION_LENGTH, num_tokens // CALIBRATION_SEQUENCES)
+
+
+def estimate_init_bytes(config: ModelConfig, num_tokens: int) -> int:
+    """Estimate the peak memory of a process that runs `store_initial_weights` on a sample of `num_tokens`."""
+    # The tables stay in memory, and a block is freed only after the next one has been created.
+    resident = config.replace(num_layers=min(2, config.num_layers))
+    activation_bytes = BYTES_PER_ACTIVATION * num_tokens * (config.d_model + config.num_hidden)
+    return PROCESS_BYTES + WEIGHT_BYTES * resident.layout.num_parameters + activation_bytes
 
 
 @dataclass(frozen=True)

@@ -50,7 +50,8 @@ class Machine:
         (Machine(host_gb=32, gpu="cuda", has_gpu_kernels=False), "1b", "cpu, fp32, micro-batch 8"),
         (Machine(host_gb=32), "1b", "cpu, fp32, micro-batch 8"),
         (Machine(host_gb=32, has_cpu_bf16=True), "1b", "cpu, bf16, micro-batch 8"),
-        (Machine(gpu="cuda", has_triton=True), "10b", "cuda, fp16, micro-batch 1, activation checkpointing"),
+        (Machine(gpu="cuda", has_triton=True), "10b", "cuda, fp16, micro-batch 1"),
+        (Machine(gpu="cuda", gpu_gb=12, has_triton=True), "10b", "cuda, fp16, micro-batch 1, activation checkpointing"),
         (Machine(gpu="cuda"), "base", "cuda, fp16, micro-batch 8"),
     ],
 )
@@ -75,13 +76,13 @@ def test_less_memory_never_gives_a_larger_micro_batch() -> None:
 @pytest.mark.parametrize(
     ("machine", "message"),
     [
-        (Machine(gpu="cuda", gpu_gb=2), r"about [\d.]+ GB of GPU memory, but only 1.7\d* GB is usable"),
+        (Machine(gpu="cuda", gpu_gb=1.8), r"about [\d.]+ GB of GPU memory, but only 1.5\d* GB is usable"),
         (Machine(gpu="cuda", host_gb=0.5), r"about [\d.]+ MB of memory, but only 500 MB is available"),
-        (Machine(host_gb=2), r"about [\d.]+ GB of memory, but only 2(.0+)? GB is available"),
+        (Machine(host_gb=1.5), r"about [\d.]+ GB of memory, but only 1.50? GB is available"),
     ],
 )
 def test_a_model_that_cannot_fit_is_refused_with_the_numbers(machine: Machine, message: str) -> None:
-    with pytest.raises(InsufficientMemory, match=rf"1,089,640,979 weights, of which 82,586,131 .*{message}"):
+    with pytest.raises(InsufficientMemory, match=rf"1,088,002,067 weights, of which 85,338,131 .*{message}"):
         machine.plan()
     assert machine.plan(micro_batch=1).micro_batch == 1, "the advice in the message must work"
 

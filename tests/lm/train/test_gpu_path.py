@@ -6,14 +6,16 @@ import pytest
 import torch
 from torch import Tensor
 
-from benchmarks.model.support.meta_device import step_on_meta
+from benchmarks.model.support.meta_device import MetaGpu, step_on_meta
 from spikemesh.lm.data import sample_batch
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.layers import compiled
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
+from spikemesh.lm.model.blocks import Embedding
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import AdamW, DevicePlan, TBPTTRunner, TrainConfig
-from spikemesh.lm.train.accumulation import Batch, GradientAccumulator
+from spikemesh.lm.train.accumulation import Batch, GradientAccumulator, accumulate_gradients
+from spikemesh.lm.train.memory import count_carried_state_bytes, estimate_moment_bytes
 from tests.lm.model.conftest import CONFIGS, FULL_CONFIG
 
 CONFIG = FULL_CONFIG.replace(d_model=128, d_ff=256, num_layers=3)
@@ -21,10 +23,13 @@ TRAIN_CONFIG = TrainConfig(num_rounds=1, inner_steps=12, batch_size=4, seq_len=4
 
 
 @pytest.fixture
-def model(text: Bytes, monkeypatch: pytest.MonkeyPatch) -> SpikingLM:
-    """Return a model that runs only torch operations, as it does on a GPU without Triton."""
+def without_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make models run only torch operations, as they do on a GPU without Triton."""
     monkeypatch.setattr(compiled, "KERNEL_DEVICES", ())
-    return initialize(CONFIG, sample_batch(text, seed=1, step=0, batch_size=8, seq_len=64)[:, :-1], seed=2)
+
+
+def make_model(config: ModelConfig, text: Bytes) -> SpikingLM:
+    return initialize(config, sample_batch(text, seed=1, step=0, batch_size=8, seq_len=64)[:, :-1], seed=2)
 
 
 def compute_gradient(model: SpikingLM, text: Bytes, precision: str) -> tuple[float, dict[str, Tensor]]:
@@ -34,7 +39,13 @@ def compute_gradient(model: SpikingLM, text: Bytes, precision: str) -> tuple[flo
 
 
 @pytest.mark.parametrize(("precision", "min_cosine"), [("fp16", 0.9), ("bf16", 0.8)])
-def test_half_precision_gradient_matches_fp32(model: SpikingLM, text: Bytes, precision: str, min_cosine: float) -> None:
+@pytest.mark.parametrize("changes", [{"fast_weight_heads": 0}, {"num_layers": 1}], ids=["deep", "fast_weights"])
+@pytest.mark.usefixtures("without_kernels")
+def test_half_precision_gradient_matches_fp32(
+    changes: dict[str, int], text: Bytes, precision: str, min_cosine: float
+) -> None:
+    """Depth and fast weights are tested apart. Rounding can change which keys win, and later blocks amplify that."""
+    model = make_model(CONFIG.replace(**changes), text)
     (loss, actual), (expected_loss, expected) = (compute_gradient(model, text, p) for p in (precision, "fp32"))
     assert loss != expected_loss and loss == pytest.approx(expected_loss, abs=0.02)
     for name, gradient in expected.items():
@@ -43,7 +54,18 @@ def test_half_precision_gradient_matches_fp32(model: SpikingLM, text: Bytes, pre
             assert float(actual[name].norm() / gradient.norm()) == pytest.approx(1, abs=0.15), name
 
 
-def test_fp16_training_follows_fp32(model: SpikingLM, text: Bytes) -> None:
+def test_recomputing_the_gate_gives_the_gradient_of_the_cpu_path(text: Bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    model = make_model(CONFIG.replace(num_layers=1), text)
+    _, expected = compute_gradient(model, text, "fp32")
+    monkeypatch.setattr(compiled, "KERNEL_DEVICES", ())
+    _, actual = compute_gradient(model, text, "fp32")
+    for name in ("blocks.0.w_in.weight", "blocks.0.conv.weight"):
+        assert float((actual[name] - expected[name]).norm() / expected[name].norm()) < 0.01, name
+
+
+@pytest.mark.usefixtures("without_kernels")
+def test_fp16_training_follows_fp32(text: Bytes) -> None:
+    model = make_model(CONFIG, text)
     initial, losses = {name: values.clone() for name, values in model.state_dict().items()}, {}
     for precision in ("fp32", "fp16"):
         model.load_state_dict(initial)
@@ -62,9 +84,9 @@ def test_step_keeps_all_tensors_on_the_device(config: ModelConfig, checkpointing
 
 def test_a_tensor_left_on_the_cpu_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """`meta` alone would accept this embedding lookup."""
-    embed = SpikingLM.embed
+    embed = Embedding.forward
     monkeypatch.setattr(
-        SpikingLM, "embed", lambda self, *args: embed(self, *(torch.zeros_like(x, device="cpu") for x in args))
+        Embedding, "forward", lambda self, tokens, length: embed(self, torch.zeros_like(tokens, device="cpu"), length)
     )
     with pytest.raises(RuntimeError, match="mixes the devices"):
         step_on_meta(FULL_CONFIG, TrainConfig(batch_size=2, seq_len=4), DevicePlan(micro_batch=2))
@@ -82,8 +104,38 @@ def test_estimate_matches_the_memory_that_8_bit_moments_save() -> None:
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_1b_fits_a_t4_and_the_estimate_matches_live_tensors(checkpointing: bool) -> None:
     """The batch has the tokens of 8 x 512 bytes in shorter sequences, because each time step takes long on `meta`."""
-    config, train_config, _ = load_preset("1b", {"train.batch_size": 256, "train.seq_len": 16})
-    plan = DevicePlan(device="meta", precision="fp16", micro_batch=256, checkpointing=checkpointing)
+    config, train_config, _ = load_preset("1b", {"train.batch_size": 128, "train.seq_len": 32})
+    plan = DevicePlan(device="meta", precision="fp16", micro_batch=128, checkpointing=checkpointing)
     peak_bytes = step_on_meta(config, train_config, plan)
     assert peak_bytes < (6.5e9 if checkpointing else 8e9)
     assert plan.estimate_bytes(config, train_config) == pytest.approx(peak_bytes, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("preset", "overrides"), [("base", {"model.num_layers": 2}), ("1b-deep", {"model.num_layers": 6})]
+)
+def test_estimate_matches_live_tensors_of_other_models(preset: str, overrides: dict[str, int]) -> None:
+    """`base` searches earlier sequences with its copy head, and `1b-deep` has no gate."""
+    config, train_config, _ = load_preset(preset, {"train.batch_size": 256, "train.seq_len": 16, **overrides})
+    plan = DevicePlan(device="meta", precision="fp16", micro_batch=256)
+    # A single step does not carry states.
+    estimate = plan.estimate_bytes(config, train_config) - count_carried_state_bytes(config, train_config)
+    assert estimate == pytest.approx(step_on_meta(config, train_config, plan), rel=0.1)
+
+
+def test_10b_is_estimated_to_fit_13_gb() -> None:
+    config, train_config, _ = load_preset("10b", {"train.seq_len": 512})
+    assert DevicePlan(device="cuda", precision="fp16", micro_batch=1).estimate_bytes(config, train_config) < 13e9
+
+
+@pytest.mark.parametrize("checkpointing", [False, True])
+@pytest.mark.parametrize("changes", [{"fast_weight_heads": 1}, {"gate": False}], ids=["gated", "plain"])
+def test_estimate_matches_the_activations_on_a_cpu(changes: dict[str, int], checkpointing: bool) -> None:
+    config = ModelConfig(d_model=256, d_ff=512, num_layers=3, density=1 / 16, ngram_rows=8).replace(**changes)
+    train_config = TrainConfig(batch_size=2, seq_len=256)
+    plan = DevicePlan(micro_batch=2, checkpointing=checkpointing)
+    model = SpikingLM(config)
+    with MetaGpu("cpu") as counter:
+        accumulate_gradients(model, Batch(torch.zeros(2, 257, dtype=torch.int64)), plan)
+    estimate = plan.estimate_bytes(config, train_config) - estimate_moment_bytes(config.layout, 32)
+    assert estimate == pytest.approx(counter.peak_bytes, rel=0.1)

@@ -17,6 +17,7 @@ from spikemesh.lm.layers import LIF, BlockSparseLinear, Shuffle
 from spikemesh.lm.layers.compiled import has_kernels
 from spikemesh.lm.layers.conv import CausalConv
 from spikemesh.lm.layers.fast_weights import fast_weights, initial_state
+from spikemesh.lm.layers.functional import call_with_recomputation
 from spikemesh.lm.layers.memory_format import concat_features, split_features, to_feature_major, to_time_major
 from spikemesh.lm.layers.norm import rms_norm
 from spikemesh.lm.model.config import ModelConfig
@@ -87,16 +88,20 @@ class Block(nn.Module):
         a = self.input_shuffle(a)
 
         x = self.w_in(a)
-        if self.config.gate:
-            x, gate = split_features(x, 2)
-            x = x * F.silu(gate)
-        x = _norm(self.config, x)
+        # A GPU has little memory and fast arithmetic, so its backward pass computes the gate again.
+        x = self._gate_and_norm(x) if has_kernels(u) else call_with_recomputation(self._gate_and_norm, x)
         if self.w_memory is not None:
             recalled, state["memory"] = fast_weights(self.w_memory(a), state["memory"])
             x = concat_features(x, _norm(self.config, recalled))
         h, state["hidden"] = self.hidden(x, state["hidden"])
 
         return u + self.w_out(self.hidden_shuffle(h)), state
+
+    def _gate_and_norm(self, x: Tensor) -> Tensor:
+        if self.config.gate:
+            x, gate = split_features(x, 2)
+            x = x * F.silu(gate)
+        return _norm(self.config, x)
 
 
 class Head(nn.Module):

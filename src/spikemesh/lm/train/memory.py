@@ -30,6 +30,8 @@ MOMENT_BLOCK_SIZE = 256
 """The number of 8-bit moments that share one float32 scale. The kernels of bitsandbytes fix this value."""
 MIN_QUANTIZED_SIZE = 4096
 """A matrix with fewer trainable weights keeps float32 moments."""
+COPY_CHUNK_TOKENS = 256
+"""The tokens per sequence that the copy head processes at once on a GPU. See `layers.copy_head`."""
 
 
 def tune_allocator(layout: ModelLayout) -> None:
@@ -108,33 +110,50 @@ def estimate_device_bytes(
     num_bytes += count_carried_state_bytes(config, train_config)
     if half and not checkpointing:
         num_bytes += 2 * layout.num_synapses  # The backward pass keeps a 16-bit copy of each matrix.
-    token_bytes = _estimate_token_bytes(config, on_cpu, 2 if half else 4, checkpointing)
+    sequence_bytes = _estimate_sequence_bytes(config, train_config, on_cpu, 2 if half else 4, checkpointing)
+    return num_bytes + micro_batch * sequence_bytes
+
+
+def _estimate_sequence_bytes(
+    config: ModelConfig, train_config: TrainConfig, on_cpu: bool, value_bytes: int, checkpointing: bool
+) -> int:
+    """Estimate the peak activations of one sequence, if the matrices read and write values of `value_bytes`."""
+    length = train_config.seq_len
+    block_bytes = length * _count_saved_bytes(config, on_cpu, value_bytes)
+    stream_bytes = length * 4 * config.d_model
+    saved_bytes = config.num_layers * (stream_bytes if checkpointing else block_bytes)
     state_bytes = 2 * _count_sequence_state_bytes(config)  # before the first token and after the last one
-    return num_bytes + micro_batch * (train_config.seq_len * token_bytes + state_bytes)
 
-
-def _estimate_token_bytes(config: ModelConfig, on_cpu: bool, value_bytes: int, checkpointing: bool) -> int:
-    """Estimate the bytes of activations per token, if the matrices read and write values of `value_bytes`."""
-    block_bytes = _count_saved_bytes(config, on_cpu, value_bytes)
+    # The peak comes while the backward pass is in the output layer, in the copy head, or in the last block.
+    in_head = (5 if on_cpu else 7) * stream_bytes + length * 12 * VOCAB_SIZE
+    in_copy_head = 0 if on_cpu else 4 * stream_bytes + _estimate_copy_head_bytes(config, train_config)
+    in_block = stream_bytes + length * (4 if on_cpu else 12) * config.num_hidden
     if checkpointing:
-        saved_bytes = config.num_layers * 4 * config.d_model + block_bytes
-    else:
-        saved_bytes = config.num_layers * block_bytes
-
-    # On top of what the blocks saved, the peak is either in the output layer or in the last block's backward pass.
-    head_bytes = 28 * config.d_model + 12 * VOCAB_SIZE
-    if config.copy_length and not on_cpu:
-        head_bytes += 8 * COPY_WINDOW
-    backward_bytes = 4 * config.d_model + (4 if on_cpu else 16) * config.num_hidden
-    return saved_bytes + max(head_bytes, backward_bytes)
+        in_block += block_bytes
+    return saved_bytes + state_bytes + max(in_head, in_copy_head, in_block)
 
 
 def _count_saved_bytes(config: ModelConfig, on_cpu: bool, value_bytes: int) -> int:
     """Return the bytes per token that one block saves for the backward pass."""
-    num_bytes = (4 + value_bytes) * (config.d_model + config.num_hidden)  # potentials and events
-    num_bytes += 4 * config.d_model  # the input of the convolution
-    if config.norm:
-        num_bytes += 4 * config.d_model + value_bytes * config.num_hidden
+    num_bytes = (4 + value_bytes) * (config.d_model + config.num_hidden)  # the neurons' potentials and events
+    num_bytes += 8 * config.d_model  # the normalized stream, and the convolution's copy of it
+    num_bytes += (4 if on_cpu else value_bytes) * HEAD_INPUTS * config.fast_weight_heads
+    if not on_cpu:  # The gate and the norm are recomputed from the output of `w_in`.
+        return num_bytes + (2 if config.gate else 1) * value_bytes * config.d_ff
     if config.gate:
         num_bytes += 3 * value_bytes * config.d_ff  # both factors, and the input of the SiLU
-    return num_bytes + (4 if on_cpu else value_bytes) * HEAD_INPUTS * config.fast_weight_heads
+    # The CPU's neurons save their currents instead of their potentials. The norm shares them, unless they are a copy.
+    if config.norm and (config.fast_weight_heads or value_bytes != 4):
+        num_bytes += value_bytes * config.num_hidden
+    return num_bytes
+
+
+def _estimate_copy_head_bytes(config: ModelConfig, train_config: TrainConfig) -> int:
+    """Estimate the temporary memory per sequence of the copy head's torch implementation, which a GPU runs."""
+    if not config.copy_length:
+        return 0
+    has_earlier_text = train_config.tbptt_sequences > 1
+    num_distances = COPY_WINDOW if has_earlier_text else min(train_config.seq_len, COPY_WINDOW)
+    num_tokens = min(train_config.seq_len, COPY_CHUNK_TOKENS)
+    # Some of the tensors also cover the earlier tokens in which a match can start.
+    return (32 * num_tokens + 20 * config.copy_length) * num_distances

@@ -111,7 +111,7 @@ def _iter_model_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     yield "dense weights", f"{size.num_weights:,} ({zeros} are always zero)"
     yield "trainable parameters", f"{size.num_parameters:,}"
     yield "  synapses", f"{size.num_synapses:,}"
-    yield "  others", f"{size.num_other_parameters:,} (embedding tables, thresholds, leaks)"
+    yield "  others", f"{size.num_other_parameters:,} (tables, convolutions, thresholds, leaks)"
     yield "model file", _format_by_weight_format(size.file_bytes)
     yield "generation memory", _format_by_weight_format(size.inference_bytes)
     yield "operations per byte", f"{size.operations:,} ({size.synaptic_events:,} synaptic events)"
