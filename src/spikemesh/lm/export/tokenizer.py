@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import count
 from typing import Any
 
-from spikemesh.lm.model.graph import VOCAB_SIZE
+from spikemesh.lm.model.layout import VOCAB_SIZE
 
 SPECIAL_IDS = {"pad": 0xFD, "eos": 0xFE, "bos": 0xFF}
 """The special tokens take the IDs of bytes that never occur in UTF-8."""
