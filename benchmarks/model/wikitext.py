@@ -65,7 +65,9 @@ def report_sizes(report: Report, lab: Lab) -> None:
         note = "spiking model / aided transformer"
         report.at_most(f"ratio.1M.{name}", ours[key] / theirs[key], "times", target=target, note=note)
     for percentile, beta in zip((5, 50, 95), ours["beta_percentiles"], strict=True):
-        report.record(f"spiking.1M.beta.p{percentile}", beta, "per token", note="learned fraction of the potential kept")
+        report.record(
+            f"spiking.1M.beta.p{percentile}", beta, "per token", note="learned fraction of the potential kept"
+        )
     report_binary(report, lab)
     if report.arguments.commit:
         plot_results({LABELS[kind]: curve for kind, curve in results.items()}, RESULTS / "wikitext.svg")

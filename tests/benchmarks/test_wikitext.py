@@ -1,11 +1,10 @@
-"""The `wikitext` benchmark is fair: equal sizes and searches, causal scoring of each byte, and exact resuming."""
+"""The `wikitext` and `scaling` benchmarks are fair: equal sizes, causal scoring of each byte, and exact resuming."""
 
 from __future__ import annotations
 
 import argparse
 from dataclasses import replace
 from pathlib import Path
-from typing import get_args
 
 import numpy as np
 import pytest
@@ -13,52 +12,80 @@ import torch
 import torch.nn.functional as F
 
 from benchmarks.common.cache import load_cached
-from benchmarks.model.support.baselines import KVCache
-from benchmarks.model.wikitext import SIZES
-from benchmarks.model.quality.measurement import STRIDE, Experiment, compute_window_losses, read_split
+from benchmarks.model.quality.corpora import Books, WikiText
+from benchmarks.model.quality.measurement import (
+    CHUNK_BYTES,
+    STRIDE,
+    Experiment,
+    compute_stream_losses,
+    compute_window_losses,
+)
 from benchmarks.model.quality.recipes import SEQ_LEN, Kind, Recipe
 from benchmarks.model.quality.training import Training
 from benchmarks.model.quality.transformer import AidedTransformer
-from benchmarks.model.quality.tuning import STARTS, find_best, tune
+from benchmarks.model.quality.tuning import SPIKING, STARTS, find_best, tune
+from benchmarks.model.scaling import LADDER
+from benchmarks.model.support.baselines import KVCache
+from benchmarks.model.wikitext import BINARY, LARGE, SMALL, SPIKING_SIZES, WITHOUT
 from spikemesh.lm.data.corpus import INTERLEAVE_STEPS
 
 TEXT = Path(argparse.__file__).read_bytes()
-KINDS = get_args(Kind)
+TRANSFORMERS = ("aided", "plain")
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_every_recipe_has_its_size_within_half_a_percent(kind: Kind) -> None:
+@pytest.mark.parametrize("kind", TRANSFORMERS)
+def test_every_transformer_has_its_size_within_half_a_percent(kind: Kind) -> None:
     trials = tune(kind, lambda recipe: -recipe.table_share - recipe.num_layers)
-    for recipe in (*(trial.recipe for trial in trials), *(replace(STARTS[kind], size=size) for size in SIZES[kind])):
-        if kind == "spiking":
-            count = recipe.spiking_config.layout.num_parameters
-        else:
-            count = sum(values.numel() for values in AidedTransformer(recipe).parameters())
+    for recipe in (*(trial.recipe for trial in trials), replace(STARTS[kind], size=LARGE)):
+        count = sum(values.numel() for values in AidedTransformer(recipe).parameters())
         assert count == pytest.approx(recipe.size, rel=0.005)
 
 
-def test_searches_are_equally_long_and_keep_only_improvements() -> None:
-    ours, theirs = (tune(kind, lambda recipe: recipe.learning_rate + recipe.num_layers) for kind in KINDS[:2])
-    assert len({trial.recipe for trial in ours}) == len({trial.recipe for trial in theirs}) == len(ours)
-    assert find_best(ours).recipe == replace(STARTS["spiking"], learning_rate=0.0111)
+def test_every_spiking_model_has_its_size_within_half_a_percent() -> None:
+    ladder = [rung.list_seeds(num_layers)[0] for rung in LADDER.values() for num_layers in rung.num_seeds]
+    for recipe in (*SPIKING_SIZES, BINARY, *WITHOUT.values(), *ladder):
+        assert recipe.spiking_config.layout.num_parameters == pytest.approx(recipe.size, rel=0.005), recipe
 
 
-@pytest.mark.parametrize("kind", KINDS[1:])
+def test_the_search_keeps_only_improvements() -> None:
+    trials = tune("aided", lambda recipe: recipe.learning_rate + recipe.num_layers)
+    assert find_best(trials).recipe == replace(STARTS["aided"], learning_rate=0.0027)
+
+
+@torch.no_grad()
+def test_scoring_in_chunks_gives_the_losses_of_one_pass() -> None:
+    model = Training(replace(SPIKING, size=80_000), np.frombuffer(TEXT, np.uint8)).model
+    tokens = torch.tensor([*b"\n", *TEXT[: CHUNK_BYTES + 100]])
+    logits, _ = model(tokens[None, :-1])
+    expected = F.cross_entropy(logits[0], tokens[1:], reduction="none")
+    # Rounding may change a few events by one level, so compare on average.
+    errors = compute_stream_losses(model, TEXT[: CHUNK_BYTES + 100]) - expected
+    assert errors[CHUNK_BYTES:].abs().mean() < 0.005
+
+
+def test_the_ablation_without_leak_keeps_no_potential_after_training() -> None:
+    training = Training(replace(WITHOUT["leak"], size=80_000), np.frombuffer(TEXT, np.uint8))
+    training.step()
+    betas = [values.sigmoid() for name, values in training.model.named_parameters() if name.endswith("leak_logit")]
+    assert torch.cat(betas).max() == 0
+
+
+@pytest.mark.parametrize("kind", TRANSFORMERS)
 def test_every_transformer_run_is_in_the_committed_cache(kind: Kind) -> None:
     """These runs take hours, so a change to the spiking model must not change their keys."""
 
     def load_loss(recipe: Recipe, split: str = "valid") -> float:
-        experiment = Experiment(recipe, Path(), Path())
+        experiment = Experiment(recipe, WikiText(Path()), Path())
         cached = load_cached("wikitext", f"{experiment.name}.{split}", experiment.inputs)
         assert cached is not None, recipe
         return cached["bits_per_byte"]
 
     best = find_best(tune(kind, load_loss)).recipe
-    for size in SIZES[kind]:
+    for size in (SMALL, LARGE):
         load_loss(replace(best, size=size), "test")
 
 
-@pytest.mark.parametrize("kind", KINDS[1:])
+@pytest.mark.parametrize("kind", TRANSFORMERS)
 def test_windows_score_each_byte_from_the_bytes_before_it(kind: Kind) -> None:
     """Compare with one forward pass per byte, which cannot see that byte or any later one."""
     model, text = AidedTransformer(STARTS[kind]), b"\n" + TEXT[: 18 * STRIDE + 7]
@@ -82,9 +109,10 @@ def test_cached_generation_matches_a_forward_pass() -> None:
         torch.testing.assert_close(logits[:, 0], expected[:, position], atol=1e-4, rtol=1e-4)
 
 
-@pytest.mark.parametrize("kind", KINDS[:2])
-def test_resumed_training_is_bit_identical(kind: Kind, tmp_path: Path) -> None:
-    recipe, text = replace(STARTS[kind], size=80_000), np.frombuffer(TEXT, np.uint8)
+@pytest.mark.parametrize("recipe", [SPIKING, STARTS["aided"]], ids=["spiking", "aided"])
+def test_resumed_training_is_bit_identical(recipe: Recipe, tmp_path: Path) -> None:
+    recipe = replace(recipe, size=80_000)
+    text = np.frombuffer(TEXT, np.uint8)
     original, resumed = Training(recipe, text), Training(recipe, text)
     for _ in range(INTERLEAVE_STEPS + 1):
         original.step()
@@ -96,12 +124,14 @@ def test_resumed_training_is_bit_identical(kind: Kind, tmp_path: Path) -> None:
     assert all(map(torch.equal, original.model.parameters(), resumed.model.parameters()))
 
 
-@pytest.mark.parametrize("name", ["test.txt", "wiki.test.tokens"])
-def test_other_text_is_refused(tmp_path: Path, name: str) -> None:
+@pytest.mark.parametrize(
+    ("corpus", "name"), [(WikiText, "test.txt"), (WikiText, "wiki.test.tokens"), (Books, "test.jsonl")]
+)
+def test_other_text_is_refused(tmp_path: Path, corpus: type[WikiText | Books], name: str) -> None:
     with pytest.raises(ValueError, match="there is no folder"):
-        read_split(tmp_path / "missing", "test")
-    with pytest.raises(ValueError, match=r"has no test\.txt"):
-        read_split(tmp_path, "test")
+        corpus(tmp_path / "missing").read("test")
+    with pytest.raises(ValueError, match=r"has no test\."):
+        corpus(tmp_path).read("test")
     (tmp_path / name).write_bytes(TEXT)
-    with pytest.raises(ValueError, match="not from wikitext-2-v1"):
-        read_split(tmp_path, "test")
+    with pytest.raises(ValueError, match="would not be comparable"):
+        corpus(tmp_path).read("test")

@@ -18,11 +18,11 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 
-from benchmarks.model.support.baselines import KVCache
 from benchmarks.model.quality.corpora import Corpus
 from benchmarks.model.quality.recipes import SEQ_LEN, Recipe, SpikingRecipe
 from benchmarks.model.quality.training import PRECISION, Model, Training
 from benchmarks.model.quality.transformer import AidedTransformer
+from benchmarks.model.support.baselines import KVCache
 from spikemesh.lm.data import take_spaced_sequences
 from spikemesh.lm.inference import EventEngine, sample
 from spikemesh.lm.inference.sampling import sample_token
@@ -54,7 +54,9 @@ class Experiment:
     def inputs(self) -> dict[str, Any]:
         """Everything that the results depend on."""
         recipe = self.recipe
-        shape = recipe.spiking_config.to_dict() if isinstance(recipe, SpikingRecipe) else asdict(recipe.transformer_shape)
+        shape = (
+            recipe.spiking_config.to_dict() if isinstance(recipe, SpikingRecipe) else asdict(recipe.transformer_shape)
+        )
         return {"recipe": asdict(recipe), "shape": shape}
 
     @property

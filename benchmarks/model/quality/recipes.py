@@ -65,7 +65,11 @@ class Recipe:
     @cached_property
     def transformer_shape(self) -> Shape:
         shapes = self.aids.layout.tensor_shapes
-        names = [name for name in shapes if name.startswith(("embedding.ngrams.", "copy_head."))] if self.kind == "aided" else []
+        names = (
+            [name for name in shapes if name.startswith(("embedding.ngrams.", "copy_head."))]
+            if self.kind == "aided"
+            else []
+        )
         num_aid_parameters = sum(math.prod(shapes[name]) for name in names)
 
         def count(width: int, hidden: int) -> int:

@@ -11,8 +11,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from benchmarks.model.support.baselines import KVCache, Transformer
 from benchmarks.model.quality.recipes import SEQ_LEN, Recipe
+from benchmarks.model.support.baselines import KVCache, Transformer
 from spikemesh.lm.layers.connectivity import COPY_WINDOW
 from spikemesh.lm.layers.copy_head import CopyHead
 from spikemesh.lm.model import ModelState
