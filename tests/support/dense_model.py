@@ -1,34 +1,101 @@
-"""A reference for block-sparse models, which multiplies by full matrices and shuffles nothing."""
+"""A naive reference for `SpikingLM`: the equations of `model/config.py`, token by token, with dense matrices.
+
+The fast weights, the copy head and the hashes of the tables are reused, because they have references of their own.
+
+Shapes: B batch, L tokens, N neurons.
+"""
 
 from __future__ import annotations
 
+import math
+from collections import defaultdict
 from collections.abc import Mapping
 
 import torch
 import torch.nn.functional as F
-from torch import Tensor, nn
+from torch import Tensor
 
-from spikemesh.lm.model import ModelConfig, SpikingLM
+from spikemesh.lm.layers.copy_head import CopyHead
+from spikemesh.lm.layers.fast_weights import fast_weights, initial_state
+from spikemesh.lm.layers.functional import arctan_surrogate
+from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.model.weights import Floats
 
 
-class _DenseLinear(nn.Module):
-    def __init__(self, shape: tuple[int, ...]) -> None:
-        super().__init__()
-        self.weight = nn.Parameter(torch.zeros(shape))
+class DenseModel:
+    """Computes logits in float64 from dense `tensors`. After a backward pass, `weights` hold the gradients."""
 
-    def forward(self, *inputs: Tensor) -> Tensor:
-        return F.linear(torch.cat(inputs, 2), self.weight)
+    def __init__(self, config: ModelConfig, tensors: Mapping[str, Floats]) -> None:
+        self.config = config
+        self.weights = {name: torch.tensor(values).double().requires_grad_() for name, values in tensors.items()}
+        self._states: dict[str, Tensor] = {}
+        self._conv_inputs: dict[str, list[Tensor]] = defaultdict(list)
 
+    def __call__(self, tokens: Tensor) -> Tensor:
+        """Return the logits [B, L, 256] for new texts [B, L]."""
+        self._states.clear()
+        self._conv_inputs.clear()
+        steps = []
+        for length in range(1, tokens.shape[1] + 1):
+            u = self._embed(tokens[:, :length])
+            for index in range(self.config.num_layers):
+                u = self._run_block(f"blocks.{index}", u)
+            a = self._lif("head.input", self._conv("head.conv", self._norm(u)))
+            steps.append(self._multiply("head.w_out", a))
+        logits = torch.stack(steps, 1)
+        return logits + self._copy(tokens) if self.config.copy_length else logits
 
-def to_dense_model(config: ModelConfig, tensors: Mapping[str, Floats]) -> SpikingLM:
-    """Build a model whose parameters are the dense `tensors`. It can run and compute gradients, but not be saved."""
-    model = SpikingLM(config)
-    for name in config.layout.populations:
-        model.set_submodule(f"{name}.shuffle", nn.Identity())
-    for name, projection in config.layout.matrices.items():
-        model.set_submodule(projection.name, _DenseLinear(tensors[name].shape))
-    with torch.no_grad():
-        for name, parameter in model.named_parameters():
-            parameter.copy_(torch.tensor(tensors[name]))
-    return model
+    def _embed(self, text: Tensor) -> Tensor:
+        u = self.weights["embedding.bytes"][text[:, -1]]
+        context = F.pad(text, (self.config.history_length, 0), value=-1).T
+        for table in self.config.tables:
+            (rows,) = table.lookup_rows(context, 1)
+            u = u + F.pad(self.weights[table.name][rows], (table.channels.start, u.shape[1] - table.channels.stop))
+        return u
+
+    def _run_block(self, name: str, u: Tensor) -> Tensor:
+        a = self._lif(f"{name}.input", self._conv(f"{name}.conv", self._norm(u)))
+        x = self._multiply(f"{name}.w_in", a)
+        if self.config.gate:
+            x = x[:, : self.config.d_ff] * F.silu(x[:, self.config.d_ff :])
+        x = self._norm(x)
+        if self.config.fast_weight_heads:
+            recalled = self._recall(f"{name}.memory", self._multiply(f"{name}.w_memory", a))
+            x = torch.cat([x, self._norm(recalled)], 1)
+        h = self._lif(f"{name}.hidden", x)
+        return u + self._multiply(f"{name}.w_out", h)
+
+    def _multiply(self, name: str, events: Tensor) -> Tensor:
+        return events @ self.weights[f"{name}.weight"].T
+
+    def _norm(self, x: Tensor) -> Tensor:
+        return x / torch.sqrt(x.square().mean(1, keepdim=True) + 1e-6) if self.config.norm else x
+
+    def _conv(self, name: str, x: Tensor) -> Tensor:
+        inputs = self._conv_inputs[name]
+        inputs.insert(0, x)
+        taps = self.weights[f"{name}.weight"].T
+        return torch.stack([tap * earlier for tap, earlier in zip(taps, inputs, strict=False)]).sum(0)
+
+    def _lif(self, name: str, x: Tensor) -> Tensor:
+        """Return the events [B, N]. Their gradient is the surrogate, and the reset counts as a constant."""
+        max_event = self.config.max_event
+        unit = math.sqrt(2 / (max_event + 1))
+        v = torch.sigmoid(self.weights[f"{name}.leak_logit"]) * self._states.get(name, 0) + x
+        excess = v - self.weights[f"{name}.threshold"]
+        fires = excess >= 0
+        self._states[name] = torch.where(fires, 0, v)
+        events = fires * unit * (1 + torch.floor(excess.detach() / unit)).clamp_max(max_event)
+        slope = arctan_surrogate(excess.detach(), self.config.surrogate_slope, max_event)
+        return events + slope * (excess - excess.detach())
+
+    def _recall(self, name: str, x: Tensor) -> Tensor:
+        empty = initial_state(x, len(x), self.config.fast_weight_heads)
+        y, self._states[name] = fast_weights(x[None], self._states.get(name, empty))
+        return y[0]
+
+    def _copy(self, tokens: Tensor) -> Tensor:
+        head = CopyHead(self.config.copy_length)
+        parameters = {name: self.weights[f"copy_head.{name}"] for name, _ in head.named_parameters()}
+        logits: Tensor = torch.func.functional_call(head, parameters, (tokens.T, tokens.shape[1]))
+        return logits.transpose(0, 1)

@@ -9,7 +9,6 @@ import torch
 from torch import Tensor
 
 from spikemesh.lm.layers import StdpWindow
-from spikemesh.lm.layers.functional import leaky_integral
 
 
 def compute_pre_trace(spikes: Tensor, window: StdpWindow) -> Tensor:
@@ -32,5 +31,7 @@ def stdp_drift(pre: Tensor, post: Tensor, window: StdpWindow) -> Tensor:
 
 
 def _compute_trace(spikes: Tensor, decay: float) -> Tensor:
-    start = torch.zeros_like(spikes[0])
-    return leaky_integral(spikes, start, torch.full_like(start[0], decay))
+    trace = spikes.clone()
+    for t in range(1, len(trace)):
+        trace[t] += decay * trace[t - 1]
+    return trace

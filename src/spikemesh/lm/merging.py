@@ -100,10 +100,7 @@ def _describe_blocks(configs: Configs) -> tuple[str, ...]:
 
 def _get_architecture(config: ModelConfig) -> tuple[object, ...]:
     """Return what determines a model's output besides its dense tensors. Shuffles and initialization do not."""
-    layout = config.layout
-    populations = [(p.name, p.reads, p.bursts, p.fast_weights) for p in layout.populations.values()]
-    projections = [(p.name, p.sources, p.target) for p in layout.matrices.values()]
-    return layout.tensor_shapes, layout.ngrams, populations, projections
+    return config.layout.tensor_shapes, config.tables, config.max_event, config.gate, config.norm
 
 
 def _get_pattern(file: Checkpoint) -> tuple[object, ...] | None:

@@ -9,6 +9,7 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -22,7 +23,8 @@ from spikemesh.lm.export.export import FILE_NAMES
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from tests.hang import HANG_S
-from tests.lm.export.conftest import CONFIG, SOURCE, TOKENS, assert_rows_match, export_model, make_model
+from tests.lm.export.conftest import SOURCE, TOKENS, export_model, make_model
+from tests.lm.model.conftest import FULL_CONFIG
 from tests.run.moderated import add_update, create_tiny_run, make_noise, train
 from tests.test_docs_examples import ROOT, iter_commands
 from tests.ui.cli.conftest import Run
@@ -51,17 +53,18 @@ def read_files(folder: Path) -> dict[Path, bytes]:
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return make_model(CONFIG).save_pretrained(tmp_path_factory.mktemp("source"))
+    return make_model(FULL_CONFIG).save_pretrained(tmp_path_factory.mktemp("source"))
 
 
 @pytest.mark.long
 def test_example_runs_and_logits_match_without_spikemesh(tmp_path: Path) -> None:
-    export_model(ours := make_model(CONFIG), tmp_path)
+    export_model(ours := make_model(FULL_CONFIG), tmp_path)
     save_file({"tokens": TOKENS}, tmp_path / "inputs")
     code = "from safetensors.torch import load_file, save_file\n"
     code += "save_file({'logits': model(load_file('inputs')['tokens']).logits}, 'outputs')"
     run_without_spikemesh(tmp_path, get_example("python") + code, missing=("accelerate", "msgspec", "blake3"))
-    assert_rows_match(load_file(tmp_path / "outputs")["logits"], ours(TOKENS)[0])
+    errors = (load_file(tmp_path / "outputs")["logits"] - ours(TOKENS)[0]).abs().amax((1, 2))
+    assert int((errors <= 1e-4).sum()) >= len(TOKENS) - 1, "rounding may change an event, but only rarely"
 
 
 @pytest.mark.long
@@ -83,9 +86,12 @@ def test_lm_eval_matches_our_loss(text: Path, tmp_path: Path) -> None:
     assert expected < 6 and actual == pytest.approx(expected, abs=0.005)
 
 
-def test_exports_with_different_shuffles_are_not_merged(tmp_path: Path) -> None:
-    exports = [export_model(make_model(CONFIG.replace(shuffle_seed=seed)), tmp_path / str(seed)) for seed in (0, 1)]
-    with pytest.raises(CheckpointError, match="shuffle_seed is 0"):
+@pytest.mark.parametrize("changes", [{"shuffle_seed": 1}, {"max_event": 7}, {"norm": False}], ids=str)
+def test_exports_that_compute_differently_are_not_merged(changes: dict[str, Any], tmp_path: Path) -> None:
+    configs = {"a": FULL_CONFIG, "b": FULL_CONFIG.replace(**changes)}
+    exports = [export_model(make_model(config), tmp_path / name) for name, config in configs.items()]
+    (setting,) = changes
+    with pytest.raises(CheckpointError, match=f"{setting} is "):
         spikemesh.merge(exports, out=tmp_path / "merged", integers="max")
 
 

@@ -1,4 +1,7 @@
-"""The exported model computes what `SpikingLM` does, and follows the conventions of transformers."""
+"""The exported model computes what `SpikingLM` does, and follows the conventions of transformers.
+
+The models run in float64, so that rounding does not change an event.
+"""
 
 from __future__ import annotations
 
@@ -18,32 +21,25 @@ from spikemesh.lm.export import modeling_spikemesh
 from spikemesh.lm.layers import connectivity
 from spikemesh.lm.model import SpikingLM
 from spikemesh.lm.model.weights import ModelWeights
-from tests.lm.export.conftest import CONFIG, SOURCE, TOKENS, assert_rows_match, export_model, load_model, make_model
+from tests.lm.export.conftest import SOURCE, TOKENS, export_model, load_model, make_model
+from tests.lm.model.conftest import FULL_CONFIG, VARIANTS
 
-VARIANTS = {
-    "full": CONFIG,
-    "dense": CONFIG.replace(density=1.0),
-    "pure-lif": CONFIG.replace(
-        bursts=False, ngram_order=1, word_embedding=False, column_embedding=False, fast_weight_heads=0, copy_length=0
-    ),
-    "bare": CONFIG.replace(conv_size=1, ngram_order=1, word_embedding=False, copy_length=0, leaky_readout=False),
-}
 PROMPTS = [row[: 3 + 2 * index] for index, row in enumerate(TOKENS)]
 
 
 @pytest.fixture(scope="module")
 def ours() -> SpikingLM:
-    return make_model(CONFIG)
+    return make_model(FULL_CONFIG).double()
 
 
 @pytest.fixture(scope="module")
-def folder(ours: SpikingLM, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return export_model(ours, tmp_path_factory.mktemp("export"))
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return export_model(make_model(FULL_CONFIG), tmp_path_factory.mktemp("export"))
 
 
 @pytest.fixture(scope="module")
 def model(folder: Path) -> Any:
-    return load_model(folder)
+    return load_model(folder).double()
 
 
 @pytest.fixture(scope="module")
@@ -55,7 +51,7 @@ def pad(tokenizer: Any, side: str = "left") -> Any:
     return tokenizer.pad({"input_ids": [row.tolist() for row in PROMPTS]}, padding_side=side, return_tensors="pt")
 
 
-@pytest.mark.parametrize("name", ["COPY_WINDOW", "COPY_GAIN_SCALE", "MAX_MATCH_LOGIT", "MIN_LOG_PRIOR"])
+@pytest.mark.parametrize("name", ["NORM_EPSILON", "COPY_WINDOW", "COPY_GAIN_SCALE", "MAX_MATCH_LOGIT", "MIN_LOG_PRIOR"])
 def test_copied_constants(name: str) -> None:
     assert getattr(modeling_spikemesh, name) == getattr(connectivity, name)
 
@@ -64,7 +60,8 @@ def test_copied_constants(name: str) -> None:
 def test_logits_match(name: str, tmp_path: Path) -> None:
     ours = make_model(VARIANTS[name])
     tokens = torch.cat([TOKENS, torch.tensor([*"Żółw's 1\n".encode()]).expand(8, -1), TOKENS[:, :24]], 1)
-    assert_rows_match(load_model(export_model(ours, tmp_path))(tokens).logits, ours(tokens)[0])
+    model = load_model(export_model(ours, tmp_path))
+    torch.testing.assert_close(model.double()(tokens).logits, ours.double()(tokens)[0])
 
 
 def test_quantized_model_and_weights_outside_the_blocks(ours: SpikingLM, tmp_path: Path) -> None:
@@ -72,15 +69,15 @@ def test_quantized_model_and_weights_outside_the_blocks(ours: SpikingLM, tmp_pat
     merged = SpikingLM.from_weights(ModelWeights.from_dense(ours.config, dense))
     for file in (ours.save_pretrained(tmp_path / "a", quantize="int4"), merged.save_pretrained(tmp_path / "b")):
         spikemesh.export_hf(file, file.parent / "hf")
-        expected = SpikingLM.from_pretrained(file).requires_grad_(False)(TOKENS)[0]
-        assert_rows_match(load_model(file.parent / "hf")(TOKENS).logits, expected)
+        expected = SpikingLM.from_pretrained(file).double()(TOKENS)[0]
+        torch.testing.assert_close(load_model(file.parent / "hf").double()(TOKENS).logits, expected)
 
 
 @pytest.mark.long
 def test_copy_window_slides_in_a_state_of_fixed_size(tmp_path: Path) -> None:
-    ours = make_model(CONFIG.replace(num_layers=1, fast_weight_heads=0, word_embedding=False))
-    ours.recall.decay_logit.fill_(12)
-    ours.get_parameter(next(reversed(ours.layout.matrices))).zero_()  # Spikes no longer affect the logits.
+    ours = make_model(FULL_CONFIG.replace(num_layers=1, fast_weight_heads=0, word_embedding=False))
+    ours.copy_head.decay_logit.fill_(12)
+    ours.head.w_out.weight.zero_()  # Events no longer affect the logits.
     window = connectivity.COPY_WINDOW
     tokens = torch.tensor([[*SOURCE[:period], *SOURCE[:100]][: window + 99] for period in (window, window + 1)])
     model = load_model(export_model(ours, tmp_path))
@@ -90,7 +87,7 @@ def test_copy_window_slides_in_a_state_of_fixed_size(tmp_path: Path) -> None:
 
 
 def count_state_bytes(cache: Any) -> int:
-    return sum(tensor.untyped_storage().nbytes() for tensor in cache.tensors.values())
+    return sum(tensor.untyped_storage().nbytes() for state in cache.states for tensor in state.values())
 
 
 @pytest.mark.parametrize("side", ["left", "right"])
@@ -98,7 +95,7 @@ def test_padding_changes_neither_logits_nor_loss(model: Any, tokenizer: Any, sid
     batch = pad(tokenizer, side)
     output = model(**batch, labels=batch.input_ids)
     logits = [row[mask.bool()] for row, mask in zip(output.logits, batch.attention_mask, strict=True)]
-    assert_rows_match(logits, [model(prompt[None]).logits[0] for prompt in PROMPTS])
+    torch.testing.assert_close(logits, [model(prompt[None]).logits[0] for prompt in PROMPTS])
     expected = F.cross_entropy(torch.cat([row[:-1] for row in logits]), torch.cat([row[1:] for row in PROMPTS]))
     torch.testing.assert_close(output.loss, expected)
 
@@ -109,6 +106,10 @@ def test_cache_continues_a_text_and_can_be_reused(model: Any) -> None:
         assert torch.equal(model(TOKENS[:, 20:30], cache=cache).logits, expected)
     inputs = {"input_ids": TOKENS[:, :30], "attention_mask": torch.ones(8, 30), "max_new_tokens": 4, "do_sample": False}
     assert torch.equal(model.generate(**inputs, cache=cache), model.generate(**inputs))
+
+
+def test_weights_stay_in_float32(folder: Path) -> None:
+    assert {values.dtype for values in load_model(folder, dtype=torch.bfloat16).parameters()} == {torch.float32}
 
 
 def test_training_is_refused(folder: Path) -> None:
@@ -130,7 +131,7 @@ def test_generation_matches_ours(ours: SpikingLM, model: Any, tokenizer: Any, si
             logits, state = ours(token.view(1, 1), replace(state, num_generated=count))
             steps.append(logits[0, -1])
         expected.append(torch.stack(steps))
-    assert_rows_match(torch.stack(output.logits, 1), expected)
+    torch.testing.assert_close(torch.stack(output.logits, 1).float(), torch.stack(expected).float())
 
 
 def test_generation_reads_each_token_once_with_a_state_of_fixed_size(model: Any) -> None:
@@ -176,7 +177,7 @@ def test_start_token_is_a_newline(model: Any, tokenizer: Any) -> None:
 
 
 def test_save_pretrained_round_trip(tokenizer: Any, tmp_path: Path) -> None:
-    model = load_model(export_model(make_model(CONFIG), tmp_path))
+    model = load_model(export_model(make_model(FULL_CONFIG), tmp_path))
     model.save_pretrained(saved := tmp_path / "saved")
     tokenizer.save_pretrained(saved)
     assert {"modeling_spikemesh.py", "ngrams.py"} <= {path.name for path in saved.iterdir()}

@@ -28,6 +28,17 @@ LIF_CONFIG = ModelConfig(
 )
 """Binary spikes, and no gate, norms, tables, fast weights or copy head."""
 CONFIGS = {"full": FULL_CONFIG, "lif": LIF_CONFIG}
+VARIANTS = {
+    **CONFIGS,
+    "binary": FULL_CONFIG.replace(max_event=1),
+    "7-levels": FULL_CONFIG.replace(max_event=7),
+    "no-gate": FULL_CONFIG.replace(gate=False),
+    "no-norm": FULL_CONFIG.replace(norm=False),
+    "no-memory": FULL_CONFIG.replace(fast_weight_heads=0),
+    "dense": FULL_CONFIG.replace(density=1.0),
+    "column-only": FULL_CONFIG.replace(conv_size=1, ngram_order=1, word_embedding=False, copy_length=0),
+}
+"""Every switch is on in some of these configs and off in others."""
 
 
 @pytest.fixture(scope="session", params=CONFIGS)
@@ -47,3 +58,12 @@ def tokens() -> npt.NDArray[np.int64]:
 def model(config: ModelConfig, tokens: npt.NDArray[np.int64]) -> SpikingLM:
     torch.set_num_threads(1)
     return initialize(config, tokens, seed=3)
+
+
+def perturb(model: SpikingLM) -> SpikingLM:
+    """Add noise to all parameters, so that those that start out equal or near zero affect the logits too."""
+    generator = torch.Generator().manual_seed(0)
+    with torch.no_grad():
+        for parameter in model.parameters():
+            parameter += 0.1 * torch.randn(parameter.shape, generator=generator)
+    return model

@@ -1,4 +1,4 @@
-"""Tests of `ModelConfig`: validation, the settings that turn components off, and the sizes of the large presets."""
+"""Tests of `ModelConfig`: validation, and the settings that turn components off."""
 
 from __future__ import annotations
 
@@ -12,11 +12,10 @@ import torch
 from spikemesh.errors import InvalidData
 from spikemesh.lm.inference import EventEngine, generate
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize, read_model_file
-from spikemesh.lm.model.layout import READOUT
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import AdamW, TrainConfig, train_step
 from tests.lm.model.conftest import FULL_CONFIG, LIF_CONFIG
-from tests.lm.model.test_init import record_spikes
+from tests.lm.model.test_init import record_events
 
 
 def assert_training_lowers_the_loss(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> None:
@@ -34,9 +33,9 @@ def assert_training_lowers_the_loss(model: SpikingLM, tokens: npt.NDArray[np.int
 
 
 def test_binary_spikes(tokens: npt.NDArray[np.int64]) -> None:
-    model = initialize(FULL_CONFIG.replace(bursts=False), tokens, seed=3)
+    model = initialize(FULL_CONFIG.replace(max_event=1), tokens, seed=3)
     assert_training_lowers_the_loss(model, tokens)
-    for name, spikes in record_spikes(model, tokens).items():
+    for name, spikes in record_events(model, tokens).items():
         assert spikes.unique().tolist() == [0, 1], name
 
 
@@ -46,8 +45,8 @@ def test_pure_lif_network(d_model: int, tokens: npt.NDArray[np.int64], tmp_path:
     config = LIF_CONFIG.replace(d_model=d_model, num_layers=1)
     model = initialize(config, tokens, seed=3)
     modules = {name.rpartition(".")[0] or name for name, _ in model.named_parameters()}
-    block = {f"blocks.0.{name}" for name in ("stream", "w_in", "hidden", "w_out")}
-    assert modules == {"embedding", "delay_mix", *block, "output", "head", "readout"}
+    block = {f"blocks.0.{name}" for name in ("conv", "input", "w_in", "hidden", "w_out")}
+    assert modules == {"embedding", *block, "head.conv", "head.input", "head.w_out"}
     assert_training_lowers_the_loss(model, tokens)
 
     path = model.save_pretrained(tmp_path)
@@ -78,8 +77,10 @@ def test_config_round_trips() -> None:
         {"colour": 1},
         {"d_model": 1 << 14, "ngram_dim": 1 << 14, "ngram_rows": 1 << 24},
         {"ngram_dim": 513},
-        {"ngram_order": 5},
-        {"bursts": 1},
+        {"ngram_order": 33},
+        {"max_event": 0},
+        {"max_event": 128},
+        {"gate": 1},
     ],
     ids=str,
 )
@@ -88,26 +89,10 @@ def test_invalid_config_is_rejected(values: dict[str, object]) -> None:
         ModelConfig.from_dict(values)
 
 
-def test_heads_and_letters_are_grouped_as_documented() -> None:
-    layout = load_preset("1b").model.layout
-    for projection in layout.matrices.values():
-        rows = layout.get_block_indices(projection).rows
-        if projection.target == READOUT:
-            assert np.isin(rows, [*b"abcdefghijklmnopqrstuvwxyz"]).any(axis=1).all()
-        elif projection.name.endswith("w_memory"):
-            assert rows.shape[1] % 97 == 0
-
-
-def test_1b_has_the_promised_size() -> None:
-    layout = load_preset("1b").model.layout
-    assert layout.num_weights == pytest.approx(1.088e9, rel=0.005) and layout.num_layers == 7
-    assert 1 - layout.num_parameters / layout.num_weights == pytest.approx(0.93, abs=0.006)
-
-
-def test_10b_has_the_promised_size() -> None:
-    layout = load_preset("10b").model.layout
-    assert layout.num_weights == pytest.approx(1e10, rel=0.01)
-    assert 1 - layout.num_parameters / layout.num_weights == pytest.approx(0.93, abs=0.006)
+@pytest.mark.parametrize("num_heads", [1, 2, 3, 6, 8])
+def test_fast_weight_head_lies_within_one_group(num_heads: int) -> None:
+    layout = FULL_CONFIG.replace(fast_weight_heads=num_heads).layout
+    assert layout.matrices["blocks.0.w_memory.weight"].fan_out % 97 == 0
 
 
 def test_only_trainable_parameters_count_toward_the_size_limit() -> None:

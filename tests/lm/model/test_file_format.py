@@ -59,8 +59,8 @@ def test_saved_model_loads_trains_and_saves_onto_its_own_file(config: ModelConfi
     assert_same_weights(SpikingLM.from_weights(mapped), model)
     assert not torch.equal(loaded(TOKENS)[0], model(TOKENS)[0])
     with torch.no_grad():
-        loaded.delay_mix[0, 0] = torch.nan
-    with pytest.raises(InvalidData, match="finite weights in delay_mix"):
+        loaded.head.conv.weight[0, 0] = torch.nan
+    with pytest.raises(InvalidData, match=r"finite weights in head\.conv\.weight"):
         loaded.save_pretrained(path)
     with pytest.raises(CheckpointError, match=r"spikemesh\.open\(FOLDER\)\.load_model"):
         SpikingLM.from_pretrained(tmp_path)
@@ -103,10 +103,10 @@ def test_load_state_dict_rejects_other_synapses_and_reports_wrong_keys(config: M
             model.load_state_dict(state_dict, strict=False)
     assert_same_weights(model, make_model(config))
     state_dict = make_model(config).state_dict() | {"extra": torch.zeros(1)}
-    del state_dict["shuffle_seed"], state_dict["head.weight"]
-    assert model.load_state_dict(state_dict, strict=False) == (["shuffle_seed", "head.weight"], ["extra"])
-    with pytest.raises(RuntimeError, match=r"size mismatch for head\.weight"):
-        model.load_state_dict(model.state_dict() | {"head.weight": torch.zeros(3)})
+    del state_dict["shuffle_seed"], state_dict["head.w_out.weight"]
+    assert model.load_state_dict(state_dict, strict=False) == (["shuffle_seed", "head.w_out.weight"], ["extra"])
+    with pytest.raises(RuntimeError, match=r"size mismatch for head\.w_out\.weight"):
+        model.load_state_dict(model.state_dict() | {"head.w_out.weight": torch.zeros(3)})
 
 
 def test_weights_outside_the_blocks_load_with_density_1(config: ModelConfig, tmp_path: Path) -> None:
@@ -131,7 +131,7 @@ DAMAGE: list[Callable[[dict[str, Any], dict[str, str]], object]] = [
     lambda tensors, _: tensors["shuffle_seed"].fill(1),
     lambda tensors, _: tensors[NAME + ".scale"].put(3, np.nan),
     lambda tensors, _: tensors[NAME + ".scale"].put(3, 1e38),
-    lambda tensors, _: tensors["delay_mix"].put(3, -np.inf),
+    lambda tensors, _: tensors["head.conv.weight"].put(3, -np.inf),
     lambda _, metadata: metadata.update({WEIGHT_FORMAT_KEY: "int4"}),
     lambda _, metadata: metadata.update({WEIGHT_FORMAT_KEY: "int2"}),
     lambda _, metadata: metadata.pop(WEIGHT_FORMAT_KEY),
@@ -144,7 +144,7 @@ def test_damaged_files_are_rejected_before_any_shuffle_is_sampled(
 ) -> None:
     path = make_model(FULL_CONFIG).save_pretrained(tmp_path, quantize="int8")
     data = path.read_bytes()
-    monkeypatch.setattr("spikemesh.lm.layers.connectivity.sample_normals", None)
+    monkeypatch.setattr("spikemesh.lm.layers.connectivity.hashlib", None)
     for damage in DAMAGE:
         tensors, metadata = read_tensor_file(data), read_metadata(data)
         damage(tensors, metadata)

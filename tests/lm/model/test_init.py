@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import hashlib
+import math
 
 import numpy as np
 import numpy.typing as npt
@@ -12,14 +12,14 @@ from torch import Tensor
 
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.lm.layers import StdpWindow
-from spikemesh.lm.model import ModelConfig, ModelWeights, SpikingLM, init, initialize, measure_spike_rates, random_init
-from tests.kernels.implementations import ALL, using
-from tests.lm.model.conftest import FULL_CONFIG, LIF_CONFIG
+from spikemesh.lm.model import ModelConfig, ModelWeights, SpikingLM, initialize, iter_initial_tensors
+from spikemesh.lm.train.step import next_byte_loss
+from tests.lm.model.conftest import FULL_CONFIG, VARIANTS
 from tests.support.stdp import stdp_drift
 
 
-def record_spikes(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> dict[str, Tensor]:
-    """Return the spikes [L, B, N] of each population before its shuffle, by name."""
+def record_events(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> dict[str, Tensor]:
+    """Return the events [L, B, N] of each population before its shuffle, by name."""
     outputs: dict[str, Tensor] = {}
     hooks = [
         model.get_submodule(name).register_forward_hook(lambda _m, _x, y, name=name: outputs.update({name: y[0]}))
@@ -32,125 +32,86 @@ def record_spikes(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> dict[str, 
     return outputs
 
 
-def relative_drifts(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> dict[str, Tensor]:
-    """Return each postsynaptic neuron's absolute STDP drift divided by its potentiation, by layer name.
-
-    A burst counts as one spike, as it does during initialization.
-    """
-    spikes = {name: counts.sign() for name, counts in record_spikes(model, tokens).items()}
-    masks = ModelWeights.from_flat(model.config, np.ones(model.config.layout.num_parameters, np.float32)).to_dense()
-    posts = {"blocks.0.w_in.weight": "blocks.0.hidden", "blocks.0.w_out.weight": "blocks.1.stream"}
-    posts |= {"blocks.1.w_in.weight": "blocks.1.hidden", "blocks.1.w_out.weight": "output"}
-    drifts = {}
-    for layer, population in posts.items():
-        pre = torch.cat([spikes[name] for name in model.config.layout.matrices[layer].sources], 2)
-        mask = torch.from_numpy(masks[layer])
-        drift = (stdp_drift(pre, spikes[population], StdpWindow()) * mask).sum(1)
-        causal = (stdp_drift(pre, spikes[population], StdpWindow(depression_ratio=0.0)) * mask).sum(1)
-        drifts[layer] = drift.abs() / causal.clamp_min(1e-9)
-    return drifts
+def measure_relative_drift(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> float:
+    """Return the absolute STDP drift of a hidden neuron's synapses over their potentiation, averaged over neurons."""
+    config = model.config
+    events = record_events(model, tokens)
+    masks = ModelWeights.from_flat(config, np.ones(config.layout.num_parameters, np.float32)).to_dense()
+    ratios = []
+    for index in range(config.num_layers):
+        pre = events[f"blocks.{index}.input"].sign()
+        post = events[f"blocks.{index}.hidden"][:, :, : config.d_ff].sign()
+        mask = torch.from_numpy(masks[f"blocks.{index}.w_in.weight"][: config.d_ff])
+        drift = (stdp_drift(pre, post, StdpWindow()) * mask).sum(1)
+        potentiation = (stdp_drift(pre, post, StdpWindow(depression_ratio=0.0)) * mask).sum(1)
+        ratios.append(drift.abs() / potentiation)
+    return float(torch.cat(ratios).mean())
 
 
-def test_every_population_fires_at_the_target_rate(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> None:
-    outputs = record_spikes(model, tokens)
-    assert set(outputs) == {*model.config.layout.populations}
-    for name, spikes in outputs.items():
-        population = model.config.layout.populations[name]
-        # Initialization controls how often bursts occur, but not their size.
-        expected_rate = population.target_rate / (init.MEAN_BURST_SIZE if population.bursts else 1)
-        rates = (spikes > 0).double().mean((0, 1))
-        assert abs(float(rates.mean()) - expected_rate) < 0.02, name
-        assert float(rates.max()) < expected_rate + 0.1, name
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_every_neuron_fires_at_the_target_rate(variant: str, tokens: npt.NDArray[np.int64]) -> None:
+    config = VARIANTS[variant].replace(block_rate=0.15, head_rate=0.3)
+    for name, events in record_events(initialize(config, tokens, seed=3), tokens).items():
+        target = config.head_rate if name == "head.input" else config.block_rate
+        rates = events.sign().mean((0, 1))
+        assert float(rates.mean()) == pytest.approx(target, abs=0.01), name
+        assert float((rates - target).abs().max()) < 0.1, name
 
 
-def test_initialization_calibrates_the_matrices_that_the_model_uses(tokens: npt.NDArray[np.int64]) -> None:
-    """With binary spikes, calibration is exact, so weights in the wrong block or order would miss the rate."""
-    model = initialize(FULL_CONFIG.replace(bursts=False), tokens, seed=3)
-    rates = measure_spike_rates(model, torch.from_numpy(tokens))
-    del rates["blocks.0.stream"]  # It reads no projection, and its inputs have many ties.
-    assert [*rates.values()] == pytest.approx([FULL_CONFIG.target_rate] * len(rates), abs=0.003)
-
-
-def test_weight_offset_reduces_stdp_drift(
-    config: ModelConfig, tokens: npt.NDArray[np.int64], model: SpikingLM, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(init, "MAX_OFFSET", 0.0)
-    unbalanced = relative_drifts(initialize(config, tokens, seed=3), tokens)
-    balanced = relative_drifts(model, tokens)
-    # Initialization counts a burst as one spike, so it removes less of the drift of bursting neurons.
-    max_ratio = 0.6 if config.bursts else 0.1
-    for layer, before in unbalanced.items():
-        assert float(before.mean()) > 0.03, "the test needs a drift to remove"
-        assert float(balanced[layer].mean()) < max_ratio * float(before.mean()), layer
+@pytest.mark.parametrize(("variant", "max_ratio"), [("lif", 0.65), ("no-gate", 0.8), ("full", 0.99)])
+def test_balancing_lowers_the_stdp_drift(variant: str, max_ratio: float, tokens: npt.NDArray[np.int64]) -> None:
+    """With the gate, there is less drift to remove. The effect is then so small that it needs several seeds."""
+    control = 0.0
+    balanced = 0.0
+    for seed in range(4):
+        control += measure_relative_drift(initialize(VARIANTS[variant], tokens, seed=seed, window=None), tokens)
+        balanced += measure_relative_drift(initialize(VARIANTS[variant], tokens, seed=seed), tokens)
+    assert balanced < max_ratio * control
 
 
 def test_same_seed_gives_identical_weights(
     config: ModelConfig, tokens: npt.NDArray[np.int64], model: SpikingLM
 ) -> None:
-    repeated, other = (ParameterVector(initialize(config, tokens, seed=seed))[:] for seed in (3, 4))
-    assert repeated.tobytes() == ParameterVector(model)[:].tobytes()
-    assert not np.array_equal(other, repeated)
+    expected = ParameterVector(model)[:].tobytes()
+    for seed in (3, 4, 3 + (1 << 32)):
+        weights = ParameterVector(initialize(config, tokens, seed=seed))[:].tobytes()
+        assert (weights == expected) == (seed == 3)
 
 
 def test_first_predictions_are_close_to_uniform(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> None:
     """The copy head is turned off, because it makes predictions without any training."""
     with torch.no_grad():
         for name, gain in model.named_parameters():
-            if name == "recall.gain":
+            if name == "copy_head.gain":
                 gain.zero_()
         logits, _ = model(torch.from_numpy(tokens))
-    assert float(logits.abs().max()) < 3.0
+    assert float(logits.abs().max()) < 1.0
 
 
-GOLDEN_DIGESTS = [
-    (
-        LIF_CONFIG.replace(d_model=24, d_ff=40, shuffle_seed=5),
-        "df7ae3b52474241e9113ecfc3d471f5c76f9378d6d3c73328cb328c6462abff5",
-    ),
-    (
-        ModelConfig(d_model=24, d_ff=40, ngram_rows=9, ngram_dim=9, fast_weight_heads=2),
-        "195a318b69b72dd1325c8360f3b6fb6041e792f773a6b3d14cec74605a9e325d",
-    ),
-]
-
-
-@pytest.mark.parametrize("name", ALL)
-@pytest.mark.parametrize("num_threads", [1, 3])
-def test_golden_digests_on_every_kernel_backend(name: str, num_threads: int) -> None:
-    text = np.arange(900) ** 2 % 251
-    for config, digest in GOLDEN_DIGESTS:
-        with using(name):
-            model = initialize(config, text.reshape(18, 50), seed=11, num_threads=num_threads)
-        assert hashlib.sha256(ParameterVector(model)[:]).hexdigest() == digest
-
-
-def test_every_coordinate_is_written_once(config: ModelConfig, tokens: npt.NDArray[np.int64]) -> None:
-    counts = np.zeros(config.layout.num_parameters, np.int64)
-
-    def count(start: int, values: npt.NDArray[np.float32]) -> None:
-        counts[start : start + len(values)] += 1
-
-    init.write_initial_weights(config, tokens, seed=3, sink=count)
-    assert (counts == 1).all()
-
-
-def test_tile_size_does_not_change_weights(
-    config: ModelConfig, tokens: npt.NDArray[np.int64], model: SpikingLM, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("shape", [(1, 1), (4, 1), (4, 32)], ids=["one token", "no second token", "one repeated byte"])
+def test_degenerate_sample_gives_a_trainable_model(
+    config: ModelConfig, tokens: npt.NDArray[np.int64], shape: tuple[int, int]
 ) -> None:
-    monkeypatch.setattr(random_init, "MAX_TILE_ROWS", 16)
-    repeated = initialize(config, tokens, seed=3, num_threads=2)
-    assert ParameterVector(repeated)[:].tobytes() == ParameterVector(model)[:].tobytes()
+    model = initialize(config, np.full(shape, ord("a")), seed=3)
+    loss = next_byte_loss(model, torch.from_numpy(tokens[:4]))
+    loss.backward()
+    assert float(loss.detach()) < math.log(256) + 0.5
+    for name, parameter in model.named_parameters():
+        assert parameter.isfinite().all(), name
+        assert parameter.grad.isfinite().all() and parameter.grad.any(), name
 
 
-def test_progress_reaches_its_total(config: ModelConfig, tokens: npt.NDArray[np.int64]) -> None:
-    amounts: list[int] = []
+def test_every_tensor_is_yielded_once(config: ModelConfig, tokens: npt.NDArray[np.int64]) -> None:
+    shapes = [(name, values.shape) for name, values in iter_initial_tensors(config, tokens, seed=3)]
+    assert sorted(shapes) == sorted(config.layout.compact_shapes.items())
 
-    class RecordingProgress:
-        def begin(self, label: str, total: int, unit: str = "bytes") -> None:
-            amounts.append(-total)
 
-        def advance(self, amount: int) -> None:
-            amounts.append(amount)
+def test_no_synapse_starts_at_zero(model: SpikingLM) -> None:
+    """Merging reads a zero as a missing synapse."""
+    assert all(model.get_parameter(name).all() for name in model.config.layout.matrices)
 
-    initialize(config, tokens, seed=3, progress=RecordingProgress())
-    assert len(amounts) > 4 and sum(amounts) == 0
+
+@pytest.mark.parametrize(("shape", "seed"), [((0, 4), 0), ((4,), 0), ((2, 4), -1), ((2, 4), 1 << 64)])
+def test_invalid_sample_or_seed_is_rejected(shape: tuple[int, ...], seed: int) -> None:
+    with pytest.raises(ValueError, match="expected a"):
+        initialize(FULL_CONFIG, np.zeros(shape, np.int64), seed=seed)

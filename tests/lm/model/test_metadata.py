@@ -55,5 +55,6 @@ def test_missing_or_invalid_metadata_is_rejected(model: SpikingLM, config: Model
         assert len(str(caught.value)) < 2000
     with pytest.raises(InvalidData):
         model_from_file(
-            tensors | {"head.weight": tensors["head.weight"].astype(np.float64)}, build_model_metadata(config)
+            tensors | {"head.w_out.weight": tensors["head.w_out.weight"].astype(np.float64)},
+            build_model_metadata(config),
         )

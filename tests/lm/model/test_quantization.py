@@ -36,7 +36,9 @@ def test_tensors_have_the_stored_shapes_and_round_trip(
         restored = dequantize_tensor(layout, name, tensor)
         assert restored.dtype == np.float32 and restored.shape == shape
         assert np.linalg.norm(restored - values) <= tolerance * np.linalg.norm(values)
-    assert {key: (array.dtype, array.shape) for key, array in arrays.items()} == get_stored_shapes(layout, weight_format)
+    assert {key: (array.dtype, array.shape) for key, array in arrays.items()} == get_stored_shapes(
+        layout, weight_format
+    )
 
 
 @pytest.mark.parametrize(("weight_format", "limit"), [("float", 350e6), ("int8", 100e6), ("int4", 55e6)])

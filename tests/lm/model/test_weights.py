@@ -11,7 +11,7 @@ import torch
 
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.errors import InvalidData
-from spikemesh.lm.model import ModelConfig, ModelWeights, SpikingLM
+from spikemesh.lm.model import ModelConfig, ModelWeights, Role, SpikingLM
 
 
 def test_flat_vector_round_trips(model: SpikingLM, config: ModelConfig) -> None:
@@ -39,10 +39,11 @@ def test_dense_matrices_are_balanced_and_have_the_density(config: ModelConfig) -
     weights = ModelWeights.from_flat(config, np.ones(config.layout.num_parameters, np.float32))
     dense = weights.to_dense()
     other = ModelWeights(config.replace(shuffle_seed=1), weights.tensors).to_dense()
-    for name, projection in config.layout.matrices.items():
-        assert (dense[name].sum(1) == projection.fan_in).all()
-        assert dense[name].mean() == (0.5 if "w_memory" in name else 0.25)  # Two heads make at most two groups.
-        assert not np.array_equal(dense[name], other[name])
+    for name, matrix in config.layout.matrices.items():
+        assert (dense[name].sum(1) == matrix.fan_in).all()
+        # Two fast-weight heads make at most two groups.
+        assert dense[name].mean() == {Role.HEAD: 1, Role.MEMORY: 0.5}.get(matrix.role, 0.25)
+        assert np.array_equal(dense[name], other[name]) == (matrix.role is Role.HEAD)
     matrices = [dense[name].ravel() for name in config.layout.matrices]
     assert config.layout.density == pytest.approx(np.concatenate(matrices).mean())
 
@@ -50,7 +51,7 @@ def test_dense_matrices_are_balanced_and_have_the_density(config: ModelConfig) -
 def test_zero_valued_synapse_is_kept(model: SpikingLM, config: ModelConfig) -> None:
     """Two merged weights can cancel exactly, which leaves a zero inside a block."""
     with torch.no_grad():
-        model.get_parameter("head.weight")[1, 2, 3] = 0
+        model.get_parameter("blocks.0.w_out.weight")[1, 2, 3] = 0
     weights = model.to_weights()
     restored = ModelWeights.from_dense(config, weights.to_dense())
     assert restored.config == config

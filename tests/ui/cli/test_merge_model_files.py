@@ -18,7 +18,7 @@ from spikemesh.swarm.codec import read_metadata, read_tensor_file
 from spikemesh.utils.files.safetensors_header import WEIGHT_FORMAT_KEY
 from tests.lm.model.conftest import FULL_CONFIG
 from tests.lm.model.test_file_format import TOKENS, make_weights
-from tests.support.dense_model import to_dense_model
+from tests.support.dense_model import DenseModel
 from tests.ui.cli.conftest import Run
 
 CONFIG = FULL_CONFIG.replace(num_layers=1)
@@ -51,7 +51,7 @@ def read_bits(path: Path) -> dict[str, bytes]:
 
 
 def test_equal_blocks_give_a_compact_file_that_starts_a_run(run: Run) -> None:
-    inputs = [save(0), save(1, weight_format="int8"), save(2, CONFIG.replace(surrogate_slope=2.0), "int4")]
+    inputs = [save(0), save(1, weight_format="int8"), save(2, CONFIG.replace(surrogate_slope=3.0), "int4")]
     merged = merge("merged", *inputs)
     assert read_metadata(merged.read_bytes())[WEIGHT_FORMAT_KEY] == "float"
     assert read_bits(expand(merged)) == read_bits(merge("expected", *map(expand, inputs)))
@@ -86,12 +86,12 @@ def test_merge_of_different_shuffles_loads_with_density_1(run: Run) -> None:
     inputs = save(0), save(1, CONFIG.replace(shuffle_seed=1))
     merged = merge("merged", *inputs)
     dense = read_tensor_file(merged.read_bytes())
-    for name in CONFIG.layout.matrices:
+    for name in CONFIG.layout.matrices.keys() - {"head.w_out.weight"}:
         first, second = (read_model_file(path).to_dense()[name] != 0 for path in inputs)
         assert (first != second).any() and np.array_equal(dense[name] != 0, first | second)
     model = SpikingLM.from_pretrained(merged)
     assert model.config.density == 1
-    torch.testing.assert_close(model.double()(TOKENS)[0], to_dense_model(CONFIG, dense).double()(TOKENS)[0])
+    torch.testing.assert_close(model.double()(TOKENS)[0], DenseModel(CONFIG, dense)(TOKENS))
 
     assert run("verify", merged)[0] == 0
     assert run("init", "run", "--from", merged)[0] == 0
@@ -104,9 +104,10 @@ def test_input_is_not_overwritten(run: Run) -> None:
     assert "would destroy the input" in run("merge", *inputs, "-o", inputs[0], "--force")[2]
 
 
-def test_different_architectures_are_rejected() -> None:
+@pytest.mark.parametrize("changes", [{"max_event": 1}, {"gate": False}, {"norm": False}, {"conv_size": 2}], ids=str)
+def test_different_architectures_are_rejected(changes: dict[str, Any]) -> None:
     with pytest.raises(CheckpointError, match=r"0\.safetensors and 1\.safetensors have different architectures"):
-        merge("merged", save(0), save(1, CONFIG.replace(bursts=False)))
+        merge("merged", save(0), save(1, CONFIG.replace(**changes)))
 
 
 def test_different_blocks_are_reported() -> None:

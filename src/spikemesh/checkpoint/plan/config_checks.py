@@ -23,7 +23,7 @@ SETTINGS = (
     *("hidden_act", "hidden_activation", "activation", "activation_function", "feed_forward_proj"),
     *("num_attention_heads", "num_heads", "n_head", "n_heads", "position_embedding_type"),
     *("rope_theta", "rope_type", "rotary_emb_base", "rotary_pct", "partial_rotary_factor"),
-    "shuffle_seed",  # in the exports of spikemesh's own model
+    *("shuffle_seed", "max_event", "norm"),  # in the exports of spikemesh's own model
 )
 """Config keys that change what a model computes without changing the shape of any tensor."""
 ACTIVATION_ALIASES = {"gelu_new": "gelu", "gelu_fast": "gelu", "gelu_pytorch_tanh": "gelu", "swish": "silu"}

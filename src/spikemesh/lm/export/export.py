@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +18,7 @@ from spikemesh.lm.export.card import Measurement, render_card
 from spikemesh.lm.export.tokenizer import SPECIAL_IDS, build_tokenizer, build_tokenizer_config
 from spikemesh.lm.generation import DEFAULT_TEMPERATURE
 from spikemesh.lm.loading import read_model_and_run
-from spikemesh.lm.model import ModelLayout, ModelWeights, Population, Projection
+from spikemesh.lm.model import ModelConfig, ModelWeights, Role
 from spikemesh.lm.model.layout import VOCAB_SIZE
 from spikemesh.swarm.codec import iter_tensor_file_parts
 from spikemesh.utils.files.atomic import Data, write_folder_atomic
@@ -29,8 +29,6 @@ from spikemesh.utils.progress import SILENT, Progress
 
 if TYPE_CHECKING:
     from spikemesh.run.handle import Run
-
-Arrays = Mapping[str, npt.NDArray[Any]]
 
 MODULE = "modeling_spikemesh"
 FILE_NAMES = frozenset(
@@ -45,6 +43,12 @@ FILE_NAMES = frozenset(
         "tokenizer_config.json",
     }
 )
+CONFIG_FIELDS = (
+    *("d_model", "d_ff", "num_layers", "num_groups", "conv_size", "max_event", "gate", "norm"),
+    *("fast_weight_heads", "copy_length", "history_length"),
+    "shuffle_seed",  # Only `spikemesh merge` reads it, to refuse different connections.
+)
+"""The attributes of `ModelConfig` that go into `config.json`."""
 TOKEN_IDS = {f"{role}_token_id": byte for role, byte in SPECIAL_IDS.items()}
 
 
@@ -85,24 +89,26 @@ def export_hf(
         >>> import spikemesh
         >>> spikemesh.export_hf("runs/mine", "my-model")
     """
-    path, out = Path(source) if isinstance(source, str | Path) else source.path, Path(out)
+    path = Path(source) if isinstance(source, str | Path) else source.path
+    out = Path(out)
     _check_destination(out, force=force)
     check_writable(out)
     check_dataset_exists(data)
     progress.begin(f"reading {path.name}", 0)
     weights, run = read_model_and_run(path)
-    weights, measurement = weights.quantize("float"), None
+    weights = weights.quantize("float")
+    measurement = None
     if data is not None:
         evaluation = evaluate_weights(weights, DocumentStream.scan(data, column, progress), progress=progress)
         # The card is for publishing, so it does not show local folders.
         measurement = Measurement(str(data) if is_hub_dataset(data) else Path(data).resolve().name, evaluation)
     progress.begin(f"writing {out.name}", 0)
-    parameters, indices = _convert_tensors(weights)
+    tensors = _convert_tensors(weights)
     files: dict[str, Data] = {
         "README.md": render_card(weights, run, measurement).encode(),
-        "config.json": _encode_json(_build_config(weights.config.layout, parameters, indices)),
+        "config.json": _encode_json(_build_config(weights.config)),
         "generation_config.json": _encode_json(_build_generation_config()),
-        "model.safetensors": iter_tensor_file_parts({**parameters, **indices}, {"format": "pt"}),
+        "model.safetensors": iter_tensor_file_parts(tensors, {"format": "pt"}),
         f"{MODULE}.py": _read_model_code(),
         "ngrams.py": Path(ngrams.__file__).read_bytes(),
         "tokenizer.json": _encode_json(build_tokenizer()),
@@ -110,7 +116,7 @@ def export_hf(
     }
     _check_destination(out, force=force)  # Again, because scoring can take hours.
     with os_errors("writing", out):
-        check_space(out.parent, sum(array.nbytes for array in (*parameters.values(), *indices.values())))
+        check_space(out.parent, sum(array.nbytes for array in tensors.values()))
     write_folder_atomic(out.resolve(), files)
     return None if measurement is None else measurement.evaluation
 
@@ -130,19 +136,17 @@ def _check_destination(out: Path, *, force: bool) -> None:
         raise CheckpointError(f"{out} already exists.", Remedy("choose another name"), Remedy("replace it", force=True))
 
 
-def _convert_tensors(weights: ModelWeights) -> tuple[Arrays, Arrays]:
-    """Return the parameters and the block indices, so that a reader needs no seed to place the blocks."""
+def _convert_tensors(weights: ModelWeights) -> dict[str, npt.NDArray[Any]]:
+    """Return the parameters and the shuffles, so that a reader need not derive the shuffles from the seed."""
     layout = weights.config.layout
-    parameters = {name: weights.get_floats(name) for name in layout.tensor_shapes}
-    indices = {}
-    for projection in layout.matrices.values():
-        rows, columns = layout.get_block_indices(projection)
-        indices[f"{projection.name}.input_indices"] = columns
-        indices[f"{projection.name}.output_indices"] = rows.reshape(-1).argsort()
-    return parameters, indices
+    tensors: dict[str, npt.NDArray[Any]] = {name: weights.get_floats(name) for name in layout.tensor_shapes}
+    for matrix in layout.matrices.values():
+        if matrix.role is not Role.HEAD:
+            tensors[f"{matrix.source}_shuffle"] = layout.get_permutation(matrix)
+    return tensors
 
 
-def _build_config(layout: ModelLayout, parameters: Arrays, indices: Arrays) -> dict[str, Any]:
+def _build_config(config: ModelConfig) -> dict[str, Any]:
     """Return the fields of `SpikemeshConfig`."""
     return {
         "model_type": "spikemesh",
@@ -154,25 +158,8 @@ def _build_config(layout: ModelLayout, parameters: Arrays, indices: Arrays) -> d
         "dtype": "float32",
         "vocab_size": VOCAB_SIZE,
         **TOKEN_IDS,
-        "shuffle_seed": layout.shuffle_seed,  # Only `spikemesh merge` reads it, to refuse different connections.
-        "history_length": layout.history_length,
-        "ngrams": [{"name": t.name, "order": t.order, "first_channel": t.first_channel} for t in layout.ngrams],
-        "parts": [_describe_part(part) for part in layout.parts],
-        "parameter_shapes": {name: array.shape for name, array in parameters.items()},
-        "index_shapes": {name: array.shape for name, array in indices.items()},
-    }
-
-
-def _describe_part(part: Population | Projection) -> dict[str, Any]:
-    if isinstance(part, Projection):
-        return {"type": "projection", "name": part.name, "sources": part.sources, "target": part.target}
-    return {
-        "type": "population",
-        "name": part.name,
-        "size": part.size,
-        "current": part.current,
-        "bursts": part.bursts,
-        "num_heads": part.num_heads,
+        **{name: getattr(config, name) for name in CONFIG_FIELDS},
+        "tables": {table.key: asdict(table) for table in config.tables},
     }
 
 

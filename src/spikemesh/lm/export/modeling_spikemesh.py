@@ -1,16 +1,17 @@
 """A byte-level spiking language model for Hugging Face transformers, exported by spikemesh.
 
-The config describes the model as a list of *parts*. A *population* is a layer of leaky integrate-and-fire neurons,
-which turns a real-valued *current* into spikes. A *projection* is a block-sparse weight matrix, which turns spikes into
-a current. There is no attention: the model reads one token at a time, and keeps a state of fixed size.
+The model is a stack of residual blocks of leaky integrate-and-fire (LIF) neurons. It has no attention: it reads one
+token at a time, and keeps a state of fixed size. Each layer's `forward` handles one token. It takes the layer's state,
+and returns its output and the new state.
 
-Shapes: B batch, L tokens, N neurons, H fast-weight heads, G groups, W copy window.
+Shapes: B batch, L tokens, D model width, N neurons, H fast-weight heads, G groups, W copy window.
 """
 
 # This file is copied into every export. It may import only torch, transformers and the n-gram module.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,9 +23,10 @@ from transformers.modeling_outputs import CausalLMOutputWithPast
 
 from spikemesh.kernels.spiking.ngrams import lookup_rows
 
-Tensors = dict[str, Tensor]
+State = dict[str, Tensor]
+"""What one layer carries from token to token. The first axis of each tensor is the batch."""
 
-MAX_BURST = 3
+NORM_EPSILON = 1e-6
 NUM_KEY_GROUPS = 8
 NUM_KEYS = 64
 HEAD_DIM = 32
@@ -37,27 +39,212 @@ IGNORED_LABEL = -100
 
 
 class SpikemeshConfig(PretrainedConfig):  # type: ignore[no-untyped-call]
-    """The structure of a model."""
+    """The architecture of a model."""
 
     model_type = "spikemesh"
 
-    parts: list[dict[str, Any]]
-    """The populations and projections, in execution order."""
-    ngrams: list[dict[str, Any]]
-    """The embedding tables for hashed n-grams, the current word and the position in the line."""
+    d_model: int
+    d_ff: int
+    """Hidden neurons per block, without those of the fast weights."""
+    num_layers: int
+    num_groups: int
+    """The number of groups of a block-sparse matrix."""
+    conv_size: int
+    max_event: int
+    """The largest event that a neuron sends. 1 gives binary spikes."""
+    gate: bool
+    norm: bool
+    fast_weight_heads: int
+    copy_length: int
+    """The longest match that the copy head tells apart, or 0 without a copy head."""
     history_length: int
-    """The number of previous tokens that the state holds."""
-    parameter_shapes: dict[str, list[int]]
-    index_shapes: dict[str, list[int]]
-    """The shapes of the integer tensors that locate the blocks of the projections."""
+    """How many previous tokens the tables and the copy head read."""
+    tables: dict[str, dict[str, int]]
+    """The embedding tables for hashed n-grams, the current word and the position in the line."""
+
+
+class LIF(nn.Module):
+    """Neurons that send an event when their potential reaches a threshold, and then reset it to zero."""
+
+    def __init__(self, size: int, max_event: int) -> None:
+        super().__init__()
+        self.max_event = max_event
+        self.unit = math.sqrt(2 / (max_event + 1))
+        self.leak_logit = nn.Parameter(torch.zeros(size))
+        self.threshold = nn.Parameter(torch.zeros(size))
+
+    def forward(self, x: Tensor, v: Tensor) -> tuple[Tensor, Tensor]:
+        """Add the currents `x` to the potentials `v`. Return the events and the new potentials, all [B, N]."""
+        v = self.leak_logit.sigmoid() * v + x
+        levels = (1 + torch.floor((v - self.threshold) / self.unit)).clamp(0, self.max_event)
+        return self.unit * levels, v.masked_fill(levels > 0, 0)
+
+
+class CausalConv(nn.Module):
+    """A convolution per channel: y[t] = sum over k of weight[:, k] * x[t - k]."""
+
+    def __init__(self, num_channels: int, num_taps: int) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(num_channels, num_taps))
+
+    def forward(self, x: Tensor, recent: Tensor) -> tuple[Tensor, Tensor]:
+        """Convolve `x` [B, D], and add it to the `recent` inputs [B, D, taps], which start with the newest."""
+        recent = torch.cat([x[:, :, None], recent[:, :, :-1]], 2)
+        return (self.weight * recent).sum(2), recent
+
+
+class BlockLinear(nn.Module):
+    """A block-diagonal matrix, stored as [G, inputs / G, outputs / G]."""
+
+    def __init__(self, num_inputs: int, num_outputs: int, num_groups: int) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(num_groups, num_inputs // num_groups, num_outputs // num_groups))
+
+    def forward(self, x: Tensor) -> Tensor:
+        groups = x.reshape(len(x), len(self.weight), -1)
+        return torch.einsum("bgi,gio->bgo", groups, self.weight).flatten(1)
+
+
+def norm(config: SpikemeshConfig, x: Tensor) -> Tensor:
+    """The RMS norm without weights, if the model has norms."""
+    return x * torch.rsqrt(x.square().mean(1, keepdim=True) + NORM_EPSILON) if config.norm else x
+
+
+def fast_weights(x: Tensor, rows: Tensor, previous: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    """Update and read an associative memory with the delta rule (Schlag et al. 2021), for the inputs `x` [B, H * 97].
+
+    In each group of keys, the one with the highest score wins. The `rows` [B, H, 64, 32] of the `previous` token's
+    winners [B, H, 64, 1] move toward this token's value, and the rows of this token's winners are read.
+
+    Returns:
+        The output [B, H * 32], the new rows, and this token's winners.
+    """
+    scores, value, gate = x.reshape(*rows.shape[:2], -1).split_with_sizes([NUM_KEYS, HEAD_DIM, 1], 2)
+    groups = scores.reshape(*rows.shape[:2], NUM_KEY_GROUPS, -1)
+    winners = F.one_hot(groups.argmax(3), groups.shape[3]).view_as(previous).to(rows.dtype)
+    update = (value - (previous * rows).sum(2) / NUM_KEY_GROUPS) / (1 + (1 + gate).square())
+    rows = torch.where(previous > 0, ROW_DECAY * rows + update[:, :, None], rows)
+    return (winners * rows).sum(2).flatten(1) * (2 / NUM_KEY_GROUPS), rows, winners
+
+
+class Embedding(nn.Module):
+    """Starts the residual stream: the embedding of a byte, plus those of the n-grams that end in it."""
+
+    def __init__(self, config: SpikemeshConfig) -> None:
+        super().__init__()
+        self.tables = config.tables
+        self.bytes = nn.Parameter(torch.zeros(config.vocab_size, config.d_model))
+        self.ngrams = nn.ParameterDict()
+        for key, table in self.tables.items():
+            self.ngrams[key] = nn.Parameter(torch.zeros(table["num_rows"], table["width"]))
+
+    def forward(self, history: Tensor) -> Tensor:
+        """Embed the last byte of `history` [B, tokens] as [B, D]."""
+        u = self.bytes[history[:, -1]]
+        for key, table in self.tables.items():
+            (rows,) = lookup_rows(table["order"], table["num_rows"], history.T, length=1)
+            first = table["first_channel"]
+            u[:, first : first + table["width"]] += self.ngrams[key][rows]
+        return u
+
+
+class Block(nn.Module):
+    """A residual block with two populations of neurons. Their events are shuffled before a matrix reads them."""
+
+    input_shuffle: Tensor
+    hidden_shuffle: Tensor
+
+    def __init__(self, config: SpikemeshConfig) -> None:
+        super().__init__()
+        heads = config.fast_weight_heads
+        num_hidden = config.d_ff + HEAD_DIM * heads
+        self.config = config
+        self.conv = CausalConv(config.d_model, config.conv_size)
+        self.input = LIF(config.d_model, config.max_event)
+        self.w_in = BlockLinear(config.d_model, 2 * config.d_ff if config.gate else config.d_ff, config.num_groups)
+        self.hidden = LIF(num_hidden, config.max_event)
+        self.w_out = BlockLinear(num_hidden, config.d_model, config.num_groups)
+        self.register_buffer("input_shuffle", torch.arange(config.d_model))
+        self.register_buffer("hidden_shuffle", torch.arange(num_hidden))
+        self.state_shapes = {"conv": [*self.conv.weight.shape], "input": [config.d_model], "hidden": [num_hidden]}
+        if heads:
+            num_outputs = heads * (NUM_KEYS + HEAD_DIM + 1)
+            self.w_memory = BlockLinear(config.d_model, num_outputs, math.gcd(config.num_groups, heads))
+            self.state_shapes |= {"rows": [heads, NUM_KEYS, HEAD_DIM], "winners": [heads, NUM_KEYS, 1]}
+
+    def forward(self, u: Tensor, state: State) -> tuple[Tensor, State]:
+        """Add this block's output to the residual stream `u` [B, D]."""
+        state = dict(state)
+        x, state["conv"] = self.conv(norm(self.config, u), state["conv"])
+        a, state["input"] = self.input(x, state["input"])
+        a = a[:, self.input_shuffle]
+
+        x = self.w_in(a)
+        if self.config.gate:
+            x, gate = x.chunk(2, 1)
+            x = x * F.silu(gate)
+        x = norm(self.config, x)
+        if self.config.fast_weight_heads:
+            recalled, state["rows"], state["winners"] = fast_weights(self.w_memory(a), state["rows"], state["winners"])
+            x = torch.cat([x, norm(self.config, recalled)], 1)
+        h, state["hidden"] = self.hidden(x, state["hidden"])
+
+        return u + self.w_out(h[:, self.hidden_shuffle]), state
+
+
+class Head(nn.Module):
+    """The output layer. It reads the residual stream as a block does, and has one dense matrix."""
+
+    def __init__(self, config: SpikemeshConfig) -> None:
+        super().__init__()
+        self.config = config
+        self.conv = CausalConv(config.d_model, config.conv_size)
+        self.input = LIF(config.d_model, config.max_event)
+        self.w_out = BlockLinear(config.d_model, config.vocab_size, num_groups=1)
+        self.state_shapes = {"conv": [*self.conv.weight.shape], "input": [config.d_model]}
+
+    def forward(self, u: Tensor, state: State) -> tuple[Tensor, State]:
+        """Turn the residual stream `u` [B, D] into logits [B, 256]."""
+        state = dict(state)
+        x, state["conv"] = self.conv(norm(self.config, u), state["conv"])
+        a, state["input"] = self.input(x, state["input"])
+        return self.w_out(a), state
+
+
+class CopyHead(nn.Module):
+    """Raises the logits of the bytes that followed earlier occurrences of the latest bytes."""
+
+    def __init__(self, config: SpikemeshConfig) -> None:
+        super().__init__()
+        self.vocab_size = config.vocab_size
+        self.match_logit = nn.Parameter(torch.zeros(config.copy_length))
+        self.decay_logit = nn.Parameter(torch.zeros(1))
+        self.prior = nn.Parameter(torch.zeros(1))
+        self.gain = nn.Parameter(torch.zeros(1))
+
+    def forward(self, history: Tensor, matches: Tensor, num_generated: int) -> tuple[Tensor, Tensor]:
+        """Return logits [B, 256] and the new `matches`, after the last byte of `history`.
+
+        `matches` [B, W] counts the final bytes that the text has in common with itself at the distances 1 to W.
+        """
+        recent = history[:, -COPY_WINDOW - 1 :].flip(1)
+        matches = (matches + 1).clamp_max(len(self.match_logit)) * (recent[:, 1:] == recent[:, :1])
+        lengths = matches
+        if num_generated:
+            lengths = lengths * (lengths > lengths[:, :num_generated].amax(1, keepdim=True))
+        decay = self.decay_logit.sigmoid() ** torch.arange(1, COPY_WINDOW + 1, device=recent.device)
+        scores = F.pad(self.match_logit.clamp_max(MAX_MATCH_LOGIT).exp(), (1, 0))[lengths] * decay
+        total = self.prior.clamp_min(MIN_LOG_PRIOR).exp() + scores.sum(1, keepdim=True)
+        votes = scores.new_zeros(len(scores), self.vocab_size).scatter_add(1, recent[:, :-1].clamp_min(0), scores)
+        return votes * (COPY_GAIN_SCALE * self.gain / total), matches
 
 
 @dataclass
 class SpikemeshCache:
     """The recurrent state of a batch of texts. Its size does not depend on their length."""
 
-    tensors: Tensors
-    """The state by name. The first axis is the batch."""
+    states: list[State]
+    """The latest tokens, matches and logits, and then the state of each block and of the output layer."""
     num_tokens: int
     """The number of positions read so far, including padding."""
     is_compileable = False
@@ -67,25 +254,54 @@ class SpikemeshCache:
 
     def reorder_cache(self, rows: Tensor) -> None:
         """Keep the states of the beams `rows` [B]."""
-        self.tensors = {name: tensor[rows] for name, tensor in self.tensors.items()}
+        self.states = [{name: tensor[rows] for name, tensor in state.items()} for state in self.states]
 
 
 class SpikemeshForCausalLM(PreTrainedModel, GenerationMixin):  # type: ignore[no-untyped-call]
-    """Predicts the next byte. The model is for inference only, and always computes in float32."""
+    """Predicts the next byte. The model is for inference only."""
 
     config: SpikemeshConfig
     config_class = SpikemeshConfig
     _is_stateful = True
+    _keep_in_fp32_modules_strict = ["embedding", "blocks", "head", "copy_head"]  # noqa: RUF012
 
     def __init__(self, config: SpikemeshConfig) -> None:
         super().__init__(config)
-        for name, shape in config.parameter_shapes.items():
-            module, attribute = _make_parent(self, name)
-            module.register_parameter(attribute, nn.Parameter(torch.zeros(shape)))
-        for name, shape in config.index_shapes.items():
-            module, attribute = _make_parent(self, name)
-            module.register_buffer(attribute, torch.zeros(shape, dtype=torch.int64))
+        self.embedding = Embedding(config)
+        self.blocks = nn.ModuleList(Block(config) for _ in range(config.num_layers))
+        self.head = Head(config)
+        self.copy_head = CopyHead(config) if config.copy_length else None
         self.post_init()  # type: ignore[no-untyped-call]
+
+    def _make_initial_states(self, batch_size: int) -> list[State]:
+        """Return the states before the first token: zeros, and a history that is filled with -1."""
+        like = self.embedding.bytes
+        text = {
+            "history": like.new_full((batch_size, self.config.history_length + 1), -1, dtype=torch.int64),
+            "matches": like.new_zeros(batch_size, COPY_WINDOW if self.copy_head else 0, dtype=torch.int64),
+            "logits": like.new_zeros(batch_size, self.config.vocab_size),
+        }
+        layers: list[Any] = [*self.blocks, self.head]
+        states = [text]
+        for layer in layers:
+            states.append({name: like.new_zeros(batch_size, *shape) for name, shape in layer.state_shapes.items()})
+        return states
+
+    def _step(self, token: Tensor, states: list[State], num_generated: int) -> list[State]:
+        """Return the states after reading `token` [B]. The first of them holds the logits."""
+        text, *block_states, head_state = states
+        history = torch.cat([text["history"][:, 1:], token[:, None]], 1)
+        matches = text["matches"]
+
+        u = self.embedding(history)
+        for index, block in enumerate(self.blocks):
+            u, block_states[index] = block(u, block_states[index])
+        logits, head_state = self.head(u, head_state)
+        if self.copy_head is not None:
+            copy_logits, matches = self.copy_head(history, matches, num_generated)
+            logits = logits + copy_logits
+
+        return [{"history": history, "matches": matches, "logits": logits}, *block_states, head_state]
 
     @torch.no_grad()
     def forward(
@@ -125,20 +341,21 @@ class SpikemeshForCausalLM(PreTrainedModel, GenerationMixin):  # type: ignore[no
         length = input_ids.shape[1]
         tokens = input_ids.long().masked_fill(input_ids == self.config.bos_token_id, ord("\n"))
         is_text = (torch.ones_like(tokens) if attention_mask is None else attention_mask[:, -length:]).bool()
-        weights = {name: tensor.float() for name, tensor in self.named_parameters()} | dict(self.named_buffers())
-        cache = cache or SpikemeshCache(_make_initial_state(self.config, len(tokens), tokens.device), 0)
-        state = cache.tensors
+        cache = cache or SpikemeshCache(self._make_initial_states(len(tokens)), 0)
+        states = cache.states
         outputs = []
         for token, rows, is_unpadded in zip(tokens.T, is_text.T, is_text.all(0).tolist(), strict=True):
-            new = _step(self.config, weights, state, token, num_generated)
-            state = new if is_unpadded else {name: _select_rows(rows, new[name], state[name]) for name in state}
-            outputs.append(state["logits"])
+            new_states = self._step(token, states, num_generated)
+            if not is_unpadded:
+                new_states = [_select_rows(rows, new, old) for new, old in zip(new_states, states, strict=True)]
+            states = new_states
+            outputs.append(states[0]["logits"])
         logits: Any = torch.stack(outputs, 1)
         loss: Any = None
         if labels is not None:
             is_scored = is_text[:, 1:] & (is_text.cumsum(1)[:, :-1] > 0)  # a text's first token has no prediction
             loss = F.cross_entropy(logits[:, :-1].mT, labels[:, 1:].masked_fill(~is_scored, IGNORED_LABEL))
-        new_cache: Any = SpikemeshCache(state, cache.num_tokens + length) if use_cache else None
+        new_cache: Any = SpikemeshCache(states, cache.num_tokens + length) if use_cache else None
         # The third field is named `cache` or `past_key_values`, depending on the version of transformers.
         output = CausalLMOutputWithPast(loss, logits, new_cache)
         return output if return_dict else output.to_tuple()
@@ -162,119 +379,6 @@ class SpikemeshForCausalLM(PreTrainedModel, GenerationMixin):  # type: ignore[no
         return False
 
 
-def _make_parent(module: nn.Module, name: str) -> tuple[nn.Module, str]:
-    """Create the modules along a dotted tensor name. Return the innermost module and the last part of the name."""
-    *path, attribute = name.split(".")
-    for child in path:
-        if child not in module._modules:
-            module.add_module(child, nn.Module())
-        module = module.get_submodule(child)
-    return module, attribute
-
-
-def _select_rows(rows: Tensor, chosen: Tensor, other: Tensor) -> Tensor:
-    return torch.where(rows.view(-1, *[1] * (chosen.ndim - 1)), chosen, other)
-
-
-def _make_initial_state(config: SpikemeshConfig, batch_size: int, device: torch.device) -> Tensors:
-    """Return the state before the first token: zeros, and a history that is filled with -1."""
-    shapes = {"logits": [config.vocab_size], "readout": [config.vocab_size]}
-    for part in config.parts:
-        if part["type"] == "population":
-            name = part["name"]
-            shapes[f"{name}.potential"] = [part["size"]]
-            if heads := part["num_heads"]:
-                shapes |= {f"{name}.rows": [heads, NUM_KEYS, HEAD_DIM], f"{name}.winners": [heads, NUM_KEYS, 1]}
-    state = {
-        name: torch.zeros(batch_size, *shape, dtype=torch.float32, device=device) for name, shape in shapes.items()
-    }
-    if "recall.gain" in config.parameter_shapes:
-        state["match_lengths"] = torch.zeros(batch_size, COPY_WINDOW, dtype=torch.int64, device=device)
-    return state | {"history": torch.full((batch_size, config.history_length + 1), -1, device=device)}
-
-
-def _step(config: SpikemeshConfig, weights: Tensors, state: Tensors, token: Tensor, num_generated: int) -> Tensors:
-    """Return the state after reading `token` [B]. The functions below replace their entries in a copy of the state."""
-    state = state | {"history": torch.cat([state["history"][:, 1:], token[:, None]], 1)}
-    currents = {"stream": _embed(config, weights, state["history"])}
-    spikes = Tensors()
-    for part in config.parts:
-        if part["type"] == "population":
-            spikes[part["name"]] = _run_population(part, weights, state, currents[part["current"]])
-        else:
-            x = _project(part["name"], weights, torch.cat([spikes[source] for source in part["sources"]], 1))
-            currents[part["target"]] = currents.get(part["target"], 0) + x
-    beta = weights["readout.leak_logit"].sigmoid() if "readout.leak_logit" in weights else 0
-    state["readout"] = beta * state["readout"] + currents["readout"]
-    state["logits"] = state["readout"] + weights["readout.bias"]
-    if "recall.gain" in weights:
-        state["logits"] += _run_copy_head(weights, state, num_generated)
-    return state
-
-
-def _embed(config: SpikemeshConfig, weights: Tensors, history: Tensor) -> Tensor:
-    """Return the residual stream: a causal convolution over the byte embeddings, plus the n-gram embeddings."""
-    recent = history[:, -len(weights["delay_mix"]) :].flip(1)
-    embeddings = weights["embedding"][recent] * (recent >= 0)[:, :, None]
-    stream = (weights["delay_mix"] * embeddings).sum(1)
-    for table in config.ngrams:
-        values = weights[table["name"]]
-        first = table["first_channel"]
-        (rows,) = lookup_rows(table["order"], len(values), history.T, length=1)
-        stream[:, first : first + values.shape[1]] += values[rows]
-    return stream
-
-
-def _project(name: str, weights: Tensors, spikes: Tensor) -> Tensor:
-    """Multiply by blocks [G, inputs / G, outputs / G]."""
-    weight = weights[f"{name}.weight"]
-    outputs = torch.einsum("bgi,gio->bgo", spikes[:, weights[f"{name}.input_indices"]], weight)
-    return outputs.flatten(1)[:, weights[f"{name}.output_indices"]]
-
-
-def _run_population(part: dict[str, Any], weights: Tensors, state: Tensors, x: Tensor) -> Tensor:
-    """Turn the current `x` into spike counts [B, N]."""
-    name = part["name"]
-    if part["num_heads"]:
-        x = _run_fast_weights(name, state, x.reshape(len(x), part["num_heads"], -1))
-    u = weights[f"{name}.leak_logit"].sigmoid() * state[f"{name}.potential"] + x
-    threshold = weights[f"{name}.threshold"]
-    state[f"{name}.potential"] = u.masked_fill(u >= threshold, 0)
-    max_spikes = MAX_BURST if part["bursts"] else 1
-    return torch.stack([u >= k * threshold for k in range(1, max_spikes + 1)]).sum(0).float()
-
-
-def _run_fast_weights(name: str, state: Tensors, x: Tensor) -> Tensor:
-    """Update and read an associative memory with the delta rule (Schlag et al. 2021), for the inputs `x` [B, H, 97].
-
-    In each group of keys, the one with the highest score wins. The rows of the previous token's winners move toward
-    this token's value, and the rows of this token's winners are read.
-    """
-    scores, value, gate = torch.split(x, [NUM_KEYS, HEAD_DIM, 1], 2)
-    groups = scores.reshape(*x.shape[:2], NUM_KEY_GROUPS, -1)
-    winners = F.one_hot(groups.argmax(3), groups.shape[3]).flatten(2)[..., None].float()
-    rows = state[f"{name}.rows"]
-    previous = state[f"{name}.winners"]
-    update = (value - (previous * rows).sum(2) / NUM_KEY_GROUPS) / (1 + (1 + gate).square())
-    rows = torch.where(previous > 0, ROW_DECAY * rows + update[:, :, None], rows)
-    state[f"{name}.rows"] = rows
-    state[f"{name}.winners"] = winners
-    return (winners * rows).sum(2).flatten(1) * (2 / NUM_KEY_GROUPS)
-
-
-def _run_copy_head(weights: Tensors, state: Tensors, num_generated: int) -> Tensor:
-    """Return logits [B, 256] for the bytes that followed earlier occurrences of the latest bytes.
-
-    `match_lengths` [B, W] counts the final bytes that the text has in common with itself at the distances 1 to W.
-    """
-    recent = state["history"][:, -COPY_WINDOW - 1 :].flip(1)
-    agreement = weights["recall.agreement"]
-    lengths = (state["match_lengths"] + 1).clamp_max(len(agreement)) * (recent[:, 1:] == recent[:, :1])
-    state["match_lengths"] = lengths
-    if num_generated:
-        lengths = lengths * (lengths > lengths[:, :num_generated].amax(1, keepdim=True))
-    decay = weights["recall.decay_logit"].sigmoid() ** torch.arange(1, COPY_WINDOW + 1, device=recent.device)
-    scores = F.pad(agreement.clamp_max(MAX_MATCH_LOGIT).exp(), (1, 0))[lengths] * decay
-    total = weights["recall.prior"].clamp_min(MIN_LOG_PRIOR).exp() + scores.sum(1, keepdim=True)
-    votes = torch.zeros_like(state["logits"]).scatter_add(1, recent[:, :-1].clamp_min(0), scores)
-    return votes * (COPY_GAIN_SCALE * weights["recall.gain"] / total)
+def _select_rows(rows: Tensor, chosen: State, other: State) -> State:
+    """Return a state that equals `chosen` where the mask `rows` [B] is true, and `other` elsewhere."""
+    return {name: torch.where(rows.view(-1, *[1] * (new.ndim - 1)), new, other[name]) for name, new in chosen.items()}

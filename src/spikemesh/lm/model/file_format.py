@@ -113,9 +113,9 @@ def write_model_file(
                 tensors |= {name: tensor.values, name + SCALE_SUFFIX: tensor.scale}
             else:
                 tensors[name] = tensor
-    layout = TensorFileLayout.from_shapes({name: (t.dtype, t.shape) for name, t in tensors.items()}, metadata)
+    file_layout = TensorFileLayout.from_shapes({name: (t.dtype, t.shape) for name, t in tensors.items()}, metadata)
     with os_errors("writing", path):
-        check_space(path.parent, layout.num_bytes)
+        check_space(path.parent, file_layout.num_bytes)
     write_file_atomic(path, iter_tensor_file_parts(tensors, metadata))
 
 

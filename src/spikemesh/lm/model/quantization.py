@@ -2,8 +2,8 @@
 
 | tensor                                         | `int8` | `int4` | one scale per |
 |------------------------------------------------|--------|--------|---------------|
-| matrix [G, I / G, O / G]                   | 8 bits | 4 bits | output neuron |
-| blocks of the output head and of fast weights  | 8 bits | 8 bits | output neuron |
+| `w_in` and `w_out` of a block                  | 8 bits | 4 bits | output        |
+| `w_memory` and `head.w_out`                    | 8 bits | 8 bits | output        |
 | embedding or n-gram table [rows, width]        | 8 bits | 8 bits | row           |
 
 All other tensors are small and stay float32. The functions take tensors in their compact form (see `weights`), and do
@@ -51,13 +51,15 @@ def get_weight_dtype(layout: ModelLayout, name: str, weight_format: WeightFormat
     matrix = layout.matrices.get(name)
     if matrix is None:
         return WeightDType.FLOAT
-    # These blocks are a small part of a large model, and their rounding errors do not pass through a spike threshold
-    # before they reach the logits or the memory.
+    # These matrices are a small part of a large model, and their rounding errors directly reach the logits or
+    # the choice of keys.
     is_sensitive = matrix.role in (Role.HEAD, Role.MEMORY)
     return min(dtype, WeightDType.INT8) if is_sensitive else dtype
 
 
-def quantize_tensor(layout: ModelLayout, name: str, values: Floats, weight_format: WeightFormat) -> Floats | QuantizedTensor:
+def quantize_tensor(
+    layout: ModelLayout, name: str, values: Floats, weight_format: WeightFormat
+) -> Floats | QuantizedTensor:
     """Quantize the finite, compact tensor `name`. Return `values` itself if `weight_format` keeps it in float32."""
     dtype = get_weight_dtype(layout, name, weight_format)
     if dtype is WeightDType.FLOAT:
@@ -75,7 +77,9 @@ def dequantize_tensor(layout: ModelLayout, name: str, tensor: Floats | Quantized
     return values
 
 
-def get_stored_shapes(layout: ModelLayout, weight_format: WeightFormat) -> dict[str, tuple[np.dtype[Any], tuple[int, ...]]]:
+def get_stored_shapes(
+    layout: ModelLayout, weight_format: WeightFormat
+) -> dict[str, tuple[np.dtype[Any], tuple[int, ...]]]:
     """Return the dtype and shape of every array in a compact model file, by key (`NAME` or `NAME.scale`)."""
     stored: dict[str, tuple[np.dtype[Any], tuple[int, ...]]] = {}
     for name, shape in layout.compact_shapes.items():

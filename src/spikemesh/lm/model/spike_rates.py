@@ -1,4 +1,4 @@
-"""Measure spike rates. The rate of a population is the fraction of its neurons that send an event per token."""
+"""Measure spike rates. The rate of a population is the fraction of its neurons that fire at a token."""
 
 from __future__ import annotations
 

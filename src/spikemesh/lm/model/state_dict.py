@@ -1,8 +1,8 @@
 """The state dict hooks of `SpikingLM`.
 
-The blocks of a matrix have the same shape for every `shuffle_seed`, but connect different neurons. A state
-dict therefore holds the seed as a scalar, and loading checks it. A dense matrix needs no seed, because the positions of
-its nonzero weights say which neurons are connected.
+The blocks of a matrix have the same shape for every `shuffle_seed`, but connect different neurons. A state dict
+therefore holds the seed as a scalar, and loading checks it. A dense matrix needs no seed, because the positions of its
+nonzero weights say which neurons are connected.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME
 
 def add_shuffle_seed(model: Any, state_dict: dict[str, Any], prefix: str, _metadata: object) -> None:
     """The `state_dict` hook."""
-    state_dict[prefix + SHUFFLE_SEED_NAME] = torch.tensor(model.config.layout.shuffle_seed)
+    state_dict[prefix + SHUFFLE_SEED_NAME] = torch.tensor(model.config.shuffle_seed)
 
 
 def convert_state_dict(
@@ -56,8 +56,8 @@ def convert_state_dict(
         missing_keys.append(prefix + SHUFFLE_SEED_NAME)
     elif has_blocks and int(seed) != layout.shuffle_seed:
         raise RuntimeError(
-            f"the state dict is for shuffle_seed={int(seed)}, but this model has shuffle_seed={layout.shuffle_seed}, so "
-            "the weights belong to other synapses. Build the model from the config of the state dict."
+            f"the state dict is for shuffle_seed={int(seed)}, but this model has shuffle_seed={layout.shuffle_seed}, "
+            "so the weights belong to other synapses. Build the model from the config of the state dict."
         )
 
 
