@@ -42,7 +42,7 @@ def test_kernels_match_the_torch_module(
     module = CopyHead(max_match).double()
     with torch.no_grad():
         module.decay_logit.uniform_(1.0, 6.0, generator=random)
-        for values in (module.agreement, module.prior, module.gain):
+        for values in (module.match_logit, module.prior, module.gain):
             values.normal_(generator=random)
     tokens = torch.randint(97, 97 + num_letters, (prefix_length + length, batch), generator=random)
     tokens[: min(prefix_length, num_padding)] = -1
@@ -53,7 +53,7 @@ def test_kernels_match_the_torch_module(
     expected.backward(grad)
 
     distances = torch.arange(1, span + 1)
-    weight, decay = torch.exp(module.agreement), torch.sigmoid(module.decay_logit) ** distances
+    weight, decay = torch.exp(module.match_logit), torch.sigmoid(module.decay_logit) ** distances
     parameters = [np.pad(weight.detach().float().numpy(), (1, 0)), decay.detach().float().numpy()]
     prior, gain = torch.exp(module.prior).item(), COPY_GAIN_SCALE * module.gain.item()
     guarded = GuardedArrays()
@@ -66,7 +66,7 @@ def test_kernels_match_the_torch_module(
     by_decay = (grads[1] * distances.numpy() * parameters[1]).sum() * (1 - torch.sigmoid(module.decay_logit).item())
     actual = [grads[0][1:] * parameters[0][1:], by_decay, grads[2][0] * prior, grads[2][1] * COPY_GAIN_SCALE]
     for gradient, parameter in zip(
-        actual, (module.agreement, module.decay_logit, module.prior, module.gain), strict=True
+        actual, (module.match_logit, module.decay_logit, module.prior, module.gain), strict=True
     ):
         assert parameter.grad is not None
         np.testing.assert_allclose(np.atleast_1d(gradient), parameter.grad.numpy(), rtol=1e-3, atol=2e-3)

@@ -17,7 +17,7 @@ MAX_MATCH, BATCH = 3, 3
 def make_head() -> CopyHead:
     head = CopyHead(MAX_MATCH).double()
     with torch.no_grad():
-        head.agreement.copy_(torch.tensor([-1.0, 0.2, 1.1]))
+        head.match_logit.copy_(torch.tensor([-1.0, 0.2, 1.1]))
         head.decay_logit.fill_(2.5)
         head.prior.fill_(-0.5)
         head.gain.fill_(0.4)
@@ -42,7 +42,7 @@ def naive_copy_head(head: CopyHead, tokens: Tensor, num_steps: int) -> Tensor:
                 ):
                     match_length += 1
                 if match_length:
-                    weight = torch.exp(head.agreement[match_length - 1]) * decay[0] ** distance
+                    weight = torch.exp(head.match_logit[match_length - 1]) * decay[0] ** distance
                     parts[text[end - distance + 1]] = parts[text[end - distance + 1]] + weight
             sums = torch.stack(parts)
             rows.append(COPY_GAIN_SCALE * head.gain * sums / (torch.exp(head.prior) + sums.sum()))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import doctest
 import math
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,80 +12,57 @@ import torch
 from torch import Tensor
 
 from spikemesh.lm.layers import LIF, BlockSparseLinear, lif, lif_step
-from spikemesh.lm.layers.functional import arctan_surrogate, leaky_integral
+from spikemesh.lm.layers.functional import arctan_surrogate
 
 SLOPE = 1.3
 
 
-class _SurrogateStep(torch.autograd.Function):
-    """A step function with the arctangent surrogate gradient."""
+class _SurrogateEvent(torch.autograd.Function):
+    """Counts the levels that a potential reaches. `excess` is its distance above the threshold."""
 
     @staticmethod
-    def forward(ctx: Any, distance: Tensor) -> Tensor:
-        ctx.save_for_backward(distance)
-        return (distance >= 0).to(distance.dtype)
+    def forward(ctx: Any, excess: Tensor, max_event: int) -> Tensor:
+        ctx.unit = math.sqrt(2 / (max_event + 1))
+        levels = ctx.unit * torch.arange(max_event, dtype=excess.dtype)
+        ctx.distance = torch.relu(-excess) + torch.relu(excess - levels[-1])
+        return ctx.unit * (excess.unsqueeze(-1) >= levels).sum(-1, dtype=excess.dtype)
 
     @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> Tensor:
-        (distance,) = ctx.saved_tensors
-        return grads[0] * arctan_surrogate(distance, SLOPE)
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, None]:
+        return grads[0] * arctan_surrogate(ctx.distance / ctx.unit, SLOPE), None
 
 
-class _SurrogateBurst(torch.autograd.Function):
-    """Counts up to 3 spikes. The surrogate gradient is at its maximum between 1 and 3.5 thresholds."""
-
-    @staticmethod
-    def forward(ctx: Any, u: Tensor, threshold: Tensor) -> Tensor:
-        count = sum(((u >= k * threshold).to(u.dtype) for k in (1, 2, 3)), torch.zeros_like(u))
-        ctx.save_for_backward(u, threshold, count)
-        return count
-
-    @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, Tensor]:
-        u, threshold, count = ctx.saved_tensors
-        outside = torch.where(u < threshold, threshold - u, torch.where(u > 3.5 * threshold, u - 3.5 * threshold, 0))
-        grad = grads[0] * arctan_surrogate(outside, SLOPE)
-        return grad, -(grad * count.clamp(min=1)).sum(0)
-
-
-def naive_burst(x: Tensor, v: Tensor, beta: Tensor, threshold: Tensor) -> tuple[Tensor, Tensor]:
-    spikes = []
+def naive_lif(x: Tensor, v: Tensor, beta: Tensor, threshold: Tensor, *, max_event: int) -> tuple[Tensor, Tensor]:
+    events = []
     for x_t in x:
         u = beta * v + x_t
-        s = _SurrogateBurst.apply(u, threshold)
-        spikes.append(s)
-        v = u * (s.detach() == 0)
-    return torch.stack(spikes), v
+        s = _SurrogateEvent.apply(u - threshold, max_event)
+        events.append(s)
+        v = u * (s == 0)
+    return torch.stack(events), v
 
 
-def naive_lif(x: Tensor, v: Tensor, beta: Tensor, threshold: Tensor) -> tuple[Tensor, Tensor]:
-    spikes = []
-    for x_t in x:
-        u = beta * v + x_t
-        s = _SurrogateStep.apply(u - threshold)
-        spikes.append(s)
-        v = u * (1 - s.detach())
-    return torch.stack(spikes), v
-
-
-def make_inputs(seed: int, length: int = 23) -> list[Tensor]:
+def make_inputs(seed: int) -> list[Tensor]:
     g = torch.Generator().manual_seed(seed)
-    shapes = ((length, 3, 5), (3, 5), (5,), (5,))
+    shapes = ((23, 3, 5), (3, 5), (5,), (5,))
     x, v, beta, threshold = (torch.rand(s, generator=g, dtype=torch.float64) for s in shapes)
+    x[5] *= 20  # Some of these currents exceed the largest event.
     return [t.requires_grad_() for t in (2 * x - 0.4, v, beta, threshold + 0.4)]
 
 
-@pytest.mark.parametrize("bursts", [False, True])
-@pytest.mark.parametrize("seed", range(4))
-def test_lif_and_gradients_match_autograd_on_naive_loop(seed: int, bursts: bool) -> None:
+@pytest.mark.parametrize("max_event", [1, 7, 15, 127])
+@pytest.mark.parametrize("seed", range(2))
+def test_lif_and_gradients_match_autograd_on_naive_loop(seed: int, max_event: int) -> None:
     actual, naive = make_inputs(seed), [t.detach().clone().requires_grad_() for t in make_inputs(seed)]
-    results = lif(*actual, SLOPE, bursts=bursts), (naive_burst if bursts else naive_lif)(*naive)
+    results = lif(*actual, SLOPE, max_event=max_event), naive_lif(*naive, max_event=max_event)
     weights = torch.rand(results[0][0].shape, generator=torch.Generator().manual_seed(9), dtype=torch.float64)
     for (s, v), inputs in zip(results, (actual, naive), strict=True):
         ((s * weights).sum() + (v * weights[0]).sum()).backward()
         assert all(tensor.grad is not None and bool((tensor.grad != 0).any()) for tensor in inputs)
     assert torch.equal(results[0][0], results[1][0])
-    assert 0.1 < float(results[0][0].detach().mean()) < 0.9
+    events = results[0][0].detach()
+    assert 0.1 < float(events.sign().mean()) < 0.9
+    assert float(events.max()) == max_event * math.sqrt(2 / (max_event + 1))
     torch.testing.assert_close(results[0][1], results[1][1], rtol=0, atol=1e-12)
     for a, b in zip(actual, naive, strict=True):
         torch.testing.assert_close(a.grad, b.grad, rtol=1e-10, atol=1e-12)
@@ -139,6 +118,23 @@ def test_lif_module_rejects_beta_outside_unit_interval(beta: float) -> None:
         LIF(8, beta=beta, surrogate_slope=2.0)
 
 
+@pytest.mark.parametrize("max_event", [0, 128, 1.5])
+def test_max_event_must_be_an_integer_from_1_to_127(max_event: Any) -> None:
+    with pytest.raises(ValueError, match=f"from 1 to 127, got {max_event}"):
+        LIF(8, beta=0.5, surrogate_slope=2.0, max_event=max_event)
+    with pytest.raises(ValueError, match=f"from 1 to 127, got {max_event}"):
+        lif(*make_inputs(0), max_event=max_event)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_graded_event_starts_at_one_unit_saturates_and_resets(dtype: torch.dtype) -> None:
+    neurons = LIF(6, beta=0.5, surrogate_slope=2.0, max_event=7).to(dtype)
+    events, v = neurons(torch.tensor([[[0.75, 1.0, 1.25, 1.5, 4.0, 100.0]]], dtype=dtype))
+    assert neurons.unit == 0.5
+    assert events.flatten().tolist() == [0.0, 0.5, 0.5, 1.0, 3.5, 3.5]
+    assert v.flatten().tolist() == [0.75, 0, 0, 0, 0, 0]
+
+
 def test_torch_compile_works_around_lif_and_block_sparse_linear() -> None:
     neurons = LIF(8, beta=0.9, surrogate_slope=SLOPE)
     synapses = BlockSparseLinear(8, 8, 4)
@@ -151,11 +147,12 @@ def test_torch_compile_works_around_lif_and_block_sparse_linear() -> None:
     assert torch.equal(torch.compile(network, backend="eager")(x), network(x)) and network(x).any()
 
 
-def test_lif_matches_repeated_lif_step() -> None:
+@pytest.mark.parametrize("max_event", [1, 127])
+def test_lif_matches_repeated_lif_step(max_event: int) -> None:
     x, v, beta, threshold = (t.detach() for t in make_inputs(7))
-    spikes, last = lif(x, v, beta, threshold)
+    spikes, last = lif(x, v, beta, threshold, max_event=max_event)
     for t in range(len(x)):
-        s, v = lif_step(x[t], v, beta, threshold)
+        s, v = lif_step(x[t], v, beta, threshold, max_event=max_event)
         assert torch.equal(s, spikes[t])
     assert torch.equal(v, last)
 
@@ -188,10 +185,7 @@ def test_surrogate_is_derivative_of_arctangent() -> None:
     torch.testing.assert_close(arctan_surrogate(distance.detach(), SLOPE), slope)
 
 
-def test_leaky_integral_and_its_gradient() -> None:
-    x, y0, beta, _ = make_inputs(1, length=6)
-    assert torch.autograd.gradcheck(leaky_integral, (x, y0, beta))
-    y = y0
-    for x_t, y_t in zip(x, leaky_integral(x, y0, beta), strict=True):
-        y = beta * y + x_t
-        torch.testing.assert_close(y, y_t)
+def test_example_in_the_reference_runs() -> None:
+    page = Path(__file__).parents[3] / "docs" / "reference" / "snn.md"
+    failed, attempted = doctest.testfile(str(page), module_relative=False)
+    assert attempted > 0 and failed == 0

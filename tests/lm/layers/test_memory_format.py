@@ -6,8 +6,16 @@ import pytest
 import torch
 from torch import Tensor
 
-from spikemesh.lm.layers import LIF, BlockSparseLinear, LeakyReadout
-from spikemesh.lm.layers.memory_format import is_feature_major, match_format, to_feature_major
+from spikemesh.lm.layers import LIF, BlockSparseLinear
+from spikemesh.lm.layers.conv import CausalConv
+from spikemesh.lm.layers.memory_format import (
+    concat_features,
+    is_feature_major,
+    match_format,
+    split_features,
+    to_feature_major,
+)
+from spikemesh.lm.layers.norm import rms_norm
 
 
 def make_activations(seed: int = 0, *shape: int) -> Tensor:
@@ -37,12 +45,38 @@ def test_dimensions_of_size_zero_and_one(shape: tuple[int, ...]) -> None:
 
 
 def test_layers_preserve_feature_major_format() -> None:
-    x = to_feature_major(make_activations(2, 7, 4, 12)).requires_grad_()
+    x = to_feature_major(make_activations(2, 7, 4, 12))
     neurons = LIF(12, beta=0.5, surrogate_slope=1.0)
-    readout = LeakyReadout(12, beta=0.5)
-    spikes, _ = neurons(x, neurons.initial_state(4))
+    conv = CausalConv(12, 3)
+    mixed, _ = conv(x, conv.initial_state(4))
+    spikes, _ = neurons(mixed, neurons.initial_state(4))
     currents = BlockSparseLinear(12, 12, 3)(spikes)
-    y, _ = readout(currents, readout.initial_state(4))
-    assert all(is_feature_major(values) for values in (spikes, currents, y))
-    y.sum().backward()
-    assert x.grad is not None and is_feature_major(x.grad)
+    y = rms_norm(currents)
+    assert all(is_feature_major(values) for values in (mixed, spikes, currents, y))
+    # `grad` would not tell, because autograd gives it the format of its tensor.
+    gradients = torch.autograd.grad(y, (mixed, spikes, currents), torch.ones_like(y))
+    assert all(is_feature_major(gradient) for gradient in gradients)
+
+
+@pytest.mark.parametrize("feature_major", [False, True])
+def test_split_and_concat_match_torch_and_preserve_the_format(feature_major: bool) -> None:
+    convert = to_feature_major if feature_major else torch.clone
+    x = convert(make_activations(3, 6, 3, 8)).requires_grad_()
+    first, second = split_features(x, 2)
+    assert torch.equal(first, x[:, :, :4]) and torch.equal(second, x[:, :, 4:])
+    swapped = concat_features(second, first)
+    assert torch.equal(swapped, x.roll(4, 2))
+
+    grad = convert(make_activations(4, 6, 3, 8))
+    (grad_x,) = torch.autograd.grad(swapped, x, grad)
+    assert torch.equal(grad_x, grad.roll(4, 2))
+    assert is_feature_major(swapped) == is_feature_major(grad_x) == feature_major
+
+
+def test_concat_of_mixed_formats_has_the_format_of_the_first() -> None:
+    time_major = make_activations(5, 6, 3, 4)
+    feature_major = to_feature_major(make_activations(6, 6, 3, 2))
+    for first, second in ((time_major, feature_major), (feature_major, time_major)):
+        joined = concat_features(first, second)
+        assert torch.equal(joined, torch.cat([first, second], 2))
+        assert is_feature_major(joined) == is_feature_major(first)

@@ -10,9 +10,11 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from spikemesh.lm.layers.conv import CausalConv
 from spikemesh.lm.layers.copy_head import CopyHead
 from spikemesh.lm.layers.fast_weights import HEAD_INPUTS, fast_weights, initial_state
-from spikemesh.lm.layers.functional import leaky_integral, lif
+from spikemesh.lm.layers.functional import lif
+from spikemesh.lm.layers.norm import rms_norm
 
 BATCH, NEURONS = 2, HEAD_INPUTS
 Layer = Callable[[Tensor], Tensor]
@@ -20,12 +22,13 @@ Layer = Callable[[Tensor], Tensor]
 
 def run_lif(x: Tensor) -> Tensor:
     beta = torch.full((NEURONS,), 0.9, device=x.device)
-    return lif(x, None, beta, beta / 2, bursts=True)[0]
+    return lif(x, None, beta, beta / 2, max_event=127)[0]
 
 
-def run_leaky_integral(x: Tensor) -> Tensor:
-    y0 = torch.zeros(BATCH, NEURONS, device=x.device)
-    return leaky_integral(x, y0, y0[0] + 0.9)
+def run_conv(x: Tensor) -> Tensor:
+    conv = CausalConv(NEURONS, 4).to(x.device)
+    y: Tensor = conv(x, conv.initial_state(BATCH))[0]
+    return y
 
 
 def run_fast_weights(x: Tensor) -> Tensor:
@@ -59,7 +62,7 @@ def make_meta_currents(length: int) -> Tensor:
 
 
 @pytest.mark.parametrize(
-    ("layer", "max_per_step"), [(run_lif, 5), (run_leaky_integral, 2), (run_fast_weights, 0), (run_copy_head, 0)]
+    ("layer", "max_per_step"), [(run_lif, 5), (run_conv, 0), (rms_norm, 0), (run_fast_weights, 0), (run_copy_head, 0)]
 )
 def test_launches_per_step_without_synchronization_or_float64(layer: Layer, max_per_step: int) -> None:
     """Meta tensors have no values, so any operation that would wait for a GPU raises an error."""
@@ -74,7 +77,7 @@ def test_launches_per_step_without_synchronization_or_float64(layer: Layer, max_
 
 @pytest.mark.parametrize(
     ("layer", "max_bytes_per_current"),
-    [(run_lif, 4), (run_leaky_integral, 4), (run_fast_weights, 3), (run_copy_head, 0)],
+    [(run_lif, 4), (rms_norm, 2), (run_fast_weights, 3), (run_copy_head, 0)],
 )
 def test_backward_pass_saves_little(layer: Layer, max_bytes_per_current: int) -> None:
     x, sizes = make_meta_currents(100), []
@@ -83,12 +86,12 @@ def test_backward_pass_saves_little(layer: Layer, max_bytes_per_current: int) ->
         sizes.append(tensor.nbytes)
         return tensor
 
-    with torch.autograd.layout.saved_tensors_hooks(record, lambda tensor: tensor):
+    with torch.autograd.graph.saved_tensors_hooks(record, lambda tensor: tensor):
         layer(x)
     assert 0 < sum(sizes) < (max_bytes_per_current + 0.25) * x.numel()
 
 
-@pytest.mark.parametrize("layer", [run_lif, run_leaky_integral, run_fast_weights, run_copy_head])
+@pytest.mark.parametrize("layer", [run_lif, run_fast_weights, run_copy_head])
 def test_float16_is_rounded_only_at_the_output(monkeypatch: pytest.MonkeyPatch, layer: Layer) -> None:
     monkeypatch.setattr("spikemesh.lm.layers.compiled.KERNEL_DEVICES", ())
     half = torch.randn(20, BATCH, NEURONS, generator=torch.Generator().manual_seed(0)).half().requires_grad_()
@@ -103,7 +106,11 @@ def test_float16_is_rounded_only_at_the_output(monkeypatch: pytest.MonkeyPatch, 
         torch.testing.assert_close(half.grad, full.grad.half(), rtol=0, atol=0)
 
 
-def test_neuron_recovers_from_a_current_that_overflowed_float16() -> None:
+@pytest.mark.parametrize(("max_event", "largest"), [(1, 1.0), (127, 127 / 8)])
+def test_neuron_recovers_from_a_current_that_overflowed_float16(
+    monkeypatch: pytest.MonkeyPatch, max_event: int, largest: float
+) -> None:
+    monkeypatch.setattr("spikemesh.lm.layers.compiled.KERNEL_DEVICES", ())
     x = torch.tensor([torch.inf, 0.5]).half().view(2, 1, 1)
-    spikes, v = lif(x, None, torch.ones(1), torch.ones(1))
-    assert spikes.flatten().tolist() == [1, 0] and v.item() == 0.5
+    events, v = lif(x, None, torch.ones(1), torch.ones(1), max_event=max_event)
+    assert events.flatten().tolist() == [largest, 0] and v.item() == 0.5

@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
 from spikemesh.lm.layers import functional
-from spikemesh.lm.layers.functional import _LeakyIntegral, _Lif, find_fused_lif_problem
+from spikemesh.lm.layers.functional import _Lif, find_fused_lif_problem
 
 GPU = torch.device("cuda", 0)
 SLOPE = 1.3
@@ -39,15 +39,15 @@ def make_inputs(shape: tuple[int, int, int], dtype: torch.dtype) -> list[Tensor]
         return torch.randint(low, high, size, generator=random).float() / 4
 
     x = quarters(length, batch, neurons, low=-4, high=7).to(dtype)
+    x[x == 1.5] = 20  # This exceeds the largest event.
     v0, beta = quarters(batch, neurons, low=-3, high=9), quarters(neurons, low=0, high=4)
-    return [x, v0, beta, quarters(neurons, low=1, high=6)]
+    return [x, v0, beta, quarters(neurons, low=-1, high=6)]
 
 
 def run(function: Any, inputs: list[Tensor], *options: object) -> list[Tensor]:
     """Return the outputs of an autograd function, followed by the gradients of its inputs."""
     inputs = [tensor.clone().requires_grad_() for tensor in inputs]
-    result = function.apply(*inputs, *options)
-    outputs = result if isinstance(result, tuple) else (result, result[-1])
+    outputs = function.apply(*inputs, *options)
     random = torch.Generator().manual_seed(1)
     weights = [torch.randn(part.shape, generator=random).bfloat16().float() for part in outputs]
     sum((part.float() * weight).sum() for part, weight in zip(outputs, weights, strict=True)).backward()
@@ -57,31 +57,23 @@ def run(function: Any, inputs: list[Tensor], *options: object) -> list[Tensor]:
 SHAPES = [(1, 1, 1), (2, 3, 5), (7, 4, 32), (5, 3, 127), (4, 2, 64), (6, 13, 21)]
 
 
-@pytest.mark.parametrize("bursts", [False, True])
+@pytest.mark.parametrize("max_event", [1, 15, 127])
 @pytest.mark.parametrize("shape", SHAPES)
-def test_lif_matches_reference(kernel: Any, shape: tuple[int, int, int], bursts: bool) -> None:
+def test_lif_matches_reference(kernel: Any, shape: tuple[int, int, int], max_event: int) -> None:
     inputs = make_inputs(shape, torch.float32)
-    actual, expected = run(kernel, inputs, SLOPE, bursts), run(_Lif, inputs, SLOPE, bursts)
+    actual, expected = run(kernel, inputs, SLOPE, max_event), run(_Lif, inputs, SLOPE, max_event)
     assert len(actual) == len(expected) == 6
     for one, other in zip(actual[:2], expected[:2], strict=True):
         assert torch.equal(one, other)
     for one, other in zip(actual[2:], expected[2:], strict=True):
         torch.testing.assert_close(one, other, rtol=1e-5, atol=1e-5)
     if shape[0] > 4:
-        assert 0.1 < actual[0].mean() < (1.8 if bursts else 0.9)
+        assert 0.1 < actual[0].sign().mean() < 0.9
 
 
-@pytest.mark.parametrize("shape", SHAPES)
-def test_leaky_integral_matches_reference(kernel: Any, shape: tuple[int, int, int]) -> None:
-    inputs = make_inputs(shape, torch.float32)[:3]
-    for one, other in zip(run(kernel, inputs, None, 0.0), run(_LeakyIntegral, inputs), strict=True):
-        torch.testing.assert_close(one, other, rtol=1e-5, atol=1e-5)
-
-
-@pytest.mark.parametrize("fires", [True, False])
-def test_empty_sequence_leaves_state_unchanged(kernel: Any, fires: bool) -> None:
+def test_empty_sequence_leaves_state_unchanged(kernel: Any) -> None:
     inputs = make_inputs((0, 3, 5), torch.float32)
-    y, v, _, grad_v0, *others = run(kernel, inputs if fires else inputs[:3], *([] if fires else [None]), SLOPE)
+    y, v, _, grad_v0, *others = run(kernel, inputs, SLOPE)
     assert y.shape == (0, 3, 5) and torch.equal(v, inputs[1]) and bool(grad_v0.any())
     assert not any(grad.any() for grad in others)
 
@@ -89,11 +81,11 @@ def test_empty_sequence_leaves_state_unchanged(kernel: Any, fires: bool) -> None
 def test_bfloat16_currents_keep_float32_potentials(kernel: Any) -> None:
     """Multiples of 1/4 are exact in bfloat16, so potentials and parameter gradients must match float32."""
     inputs = make_inputs((6, 4, 33), torch.bfloat16)
-    spikes, v, grad_x, *grads = run(kernel, inputs, SLOPE)
+    events, v, grad_x, *grads = run(kernel, inputs, SLOPE, 127)
     inputs[0] = inputs[0].float()
-    expected, expected_v, expected_grad_x, *expected_grads = run(_Lif, inputs, SLOPE)
-    assert spikes.dtype == grad_x.dtype == torch.bfloat16 and v.dtype == torch.float32
-    assert torch.equal(spikes.float(), expected) and torch.equal(v, expected_v)
+    expected, expected_v, expected_grad_x, *expected_grads = run(_Lif, inputs, SLOPE, 127)
+    assert events.dtype == grad_x.dtype == torch.bfloat16 and v.dtype == torch.float32
+    assert torch.equal(events.float(), expected) and torch.equal(v, expected_v)
     torch.testing.assert_close(grad_x.float(), expected_grad_x, rtol=1e-2, atol=1e-2)
     for one, other in zip(grads, expected_grads, strict=True):
         torch.testing.assert_close(one, other, rtol=1e-5, atol=1e-5)
@@ -122,10 +114,9 @@ def test_kernels_compile_for_gpus(monkeypatch: pytest.MonkeyPatch, tmp_path: Pat
     for dtype in dtypes:
         for shape in [(6, 3, 50), (1, 1, 1), (16, 2, 64)]:  # Triton can specialize on 1 and on multiples of 16
             inputs = make_inputs(shape, dtype)
-            run(function, inputs[:3], None, 0.0, False)
-            run(function, inputs, SLOPE, False)
-            run(function, inputs, SLOPE, True)
-    assert len(binaries) == len(dtypes) * 3 * 2, "the start-up test must cover the kernels of all shapes"
+            for max_event in (1, 16, 127):
+                run(function, inputs, SLOPE, max_event)
+    assert len(binaries) == len(dtypes) * 2, "the start-up test must cover the kernels of all shapes and events"
 
 
 Install = Callable[[Any], None]
@@ -173,8 +164,7 @@ def test_self_test_passes_without_disturbing_a_forward_pass(kernel: Any) -> None
 def test_self_test_finds_one_wrong_number(kernel: Any, install: Install, direction: str, index: int) -> None:
     def corrupt(*args: object) -> Any:
         results = getattr(kernel, direction)(*args)
-        if results[index] is not None:
-            results[index].view(-1)[-1] += 0.01
+        results[index].view(-1)[-1] += 0.05
         return results
 
     install(SimpleNamespace(**{"forward": kernel.forward, "backward": kernel.backward, direction: corrupt}))

@@ -1,4 +1,4 @@
-"""Tests of GPU code paths that can run without a GPU: mixed precision and device placement."""
+"""Tests of GPU code paths that can run without a GPU: plain torch, mixed precision and device placement."""
 
 from __future__ import annotations
 
@@ -6,53 +6,99 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 import torch
+from torch import Tensor
 
-from spikemesh.lm.layers import LIF, BlockSparseLinear, lif
-from spikemesh.lm.layers.functional import leaky_integral
-from spikemesh.lm.model import ModelConfig, SpikingLM
+from spikemesh.lm.layers import BlockSparseLinear, compiled, lif
+from spikemesh.lm.model import ModelConfig, ModelState, SpikingLM
 from spikemesh.lm.train.step import next_byte_loss
 
 
-def test_bfloat16_currents_accumulate_in_float32() -> None:
-    """A potential sums hundreds of small currents. In bfloat16 it would stop growing near the threshold."""
-    x = torch.full((300, 1, 2), 2**-9)
-    v0, beta, threshold = torch.zeros(1, 2), torch.ones(2), torch.full((2,), 0.5)
-    spikes, v = lif(x.bfloat16(), v0, beta, threshold)
-    expected, expected_v = lif(x, v0, beta, threshold)
-    assert spikes.dtype == torch.bfloat16 and v.dtype == torch.float32
-    assert torch.equal(spikes.float(), expected) and torch.equal(v, expected_v) and expected.sum() == 2
-    y = leaky_integral(x.bfloat16(), v0, beta)
-    assert y.dtype == torch.float32 and float(y[-1, 0, 0]) == 300 * 2**-9
+@pytest.fixture
+def sequences(tokens: npt.NDArray[np.int64]) -> Tensor:
+    return torch.from_numpy(tokens[:8, :48])
 
 
-def test_autocast_uses_bfloat16_only_for_projections(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> None:
-    """Potentials and logits stay in float32, and the loss and its gradient barely change."""
-    sequences, dtypes = torch.from_numpy(tokens[:8, :48]), {}
+def list_floats(state: ModelState) -> list[Tensor]:
+    return [values for layer in state.layers for values in layer.values()]
 
-    def record_dtype(module: torch.nn.Module, inputs: tuple[torch.Tensor, ...], outputs: object) -> None:
-        output = outputs if isinstance(outputs, torch.Tensor) else outputs[1]  # type: ignore[index]
-        dtypes.setdefault(type(module), set()).add(output.dtype)
 
-    handles = [m.register_forward_hook(record_dtype) for m in model.modules() if isinstance(m, LIF | BlockSparseLinear)]
-    with torch.autocast("cpu", torch.bfloat16):
+def compute_gradients(model: SpikingLM, sequences: Tensor, autocast: torch.dtype | None = None) -> dict[str, Tensor]:
+    """Return the gradient of every parameter, and the loss under the key "loss"."""
+    with torch.autocast("cpu", autocast, enabled=autocast is not None):
         loss = next_byte_loss(model, sequences)
+    parameters = dict(model.named_parameters())
+    loss_scale = 1024  # Small gradients would underflow float16.
+    gradients = torch.autograd.grad(loss_scale * loss, [*parameters.values()])
+    return {name: grad / loss_scale for name, grad in zip(parameters, gradients, strict=True)} | {"loss": loss.detach()}
+
+
+def assert_similar(actual: dict[str, Tensor], expected: dict[str, Tensor], *, loss: float, gradient: float) -> None:
+    """Bound the error of the loss and the relative error of each gradient. Rounding can change single events."""
+    assert float(actual["loss"]) == pytest.approx(float(expected["loss"]), abs=loss)
+    for name, values in expected.items():
+        assert (actual[name] - values).norm() < gradient * values.norm(), name
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_torch_path_matches_the_compiled_kernels(
+    model: SpikingLM, sequences: Tensor, monkeypatch: pytest.MonkeyPatch, dtype: torch.dtype
+) -> None:
+    expected = compute_gradients(model, sequences)
+    if dtype == torch.float32:
+        monkeypatch.setattr(compiled, "KERNEL_DEVICES", ())
+    model.to(dtype)
+    assert_similar(compute_gradients(model, sequences), expected, loss=1e-3, gradient=0.1)
+    logits, state = model(sequences)
+    assert {values.dtype for values in (logits, *list_floats(state))} == {dtype}
+
+
+@pytest.mark.parametrize("kernel_devices", [("cpu",), ()], ids=["compiled", "torch"])
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+def test_autocast_uses_half_precision_only_around_matrices(
+    model: SpikingLM,
+    sequences: Tensor,
+    monkeypatch: pytest.MonkeyPatch,
+    dtype: torch.dtype,
+    kernel_devices: tuple[str, ...],
+) -> None:
+    """The residual stream, the state and the logits stay in float32, and the loss and its gradient barely change."""
+    expected = compute_gradients(model, sequences)
+    monkeypatch.setattr(compiled, "KERNEL_DEVICES", kernel_devices)
+    assert_similar(compute_gradients(model, sequences, dtype), expected, loss=0.02, gradient=0.5)
+
+    products: set[torch.dtype] = set()
+    streams: set[torch.dtype] = set()
+    for module in model.modules():
+        if isinstance(module, BlockSparseLinear):
+            module.register_forward_hook(lambda _, __, y: products.add(y.dtype))
+    model.head.register_forward_pre_hook(lambda _, inputs: streams.add(inputs[0].dtype))
+    with torch.autocast("cpu", dtype):
         logits, state = model(sequences)
-    for handle in handles:
-        handle.remove()
-    loss.backward()  # type: ignore[no-untyped-call]
-    assert dtypes == {LIF: {torch.float32}, BlockSparseLinear: {torch.bfloat16}}
-    assert logits.dtype == state.potentials["output"].dtype == torch.float32
-    gradient = torch.cat([values.grad.flatten() for values in model.parameters() if values.grad is not None])
-    model.zero_grad()
-    expected = next_byte_loss(model, sequences)
-    expected.backward()  # type: ignore[no-untyped-call]
-    expected_gradient = torch.cat([values.grad.flatten() for values in model.parameters() if values.grad is not None])
-    assert float(loss.detach()) == pytest.approx(float(expected.detach()), abs=0.05)
-    assert float(torch.cosine_similarity(gradient, expected_gradient, 0)) > 0.9
+    assert products == {dtype}
+    assert streams == {values.dtype for values in (logits, *list_floats(state))} == {torch.float32}
 
 
-def test_initial_state_is_on_model_device(config: ModelConfig) -> None:
-    """The meta device substitutes for a GPU."""
-    state = SpikingLM(config).to("meta").initial_state(3)
-    tensors = [state.last_tokens, *state.potentials.values(), *state.fast_weights.values()]
+@pytest.mark.parametrize("kernel_devices", [("cpu",), ()], ids=["compiled", "torch"])
+def test_bfloat16_currents_accumulate_in_float32(
+    monkeypatch: pytest.MonkeyPatch, kernel_devices: tuple[str, ...]
+) -> None:
+    """A potential sums hundreds of small currents. In bfloat16 it would stop growing below the threshold."""
+    monkeypatch.setattr(compiled, "KERNEL_DEVICES", kernel_devices)
+    x = torch.full((400, 1, 1), 2**-9, dtype=torch.bfloat16)
+    spikes, v = lif(x, None, torch.ones(1), torch.tensor([0.75]))
+    assert spikes.dtype == torch.bfloat16 and v.dtype == torch.float32
+    assert spikes.flatten().nonzero().tolist() == [[383]]
+    assert v.item() == 16 * 2**-9
+
+
+@pytest.mark.parametrize("checkpointing", [False, True])
+def test_both_passes_stay_on_the_device_of_the_model(config: ModelConfig, checkpointing: bool) -> None:
+    """The meta device substitutes for a GPU. It has no values, so anything that would wait for a GPU fails."""
+    model = SpikingLM(config).to("meta")
+    model.activation_checkpointing = checkpointing
+    tokens = torch.zeros(3, 5, dtype=torch.int64, device="meta")
+    first_state = model.initial_state(3)
+    logits, state = model(tokens, first_state)
+    gradients = torch.autograd.grad(logits.sum(), [*model.parameters()])
+    tensors = [logits, *gradients, first_state.last_tokens, *list_floats(first_state), *list_floats(state)]
     assert {values.device.type for values in tensors} == {"meta"}

@@ -74,7 +74,7 @@ def test_bf16_on_a_cpu_still_uses_the_compiled_neurons(
     monkeypatch.setattr(compiled, "lif_forward", lambda *args, **kwargs: calls.append(forward(*args, **kwargs)))
     trainer = make_trainer(plan=DevicePlan(precision="bf16", micro_batch=4))
     trainer.train(1, 0.5)
-    assert len(calls) == len(trainer.model.layout.populations) + 1  # The readout uses the same kernel.
+    assert len(calls) == len(trainer.model.config.layout.populations)
 
 
 def fail_in_backward(model: SpikingLM, should_fail: Callable[[], bool], error: Exception) -> None:
@@ -84,7 +84,7 @@ def fail_in_backward(model: SpikingLM, should_fail: Callable[[], bool], error: E
         if should_fail():
             raise error
 
-    model.delay_mix.register_hook(hook)
+    model.embedding.bytes.register_hook(hook)
 
 
 @pytest.mark.parametrize("error", OUT_OF_MEMORY, ids=["cuda", "mps", "cpu"])
@@ -158,7 +158,7 @@ def test_loss_scale_grows_after_enough_good_steps(make_trainer: MakeTrainer, mon
 
 def test_non_finite_gradients_never_reach_the_weights(make_trainer: MakeTrainer) -> None:
     trainer, calls = make_trainer(), itertools.count()
-    trainer.model.delay_mix.register_hook(lambda grad: grad if next(calls) == 1 else grad * torch.nan)
+    trainer.model.embedding.bytes.register_hook(lambda grad: grad if next(calls) == 1 else grad * torch.nan)
     trainer.train(2, 0.5)
     before = get_weights(trainer)
     with pytest.raises(SpikemeshError, match="diverged"):

@@ -18,7 +18,7 @@ from spikemesh.lm.train.memory import estimate_moment_bytes, select_quantized
 from spikemesh.swarm.codec import read_tensor_file, write_tensors
 from tests.lm.model.conftest import FULL_CONFIG
 
-CONFIG = FULL_CONFIG.replace(d_model=104, d_ff=136, num_layers=1, ngram_rows=512, ngram_dim=16)
+CONFIG = FULL_CONFIG.replace(d_model=104, d_ff=88, num_layers=1, ngram_rows=512, ngram_dim=16)
 
 
 class Learner:
@@ -59,7 +59,7 @@ class SlicesOnly:
         return self._values[span]
 
 
-def test_8_bit_steps_are_close_for_projections_and_exact_for_the_rest() -> None:
+def test_8_bit_steps_are_close_for_matrices_and_exact_for_the_rest() -> None:
     compact, full = Learner(8), Learner(32)
     expected, actual = (learner.train(range(1, 9)) - learner.draw(0) for learner in (full, compact))
     inexact = set()
@@ -67,9 +67,9 @@ def test_8_bit_steps_are_close_for_projections_and_exact_for_the_rest() -> None:
         if error := np.linalg.norm(actual[span] - expected[span]):
             assert error < 0.05 * np.linalg.norm(expected[span]), name
             inexact.add(name)
-    layout = full.model.layout
+    layout = full.model.config.layout
     assert inexact == select_quantized(layout, 8)
-    assert set() < inexact < set(layout.matrices)  # The smallest projection is not quantized.
+    assert set() < inexact < set(layout.matrices)  # The smallest matrix is not quantized.
 
 
 def test_tiles_do_not_change_the_result(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,7 +85,7 @@ def test_state_has_the_estimated_size_and_resumes_bit_for_bit(moment_bits: int) 
     resumed.weights.copy_(first.train([1, 2]))
     state: dict[str, Any] = first.save()
     num_bytes = sum(values.nbytes for key, values in state.items() if key != "adam.counters")
-    assert num_bytes == estimate_moment_bytes(first.model.layout, moment_bits)
+    assert num_bytes == estimate_moment_bytes(first.model.config.layout, moment_bits)
     resumed.optimizer.load_state({key: SlicesOnly(values) for key, values in state.items()})
     assert np.array_equal(first.train([3, 4]), resumed.train([3, 4]))
 

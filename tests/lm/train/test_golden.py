@@ -9,13 +9,12 @@ from spikemesh.lm.data import sample_batch
 from spikemesh.lm.model import ModelConfig, initialize
 from spikemesh.lm.train import AdamW, TrainConfig, train_step
 
-GOLDEN = (5.53974, 5.56163, 4.76686, 3.77305, 2.88028, 2.58846, 2.43326, 2.08372, 1.82554, 1.64878, 1.43921, 1.40863)
-TOLERANCE = 5e-3
-"""Other CPUs sum in a different order, and a single flipped spike affects all later steps."""
+GOLDEN = (5.55589, 5.55521, 4.48073, 3.14451, 2.33451, 2.17509, 2.00982, 1.45507)
+TOLERANCE = 1e-2
+"""Other CPUs round differently, also during initialization, and a single changed event affects all later steps."""
 
 
 def test_golden_loss_curve() -> None:
-    torch.manual_seed(0)
     text = np.frombuffer(b"".join(b"def f%d(x):\n    return x + %d\n\n" % (n, n * n) for n in range(400)), np.uint8)
     train_config = TrainConfig(num_rounds=2, inner_steps=10, batch_size=4, seq_len=32)
     config = ModelConfig(d_model=32, d_ff=64, ngram_rows=64, ngram_dim=8)

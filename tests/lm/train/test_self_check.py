@@ -99,14 +99,24 @@ def test_honest_training_is_never_withheld(
     assert [number for number in range(12) if train_round(trainer, number) is None] == []
 
 
-def test_tiny_preset_is_not_withheld_although_its_loss_rises(text: Bytes) -> None:
+def test_tiny_preset_is_not_withheld(text: Bytes) -> None:
     """A lone worker's first updates are the most harmful honest ones."""
     model, config, outer_config = load_preset("tiny")
     sample = sample_batch(text, seed=1, step=0, batch_size=16, seq_len=64)[:, :-1]
     weights = ParameterVector(initialize(model, sample, seed=2))[:]
     trainer = Trainer(model, config, outer_config, weights, text, seed=7, held_out=text)
-    changes = [update.loss_change or 0.0 for number in range(6) if (update := train_round(trainer, number))]
-    assert len(changes) == 6 and max(changes) > 0.1
+    assert all(train_round(trainer, number) for number in range(6))
+
+
+def test_moderate_rise_of_the_loss_is_not_withheld(
+    make_trainer: MakeTrainer, text: Bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An honest update can overshoot. A little gradient ascent has the same effect, but does not depend on luck."""
+    trainer = make_trainer(held_out=text)
+    multiply_learning_rate(monkeypatch, -1)
+    update = train_round(trainer, 0)
+    assert update is not None and update.loss_change is not None
+    assert update.loss_change > 0.1
 
 
 def test_round_that_spans_a_restart_is_not_withheld(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
@@ -122,7 +132,7 @@ def test_one_broken_row_is_withheld(make_trainer: MakeTrainer, value: float, rea
     trainer = make_trainer()
     trainer.train(3, 0.3)
     with torch.no_grad():
-        trainer.model.get_parameter("embedding")[-1] = value
+        trainer.model.embedding.bytes[-1] = value
     with pytest.raises(UpdateWithheld, match=reason):
         finish_round(trainer, 1)
 

@@ -8,8 +8,7 @@ import torch
 
 from spikemesh.lm.data import sample_batch
 from spikemesh.lm.data.documents import Bytes
-from spikemesh.lm.model import ModelConfig, initialize
-from spikemesh.lm.model.layout import READOUT
+from spikemesh.lm.model import ModelConfig, Role, initialize
 from spikemesh.lm.train import AdamW, TrainConfig
 from spikemesh.lm.train.step import train_step
 
@@ -22,8 +21,8 @@ def test_fan_in_scaling_makes_step_size_independent_of_width(text: Bytes, width:
     model = initialize(ModelConfig(d_model=width, d_ff=3 * width, density=0.25), sequences[:, :-1], seed=2)
     before = {name: values.detach().clone() for name, values in model.named_parameters()}
     train_step(model, AdamW(model, train_config), torch.from_numpy(sequences), 0.001, train_config)
-    for name, projection in model.config.layout.matrices.items():
+    for name, matrix in model.config.layout.matrices.items():
         change = (model.get_parameter(name) - before[name]).detach().abs().numpy()
-        total_change = change.max() * projection.fan_in
-        assert total_change == pytest.approx(0.001 * 20 * (0.5 if projection.target == READOUT else 1), rel=0.01)
+        total_change = change.max() * matrix.fan_in
+        assert total_change == pytest.approx(0.001 * 20 * (0.5 if matrix.role is Role.HEAD else 1), rel=0.01)
         assert np.median(change[change > 0]) == pytest.approx(change.max(), rel=0.01)

@@ -26,10 +26,6 @@ def model(request: pytest.FixtureRequest, text: Bytes) -> SpikingLM:
     torch.set_num_threads(1)
     config = CONFIGS[request.param]
     model = initialize(config, sample_batch(text, seed=1, step=0, batch_size=16, seq_len=64)[:, :-1], seed=2)
-    with torch.no_grad():
-        for name, values in model.named_parameters():
-            if name == "recall.gain":
-                values.fill_(1.0)
     # Products of different sizes round differently, which can flip a spike in float32.
     return model.double()
 
@@ -142,6 +138,6 @@ def test_restart_continues_from_initial_neuron_state(
 @pytest.mark.parametrize("config", CONFIGS.values(), ids=CONFIGS)
 def test_memory_estimate_counts_the_carried_states(config: ModelConfig) -> None:
     state = SpikingLM(config).initial_state(INTERLEAVE_STEPS * 4)
-    tensors = state.last_tokens, *state.potentials.values(), *state.fast_weights.values()
+    tensors = [state.last_tokens, *(tensor for layer in state.layers for tensor in layer.values())]
     estimates = [count_carried_state_bytes(config, TrainConfig(batch_size=4, tbptt_sequences=n)) for n in (1, 5)]
     assert estimates == [0, sum(tensor.nbytes for tensor in tensors)]

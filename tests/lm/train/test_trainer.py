@@ -76,9 +76,9 @@ def test_compute_update_sends_top_k(make_trainer: MakeTrainer, train_config: Tra
     assert (update.num_tokens, update.weight) == (3 * 4 * 32, compute_update_weight(0.25, 4))
     delta = decode_delta(update.delta, num_coordinates=len(base))
     assert len(delta.indices) == update.num_sent == -(-len(base) // 4)
-    tensors = trainer.model.layout.tensor_specs()
+    tensors = trainer.model.config.layout.tensor_specs()
     lr_multipliers = np.repeat(
-        [2.0 if t.name == "embedding" else 1.0 for t in tensors], [t.num_coordinates for t in tensors]
+        [2.0 if t.name == "embedding.bytes" else 1.0 for t in tensors], [t.num_coordinates for t in tensors]
     )
     scores = np.abs(local_update) / lr_multipliers
     assert scores[delta.indices].min() >= np.sort(scores)[-update.num_sent], "top-k is relative to the learning rate"

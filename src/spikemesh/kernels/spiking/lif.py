@@ -7,7 +7,8 @@
 Here x is the input current, s is the event, and u and v are the membrane potential before and after the reset.
 
 `lm/layers/functional.py` has the gradient equations and the torch reference implementation. Events and potentials
-match the reference bit for bit, provided that both implementations use the CPU's fused multiply-add instruction.
+match the reference bit for bit, provided that both implementations use the CPU's fused multiply-add instruction, and
+that the unit is a power of two.
 
 Arrays are float32 with the shape [L, B, N] or [B, N]. All arrays of a call must have the same memory layout. In the
 *time-major* layout they are C-contiguous. In the *feature-major* layout their shapes are still [L, B, N] and [B, N],
@@ -28,7 +29,7 @@ from spikemesh.kernels.dispatch import native
 Floats = npt.NDArray[np.float32]
 
 MAX_EVENT = 127
-"""The upper limit of `max_event`. An event then fits in 7 bits, and is exact in bfloat16."""
+"""The upper limit of `max_event`. An event is then a 7-bit integer times the unit."""
 
 
 def get_event_unit(max_event: int) -> float:

@@ -48,9 +48,7 @@ class BlockSparseLinear(nn.Module):
         ValueError: `num_groups` does not divide `in_features` and `out_features`.
     """
 
-    def __init__(
-        self, in_features: int, out_features: int, num_groups: int, *, seed: int | None = 0
-    ) -> None:
+    def __init__(self, in_features: int, out_features: int, num_groups: int, *, seed: int | None = 0) -> None:
         super().__init__()
         if min(in_features, out_features, num_groups) < 1 or in_features % num_groups or out_features % num_groups:
             raise ValueError(
@@ -70,7 +68,7 @@ class BlockSparseLinear(nn.Module):
         nn.init.uniform_(self.weight, -bound, bound)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Project `x` [..., I] to [..., O]. Raise `ValueError` if its last axis has another size."""
+        """Map `x` [..., I] to [..., O]. Raise `ValueError` if its last axis has another size."""
         if x.shape[-1:] != (self.in_features,):
             raise ValueError(f"expected {self.in_features} input features, got a tensor {[*x.shape]}")
         if self.shuffle is not None:

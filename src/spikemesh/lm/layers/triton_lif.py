@@ -5,7 +5,7 @@ the potentials from the input currents, and then walks from the last step to the
 currents are float32, the recomputed potentials are stored in the buffer for the currents' gradient, to save memory.
 Each gradient overwrites a potential that is no longer needed.
 
-Currents and spikes may be bfloat16 or float16. Potentials, parameters and sums are float32.
+Currents and events may be bfloat16 or float16. Potentials, parameters and sums are float32.
 
 These kernels have never run on a GPU. The tests run them in Triton's interpreter and compile them for sm_75 and sm_80.
 `functional.find_fused_lif_problem` checks them on the user's GPU before their first use.
@@ -24,7 +24,7 @@ import triton.language as tl
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
-from spikemesh.kernels import MAX_BURST
+from spikemesh.kernels.spiking.lif import get_event_unit
 
 BLOCK_SIZE = 128
 """Lanes per Triton program. Small blocks give enough programs to occupy the whole GPU even with a small batch."""
@@ -46,16 +46,17 @@ def _forward(  # type: ignore[no-untyped-def]
     threshold,
     y,
     v_last,
+    unit,
+    inverse_unit,
+    max_event,
     num_steps,
     num_lanes,
     num_neurons,
-    max_spikes: tl.constexpr,
     block_size: tl.constexpr,
 ) -> None:
-    """Run the neurons, writing their output to `y` and their final potentials to `v_last`.
+    """Run the neurons, writing their events to `y` and their final potentials to `v_last`.
 
-    `max_spikes` is the most spikes that a neuron emits per step: 1, or 3 for bursting neurons. If it is 0, the neurons
-    never fire and `y` receives their potentials.
+    `max_event` is a float, so that Triton compiles the same kernel for all of its values.
     """
     lane = tl.program_id(0).to(tl.int64) * block_size + tl.arange(0, block_size)
     in_bounds = lane < num_lanes
@@ -66,16 +67,11 @@ def _forward(  # type: ignore[no-untyped-def]
     x += lane
     y += lane
     for _ in range(num_steps):
-        # An explicit fma rounds the same way in both kernels, so the backward pass recomputes the same spikes.
+        # An explicit fma rounds the same way in both kernels, so the backward pass recomputes the same events.
         v = tl.fma(decay, v, tl.load(x, mask=in_bounds, other=0.0).to(tl.float32))
-        if max_spikes > 0:
-            spikes = tl.where(v >= theta, 1.0, 0.0)
-            for k in tl.static_range(2, max_spikes + 1):
-                spikes += tl.where(v >= k * theta, 1.0, 0.0)
-            tl.store(y, spikes, mask=in_bounds)
-            v = tl.where(v >= theta, 0.0, v)
-        else:
-            tl.store(y, v, mask=in_bounds)
+        level = tl.minimum(tl.floor((v - theta) * inverse_unit) + 1.0, max_event)
+        tl.store(y, tl.where(v >= theta, level * unit, 0.0), mask=in_bounds)
+        v = tl.where(v >= theta, 0.0, v)
         x += num_lanes
         y += num_lanes
     tl.store(v_last + lane, v, mask=in_bounds)
@@ -96,16 +92,17 @@ def _backward(  # type: ignore[no-untyped-def]
     grad_threshold,
     slope,
     height,
+    span,
     num_steps,
     num_lanes,
     num_neurons,
-    max_spikes: tl.constexpr,
     block_size: tl.constexpr,
 ) -> None:
     """Compute the gradients. `grad_beta` and `grad_threshold` are per lane, so the caller sums them over the batch.
 
-    `potentials` is scratch space and may be the same buffer as `grad_x`. With `distance` as the potential's distance
-    from the threshold, the surrogate gradient of a spike is `height / (1 + (slope * distance)**2)`.
+    `potentials` is scratch space and may be the same buffer as `grad_x`. Events grow while the potential is between 0
+    and `span` above the threshold. With `distance` as its distance from that interval, the surrogate gradient of an
+    event is `height / (1 + (slope * distance)**2)`.
     """
     lane = tl.program_id(0).to(tl.int64) * block_size + tl.arange(0, block_size)
     in_bounds = lane < num_lanes
@@ -121,7 +118,7 @@ def _backward(  # type: ignore[no-untyped-def]
     for _ in range(num_steps):
         u = tl.fma(decay, v, tl.load(x, mask=in_bounds, other=0.0).to(tl.float32))
         tl.store(potentials, u, mask=in_bounds)
-        v = tl.where(u >= theta, 0.0, u) if max_spikes > 0 else u
+        v = tl.where(u >= theta, 0.0, u)
         x += num_lanes
         potentials += num_lanes
         grad_y += num_lanes
@@ -138,22 +135,14 @@ def _backward(  # type: ignore[no-untyped-def]
         potentials -= num_lanes
         has_previous = in_bounds & (tl.full((block_size,), 1, tl.int32) + step < num_steps)
         u_previous = tl.load(potentials, mask=has_previous, other=0.0)
-        v_previous = tl.where(u_previous >= theta, 0.0, u_previous) if max_spikes > 0 else u_previous
+        v_previous = tl.where(u_previous >= theta, 0.0, u_previous)
         v_previous = tl.where(has_previous, v_previous, v_initial)
         g = tl.load(grad_y, mask=in_bounds, other=0.0).to(tl.float32)
-        if max_spikes > 0:
-            spikes = tl.full((block_size,), 1.0, tl.float32)
-            distance = u - theta
-            if max_spikes > 1:
-                for k in tl.static_range(2, max_spikes + 1):
-                    spikes += tl.where(u >= k * theta, 1.0, 0.0)
-                distance = tl.maximum(tl.maximum(theta - u, u - (max_spikes + 0.5) * theta), 0.0)
-            distance *= slope
-            g = g * (height / (1.0 + distance * distance))
-            sum_threshold -= g * spikes
-            g += tl.where(u >= theta, 0.0, carry)
-        else:
-            g += carry
+        excess = u - theta
+        distance = slope * (excess - tl.minimum(tl.maximum(excess, 0.0), span))
+        g = g * (height / (1.0 + distance * distance))
+        sum_threshold -= g
+        g += tl.where(u >= theta, 0.0, carry)
         sum_beta += g * v_previous
         carry = decay * g
         tl.store(grad_x, g, mask=in_bounds)
@@ -164,45 +153,39 @@ def _backward(  # type: ignore[no-untyped-def]
 
 
 class TritonLif(torch.autograd.Function):
-    """`functional.lif` on a GPU. If `threshold` is None, it computes `functional.leaky_integral` instead."""
+    """`functional.lif` on a GPU."""
 
     @staticmethod
     def forward(
-        ctx: Any,
-        x: Tensor,
-        v0: Tensor,
-        beta: Tensor,
-        threshold: Tensor | None,
-        surrogate_slope: float,
-        bursts: bool = False,
+        ctx: Any, x: Tensor, v0: Tensor, beta: Tensor, threshold: Tensor, surrogate_slope: float, max_event: int = 1
     ) -> tuple[Tensor, Tensor]:
-        x, v0, beta = x.contiguous(), v0.contiguous(), beta.contiguous()
-        # The kernel always loads a threshold. If there is none, pass `beta` as a dummy, which the kernel then ignores.
-        theta = beta if threshold is None else threshold.contiguous()
-        y = torch.empty_like(x, dtype=v0.dtype if threshold is None else x.dtype)
-        v = torch.empty_like(v0)
-        ctx.max_spikes = 0 if threshold is None else MAX_BURST if bursts else 1
-        _launch(_forward, x, v0, beta, theta, y, v, max_spikes=ctx.max_spikes)
-        ctx.save_for_backward(x, v0, beta, theta)
+        inputs = [tensor.contiguous() for tensor in (x, v0, beta, threshold)]
+        y = x.new_empty(x.shape)
+        v = v0.new_empty(v0.shape)
+        unit = get_event_unit(max_event)
+        _launch(_forward, *inputs, y, v, unit, 1 / unit, float(max_event))
+        ctx.save_for_backward(*inputs)
         ctx.surrogate_slope = surrogate_slope
+        ctx.max_event = max_event
         return y, v
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, grad_y: Tensor, grad_v: Tensor) -> tuple[Tensor | None, ...]:
-        x, v0, beta, theta = ctx.saved_tensors
+        x, v0, beta, threshold = ctx.saved_tensors
         grad_x, grad_v0, lane_grad_beta, lane_grad_threshold = (torch.empty_like(like) for like in (x, v0, v0, v0))
         potentials = grad_x if grad_x.dtype == v0.dtype else torch.empty_like(x, dtype=v0.dtype)
-        arrays = (x, v0, beta, theta, grad_y.contiguous(), grad_v.contiguous(), potentials)
+        arrays = (x, v0, beta, threshold, grad_y.contiguous(), grad_v.contiguous(), potentials)
         grads = (grad_x, grad_v0, lane_grad_beta, lane_grad_threshold)
-        slope = math.pi / 2 * ctx.surrogate_slope
+        unit = get_event_unit(ctx.max_event)
+        slope = math.pi / 2 * ctx.surrogate_slope / unit
         height = ctx.surrogate_slope / 2
-        _launch(_backward, *arrays, *grads, slope, height, max_spikes=ctx.max_spikes)
-        grad_threshold = lane_grad_threshold.sum(0) if ctx.max_spikes else None
-        return grad_x, grad_v0, lane_grad_beta.sum(0), grad_threshold, None, None
+        span = (ctx.max_event - 1) * unit
+        _launch(_backward, *arrays, *grads, slope, height, span)
+        return grad_x, grad_v0, lane_grad_beta.sum(0), lane_grad_threshold.sum(0), None, None
 
 
-def _launch(kernel: Any, x: Tensor, *args: Tensor | float, max_spikes: int) -> None:
+def _launch(kernel: Any, x: Tensor, *args: Tensor | float) -> None:
     """Run a kernel with one thread per lane of the currents `x` [L, B, N]."""
     num_steps, batch, num_neurons = x.shape
     num_lanes = batch * num_neurons
@@ -211,4 +194,4 @@ def _launch(kernel: Any, x: Tensor, *args: Tensor | float, max_spikes: int) -> N
     launch = kernel[(triton.cdiv(num_lanes, BLOCK_SIZE),)]
     # Triton launches on the current GPU, wherever the tensors are.
     with torch.cuda.device_of(x):  # type: ignore[no-untyped-call]
-        launch(x, *args, num_steps, num_lanes, num_neurons, max_spikes, BLOCK_SIZE, num_warps=NUM_WARPS)
+        launch(x, *args, num_steps, num_lanes, num_neurons, BLOCK_SIZE, num_warps=NUM_WARPS)

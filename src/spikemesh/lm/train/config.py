@@ -54,7 +54,7 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     moment_bits: Annotated[
         Literal[32, 8], Meta(description="Bits per AdamW moment of the weight matrices. 8 needs the adam8 extra.")
     ] = 32
-    weight_decay: Annotated[float, Meta(ge=0, le=10, description="Weight decay. Embeddings have none.")] = 0.0
+    weight_decay: Annotated[float, Meta(ge=0, le=10, description="Weight decay of the matrices.")] = 0.0
     grad_clip: Annotated[float, Meta(ge=1e-6, le=1e6, description="Maximum gradient norm.")] = 1.0
 
     def __post_init__(self) -> None:

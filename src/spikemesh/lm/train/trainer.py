@@ -46,7 +46,7 @@ class StepStatistics:
     Attributes:
         step: The number of steps that this worker has taken, including this one.
         loss: The training loss in nats per byte.
-        spike_rate: Mean spikes per neuron and token.
+        spike_rate: The fraction of the neurons that fire per token.
         learning_rate: The learning rate before per-tensor multipliers.
         num_tokens: The number of tokens in the batch.
     """

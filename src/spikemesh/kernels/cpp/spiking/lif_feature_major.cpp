@@ -267,7 +267,7 @@ INLINE void backward_pair(const NeuronParams& neurons, int first, int64_t num_st
         for (int i = 0; i < kPair; ++i) {
             __builtin_prefetch(grad_y.ptr[(first + i) * parts] + t * grad_y.step - kPrefetchDistance);
             backward_step<firing, last.value>(load(potentials + (t * kPair + i) * kVecSize), read(grad_y, first + i, t), neurons.leak[first + i],
-                                         neurons.threshold[first + i], surrogate, grad[i], leak[i], threshold[i]);
+                                              neurons.threshold[first + i], surrogate, grad[i], leak[i], threshold[i]);
             write<streaming>(grad_x, first + i, t, grad[i]);
         }
     };
@@ -310,15 +310,15 @@ static void backward(const LifBackward& job, int64_t first, int64_t last, float*
         const int parts = count_parts(shape, tile);
         if (parts == 1) {
             backward_tile<firing, streaming>(job, tile, view_in_place<1>(shape, tile, job.x), view_in_place<1>(shape, tile, job.grad_y),
-                                          view_in_place<1>(shape, tile, job.grad_x), potentials, grad_leak, grad_threshold);
+                                             view_in_place<1>(shape, tile, job.grad_x), potentials, grad_leak, grad_threshold);
         } else if (parts == 2) {
             backward_tile<firing, false>(job, tile, view_in_place<2>(shape, tile, job.x), view_in_place<2>(shape, tile, job.grad_y),
-                                        view_in_place<2>(shape, tile, job.grad_x), potentials, grad_leak, grad_threshold);
+                                         view_in_place<2>(shape, tile, job.grad_x), potentials, grad_leak, grad_threshold);
         } else {
             gather(shape, tile, job.x, x);
             gather(shape, tile, job.grad_y, grad);
             backward_tile<firing, false>(job, tile, view_scratch<const float>(x), view_scratch<const float>(grad), view_scratch(grad), potentials,
-                                        grad_leak, grad_threshold);
+                                         grad_leak, grad_threshold);
             scatter(shape, tile, grad, job.grad_x);
         }
     }

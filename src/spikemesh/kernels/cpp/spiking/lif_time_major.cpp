@@ -193,7 +193,7 @@ static void backward(const LifBackward& job, int64_t first, int64_t last, float*
             const float *v0 = t == 0 ? block.or_zeros(job.v0, lane) : block.v, *x = job.x + t * step + lane;
             forward_steps<firing, Output::potentials, false, count.value>(block, job.scale, num_lanes, v0, x, step,
                                                                           block.steps + t * kBlockLanes, kBlockLanes,
-                                                               {job.grad_y + t * step + lane, step});
+                                                                          {job.grad_y + t * step + lane, step});
         });
         for_each_step_group(num_steps, [&](int64_t done, auto count) {
             const int64_t t = num_steps - done - count.value;
