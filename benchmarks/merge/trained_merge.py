@@ -228,7 +228,7 @@ def report_rates(workspace: Workspace, pair: Pair) -> None:
     for population, rate in workspace.measure_rates(pair.merged).items():
         mean = (first[population] + second[population]) / 2
         shifts.append(rate / mean - 1)
-        report.record(f"{name}.rate.{population}", rate, "spikes per neuron and token", note=f"parents: {mean:.5g}")
+        report.record(f"{name}.rate.{population}", rate, "events per neuron and token", note=f"parents: {mean:.5g}")
     note = "deviation from the parents' mean rate, worst population"
     report.record(f"{name}.rate_shift", max(shifts, key=abs), "fraction", note=note)
 

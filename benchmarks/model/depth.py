@@ -1,96 +1,166 @@
-"""Compare seven layers with one, and tune the rule that scales learning rates with depth.
+"""Train models with 417 blocks, which make 835 populations of binary LIF neurons.
 
-The proxies for `1b` have about 2 million trainable parameters, and train for 600 steps of 1,024 bytes on prose.
+Both stages train on Python's standard library, on one core. Their runs are cached in benchmarks/results/depth.
 
-The rule divides the learning rate of each block's output matrix by `num_layers ** depth_lr_exponent`. An exponent of
-0.5 resembles Depth-muP (Yang et al. 2023), and 1 resembles CompleteP (Dey et al. 2025). Both depths get the same two
-learning rates. Each result comes from one seed, so differences below 0.015 bits per byte are noise.
-
-Runs are cached in benchmarks/results/depth. All of them together take about 45 minutes on one core.
+    narrow   A model of width 48 must beat the same model with its blocks frozen. Both start from the same weights and
+             read the same batches. They have no gate, tables, fast weights or copy head. 12 minutes.
+    preset   `1b-deep` initializes, lowers its held-out loss in 20 small steps, and generates text. 8 minutes.
 """
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterator
+import time
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import torch
 
 from benchmarks.common.cache import add_rerun_option, load_or_measure
-from benchmarks.common.datasets import PROSE
 from benchmarks.common.report import Report
-from spikemesh.lm.data import Corpus, sample_batch, take_eval_sequences
-from spikemesh.lm.model import initialize, measure_spike_rates
-from spikemesh.lm.presets import Preset, load_preset
-from spikemesh.lm.train import AdamW, TBPTTRunner, evaluate_loss
-from spikemesh.utils.system import keep_freed_memory
+from benchmarks.model.support.short_training import sample_calibration_tokens, train
+from spikemesh.lm.data import Corpus, take_eval_sequences
+from spikemesh.lm.inference import EventEngine, generate
+from spikemesh.lm.model import SpikingLM, initialize, measure_spike_rates
+from spikemesh.lm.presets import Preset, build_preset, load_preset
+from spikemesh.lm.train import evaluate_loss
+from spikemesh.utils.system import keep_freed_memory, peak_rss_bytes
 from spikemesh.utils.units import nats_to_bits
 
-LEARNING_RATES = (0.035, 0.07)
-HELD_OUT_BYTES = 400_000
-PROXY = {
-    "model.density": 0.0625,
-    "model.ngram_rows": 2048,
-    "model.ngram_dim": 64,
+BPB = "bits per byte"
+NUM_POPULATIONS = 835
+MIN_GAIN_BPB = 0.015
+"""A smaller difference between two losses could be noise."""
+
+NARROW = {
+    "model.num_layers": 417,
+    "model.d_model": 48,
+    "model.d_ff": 48,
+    "model.density": 1.0,
+    "model.max_event": 1,
+    # At the default rate, all 48 input neurons of a block are sometimes silent. The norm of their zero currents then
+    # multiplies the gradient by 1,000.
+    "model.block_rate": 0.4,
+    "model.gate": False,
+    "model.ngram_order": 1,
+    "model.word_embedding": False,
+    "model.copy_length": 0,
     "train.num_rounds": 1,
-    "train.inner_steps": 600,
+    "train.inner_steps": 250,
     "train.batch_size": 4,
-    "train.seq_len": 256,
+    "train.seq_len": 128,
+    # The fan-in is below 100 everywhere, so `lr_base_fan_in = 100` would raise the rates beyond those that were tuned.
+    "train.learning_rate": 0.014,
+    "train.embedding_lr_mult": 4.0,
+    "train.depth_lr_exponent": 1.0,
+}
+NARROW_HELD_OUT_BYTES = 32_768
+
+PRESET_SCHEDULE = {
+    "train.num_rounds": 1,
+    "train.inner_steps": 20,
+    "train.batch_size": 2,
+    "train.seq_len": 128,
     "train.tbptt_sequences": 1,
 }
-DEEP = {"model.num_layers": 7, "model.d_model": 512, "model.d_ff": 2048, "model.fast_weight_heads": 2}
-SHALLOW = {"model.num_layers": 1, "model.d_model": 1024, "model.d_ff": 9600, "model.fast_weight_heads": 8}
+PRESET_HELD_OUT_BYTES = 4096
+PROMPT = b"def "
+NUM_GENERATED_BYTES = 100
 
 
-def make_preset(shape: dict[str, int], learning_rate: float, exponent: float) -> Preset:
-    schedule = {"train.learning_rate": learning_rate, "train.depth_lr_exponent": exponent}
-    return load_preset("base", PROXY | shape | schedule)
+def measure_training(preset: Preset, held_out_bytes: int, *, freeze_blocks: bool) -> tuple[SpikingLM, dict[str, Any]]:
+    """Initialize and train a model. Return it with its held-out losses in bits per byte, rates and CPU times."""
+    corpus = Corpus.standard_library()
+    held_out = take_eval_sequences(corpus.held_out_text, num_bytes=held_out_bytes, seq_len=preset.train.seq_len)
 
+    start_s = time.process_time()
+    model = initialize(preset.model, sample_calibration_tokens(corpus, preset.train, seed=0), seed=0)
+    init_s = time.process_time() - start_s
+    loss_before = evaluate_loss(model, held_out)
 
-def iter_runs() -> Iterator[tuple[str, Preset]]:
-    for rate in LEARNING_RATES:
-        yield f"seven_layers.exponent_1.lr_{rate}", make_preset(DEEP, rate, 1.0)
-        yield f"one_layer.lr_{rate}", make_preset(SHALLOW, rate, 0.0)
-    rate = LEARNING_RATES[0]
-    for exponent in (0.0, 0.5):
-        yield f"seven_layers.exponent_{exponent:g}.lr_{rate}", make_preset(DEEP, rate, exponent)
+    model.blocks.requires_grad_(not freeze_blocks)
+    start_s = time.process_time()
+    train(model, corpus, preset.train, seed=0)
+    train_s = time.process_time() - start_s
 
-
-def train(preset: Preset) -> dict[str, Any]:
-    """Train a model on one thread, and return its held-out loss in nats per byte, its spike rates and its size."""
-    torch.set_num_threads(1)
-    keep_freed_memory()
-    corpus = Corpus.load(PROSE)
-    config = preset.train
-    sample = sample_batch(corpus.train_text, seed=0, step=0, batch_size=8, seq_len=config.seq_len)
-    model = initialize(preset.model, sample[:, :-1], seed=0)
-    optimizer = AdamW(model, config)
-    runner = TBPTTRunner(corpus.train_text, config, seed=100)
-    for step in range(config.num_steps):
-        runner.train_step(model, optimizer, step, config.lr_at(step / config.num_steps))
-    held_out = take_eval_sequences(corpus.held_out_text, num_bytes=HELD_OUT_BYTES, seq_len=config.seq_len)
-    rates = measure_spike_rates(model, torch.from_numpy(held_out[:32, :-1]))
-    return {
-        "loss": round(evaluate_loss(model, held_out), 4),
-        "rates": {name: round(rate, 4) for name, rate in rates.items()},
-        "num_parameters": model.config.layout.num_parameters,
+    rates = measure_spike_rates(model, torch.from_numpy(held_out[:16, :-1]))
+    return model, {
+        "loss_before": nats_to_bits(loss_before),
+        "loss_after": nats_to_bits(evaluate_loss(model, held_out)),
+        "num_populations": len(rates),
+        "min_rate": min(rates.values()),
+        "max_rate": max(rates.values()),
+        "init_s": init_s,
+        "step_s": train_s / preset.train.num_steps,
     }
+
+
+def measure_narrow(preset: Preset, *, freeze_blocks: bool) -> dict[str, Any]:
+    _, result = measure_training(preset, NARROW_HELD_OUT_BYTES, freeze_blocks=freeze_blocks)
+    return result
+
+
+def measure_preset(preset: Preset) -> dict[str, Any]:
+    """Train a model, and generate from it with the event engine."""
+    model, result = measure_training(preset, PRESET_HELD_OUT_BYTES, freeze_blocks=False)
+    session = EventEngine(*model.to_weights()).new_session()
+    start_s = time.process_time()
+    text = generate(session, PROMPT, num_bytes=NUM_GENERATED_BYTES)
+    result["bytes_per_s"] = session.num_tokens / (time.process_time() - start_s)
+    result["text"] = text.decode()
+    result["peak_rss_bytes"] = peak_rss_bytes()
+    return result
+
+
+def load_run(report: Report, name: str, preset: Preset, measure: Callable[[Preset], dict[str, Any]]) -> dict[str, Any]:
+    report.begin(name)
+    inputs = {"model": preset.model.to_dict(), "train": preset.train.to_dict()}
+    return load_or_measure("depth", name, inputs, partial(measure, preset), rerun=report.arguments.rerun)
+
+
+def report_training(report: Report, preset: Preset, run: dict[str, Any]) -> None:
+    """Report what both stages measure."""
+    size = preset.model.layout.describe_size()
+    batch = f"{preset.train.batch_size} x {preset.train.seq_len} bytes"
+    report.at_least("populations", run["num_populations"], "populations", target=NUM_POPULATIONS, note=size)
+    report.record("init.time", run["init_s"], "CPU seconds", note="")
+    report.record("step.time", run["step_s"], "CPU seconds", note=batch)
+    report.record("rate.min", run["min_rate"], "fraction", note="the least active population after training")
+    report.record("rate.max", run["max_rate"], "fraction", note="the most active population after training")
+    report.record("loss.before", run["loss_before"], BPB, note="")
+    report.record("loss.after", run["loss_after"], BPB, note=f"{preset.train.num_steps} steps of {batch}")
+
+
+def run_narrow(report: Report) -> None:
+    preset = build_preset(NARROW)
+    trained = load_run(report, "narrow.trained", preset, partial(measure_narrow, freeze_blocks=False))
+    frozen = load_run(report, "narrow.frozen", preset, partial(measure_narrow, freeze_blocks=True))
+    report_training(report, preset, trained)
+    report.record("loss.frozen", frozen["loss_after"], BPB, note="only the embedding and the output layer train")
+    gain = frozen["loss_after"] - trained["loss_after"]
+    report.at_least("gain", gain, BPB, target=MIN_GAIN_BPB, note="frozen blocks minus trained blocks")
+
+
+def run_preset(report: Report) -> None:
+    preset = load_preset("1b-deep", PRESET_SCHEDULE)
+    run = load_run(report, "preset", preset, measure_preset)
+    report_training(report, preset, run)
+    report.at_least("gain", run["loss_before"] - run["loss_after"], BPB, target=MIN_GAIN_BPB, note="before minus after")
+    report.record("memory", run["peak_rss_bytes"], "bytes", note="peak of the process")
+    report.record("generate.speed", run["bytes_per_s"], "bytes per CPU second", note="event engine, float32")
+    report.record("generate.text", run["text"], "text", note=f"continues {PROMPT.decode()!r}")
+
+
+STAGES = {"narrow": run_narrow, "preset": run_preset}
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("stage", choices=STAGES)
     add_rerun_option(parser)
     report = Report(__file__, parser=parser)
-    losses = {}
-    for name, preset in iter_runs():
-        report.begin(name)
-        inputs = {"model": preset.model.to_dict(), "train": preset.train.to_dict()}
-        result = load_or_measure("depth", name, inputs, partial(train, preset), rerun=report.arguments.rerun)
-        losses[name] = nats_to_bits(result["loss"])
-        note = f"{result['num_parameters']:,} parameters; highest spike rate {max(result['rates'].values()):.2f}"
-        report.record(name, losses[name], "bits per byte", note=note)
-    deep, shallow = (min(loss for name, loss in losses.items() if name.startswith(kind)) for kind in ("seven", "one"))
-    report.record("gap.depth", deep - shallow, "bits per byte", note="best seven layers minus best one layer")
-    return report.finish()
+    torch.set_num_threads(1)
+    keep_freed_memory()
+    STAGES[report.arguments.stage](report)
+    return report.finish(report.arguments.stage)

@@ -1,9 +1,9 @@
-"""Compare five initialization schemes by how well two separately trained models merge.
+"""Compare three initialization schemes by their firing rates, their STDP drift and the loss after short training.
 
-Two volunteers start from the same `nano` model and train for 16 rounds without communicating, each on half of Python's
-standard library. The schemes are in `support/init_schemes.py` and the metrics in `support/divergence.py`.
+`nano` trains on 0.3 MB of Python's standard library. All figures come from held-out text, and are means over the seeds.
+The schemes are in `support/init_schemes.py`.
 
-One scheme and seed take about a minute on one core. Each finished run is cached in benchmarks/results/init_study.
+The runs take about four minutes on one core, and are cached in benchmarks/results/init_study.
 """
 
 from __future__ import annotations
@@ -11,78 +11,68 @@ from __future__ import annotations
 import argparse
 import statistics
 from functools import partial
-from typing import Any
 
-import numpy as np
-import numpy.typing as npt
 import torch
 
 from benchmarks.common.cache import add_rerun_option, load_or_measure
 from benchmarks.common.report import Report
-from benchmarks.model.support.divergence import EVAL_ROUNDS, train_separately
-from benchmarks.model.support.init_schemes import SCHEMES, initialize_with_scheme
-from spikemesh.lm.data import Corpus, sample_batch
+from benchmarks.model.support.init_schemes import Scheme, compute_relative_drift, initialize_with_scheme, record_spikes
+from benchmarks.model.support.short_training import sample_calibration_tokens, train
+from spikemesh.lm.data import Corpus, take_eval_sequences
 from spikemesh.lm.presets import Preset, load_preset
+from spikemesh.lm.train import evaluate_loss
+from spikemesh.utils.system import keep_freed_memory
+from spikemesh.utils.units import nats_to_bits
 
-SEEDS = (0,)
+SEEDS = (0, 1)
+SCHEDULE = {"train.num_rounds": 1, "train.inner_steps": 300}
+HELD_OUT_BYTES = 100_000
+NUM_SPIKE_SEQUENCES = 32
 UNITS = {
-    "loss": "nats per byte, mean of both parents",
-    "merged_loss": "nats per byte of the averaged model",
-    "barrier": "nats per byte above the line between the parents' losses",
-    "rate_shift": "relative change from the parents' spike rate, mean over populations",
-    "distance": "squared van Rossum distance to the parents, per neuron and token",
-    "parents_distance": "squared van Rossum distance between the parents, per neuron and token",
-    "dead": "of the neurons never fire",
-    "saturated": "of the neurons fire at nearly every token",
+    "rate": "initial firing rate, mean of the neurons in the blocks",
+    "rate_std": "standard deviation of that rate between neurons",
+    "drift": "initial STDP drift of a neuron's summed weights, as a fraction of its potentiation",
+    "loss": "bits per byte after training",
 }
 
 
-def measure(scheme: str, seed: int) -> dict[str, Any]:
-    torch.set_num_threads(1)
+def measure(preset: Preset, scheme: Scheme, seed: int) -> dict[str, float]:
+    """Return the figures in `UNITS` for one run."""
     corpus = Corpus.standard_library()
-    config, train_config, outer_config = _load_configs()
+    held_out = take_eval_sequences(corpus.held_out_text, num_bytes=HELD_OUT_BYTES, seq_len=preset.train.seq_len)
+    tokens = sample_calibration_tokens(corpus, preset.train, seed=seed)
+    model = initialize_with_scheme(scheme, preset.model, tokens, seed)
 
-    def sample_sequences(index: int) -> npt.NDArray[np.int64]:
-        """Return a batch of sequences. Batch 0 is the one that the model is calibrated on."""
-        rows = sample_batch(
-            corpus.train_text, seed=seed, step=1_000_000 + index, batch_size=16, seq_len=train_config.seq_len
-        )
-        return rows[:, :-1]
+    stride = len(held_out) // NUM_SPIKE_SEQUENCES
+    spikes = record_spikes(model, torch.from_numpy(held_out[::stride, :-1]))
+    rates = torch.cat([values.mean((0, 1)) for name, values in spikes.items() if name.startswith("blocks.")])
 
-    return train_separately(
-        initialize_with_scheme(scheme, config, sample_sequences, seed), train_config, outer_config, corpus, seed
-    )
-
-
-def _load_configs() -> Preset:
-    return load_preset("nano", {"train.num_rounds": EVAL_ROUNDS[-1]})
+    train(model, corpus, preset.train, seed=seed)
+    return {
+        "rate": float(rates.mean()),
+        "rate_std": float(rates.std()),
+        "drift": compute_relative_drift(preset.model, spikes),
+        "loss": nats_to_bits(evaluate_loss(model, held_out)),
+    }
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS)
-    parser.add_argument("--init", nargs="+", choices=SCHEMES, default=SCHEMES)
     add_rerun_option(parser)
     report = Report(__file__, parser=parser)
-    arguments = report.arguments
-    config, train_config, _ = _load_configs()
-    inputs = {"model": config.to_dict(), "train": train_config.to_dict()}
-    for scheme in arguments.init:
-        runs = [
-            load_or_measure(
-                "init_study",
-                f"{scheme}.{seed}",
-                {**inputs, "seed": seed},
-                partial(measure, scheme, seed),
-                rerun=arguments.rerun,
-            )
-            for seed in arguments.seeds
-        ]
-        for stage in ("initial", *(f"round{rounds}" for rounds in EVAL_ROUNDS)):
-            for name in runs[0][stage]:
-                values = [run[stage][name] for run in runs]
-                per_seed = "; ".join(f"{value:g}" for value in values)
-                report.record(
-                    f"{scheme}.{stage}.{name}", statistics.mean(values), UNITS[name], note=f"seeds: {per_seed}"
-                )
+    torch.set_num_threads(1)
+    keep_freed_memory()
+    preset = load_preset("nano", SCHEDULE)
+    inputs = {"model": preset.model.to_dict(), "train": preset.train.to_dict()}
+    rerun = report.arguments.rerun
+    for scheme in Scheme:
+        runs = []
+        for seed in report.arguments.seeds:
+            measure_run = partial(measure, preset, scheme, seed)
+            runs.append(load_or_measure("init_study", f"{scheme}.{seed}", inputs, measure_run, rerun=rerun))
+        for name, unit in UNITS.items():
+            values = [run[name] for run in runs]
+            per_seed = "; ".join(f"{value:.4f}" for value in values)
+            report.record(f"{scheme}.{name}", statistics.mean(values), unit, note=f"seeds: {per_seed}")
     return report.finish()

@@ -1,4 +1,4 @@
-"""The STDP scheme of `init_study` changes the weights, but keeps their moments and the spike rates."""
+"""The schemes of `init_study` differ in the way that their names say, and its measure of drift can tell."""
 
 from __future__ import annotations
 
@@ -6,29 +6,31 @@ import argparse
 from pathlib import Path
 
 import numpy as np
-import numpy.typing as npt
 import pytest
 import torch
+from torch import Tensor
 
-from benchmarks.model.support.init_schemes import CALIBRATED, STDP, initialize_with_scheme
+from benchmarks.model.support.init_schemes import Scheme, compute_relative_drift, initialize_with_scheme, record_spikes
 from spikemesh.lm.data import sample_batch
-from spikemesh.lm.model import measure_spike_rates
-from spikemesh.lm.presets import load_preset
+from spikemesh.lm.model import ModelConfig
 
 TEXT = np.frombuffer(Path(argparse.__file__).read_bytes(), np.uint8)
+TOKENS = sample_batch(TEXT, seed=0, step=0, batch_size=8, seq_len=128)
+CONFIG = ModelConfig(d_model=64, d_ff=64, density=0.5, gate=False, block_rate=0.3)
 
 
-def sample_sequences(index: int) -> npt.NDArray[np.int64]:
-    return sample_batch(TEXT, seed=0, step=index, batch_size=8, seq_len=64)
+def record_initial_spikes(scheme: Scheme) -> dict[str, Tensor]:
+    return record_spikes(initialize_with_scheme(scheme, CONFIG, TOKENS, seed=0), torch.from_numpy(TOKENS))
 
 
-def test_stdp_keeps_each_neurons_moments_and_the_target_rates() -> None:
-    config = load_preset("tiny").model
-    before = initialize_with_scheme(CALIBRATED, config, sample_sequences, seed=0)
-    after = initialize_with_scheme(STDP, config, sample_sequences, seed=0)
-    old = before.get_parameter("blocks.0.w_in.weight")
-    new = after.get_parameter("blocks.0.w_in.weight")
-    assert (new - old).norm() > 0.1 * old.norm()
-    torch.testing.assert_close(torch.std_mean(new, 1), torch.std_mean(old, 1))
-    for rate in measure_spike_rates(after, torch.from_numpy(sample_sequences(0))).values():
-        assert rate == pytest.approx(config.target_rate, rel=0.02)
+@pytest.mark.parametrize("scheme", Scheme)
+def test_only_calibrated_neurons_fire_at_the_target_rate(scheme: Scheme) -> None:
+    rates = record_initial_spikes(scheme)["blocks.0.hidden"].mean((0, 1))
+    is_on_target = float((rates - CONFIG.block_rate).abs().max()) < 0.02
+    assert is_on_target == (scheme is not Scheme.UNCALIBRATED)
+
+
+def test_balancing_lowers_the_measured_drift() -> None:
+    calibrated = compute_relative_drift(CONFIG, record_initial_spikes(Scheme.CALIBRATED))
+    balanced = compute_relative_drift(CONFIG, record_initial_spikes(Scheme.BALANCED))
+    assert balanced < 0.8 * calibrated
