@@ -19,9 +19,9 @@ __all__ = [
     "SpikingLM",
     "build_model_metadata",
     "initialize",
+    "iter_initial_tensors",
     "measure_spike_rates",
     "parse_model_config",
     "read_model_file",
-    "iter_initial_tensors",
     "write_model_file",
 ]

@@ -24,7 +24,7 @@ from spikemesh.lm.model.config import ModelConfig
 from spikemesh.lm.model.layout import VOCAB_SIZE, Matrix
 
 LayerState = dict[str, Tensor]
-"""What a layer carries from one token to the next, by the name of the part that it belongs to. The batch comes first."""
+"""What a layer carries from one token to the next, by the name of the part that owns it. The batch comes first."""
 
 
 class Embedding(nn.Module):
@@ -37,7 +37,7 @@ class Embedding(nn.Module):
         self.ngrams = nn.ParameterDict({table.key: torch.zeros(table.num_rows, table.width) for table in self.tables})
 
     def forward(self, context: Tensor, length: int) -> Tensor:
-        """Embed the last `length` bytes of `context` [T, B] as [L, B, D]. `context` is -1 before the start of a text."""
+        """Embed the last `length` bytes of `context` [T, B] as [L, B, D]. `context` is -1 before a text starts."""
         u = F.embedding(context[-length:], self.bytes)
         if self.tables:
             num_channels = max(table.channels.stop for table in self.tables)

@@ -56,7 +56,9 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
     """
 
     d_model: Annotated[int, Meta(ge=1, le=1 << 14, description="Width of the residual stream.")] = 512
-    d_ff: Annotated[int, Meta(ge=1, le=1 << 16, description="Hidden neurons per block, without those of the fast weights.")] = 1024
+    d_ff: Annotated[int, Meta(ge=1, le=1 << 16, description="Hidden neurons per block, besides the fast weights.")] = (
+        1024
+    )
     num_layers: Annotated[int, Meta(ge=1, le=512, description="Number of blocks.")] = 1
     conv_size: Annotated[int, Meta(ge=1, le=32, description="Recent tokens that each convolution mixes.")] = 4
     density: Annotated[
@@ -66,7 +68,7 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
 
     max_event: Annotated[
         int, Meta(ge=1, le=MAX_EVENT, description="Largest event that a neuron sends. 1 gives binary spikes.")
-    ] = MAX_EVENT
+    ] = 15
     gate: Annotated[bool, Meta(description="Multiply the hidden neurons' currents by a learned gate.")] = True
     norm: Annotated[bool, Meta(description="Normalize the currents of every population.")] = True
     block_rate: Annotated[float, Meta(ge=1e-3, le=0.9, description="Initial firing rate in the blocks.")] = 0.2
@@ -131,7 +133,8 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
         """The embedding tables other than that of the bytes."""
         tables = []
         if self.column_embedding:
-            tables.append(NgramTable(order=LINE, num_rows=MAX_COLUMN + 1, width=COLUMN_DIM, first_channel=self.ngram_dim))
+            columns = NgramTable(order=LINE, num_rows=MAX_COLUMN + 1, width=COLUMN_DIM, first_channel=self.ngram_dim)
+            tables.append(columns)
         if self.word_embedding:
             tables.append(NgramTable(order=WORD, num_rows=self.ngram_rows, width=self.ngram_dim))
         for order in range(2, self.ngram_order + 1):

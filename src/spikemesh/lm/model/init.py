@@ -60,7 +60,9 @@ MIN_STD = 0.1
 DEFAULT_WINDOW = StdpWindow()
 
 
-def initialize(config: ModelConfig, tokens: Tokens, *, seed: int, window: StdpWindow | None = DEFAULT_WINDOW) -> SpikingLM:
+def initialize(
+    config: ModelConfig, tokens: Tokens, *, seed: int, window: StdpWindow | None = DEFAULT_WINDOW
+) -> SpikingLM:
     """Create a model with calibrated initial weights.
 
     Args:
