@@ -109,6 +109,7 @@ class SpikingRecipe(Recipe):
     """The recipe of a spiking model. Attributes that `ModelConfig` or `TrainConfig` have mean the same here.
 
     Attributes:
+        max_event: The largest possible, and not the presets' default, so that rounding limits no comparison.
         leak: Whether potentials carry over to the next token. Only an ablation turns this off.
         fast_weights: Whether the blocks have fast weights.
     """

@@ -15,7 +15,7 @@ MAX_TOKENS = 4096
 
 @dataclass(frozen=True, kw_only=True)
 class Shape:
-    """The dimensions of a transformer. The defaults give it 240,000 parameters, about as many as `nano` has."""
+    """The dimensions of a transformer. The defaults give it 240,000 parameters."""
 
     width: int = 64
     hidden: int = 184
