@@ -3,7 +3,7 @@
 Both stages train on Python's standard library, on one core. Their runs are cached in benchmarks/results/depth.
 
     narrow   A model of width 48 must beat the same model with its blocks frozen. Both start from the same weights and
-             read the same batches. They have no gate, tables, fast weights or copy head. 12 minutes.
+             read the same batches. They have no gate, tables, fast weights or copy head. 20 minutes.
     preset   `1b-deep` initializes, lowers its held-out loss in 20 small steps, and generates text. 8 minutes.
 """
 
@@ -41,17 +41,19 @@ NARROW = {
     "model.max_event": 1,
     # At the default rate, all 48 input neurons of a block are sometimes silent. The norm of their zero currents then
     # multiplies the gradient by 1,000.
-    "model.block_rate": 0.4,
+    "model.block_rate": 0.3,
     "model.gate": False,
     "model.ngram_order": 1,
     "model.word_embedding": False,
     "model.copy_length": 0,
     "train.num_rounds": 1,
-    "train.inner_steps": 250,
-    "train.batch_size": 4,
+    "train.inner_steps": 200,
+    "train.batch_size": 16,
     "train.seq_len": 128,
-    # The fan-in is below 100 everywhere, so `lr_base_fan_in = 100` would raise the rates beyond those that were tuned.
-    "train.learning_rate": 0.014,
+    # These rates were chosen on 4 and 48 blocks. They are close to the best for the frozen model, too.
+    "train.learning_rate": 0.04,
+    "train.lr_base_fan_in": 100,
+    "train.head_lr_mult": 1.5,
     "train.embedding_lr_mult": 4.0,
     "train.depth_lr_exponent": 1.0,
 }
