@@ -85,7 +85,8 @@ class DenseModel:
         excess = v - self.weights[f"{name}.threshold"]
         fires = excess >= 0
         self._states[name] = torch.where(fires, 0, v)
-        events = fires * unit * (1 + torch.floor(excess.detach() / unit)).clamp_max(max_event)
+        levels = (1 + torch.floor(excess.detach() / unit)).clamp_max(max_event)
+        events = fires * levels * unit
         slope = arctan_surrogate(excess.detach(), self.config.surrogate_slope, max_event)
         return events + slope * (excess - excess.detach())
 

@@ -95,6 +95,7 @@ def test_matrices_multiply_only_events(model: SpikingLM, tokens: npt.NDArray[np.
     layout = model.config.layout
     max_event = model.config.max_event
     unit = math.sqrt(2 / (max_event + 1))
+    allowed = set((unit * torch.arange(max_event + 1.0)).tolist())
     seen: dict[str, set[float]] = {}
 
     def record_inputs(name: str, _layer: object, inputs: tuple[Tensor, ...]) -> None:
@@ -108,7 +109,7 @@ def test_matrices_multiply_only_events(model: SpikingLM, tokens: npt.NDArray[np.
     large = {name for name, values in model.named_parameters() if values.ndim > 1 and ".conv." not in name}
     assert set(seen) == large - layout.table_names, "a matrix is not covered by this test"
     for name, values in seen.items():
-        assert values <= {unit * level for level in range(max_event + 1)}, name
+        assert values <= allowed, name
         assert len(values) > min(max_event, 8), name
 
 

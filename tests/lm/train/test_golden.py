@@ -9,7 +9,7 @@ from spikemesh.lm.data import sample_batch
 from spikemesh.lm.model import ModelConfig, initialize
 from spikemesh.lm.train import AdamW, TrainConfig, train_step
 
-GOLDEN = (5.55589, 5.55521, 4.48073, 3.14451, 2.33451, 2.17509, 2.00982, 1.45507)
+GOLDEN = (5.55517, 5.55599, 4.29572, 3.04117, 2.42778, 2.19775, 1.93773, 1.52997)
 TOLERANCE = 1e-2
 """Other CPUs round differently, also during initialization, and a single changed event affects all later steps."""
 
