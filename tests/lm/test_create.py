@@ -181,9 +181,10 @@ def test_preset_of_another_model_supplies_only_train_config(trained: Any, tmp_pa
 
 
 @pytest.mark.parametrize(
-    "setting", ["model.d_model=64", "model.density=0.5", "model.shuffle_seed=1", "model.num_layers=2"]
+    "setting",
+    ["model.d_model=64", "model.density=0.5", "model.shuffle_seed=1", "model.max_event=1", "model.norm=false"],
 )
-def test_init_from_rejects_overrides_that_change_the_layout(
+def test_init_from_rejects_overrides_that_change_the_output(
     trained: Any,
     tmp_path: Path,
     run: Run,  # noqa: F811

@@ -91,7 +91,7 @@ def test_plan_prints_the_model_size_as_text_and_json(run: Run) -> None:  # noqa:
     size = estimate_size(load_preset("tiny"))
     code, out, _ = run("plan", "--preset", "tiny")
     words = " ".join(out.split())
-    assert code == 0 and "shape 1 layer, 128 neurons" in words
+    assert code == 0 and "shape 1 block, 128 neurons" in words
     assert f"trainable parameters {size.num_parameters:,}" in words
     assert f"without updates {format_bytes(size.folder_bytes)}" in words
     assert json.loads(run("plan", "--preset", "tiny", "--json")[1])["size"]["num_parameters"] == size.num_parameters

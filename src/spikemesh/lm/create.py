@@ -6,6 +6,7 @@ fires at the spike rate that the model config asks for.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -129,7 +130,7 @@ class PretrainedModel:
             source: A run's folder, one of its restore points, or a model file.
             preset: The preset that supplies the training config. If None, the new run takes the training config of the
                 run in `source`, or that of the closest built-in preset if `source` is a model file.
-            overrides: Config values to replace. They must not change the model's tensor layout.
+            overrides: Config values to replace. They must not change what the model computes.
 
         Raises:
             ValueError: If the overrides do not fit the weights.
@@ -149,7 +150,7 @@ class PretrainedModel:
             base = load_preset(preset)
             source_values |= flatten_sections({"train": base.train.to_dict(), "outer": base.outer.to_dict()})
         new_config, train_config, outer_config = build_preset({**source_values, **overrides})
-        if _get_layout_key(new_config) != _get_layout_key(config):
+        if _get_function_key(new_config) != _get_function_key(config):
             new = {name: value for name, value in overrides.items() if source_values.get(name, value) != value}
             old = {name: source_values[name] for name in new}
             raise ValueError(
@@ -193,12 +194,12 @@ def inherit_options(
 
 
 def _format_values(values: Mapping[str, object]) -> str:
-    return ", ".join(f"{name}={value}" for name, value in values.items())
+    return ", ".join(f"{name}={json.dumps(value)}" for name, value in values.items())
 
 
-def _get_layout_key(config: ModelConfig) -> tuple[object, ...]:
-    """Return the parts of a config that determine the model's tensor shapes and shuffles."""
-    return config.shuffle_seed, config.layout.tensor_specs()
+def _get_function_key(config: ModelConfig) -> tuple[object, ...]:
+    """Return the parts of a config that determine what a model computes from its weights."""
+    return config.shuffle_seed, config.layout.tensor_specs(), config.architecture
 
 
 def create_run_from_model(

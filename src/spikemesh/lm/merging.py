@@ -68,7 +68,7 @@ def _find_differing(configs: Configs, get_key: Callable[[ModelConfig], object]) 
 
 
 def _require_same_architecture(configs: Configs) -> None:
-    if files := _find_differing(configs, _get_architecture):
+    if files := _find_differing(configs, lambda config: config.architecture):
         raise CheckpointError(
             f"{files} have different architectures, so no model could load their merge. Merge models that were "
             "created with the same preset and the same model settings."
@@ -96,11 +96,6 @@ def _describe_blocks(configs: Configs) -> tuple[str, ...]:
         "the same model, their merge is likely to be worse than either. Evaluate it before you use it. The output is "
         "a dense file, which loads as a model with density 1.",
     )
-
-
-def _get_architecture(config: ModelConfig) -> tuple[object, ...]:
-    """Return what determines a model's output besides its dense tensors. Shuffles and initialization do not."""
-    return config.layout.tensor_shapes, config.tables, config.max_event, config.gate, config.norm
 
 
 def _get_pattern(file: Checkpoint) -> tuple[object, ...] | None:

@@ -33,7 +33,8 @@ class BaseConfig(msgspec.Struct, frozen=True, kw_only=True):
                 plain = float(value) if isinstance(value, float) else value  # msgspec rejects numpy.float64
                 msgspec.structs.force_setattr(self, field.name, msgspec.convert(plain, field.type))
             except msgspec.ValidationError as error:
-                raise ValueError(f"invalid {field.name} = {reprlib.repr(value)}: {error}") from error
+                problem = "write true or false" if isinstance(field.default, bool) else error
+                raise ValueError(f"{field.name} = {reprlib.repr(value)}: {problem}") from error
 
     @classmethod
     def from_dict(cls, values: Mapping[str, object]) -> Self:

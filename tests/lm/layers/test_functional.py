@@ -118,7 +118,19 @@ def test_lif_module_rejects_beta_outside_unit_interval(beta: float) -> None:
         LIF(8, beta=beta, surrogate_slope=2.0)
 
 
-@pytest.mark.parametrize("max_event", [0, 128, 1.5])
+@pytest.mark.parametrize("slope", [0.0, -2.0, math.nan])
+def test_surrogate_slope_must_be_positive(slope: float) -> None:
+    with pytest.raises(ValueError, match="surrogate_slope must be positive"):
+        LIF(8, beta=0.5, surrogate_slope=slope)(torch.ones(1, 1, 8))
+
+
+def test_integer_currents_give_the_events_of_float_currents() -> None:
+    neurons = LIF(4, beta=0.5, surrogate_slope=2.0, max_event=15)
+    currents = torch.tensor([[[1, 2, 3, 9]]])
+    torch.testing.assert_close(neurons(currents), neurons(currents.float()))
+
+
+@pytest.mark.parametrize("max_event", [0, 128, 1.5, 3.0])
 def test_max_event_must_be_an_integer_from_1_to_127(max_event: Any) -> None:
     with pytest.raises(ValueError, match=f"from 1 to 127, got {max_event}"):
         LIF(8, beta=0.5, surrogate_slope=2.0, max_event=max_event)

@@ -37,7 +37,10 @@ def test_raster_fits_the_terminal(columns: int, num_blocks: int, recalls: bool) 
     lines = [*render_raster(make_trace(sizes, recalls=recalls), columns, plain=False)]
     assert max(map(len, lines)) <= columns
     assert all(line.isprintable() for line in lines)
-    assert "output"[:4] in lines[0] and len(lines) == len(TEXT) + 3
+    assert "output"[:4] in lines[0]
+    is_incomplete = lines[-1].endswith(f" of {len(sizes)} layers of neurons fit")
+    assert is_incomplete == (len(lines[1].split()) - 1 < len(sizes))
+    assert len(lines) == len(TEXT) + 3 + is_incomplete
 
 
 @pytest.mark.parametrize(("plain", "letters"), [(False, BLOCKS), (True, ASCII)])
@@ -80,7 +83,7 @@ def test_views_of_a_deep_model_span_its_depth() -> None:
     assert labels.count("8 neurons") == MAX_POPULATIONS
     assert {"0.input", "head.input"} <= {*labels}
     titles = next(render_raster(trace, 80, plain=True)).split()
-    assert (titles[0], titles[-1]) == ("0.in", "head")
+    assert (titles[0], titles[-1]) == ("0.inpu", "head.i")
 
 
 def test_figure_format_follows_the_suffix() -> None:

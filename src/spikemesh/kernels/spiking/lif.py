@@ -20,6 +20,7 @@ Shapes: L tokens, B batch, N neurons.
 from __future__ import annotations
 
 import math
+from numbers import Integral
 
 import numpy as np
 import numpy.typing as npt
@@ -40,7 +41,7 @@ def get_event_unit(max_event: int) -> float:
     Raises:
         ValueError: `max_event` is not an integer from 1 to 127.
     """
-    if max_event not in range(1, MAX_EVENT + 1):
+    if not isinstance(max_event, Integral) or not 1 <= max_event <= MAX_EVENT:
         raise ValueError(f"max_event must be an integer from 1 to {MAX_EVENT}, got {max_event}")
     return math.sqrt(2 / (max_event + 1))
 

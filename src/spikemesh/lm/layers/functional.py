@@ -149,12 +149,16 @@ def lif(
         max_event: The largest event in units, from 1 to 127.
 
     Returns:
-        The events [L, B, N] with the dtype of `x`, and the final potentials [B, N].
+        The events [L, B, N] and the final potentials [B, N]. Events have the dtype of `x` if that is a float type.
 
     Raises:
-        ValueError: The shapes do not match, or `max_event` is out of range.
+        ValueError: The shapes do not match, or `surrogate_slope` or `max_event` is out of range.
     """
     _check_shapes(x, v0, beta, threshold)
+    if not 0 < surrogate_slope < math.inf:
+        raise ValueError(f"surrogate_slope must be positive, got {surrogate_slope}")
+    if not x.is_floating_point():  # Graded events are not integers.
+        x = x.to(beta.dtype)
     if has_kernels(beta, threshold) and x.dtype in (torch.float16, torch.bfloat16):
         # Under autocast, matrices return half precision, which the compiled kernels do not read.
         events, v = lif(x.float(), v0, beta, threshold, surrogate_slope, max_event=max_event)

@@ -42,6 +42,9 @@ class LIF(nn.Module):
         self.leak_logit = nn.Parameter(torch.full((num_neurons,), _logit(beta)))
         self.threshold = nn.Parameter(torch.ones(num_neurons))
 
+    def extra_repr(self) -> str:
+        return f"num_neurons={self.num_neurons}, max_event={self.max_event}"
+
     def initial_state(self, batch_size: int) -> Tensor:
         """Return resting potentials: zeros [B, N]."""
         return self.threshold.new_zeros(batch_size, self.num_neurons)

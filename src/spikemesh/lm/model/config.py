@@ -67,7 +67,7 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
     shuffle_seed: Annotated[int, Meta(ge=0, le=1 << 53, description="Seed that chooses which weights are trained.")] = 0
 
     max_event: Annotated[
-        int, Meta(ge=1, le=MAX_EVENT, description="Largest event that a neuron sends. 1 gives binary spikes.")
+        int, Meta(ge=1, le=MAX_EVENT, description="Largest event that a neuron sends: from 1 (binary spikes) to 127.")
     ] = 15
     gate: Annotated[bool, Meta(description="Multiply the hidden neurons' currents by a learned gate.")] = True
     norm: Annotated[bool, Meta(description="Normalize the currents of every population.")] = True
@@ -113,10 +113,16 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
         min_d_model = max((table.channels.stop for table in self.tables), default=1)
         if self.d_model < min_d_model:
             raise ValueError(
-                f"d_model must be at least {min_d_model} to hold the embeddings; raise it or reduce ngram_dim"
+                f"d_model must be at least {min_d_model} to hold the embeddings; raise it, reduce ngram_dim or turn "
+                "off column_embedding"
             )
         if self.layout.num_parameters > MAX_PARAMETERS:
             raise ValueError(f"the model has {self.layout.num_parameters} parameters, more than {MAX_PARAMETERS}")
+
+    @property
+    def architecture(self) -> tuple[object, ...]:
+        """What determines the model's output besides its dense tensors. Shuffles and initialization do not."""
+        return self.layout.tensor_shapes, self.tables, self.max_event, self.gate, self.norm
 
     @property
     def num_groups(self) -> int:

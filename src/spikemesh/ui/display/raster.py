@@ -15,8 +15,11 @@ BLOCKS, ASCII = " ░▓█", " .o#"
 """The glyphs for silence and for the three shades of an event, in Unicode and in ASCII."""
 
 LABEL_COLUMNS = 5
-MIN_COLUMNS = 4
-"""The minimum width of a population, in characters. If not all populations fit, evenly spaced ones are shown."""
+NAME_COLUMNS = 3
+"""The minimum width of a population after its block's number, as in `12.hi`.
+
+If not all populations fit, evenly spaced ones are shown.
+"""
 CONTEXT_BEFORE, CONTEXT_AFTER = 7, 4
 """The number of bytes of text that are shown before and after a copy source."""
 COPY_COLUMNS = 10 + CONTEXT_BEFORE + CONTEXT_AFTER + 3
@@ -36,11 +39,17 @@ def render_raster(trace: SpikeTrace, columns: int, *, plain: bool) -> Iterator[s
     """
     available = columns - LABEL_COLUMNS - (0 if trace.copy_logits is None else COPY_COLUMNS)
     all_names = list(trace.spikes)
-    num_fitting = max(1, available // (MIN_COLUMNS + 1))
+    num_digits = len(str(len(all_names) // 2))  # A block has two populations.
+    min_width = num_digits + NAME_COLUMNS
+    num_fitting = max(1, available // (min_width + 1))
     names = [all_names[index] for index in spread_indices(len(all_names), num_fitting)]
-    width = max(MIN_COLUMNS, available // len(names) - 1)
-    rasters = {name: _render_population(trace, name, width, ASCII if plain else BLOCKS) for name in names}
-    titles = [name.removeprefix("blocks.")[:width].ljust(len(rows[0])) for name, rows in rasters.items()]
+    width = max(min_width, available // len(names) - 1)
+    labels = {name: name.removeprefix("blocks.")[:width] for name in names}
+    rasters = {}
+    for name, label in labels.items():
+        rows = _render_population(trace, name, width, ASCII if plain else BLOCKS)
+        rasters[name] = [row.ljust(len(label)) for row in rows]
+    titles = [labels[name].ljust(len(rows[0])) for name, rows in rasters.items()]
     copy_title = "" if trace.copy_logits is None else " copied from"
     rates = [f"{trace.rates[name]:.2f}".ljust(len(rows[0])) for name, rows in rasters.items()]
     yield (" " * LABEL_COLUMNS + " ".join(titles) + copy_title).rstrip()
@@ -50,6 +59,8 @@ def render_raster(trace: SpikeTrace, columns: int, *, plain: bool) -> Iterator[s
             yield "generated text starts here"
         line = _escape_byte(byte).ljust(LABEL_COLUMNS) + " ".join(rows[position] for rows in rasters.values())
         yield (line + _format_copy_source(trace, position)).rstrip()
+    if len(names) < len(all_names):
+        yield f"{len(names)} of {len(all_names)} layers of neurons fit"
 
 
 def _render_population(trace: SpikeTrace, name: str, columns: int, glyphs: str) -> Sequence[str]:

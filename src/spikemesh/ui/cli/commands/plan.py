@@ -106,7 +106,7 @@ def plan(
 
 def _iter_model_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     size = plan.size
-    yield "shape", f"{format_count(size.num_layers, 'layer')}, {size.num_neurons:,} neurons"
+    yield "shape", f"{format_count(size.num_layers, 'block')}, {size.num_neurons:,} neurons"
     zeros = format_percent(1 - size.num_parameters / size.num_weights)
     yield "dense weights", f"{size.num_weights:,} ({zeros} are always zero)"
     yield "trainable parameters", f"{size.num_parameters:,}"
