@@ -66,8 +66,9 @@ def run_workers(
     num_shards: int | None = None,
     kill_after_updates: int | None = None,
     options: dict[str, Any] = {},  # noqa: B006 - not modified
+    arguments: Sequence[str] = (),
 ) -> list[Outcome]:
-    """Run `script RUN --steps S --shard I N` once per worker, with folders in `root`.
+    """Run `script RUN --steps S --shard I N ARGUMENTS` once per worker, with folders in `root`.
 
     With `kill_after_updates`, the last worker is killed, and is then restarted for its remaining steps.
     """
@@ -80,6 +81,7 @@ def run_workers(
             plan_json = msgspec.json.encode(WorkerPlan(folder=str(folders[index]), options=options, **plan)).decode()
             shard = ["--shard", str(index), str(num_shards or num_workers)]
             command = [sys.executable, "-m", __name__, plan_json, str(script), run, "--steps", str(steps), *shard]
+            command += arguments
             return stack.enter_context(_open_process(command, folders[index]))
 
         processes = [start(0, str(folders[0]), num_steps)]

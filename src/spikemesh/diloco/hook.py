@@ -10,6 +10,7 @@ them in the background on a copy of the weights, and trains on. Decision 050 has
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, Protocol
@@ -20,7 +21,9 @@ if TYPE_CHECKING:
     from spikemesh.diloco.outer import OuterOptimizer
     from spikemesh.swarm.codec import Tensors
     from spikemesh.swarm.codec.round_result import RoundResult
+    from spikemesh.swarm.crdt import RecordSet
     from spikemesh.swarm.node import StepReport, Worker
+    from spikemesh.swarm.node.participation import Participation
     from spikemesh.utils.coordinates import Vector
 
 Job = Coroutine[Any, Any, bool]
@@ -53,11 +56,12 @@ class Learner(Protocol):
 
     # --- In jobs
 
-    def set_num_workers(self, num_workers: int) -> None:
-        """Note how many workers took part in the round that has just ended, including this one."""
+    def make_update(self, participation: Participation, records: RecordSet) -> RoundResult:
+        """Have the outer optimizer compute the round's update. `records` are those of the merged weights.
 
-    def record_update(self, result: RoundResult) -> None:
-        """Note that the update in `result` has passed the self-check, and is about to be published."""
+        Raises:
+            UpdateWithheld: If the update fails the self-check.
+        """
 
     def reset_training_state(self) -> None:
         """Forget the inner optimizer's state and this round's steps, because the unpublished changes are gone."""
@@ -88,6 +92,7 @@ class StepHook:
     Attributes:
         job: The running job, if any.
         is_publishing: Whether a round has ended, and the model does not have the result yet.
+        publishing_s: How long that has last taken, without pauses and without waiting for other nodes.
         is_done: Whether all rounds are complete or the node is stopping.
 
     Example:
@@ -104,8 +109,10 @@ class StepHook:
         self._rounds = worker.rounds
         self._start_job = start_job
         self._may_rebase = True  # It allows one rebase per step, so that a busy swarm cannot starve the loop.
+        self._waited_s = 0.0  # For how long `_start_round` has last waited.
         self.job: Future[bool] | asyncio.Future[bool] | None = None
         self.is_publishing = False
+        self.publishing_s: float | None = None
         self.is_done = False
 
     @property
@@ -169,7 +176,9 @@ class StepHook:
     async def _start_round(self) -> bool:
         """Wait until training may start a round or continue it, and take the merged weights."""
         rounds = self._rounds
+        wait_start_s = time.monotonic()
         await self._worker.call(rounds.wait_until_ready())
+        self._waited_s = time.monotonic() - wait_start_s
         if rounds.is_stopping:
             rounds.save_progress(self._learner.state())
             return False
@@ -185,25 +194,26 @@ class StepHook:
         return not self._rounds.is_finished
 
     async def _end_round(self) -> bool:
+        start_s = time.monotonic()
         self._worker.end_round()
         await self._publish()
         await self._worker.call(self._rounds.check_for_copy())
         if self._rounds.is_stopping:  # The state has just been saved.
             return False
-        return await self._start_round()
+        should_continue = await self._start_round()
+        self.publishing_s = time.monotonic() - start_s - self._waited_s
+        return should_continue
 
     async def _publish(self) -> None:
         """Compute the update and publish it, even if the node begins to stop. The round would otherwise be lost."""
         rounds = self._rounds
         participation = await self._worker.call(rounds.measure_participation())
-        self._learner.set_num_workers(participation.num_workers)
         try:
-            result = self._outer.compute_update(participation.num_workers, participation.staleness)
+            result = self._learner.make_update(participation, rounds.records)
         except UpdateWithheld as error:
             await self._worker.call(rounds.withhold(str(error)))
             self._take_merged_weights(discard_changes=True)
         else:
-            self._learner.record_update(result)
             rounds.save_next_state(self._learner.state())
             await self._worker.call(rounds.publish(result))
 

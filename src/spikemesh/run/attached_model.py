@@ -51,6 +51,9 @@ class AttachConfig(BaseConfig, frozen=True, kw_only=True):
     """The `train` section of the genesis."""
 
     sync_every: Annotated[int, Meta(ge=1, le=1 << 30, description="Optimizer steps per round.")] = 50
+    is_fixed: Annotated[bool, Meta(description="Whether workers keep that length, even if they publish slowly.")] = (
+        False
+    )
     max_change: Annotated[float, Meta(gt=0, description="Largest plausible RMS change of the weights per round.")] = 1.0
 
 

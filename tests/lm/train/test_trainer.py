@@ -15,6 +15,7 @@ from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.train import TrainConfig, Trainer, evaluate_loss
 from spikemesh.swarm.codec import read_tensor_file, write_tensors
 from spikemesh.swarm.codec.round_result import RoundResult
+from spikemesh.swarm.node.participation import Participation
 from tests.support.deltas import decode_delta
 
 MakeTrainer = Callable[..., Trainer]
@@ -32,8 +33,7 @@ def round_trip_state(trainer: Trainer) -> dict[str, np.ndarray]:
 def finish_round(trainer: Trainer, num_workers: int) -> RoundResult:
     """End the round and compute its update, as the step hook does."""
     trainer.end_round()
-    trainer.set_num_workers(num_workers)
-    return trainer.outer_optimizer.compute_update(num_workers)
+    return trainer.make_update(Participation(num_workers, staleness=0.0))
 
 
 def make_remote_update(trainer: Trainer, seed: int) -> np.ndarray:

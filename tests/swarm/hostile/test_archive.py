@@ -60,7 +60,6 @@ def test_worker_that_repeats_its_delta_finishes_without_an_error(tmp_path: Path)
         node = await mesh.join(1)
         worker, trainer = mesh.make_worker(1, tmp_path, num_rounds=6)
         untrained = NumpyTrainer(0)
-        untrained.set_num_workers(1)
         all_zero = untrained.compute_update(1, 0.0)
         compute_update = trainer.compute_update
 

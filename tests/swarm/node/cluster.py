@@ -17,9 +17,10 @@ from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta
 from spikemesh.swarm.codec.round_result import RoundResult
-from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.crdt import Genesis, RecordSet
 from spikemesh.swarm.node import BUDGET_BYTES, Identity, Ledger, Node, TrainingPlan, Worker
 from spikemesh.swarm.node.clock import Offload, run_inline
+from spikemesh.swarm.node.participation import Participation
 from spikemesh.swarm.node.pauses import PauseReason
 from spikemesh.swarm.node.rounds import never_pause
 from spikemesh.swarm.node.storage import NodeStorage
@@ -185,13 +186,10 @@ class NumpyTrainer:
 
     def update_model(self) -> None: ...
 
-    def set_num_workers(self, num_workers: int) -> None:
-        self.num_workers = num_workers
-
-    def record_update(self, update: RoundResult) -> None: ...
+    def make_update(self, participation: Participation, records: RecordSet) -> RoundResult:
+        return self.compute_update(*participation)
 
     def compute_update(self, num_workers: int, staleness: float) -> RoundResult:
-        assert num_workers == self.num_workers
         self.updates.append((num_workers, staleness))
         update = self.live - self.base
         indices = select_top_k(update, 0.25)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -101,7 +101,7 @@ def create_attached_run(
     model: AttachedModel,
     description: ModelDescription,
     *,
-    sync_every: int,
+    sync_every: int | Literal["auto"],
     outer_config: OuterConfig,
     max_change: float | None,
     public: bool,
@@ -114,7 +114,8 @@ def create_attached_run(
     """
     masks = read_masks(model)
     theta = _read_initial_weights(model, masks)
-    total_lr = find_peak_lr(model.optimizers) * sync_every
+    config = AttachConfig() if sync_every == "auto" else AttachConfig(sync_every=sync_every, is_fixed=True)
+    total_lr = find_peak_lr(model.optimizers) * config.sync_every
     if max_change is None:
         is_adam = all("betas" in optimizer.defaults for optimizer in model.optimizers)
         max_change = (ADAM_MARGIN if is_adam else RANGE_MARGIN) * total_lr
@@ -125,7 +126,7 @@ def create_attached_run(
     fields = {
         "is_attached": True,
         "model": description.lora_config,
-        "train": AttachConfig(sync_every=sync_every, max_change=max_change).to_dict(),
+        "train": config.replace(max_change=max_change).to_dict(),
         "outer": outer_config.to_dict(),
         "tensors": description.tensors,
         "local_tensors": description.local_tensors,

@@ -15,15 +15,19 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from spikemesh.diloco.attached.company import MAX_SOLO_WEIGHT, Company
 from spikemesh.diloco.attached.description import find_lr_multipliers, find_peak_lr
 from spikemesh.diloco.attached.local_state import LocalState
 from spikemesh.diloco.attached.mirror import Mirror
 from spikemesh.diloco.attached.model import AttachedModel
+from spikemesh.diloco.attached.round_length import RoundLength
 from spikemesh.diloco.outer import LrMultiplier, OuterConfig, OuterOptimizer
 from spikemesh.run.attached_model import AttachConfig, unpack_masks
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import Tensors
 from spikemesh.swarm.codec.round_result import RoundResult
+from spikemesh.swarm.crdt import RecordSet
+from spikemesh.swarm.node.participation import Participation
 from spikemesh.utils.coordinates import Vector
 
 logger = logging.getLogger("spikemesh")
@@ -35,6 +39,7 @@ class _RoundEnd:
 
     step: int
     is_last: bool = False
+    solo_weight: float | None = None
     buffers: Mapping[str, Tensor] = field(default_factory=dict)
 
 
@@ -42,7 +47,6 @@ class AttachedLearner:
     """See `Learner`. The constructor loads the merged weights `theta` and this worker's saved buffers into the model.
 
     Args:
-        sync_every: The number of steps per round.
         ask_for_loss: Lets a job wait until the user's thread has called `compute_loss`.
 
     Attributes:
@@ -57,13 +61,14 @@ class AttachedLearner:
         model: AttachedModel,
         session: NodeSession,
         theta: Vector,
-        sync_every: int,
+        round_length: RoundLength,
         ask_for_loss: Callable[[Vector], float],
     ) -> None:
         genesis = session.node.ledger.genesis
         self._model = model
         self._config = AttachConfig.from_dict(genesis.train)
-        self.sync_every = sync_every
+        self._outer_config = OuterConfig.from_dict(genesis.outer)
+        self.round_length = round_length
         self._ask_for_loss = ask_for_loss
         self._initial_lr = find_peak_lr(model.optimizers)
         self._peak_lr = self._initial_lr  # The highest learning rate that the schedule has reached.
@@ -73,7 +78,7 @@ class AttachedLearner:
         multipliers = zip(self.mirror.spans.values(), find_lr_multipliers(model), strict=True)
         self.outer_optimizer = OuterOptimizer(
             self.mirror.values,
-            OuterConfig.from_dict(genesis.outer),
+            self._outer_config,
             fixed_point_exponent=genesis.fixed_point_exponent,
             lr_multipliers=[LrMultiplier(span, factor) for span, factor in multipliers],
             evaluate=partial(ask_for_loss, self.mirror.values) if model.can_evaluate else None,
@@ -81,6 +86,7 @@ class AttachedLearner:
             scratch_folder=session.folder.path,
             max_change_advice="To allow it, start a new run with a larger `max_change`",
         )
+        self._company = Company(session, self.outer_optimizer)
         self.mirror.write_masks()
         self.mirror.overwrite_model()
 
@@ -112,7 +118,16 @@ class AttachedLearner:
     def is_round_over(self) -> bool:
         if self.is_finishing:
             return self.has_stepped and not self._last_round.is_last
-        return self.round_steps >= self.sync_every
+        if self.round_steps < self.round_length.num_steps:
+            return False
+        solo_weight = self._find_solo_weight()
+        return solo_weight is None or solo_weight >= MAX_SOLO_WEIGHT
+
+    def _find_solo_weight(self) -> float | None:
+        usual_steps = self.round_length.num_steps
+        return self._company.find_solo_weight(
+            round_steps=self.round_steps, own_steps=self.step, usual_steps=usual_steps
+        )
 
     def update_model(self) -> None:
         self.is_mirror_intact = False
@@ -129,12 +144,15 @@ class AttachedLearner:
 
     def end_round(self) -> None:
         self.update_model()
-        num_rounds = max(self.round_steps, self.sync_every) / self._config.sync_every
+        num_rounds = max(self.round_steps, self.round_length.num_steps) / self._config.sync_every
         self.outer_optimizer.max_change = self._config.max_change * num_rounds * self._peak_lr / self._initial_lr
-        if self.is_finishing:  # There is no later round in which to send the rest.
-            self.outer_optimizer.config = OuterConfig(topk_fraction=1.0)
+        solo_weight = self._find_solo_weight()
+        is_dense = self.is_finishing or solo_weight is not None  # No round follows soon that could send the rest.
+        self.outer_optimizer.config = OuterConfig(topk_fraction=1.0) if is_dense else self._outer_config
         self._local.check_frozen()
-        self._last_round = _RoundEnd(step=self.step, is_last=self.is_finishing, buffers=self._model.read_buffers())
+        self._last_round = _RoundEnd(
+            step=self.step, is_last=self.is_finishing, solo_weight=solo_weight, buffers=self._model.read_buffers()
+        )
         self.outer_optimizer.num_tokens = self.num_tokens
         self.num_tokens = 0
         self._round_start = self.step
@@ -146,12 +164,10 @@ class AttachedLearner:
 
     # --- In jobs
 
-    def set_num_workers(self, num_workers: int) -> None:
-        """Do nothing. The user's optimizer does not depend on the swarm."""
-
     def reset_training_state(self) -> None:
         """Leave the reset to `update_model`, which runs in the user's thread."""
         self._is_reset = True
+        self._company.reset()
 
     def evaluate(self) -> float | None:
         if not self._model.can_evaluate:
@@ -159,7 +175,8 @@ class AttachedLearner:
         loss = self._ask_for_loss(self.outer_optimizer.merged)
         return loss if math.isfinite(loss) else None
 
-    def record_update(self, result: RoundResult) -> None:
+    def make_update(self, participation: Participation, records: RecordSet) -> RoundResult:
+        result = self._company.make_update(participation, records, self._last_round.solo_weight)
         if result.is_clipped and not self._has_clipped:
             self._has_clipped = True
             logger.warning(
@@ -168,6 +185,7 @@ class AttachedLearner:
                 self._config.max_change,
             )
         self._local.save_buffers(self._last_round.buffers, self._last_round.step)
+        return result
 
     def state(self) -> Tensors:
         """Return nothing. Saving the unsent changes in every round would take longer than publishing the rest."""

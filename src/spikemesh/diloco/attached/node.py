@@ -13,7 +13,7 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from blake3 import blake3
 from msgspec import Meta
@@ -24,13 +24,14 @@ from spikemesh.diloco.attached.background import JobThread, LossRequests, make_l
 from spikemesh.diloco.attached.description import create_attached_run, describe_model
 from spikemesh.diloco.attached.learner import AttachedLearner
 from spikemesh.diloco.attached.model import AttachedModel
+from spikemesh.diloco.attached.round_length import RoundLength
 from spikemesh.diloco.attached.step_log import StepLog
 from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.model_functions import ATTACHED_MODEL
 from spikemesh.diloco.outer import OuterConfig
+from spikemesh.diloco.outer.disagreement import DRIFT_BYTES
 from spikemesh.diloco.outer.optimizer import Floats
 from spikemesh.errors import ModerationError, StoreBusy, TicketError
-from spikemesh.run.attached_model import AttachConfig
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import find_folder, suggest_run_folder
 from spikemesh.run.folder import RunFolder
@@ -47,13 +48,6 @@ from spikemesh.swarm.node import events as node_events
 from spikemesh.utils.config import BaseConfig
 
 logger = logging.getLogger("spikemesh")
-
-MAX_LAG = 0.25
-"""The fraction of a round that the loop may train while the previous round is being published.
-
-The outer step overshoots on purpose, by its momentum, and relies on the next round to correct that. Its result must
-therefore reach the model early in that round.
-"""
 
 MAX_WAIT_S = 30.0
 """The longest that one step waits for a job. It waits only for computation and the disk, never for the network."""
@@ -84,7 +78,7 @@ ROUTINE_EVENTS = (
 class Settings(BaseConfig, frozen=True, kw_only=True):
     """The validated arguments of `attach`."""
 
-    sync_every: Annotated[int, Meta(ge=1, le=1 << 30)] | None
+    sync_every: Annotated[int, Meta(ge=1, le=1 << 30)] | Literal["auto"]
     workers: Annotated[int, Meta(ge=1)]
     exit_timeout_s: Annotated[float, Meta(ge=0)]
     node_options: dict[str, Any]
@@ -139,7 +133,7 @@ class AttachedNode:
                     self.folder,
                     self._model,
                     self._description,
-                    sync_every=settings.sync_every or AttachConfig().sync_every,
+                    sync_every=settings.sync_every,
                     outer_config=OuterConfig(topk_fraction=settings.topk_fraction),
                     max_change=settings.max_change,
                     public=settings.public,
@@ -179,9 +173,9 @@ class AttachedNode:
         ledger = self._session.node.ledger
         accumulator = ledger.replica.accumulator
         self.digest = accumulator.digest.hex()
-        sync_every = jobs.worker.plan.inner_steps
         theta = ledger.materialize(accumulator)
-        self.learner = AttachedLearner(self._model, self._session, theta, sync_every, self._losses.ask)
+        round_length = RoundLength.for_run(ledger.genesis, self._settings.sync_every)
+        self.learner = AttachedLearner(self._model, self._session, theta, round_length, self._losses.ask)
         self._is_ready = True
         self._start_hook(jobs)
 
@@ -241,8 +235,11 @@ class AttachedNode:
     def _is_too_far_ahead(self) -> bool:
         """Return whether the loop must wait for a job before it takes another step."""
         learner = self.learner
-        max_steps = int(MAX_LAG * learner.sync_every) if self._hook.is_publishing else learner.sync_every
-        return learner.round_steps >= max_steps and not self._jobs.worker.rounds.is_blocked
+        if self._hook.is_publishing:
+            is_ahead = learner.round_steps >= learner.round_length.max_lag_steps
+        else:
+            is_ahead = learner.is_round_over
+        return is_ahead and not self._jobs.worker.rounds.is_blocked
 
     def log(self, loss: float | Tensor | None, num_tokens: int) -> None:
         self.learner.num_tokens += num_tokens
@@ -251,10 +248,16 @@ class AttachedNode:
             self._step_log.loss = loss.detach() if isinstance(loss, Tensor) else float(loss)
 
     def after_step(self) -> None:
+        round_length = self.learner.round_length
+        round_length.end_step(time.monotonic())
         self.learner.step += 1
         self._sync(self._step_log.take_report())
         end_s = time.monotonic() + MAX_WAIT_S
         self._wait_while(lambda: self._is_too_far_ahead() and time.monotonic() < end_s, POLL_S)
+        if self._hook.publishing_s is not None:
+            round_length.record_publishing(self._hook.publishing_s)
+            self._hook.publishing_s = None
+        round_length.start_step(time.monotonic())
         if not self._is_running() and not self._has_reported_failure:
             self._has_reported_failure = True
             reason = self._thread.ended.exception() or "it has reached its time limit"
@@ -347,8 +350,10 @@ class AttachedNode:
             raise TimeoutError  # The guest then submits its update again.
         return self._losses.ask(theta)
 
-    state_bytes = 0
-    """An attached model saves no training state."""
+    @property
+    def state_bytes(self) -> int:
+        """An attached model saves no training state, but it may keep its drift on disk."""
+        return DRIFT_BYTES * sum(spec.num_coordinates for spec in self._description.tensors)
 
     def accept_run(self, genesis: Genesis) -> AttachedNode:
         self._description.check_matches(genesis)
@@ -357,11 +362,11 @@ class AttachedNode:
     async def make_worker(self, session: NodeSession) -> Worker:
         self._session = session
         pauses = PausePolicy(session.folder.path)
-        run_config = AttachConfig.from_dict(session.node.ledger.genesis.train)
+        round_length = RoundLength.for_run(session.node.ledger.genesis, self._settings.sync_every)
         return Worker(
             node=session.node,
             loop=self._serve_loop,
-            plan=TrainingPlan(num_rounds=None, inner_steps=self._settings.sync_every or run_config.sync_every),
+            plan=TrainingPlan(num_rounds=None, inner_steps=round_length.num_steps),
             folder=session.folder.path,
             get_pause_reason=lambda: None if self.learner.is_finishing else pauses.get_reason(),
         )

@@ -7,7 +7,7 @@ import os
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -28,7 +28,7 @@ def attach(
     optimizer: Optimizer | Sequence[Optimizer],
     run: str | Path,
     *,
-    sync_every: int | None = None,
+    sync_every: int | Literal["auto"] = "auto",
     evaluate: Callable[[], float | Tensor] | None = None,
     workers: int = 1,
     exit_timeout_s: float = 60.0,
@@ -53,7 +53,8 @@ def attach(
         optimizer: The optimizer, or a list of optimizers in the order in which they step. It is not saved or restored.
         run: A new folder creates a run from the model's current weights. A ticket joins a run, and the folder of an
             earlier call resumes it. Both replace the model's weights with the run's.
-        sync_every: The number of steps per round. The default is the run's, or 50 for a new run.
+        sync_every: The number of steps per round. "auto" starts with 50, and lengthens rounds to at most 500 steps if
+            this machine publishes slowly. If the run's creator has passed a number, "auto" uses that number.
         evaluate: Returns the model's loss on a small, fixed held-out batch. With it, an update that clearly harms the
             merged model is withheld, and a rise in the merged model's loss is logged. It is called three times per
             round, in your thread, in evaluation mode and without gradients.

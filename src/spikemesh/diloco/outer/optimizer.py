@@ -178,7 +178,7 @@ class OuterOptimizer:
         finally:
             self._overwrite_live(StoredVector(stash.read, 0, dtype, (self.num_coordinates,)))
 
-    def compute_update(self, num_workers: int, staleness: float = 0.0) -> RoundResult:
+    def compute_update(self, num_workers: int, staleness: float = 0.0, scale: float = 1.0) -> RoundResult:
         """End the round: move the largest changes out of the live weights and into an update for publishing.
 
         Once published, the update becomes part of the merged weights, and the next `rebase` brings it back. The
@@ -187,15 +187,16 @@ class OuterOptimizer:
         Args:
             num_workers: The number of active workers, including this one. The more workers there are, the smaller the
                 update's `weight`.
-            staleness: How many rounds this worker fell behind the others during this round. The larger the staleness,
-                the smaller the update's `weight`.
+            staleness: How many rounds this worker fell behind the others during this round. A large staleness
+                lowers the update's `weight`.
+            scale: A further factor of the `weight`, which never exceeds 1.
 
         Raises:
             UpdateWithheld: If the update is not finite, far out of scale or clearly harmful. Call `reset` afterward.
         """
         fraction = self.config.topk_fraction
         size = self.num_coordinates
-        weight = compute_update_weight(fraction, num_workers, staleness)
+        weight = compute_update_weight(fraction, num_workers, staleness, scale)
         top_k = TiledTopK(fraction)
         change = self._measure_local_update(top_k)
         self._check_scale(change.scaled_rms - self._kept_change)

@@ -38,6 +38,12 @@ MOMENTUM_WARMUP_ROUNDS = 10
 MAX_MOMENTUM = 0.75
 """About the momentum of 64 workers, the largest swarm whose loss has been measured."""
 
+FULL_WEIGHT_ROUNDS = 5
+"""An update counts fully unless the other workers have trained more than this many rounds during its round.
+
+A slow worker publishes less often already. If its updates also counted less, the model would hardly learn its data.
+"""
+
 MIN_SENT_VALUE = 124.0
 """Half the smallest magnitude that `TOP_K` can encode, in units of `2 ** fixed_point_exponent`.
 
@@ -61,7 +67,7 @@ def estimate_senders(topk_fraction: float, num_workers: int) -> float:
     return 1 + (num_workers - 1) * min(1.0, 1.26 * math.sqrt(topk_fraction))
 
 
-def compute_update_weight(topk_fraction: float, num_workers: int, staleness: float = 0.0) -> int:
+def compute_update_weight(topk_fraction: float, num_workers: int, staleness: float = 0.0, scale: float = 1.0) -> int:
     """Compute the coefficient by which every node multiplies an update when merging it.
 
     The weight averages each change over its senders. Dividing by `num_workers` instead would dilute sparse updates.
@@ -70,13 +76,16 @@ def compute_update_weight(topk_fraction: float, num_workers: int, staleness: flo
         topk_fraction: The fraction of the parameters that each update changes.
         num_workers: The number of active workers, including the sender.
         staleness: How many rounds the sender fell behind the other workers while it trained this update.
+        scale: A further factor.
 
     Returns:
         An integer from 1 to `WEIGHT_ONE`, which means 1.0.
     """
     if num_workers < 1 or not staleness >= 0:
         raise ValueError(f"expected num_workers >= 1 and staleness >= 0, got {num_workers} and {staleness}")
-    return max(1, round(WEIGHT_ONE / estimate_senders(topk_fraction, num_workers) / (1 + staleness)))
+    discount = min(1.0, FULL_WEIGHT_ROUNDS / (1 + staleness))
+    weight = scale * discount / estimate_senders(topk_fraction, num_workers)
+    return min(max(1, round(WEIGHT_ONE * weight)), WEIGHT_ONE)
 
 
 def compute_momentum(topk_fraction: float, num_workers: int, num_rounds: int) -> float:

@@ -36,6 +36,7 @@ from spikemesh.lm.train.memory import tune_allocator
 from spikemesh.lm.train.tbptt import TBPTTRunner
 from spikemesh.swarm.codec import LazyTensor
 from spikemesh.swarm.codec.round_result import RoundResult
+from spikemesh.swarm.node.participation import Participation
 from spikemesh.utils.coordinates import Vector
 
 
@@ -218,12 +219,10 @@ class Trainer:
     def update_model(self) -> None:
         """Do nothing, because the outer optimizer works on the model itself."""
 
-    def set_num_workers(self, num_workers: int) -> None:
-        """Choose AdamW's beta1 for the next round."""
-        self._optimizer.in_swarm = num_workers > 1
-
-    def record_update(self, result: RoundResult) -> None:
-        """Do nothing, because `state` has everything that must be saved."""
+    def make_update(self, participation: Participation, records: object = None) -> RoundResult:
+        """Return the round's update, and choose AdamW's beta1 for the next round. `records` is not needed."""
+        self._optimizer.in_swarm = participation.num_workers > 1
+        return self.outer_optimizer.compute_update(participation.num_workers, participation.staleness)
 
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
         """Return the step counters and the states of the outer optimizer and AdamW. The arrays are not copies."""

@@ -23,3 +23,5 @@ class RoundResult:
     """Whether some changes exceeded the range of the fixed-point values, and were sent only in part."""
     loss_change: float | None = None
     """The held-out loss with the weighted delta minus the loss without it, or None if it was not measured."""
+    disagrees: bool = False
+    """Whether this worker's updates point another way than the others', which suggests different data."""

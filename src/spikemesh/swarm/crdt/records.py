@@ -126,6 +126,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         time_s: Unix time of signing, by the signer's clock.
         name: The display name of the node that trained the update. It is untrusted text.
         loss_change: The held-out loss with this update minus the loss without it, as measured by the signer.
+        disagrees: Whether the worker's updates point another way than the others', which suggests different data.
     """
 
     run_id: bytes
@@ -143,6 +144,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
     time_s: int = 0
     name: str = ""
     loss_change: float | None = None
+    disagrees: bool = False
 
     @property
     def worker(self) -> bytes:

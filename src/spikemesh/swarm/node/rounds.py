@@ -309,6 +309,7 @@ class RoundManager:
             time_s=int(self._node.clock.time_s()),
             name=self._node.name,
             loss_change=result.loss_change,
+            disagrees=result.disagrees,
         )
 
     async def _wait_for_verdict(self, record: Record) -> None:

@@ -1,0 +1,116 @@
+"""Keep a worker whose data differs from overwriting what the other workers have trained.
+
+While others train, such a worker cancels its drift (see `outer.disagreement`), and its update counts in proportion to
+the round's duration (Fraboni et al. 2023), so that a slow worker is not outvoted.
+
+Once the others have left, nobody would undo its drift. It then trains a *solo round*, which lasts until another worker
+returns, the loop ends, or the round is half as long as the whole run before it. As in federated averaging, the round
+counts by its share of the run's steps. A worker that stays alone thus keeps learning, but takes over only gradually.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+from spikemesh.diloco.outer import OuterOptimizer
+from spikemesh.diloco.outer.disagreement import Arrivals, Disagreement
+from spikemesh.diloco.outer.step import FULL_WEIGHT_ROUNDS
+from spikemesh.errors import BlobMissing, StoreCorrupt
+from spikemesh.run.session import NodeSession
+from spikemesh.swarm.codec import WEIGHT_ONE
+from spikemesh.swarm.codec.round_result import RoundResult
+from spikemesh.swarm.crdt import RecordSet
+from spikemesh.swarm.node.participation import Participation
+
+logger = logging.getLogger("spikemesh")
+
+MAX_SOLO_WEIGHT = 1 / 3
+"""A solo round ends when it makes up this share of the run's steps."""
+
+
+class Company:
+    """The other workers, as seen from an attached one."""
+
+    def __init__(self, session: NodeSession, outer: OuterOptimizer) -> None:
+        self._session = session
+        self._outer = outer
+        self._has_warned = False
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget all that was learned from other workers' updates."""
+        records = self._session.node.ledger.records
+        self._records = records  # Those at the end of the last round.
+        latest_updates = (records.get_latest(key) for key in records.counts if records.is_member(key))
+        self._disagreement = Disagreement(
+            self._outer,
+            fixed_point_exponent=self._session.node.ledger.genesis.fixed_point_exponent,
+            is_assumed=any(update is not None and update.disagrees for update in latest_updates),
+            scratch_folder=self._session.folder.path,
+        )
+
+    # --- In the user's thread
+
+    def find_solo_weight(self, *, round_steps: int, own_steps: int, usual_steps: int) -> float | None:
+        """Return the weight that the current round would get as a solo round, or None if it is not one.
+
+        Args:
+            round_steps: The steps of this round so far.
+            own_steps: All steps of this worker, including those.
+            usual_steps: The usual length of a round, from which the other workers' steps are estimated.
+        """
+        if not self._is_solo():
+            return None
+        if round_steps >= usual_steps and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "spikemesh: nobody else is training, and the workers' updates have pointed in different directions. "
+                "So as not to overwrite the others' work, this worker will publish less often and with a lower weight"
+            )
+        return round_steps / (own_steps + usual_steps * self._count_others(self._records))
+
+    def _is_solo(self) -> bool:
+        node = self._session.node
+        if not self._disagreement.is_present or node.role == "guest" or not self._count_others(self._records):
+            return False
+        if any(peer.is_training for peer in node.find_members()):
+            return False
+        # A worker that uses a bucket is not a peer, and shows itself only through its updates.
+        return self._count_others(node.ledger.records) <= self._count_others(self._records)
+
+    def _count_others(self, records: RecordSet) -> int:
+        return records.num_visible - records.counts.get(self._session.node.id, 0)
+
+    # --- In jobs
+
+    def make_update(self, participation: Participation, records: RecordSet, solo_weight: float | None) -> RoundResult:
+        """Call `OuterOptimizer.compute_update`. `records` are those of the merged weights."""
+        arrivals = self._find_arrivals(records)
+        if arrivals is None:
+            self.reset()
+            arrivals = Arrivals(total_weight=0.0, has_others=False)
+        self._records = records
+        disagreement = self._disagreement
+        if solo_weight is None:
+            disagreement.cancel_drift(arrivals)
+            duration = min(1 + participation.staleness, FULL_WEIGHT_ROUNDS) if disagreement.is_present else 1.0
+            result = self._outer.compute_update(participation.num_workers, participation.staleness, duration)
+        else:
+            disagreement.forget_drift()
+            result = self._outer.compute_update(1, 0.0, solo_weight)
+        disagreement.record_update(result)
+        return replace(result, disagrees=disagreement.is_present)
+
+    def _find_arrivals(self, records: RecordSet) -> Arrivals | None:
+        """Return what has arrived since the last round, or None if an update was removed, which may be poison."""
+        try:
+            if any(self._records.iter_gained(records)):
+                return None
+            updates = [record.body for record in records.iter_gained(self._records)]
+        except (BlobMissing, StoreCorrupt):  # After a race between sealers, the old history may be gone.
+            return None
+        return Arrivals(
+            total_weight=sum(update.weight for update in updates) / WEIGHT_ONE,
+            has_others=any(update.worker != self._session.node.id for update in updates),
+        )
