@@ -1,11 +1,10 @@
 """Keep a worker whose data differs from overwriting what the other workers have trained.
 
-While others train, such a worker cancels its drift (see `outer.disagreement`), and its update counts in proportion to
-the round's duration (Fraboni et al. 2023), so that a slow worker is not outvoted.
+While others train, all workers cancel their drift (see `outer.disagreement`).
 
 Once the others have left, nobody would undo its drift. It then trains a *solo round*, which lasts until another worker
-returns, the loop ends, or the round is half as long as the whole run before it. As in federated averaging, the round
-counts by its share of the run's steps. A worker that stays alone thus keeps learning, but takes over only gradually.
+returns, the loop ends, or the round is half as long as the whole run before it. As in federated averaging, the round's
+weight follows its share of the run's steps. A worker that stays alone thus keeps learning, but takes over only gradually.
 """
 
 from __future__ import annotations
@@ -15,7 +14,6 @@ from dataclasses import replace
 
 from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.diloco.outer.disagreement import Arrivals, Disagreement
-from spikemesh.diloco.outer.step import FULL_WEIGHT_ROUNDS
 from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import WEIGHT_ONE
@@ -25,8 +23,11 @@ from spikemesh.swarm.node.participation import Participation
 
 logger = logging.getLogger("spikemesh")
 
-MAX_SOLO_WEIGHT = 1 / 3
-"""A solo round ends when it makes up this share of the run's steps."""
+SOLO_GAIN = 1.5
+"""The weight of a solo round over its share of the run's steps. A worker that ends last has been outvoted so far."""
+
+MAX_SOLO_WEIGHT = 0.5
+"""A solo round ends when it reaches this weight."""
 
 
 class Company:
@@ -36,17 +37,19 @@ class Company:
         self._session = session
         self._outer = outer
         self._has_warned = False
+        self._had_peers = False  # Whether one was training when the last round ended.
         self.reset()
 
     def reset(self) -> None:
         """Forget all that was learned from other workers' updates."""
         records = self._session.node.ledger.records
         self._records = records  # Those at the end of the last round.
-        latest_updates = (records.get_latest(key) for key in records.counts if records.is_member(key))
+        latest = records.get_latest(self._session.node.id)
+        self._disagrees = latest is not None and latest.disagrees
+        self._is_divided = self._disagrees or self._do_others_disagree(records)
         self._disagreement = Disagreement(
             self._outer,
             fixed_point_exponent=self._session.node.ledger.genesis.fixed_point_exponent,
-            is_assumed=any(update is not None and update.disagrees for update in latest_updates),
             scratch_folder=self._session.folder.path,
         )
 
@@ -68,16 +71,22 @@ class Company:
                 "spikemesh: nobody else is training, and the workers' updates have pointed in different directions. "
                 "So as not to overwrite the others' work, this worker will publish less often and with a lower weight"
             )
-        return round_steps / (own_steps + usual_steps * self._count_others(self._records))
+        run_steps = own_steps + usual_steps * self._count_others(self._records)
+        return SOLO_GAIN * round_steps / run_steps
 
     def _is_solo(self) -> bool:
         node = self._session.node
-        if not self._disagreement.is_present or node.role == "guest" or not self._count_others(self._records):
+        if not self._is_divided or node.role == "guest" or not self._count_others(self._records):
             return False
-        if any(peer.is_training for peer in node.find_members()):
+        if self._has_training_peers():
             return False
+        if self._had_peers:
+            return True
         # A worker that uses a bucket is not a peer, and shows itself only through its updates.
         return self._count_others(node.ledger.records) <= self._count_others(self._records)
+
+    def _has_training_peers(self) -> bool:
+        return any(peer.is_training for peer in self._session.node.find_members())
 
     def _count_others(self, records: RecordSet) -> int:
         return records.num_visible - records.counts.get(self._session.node.id, 0)
@@ -92,15 +101,26 @@ class Company:
             arrivals = Arrivals(total_weight=0.0, has_others=False)
         self._records = records
         disagreement = self._disagreement
-        if solo_weight is None:
+        measured = disagreement.measure(arrivals)
+        if measured is not None:
+            self._disagrees = measured
+        self._is_divided = self._disagrees or self._do_others_disagree(records)
+        if self._is_divided and solo_weight is None:
             disagreement.cancel_drift(arrivals)
-            duration = min(1 + participation.staleness, FULL_WEIGHT_ROUNDS) if disagreement.is_present else 1.0
-            result = self._outer.compute_update(participation.num_workers, participation.staleness, duration)
         else:
             disagreement.forget_drift()
+        if solo_weight is None:
+            result = self._outer.compute_update(participation.num_workers, participation.staleness)
+        else:
             result = self._outer.compute_update(1, 0.0, solo_weight)
+        self._had_peers = self._has_training_peers()
         disagreement.record_update(result)
-        return replace(result, disagrees=disagreement.is_present)
+        return replace(result, disagrees=self._disagrees)
+
+    def _do_others_disagree(self, records: RecordSet) -> bool:
+        """Return whether the latest update of another member disagrees, even if that member has left."""
+        keys = (key for key in records.counts if key != self._session.node.id and records.is_member(key))
+        return any(update is not None and update.disagrees for update in map(records.get_latest, keys))
 
     def _find_arrivals(self, records: RecordSet) -> Arrivals | None:
         """Return what has arrived since the last round, or None if an update was removed, which may be poison."""

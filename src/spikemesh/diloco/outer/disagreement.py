@@ -50,19 +50,16 @@ class Arrivals(NamedTuple):
 class Disagreement:
     """One worker's disagreement with the others. To forget it, for example after a retraction, create a new one.
 
-    Call `cancel_drift` before each `OuterOptimizer.compute_update`, and `record_update` after it.
+    Before each `OuterOptimizer.compute_update`, call `measure`, and then `cancel_drift` or `forget_drift`. After it, call
+    `record_update`.
 
     Args:
-        is_assumed: Whether to assume that this worker disagrees, until it has trained together with another one.
         scratch_folder: Where a large drift is kept (see `Scratch`).
     """
 
-    def __init__(
-        self, outer: OuterOptimizer, *, fixed_point_exponent: int, is_assumed: bool, scratch_folder: Path | None
-    ) -> None:
+    def __init__(self, outer: OuterOptimizer, *, fixed_point_exponent: int, scratch_folder: Path | None) -> None:
         self._outer = outer
         self._exponent = fixed_point_exponent
-        self._is_assumed = is_assumed
         self._scratch_folder = scratch_folder
         self._meter = _AgreementMeter(outer.merged)
         self._drift: _DiskVector | None = None
@@ -73,23 +70,18 @@ class Disagreement:
         """The cosine between this worker's updates and the others', or None if they have not trained together."""
         return self._meter.cosine
 
-    @property
-    def is_present(self) -> bool:
-        agreement = self.agreement
-        return self._is_assumed if agreement is None else agreement < MIN_AGREEMENT
+    def measure(self, arrivals: Arrivals) -> bool | None:
+        """At the end of a round, return whether this worker disagrees, or None if it has never trained with others."""
+        self._meter.end_round(self._outer.live, self._outer.merged, has_others=arrivals.has_others)
+        return None if self.agreement is None else self.agreement < MIN_AGREEMENT
 
     def cancel_drift(self, arrivals: Arrivals) -> None:
-        """At the end of a round, compare it with the others' updates. If they disagree, shrink the local update."""
-        outer = self._outer
-        self._meter.end_round(outer.live, outer.merged, has_others=arrivals.has_others)
-        if not self.is_present:
-            self.forget_drift()
-            return
+        """Shrink the local update. All workers must do so, or those that do not would take over the model."""
         if self._drift is None or self._last_merged is None:
-            self._drift = _DiskVector(outer.num_coordinates, self._scratch_folder)
+            self._drift = _DiskVector(self._outer.num_coordinates, self._scratch_folder)
         else:
             self._subtract_drift(self._drift, self._last_merged, arrivals)
-        self._last_merged = outer.merged
+        self._last_merged = self._outer.merged
 
     def _subtract_drift(self, drift: _DiskVector, last_merged: Vector, arrivals: Arrivals) -> None:
         outer = self._outer

@@ -21,6 +21,7 @@ from spikemesh.lm.train.quantized_moments import QuantizedMoments
 from spikemesh.swarm.codec import LazyTensor
 
 EPSILON = 1e-8
+HEAD_NAME = "head.w_out.weight"
 DTYPES: dict[torch.dtype, np.dtype[Any]] = {torch.float32: np.dtype(np.float32), torch.uint8: np.dtype(np.uint8)}
 
 
@@ -70,6 +71,15 @@ class AdamW:
             for buffer in buffers:
                 buffer.zero_()
         self.num_steps = 0
+
+    def floor_head_moments(self) -> None:
+        """Raise each second moment of the output head to at least the mean of all of them.
+
+        Adam takes full-size steps even against a byte that this worker's text lacks, although that gradient is tiny.
+        Workers without a byte would thus outvote the one that needs it. Decision 060 has the experiments.
+        """
+        moments = self.exp_avg_sq[HEAD_NAME]
+        moments.clamp_(min=moments.mean())
 
     def step(self, lr: float) -> None:
         """Update the parameters from their gradients, and then clear the gradients."""

@@ -52,9 +52,11 @@ def select_quantized(layout: ModelLayout, moment_bits: int) -> set[str]:
     """Return the names of the parameters that have 8-bit Adam moments: the large matrices, if `moment_bits` is 8.
 
     Embedding tables are never quantized. Most of their rows get no gradient in a step, and 8 bits cannot represent the
-    moments of such rows next to those of frequent rows.
+    moments of such rows next to those of frequent rows. Neither is the output head, whose moments get a floor.
     """
-    names = layout.matrices if moment_bits == 8 else ()
+    if moment_bits != 8:
+        return set()
+    names = [name for name, matrix in layout.matrices.items() if matrix.role is not Role.HEAD]
     return {name for name in names if math.prod(layout.compact_shapes[name]) >= MIN_QUANTIZED_SIZE}
 
 

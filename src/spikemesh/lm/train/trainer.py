@@ -220,8 +220,10 @@ class Trainer:
         """Do nothing, because the outer optimizer works on the model itself."""
 
     def make_update(self, participation: Participation, records: object = None) -> RoundResult:
-        """Return the round's update, and choose AdamW's beta1 for the next round. `records` is not needed."""
+        """Return the round's update, and prepare AdamW for the next round. `records` is not needed."""
         self._optimizer.in_swarm = participation.num_workers > 1
+        if self._optimizer.in_swarm:
+            self._optimizer.floor_head_moments()
         return self.outer_optimizer.compute_update(participation.num_workers, participation.staleness)
 
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:

@@ -41,14 +41,16 @@ def count_activity(records: RecordSet) -> Activity:
     return activity
 
 
-def estimate_completed_rounds(records: RecordSet, reachable_ids: Collection[bytes]) -> int:
+def estimate_completed_rounds(records: RecordSet, reachable_ids: Collection[bytes], ignored: bytes = b"") -> int:
     """Estimate how many rounds the run has completed, as the median of the members' latest round numbers.
 
-    Members with only one visible update are ignored. If any of the remaining members are reachable peers (their ids are
-    in `reachable_ids`), only these peers count.
+    The member `ignored` and those with only one visible update do not count. If any of the remaining members are
+    reachable peers (their ids are in `reachable_ids`), only these peers count.
     """
     rounds = {}
     for key, count in records.counts.items():
+        if key == ignored:
+            continue
         latest = records.get_latest(key)
         if latest is not None and latest.guest is None and count > 1 and records.is_member(key):
             rounds[key] = latest.round
@@ -56,6 +58,15 @@ def estimate_completed_rounds(records: RecordSet, reachable_ids: Collection[byte
         return 0
     reachable_rounds = [rounds[key] for key in rounds.keys() & reachable_ids]
     return median_low(reachable_rounds or rounds.values())
+
+
+def skip_to_swarm(num_completed: int, swarm_completed: int) -> int:
+    """Return the completed rounds of a worker that skips those in which it has fallen behind the other workers.
+
+    All workers then have about the same learning rate, and end together. Otherwise the slowest would train on alone,
+    and overwrite what the others have learned. A worker may be one round behind, because rounds are not aligned.
+    """
+    return max(num_completed, swarm_completed - 1)
 
 
 def estimate_participation(

@@ -27,6 +27,7 @@ from blake3 import blake3
 
 from spikemesh.errors import BlobMissing, DuplicateKey, InvalidData, StoreCorrupt
 from spikemesh.swarm.codec import Tensors, sign_record
+from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.swarm.codec.tensors import are_finite
 from spikemesh.swarm.crdt import Record, RecordSet, Replica, Update
@@ -38,6 +39,7 @@ from spikemesh.swarm.node.participation import (
     count_activity,
     estimate_completed_rounds,
     estimate_participation,
+    skip_to_swarm,
 )
 from spikemesh.swarm.node.pauses import AwaitingVerdict, BudgetFull, PauseReason, find_role_pause
 from spikemesh.swarm.node.saved_state import SavedStates, open_state
@@ -91,7 +93,7 @@ class RoundManager:
     """The node's side of a worker's rounds.
 
     Args:
-        num_rounds: Total number of rounds in the run. A node that joins late skips those already completed.
+        num_rounds: Total number of rounds in the run. A node skips those that it has missed, or has fallen behind in.
         folder: The node's folder. The optimizer state is saved in its `optimizer` subfolder.
         get_pause_reason: Returns the reason while training should pause, and None otherwise.
     """
@@ -214,12 +216,15 @@ class RoundManager:
         if latest is not None and latest.guest is None:
             num_completed = latest.round
         else:
-            reachable_ids = {peer.address.id for peer in list(self._node.peers.reachable())}
-            num_completed = max(estimate_completed_rounds(records, reachable_ids), records.counts.get(own_id, 0))
+            num_completed = max(self._estimate_swarm_rounds(), records.counts.get(own_id, 0))
         self.num_completed = min(num_completed, self.num_rounds)
         self._seq = _find_max_seq(records, own_id)
         activity = count_activity(records)
         self._round_starts = (activity, activity)
+
+    def _estimate_swarm_rounds(self) -> int:
+        reachable_ids = {peer.address.id for peer in list(self._node.peers.reachable())}
+        return min(estimate_completed_rounds(self.records, reachable_ids, ignored=self._node.id), self.num_rounds)
 
     def take_weights(self) -> MergedWeights:
         """Return the latest merged weights. After a rollback, also return to the round that the run has kept."""
@@ -229,6 +234,8 @@ class RoundManager:
         if is_rolled_back:
             self._read_position()
             self._node.events.emit(RolledBack(round=self.num_completed))
+        if self.num_rounds < MAX_ROUNDS:  # A run without an end has no schedule to keep up with.
+            self.num_completed = skip_to_swarm(self.num_completed, self._estimate_swarm_rounds())
         return MergedWeights(theta, is_rolled_back)
 
     def _materialize(self, replica: Replica) -> Vector:

@@ -19,7 +19,7 @@ BUDGET_S = 230.0
 MIN_ROUNDS = 5
 """With fewer rounds, there is no time to kill one worker and to add another."""
 
-OVERHEAD = 1.9
+OVERHEAD = 1.3
 """The factor by which cache contention, exchanging updates and disk I/O slow training down on two cores."""
 
 FIXED_S = 25.0
