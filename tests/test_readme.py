@@ -57,6 +57,5 @@ def test_results_table_matches_the_committed_benchmarks() -> None:
         (f"{read_result('merge_checkpoints.avx2', speedup):.1f}×", "merge_checkpoints"),
         *((f"{read_result('wikitext', f'{kind}.1M.loss'):.3f} bpb", "wikitext") for kind in ("spiking", "aided")),
         (f"{100 * read_result('wikitext', 'ratio.1M.operations'):.0f} %", "wikitext"),
-        (f"{read_result('wikitext', 'best.float.loss'):.3f} bpb", "wikitext"),
     ]
     assert re.findall(r"^\| [^|]+ \| ([^|]+) \| `(\w+)` \|$", README, re.MULTILINE) == expected
