@@ -211,7 +211,7 @@ def balance_stdp(layer: BlockSparseLinear, events: Tensor, window: StdpWindow) -
         events: Its input [L, B, N].
         window: How STDP changes a weight as a function of spike timing.
     """
-    inputs = events.unflatten(2, (layer.num_groups, -1))
+    inputs = torch.unflatten(events, 2, (layer.num_groups, -1))
     change = _sum_stdp_changes(inputs.sign().sum(3), window)
     change -= change.mean((0, 1))
     covariance = (inputs * change.unsqueeze(3)).mean((0, 1))  # of each input with `change`, [G, fan-in]
@@ -231,4 +231,5 @@ def _sum_stdp_changes(num_firing: Tensor, window: StdpWindow) -> Tensor:
     lag = tokens.unsqueeze(1) - tokens  # from the input's event to the neuron's
     potentiation = window.potentiation * window.potentiation_decay ** lag.clamp_min(0)
     depression = window.depression * window.depression_decay ** (-lag - 1).clamp_min(0)
-    return torch.tensordot(torch.where(lag >= 0, potentiation, -depression), num_firing, dims=1)
+    window = torch.where(lag >= 0, potentiation, -depression)
+    return torch.einsum("ts,s...->t...", window, num_firing)
