@@ -62,7 +62,7 @@ KINDS = {
     **{f"spare/{name}": Kind() for name in FILES_WITH_SPARES},
     "config.toml": Kind(marker=b"9.0"),  # The budget becomes 8.0, which is valid.
     "optimizer/*.safetensors": Kind(),
-    "local/buffers.safetensors": Kind(named=CHANGES),
+    "local/progress": Kind(named=CHANGES),
     "local/frozen.safetensors": Kind(named=CHANGES),
     "pause.json": Kind(named=CHANGES, marker=b":"),
     "restore-points/*.zip": Kind(named=()),  # `RestoreKeeper` reports these with an event of its own.

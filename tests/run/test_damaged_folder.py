@@ -14,6 +14,7 @@ import pytest
 
 from spikemesh.errors import StoreCorrupt, first_expected_error
 from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.run.attached_model import Progress, write_progress
 from spikemesh.run.dataset import DatasetFingerprint
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import JoinPlan, prepare_join, run_node
@@ -124,11 +125,11 @@ def add_rare_files(folder: RunFolder) -> None:
     folder.write_fingerprint(DatasetFingerprint("/data", 1, {}))
     folder.write_pause(Pause(since_s=0, for_s=1))
     Identity.generate().save(folder.path / "identity-00.key")
-    for name in ("commands/00.request", "corrupt/00", "model_sample.json", "local/buffers.safetensors"):
+    for name in ("commands/00.request", "corrupt/00", "model_sample.json", "local/progress"):
         (folder.path / name).parent.mkdir(exist_ok=True)
         (folder.path / name).write_bytes(b"{}")
-    for path in (folder.buffers_path, folder.frozen_path):
-        write_file_atomic(path, append_checksum(iter_tensor_file_parts({"values": np.ones(100)})))
+    write_progress(folder, Progress(step=100))
+    write_file_atomic(folder.frozen_path, append_checksum(iter_tensor_file_parts({"values": np.ones(100)})))
 
 
 @pytest.fixture(scope="module", params=["alone", "with a peer"])

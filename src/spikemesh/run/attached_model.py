@@ -1,7 +1,7 @@
 """Compare and export the model of a run that is trained through `spikemesh.attach`. This does not need torch.
 
-Only the trainable parameters are shared. Buffers and frozen parameters stay with each worker, which saves them in the
-`local` subfolder of its node's folder.
+The trainable parameters and the run's buffers are shared. Large frozen parameters and buffers stay with each worker,
+which saves them in the `local` subfolder of its node's folder. See decision 059.
 """
 
 from __future__ import annotations
@@ -9,11 +9,12 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 from msgspec import Meta
@@ -23,10 +24,11 @@ from spikemesh.errors import InvalidData, ModelMismatch, StoreCorrupt
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import MergedWeights, read_initial_tensors
 from spikemesh.swarm.codec import iter_tensor_file_parts, view_weights
-from spikemesh.swarm.codec.checksum import strip_checksum
+from spikemesh.swarm.codec.buffers import view_buffer
+from spikemesh.swarm.codec.checksum import append_checksum, strip_checksum
 from spikemesh.swarm.crdt import Genesis, LocalTensor
 from spikemesh.utils.config import BaseConfig
-from spikemesh.utils.coordinates import MASK_PREFIX, TensorSpec, Vector
+from spikemesh.utils.coordinates import BUFFER_PREFIX, MASK_PREFIX, BufferSpec, TensorSpec, Vector
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
 from spikemesh.utils.files.os_errors import os_errors
@@ -35,6 +37,11 @@ Arrays = dict[str, npt.NDArray[Any]]
 
 LORA_SCALING_KEYS = ("lora_alpha", "alpha_pattern", "use_rslora")
 """The settings that change what an adapter's weights mean without changing their shapes."""
+
+MAX_REPLACED_SHARE = 0.1
+"""A model has another base model if the frozen parameters that differ exceed this share of all its parameters."""
+
+MAX_LISTED_NAMES = 8
 
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
 ADAPTER_CONFIG = "adapter_config.json"
@@ -54,11 +61,19 @@ class AttachConfig(BaseConfig, frozen=True, kw_only=True):
     max_change: Annotated[float, Meta(gt=0, description="Largest plausible RMS change of the weights per round.")] = 1.0
 
 
+class Progress(msgspec.Struct, frozen=True, kw_only=True):
+    """What a worker remembers besides the run: its number of steps, and its tensors that differ from the run's."""
+
+    step: int = 0
+    differing: tuple[str, ...] = ()
+
+
 @dataclass(frozen=True, kw_only=True)
 class ModelDescription:
     """The fields of a genesis that describe a model. `lora_config` is `Genesis.model`, and has JSON values."""
 
     tensors: tuple[TensorSpec, ...]
+    buffers: tuple[BufferSpec, ...]
     local_tensors: tuple[LocalTensor, ...]
     lora_config: Mapping[str, str]
 
@@ -75,28 +90,47 @@ class ModelDescription:
                     f"{ours.get(name, 'missing')} in your model. Use the same model code as the run's creator, or "
                     "start a new run in another folder."
                 )
-        identities = {tensor.name: tensor.identity for tensor in genesis.local_tensors}
-        for tensor in self.local_tensors:
-            if tensor.kind == "frozen" and not is_same_fingerprint(tensor.identity, identities[tensor.name]):
-                raise ModelMismatch(
-                    f"the run has a different base model: the values of the frozen parameter {tensor.name} differ. "
-                    "Frozen parameters are not sent, so load the same checkpoint as the run's creator. If they are "
-                    "random, call torch.manual_seed with the same seed before building the model."
-                )
+        self._check_base_model(genesis)
         for key in LORA_SCALING_KEYS:
             if _parse_json(own := self.lora_config.get(key, "null")) != _parse_json(genesis.model.get(key, "null")):
                 raise ModelMismatch(f"the run's LoRA adapter has {key}={genesis.model.get(key)}, but yours has {own}.")
 
+    def _check_base_model(self, genesis: Genesis) -> None:
+        """Accept frozen parameters with other values only if they are few, and the run can replace them."""
+        own = {tensor.name: tensor.identity for tensor in self.local_tensors if tensor.kind in ("frozen", "copy")}
+        sizes = {name: math.prod(json.loads(identity.partition(" ")[0])) for name, identity in own.items()}
+        frozen = [tensor for tensor in genesis.local_tensors if tensor.kind == "frozen"]
+        differing = [tensor.name for tensor in frozen if not is_same_fingerprint(tensor.identity, own[tensor.name])]
+        num_parameters = sum(sizes.values()) + genesis.num_coordinates
+        are_few = sum(sizes[name] for name in differing) <= MAX_REPLACED_SHARE * num_parameters
+        are_shared = {spec.name for spec in genesis.buffers}.issuperset(differing)
+        if not (are_few and are_shared):
+            raise ModelMismatch(
+                f"the run has a different base model: the frozen values of {format_names(differing)} differ. Load the "
+                "same checkpoint as the run's creator. If they are random, call torch.manual_seed with the same seed "
+                "before building the model."
+            )
+
 
 def is_same_fingerprint(first: str, second: str) -> bool:
-    """Return whether two frozen parameters of one shape agree in at least one precision."""
-    return not set(first.split()[1:]).isdisjoint(second.split()[1:])
+    """Return whether two tensors have the same shape, and agree in at least one precision."""
+    first_shape, *first_hashes = first.split(" ")
+    second_shape, *second_hashes = second.split(" ")
+    return first_shape == second_shape and not set(first_hashes).isdisjoint(second_hashes)
+
+
+def format_names(names: Collection[str]) -> str:
+    """List the first few of these names of tensors. They may come from a peer, so control characters are escaped."""
+    listed = ", ".join(repr(name)[1:-1] for name in sorted(names)[:MAX_LISTED_NAMES])
+    num_others = len(names) - MAX_LISTED_NAMES
+    return f"{listed} and {num_others} more" if num_others > 0 else listed
 
 
 def _describe_parameters(tensors: tuple[TensorSpec, ...], local: tuple[LocalTensor, ...]) -> dict[str, str]:
+    frozen = [tensor for tensor in local if tensor.kind in ("frozen", "copy")]
     return {
         **{t.name: f"{'pruned' if t.masked else 'trainable'} with shape {[*t.shape]}" for t in tensors},
-        **{t.name: f"frozen with shape {t.identity.partition(' ')[0]}" for t in local if t.kind == "frozen"},
+        **{t.name: f"frozen with shape {t.identity.partition(' ')[0]}" for t in frozen},
         **{t.name: f"tied to {t.identity}" for t in local if t.kind == "tied"},
     }
 
@@ -119,32 +153,85 @@ def unpack_masks(genesis: Genesis, initial_tensors: Mapping[str, Vector]) -> Arr
     return masks
 
 
+def list_initial_extras(genesis: Genesis) -> list[str]:
+    """Return the keys of the masks and the buffers in the run's initial weights file."""
+    masks = [MASK_PREFIX + spec.name for spec in genesis.tensors if spec.masked]
+    return masks + [BUFFER_PREFIX + spec.name for spec in genesis.buffers]
+
+
+def pack_initial_buffers(buffers: Mapping[str, npt.NDArray[Any]]) -> Arrays:
+    """Return the entries of an initial weights file that hold these buffers."""
+    return {BUFFER_PREFIX + name: np.frombuffer(values.tobytes(), np.uint8) for name, values in buffers.items()}
+
+
+def unpack_initial_buffers(genesis: Genesis, initial_tensors: Mapping[str, Vector]) -> Arrays:
+    """Return the initial values of the run's buffers as flat arrays. Raise `InvalidData` if one is invalid."""
+    return {
+        spec.name: view_buffer(initial_tensors[BUFFER_PREFIX + spec.name][:].tobytes(), spec)
+        for spec in genesis.buffers
+    }
+
+
 def read_local_file(path: Path) -> Arrays:
-    """Read a worker's saved buffers or frozen parameters. A missing file counts as empty."""
+    """Read the tensors that a worker has saved because they are not shared. A missing file counts as empty."""
     try:
         with os_errors("reading", path):
-            return view_weights(strip_checksum(path.read_bytes())) if path.exists() else {}
+            return view_weights(strip_checksum(path.read_bytes()), allow_complex=True) if path.exists() else {}
     except InvalidData as error:
-        raise StoreCorrupt(f"{path} is damaged ({error}). Run the training script again, which replaces it.") from error
+        raise _make_damage_error(path, error) from error
+
+
+def read_progress(folder: RunFolder) -> Progress:
+    """Return what the worker in `folder` has saved, or the start if it has saved nothing."""
+    path = folder.progress_path
+    try:
+        with os_errors("reading", path):
+            if not path.exists():
+                return Progress()
+            return msgspec.json.decode(strip_checksum(path.read_bytes()), type=Progress)
+    except (InvalidData, msgspec.DecodeError) as error:
+        raise _make_damage_error(path, error) from error
+
+
+def write_progress(folder: RunFolder, progress: Progress) -> None:
+    path = folder.progress_path
+    with os_errors("creating", path.parent):
+        make_folder(path.parent)
+    write_file_atomic(path, append_checksum([msgspec.json.encode(progress)]))
+
+
+def _make_damage_error(path: Path, error: Exception) -> StoreCorrupt:
+    return StoreCorrupt(f"{path} is damaged ({error}). Run the training script again, which replaces it.")
 
 
 def read_state_dict(folder: RunFolder, merged: MergedWeights) -> Arrays:
-    """Return the merged model's whole state dict, with the buffers and frozen parameters of the worker in `folder`.
+    """Return the merged model's state dict. The tensors that are not shared come from the worker in `folder`.
 
     Raises:
-        ModelMismatch: If the model has such tensors, but no worker has trained in this folder.
+        ModelMismatch: If the model has large frozen parameters, but no worker has attached to this folder.
     """
-    genesis = folder.read_genesis()
-    local = read_local_file(folder.frozen_path) | read_local_file(folder.buffers_path)
+    genesis = merged.genesis
+    state = _read_buffers(folder, merged) | read_local_file(folder.frozen_path) | _read_trainable(folder, merged)
     for tensor in genesis.local_tensors:
-        if tensor.kind != "tied" and tensor.name not in local:
-            kind = "buffer" if tensor.kind == "buffer" else "frozen parameter"
+        if tensor.kind in ("frozen", "copy") and tensor.name not in state:
             raise ModelMismatch(
-                f"the {kind} {tensor.name} is not shared between workers, and {folder.path} has no copy of it. Export "
-                "from the folder of a worker that has trained, or first train in this folder with `spikemesh.attach`."
+                f"the frozen parameter {tensor.name} is too large to be shared, and {folder.path} has no copy of it. "
+                "Export from the folder of a worker, or first pass this folder to `spikemesh.attach`."
             )
-    state = local | _read_trainable(folder, merged)
     return state | {tensor.name: state[tensor.identity] for tensor in genesis.local_tensors if tensor.kind == "tied"}
+
+
+def _read_buffers(folder: RunFolder, merged: MergedWeights) -> Arrays:
+    genesis = merged.genesis
+    if not genesis.buffers:
+        return {}
+    initial = read_initial_tensors(folder.path, genesis, list_initial_extras(genesis))
+    arrays = {**unpack_initial_buffers(genesis, initial), **merged.buffers.arrays}
+    state = {}
+    for spec in genesis.buffers:
+        values = arrays[spec.name].reshape(spec.shape)
+        state[spec.name] = values.astype(np.complex64) if spec.dtype == "complex128" else values
+    return state
 
 
 def _read_trainable(folder: RunFolder, merged: MergedWeights) -> Arrays:
@@ -164,17 +251,42 @@ def _read_trainable(folder: RunFolder, merged: MergedWeights) -> Arrays:
     return state
 
 
-def export_state_dict(folder: RunFolder, merged: MergedWeights, out: Path) -> None:
-    """Write `read_state_dict(folder, merged)` to the safetensors file `out`."""
-    write_file_atomic(out, iter_tensor_file_parts(read_state_dict(folder, merged), {"format": "pt"}))
+def export_state_dict(folder: RunFolder, merged: MergedWeights, out: Path) -> list[str]:
+    """Write `read_state_dict(folder, merged)` to the safetensors file `out`. Return sentences on what differs."""
+    state = read_state_dict(folder, merged)
+    differing = read_progress(folder).differing
+    write_file_atomic(out, iter_tensor_file_parts(state, {"format": "pt"}))
+    local_buffers = [tensor.name for tensor in merged.genesis.local_tensors if tensor.kind == "buffer"]
+    missing = {name for name in (*local_buffers, *differing) if name not in state}
+    own = set(differing) - missing
+    notes = []
+    if own:
+        notes.append(
+            f"Workers may differ in {format_names(own)}, which are not shared. The file has the values that this "
+            "folder's worker had when it last closed its swarm, or else when it first attached."
+        )
+    if missing:
+        notes.append(f"The file lacks {format_names(missing)}, which are not shared and not saved in this folder.")
+    return notes
 
 
-def export_adapter(folder: RunFolder, merged: MergedWeights, out: Path) -> None:
-    """Write the merged weights of a LoRA run to the folder `out`, in the format of PEFT's `save_pretrained`."""
+def export_adapter(folder: RunFolder, merged: MergedWeights, out: Path) -> list[str]:
+    """Write the merged weights of a LoRA run to the folder `out`, in the format of PEFT's `save_pretrained`.
+
+    Returns:
+        Sentences on how the adapter on top of the base model differs from the trained model.
+    """
     # PEFT imports the module that "auto_mapping" names, so that key must not come from a peer.
     config = {key: _parse_json(value) for key, value in folder.read_genesis().model.items() if key != "auto_mapping"}
-    weights = {_ADAPTER_NAME.sub(r"\1", name): values for name, values in _read_trainable(folder, merged).items()}
+    buffers = {name: values for name, values in _read_buffers(folder, merged).items() if ".modules_to_save." in name}
+    state = _read_trainable(folder, merged) | buffers
+    weights = {_ADAPTER_NAME.sub(r"\1", name): values for name, values in state.items()}
+    changed = {*merged.buffers.arrays, *read_progress(folder).differing}
+    lacking = {name for name in changed if name not in state and ".original_module." not in name}
     with os_errors("creating", out):
         make_folder(out)
     write_file_atomic(out / ADAPTER_WEIGHTS, iter_tensor_file_parts(weights, {"format": "pt"}))
     write_file_atomic(out / ADAPTER_CONFIG, json.dumps(config, indent=2).encode())
+    if not lacking:
+        return []
+    return [f"An adapter cannot hold {format_names(lacking)}, which differ from the base model."]

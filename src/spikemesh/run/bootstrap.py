@@ -110,7 +110,7 @@ async def load_or_fetch_initial_weights(
         StoreCorrupt: If the weights are missing or damaged, and there is neither a bucket nor a peer to ask.
         TransportError: If the download fails.
     """
-    expected_bytes = TensorFileLayout.from_shapes(get_initial_shapes(genesis.tensors)).num_bytes
+    expected_bytes = TensorFileLayout.from_shapes(get_initial_shapes(genesis.tensors, genesis.buffers)).num_bytes
     if genesis.init_bytes != expected_bytes:
         raise InvalidData(
             f"This run is invalid: it declares {genesis.init_bytes} bytes of initial weights, but its tensors need "
@@ -145,7 +145,7 @@ async def load_or_fetch_initial_weights(
             raise StoreCorrupt(f"The initial weights, {path}, are missing or damaged.", remedy) from error
 
     tensors = open_vectors(read_range, store.blobs.size(genesis.init_hash))
-    check_tensors(tensors, get_initial_shapes(genesis.tensors))
+    check_tensors(tensors, get_initial_shapes(genesis.tensors, genesis.buffers))
     return tensors
 
 

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from spikemesh.run.attached_model import list_initial_extras, pack_initial_buffers
 from spikemesh.run.capacity import check_initial_weights_fit
 from spikemesh.run.config.node_config import (
     NodeConfig,
@@ -23,7 +24,7 @@ from spikemesh.swarm.codec import compute_run_id, write_tensors
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis
 from spikemesh.swarm.node import Identity
 from spikemesh.swarm.store import Store
-from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, MASK_PREFIX
+from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
 from spikemesh.utils.files.os_errors import os_errors
@@ -34,7 +35,7 @@ GUEST_SLOTS = 4
 ADMIN_KEEP_GB = 16.0
 """The disk budget of the founder's node. It exceeds the default, because it limits how far a rollback can reach."""
 
-MODEL_FIELDS = ("is_attached", "model", "train", "outer", "tensors", "local_tensors", "fixed_point_exponent")
+MODEL_FIELDS = ("is_attached", "model", "train", "outer", "tensors", "buffers", "local_tensors", "fixed_point_exponent")
 """The fields of a genesis that describe the model and its training."""
 
 
@@ -114,9 +115,10 @@ def continue_attached_run(folder: RunFolder, source: Path, *, name: str, buckets
     genesis = old_folder.read_genesis()
     check_initial_weights_fit(folder.path, genesis.num_coordinates)
     options = read_inherited_options(source) | {"bucket": buckets}
-    mask_names = [MASK_PREFIX + spec.name for spec in genesis.tensors if spec.masked]
-    tensors = read_initial_tensors(old_folder.path, genesis, mask_names)
-    tensors[INITIAL_WEIGHTS_KEY] = read_merged_weights(source).theta
+    merged = read_merged_weights(source)
+    tensors = read_initial_tensors(old_folder.path, genesis, list_initial_extras(genesis))
+    tensors |= pack_initial_buffers(merged.buffers.arrays)
+    tensors[INITIAL_WEIGHTS_KEY] = merged.theta
 
     def store_weights(store: Store) -> bytes:
         _copy_local_tensors(old_folder, folder)
@@ -127,7 +129,7 @@ def continue_attached_run(folder: RunFolder, source: Path, *, name: str, buckets
 
 
 def _copy_local_tensors(old: RunFolder, new: RunFolder) -> None:
-    for old_path, new_path in ((old.buffers_path, new.buffers_path), (old.frozen_path, new.frozen_path)):
+    for old_path, new_path in ((old.progress_path, new.progress_path), (old.frozen_path, new.frozen_path)):
         if old_path.exists():
             with os_errors("copying", old_path):
                 make_folder(new_path.parent)

@@ -30,7 +30,7 @@ def find_damaged_files(folder: RunFolder) -> Iterator[FileDamaged]:
     """Yield an event for each damaged file, without changing anything."""
     for name in FILES_WITH_SPARES:
         yield from _compare_with_spare(folder.path / name)
-    for path in (folder.buffers_path, folder.frozen_path):
+    for path in (folder.progress_path, folder.frozen_path):
         try:
             if path.exists():
                 verify_file(path)

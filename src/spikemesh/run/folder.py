@@ -11,7 +11,7 @@ invite.key          The secret invite that makes the node a member.
 node.sqlite blobs/  All nodes' weight updates, and the sum of these updates (see `spikemesh.swarm.store`).
 restore-points/     Older merged models (see `spikemesh.run.restore`).
 optimizer/          The local training state, saved each time the node publishes an update.
-local/              The buffers and frozen parameters of a model that is trained with `spikemesh.attach`.
+local/              The step count and the unshared tensors of a model that is trained with `spikemesh.attach`.
 dataset.json        Hashes that identify the dataset that the node last trained on (its *fingerprint*).
 peers.json          The last known addresses of other nodes, members first, and their proofs.
 port                The port that the node last listened on.
@@ -164,8 +164,8 @@ class RunFolder:
         return self.path / "commands"
 
     @property
-    def buffers_path(self) -> Path:
-        return self.path / "local" / "buffers.safetensors"
+    def progress_path(self) -> Path:
+        return self.path / "local" / "progress"
 
     @property
     def frozen_path(self) -> Path:
@@ -308,7 +308,12 @@ class FolderCleanup:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         # If the folder is busy, its files belong to another process that was started at the same time.
-        if self._was_empty and not self._folder.has_genesis and not isinstance(error, StoreBusy):
+        if not self._folder.has_genesis and not isinstance(error, StoreBusy):
+            self.undo()
+
+    def undo(self) -> None:
+        """Delete everything that the attempt has created, even a complete run."""
+        if self._was_empty:
             with contextlib.suppress(OSError):
                 for path in self._folder.path.iterdir():
                     shutil.rmtree(path) if path.is_dir() else path.unlink()

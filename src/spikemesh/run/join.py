@@ -205,7 +205,7 @@ async def run_node(
             if not lifetime.needs_new_key:
                 replica = session.node.ledger.replica
                 session.node.events.emit(
-                    NodeStopped(num_updates=replica.records.num_visible, digest=replica.accumulator.digest.hex())
+                    NodeStopped(num_updates=replica.records.num_visible, digest=replica.digest.hex())
                 )
                 return
         old_key_path, _ = renew_identity(plan.folder)

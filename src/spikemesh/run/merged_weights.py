@@ -20,16 +20,19 @@ import numpy.typing as npt
 from spikemesh.advice import Remedy, Task
 from spikemesh.errors import BlobMissing, InvalidData, ModerationError, StoreBusy, StoreCorrupt
 from spikemesh.run.folder import RunFolder, advise_download, explain_foreign_records
-from spikemesh.run.restore.file import open_sum, read_point_records
+from spikemesh.run.restore.file import open_sum, read_point_buffers, read_point_records
 from spikemesh.run.restore.points import get_run_folder, is_restore_point, list_points, open_point, read_summary
 from spikemesh.swarm.codec import (
     PackedDelta,
     TensorFileLayout,
     compute_run_id,
+    decode_buffers,
+    max_buffer_bytes,
     read_delta,
 )
 from spikemesh.swarm.codec.pages import LazyPageIndex
-from spikemesh.swarm.crdt import Accumulator, Genesis, Record, RecordSet
+from spikemesh.swarm.crdt import Accumulator, Buffers, Genesis, Record, RecordSet, Update
+from spikemesh.swarm.crdt.buffers import NO_BUFFERS, BufferFold, compute_model_digest
 from spikemesh.swarm.node.chunks import ChunkPool
 from spikemesh.swarm.node.saved import SavedLedger
 from spikemesh.swarm.node.storage import RUN_KEY
@@ -59,10 +62,12 @@ class MergedWeights(NamedTuple):
     theta: Floats
     """The flat vector of all trainable parameters [genesis.num_coordinates]."""
     digest: bytes
-    """The digest of the accumulator, as `spikemesh status` shows it."""
+    """The digest of the accumulator and the buffers, as `spikemesh status` shows it."""
     records: RecordSet
     """The updates in `theta`. It is empty for a restore point whose list of updates is missing or damaged."""
     num_updates: int
+    buffers: Buffers = NO_BUFFERS
+    """The buffers that updates have set. The others have their initial values."""
 
 
 def read_records(folder: Path) -> RecordSet:
@@ -104,7 +109,8 @@ def _read_restore_point(path: Path, genesis: Genesis) -> MergedWeights:
         records = RecordSet.initial(genesis, compute_run_id(genesis))
     with open_point(path) as archive:
         num_updates = read_summary(archive).num_updates
-    return MergedWeights(genesis, theta, total.digest, records, num_updates)
+    buffers = read_point_buffers(path, genesis)
+    return MergedWeights(genesis, theta, compute_model_digest(total.digest, buffers), records, num_updates, buffers)
 
 
 def _read_consistently(folder: Path, genesis: Genesis, read: Callable[[RecordSet], Result]) -> Result:
@@ -156,7 +162,7 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
         InvalidData: If the file does not have the tensors that the genesis lists.
     """
     path = _blob_path(folder, genesis.init_hash)
-    shapes = get_initial_shapes(genesis.tensors)
+    shapes = get_initial_shapes(genesis.tensors, genesis.buffers)
     layout = TensorFileLayout.from_shapes(shapes)
     if not path.is_file():
         raise StoreCorrupt(f"The initial weights are missing from {folder}.", advise_download(folder))
@@ -175,10 +181,21 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
 def _compute_weights(folder: Path, genesis: Genesis, records: RecordSet) -> MergedWeights:
     size = genesis.num_coordinates
     chunks = records.manifest.body.chunks
-    tail = ((read_stored_delta(folder, r.body.delta_hash, size), r.body.weight) for r in records.unsealed.values())
+    tail = ((read_stored_delta(folder, r.body.delta_hash, genesis), r.body.weight) for r in records.unsealed.values())
     total = ChunkPool(None).open_sealed(size, chunks, partial(_read_blob, folder)).accumulate(tail)
     theta = _materialize(folder, genesis, total)
-    return MergedWeights(genesis, theta, total.digest, records, records.num_visible)
+    buffers = _fold_buffers(folder, genesis, records) if genesis.buffers else NO_BUFFERS
+    digest = compute_model_digest(total.digest, buffers)
+    return MergedWeights(genesis, theta, digest, records, records.num_visible, buffers)
+
+
+def _fold_buffers(folder: Path, genesis: Genesis, records: RecordSet) -> Buffers:
+    def load(update: Update) -> Buffers:
+        return decode_buffers(read_stored_delta(folder, update.delta_hash, genesis).buffers, genesis.buffers)
+
+    ref = records.manifest.body.buffers
+    sealed = NO_BUFFERS if ref is None else decode_buffers(_read_blob(folder, ref.hash), genesis.buffers)
+    return BufferFold.start(sealed).with_updates(records.unsealed.values(), load).result
 
 
 def _materialize(folder: Path, genesis: Genesis, total: Accumulator) -> Floats:
@@ -188,9 +205,10 @@ def _materialize(folder: Path, genesis: Genesis, total: Accumulator) -> Floats:
     return theta
 
 
-def read_stored_delta(folder: Path, delta_hash: bytes, num_coordinates: int) -> PackedDelta:
+def read_stored_delta(folder: Path, delta_hash: bytes, genesis: Genesis) -> PackedDelta:
     """Read a delta from a node's folder. Raise `BlobMissing` if it is missing or damaged."""
-    return read_delta(_read_blob(folder, delta_hash), num_coordinates=num_coordinates)
+    blob = _read_blob(folder, delta_hash)
+    return read_delta(blob, num_coordinates=genesis.num_coordinates, max_buffer_bytes=max_buffer_bytes(genesis.buffers))
 
 
 class _UnusableBlob(BlobMissing):

@@ -199,9 +199,9 @@ def test_folder_always_yields_finite_buffers(tmp_path: Path, run: Run) -> None: 
     state = load_file(out)
     assert state["1.running_mean"].isfinite().all() and state["1.num_batches_tracked"] == 2
     assert run("doctor", folder)[0] == 0
-    (folder / "local" / "buffers.safetensors").write_bytes(b"damaged")
+    (folder / "local" / "progress").write_bytes(b"damaged")
     code, report, _ = run("doctor", folder, "--json")
-    assert code == 6 and "buffers.safetensors is damaged" in report
+    assert code == 6 and "progress is damaged" in report
 
 
 def test_notebook_cell_run_twice_names_close(tmp_path: Path) -> None:

@@ -40,7 +40,7 @@ def test_docstring_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
 def test_workers_start_together_and_end_with_the_same_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The joiners share a working directory, and train for different numbers of steps."""
     monkeypatch.chdir(tmp_path)
-    loops = [Loop(make_model(seed)) for seed in range(3)]
+    loops = [Loop(make_model(seed, batch_norm=True)) for seed in range(3)]
     initial_loss = loops[0].compute_loss()
 
     def train(index: int, source: str) -> spikemesh.Swarm:
@@ -55,6 +55,7 @@ def test_workers_start_together_and_end_with_the_same_weights(tmp_path: Path, mo
         swarms = [future.result() for future in futures]
     assert len({swarm.digest for swarm in swarms}) == 1 and len({swarm.data_seed for swarm in swarms}) == 3
     assert all(torch.equal(loop.weights, loops[0].weights) for loop in loops)
+    assert all(torch.equal(loop.model[1].running_var, loops[0].model[1].running_var) for loop in loops)
     assert len(swarms[0].run.log()) == 2 + 3 + 4 and loops[0].compute_loss() < initial_loss
 
 
@@ -134,8 +135,8 @@ def test_joining_adopts_the_masks_and_pruned_weights_stay_zero(tmp_path: Path, r
         assert not loop.model[0].weight_orig[is_pruned].any() and loop.compute_loss() == first.compute_loss()
 
 
-def make_full_model(*, width: int = 8, tie: bool = True, freeze: bool = True, seed: int = 0) -> nn.Sequential:
-    torch.manual_seed(seed)
+def make_full_model(*, width: int = 8, tie: bool = True, freeze: bool = True) -> nn.Sequential:
+    torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8), nn.Linear(8, width), nn.BatchNorm1d(width))
     model[1].weight = model[0].weight if tie else model[1].weight
     return model.append(nn.Linear(width, 2).requires_grad_(not freeze))
@@ -148,7 +149,6 @@ def make_full_model(*, width: int = 8, tie: bool = True, freeze: bool = True, se
         (lambda: make_full_model(tie=False), "1.weight is tied to 0.weight in the run"),
         (lambda: make_full_model(freeze=False), "4.bias is frozen"),
         (lambda: make_full_model().append(nn.PReLU()), "5.weight is missing in the run"),
-        (lambda: make_full_model(seed=1), "different base model: .* 4.bias"),
     ],
 )
 def test_different_model_is_refused(tmp_path: Path, make: Callable[[], nn.Module], message: str) -> None:
@@ -166,25 +166,15 @@ def test_base_model_may_be_loaded_in_half_precision(tmp_path: Path) -> None:
         Loop(make_full_model(width=64).to(dtype)).attach(tmp_path).close()
 
 
-def test_change_to_a_frozen_parameter_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    loop = Loop(make_full_model())
-    with loop.attach(tmp_path):
-        loop.model.requires_grad_()
-        loop.train(3)
-    assert "4.bias has changed, but the change is not shared" in caplog.text
-
-
-def test_export_needs_the_buffers_of_a_worker(tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_node_that_never_trained_exports_the_whole_model(tmp_path: Path, run: Run) -> None:  # noqa: F811
     loop, out = Loop(make_full_model()), tmp_path / "model.safetensors"
     with loop.attach(tmp_path / "worker") as swarm:
         loop.train(4)
         relay = spikemesh.join(swarm.invite(), tmp_path / "relay", **LOOPBACK)
         with relay, pytest.raises(SpikemeshError, match="only stores and forwards"):
             relay.wait(hang.HANG_S)
-    code, _, err = run("export", tmp_path / "relay", "-o", out)
-    assert code == 3 and "3.num_batches_tracked" in err and "a worker that has trained" in err and not out.exists()
     assert "Name it model.safetensors" in " ".join(run("export", tmp_path / "worker", "-o", "model.pt")[2].split())
-    assert run("export", tmp_path / "worker", "-o", out)[0] == 0
+    assert run("export", tmp_path / "relay", "-o", out)[0] == 0
     torch.testing.assert_close(load_file(out), dict(loop.model.state_dict()), rtol=0, atol=0)
 
 
@@ -268,9 +258,12 @@ def test_workers_exchange_through_a_bucket_without_meeting(tmp_path: Path) -> No
 def test_guest_is_judged_by_evaluate_and_never_waits_for_the_admin(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    admin, guest = Loop(), Loop(make_model(seed=1))
+    admin, guest = (Loop(make_model(seed)) for seed in range(2))
+    for loop in (admin, guest):
+        loop.model.register_buffer("count", torch.zeros(()))
     with admin.attach(tmp_path / "admin", public=True, evaluate=admin.compute_loss, sync_every=1 << 20) as swarm:
         visit = guest.attach(swarm.invite(), folder=tmp_path / "guest", exit_timeout_s=0)
+        guest.model.count += 1  # A sealer would refuse an update with buffers.
         guest.train(20)  # The admin's loop takes no step meanwhile, so there is no verdict.
         admin.idle_until(lambda: bool(swarm.run.log()))
         assert swarm.run.log()[0].is_guest and swarm.run.log()[0].loss_change_nats < 0

@@ -55,7 +55,7 @@ from spikemesh.swarm.crdt import (
 from spikemesh.swarm.crdt.history import pack_records
 from spikemesh.swarm.crdt.manifest import hash_removals
 from spikemesh.swarm.crdt.roster import Base, Closure
-from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec, find_chunk_bounds
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, BufferSpec, TensorSpec, find_chunk_bounds
 
 CHUNK = CHUNK_COORDINATES
 GOLDEN = Path(__file__).parent / "golden"
@@ -81,6 +81,7 @@ GENESIS = Genesis(
     train={"lr": 0.001},
     outer={},
     tensors=(TensorSpec("a.weight", (8, 8), 32, True), TensorSpec("b.bias", (8,), 8, False)),
+    buffers=(BufferSpec("b.var", "float32", (8,)),),
     local_tensors=(LocalTensor("b.mean", "buffer"), LocalTensor("c.bias", "tied", "b.bias")),
     init_hash=bytes(32),
     init_bytes=1000,
@@ -152,6 +153,7 @@ MANIFEST = sign_manifest(
         num_updates=len(HISTORY),
         pages=(BlobRef.describe(PAGE),),
         chunks=(BlobRef(b"\x09" * 32, 9),),
+        buffers=BlobRef(b"\x0a" * 32, 41),
     ),
     GENESIS,
     KEY,

@@ -9,21 +9,23 @@ from typing import Any
 
 import numpy as np
 import torch
-from blake3 import blake3
 from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
+from spikemesh.diloco.attached.arrays import compute_fingerprint, describe_buffer, to_array
 from spikemesh.diloco.attached.mirror import count_weights, read_flat, read_masks
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.tensors import unwrap
 from spikemesh.diloco.outer import OuterConfig
 from spikemesh.diloco.outer.step import MAX_SENT_VALUE, Floats
-from spikemesh.run.attached_model import AttachConfig, ModelDescription
+from spikemesh.run.attached_model import AttachConfig, ModelDescription, pack_initial_buffers
 from spikemesh.run.create import write_run_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import write_tensors
+from spikemesh.swarm.codec.buffers import MAX_BUFFER_DIMENSIONS, MAX_TOTAL_BUFFER_BYTES
 from spikemesh.swarm.crdt import LocalTensor
-from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, MASK_PREFIX, TensorSpec
+from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, MASK_PREFIX, BufferSpec, TensorSpec
 
 ADAM_MARGIN = 4.0
 """Adam moves a weight by at most about its learning rate per step. The self-check allows this many times as much."""
@@ -37,34 +39,81 @@ For optimizers whose steps grow with the gradient, such as SGD, this is also the
 MAX_RELATIVE_CHANGE = 16.0
 """With a high learning rate, the range instead ends at this multiple of the largest weight, or of 1."""
 
+MAX_FROZEN_BYTES = 1 << 20
+"""A larger frozen parameter is not sent, unless it is a copy of a trainable one."""
+
 
 def describe_model(model: AttachedModel) -> ModelDescription:
     """Return what must be equal for two workers to train the same model. This reads all frozen parameters."""
     tensors = model.tensors
     masks = read_masks(model)
+    frozen = _describe_frozen(model)
+    buffers = _choose_buffers(model, frozen)
+    unsent = tensors.buffers.keys() - {spec.name for spec in buffers}
     local = [
-        *(LocalTensor(name, "frozen", compute_fingerprint(model.read(name))) for name in tensors.frozen),
+        *frozen,
         *(LocalTensor(name, "tied", first_name) for name, first_name in tensors.tied.items()),
-        *(LocalTensor(name, "buffer") for name in tensors.buffers),
+        *(LocalTensor(name, "buffer", compute_fingerprint(model.read(name))) for name in sorted(unsent)),
+        *(LocalTensor(name, "transient", fingerprint) for name, fingerprint in describe_transients(model).items()),
     ]
     return ModelDescription(
         tensors=tuple(
             TensorSpec(name, (*tensors.trainable[name].shape,), size, name in masks)
             for name, size in count_weights(model, masks).items()
         ),
+        buffers=buffers,
         local_tensors=tuple(sorted(local, key=lambda tensor: tensor.name)),
         lora_config=_describe_lora(unwrap(model.module)),
     )
 
 
-def compute_fingerprint(values: Tensor) -> str:
-    """Return the shape of a CPU tensor, and hashes of its values in bf16 and in fp16, separated by spaces.
+def _describe_frozen(model: AttachedModel) -> list[LocalTensor]:
+    """Copies of trainable parameters, such as a moving-average teacher or PEFT's unused head, are no base model."""
+    tensors = model.tensors
+    shapes = {parameter.shape for parameter in tensors.frozen.values()}
+    candidates = [name for name, parameter in tensors.trainable.items() if parameter.shape in shapes]
+    trainable = {compute_fingerprint(model.read(name)) for name in candidates}
+    described = []
+    for name in tensors.frozen:
+        fingerprint = compute_fingerprint(model.read(name))
+        described.append(LocalTensor(name, "copy" if fingerprint in trainable else "frozen", fingerprint))
+    return described
 
-    A float32 checkpoint thus shares one hash with itself loaded in either half precision.
-    """
-    versions = (values.bfloat16(), values.half()) if values.is_floating_point() else (values,)
-    hashes = (blake3(version.reshape(-1).view(torch.uint8).numpy().data).hexdigest(8) for version in versions)
-    return " ".join((json.dumps(values.shape, separators=(",", ":")), *hashes))
+
+def _choose_buffers(model: AttachedModel, frozen: Sequence[LocalTensor]) -> tuple[BufferSpec, ...]:
+    """Return the tensors that nodes share besides the trainable ones. Those that are likely to differ come first."""
+
+    def list_smallest_first(names: Sequence[str]) -> list[BufferSpec]:
+        specs = (describe_buffer(name, model.get(name)) for name in names)
+        return sorted(specs, key=lambda spec: spec.num_bytes)
+
+    copies = [tensor.name for tensor in frozen if tensor.kind == "copy"]
+    others = [tensor.name for tensor in frozen if tensor.kind == "frozen"]
+    candidates = list_smallest_first([*model.tensors.buffers, *copies])
+    candidates += [spec for spec in list_smallest_first(others) if spec.num_bytes <= MAX_FROZEN_BYTES]
+    chosen = []
+    free_bytes = MAX_TOTAL_BUFFER_BYTES
+    for spec in candidates:
+        if spec.num_bytes <= free_bytes and len(spec.shape) <= MAX_BUFFER_DIMENSIONS and model.fits(spec):
+            chosen.append(spec)
+            free_bytes -= spec.num_bytes
+    return tuple(sorted(chosen, key=lambda spec: spec.name))
+
+
+def describe_transients(model: AttachedModel) -> dict[str, str]:
+    """Return the fingerprints of the non-persistent buffers, except for those that are evidently a neuron's state."""
+    fingerprints = {}
+    for name, buffer in model.tensors.transients.items():
+        is_snntorch_neuron = hasattr(buffer.module, "reset_mem")
+        if is_snntorch_neuron or not buffer.has_values or buffer.tensor.requires_grad:
+            continue
+        values = buffer.tensor.cpu()
+        if isinstance(values, DTensor):
+            continue
+        is_at_rest = values.layout == torch.strided and not to_array(values).any()
+        if not is_at_rest:
+            fingerprints[name] = compute_fingerprint(values)
+    return fingerprints
 
 
 def _describe_lora(module: nn.Module) -> dict[str, str]:
@@ -128,10 +177,12 @@ def create_attached_run(
         "train": AttachConfig(sync_every=sync_every, max_change=max_change).to_dict(),
         "outer": outer_config.to_dict(),
         "tensors": description.tensors,
+        "buffers": description.buffers,
         "local_tensors": description.local_tensors,
         "fixed_point_exponent": _choose_exponent(largest),
     }
     arrays = {MASK_PREFIX + name: np.packbits(mask.numpy().reshape(-1)) for name, mask in masks.items()}
+    arrays |= pack_initial_buffers({spec.name: to_array(model.read(spec.name)) for spec in description.buffers})
     data = write_tensors(arrays | {INITIAL_WEIGHTS_KEY: theta})
     name = folder.path.absolute().name
     write_run_folder(folder, name, fields, lambda store: store.blobs.put(data), node_options, public=public)

@@ -29,7 +29,7 @@ class Hooks:
         self._before_load: list[Tensor] | None = None
         self._is_stepping = False
         self._has_warned = False
-        self._modules = [module for module in model.module.modules() if [*module.parameters(recurse=False)]]
+        self._modules = [module for module in model.module.modules() if _has_own_tensors(module)]
         # A compiled `optimizer.step` would try to trace its hooks.
         before = torch.compiler.disable(self._begin_step)  # type: ignore[no-untyped-call]
         after = torch.compiler.disable(self._end_step)  # type: ignore[no-untyped-call]
@@ -77,6 +77,10 @@ class Hooks:
 def is_attached(model: nn.Module) -> bool:
     """Return whether any part of `model` is attached to a run."""
     return any(module in _HOOKS_BY_MODULE for module in model.modules())
+
+
+def _has_own_tensors(module: nn.Module) -> bool:
+    return bool([*module.parameters(recurse=False), *module.buffers(recurse=False)])
 
 
 def _on_load(module: nn.Module, *_: object) -> None:

@@ -9,12 +9,12 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 
 import torch
-from torch import Tensor
 
+from spikemesh.diloco.attached.buffers import SharedBuffers
 from spikemesh.diloco.attached.description import find_lr_multipliers, find_peak_lr
 from spikemesh.diloco.attached.local_state import LocalState
 from spikemesh.diloco.attached.mirror import Mirror
@@ -35,11 +35,10 @@ class _RoundEnd:
 
     step: int
     is_last: bool = False
-    buffers: Mapping[str, Tensor] = field(default_factory=dict)
 
 
 class AttachedLearner:
-    """See `Learner`. The constructor loads the merged weights `theta` and this worker's saved buffers into the model.
+    """See `Learner`. The constructor loads the merged weights `theta` into the model. Call `buffers.load` next.
 
     Args:
         sync_every: The number of steps per round.
@@ -84,10 +83,11 @@ class AttachedLearner:
         self.mirror.write_masks()
         self.mirror.overwrite_model()
 
+        self._node = session.node
+        self.buffers = SharedBuffers(model, genesis, session.initial_weights)
         self._local = LocalState(model, session.folder, genesis)
-        self.step = self._local.load_buffers()
-        is_founder = session.node.id == genesis.founder
-        self._local.save_missing_files(is_new_run=is_founder and not session.node.ledger.records.num_visible)
+        self._local.start()
+        self.step = self._local.step
 
         self._first_step = self.step
         self._round_start = self.step
@@ -116,14 +116,18 @@ class AttachedLearner:
 
     def update_model(self) -> None:
         self.is_mirror_intact = False
+        replica = self._node.ledger.replica
         if self._is_reset:
             self.mirror.overwrite_model()
             self._model.reset_training_state()
+            self.buffers.load(replica)
             self._round_start = self.step
             self.num_tokens = 0
             self._is_reset = False
         else:
             self.mirror.exchange()
+            if self.buffers.base != replica.records.manifest.body.base:  # They may hold what has been retracted.
+                self.buffers.load(replica)
         self.is_mirror_intact = True
         self._peak_lr = max(self._peak_lr, find_peak_lr(self._model.optimizers))
 
@@ -133,11 +137,17 @@ class AttachedLearner:
         self.outer_optimizer.max_change = self._config.max_change * num_rounds * self._peak_lr / self._initial_lr
         if self.is_finishing:  # There is no later round in which to send the rest.
             self.outer_optimizer.config = OuterConfig(topk_fraction=1.0)
-        self._local.check_frozen()
-        self._last_round = _RoundEnd(step=self.step, is_last=self.is_finishing, buffers=self._model.read_buffers())
+        self._local.check()
+        self._last_round = _RoundEnd(step=self.step, is_last=self.is_finishing)
+        is_guest = self._node.role == "guest"
+        self.outer_optimizer.buffers = b"" if is_guest else self.buffers.collect_changes().encode()
         self.outer_optimizer.num_tokens = self.num_tokens
         self.num_tokens = 0
         self._round_start = self.step
+
+    def finish(self) -> None:
+        """After the node has stopped, compare and save the tensors that are not shared."""
+        self._local.finish(has_stepped=self.has_stepped)
 
     def compute_loss(self, theta: Vector) -> float:
         """Return the held-out loss of the weights `theta`."""
@@ -167,7 +177,7 @@ class AttachedLearner:
                 "lag behind. Start a new run with `max_change` above %.2g",
                 self._config.max_change,
             )
-        self._local.save_buffers(self._last_round.buffers, self._last_round.step)
+        self._local.save_step(self._last_round.step)
 
     def state(self) -> Tensors:
         """Return nothing. Saving the unsent changes in every round would take longer than publishing the rest."""

@@ -1,86 +1,158 @@
-"""Save and check the parts of an attached model that are not shared: its buffers and its frozen parameters."""
+"""Watch and save the tensors of an attached model that are not shared, and this worker's number of steps.
+
+Equal digests promise equal models. Every tensor that breaks this promise is therefore named in a warning.
+"""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from spikemesh.diloco.attached.description import compute_fingerprint
-from spikemesh.diloco.attached.mirror import to_numpy
+from spikemesh.diloco.attached.arrays import compute_fingerprint, describe_buffer, to_array
+from spikemesh.diloco.attached.description import describe_transients
 from spikemesh.diloco.attached.model import AttachedModel
-from spikemesh.run.attached_model import is_same_fingerprint, read_local_file
+from spikemesh.run.attached_model import Progress, format_names, is_same_fingerprint, read_progress, write_progress
 from spikemesh.run.folder import RunFolder
-from spikemesh.swarm.codec import LazyTensor, iter_tensor_file_parts, read_metadata
-from spikemesh.swarm.codec.checksum import append_checksum, strip_checksum
+from spikemesh.swarm.codec import LazyTensor, iter_tensor_file_parts
+from spikemesh.swarm.codec.buffers import MAX_TOTAL_BUFFER_BYTES
+from spikemesh.swarm.codec.checksum import append_checksum
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
 
 logger = logging.getLogger("spikemesh")
 
+UNFIT = "the run's buffers have another shape or type, or only one of the two models has them"
+TOO_LARGE = "they are too large to be sent, or quantized. To share a parameter, train it in a new run"
+TRANSIENT = "they are not persistent. Compute them as the run's creator does, or start a new run with persistent=True"
+
 
 class LocalState:
-    """The files in a worker's `local` folder. Only `save_buffers` may run outside the user's thread."""
+    """The files in a worker's `local` folder. Only `save_step` may run outside the user's thread.
+
+    Attributes:
+        step: The number of steps at the end of the last round that this worker has published.
+    """
 
     def __init__(self, model: AttachedModel, folder: RunFolder, genesis: Genesis) -> None:
         self._model = model
         self._folder = folder
-        self._is_adapter = bool(genesis.model)
-        self._fingerprints = {t.name: t.identity for t in genesis.local_tensors if t.kind == "frozen"}
-        self._versions = {name: parameter._version for name, parameter in model.tensors.frozen.items()}
+        self._genesis = genesis
+        shared = {spec.name for spec in genesis.buffers}
+        self._local = {
+            tensor.name: tensor
+            for tensor in genesis.local_tensors
+            if tensor.kind in ("frozen", "copy", "buffer") and tensor.name not in shared
+        }
+        self._samples = {name: model.read_sample(name) for name in self._local}
+        self._transients = self._find_other_transients()
+        self._warned: set[str] = set()
+        progress = read_progress(folder)
+        self.step = progress.step
+        self._differing = frozenset(progress.differing)
+        """The tensors in which an export from this folder may differ from this worker's model, or from another's."""
 
-    def load_buffers(self) -> int:
-        """Load the saved buffers into the model, and return the step at which they were saved."""
-        path = self._folder.buffers_path
-        buffers = self._model.tensors.buffers
-        for name, values in read_local_file(path).items():
-            if name in buffers and buffers[name].tensor.shape == values.shape:
-                self._model.write_buffer(name, torch.tensor(values))
-        if not path.exists():
-            return 0
-        return int(read_metadata(strip_checksum(path.read_bytes())).get("step", 0))
+    def start(self) -> None:
+        """Warn of the tensors that differ already, and save the local ones unless the folder has them."""
+        # Joining has just compared the frozen parameters.
+        suspects = [name for name, tensor in self._local.items() if tensor.kind != "frozen"]
+        differing = self._find_differing(suspects)
+        if not self._folder.frozen_path.exists():
+            self._save(differing | self._differing)
 
-    def save_missing_files(self, *, is_new_run: bool) -> None:
-        """Save the frozen parameters, and in a new run also the buffers, which belong to the initial weights."""
-        folder = self._folder
-        make_folder(folder.frozen_path.parent)
-        if is_new_run and not folder.buffers_path.exists():
-            self.save_buffers(self._model.read_buffers(), step=0)
-        frozen = self._model.tensors.frozen
-        # An adapter is exported without its base model, which can be far larger.
-        if frozen and not self._is_adapter and not folder.frozen_path.exists():
-            tensors = {name: self._read_lazily(name, values) for name, values in frozen.items()}
-            write_file_atomic(folder.frozen_path, append_checksum(iter_tensor_file_parts(tensors)))
+    def check(self) -> None:
+        """At the end of a round, warn of the tensors that have begun to differ. This reads only a sample of each."""
+        suspects = [name for name, sample in self._samples.items() if self._model.read_sample(name) != sample]
+        differing = self._find_differing(suspects)
+        for name in differing.intersection(suspects):
+            del self._samples[name]
+        self._differing |= differing
+        self._check_transients()
 
-    def _read_lazily(self, name: str, parameter: Tensor) -> LazyTensor:
-        dtype = to_numpy(torch.empty(0, dtype=parameter.dtype)).dtype
-        return LazyTensor(dtype, tuple(parameter.shape), lambda: [to_numpy(self._model.read(name))])
+    def finish(self, *, has_stepped: bool) -> None:
+        """Hash all local tensors again, and save them if any differs. Without a step, the saved ones are kept."""
+        self._check_transients()
+        if not has_stepped:
+            return
+        differing = self._find_differing(self._local)
+        if differing or self._differing:
+            self._save(differing)
 
-    def save_buffers(self, buffers: Mapping[str, Tensor], step: int) -> None:
-        """Save CPU copies of the buffers, and the step. A buffer that contains NaN does not replace its saved copy."""
-        path = self._folder.buffers_path
-        arrays = {name: to_numpy(values) for name, values in buffers.items()}
-        diverged = {name for name, values in buffers.items() if values.isnan().any()}
-        if diverged:
-            arrays |= {name: values for name, values in read_local_file(path).items() if name in diverged}
-        write_file_atomic(path, append_checksum(iter_tensor_file_parts(arrays, {"step": str(step)})))
+    def save_step(self, step: int) -> None:
+        self.step = step
+        write_progress(self._folder, Progress(step=step, differing=tuple(sorted(self._differing))))
 
-    def check_frozen(self) -> None:
-        """Warn, once, if a frozen parameter has changed."""
-        for name, old_version in list(self._versions.items()):
-            version = self._model.tensors.frozen[name]._version
-            if version == old_version:
-                continue
-            self._versions[name] = version
-            fingerprint = compute_fingerprint(self._model.read(name))
-            if not is_same_fingerprint(fingerprint, self._fingerprints[name]):
-                logger.warning(
-                    "spikemesh: %s has changed, but the change is not shared, because the parameter was frozen or "
-                    "in no optimizer when the run was created. To train it, start a new run",
-                    name,
-                )
-                self._versions.clear()
-                return
+    def _find_differing(self, suspects: Iterable[str]) -> frozenset[str]:
+        """Return the local `suspects` that differ from the creator's and the buffers that do not fit, and warn."""
+        model = self._model
+        shared = self._genesis.buffers
+        unfit = {spec.name for spec in shared if not model.fits(spec)}
+        known = self._local.keys() | {spec.name for spec in shared}
+        unfit |= model.tensors.list_current_buffers(model.module).keys() - known
+        unfit |= {name for name in self._local if model.find(name) is None}
+        changed = {name for name in suspects if name not in unfit and not self._is_original(name)}
+        self._warn(unfit, UNFIT)
+        self._warn(changed, TOO_LARGE)
+        return frozenset(unfit | changed)
+
+    def _is_original(self, name: str) -> bool:
+        return is_same_fingerprint(compute_fingerprint(self._model.read(name)), self._local[name].identity)
+
+    def _find_other_transients(self) -> dict[str, str]:
+        """Return the fingerprints of the non-persistent buffers that have the creator's shape, but other values."""
+        originals = {t.name: t.identity for t in self._genesis.local_tensors if t.kind == "transient"}
+        differing = {}
+        for name, own in describe_transients(self._model).items():
+            original = originals.get(name, "")
+            if own.partition(" ")[0] == original.partition(" ")[0] and not is_same_fingerprint(own, original):
+                differing[name] = own
+        return differing
+
+    def _check_transients(self) -> None:
+        """Warn of those that training has left alone. The others are state, such as a membrane potential."""
+        if self._transients:
+            current = describe_transients(self._model)
+            self._warn({name for name, first in self._transients.items() if current.get(name) == first}, TRANSIENT)
+            self._transients = {}
+
+    def _warn(self, names: set[str], reason: str) -> None:
+        new = names - self._warned
+        if new:
+            self._warned |= new
+            logger.warning(
+                "spikemesh: workers with the same digest may differ in %s. These tensors are not shared, because %s",
+                format_names(new),
+                reason,
+            )
+
+    def _save(self, differing: frozenset[str]) -> None:
+        """Save what an export needs. An adapter is exported without its base model, which can be far larger."""
+        path = self._folder.frozen_path
+        names = set() if self._genesis.model else differing.union(self._local)
+        buffers = self._model.tensors.list_current_buffers(self._model.module)
+        tensors = {}
+        for name in sorted(names):
+            tensor = buffers[name].tensor if name in buffers else self._model.find(name)
+            if tensor is not None and not _is_too_sparse(tensor):
+                tensors[name] = self._read_lazily(name, tensor)
+        if tensors or path.exists():
+            make_folder(path.parent)
+            write_file_atomic(path, append_checksum(iter_tensor_file_parts(tensors)))
+        self._differing = differing
+        if differing or self._folder.progress_path.exists():
+            self.save_step(self.step)
+
+    def _read_lazily(self, name: str, tensor: Tensor) -> LazyTensor:
+        spec = describe_buffer(name, tensor)
+        dtype = np.dtype(np.complex64) if tensor.is_complex() else spec.numpy_dtype
+        is_known = self._model.find(name) is not None
+        return LazyTensor(dtype, spec.shape, lambda: [to_array(self._model.read(name) if is_known else tensor)])
+
+
+def _is_too_sparse(tensor: Tensor) -> bool:
+    """Return whether a tensor is sparse, and would be large as a dense array."""
+    return tensor.layout != torch.strided and tensor.numel() * tensor.element_size() > MAX_TOTAL_BUFFER_BYTES

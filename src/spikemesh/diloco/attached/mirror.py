@@ -106,10 +106,3 @@ def count_weights(model: AttachedModel, masks: Mapping[str, Tensor]) -> dict[str
 def read_masks(model: AttachedModel) -> dict[str, Tensor]:
     """Return the model's pruning masks in the form that `Mirror` takes."""
     return {name: buffer.tensor.cpu() != 0 for name, buffer in model.tensors.masks.items()}
-
-
-def to_numpy(tensor: Tensor) -> np.ndarray:
-    """View a CPU tensor as an array. Low-precision floats, which NumPy may lack, are converted to float32."""
-    if tensor.is_floating_point() and tensor.element_size() < 4:
-        tensor = tensor.float()
-    return tensor.numpy()

@@ -11,16 +11,21 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Literal
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.optim import Optimizer
 
+from spikemesh.diloco.attached.arrays import describe_buffer, has_same_bits, to_array, to_layout
 from spikemesh.diloco.attached.tensors import ModelTensors
 from spikemesh.diloco.ranks import Ranks
+from spikemesh.utils.coordinates import BufferSpec
 
 Operation = Literal["read", "write", "mask", "buffer", "stash", "unstash", "evaluate", "reset", "release"]
+
+SAMPLED_VALUES = 256
 
 
 class AttachedModel:
@@ -42,6 +47,7 @@ class AttachedModel:
         self.ranks = Ranks()
         self._parameters = self.tensors.trainable | self.tensors.frozen
         self._initial_buffers = self.read_buffers()
+        self._shared_buffers: dict[str, None] = {}  # The names that `write_buffer` has been called with, in order.
         self._stash: list[Tensor] = []
 
     @property
@@ -74,13 +80,41 @@ class AttachedModel:
         if self.ranks.rank == 0:
             self.ranks.send((operation, name))
 
+    def find(self, name: str) -> Tensor | None:
+        """Return a parameter or a persistent buffer, or None if the model has no values under this name now."""
+        buffer = self.tensors.buffers.get(name)
+        if buffer is not None:
+            return buffer.tensor if buffer.has_values else None
+        return self._parameters.get(name)
+
+    def get(self, name: str) -> Tensor:
+        """Like `find`, for a tensor that is known to exist."""
+        return self._parameters[name] if name in self._parameters else self.tensors.buffers[name].tensor
+
+    def fits(self, spec: BufferSpec) -> bool:
+        """Return whether the model has a tensor that can hold one of the run's buffers, in any precision."""
+        tensor = self.find(spec.name)
+        if tensor is None or tensor.is_quantized:
+            return False
+        own = describe_buffer(spec.name, tensor)
+        return own.shape == spec.shape and own.numpy_dtype.kind == spec.numpy_dtype.kind
+
     def read(self, name: str) -> Tensor:
-        """Return a whole parameter on the CPU. The result may share memory with the parameter."""
-        parameter = self._parameters[name].detach()
-        if isinstance(parameter, DTensor):
+        """Return a whole parameter or buffer on the CPU. The result may share memory with it."""
+        tensor = self.get(name).detach()
+        if isinstance(tensor, DTensor):
             self._command("read", name)
-            parameter = parameter.full_tensor()
-        return parameter.cpu()
+            tensor = tensor.full_tensor()
+        return tensor.cpu()
+
+    def read_sample(self, name: str) -> bytes:
+        """Return a few evenly spaced values of this rank's part of a dense tensor, to notice changes cheaply."""
+        tensor = self.find(name)
+        if tensor is None or tensor.layout != torch.strided or tensor.is_quantized:
+            return b""
+        values = _get_shard(tensor).reshape(-1)
+        stride = len(values) // SAMPLED_VALUES + 1
+        return to_array(values[::stride]).tobytes()
 
     def write(self, name: str, values: Tensor | None) -> None:
         """Overwrite a parameter with the `values` of rank 0."""
@@ -93,8 +127,32 @@ class AttachedModel:
         self._overwrite(self.tensors.masks[name].tensor, values)
 
     def write_buffer(self, name: str, values: Tensor | None) -> None:
+        """Overwrite a buffer or a frozen parameter with the dense `values` of rank 0, which have its dtype."""
         self._command("buffer", name)
-        self._overwrite(self.tensors.buffers[name].tensor, values)
+        self._shared_buffers[name] = None
+        target = self.get(name)
+        if isinstance(target, DTensor):
+            self._overwrite(target, values)
+            return
+        if values is None:
+            values = torch.empty(target.shape, dtype=target.dtype)
+        self._assign(name, self.ranks.broadcast_(values))
+
+    def _assign(self, name: str, values: Tensor) -> bool:
+        """Give this rank's part of a tensor these values if they have its shape. Return whether that has changed it."""
+        tensor = self.find(name)
+        if tensor is None:
+            return False
+        target = _get_shard(tensor)
+        if target.shape != values.shape or has_same_bits(target, values):
+            return False
+        buffer = self.tensors.buffers.get(name)
+        if buffer is None or _is_writable(target):
+            target.copy_(values)
+        else:
+            setattr(buffer.module, buffer.attribute, to_layout(values.to_dense(), target))
+        torch.clear_autocast_cache()
+        return True
 
     def read_buffers(self) -> dict[str, Tensor]:
         """Return CPU copies of this rank's buffers."""
@@ -115,7 +173,7 @@ class AttachedModel:
             module.reshard()
 
     def stash(self) -> None:
-        """Save the trainable parameters for `unstash`."""
+        """Save the shared tensors for `unstash`."""
         self._command("stash")
         self._stash = self.copy_shards()
 
@@ -125,18 +183,23 @@ class AttachedModel:
         self._stash = []
 
     def copy_shards(self) -> list[Tensor]:
-        """Return CPU copies of this rank's part of the trainable parameters. This involves no other rank."""
-        return [shard.to("cpu", copy=True) for shard in self._iter_shards()]
+        """Return CPU copies of this rank's part of the shared tensors. This involves no other rank."""
+        buffers = (self.find(name) for name in self._shared_buffers)
+        buffer_shards = [torch.empty(0) if buffer is None else _get_shard(buffer) for buffer in buffers]
+        return [shard.to("cpu", copy=True) for shard in (*self._iter_shards(), *buffer_shards)]
 
     def restore_shards(self, copies: Sequence[Tensor]) -> bool:
         """Undo all changes since `copy_shards`, and return whether there were any."""
         self._reshard()
-        pairs = [*zip(self._iter_shards(), copies, strict=True)]
+        num_trainable = len(self.tensors.trainable)
+        pairs = [*zip(self._iter_shards(), copies[:num_trainable], strict=True)]
         changed = [(shard, copy) for shard, copy in pairs if not torch.equal(shard.cpu(), copy)]
         for shard, copy in changed:
             shard.copy_(copy)
         torch.clear_autocast_cache()
-        return bool(changed)
+        buffers = zip(self._shared_buffers, copies[num_trainable:], strict=True)
+        were_assigned = [self._assign(name, copy) for name, copy in buffers]
+        return bool(changed) or any(were_assigned)
 
     def _iter_shards(self) -> Iterator[Tensor]:
         for parameter in map(Tensor.detach, self.tensors.trainable.values()):
@@ -161,9 +224,20 @@ class AttachedModel:
         for optimizer in self.optimizers:
             optimizer.state.clear()
         for name, initial in self._initial_buffers.items():
-            buffer = self.tensors.buffers[name].tensor
-            if buffer.shape == initial.shape and not buffer.isfinite().all():
-                buffer.detach().copy_(initial)
+            buffer = self.find(name)
+            is_dense = buffer is not None and buffer.layout == torch.strided and not buffer.is_quantized
+            if is_dense and not np.isfinite(to_array(_get_shard(self.get(name)))).all():
+                self._assign(name, _get_shard(initial))
+
+
+def _get_shard(tensor: Tensor) -> Tensor:
+    tensor = tensor.detach()
+    return tensor.to_local() if isinstance(tensor, DTensor) else tensor
+
+
+def _is_writable(tensor: Tensor) -> bool:
+    """Return False for a tensor that is sparse, was made in inference mode, or repeats elements as `expand` does."""
+    return tensor.layout == torch.strided and not tensor.is_inference() and 0 not in tensor.stride()
 
 
 @contextmanager

@@ -33,7 +33,7 @@ from spikemesh.errors import ModerationError, StoreBusy, TicketError
 from spikemesh.run.attached_model import AttachConfig
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import find_folder, suggest_run_folder
-from spikemesh.run.folder import RunFolder
+from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.join import prepare_join
 from spikemesh.run.keys import get_current_ticket
 from spikemesh.run.monitor import alerts, events
@@ -119,7 +119,7 @@ class AttachedNode:
             if _is_ticket(run):
                 self._thread = self._join(run, folder)
             else:
-                self._thread = self._create_or_resume(Path(run))
+                self._thread = self._create_or_resume(Path(run), undo)
             undo.callback(self.abort)
             self._start_training()
             logger.warning("spikemesh: %s", self._summary)  # Otherwise a mistyped folder would go unnoticed.
@@ -128,13 +128,14 @@ class AttachedNode:
             undo.pop_all()
         self.data_seed = _derive_data_seed(self._session.node.id, self.learner.step)
 
-    def _create_or_resume(self, path: Path) -> NodeThread:
+    def _create_or_resume(self, path: Path, undo: contextlib.ExitStack) -> NodeThread:
         settings = self._settings
         self.folder = RunFolder(path)
         is_new = not self.folder.has_genesis
         self._summary = f"created a new run in {path}{suggest_run_folder(path)}" if is_new else f"resumed {path}"
         try:
             if is_new:
+                cleanup = FolderCleanup(self.folder)
                 create_attached_run(
                     self.folder,
                     self._model,
@@ -145,12 +146,18 @@ class AttachedNode:
                     public=settings.public,
                     node_options=settings.node_options,
                 )
+                undo.push(lambda kind, error, trace: self._discard_new_run(cleanup, error))
             return self._start_node(path, None)
         except StoreBusy as error:
             raise StoreBusy(
                 f"{error.problem} Each worker needs its own folder.",
                 Remedy("get the ticket for a second worker", Task.TICKET, path=path),
             ) from error
+
+    def _discard_new_run(self, cleanup: FolderCleanup, error: BaseException | None) -> None:
+        """Delete a run that has failed to start. If its folder is busy, another process has resumed it."""
+        if not self._is_ready and not isinstance(error, StoreBusy):
+            cleanup.undo()
 
     def _join(self, ticket: str | Path, folder: Path | None) -> NodeThread:
         candidates = _iter_default_folders(str(ticket)) if folder is None else iter([folder])
@@ -177,11 +184,12 @@ class AttachedNode:
             time.sleep(POLL_S)
         jobs = self._latest_jobs
         ledger = self._session.node.ledger
-        accumulator = ledger.replica.accumulator
-        self.digest = accumulator.digest.hex()
+        replica = ledger.replica
+        self.digest = replica.digest.hex()
         sync_every = jobs.worker.plan.inner_steps
-        theta = ledger.materialize(accumulator)
+        theta = ledger.materialize(replica.accumulator)
         self.learner = AttachedLearner(self._model, self._session, theta, sync_every, self._losses.ask)
+        self.learner.buffers.load(replica)
         self._is_ready = True
         self._start_hook(jobs)
 
@@ -279,6 +287,7 @@ class AttachedNode:
         finally:
             self.abort()
         self._thread.ended.result()
+        learner.finish()
         if is_flushed:
             self._load_merged_weights()
         else:
@@ -287,10 +296,11 @@ class AttachedNode:
 
     def _load_merged_weights(self) -> None:
         ledger = self._session.node.ledger
-        accumulator = ledger.replica.accumulator
-        self.learner.outer_optimizer.reset(ledger.materialize(accumulator))
+        replica = ledger.replica
+        self.learner.outer_optimizer.reset(ledger.materialize(replica.accumulator))
         self.learner.mirror.overwrite_model()
-        self.digest = accumulator.digest.hex()
+        self.learner.buffers.load(replica)
+        self.digest = replica.digest.hex()
 
     def _publish_last_round(self, timeout_s: float) -> bool:
         """Return whether all training has been published, or was discarded by a rollback or the self-check."""

@@ -49,7 +49,7 @@ def attach(
 
     Args:
         model: The model, which may be wrapped in DDP, FSDP2 or `torch.compile`. Its parameters are shared if they
-            require gradients and belong to `optimizer`. Buffers and frozen parameters stay local.
+            require gradients and belong to `optimizer`. So are its buffers and small frozen parameters, up to 16 MiB.
         optimizer: The optimizer, or a list of optimizers in the order in which they step. It is not saved or restored.
         run: A new folder creates a run from the model's current weights. A ticket joins a run, and the folder of an
             earlier call resumes it. Both replace the model's weights with the run's.
@@ -145,8 +145,8 @@ class Swarm:
             that the worker published.
         data_seed: A seed for the order of the training data. It differs between workers and changes when a worker
             resumes, but is the same on all ranks of one worker.
-        digest: The hash of the merged weights that were last loaded into the model, by `attach` or by `close`. Workers
-            with equal digests have identical weights.
+        digest: The hash of the merged model that was last loaded, by `attach` or by `close`. Workers with equal
+            digests have identical weights and buffers, except for tensors that a warning has named.
     """
 
     def __init__(self, model: AttachedModel, start_node: Callable[[], AttachedNode]) -> None:

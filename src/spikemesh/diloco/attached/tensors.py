@@ -24,6 +24,14 @@ class Buffer:
     def tensor(self) -> Tensor:
         return self.module.get_buffer(self.attribute)
 
+    @property
+    def has_values(self) -> bool:
+        """Whether the buffer is now a tensor with a shape and values. Otherwise spikemesh ignores it."""
+        tensor = getattr(self.module, self.attribute, None)
+        if not isinstance(tensor, Tensor) or nn.parameter.is_lazy(tensor):
+            return False
+        return not (tensor.is_meta or tensor.is_nested or tensor.is_mkldnn)
+
 
 @dataclass(frozen=True)
 class ModelTensors:
@@ -34,6 +42,7 @@ class ModelTensors:
         frozen: All other parameters.
         tied: The first name of each parameter that has several, by its other names.
         buffers: The persistent buffers, except for `masks`.
+        transients: The buffers that are not persistent, and so not in the state dict.
         masks: The masks of `torch.nn.utils.prune`, by the name of the trainable parameter that they belong to.
     """
 
@@ -41,6 +50,7 @@ class ModelTensors:
     frozen: dict[str, Tensor] = field(default_factory=dict)
     tied: dict[str, str] = field(default_factory=dict)
     buffers: dict[str, Buffer] = field(default_factory=dict)
+    transients: dict[str, Buffer] = field(default_factory=dict)
     masks: dict[str, Buffer] = field(default_factory=dict)
 
     @classmethod
@@ -66,6 +76,12 @@ class ModelTensors:
             raise ValueError("there is nothing to train: none of the optimizer's parameters requires a gradient")
         return tensors
 
+    def list_current_buffers(self, model: nn.Module) -> dict[str, Buffer]:
+        """Return what `buffers` would be now. A module may create a buffer in its first forward pass."""
+        current = ModelTensors(trainable=self.trainable)
+        current._add_buffers(model)
+        return current.buffers
+
     def _add_parameters(self, model: nn.Module, optimized_ids: Container[int]) -> None:
         parameters = {
             prefix + attribute: parameter
@@ -86,11 +102,16 @@ class ModelTensors:
     def _add_buffers(self, model: nn.Module) -> None:
         for prefix, module in _iter_modules(model):
             for attribute, _ in module.named_buffers(recurse=False, remove_duplicate=False):
+                buffer = Buffer(module, attribute)
                 pruned = f"{prefix}{attribute.removesuffix('_mask')}_orig"
+                if not buffer.has_values:
+                    continue
                 if attribute.endswith("_mask") and pruned in self.trainable:
-                    self.masks[pruned] = Buffer(module, attribute)
-                elif attribute not in module._non_persistent_buffers_set:
-                    self.buffers[prefix + attribute] = Buffer(module, attribute)
+                    self.masks[pruned] = buffer
+                elif attribute in module._non_persistent_buffers_set:
+                    self.transients[prefix + attribute] = buffer
+                else:
+                    self.buffers[prefix + attribute] = buffer
 
 
 def unwrap(module: nn.Module) -> nn.Module:

@@ -136,6 +136,8 @@ class OuterOptimizer:
         self._kept_change = 0.0  # The size of the local update at the start of this round, in units of `max_change`.
         self.num_tokens = 0
         """Tokens trained on since the last `compute_update`. The training loop increments it."""
+        self.buffers = b""
+        """The encoded values of buffers that the next update carries. The training loop sets them."""
 
     @property
     def merged(self) -> Vector:
@@ -201,8 +203,8 @@ class OuterOptimizer:
         self._check_scale(change.scaled_rms - self._kept_change)
         self._num_rounds += 1
         momentum = compute_momentum(fraction, num_workers, self._num_rounds)
-        encoded = encode_tiles(self._extract_tiles(top_k, momentum), size, self._scratch_folder)
-        delta = open_delta(encoded, num_coordinates=size)
+        encoded = encode_tiles(self._extract_tiles(top_k, momentum), size, self._scratch_folder, self.buffers)
+        delta = open_delta(encoded, num_coordinates=size, max_buffer_bytes=len(self.buffers))
         loss_change = self._check_loss(delta, weight)
         num_tokens = self.num_tokens
         self.num_tokens = 0

@@ -21,12 +21,13 @@ from spikemesh.advice import Remedy, Task
 from spikemesh.errors import ModerationError, StoreCorrupt, TicketError, get_problem, get_remedies
 from spikemesh.run.admin.outcome import Outcome, compare
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.restore.file import open_sum, read_point_records
+from spikemesh.run.restore.file import open_sum, read_point_buffers, read_point_records
 from spikemesh.run.restore.points import FOLDER_NAME
 from spikemesh.run.restore.sharing import MemberPoint, download_point, list_member_points
 from spikemesh.swarm.codec import PeerInfo
 from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS
 from spikemesh.swarm.crdt import Accumulator, RecordSet, Replica
+from spikemesh.swarm.crdt.buffers import BufferFold
 from spikemesh.swarm.crdt.moderation import Action
 from spikemesh.swarm.node import Node, to_peer_info
 from spikemesh.swarm.node.admin import Admin, Change
@@ -219,7 +220,8 @@ async def _decide(node: Node, admin: Admin, folder: RunFolder, command: Command)
         records = await node.offload(read_point_records, path, genesis)
         with contextlib.ExitStack() as files:
             total = await node.offload(files.enter_context, open_sum(path, genesis))
-            return await admin.apply(command.action, Replica(records, total), force=command.force)
+            fold = BufferFold.start(await node.offload(read_point_buffers, path, genesis))
+            return await admin.apply(command.action, Replica(records, total, fold), force=command.force)
     except (StoreCorrupt, TicketError) as error:  # These must not stop a running node.
         raise ModerationError(error.problem, *error.remedies) from error
 

@@ -278,7 +278,7 @@ def _find_evaluator(folder: RunFolder, model: ModelFunctions, genesis: Genesis) 
 
 def _subtract_(folder: RunFolder, merged: MergedWeights, body: Update) -> None:
     """Subtract an update in float32. That is exact enough for a loss, and needs no second copy of the model."""
-    delta = read_stored_delta(folder.path, body.delta_hash, len(merged.theta)).unpack()
+    delta = read_stored_delta(folder.path, body.delta_hash, merged.genesis).unpack()
     values = delta.dequantize(merged.genesis.fixed_point_exponent)
     merged.theta[delta.indices] -= values * np.float32(body.weight / WEIGHT_ONE)
 

@@ -60,7 +60,7 @@ def collect_statistics(node: Node, totals: LifetimeTotals, worker: Worker | None
         name=node.name,
         run_name=node.ledger.genesis.name,
         is_attached=node.ledger.genesis.is_attached,
-        digest=replica.accumulator.digest.hex(),
+        digest=replica.digest.hex(),
         set_digest=replica.records.digest.hex(),
         num_parameters=node.ledger.num_coordinates,
         num_records=len(replica.records),

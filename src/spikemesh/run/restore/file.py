@@ -2,12 +2,13 @@
 
     summary.json    the run's id, the digest and the number of updates
     chunks/<n>      the compressed chunks of the accumulator, with the tail included
+    buffers         the run's buffers, with the tail included; it is missing if they have their initial values
     roster          the admin's decisions
     manifest        the manifest; it is empty if the genesis implies it
     pages/<hash>    the newest pages of its history
     tail            the records of the tail, packed like a page
 
-The weights need only the first two, and the run's initial weights. Only a rollback needs the others, so they are left
+The model needs only the first three, and the run's initial weights. Only a rollback needs the others, so they are left
 out if they would exceed the budget. Older pages are read from the node's store, which has them unless the history has
 been replaced.
 """
@@ -36,13 +37,14 @@ from spikemesh.run.restore.points import (
     read_member,
     read_summary,
 )
-from spikemesh.swarm.codec import compute_run_id, decode_stored_manifest
+from spikemesh.swarm.codec import compute_run_id, decode_buffers, decode_stored_manifest, max_buffer_bytes
 from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES, decode_chunk, encode_chunk
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, decode_stored_roster, encode_roster
 from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
 from spikemesh.swarm.codec.pages import MAX_PAGE_BYTES, LazyPageIndex, unpack_records
-from spikemesh.swarm.crdt import Accumulator, ArrayChunk, Genesis, RecordSet, Replica
+from spikemesh.swarm.crdt import Accumulator, ArrayChunk, Buffers, Genesis, RecordSet, Replica
 from spikemesh.swarm.crdt.accumulator import ChunkValues
+from spikemesh.swarm.crdt.buffers import NO_BUFFERS, compute_model_digest
 from spikemesh.swarm.crdt.history import pack_records
 from spikemesh.swarm.store import get_blob_path
 from spikemesh.swarm.store.blobs import read_verified
@@ -55,11 +57,11 @@ MEMBER_OVERHEAD_BYTES = 512
 """An upper bound on the headers of one member of the archive."""
 
 
-def compute_max_sum_bytes(num_coordinates: int) -> int:
+def compute_max_sum_bytes(num_coordinates: int, buffer_bytes: int = 0) -> int:
     """Return the size of a restore point without its list of updates, if no chunk can be compressed."""
     num_chunks = len(compute_chunk_sizes(num_coordinates))
-    num_members = num_chunks + 5
-    return num_chunks * MAX_CHUNK_BYTES + num_members * MEMBER_OVERHEAD_BYTES
+    num_members = num_chunks + 5 + bool(buffer_bytes)
+    return num_chunks * MAX_CHUNK_BYTES + buffer_bytes + num_members * MEMBER_OVERHEAD_BYTES
 
 
 def write_point(path: Path, replica: Replica, max_records_bytes: int) -> None:
@@ -84,12 +86,14 @@ def _iter_members(folder: Path, replica: Replica, max_records_bytes: int) -> Ite
     manifest = replica.records.manifest
     summary = Summary(
         run_id=manifest.body.run_id.hex(),
-        digest=replica.accumulator.digest.hex(),
+        digest=replica.digest.hex(),
         num_updates=replica.records.num_visible,
     )
     yield SUMMARY, msgspec.json.encode(summary)
     for index, chunk in enumerate(replica.accumulator.chunks):
         yield f"chunks/{index}", encode_chunk(chunk.values)
+    if replica.buffers.arrays:
+        yield "buffers", replica.buffers.encode()
 
     tail = pack_records(replica.records.tail.values())
     roster = encode_roster(replica.records.roster)
@@ -133,7 +137,7 @@ class _ArchivedChunk:
 
 @contextlib.contextmanager
 def open_sum(path: Path, genesis: Genesis) -> Iterator[Accumulator]:
-    """Verify the accumulator in a restore point, and yield it. It reads its chunks from the file, inside the block.
+    """Verify the model in a restore point, and yield its accumulator, which reads from the file inside the block.
 
     Raises:
         TicketError: If there is no such file, or it belongs to another run.
@@ -143,9 +147,22 @@ def open_sum(path: Path, genesis: Genesis) -> Iterator[Accumulator]:
         sizes = compute_chunk_sizes(genesis.num_coordinates).tolist()
         chunks = tuple(_ArchivedChunk(archive, index, size) for index, size in enumerate(sizes))
         accumulator = Accumulator(genesis.num_coordinates, chunks)
-        if accumulator.digest.hex() != read_summary(archive).digest:
+        digest = compute_model_digest(accumulator.digest, _read_buffers(archive, genesis))
+        if digest.hex() != read_summary(archive).digest:
             raise make_damage_error(path, "its sum does not have its digest")
         yield accumulator
+
+
+def read_point_buffers(path: Path, genesis: Genesis) -> Buffers:
+    """Return the buffers in a restore point. `open_sum` checks them against its digest, and has the same errors."""
+    with _open_own(path, genesis) as archive:
+        return _read_buffers(archive, genesis)
+
+
+def _read_buffers(archive: zipfile.ZipFile, genesis: Genesis) -> Buffers:
+    if "buffers" not in archive.namelist():
+        return NO_BUFFERS
+    return decode_buffers(read_member(archive, "buffers", max_buffer_bytes(genesis.buffers)), genesis.buffers)
 
 
 def read_point_records(path: Path, genesis: Genesis) -> RecordSet:

@@ -86,7 +86,8 @@ class RestoreKeeper:
         self._folder = folder
         self._context = context
         self._ledger = context.ledger
-        self._budget = Budget(budget_bytes, compute_max_sum_bytes(context.ledger.num_coordinates))
+        max_sum_bytes = compute_max_sum_bytes(self._ledger.num_coordinates, self._ledger.sums.buffers.max_bytes)
+        self._budget = Budget(budget_bytes, max_sum_bytes)
         self._start_s = context.clock.boottime_s()
         self._started_empty = len(context.ledger.records) == 0
         self._last_numbers = () if last_stats is None else last_stats.restore_point_numbers
@@ -144,7 +145,7 @@ class RestoreKeeper:
         if clock.time_s() < newest.time_s and clock.boottime_s() - self._start_s < DAY_S:
             return False
         try:
-            return newest.read_summary().digest != replica.accumulator.digest.hex()
+            return newest.read_summary().digest != replica.digest.hex()
         except StoreCorrupt:
             return True
 

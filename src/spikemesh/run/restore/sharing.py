@@ -193,7 +193,9 @@ async def _download(node: Node, owner: Peer, number: int, path: Path) -> None:
     info = next((info for info in reply.points if info.number == number), None)
     if info is None:
         raise InvalidData("the member has no point with that number")
-    max_bytes = compute_max_sum_bytes(node.ledger.num_coordinates) + MAX_RECORDS_BYTES
+    max_bytes = (
+        compute_max_sum_bytes(node.ledger.num_coordinates, node.ledger.sums.buffers.max_bytes) + MAX_RECORDS_BYTES
+    )
     if info.num_bytes > max_bytes:
         raise InvalidData(f"it has {info.num_bytes} bytes, and the limit for this run is {max_bytes}")
     with os_errors("writing", path):

@@ -7,6 +7,7 @@ Input is untrusted. Each format has one decoder, which validates everything befo
 specified in docs/design/wire-format.md.
 """
 
+from spikemesh.swarm.codec.buffers import decode_buffers, max_buffer_bytes
 from spikemesh.swarm.codec.decisions import decode_decision, sign_decision
 from spikemesh.swarm.codec.delta import (
     PackedDelta,
@@ -96,6 +97,7 @@ __all__ = [
     "Welcome",
     "check_tensors",
     "compute_run_id",
+    "decode_buffers",
     "decode_decision",
     "decode_genesis",
     "decode_manifest",
@@ -113,6 +115,7 @@ __all__ = [
     "is_portable_url",
     "is_valid_proof",
     "iter_tensor_file_parts",
+    "max_buffer_bytes",
     "max_delta_bytes",
     "open_delta",
     "open_vectors",

@@ -6,7 +6,8 @@ The values are block-quantized: value = codebook[code] * scale. `quantizer` desc
 
 An encoded delta is a safetensors file with two byte arrays. "chunks" is a table with one entry per chunk. "sections"
 holds one *section* per chunk. A section has three parts, in this order: the codes of the chunk's sent values, the
-positions of those values within the chunk, and the scales. See docs/design/wire-format.md for the specification.
+positions of those values within the chunk, and the scales. A third array, "buffers", is present only if the update
+carries values of buffers. See docs/design/wire-format.md for the specification.
 
 Shape letters: K is the number of sent values, C the number of chunks, and G the number of scale groups.
 """
@@ -143,6 +144,8 @@ class PackedDelta:
     """The size of the encoded positions in each chunk [C]."""
     sections: Bytes
     codebook: Codebook
+    buffers: Blob = b""
+    """The encoded values of buffers. They have not been validated (see `decode_buffers`)."""
 
     @cached_property
     def positions(self) -> npt.NDArray[np.uint16]:
@@ -218,7 +221,7 @@ class PackedDelta:
 
 
 def max_delta_bytes(num_coordinates: int) -> int:
-    """Return an upper bound on the size of an encoded delta. Positions need at most one bit per coordinate."""
+    """Return an upper bound on the size of a delta without buffers. Positions need at most one bit per coordinate."""
     code_bytes = (num_coordinates + 1) // 2
     position_bytes = (num_coordinates + 7) // 8
     scale_bytes = (num_coordinates + GROUP_VALUES - 1) // GROUP_VALUES
@@ -233,32 +236,36 @@ def _max_prefix_bytes(num_coordinates: int) -> int:
 def encode_delta(delta: QuantizedDelta) -> bytes:
     """Return the only valid encoding of `delta`. Nodes identify the delta by the BLAKE3 hash of these bytes."""
     table, sections = _encode_body(delta)
-    header = _encode_header(delta.num_coordinates, delta.codebook, [len(table), len(sections)])
+    header = _encode_header(delta.num_coordinates, delta.codebook, [len(table), len(sections), 0])
     return b"".join((header, table, sections))
 
 
-def encode_tiles(tiles: Iterable[QuantizedDelta], num_coordinates: int, folder: Path | None = None) -> Blob:
+def encode_tiles(
+    tiles: Iterable[QuantizedDelta], num_coordinates: int, folder: Path | None = None, buffers: bytes = b""
+) -> Blob:
     """Encode a delta from its consecutive tiles, holding only one at a time. The result equals `encode_delta`'s.
 
     Args:
         tiles: Deltas with one codebook. All but the last must consist of whole chunks.
         num_coordinates: The total length of the tiles.
         folder: Where a large delta is buffered (see `Scratch`).
+        buffers: Encoded values of buffers, which the delta then carries too.
     """
-    buffer = Scratch(max_delta_bytes(num_coordinates), folder)
+    scratch = Scratch(max_delta_bytes(num_coordinates) + len(buffers), folder)
     table = bytearray()
     # The header and the chunk table come first, but depend on the sections. Reserve their maximum size.
     sections_start = _max_prefix_bytes(num_coordinates)
     end = sections_start
     for tile in tiles:
         entries, sections = _encode_body(tile)
-        buffer.write(end, sections)
+        scratch.write(end, sections)
         table += entries
         end += len(sections)
-    header = _encode_header(num_coordinates, tile.codebook, [len(table), end - sections_start])
+    scratch.write(end, buffers)
+    header = _encode_header(num_coordinates, tile.codebook, [len(table), end - sections_start, len(buffers)])
     start = sections_start - len(header) - len(table)
-    buffer.write(start, header + table)
-    return buffer.view(start, end - start)
+    scratch.write(start, header + table)
+    return scratch.view(start, end + len(buffers) - start)
 
 
 def _encode_body(delta: QuantizedDelta) -> tuple[bytes, bytes]:
@@ -284,7 +291,7 @@ def _encode_body(delta: QuantizedDelta) -> tuple[bytes, bytes]:
     return chunks.tobytes(), np.concatenate(sections).tobytes()
 
 
-def read_delta(data: Blob, *, num_coordinates: int) -> PackedDelta:
+def read_delta(data: Blob, *, num_coordinates: int, max_buffer_bytes: int = 0) -> PackedDelta:
     """Validate an encoded delta and return it in packed form.
 
     Only the exact (canonical) bytes that `encode_delta` would produce are accepted. Every size is checked before memory
@@ -293,33 +300,36 @@ def read_delta(data: Blob, *, num_coordinates: int) -> PackedDelta:
     Args:
         data: Untrusted bytes.
         num_coordinates: Length of the run's parameter vector.
+        max_buffer_bytes: The most that the run's buffers may add to the delta.
 
     Raises:
         InvalidData: If `data` is malformed, out of range or not canonical.
     """
-    delta = open_delta(data, num_coordinates=num_coordinates)
+    delta = open_delta(data, num_coordinates=num_coordinates, max_buffer_bytes=max_buffer_bytes)
     for span in iter_tiles(num_coordinates):
         _ = delta.get_tile(span).positions
     return delta
 
 
-def open_delta(data: Blob, *, num_coordinates: int) -> PackedDelta:
+def open_delta(data: Blob, *, num_coordinates: int, max_buffer_bytes: int = 0) -> PackedDelta:
     """Like `read_delta`, but validate each section only when it is used. This saves a pass over a known delta."""
-    if len(data) > max_delta_bytes(num_coordinates):
-        raise InvalidData(f"a delta of this run has at most {max_delta_bytes(num_coordinates)} bytes, got {len(data)}")
+    max_bytes = max_delta_bytes(num_coordinates) + max_buffer_bytes
+    if len(data) > max_bytes:
+        raise InvalidData(f"a delta of this run has at most {max_bytes} bytes, got {len(data)}")
     body_offset = _read_body_offset(data)
     forms, num_sent, num_bytes = _read_chunk_table(data, body_offset, num_coordinates)
     sections_offset = body_offset + len(forms) * CHUNK_ENTRY.itemsize
     sections_bytes = int(_count_section_bytes(num_sent, num_bytes).sum())
-    if len(data) - sections_offset != sections_bytes:
+    buffers_offset = sections_offset + sections_bytes
+    if not 0 <= len(data) - buffers_offset <= max_buffer_bytes:
         raise InvalidData(
             f"a delta with {num_sent.sum()} sent values needs {sections_bytes} bytes of sections, "
             f"got {len(data) - sections_offset}"
         )
-    lengths = [sections_offset - body_offset, sections_bytes]
+    lengths = [sections_offset - body_offset, sections_bytes, len(data) - buffers_offset]
     codebook = _read_codebook(bytes(data[:body_offset]), num_coordinates, lengths)
-    sections = np.frombuffer(data, np.uint8, offset=sections_offset)
-    return PackedDelta(num_coordinates, forms, num_sent, num_bytes, sections, codebook)
+    sections = np.frombuffer(data, np.uint8, sections_bytes, sections_offset)
+    return PackedDelta(num_coordinates, forms, num_sent, num_bytes, sections, codebook, data[buffers_offset:])
 
 
 def _read_codebook(header: bytes, num_coordinates: int, lengths: list[int]) -> Codebook:
@@ -341,8 +351,10 @@ def _encode_codebook_field(codebook: Codebook) -> bytes:
 
 def _encode_header(num_coordinates: int, codebook: Codebook, lengths: list[int]) -> bytes:
     metadata = {"coordinates": str(num_coordinates), "format": FORMAT, "codebook": codebook.name}
-    table_bytes, sections_bytes = lengths
+    table_bytes, sections_bytes, buffer_bytes = lengths
     entries = [("chunks", "U8", (table_bytes,), table_bytes), ("sections", "U8", (sections_bytes,), sections_bytes)]
+    if buffer_bytes:
+        entries.append(("buffers", "U8", (buffer_bytes,), buffer_bytes))
     return pack_header(entries, metadata)
 
 

@@ -16,6 +16,7 @@ import msgspec
 from blake3 import blake3
 
 from spikemesh.errors import InvalidData, ModerationError
+from spikemesh.swarm.codec.buffers import max_buffer_bytes
 from spikemesh.swarm.codec.canonical import HASH_BYTES, ID_BYTES, encode, parse_canonical
 from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES
 from spikemesh.swarm.codec.pages import MAX_PAGE_BYTES, PageIndex
@@ -91,7 +92,7 @@ def _find_problems(body: ManifestBody, genesis: Genesis) -> Iterator[str]:
     yield from check_range("number of the base", body.base.number, 0, MAX_COUNTER)
     yield from check_range("rollback_id", body.rollback_id, 0, MAX_COUNTER)
     yield from check_range("num_updates", body.num_updates, 0, MAX_COUNTER)
-    hashes = [body.base.id, *(blob.hash for blob in (*body.chunks, *body.pages))]
+    hashes = [body.base.id, *(blob.hash for blob in (*body.chunks, *body.pages_and_buffers))]
     if len(body.signer) != ID_BYTES or any(len(digest) != HASH_BYTES for digest in hashes):
         yield f"the key in a manifest must have {ID_BYTES} bytes, and each hash {HASH_BYTES} bytes"
     if len({page.hash[:KEY_BYTES] for page in body.pages}) != len(body.pages):
@@ -105,6 +106,8 @@ def _find_problems(body: ManifestBody, genesis: Genesis) -> Iterator[str]:
         yield f"the run's accumulator has {num_chunks} chunks, but the manifest lists {len(body.chunks)}"
     for chunk in body.chunks:
         yield from check_range("size of a chunk", chunk.num_bytes, 0, MAX_CHUNK_BYTES)
+    if body.buffers is not None:
+        yield from check_range("size of the buffers", body.buffers.num_bytes, 1, max_buffer_bytes(genesis.buffers))
     yield from _find_removal_problems(body)
 
 

@@ -24,6 +24,7 @@ import msgspec
 from blake3 import blake3
 
 from spikemesh.errors import InvalidData, UnsupportedFormat
+from spikemesh.swarm.codec.buffers import MAX_BUFFER_DIMENSIONS, MAX_BUFFERS, MAX_TOTAL_BUFFER_BYTES
 from spikemesh.swarm.codec.canonical import HASH_BYTES, ID_BYTES, encode, is_strictly_ascending, parse, parse_canonical
 from spikemesh.swarm.codec.delta import MAX_COORDINATES, max_delta_bytes
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
@@ -229,6 +230,7 @@ def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
     for spec in genesis.tensors:
         yield from _find_tensor_problems(spec)
     yield from check_range("number of coordinates", genesis.num_coordinates, 1, MAX_COORDINATES)
+    yield from _find_buffer_problems(genesis)
     yield from _find_local_tensor_problems(genesis)
 
 
@@ -243,12 +245,29 @@ def _find_tensor_problems(spec: TensorSpec) -> Iterator[str]:
         yield from check_range("number of coordinates in a tensor", spec.num_coordinates, 0, math.prod(spec.shape))
 
 
+def _find_buffer_problems(genesis: Genesis) -> Iterator[str]:
+    yield from check_range("number of buffers", len(genesis.buffers), 0, MAX_BUFFERS)
+    if not is_strictly_ascending([spec.name for spec in genesis.buffers]):
+        yield "buffer names must be strictly ascending"
+    trainable = {spec.name for spec in genesis.tensors}
+    for spec in genesis.buffers:
+        yield from check_range("length of a buffer's name", len(spec.name), 1, MAX_NAME_CHARS)
+        yield from check_range("number of a buffer's dimensions", len(spec.shape), 0, MAX_BUFFER_DIMENSIONS)
+        # NumPy refuses even an empty array if its other dimensions are too large.
+        if min(spec.shape, default=0) < 0 or math.prod(size or 1 for size in spec.shape) > MAX_ELEMENTS:
+            yield f"buffer {spec.name:.64} has an impossible shape"
+        if spec.name in trainable:
+            yield f"tensor {spec.name:.64} cannot be both trainable and a buffer"
+    num_bytes = sum(spec.num_bytes for spec in genesis.buffers)
+    yield from check_range("total size of the buffers", num_bytes, 0, MAX_TOTAL_BUFFER_BYTES)
+
+
 def _find_local_tensor_problems(genesis: Genesis) -> Iterator[str]:
     yield from check_range("number of local tensors", len(genesis.local_tensors), 0, MAX_TENSORS)
     if not is_strictly_ascending([tensor.name for tensor in genesis.local_tensors]):
         yield "local tensor names must be strictly ascending"
     trainable = {spec.name for spec in genesis.tensors}
-    targets = trainable | {tensor.name for tensor in genesis.local_tensors if tensor.kind == "frozen"}
+    targets = trainable | {tensor.name for tensor in genesis.local_tensors if tensor.kind in ("frozen", "copy")}
     for tensor in genesis.local_tensors:
         yield from check_range("length of a local tensor's name", len(tensor.name), 1, MAX_NAME_CHARS)
         yield from check_range("length of a local tensor's identity", len(tensor.identity), 0, MAX_NAME_CHARS)

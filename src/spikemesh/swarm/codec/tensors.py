@@ -22,7 +22,12 @@ from spikemesh.utils.files.safetensors_header import Header, ReadRange, StoredTe
 Array = npt.NDArray[Any]
 
 DTYPES = {name: dtype.numpy for name, dtype in ALL_DTYPES.items() if dtype.numpy}
-_DTYPE_NAMES = {np.dtype(code): name for name, code in DTYPES.items()}
+COMPLEX_DTYPES = {"C64": "<c8"}
+"""Only the buffers of an attached model can be complex. The format has no complex128."""
+
+_WRITTEN_DTYPES = DTYPES | COMPLEX_DTYPES
+_DTYPE_NAMES = {np.dtype(code): name for name, code in _WRITTEN_DTYPES.items()}
+_SIZES = {name: dtype.size_bytes for name, dtype in ALL_DTYPES.items()} | {"C64": 8}
 
 
 @dataclass(frozen=True)
@@ -98,7 +103,7 @@ def iter_tensor_file_parts(tensors: Tensors, metadata: Mapping[str, str] | None 
         array = tensors[name]
         for tile in _iter_tiles(array):
             if tile.size:
-                file_dtype = DTYPES[_DTYPE_NAMES[array.dtype]]
+                file_dtype = _WRITTEN_DTYPES[_DTYPE_NAMES[array.dtype]]
                 yield np.ascontiguousarray(tile, file_dtype).data.cast("B")
 
 
@@ -121,7 +126,7 @@ def read_tensor_file(data: bytes) -> dict[str, Array]:
     return {name: _view_tensor(data, name, tensor, DTYPES[tensor.dtype]).copy() for name, tensor in tensors.items()}
 
 
-def view_weights(data: bytes | memoryview) -> dict[str, Array]:
+def view_weights(data: bytes | memoryview, *, allow_complex: bool = False) -> dict[str, Array]:
     """Return the tensors of an untrusted safetensors file as views of `data`, which may be a memory map.
 
     Only tensors that are not aligned to their element size are copied, and float16 and bfloat16 tensors, which are
@@ -130,7 +135,7 @@ def view_weights(data: bytes | memoryview) -> dict[str, Array]:
     Raises:
         InvalidData: If the file is malformed or has an unsupported dtype.
     """
-    dtypes = {**DTYPES, "BF16": "<u2"}
+    dtypes = {**(_WRITTEN_DTYPES if allow_complex else DTYPES), "BF16": "<u2"}
     arrays = {}
     for name, tensor in _parse_header(data, dtypes).tensors.items():
         array = _view_tensor(data, name, tensor, dtypes[tensor.dtype])
@@ -152,7 +157,7 @@ def _parse_header(data: bytes | memoryview, dtypes: Iterable[str]) -> Header:
 
 
 def _read_header(read: ReadRange, num_bytes: int, dtypes: Iterable[str]) -> Header:
-    return read_header(read, num_bytes, {name: ALL_DTYPES[name].size_bytes for name in dtypes})
+    return read_header(read, num_bytes, {name: _SIZES[name] for name in dtypes})
 
 
 def _view_tensor(data: bytes | memoryview, name: str, tensor: StoredTensor, dtype: str) -> Array:

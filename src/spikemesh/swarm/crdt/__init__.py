@@ -12,6 +12,7 @@ This package is pure: it uses no files, sockets, clocks or randomness.
 """
 
 from spikemesh.swarm.crdt.accumulator import FIXED_POINT_BITS, Accumulator, Addend, ArrayChunk, Chunk
+from spikemesh.swarm.crdt.buffers import Buffers
 from spikemesh.swarm.crdt.history import BlobRef, History
 from spikemesh.swarm.crdt.manifest import BaseRef, Manifest, ManifestBody, Rank, Removal, SignedManifest
 from spikemesh.swarm.crdt.record_set import RecordSet
@@ -29,6 +30,7 @@ __all__ = [
     "ArrayChunk",
     "BaseRef",
     "BlobRef",
+    "Buffers",
     "Chunk",
     "Decision",
     "DecisionBody",

@@ -36,7 +36,7 @@ class BaseRef(msgspec.Struct, frozen=True, order=True, array_like=True, forbid_u
     id: bytes
 
 
-class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
     """The content of a manifest.
 
     Attributes:
@@ -49,6 +49,7 @@ class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         pages: The pages of the history, in order.
         chunks: The compressed chunks of the *sealed accumulator*, which is the sum of the sealed updates. A chunk of
             zeros has no bytes.
+        buffers: The run's buffers without the tail, or None if they all have their initial values.
     """
 
     run_id: bytes
@@ -59,6 +60,12 @@ class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     num_updates: int
     pages: tuple[BlobRef, ...]
     chunks: tuple[BlobRef, ...]
+    buffers: BlobRef | None = None
+
+    @property
+    def pages_and_buffers(self) -> tuple[BlobRef, ...]:
+        """The blobs that every source of this manifest must have. Unlike the chunks, they do not follow from deltas."""
+        return self.pages if self.buffers is None else (*self.pages, self.buffers)
 
 
 class Rank(msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True):
@@ -86,8 +93,9 @@ class SignedManifest:
 
     @cached_property
     def blobs(self) -> Mapping[bytes, int]:
-        """The size of each page and each nonzero chunk, by hash."""
-        return {blob.hash: blob.num_bytes for blob in (*self.body.pages, *self.body.chunks) if blob.num_bytes}
+        """The size of each page, of the buffers and of each nonzero chunk, by hash."""
+        refs = (*self.body.pages_and_buffers, *self.body.chunks)
+        return {blob.hash: blob.num_bytes for blob in refs if blob.num_bytes}
 
 
 @dataclass(frozen=True, eq=False)

@@ -1,6 +1,6 @@
 """What the admin can do, and the decision and manifest that result. See docs/design/membership.md.
 
-Everything here returns drafts, which a node then signs. A draft of a manifest still has the old `chunks`.
+Everything here returns drafts, which a node then signs. A draft of a manifest still has the old sum and buffers.
 """
 
 from __future__ import annotations

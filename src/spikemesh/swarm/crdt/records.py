@@ -10,7 +10,7 @@ from typing import Literal
 
 import msgspec
 
-from spikemesh.utils.coordinates import TensorSpec
+from spikemesh.utils.coordinates import BufferSpec, TensorSpec
 
 WEIGHT_ONE = 4096
 """The value of `Update.weight` that multiplies a delta by 1.0. No larger value is allowed."""
@@ -26,16 +26,18 @@ FORMAT = 4
 
 
 class LocalTensor(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """An entry of an attached model's state dict that is not in the flat parameter vector, and so is never sent.
+    """A tensor of an attached model that is not trained, and that each worker's own script provides.
 
     Attributes:
         name: The tensor's key in the state dict.
-        kind: A parameter that is not trained, a buffer, or another name for a tensor that is listed already.
-        identity: The shape and hash of a frozen parameter, the first name of a tied one, or "" for a buffer.
+        kind: "frozen" for a parameter that is not trained, or "copy" if it began as a copy of a trainable one. Either
+            may also be in `Genesis.buffers`. "buffer" for a persistent buffer that is not, "transient" for a buffer
+            that is not persistent, and "tied" for another name of a parameter that is listed already.
+        identity: The first name of a tied parameter. Otherwise the shape and hashes of the creator's values.
     """
 
     name: str
-    kind: Literal["frozen", "buffer", "tied"]
+    kind: Literal["frozen", "copy", "buffer", "transient", "tied"]
     identity: str = ""
 
 
@@ -60,7 +62,8 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
             these rules, it refuses to join the run.
         tensors: The name and shape of each trainable tensor, sorted by name. The flat parameter vector concatenates the
             tensors in this order.
-        local_tensors: The other tensors of an attached model, sorted by name.
+        buffers: The buffers and small frozen parameters of an attached model that nodes share, sorted by name.
+        local_tensors: The tensors of an attached model that workers compare with their own, sorted by name.
         init_hash: BLAKE3 hash of the initial weights file.
         init_bytes: Size of the initial weights file.
         fixed_point_exponent: Sets the resolution of updates. If the accumulator holds the integer `n` for a parameter,
@@ -79,6 +82,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     outer: dict[str, Scalar]
     rules: dict[str, Scalar] = {}
     tensors: tuple[TensorSpec, ...]
+    buffers: tuple[BufferSpec, ...] = ()
     local_tensors: tuple[LocalTensor, ...] = ()
     init_hash: bytes
     init_bytes: int
@@ -107,7 +111,7 @@ class Guest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
     """The body of a record. It adds a weighted delta to the accumulator.
 
-    The fields from `seq` on do not affect merging.
+    The fields from `seq` on do not affect the accumulator.
 
     Attributes:
         run_id: Hash of the run's genesis.

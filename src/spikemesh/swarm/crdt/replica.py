@@ -1,4 +1,4 @@
-"""The replica: one node's copy of a run's shared state, consisting of a record set and an accumulator."""
+"""The replica: one node's copy of a run's shared state, consisting of a record set, an accumulator and buffers."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from spikemesh.swarm.crdt.accumulator import Accumulator, Addend
+from spikemesh.swarm.crdt.buffers import EMPTY_FOLD, BufferFold, BufferLoader, Buffers, compute_model_digest
 from spikemesh.swarm.crdt.manifest import Manifest
 from spikemesh.swarm.crdt.record_set import RecordSet
 from spikemesh.swarm.crdt.records import Record, Update
@@ -22,18 +23,34 @@ Term = tuple[Update, int]
 
 @dataclass(frozen=True)
 class Replica:
-    """An immutable record set, together with the exact weighted sum of the deltas of its visible updates."""
+    """An immutable record set, together with the exact weighted sum and the buffers of its visible updates."""
 
     records: RecordSet
     accumulator: Accumulator
+    fold: BufferFold = EMPTY_FOLD
 
-    def insert(self, records: Iterable[Record], load_delta: DeltaLoader) -> Replica:
-        """Return a replica that also contains those of `records` that count, or this replica if there are none."""
+    @property
+    def buffers(self) -> Buffers:
+        return self.fold.result
+
+    @property
+    def digest(self) -> bytes:
+        """The 32-byte hash of the model. Replicas of one run with equal digests have the same weights and buffers."""
+        return compute_model_digest(self.accumulator.digest, self.buffers)
+
+    def insert(
+        self, records: Iterable[Record], load_delta: DeltaLoader, load_buffers: BufferLoader | None = None
+    ) -> Replica:
+        """Return a replica that also contains those of `records` that count, or this replica if there are none.
+
+        A run with buffers needs `load_buffers`, which may be called for any update of the tail.
+        """
         new = self.records.insert(records)
         if new is self.records:
             return self
         terms = ((load_delta(update), weight) for update, weight in iter_terms(self.records, new))
-        return Replica(new, self.accumulator.accumulate(terms))
+        fold = self.fold if load_buffers is None else self.fold.with_updates(new.unsealed.values(), load_buffers)
+        return Replica(new, self.accumulator.accumulate(terms), fold)
 
 
 def iter_terms(before: State, after: State) -> Iterator[Term]:

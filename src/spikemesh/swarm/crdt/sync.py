@@ -59,7 +59,7 @@ class SyncMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         roster_digest: Digest of the sender's roster.
         rank: The rank of the sender's manifest.
         set_digest: Digest of the sender's roster, manifest and tail.
-        accumulator_digest: Digest of the sender's accumulator.
+        accumulator_digest: Digest of the sender's accumulator and buffers.
         is_full: Whether the sender's disk budget is used up, so that it cannot accept records.
         decisions: Encoded decisions that the receiver may lack.
         manifest: The sender's encoded manifest, if the receiver's manifest has a lower rank.
@@ -93,7 +93,7 @@ def make_push(replica: Replica, records: Iterable[Record] = (), *, is_full: bool
         roster_digest=replica.records.roster.digest,
         rank=replica.records.rank,
         set_digest=replica.records.digest,
-        accumulator_digest=replica.accumulator.digest,
+        accumulator_digest=replica.digest,
         is_full=is_full,
         records=tuple(record.wire for record in islice(records, MAX_RECORDS)),
     )

@@ -67,7 +67,8 @@ class Admin:
             else:
                 check_base(before, ledger.sum_check, None if earlier is None else earlier.records, force=force)
                 chunks = self._store_sum(draft, earlier)
-                ledger.adopt(sign_draft(ledger, draft.records.manifest, chunks, self._key), [decision])
+                restored = None if earlier is None else earlier.buffers
+                ledger.adopt(sign_draft(ledger, draft.records.manifest, chunks, self._key, restored), [decision])
         except (BlobMissing, StoreCorrupt) as error:
             raise make_beyond_archive_error() from error
         except InvalidData as error:

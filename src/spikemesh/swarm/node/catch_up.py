@@ -210,6 +210,7 @@ class CatchUp:
 
     async def _download(self, signed: SignedManifest, sources: Sequence[Source]) -> Manifest:
         manifest = await self._fetch_history(signed, sources)
+        await self._fetch_buffers(signed, sources)
         await self._get_chunks(manifest, sources)
         return manifest
 
@@ -230,6 +231,20 @@ class CatchUp:
         if not await self._offload(ledger.roster.starts_with_base, manifest):
             raise InvalidData("the manifest's history does not start with that of its base")
         return manifest
+
+    async def _fetch_buffers(self, signed: SignedManifest, sources: Sequence[Source]) -> None:
+        """Store and validate the manifest's buffers. A node that had the same tail as the sealer has them already."""
+        ledger = self._ledger
+        ref = signed.body.buffers
+        if ref is None:
+            return
+        own = ledger.replica.buffers
+        if own.ref == ref:
+            await self._offload(ledger.sums.buffers.store, own)
+        elif await self._offload(ledger.sums.read_blob, ref.hash) is None:
+            data = await self._admission.download(ref.hash, ref.num_bytes, sources)
+            await self._offload(ledger.store.blobs.put_verified, ref.hash, data)
+        await self._offload(ledger.sums.buffers.read_sealed, signed.body)
 
     async def _get_chunks(self, manifest: Manifest, sources: Sequence[Source]) -> None:
         """Store every chunk of the manifest's sealed accumulator."""

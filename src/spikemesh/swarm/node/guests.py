@@ -175,6 +175,8 @@ class GuestValidator:
             delta = await context.offload(self._ledger.sums.check_delta, body, blob)
         except InvalidData as error:
             return _refuse(str(error))
+        if delta.buffers:  # The held-out loss would not show what they do.
+            return _refuse("a guest's update must not carry buffers")
         async with self._lock:
             await context.admission.wait_for(lambda: not self._ledger.is_full)
             verdict = self._check(body)

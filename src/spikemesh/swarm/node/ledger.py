@@ -3,8 +3,8 @@
 The state is a `Replica`. See docs/design/membership.md for its parts, and docs/design/store.md for crash safety.
 
 On disk, the database holds the roster, the current manifest and the records of the tail. Everything large is a blob:
-the pages of the history, the chunks of the sealed accumulator, and the deltas. The sum of the sealed accumulator and
-the tail is rebuilt at startup.
+the pages of the history, the chunks of the sealed accumulator, the sealed buffers, and the deltas. The sum of the
+sealed accumulator and the tail is rebuilt at startup.
 
 Blobs are written first, then the database, and the in-memory replica, which is what peers see, is updated last. New
 decisions and a new manifest take effect in one transaction, so a crash leaves either the old state or the new one.
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from itertools import islice
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
@@ -25,6 +26,7 @@ from spikemesh.swarm.codec.pages import PageIndex
 from spikemesh.swarm.crdt import (
     Accumulator,
     BlobRef,
+    Buffers,
     Decision,
     Genesis,
     Manifest,
@@ -101,9 +103,9 @@ class Ledger:
         self.run_id = run_id
         self.theta0 = theta0
         self.num_coordinates = genesis.num_coordinates
-        self.max_delta_bytes = max_delta_bytes(self.num_coordinates)
+        self.sums = StoredSums(store, genesis)
+        self.max_delta_bytes = max_delta_bytes(self.num_coordinates) + self.sums.buffers.max_bytes
         self.budget_bytes = max(budget_bytes, MIN_BUDGET_DELTAS * self.max_delta_bytes)
-        self.sums = StoredSums(store, self.num_coordinates)
         self.index = PageIndex(run_id, lambda digest: store.blobs.get(digest), store.history_keys)
         self.before_change: Callable[[Replica, Review], None] = lambda old, review: None
         self.past = PastStates()
@@ -170,9 +172,9 @@ class Ledger:
         for record in new:
             self.store.blobs.put_verified(record.body.delta_hash, deltas[record.body.delta_hash])
             self.store.blobs.put_verified(record.id, record.wire)
-        replica = self.replica.insert(
-            new, lambda body: open_delta(deltas[body.delta_hash], num_coordinates=self.num_coordinates)
-        )
+        buffers = self.sums.buffers
+        open_blob = partial(open_delta, num_coordinates=self.num_coordinates, max_buffer_bytes=buffers.max_bytes)
+        replica = self.replica.insert(new, lambda body: open_blob(deltas[body.delta_hash]), buffers.loader)
         self.store.add_records(record.wire for record in new)
         self.stored_records = RecordSet(self.roster, self.manifest, {**self.stored_records.tail, **accepted})
         self._set_replica(replica)
@@ -188,16 +190,17 @@ class Ledger:
         self.collect_garbage()
 
     def recompute(self) -> bool:
-        """Rebuild the accumulator from the stored blobs. Return whether that changed it."""
+        """Rebuild the accumulator and the buffers from the stored blobs. Return whether that changed them."""
         old = self.replica
         self.past = PastStates()
         try:
             rebuilt = self.sums.build_replica(old.records)
         except (BlobMissing, StoreCorrupt):  # A blob is damaged, and the current sum may still be right.
             self.seal(self.manifest)
+            self.seal_buffers(self.manifest)
             rebuilt = self.sums.build_replica(old.records)
         self._set_replica(rebuilt)
-        return self.replica.accumulator != old.accumulator
+        return self.replica.digest != old.digest
 
     # --- Decisions and manifests
 
@@ -245,6 +248,14 @@ class Ledger:
         self.archive.suspect(chunk.hash for chunk in chunks)
         return chunks
 
+    def seal_buffers(self, manifest: Manifest, restored: Buffers | None = None) -> BlobRef | None:
+        """Like `seal`, for the manifest's buffers. `restored` are those of a restore point that it returns to."""
+        buffers = self.sums.buffers
+        ref = buffers.store(buffers.compute_sealed(self.replica, manifest) if restored is None else restored)
+        if ref is not None:
+            self.archive.suspect([ref.hash])
+        return ref
+
     def adopt(self, manifest: Manifest, decisions: Iterable[Decision] = ()) -> bool:
         """Switch to a valid `manifest` whose chunks are stored. Return False unless `can_adopt` allows it.
 
@@ -282,7 +293,7 @@ class Ledger:
         old = self.replica
         is_same_sum = records.manifest is self.manifest and records.tail.keys() == old.records.tail.keys()
         if is_same_sum:
-            replica = Replica(records, old.accumulator)
+            replica = Replica(records, old.accumulator, old.fold)
         else:
             replica = self.sums.build_replica(records, old.accumulator)
         review = review_change(old, replica, self.sum_check, self.store.blobs.has, self.sums.load_delta)
@@ -352,7 +363,7 @@ class Ledger:
             required[self.genesis.init_hash] = self.genesis.init_bytes
         lost = {digest: num_bytes for digest, num_bytes in required.items() if not blobs.has(digest)}
         if lost:
-            rebuild_blobs(blobs, self.stored_records, lost, self.seal)
+            rebuild_blobs(blobs, self.stored_records, lost, self.seal, self.seal_buffers)
         archived = {body.delta_hash: body.delta_bytes for body in self.archive.find_lost(NUM_WATCHED_DELTAS)}
         return lost | archived
 

@@ -369,5 +369,5 @@ class Node:
 
     def _report_digest(self) -> None:
         replica = self.ledger.replica
-        digest = replica.accumulator.digest.hex()
+        digest = replica.digest.hex()
         self.events.emit(AccumulatorUpdated(num_updates=replica.records.num_visible, digest=digest))

@@ -11,7 +11,7 @@ MAX_STATES = 256
 
 
 class _PastState(NamedTuple):
-    accumulator_digest: bytes
+    digest: bytes
     num_records: int
 
 
@@ -22,14 +22,14 @@ class PastStates:
         self._states: OrderedDict[bytes, _PastState] = OrderedDict()
 
     def add(self, replica: Replica) -> None:
-        self._states[replica.records.digest] = _PastState(replica.accumulator.digest, len(replica.records))
+        self._states[replica.records.digest] = _PastState(replica.digest, len(replica.records))
         while len(self._states) > MAX_STATES:
             self._states.popitem(last=False)
 
     def lookup_digest(self, set_digest: bytes) -> bytes | None:
-        """Return the accumulator's digest when the record set had `set_digest`, if that was recently."""
+        """Return the model's digest when the record set had `set_digest`, if that was recently."""
         state = self._states.get(set_digest)
-        return None if state is None else state.accumulator_digest
+        return None if state is None else state.digest
 
     def count_gained(self, set_digest: bytes, num_records: int) -> int | None:
         """Return how many of its `num_records` the set has gained since it had `set_digest`, if that was recently."""

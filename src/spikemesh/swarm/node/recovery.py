@@ -14,7 +14,7 @@ from blake3 import blake3
 
 from spikemesh.advice import Remedy, Task
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
-from spikemesh.swarm.codec import decode_manifest, decode_record, read_delta
+from spikemesh.swarm.codec import decode_manifest, decode_record, max_buffer_bytes, read_delta
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, decode_decision, encode_roster, split_roster
 from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
 from spikemesh.swarm.crdt import Decision, Genesis, Manifest, Record, RecordSet, Roster, SignedManifest
@@ -53,9 +53,13 @@ def list_required(records: RecordSet) -> dict[bytes, int]:
 
 
 def rebuild_blobs(
-    blobs: BlobStorage, records: RecordSet, lost: Collection[bytes], store_sum: Callable[[Manifest], object]
+    blobs: BlobStorage,
+    records: RecordSet,
+    lost: Collection[bytes],
+    store_sum: Callable[[Manifest], object],
+    store_buffers: Callable[[Manifest], object],
 ) -> None:
-    """Store as many of the `lost` blobs as possible without a download. `store_sum` computes a manifest's chunks."""
+    """Store as many of the `lost` blobs as possible without a download. The functions compute those of a manifest."""
     for digest, data in list_copies(records).items():
         if digest in lost:
             blobs.put_verified(digest, data)
@@ -69,6 +73,9 @@ def rebuild_blobs(
     if any(chunk.hash in lost for chunk in manifest.body.chunks):
         with contextlib.suppress(BlobMissing, StoreCorrupt):
             store_sum(manifest)  # Blobs are named by their hashes, so a wrong sum replaces nothing.
+    if manifest.body.buffers is not None and manifest.body.buffers.hash in lost:
+        with contextlib.suppress(BlobMissing, StoreCorrupt):
+            store_buffers(manifest)
 
 
 def rebuild_database(store: NodeStorage, genesis: Genesis, run_id: bytes) -> None:
@@ -132,6 +139,6 @@ def _identify(blob: bytes, genesis: Genesis, run_id: bytes) -> SignedManifest | 
 
 def _is_delta(blob: bytes, genesis: Genesis) -> bool:
     with contextlib.suppress(InvalidData):
-        read_delta(blob, num_coordinates=genesis.num_coordinates)
+        read_delta(blob, num_coordinates=genesis.num_coordinates, max_buffer_bytes=max_buffer_bytes(genesis.buffers))
         return True
     return False

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from spikemesh.errors import BlobMissing, ModerationError, StoreCorrupt
 from spikemesh.swarm.codec import sign_manifest
-from spikemesh.swarm.crdt import BlobRef, Manifest, RecordSet
+from spikemesh.swarm.crdt import BlobRef, Buffers, Manifest, RecordSet
 from spikemesh.swarm.crdt.moderation import seal
 from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.events import ImportantFailure
@@ -129,9 +129,15 @@ def _has_void_manifest(records: RecordSet) -> bool:
     return records.roster.is_void(records.manifest.body)
 
 
-def sign_draft(ledger: Ledger, draft: Manifest, chunks: tuple[BlobRef, ...], key: Identity) -> Manifest:
-    """Sign the draft of a manifest, together with the chunks of its sum."""
-    body = replace(draft.body, chunks=chunks)
+def sign_draft(
+    ledger: Ledger, draft: Manifest, chunks: tuple[BlobRef, ...], key: Identity, restored: Buffers | None = None
+) -> Manifest:
+    """Store the buffers of a manifest's draft, and sign it together with them and the chunks of its sum.
+
+    Args:
+        restored: The buffers of the restore point that the draft returns to, if any.
+    """
+    body = replace(draft.body, chunks=chunks, buffers=ledger.seal_buffers(draft, restored))
     return Manifest(sign_manifest(body, ledger.genesis, key.private_key), draft.history)
 
 

@@ -251,7 +251,7 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     is_attached: bool = False
     """Whether the run trains its users' own model through `spikemesh.attach`."""
     digest: str
-    """Digest of the accumulator. Nodes with equal digests have identical merged weights."""
+    """Digest of the accumulator and the buffers. Nodes with equal digests have identical merged models."""
     set_digest: str
     """Digest (hash) of all of this node's records."""
     num_parameters: int

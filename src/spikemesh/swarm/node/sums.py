@@ -8,9 +8,10 @@ from collections.abc import Iterator
 from blake3 import blake3
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
-from spikemesh.swarm.codec import PackedDelta, read_delta
+from spikemesh.swarm.codec import PackedDelta, decode_buffers, read_delta
 from spikemesh.swarm.codec.chunks import encode_chunk
-from spikemesh.swarm.crdt import Accumulator, BlobRef, Manifest, RecordSet, Replica, Update, iter_terms
+from spikemesh.swarm.crdt import Accumulator, BlobRef, Genesis, Manifest, RecordSet, Replica, Update, iter_terms
+from spikemesh.swarm.node.buffers import StoredBuffers
 from spikemesh.swarm.node.chunks import ChunkPool
 from spikemesh.swarm.node.storage import NodeStorage
 from spikemesh.utils.files.scratch import Blob
@@ -19,9 +20,11 @@ from spikemesh.utils.files.scratch import Blob
 class StoredSums:
     """The arithmetic of a ledger. It has no state besides the store and a pool for chunks, and is thread-safe."""
 
-    def __init__(self, store: NodeStorage, num_coordinates: int) -> None:
+    def __init__(self, store: NodeStorage, genesis: Genesis) -> None:
         self._store = store
-        self._num_coordinates = num_coordinates
+        self._num_coordinates = genesis.num_coordinates
+        self._buffer_specs = genesis.buffers
+        self.buffers = StoredBuffers(store.blobs, genesis)
         self._pool = ChunkPool(store.folder)
 
     def read_blob(self, digest: bytes) -> Blob | None:
@@ -32,13 +35,20 @@ class StoredSums:
 
     def load_delta(self, update: Update) -> PackedDelta:
         """Read and parse an update's delta. Raise `BlobMissing` or `StoreCorrupt` if that fails."""
-        return read_delta(self._store.blobs.get(update.delta_hash), num_coordinates=self._num_coordinates)
+        return self._read_delta(self._store.blobs.get(update.delta_hash))
+
+    def _read_delta(self, blob: Blob) -> PackedDelta:
+        return read_delta(blob, num_coordinates=self._num_coordinates, max_buffer_bytes=self.buffers.max_bytes)
 
     def check_delta(self, update: Update, blob: Blob) -> PackedDelta:
         """Parse `blob`. Raise `InvalidData` unless it matches the update and is a valid delta for this run."""
         if len(blob) != update.delta_bytes or blake3(blob).digest() != update.delta_hash:
             raise InvalidData(f"the blob ({len(blob)} bytes) is not the record's delta ({update.delta_bytes} bytes)")
-        return read_delta(blob, num_coordinates=self._num_coordinates)
+        delta = self._read_delta(blob)
+        if delta.buffers and update.guest is not None:
+            raise InvalidData("a guest's update must not carry buffers")
+        decode_buffers(delta.buffers, self._buffer_specs)
+        return delta
 
     def find_missing_chunks(self, manifest: Manifest) -> dict[bytes, int]:
         """Return the size in bytes of each chunk of the manifest's sealed accumulator that is not stored, by hash."""
@@ -106,4 +116,5 @@ class StoredSums:
         total = self.open_sealed(records.manifest).accumulate(load_tail())
         total = known if known is not None and total == known else self._pool.detach(total)
         tail = {record.id: record for record in records.tail.values() if record.body.delta_hash not in unusable}
-        return Replica(RecordSet(records.roster, records.manifest, tail), total)
+        usable = RecordSet(records.roster, records.manifest, tail)
+        return Replica(usable, total, self.buffers.fold_tail(usable))

@@ -9,18 +9,22 @@ This package imports nothing else from spikemesh.
 from spikemesh.utils.coordinates.chunks import CHUNK_COORDINATES, compute_chunk_sizes, count_chunks, find_chunk_bounds
 from spikemesh.utils.coordinates.merkle import compute_merkle_root
 from spikemesh.utils.coordinates.table import (
+    BUFFER_PREFIX,
     INITIAL_WEIGHTS_KEY,
     MASK_PREFIX,
+    BufferSpec,
     TensorSpec,
     get_initial_shapes,
 )
 from spikemesh.utils.coordinates.vector import TILE_COORDINATES, Vector, is_finite, iter_tiles
 
 __all__ = [
+    "BUFFER_PREFIX",
     "CHUNK_COORDINATES",
     "INITIAL_WEIGHTS_KEY",
     "MASK_PREFIX",
     "TILE_COORDINATES",
+    "BufferSpec",
     "TensorSpec",
     "Vector",
     "compute_chunk_sizes",

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import Any, Literal
 
 import msgspec
 import numpy as np
@@ -19,6 +20,24 @@ INITIAL_WEIGHTS_KEY = "theta0"
 """Name of the flat parameter vector in a run's initial weights file."""
 MASK_PREFIX = "mask."
 """The initial weights file stores the mask of the tensor `name` under the key `MASK_PREFIX + name`."""
+BUFFER_PREFIX = "buffer."
+"""It stores the bytes of the buffer `name` under the key `BUFFER_PREFIX + name`."""
+
+BufferDType = Literal[
+    "bool",
+    "uint8",
+    "uint16",
+    "uint32",
+    "uint64",
+    "int8",
+    "int16",
+    "int32",
+    "int64",
+    "float32",
+    "float64",
+    "complex64",
+    "complex128",
+]
 
 
 class TensorSpec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -37,13 +56,38 @@ class TensorSpec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     masked: bool
 
 
-def get_initial_shapes(tensors: Sequence[TensorSpec]) -> dict[str, tuple[npt.DTypeLike, tuple[int, ...]]]:
+class BufferSpec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """A tensor that nodes share, but that is not in the flat vector: a buffer or a small frozen parameter.
+
+    Attributes:
+        name: The tensor's key in the model's state dict.
+        dtype: The type in which its values are sent. A model may hold them in a lower precision.
+    """
+
+    name: str
+    dtype: BufferDType
+    shape: tuple[int, ...]
+
+    @property
+    def numpy_dtype(self) -> np.dtype[Any]:
+        return np.dtype(self.dtype).newbyteorder("<")
+
+    @property
+    def num_bytes(self) -> int:
+        return math.prod(self.shape) * self.numpy_dtype.itemsize
+
+
+def get_initial_shapes(
+    tensors: Sequence[TensorSpec], buffers: Sequence[BufferSpec] = ()
+) -> dict[str, tuple[npt.DTypeLike, tuple[int, ...]]]:
     """Return the dtype and shape of each array in a run's initial weights file.
 
-    The file holds the flat float32 parameter vector as "theta0", and each mask as packed bits in "mask.<tensor name>".
+    The file holds the flat float32 parameter vector as "theta0", each mask as packed bits in "mask.<tensor name>", and
+    the bytes of each buffer in "buffer.<name>".
     """
     mask_bytes = {MASK_PREFIX + t.name: -(-math.prod(t.shape) // 8) for t in tensors if t.masked}
     return {
         INITIAL_WEIGHTS_KEY: (np.float32, (sum(t.num_coordinates for t in tensors),)),
         **{name: (np.uint8, (num_bytes,)) for name, num_bytes in mask_bytes.items()},
+        **{BUFFER_PREFIX + spec.name: (np.uint8, (spec.num_bytes,)) for spec in buffers},
     }

@@ -90,3 +90,14 @@ def _invalid_fields() -> Iterator[tuple[str, Any]]:
         [["x", "tied", "y"], ["y", "tied", "x"]],
     ):
         yield "local_tensors", local_tensors
+    for buffers in (
+        [["", "float32", [1]]],
+        [["x", "object", [1]]],
+        [["x", "float32", [-1, -1]]],
+        [["x", "float32", [1] * 33]],
+        [["x", "float32", [0, 1 << 62]]],
+        [["x", "float32", [1 << 21]], ["y", "float32", [1 << 21]], ["z", "bool", []]],
+        [["y", "bool", []], ["x", "bool", []]],
+        [["b.bias", "float32", [8]]],
+    ):
+        yield "buffers", buffers

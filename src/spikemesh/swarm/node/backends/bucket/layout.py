@@ -18,7 +18,7 @@ class Folder(StrEnum):
     """The folders of a run. Manifests and snapshots are named by their rank, and all other objects by a hash."""
 
     BLOBS = "blobs"
-    """Deltas, the initial weights, pages of the history and chunks of sealed accumulators."""
+    """Deltas, the initial weights, pages of the history, sealed buffers and chunks of sealed accumulators."""
     UPDATES = "updates"
     """The records of the tail. Each is deleted once it is sealed."""
     DECISIONS = "decisions"

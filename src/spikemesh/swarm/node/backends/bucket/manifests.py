@@ -186,8 +186,8 @@ class BucketManifests:
 
     async def _upload(self, manifest: Manifest) -> None:
         previous = self._get_body(self.newest)
-        old_pages = set(previous.pages)
-        if not await self._blobs.upload_all(page.hash for page in manifest.body.pages if page not in old_pages):
+        uploaded = set(previous.pages_and_buffers)
+        if not await self._blobs.upload_all(ref.hash for ref in manifest.body.pages_and_buffers if ref not in uploaded):
             return  # The manifest has changed meanwhile.
         follows_from_deltas = await self._upload_deltas(previous, manifest)
         if not follows_from_deltas and not await self._upload_snapshot(manifest):

@@ -76,7 +76,7 @@ class NeededObjects:
             self._list_initial_weights,
             self._list_decisions,
             self._list_manifests,
-            self._list_pages,
+            self._list_pages_and_buffers,
             self._list_chunks,
             self._list_sealed_deltas,
             self._list_records,
@@ -103,9 +103,9 @@ class NeededObjects:
             if signed is not None
         ]
 
-    def _list_pages(self) -> list[NeededObject]:
-        current = () if self.newest is None else self.newest.body.pages
-        of_snapshot = () if self.snapshot is None else self.snapshot.body.pages
+    def _list_pages_and_buffers(self) -> list[NeededObject]:
+        current = () if self.newest is None else self.newest.body.pages_and_buffers
+        of_snapshot = () if self.snapshot is None else self.snapshot.body.pages_and_buffers
         outgrown = sorted(set(of_snapshot) - set(current), key=lambda page: page.hash)
         return [*map(_describe_blob, current), *(_describe_blob(page, is_replaceable=True) for page in outgrown)]
 

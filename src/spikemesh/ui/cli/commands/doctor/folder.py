@@ -104,13 +104,13 @@ def check_restore_points(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
 
 def check_training_state(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
-    """Check the saved optimizer state, and the buffers and frozen parameters of an attached model."""
-    from spikemesh.run.attached_model import read_local_file
+    """Check the saved optimizer state, and the files of an attached worker."""
+    from spikemesh.run.attached_model import read_local_file, read_progress
     from spikemesh.swarm.node.saved_state import open_state
 
     if run.is_running:
         return
-    read_local_file(run.buffers_path)
+    read_progress(run)
     read_local_file(run.frozen_path)
     for path in run.path.glob("optimizer/*.safetensors"):
         try:

@@ -1,0 +1,87 @@
+"""Load the run's buffers into the user's model, and find those that training has changed. See decision 059."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+
+import numpy as np
+import torch
+
+from spikemesh.diloco.attached.arrays import Array, compute_fingerprint, from_array, to_array
+from spikemesh.diloco.attached.model import AttachedModel
+from spikemesh.run.attached_model import format_names, is_same_fingerprint, unpack_initial_buffers
+from spikemesh.swarm.crdt import BaseRef, Buffers, Genesis, Replica
+from spikemesh.utils.coordinates import BufferSpec, Vector
+
+logger = logging.getLogger("spikemesh")
+
+
+class SharedBuffers:
+    """The model's tensors that are in `Genesis.buffers`. Use it from the user's thread.
+
+    A tensor that does not fit its entry there is left alone, and `LocalState` warns of it.
+
+    Attributes:
+        base: The base under which the buffers were last loaded. After a removal, they must be loaded again.
+    """
+
+    def __init__(self, model: AttachedModel, genesis: Genesis, initial_tensors: Mapping[str, Vector]) -> None:
+        self._model = model
+        self._specs = genesis.buffers
+        self._initial = unpack_initial_buffers(genesis, initial_tensors)
+        self._unchanged: dict[str, bytes] = {}
+        """The values of the buffers that have not changed since they were loaded."""
+        self._with_nan: set[str] = set()
+        self.base: BaseRef | None = None
+
+    def _list_fitting(self) -> list[BufferSpec]:
+        return [spec for spec in self._specs if self._model.fits(spec)]
+
+    def _read(self, spec: BufferSpec) -> Array:
+        return to_array(self._model.read(spec.name)).astype(spec.numpy_dtype).reshape(-1)
+
+    def load(self, replica: Replica) -> None:
+        """Overwrite the model's buffers with those of `replica`."""
+        if self.base is None:
+            self._report_replaced(replica.buffers)
+        arrays = {**self._initial, **replica.buffers.arrays}
+        self._unchanged = {}
+        for spec in self._list_fitting():
+            self._model.write_buffer(spec.name, from_array(arrays[spec.name], self._model.get(spec.name)))
+            self._unchanged[spec.name] = self._read(spec).tobytes()  # The model may have a lower precision.
+        self.base = replica.records.manifest.body.base
+
+    def _report_replaced(self, trained: Buffers) -> None:
+        """Name the constants that the user's script has set to other values than the creator's did."""
+        names = []
+        for spec in self._list_fitting():
+            if spec.name in trained.arrays or self._read(spec).tobytes() == self._initial[spec.name].tobytes():
+                continue
+            own = torch.from_numpy(self._read(spec))
+            initial = torch.from_numpy(self._initial[spec.name].copy())
+            if not is_same_fingerprint(compute_fingerprint(own), compute_fingerprint(initial)):
+                names.append(spec.name)
+        if names:
+            logger.warning("spikemesh: replaced your values of %s by the run's", format_names(names))
+
+    def collect_changes(self) -> Buffers:
+        """Return copies of the buffers that have changed at some time since they were loaded.
+
+        The others are left out, so that values which another worker has published disappear when that is retracted.
+        """
+        arrays = {}
+        with_nan = set()
+        for spec in self._list_fitting():
+            values = self._read(spec)
+            if values.tobytes() == self._unchanged.get(spec.name):
+                continue
+            self._unchanged.pop(spec.name, None)
+            if np.isnan(values).any():
+                with_nan.add(spec.name)
+            else:
+                arrays[spec.name] = values
+        if not with_nan <= self._with_nan:
+            self._with_nan |= with_nan
+            logger.warning("spikemesh: did not publish %s, because of NaN values", format_names(with_nan))
+        return Buffers(arrays)
