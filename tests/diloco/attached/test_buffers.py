@@ -75,7 +75,7 @@ def test_retracted_buffers_do_not_return_and_a_restore_point_has_them(tmp_path: 
     with honest.attach(tmp_path, sync_every=1) as swarm:
         assert honest.model.table[0] == 1e9
         poisoned_digest = swarm.digest
-        swarm.run.retract(swarm.run.log()[0].id)
+        swarm.run.retract([swarm.run.log()[0].id])
         honest.idle_until(lambda: torch.equal(honest.model.table, table))
         honest.train(2)
     assert torch.equal(honest.model.table, table) and honest.model[1].running_var.max() < 2
@@ -102,14 +102,12 @@ def make_unusual(seed: int) -> nn.Module:
     model = make_model(seed)
     values = torch.rand(4, 4)
     sparse = values * (values > 0.5)
+    real_dtypes = (torch.bfloat16, torch.float8_e4m3fn, torch.uint16)
     with torch.inference_mode():
         inferred = values + 1
     with warnings.catch_warnings(action="ignore"):
         buffers = {
-            **{
-                str(dtype)[6:]: (100 * values).to(dtype)
-                for dtype in (torch.bfloat16, torch.float8_e4m3fn, torch.uint16)
-            },
+            **{str(dtype)[6:]: (100 * values).to(dtype) for dtype in real_dtypes},
             **{str(dtype)[6:]: (values * 1j + 1).to(dtype) for dtype in (torch.chalf, torch.cfloat, torch.cdouble)},
             "packed": (100 * values).to(torch.uint8).view(torch.float4_e2m1fn_x2),
             "conjugate": (values * 1j).conj(),

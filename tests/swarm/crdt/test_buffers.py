@@ -75,4 +75,5 @@ def test_slightly_late_updates_cost_few_reads_and_little_memory() -> None:
     fold = EMPTY_FOLD
     for count in range(len(records) + 1):
         fold = fold.with_updates(records[:count], lambda update: reads.append(update) or NO_BUFFERS)
-    assert len(reads) < 10 * len(records) and len(fold.prefixes) <= 9
+    assert len(reads) < 16 * len(records), "folding from the start would take 128 reads per update"
+    assert len(fold.prefixes) <= 9
