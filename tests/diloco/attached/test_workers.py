@@ -175,6 +175,9 @@ def test_node_that_never_trained_exports_the_whole_model(tmp_path: Path, run: Ru
             relay.wait(hang.HANG_S)
     assert "Name it model.safetensors" in " ".join(run("export", tmp_path / "worker", "-o", "model.pt")[2].split())
     assert run("export", tmp_path / "relay", "-o", out)[0] == 0
+    assert load_file(out).keys() == loop.model.state_dict().keys()
+    assert torch.equal(load_file(out)["4.weight"], loop.model[4].weight)
+    assert run("export", tmp_path / "worker", "-o", out, "--force")[0] == 0
     torch.testing.assert_close(load_file(out), dict(loop.model.state_dict()), rtol=0, atol=0)
 
 
