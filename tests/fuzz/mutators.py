@@ -53,7 +53,7 @@ def mutate_delta(data: bytes, rng: Random) -> bytes:
     table = np.frombuffer(bytes(body), delta.CHUNK_ENTRY, count_chunks(size))
     counts = (table["form_and_count"] & 0xFFFF).astype(np.int64)
     sections_bytes = int(((counts + 1) // 2 + table["num_bytes"] + num_groups(counts)).sum())
-    header = delta._encode_header(size, TOP_K, [table_bytes, sections_bytes])
+    header = delta._encode_header(size, TOP_K, [table_bytes, sections_bytes, 0])
     return data[:1] + header + (body + bytes(sections_bytes))[: table_bytes + sections_bytes]
 
 
