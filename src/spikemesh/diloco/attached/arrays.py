@@ -81,7 +81,7 @@ def compute_fingerprint(values: Tensor) -> str:
     shape = json.dumps(values.shape, separators=(",", ":"))
     positions = b""
     if values.layout != torch.strided:  # The dense form may not fit in memory.
-        coordinates = values.to_sparse_coo().coalesce()
+        coordinates = values.to_sparse(layout=torch.sparse_coo).coalesce()
         positions = coordinates.indices().numpy().tobytes()
         values = coordinates.values()
     if values.dtype not in (torch.bfloat16, torch.float16):

@@ -84,5 +84,5 @@ def _sample_current_model(run: RunFolder) -> ModelSample | None:
     """The node's own sample may predate its last updates, so make a new one."""
     if not can_sample(run.read_genesis()):
         return None
-    genesis, theta, digest, records, _ = read_merged_weights(run.path)
-    return clean_sample(sample_model(genesis, theta, digest, records.num_visible))
+    merged = read_merged_weights(run.path)
+    return clean_sample(sample_model(merged.genesis, merged.theta, merged.digest, merged.records.num_visible))
