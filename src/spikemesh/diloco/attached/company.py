@@ -4,7 +4,7 @@ While others train, all workers cancel their drift (see `outer.disagreement`).
 
 Once the others have left, nobody would undo its drift. It then trains a *solo round*, which lasts until another worker
 returns, the loop ends, or the round is half as long as the whole run before it. As in federated averaging, the round's
-weight follows its share of the run's steps. A worker that stays alone thus keeps learning, but takes over only gradually.
+weight follows its share of the run's steps. A worker that stays alone thus keeps learning, but takes over slowly.
 """
 
 from __future__ import annotations

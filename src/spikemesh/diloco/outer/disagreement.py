@@ -50,8 +50,8 @@ class Arrivals(NamedTuple):
 class Disagreement:
     """One worker's disagreement with the others. To forget it, for example after a retraction, create a new one.
 
-    Before each `OuterOptimizer.compute_update`, call `measure`, and then `cancel_drift` or `forget_drift`. After it, call
-    `record_update`.
+    Before each `OuterOptimizer.compute_update`, call `measure`, and then `cancel_drift` or `forget_drift`. After it,
+    call `record_update`.
 
     Args:
         scratch_folder: Where a large drift is kept (see `Scratch`).

@@ -15,7 +15,7 @@ from spikemesh.kernels.spiking.fast_weights import HEAD_INPUTS, HEAD_STATE_SIZE
 from spikemesh.lm.data.corpus import INTERLEAVE_STEPS
 from spikemesh.lm.layers.connectivity import COPY_WINDOW
 from spikemesh.lm.model.config import ModelConfig
-from spikemesh.lm.model.layout import VOCAB_SIZE, ModelLayout
+from spikemesh.lm.model.layout import VOCAB_SIZE, ModelLayout, Role
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.run.capacity import WEIGHT_BYTES, estimate_host_bytes
 from spikemesh.utils.system import keep_freed_memory
