@@ -231,5 +231,5 @@ def _sum_stdp_changes(num_firing: Tensor, window: StdpWindow) -> Tensor:
     lag = tokens.unsqueeze(1) - tokens  # from the input's event to the neuron's
     potentiation = window.potentiation * window.potentiation_decay ** lag.clamp_min(0)
     depression = window.depression * window.depression_decay ** (-lag - 1).clamp_min(0)
-    window = torch.where(lag >= 0, potentiation, -depression)
-    return torch.einsum("ts,s...->t...", window, num_firing)
+    changes = torch.where(lag >= 0, potentiation, -depression)
+    return torch.einsum("ts,sbg->tbg", changes, num_firing)
