@@ -62,8 +62,8 @@ class Learner(Protocol):
     def reset_training_state(self) -> None:
         """Forget the inner optimizer's state and this round's steps, because the unpublished changes are gone."""
 
-    def evaluate(self) -> float | None:
-        """Return the held-out loss of the merged weights, or None if there is none."""
+    def evaluate(self, theta: Vector | None = None, /) -> float | None:
+        """Return the held-out loss of `theta`, by default of the merged weights, or None if there is none."""
 
     def state(self) -> Tensors:
         """Return the 1-D tensors that `load_state` needs. They are saved at once, and so need not be copies."""

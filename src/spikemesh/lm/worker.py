@@ -199,6 +199,7 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
         folder=session.folder.path,
         dataset=_resume_dataset_statistics(session.totals.dataset, config, len(training.get_shard())),
         get_pause_reason=pauses.get_reason,
+        check_loss=lambda detector: asyncio.wrap_future(thread.submit(detector.check, trainer.evaluate)),
     )
 
 

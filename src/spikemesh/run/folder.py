@@ -12,6 +12,7 @@ node.sqlite blobs/  All nodes' weight updates, and the sum of these updates (see
 restore-points/     Older merged models (see `spikemesh.run.restore`).
 optimizer/          The local training state, saved each time the node publishes an update.
 local/              The buffers and frozen parameters of a model that is trained with `spikemesh.attach`.
+best_loss           The merged model's lowest loss on this worker's held-out data.
 dataset.json        Hashes that identify the dataset that the node last trained on (its *fingerprint*).
 peers.json          The last known addresses of other nodes, members first, and their proofs.
 port                The port that the node last listened on.

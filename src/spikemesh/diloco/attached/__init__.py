@@ -6,14 +6,17 @@ copy of the weights. Only the user's thread touches the model. Decisions 042 and
 Modules:
     swarm: `attach` and the `Swarm` that it returns.
     transformers: `SwarmCallback` for the Hugging Face `Trainer`.
-    worker: Starts and stops the node, and calls the step hook.
+    node: Starts and stops the node, and calls the step hook.
+    tickets: Tells a ticket from a folder, and chooses the node's folder.
+    event_log: Passes the node's events to `logging`.
     description: Describes a model for a new run, and chooses the run's numeric ranges.
     tensors: Lists a model's trainable parameters, frozen parameters and buffers.
     model: Reads, writes and evaluates the model, on all ranks of `torch.distributed`.
     mirror: The float32 copy of the trainable parameters.
     learner: Connects the model, its copy and the outer optimizer for the step hook.
     local_state: Saves the buffers and the frozen parameters.
-    background: Runs the hook's jobs, and queues the weights that the user's thread must evaluate.
+    background: Runs the hook's jobs.
+    losses: Queues the weights that the user's thread must evaluate.
     step_log: Collects the metrics of `Swarm.log`.
     hooks: Observes `optimizer.step()` and `load_state_dict()`.
 """

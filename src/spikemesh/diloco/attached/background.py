@@ -1,18 +1,13 @@
-"""Run the step hook's jobs in the background, and get held-out losses from the user's thread."""
+"""Run the step hook's jobs in the background."""
 
 from __future__ import annotations
 
 import asyncio
-import queue
-import threading
-from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import NamedTuple
 
 from spikemesh.diloco.hook import Job
 from spikemesh.errors import DataError
 from spikemesh.swarm.node import Worker
-from spikemesh.utils.coordinates import Vector
 
 STOP_POLL_S = 0.05
 
@@ -60,53 +55,6 @@ class JobThread:
         await asyncio.to_thread(self._thread.shutdown)
         if self._error is not None:
             raise self._error
-
-
-class _LossRequest(NamedTuple):
-    theta: Vector
-    loss: Future[float]
-
-
-class LossRequests:
-    """A queue of weights whose held-out loss another thread needs. Only the user's thread can measure it."""
-
-    def __init__(self) -> None:
-        self._requests: queue.SimpleQueue[_LossRequest] = queue.SimpleQueue()
-        self._lock = threading.Lock()
-        self._is_closed = False
-
-    def ask(self, theta: Vector) -> float:
-        """From another thread, wait for the loss of the weights `theta`.
-
-        Raises:
-            DataError: If the measurement failed, or the queue was closed before it.
-        """
-        request = _LossRequest(theta, Future())
-        with self._lock:
-            if self._is_closed:
-                raise make_loop_error()
-            self._requests.put(request)
-        return request.loss.result()
-
-    def answer(self, compute_loss: Callable[[Vector], float]) -> None:
-        """In the user's thread, answer the queued requests. An error in `compute_loss`, or Ctrl-C, is raised here."""
-        while not self._requests.empty():
-            request = self._requests.get()
-            try:
-                request.loss.set_result(compute_loss(request.theta))
-            except Exception as error:
-                request.loss.set_exception(DataError(f"`evaluate` failed with {type(error).__name__}: {error}"))
-                raise
-            finally:
-                if not request.loss.done():
-                    request.loss.set_exception(make_loop_error())
-
-    def close(self) -> None:
-        """Fail all queued and future requests, so that no thread waits for a loop that has ended."""
-        with self._lock:
-            self._is_closed = True
-        while not self._requests.empty():
-            self._requests.get().loss.set_exception(make_loop_error())
 
 
 def make_loop_error() -> DataError:

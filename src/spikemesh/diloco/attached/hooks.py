@@ -4,20 +4,33 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from weakref import WeakKeyDictionary
+from functools import cache
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils.hooks import RemovableHandle
 
 from spikemesh.diloco.attached.model import AttachedModel
 
 logger = logging.getLogger("spikemesh")
 
 _HOOKS_BY_MODULE: WeakKeyDictionary[nn.Module, Hooks] = WeakKeyDictionary()
+_ACTIVE_HOOKS: set[Hooks] = set()
+
+STEPS_TO_REPLACE = 2
+"""Another optimizer replaces an attached one after this many steps on its parameters, if that one has taken none.
+
+One step is no evidence, because a wrapper such as Lookahead and the optimizer inside it step in turn.
+"""
 
 
 class Hooks:
     """Calls `after_step` after each step of the model's last optimizer, until `remove` is called.
+
+    If the loop goes on with a new optimizer for the same parameters, that one is observed instead.
 
     A `load_state_dict` lasts only until the next step. Otherwise the difference between a checkpoint and the run's
     weights would be added to everybody's model.
@@ -30,22 +43,39 @@ class Hooks:
         self._is_stepping = False
         self._has_warned = False
         self._modules = [module for module in model.module.modules() if [*module.parameters(recurse=False)]]
+        self._handles = [module.register_load_state_dict_pre_hook(_on_load) for module in self._modules]  # type: ignore[no-untyped-call]
+        self._step_handles: list[RemovableHandle] = []
+        self._num_missed: dict[Optimizer, int] = {}
+        """For each attached optimizer, the steps that others have taken on its parameters since its own last step."""
+        self._checked: WeakSet[Optimizer] = WeakSet()
+        self._observe_optimizers()
+        _HOOKS_BY_MODULE.update(dict.fromkeys(self._modules, self))
+        _ACTIVE_HOOKS.add(self)
+        _observe_all_optimizers()
+
+    def _observe_optimizers(self) -> None:
+        for handle in self._step_handles:
+            handle.remove()
+        optimizers = self._model.optimizers
         # A compiled `optimizer.step` would try to trace its hooks.
         before = torch.compiler.disable(self._begin_step)  # type: ignore[no-untyped-call]
         after = torch.compiler.disable(self._end_step)  # type: ignore[no-untyped-call]
-        self._handles = [optimizer.register_step_pre_hook(before) for optimizer in model.optimizers]
-        self._handles.append(model.optimizers[-1].register_step_post_hook(after))
-        for module in self._modules:
-            self._handles.append(module.register_load_state_dict_pre_hook(_on_load))  # type: ignore[no-untyped-call]
-        _HOOKS_BY_MODULE.update(dict.fromkeys(self._modules, self))
+        self._step_handles = [optimizer.register_step_pre_hook(before) for optimizer in optimizers]
+        self._step_handles.append(optimizers[-1].register_step_post_hook(after))
+        self._num_missed = dict.fromkeys(optimizers, 0)
 
     def remove(self) -> None:
         """Remove all hooks, and undo a `load_state_dict` since the last step."""
-        for handle in self._handles:
+        _ACTIVE_HOOKS.discard(self)
+        for handle in (*self._handles, *self._step_handles):
             handle.remove()
         for module in self._modules:
             del _HOOKS_BY_MODULE[module]
         self._undo_load()
+
+    def observes(self, model: nn.Module) -> bool:
+        """Return whether any part of `model` has these hooks."""
+        return any(_HOOKS_BY_MODULE.get(module) is self for module in model.modules())
 
     def before_load(self) -> None:
         if self._before_load is None:
@@ -64,7 +94,8 @@ class Hooks:
                 "Load a checkpoint before `attach` to start a new run from it, or after the `with` block to use it"
             )
 
-    def _begin_step(self, *_: object) -> None:
+    def _begin_step(self, optimizer: Optimizer, *_: object) -> None:
+        self._num_missed[optimizer] = 0
         self._undo_load()
         self._is_stepping = True
 
@@ -72,6 +103,55 @@ class Hooks:
         if self._is_stepping:  # An optimizer that calls `super().step()` runs its hooks twice.
             self._is_stepping = False
             self._after_step()
+
+    def after_any_step(self, optimizer: Optimizer) -> None:
+        """Follow the loop to a new optimizer. This is called for all optimizers of the process."""
+        if optimizer in self._num_missed:
+            return
+        parameters = _collect_parameters(optimizer)
+        if optimizer not in self._checked:
+            self._checked.add(optimizer)
+            self._warn_of_unshared(parameters)
+        for old in self._model.optimizers[::-1]:
+            if not parameters.isdisjoint(_collect_parameters(old)):
+                self._num_missed[old] += 1
+                if self._num_missed[old] == STEPS_TO_REPLACE:
+                    self._replace(old, optimizer)
+                return
+
+    def _warn_of_unshared(self, parameters: set[Tensor]) -> None:
+        shared = set(self._model.tensors.trainable.values())
+        for name, parameter in self._model.module.named_parameters():
+            if parameter in parameters and parameter not in shared and parameter.requires_grad:
+                logger.warning(
+                    "spikemesh: a new optimizer trains %s, which is not shared. The shared parameters are fixed when a "
+                    "run is created. To share more, start a new run from this model",
+                    name,
+                )
+                return
+
+    def _replace(self, old: Optimizer, new: Optimizer) -> None:
+        self._model.optimizers = [new if optimizer is old else optimizer for optimizer in self._model.optimizers]
+        self._observe_optimizers()
+        self._undo_load()
+        if new is self._model.optimizers[-1]:
+            for _ in range(STEPS_TO_REPLACE):
+                self._after_step()
+
+
+def _collect_parameters(optimizer: Optimizer) -> set[Tensor]:
+    return {parameter for group in optimizer.param_groups for parameter in group["params"]}
+
+
+@cache
+def _observe_all_optimizers() -> None:
+    """Register a global hook, once. Removing it again could break the step of an optimizer in another thread."""
+    register_optimizer_step_post_hook(torch.compiler.disable(_after_any_step))  # type: ignore[no-untyped-call]
+
+
+def _after_any_step(optimizer: Optimizer, *_: object) -> None:
+    for hooks in [*_ACTIVE_HOOKS]:
+        hooks.after_any_step(optimizer)
 
 
 def is_attached(model: nn.Module) -> bool:

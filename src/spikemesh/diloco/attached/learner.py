@@ -7,7 +7,6 @@ computed and published, and never lacks the changes that are on their way into t
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -43,13 +42,13 @@ class AttachedLearner:
 
     Args:
         sync_every: The number of steps per round.
-        ask_for_loss: Lets a job wait until the user's thread has called `compute_loss`.
+        ask_for_loss: Lets a job wait until the user's thread has called `compute_loss`. None means that it failed.
 
     Attributes:
         step: The number of steps, including those of earlier sessions. The user's thread increments it.
         num_tokens: The number of tokens in this round. The user's thread increments it.
         is_finishing: Set this to make the current round the last.
-        is_mirror_intact: False if an exception has interrupted an exchange. Nothing may then be published.
+        is_mirror_intact: False if an exception has interrupted a change of the weights. Nothing may then be published.
     """
 
     def __init__(
@@ -58,13 +57,14 @@ class AttachedLearner:
         session: NodeSession,
         theta: Vector,
         sync_every: int,
-        ask_for_loss: Callable[[Vector], float],
+        ask_for_loss: Callable[[Vector], float | None],
     ) -> None:
         genesis = session.node.ledger.genesis
         self._model = model
         self._config = AttachConfig.from_dict(genesis.train)
         self.sync_every = sync_every
         self._ask_for_loss = ask_for_loss
+        self._initial_weights = session.node.ledger.theta0
         self._initial_lr = find_peak_lr(model.optimizers)
         self._peak_lr = self._initial_lr  # The highest learning rate that the schedule has reached.
 
@@ -140,9 +140,13 @@ class AttachedLearner:
         self._round_start = self.step
 
     def compute_loss(self, theta: Vector) -> float:
-        """Return the held-out loss of the weights `theta`."""
-        with self.mirror.lend(theta):
-            return self._model.evaluate()
+        """Return the held-out loss of the weights `theta`. Trained buffers would not fit the initial weights."""
+        try:
+            with self.mirror.lend(theta):
+                return self._model.evaluate(with_initial_buffers=theta is self._initial_weights)
+        finally:
+            if self._model.is_stashed:  # Ctrl-C has kept the model from getting its own weights back.
+                self.is_mirror_intact = False
 
     # --- In jobs
 
@@ -153,11 +157,10 @@ class AttachedLearner:
         """Leave the reset to `update_model`, which runs in the user's thread."""
         self._is_reset = True
 
-    def evaluate(self) -> float | None:
+    def evaluate(self, theta: Vector | None = None, /) -> float | None:
         if not self._model.can_evaluate:
             return None
-        loss = self._ask_for_loss(self.outer_optimizer.merged)
-        return loss if math.isfinite(loss) else None
+        return self._ask_for_loss(self.outer_optimizer.merged if theta is None else theta)
 
     def record_update(self, result: RoundResult) -> None:
         if result.is_clipped and not self._has_clipped:

@@ -48,6 +48,10 @@ class AttachedModel:
     def can_evaluate(self) -> bool:
         return self._evaluate is not None
 
+    @property
+    def is_stashed(self) -> bool:
+        return bool(self._stash)
+
     def follow(self) -> None:
         """On a rank other than 0, carry out commands until rank 0 calls `release`."""
         operations: dict[Operation, Callable[..., object]] = {
@@ -57,7 +61,7 @@ class AttachedModel:
             "buffer": partial(self.write_buffer, values=None),
             "stash": lambda _: self.stash(),
             "unstash": lambda _: self.unstash(),
-            "evaluate": lambda _: self.evaluate(),
+            "evaluate": lambda name: self.evaluate(with_initial_buffers=name == "initial"),
             "reset": lambda _: self.reset_training_state(),
         }
         while True:
@@ -142,13 +146,16 @@ class AttachedModel:
         for parameter in map(Tensor.detach, self.tensors.trainable.values()):
             yield parameter.to_local() if isinstance(parameter, DTensor) else parameter
 
-    def evaluate(self) -> float:
+    def evaluate(self, *, with_initial_buffers: bool = False) -> float:
         """Call the user's `evaluate` in evaluation mode, without affecting the training that it interrupts."""
         assert self._evaluate is not None
-        self._command("evaluate")
+        self._command("evaluate", "initial" if with_initial_buffers else "")
         gpus = {parameter.device for parameter in self._parameters.values() if parameter.is_cuda}
         with _preserve_module_state(self.module), torch.random.fork_rng([*gpus]), torch.no_grad():
             self.module.eval()
+            if with_initial_buffers:
+                for name, buffer in self.tensors.buffers.items():
+                    setattr(buffer.module, buffer.attribute, self._initial_buffers[name].to(buffer.tensor, copy=True))
             loss = self._evaluate()
         try:
             return float(loss)

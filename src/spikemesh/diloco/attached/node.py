@@ -7,11 +7,10 @@ thread runs the step hook's jobs, such as publishing a round, on the `Mirror`, w
 from __future__ import annotations
 
 import contextlib
-import itertools
 import logging
-import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from enum import Enum, auto
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -20,30 +19,28 @@ from msgspec import Meta
 from torch import Tensor
 
 from spikemesh.advice import Interface, Remedy, Task, format_task
-from spikemesh.diloco.attached.background import JobThread, LossRequests, make_loop_error
+from spikemesh.diloco.attached.background import JobThread, make_loop_error
 from spikemesh.diloco.attached.description import create_attached_run, describe_model
+from spikemesh.diloco.attached.event_log import log_event
 from spikemesh.diloco.attached.learner import AttachedLearner
+from spikemesh.diloco.attached.losses import LossRequests, report_final_loss
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.step_log import StepLog
+from spikemesh.diloco.attached.tickets import check_arguments, is_ticket, iter_folders, read_ticket
 from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.model_functions import ATTACHED_MODEL
 from spikemesh.diloco.outer import OuterConfig
 from spikemesh.diloco.outer.optimizer import Floats
-from spikemesh.errors import ModerationError, StoreBusy, TicketError
+from spikemesh.errors import StoreBusy, TicketError
 from spikemesh.run.attached_model import AttachConfig
-from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.config.parsing import find_folder, suggest_run_folder
+from spikemesh.run.config.parsing import suggest_run_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare_join
-from spikemesh.run.keys import get_current_ticket
-from spikemesh.run.monitor import alerts, events
 from spikemesh.run.node_thread import NodeThread
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
-from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.node import Event, StepReport, TrainingPlan, Worker
-from spikemesh.swarm.node import events as node_events
+from spikemesh.swarm.node import StepReport, TrainingPlan, Worker
 from spikemesh.utils.config import BaseConfig
 
 logger = logging.getLogger("spikemesh")
@@ -67,18 +64,18 @@ IDLE_POLL_S = 0.02
 QUIET_EXIT_S = 5.0
 """A longer wait for other nodes on exit is logged."""
 
-ROUTINE_EVENTS = (
-    alerts.ProgressUpdate,
-    events.DownloadingInitialWeights,
-    events.NodeReturned,
-    events.NodeStarted,
-    events.NodeStopped,
-    events.NoPeersReachable,
-    events.RequestingRun,
-    node_events.BucketWasEmpty,
-    node_events.PeerConnected,
-)
-"""The important events that are logged at the level INFO. The others are warnings, which Python shows by default."""
+MAX_BLOCKED_AFTER_ERROR_S = 10.0
+"""The longest that an error in the loop waits for permission to publish, such as a sealer's verdict."""
+
+
+class Ending(Enum):
+    """Why a worker leaves. It waits for other workers only if it has `FINISHED`."""
+
+    FINISHED = auto()
+    FAILED = auto()
+    """The loop has raised an exception, or was stopped with Ctrl-C."""
+    ABANDONED = auto()
+    """A new call of `attach` takes over. The old `evaluate` may refer to a variable that holds the new model now."""
 
 
 class Settings(BaseConfig, frozen=True, kw_only=True):
@@ -105,25 +102,25 @@ class AttachedNode:
     """Set by the node's thread in `make_worker`. The constructor waits for that in `_start_training`."""
 
     def __init__(self, model: AttachedModel, run: str | Path, folder: Path | None, settings: Settings) -> None:
-        _check_arguments(run, folder, settings)
+        check_arguments(run, folder, settings.node_options)
         self._model = model
         self._settings = settings
         self._description = describe_model(model)
-        self._losses = LossRequests()
+        self._losses = LossRequests(lambda theta: self.learner.compute_loss(theta), may_evaluate=model.can_evaluate)
         self._step_log = StepLog()
         self._latest_jobs: JobThread | None = None  # The node sets this whenever it starts to serve a loop.
         self._is_ready = False
         self._has_reported_failure = False
         with contextlib.ExitStack() as undo:
             undo.callback(self._losses.close)
-            if _is_ticket(run):
+            if is_ticket(run):
                 self._thread = self._join(run, folder)
             else:
                 self._thread = self._create_or_resume(Path(run))
             undo.callback(self.abort)
             self._start_training()
             logger.warning("spikemesh: %s", self._summary)  # Otherwise a mistyped folder would go unnoticed.
-            self.ticket = _read_ticket(self.folder)
+            self.ticket = read_ticket(self.folder)
             self._wait_for_workers()
             undo.pop_all()
         self.data_seed = _derive_data_seed(self._session.node.id, self.learner.step)
@@ -153,7 +150,7 @@ class AttachedNode:
             ) from error
 
     def _join(self, ticket: str | Path, folder: Path | None) -> NodeThread:
-        candidates = _iter_default_folders(str(ticket)) if folder is None else iter([folder])
+        candidates = iter_folders(ticket, folder)
         while True:
             path = next(candidates)
             self._summary = f"joined the run; this worker's folder is {path}"
@@ -165,7 +162,7 @@ class AttachedNode:
 
     def _start_node(self, run: str | Path, folder: Path | None) -> NodeThread:
         plan = prepare_join(run, folder, self._settings.node_options, lambda *_: self, model=ATTACHED_MODEL)
-        node = NodeThread(plan, _log_event, is_attached=True)
+        node = NodeThread(plan, log_event, is_attached=True)
         self.folder = node.folder
         return node
 
@@ -225,7 +222,7 @@ class AttachedNode:
 
     def _sync(self, report: StepReport | None = None) -> None:
         """Measure the losses that other threads are waiting for, and call the hook. `report` describes a new step."""
-        self._losses.answer(self.learner.compute_loss)
+        self._losses.answer()
         if not self.learner.is_mirror_intact:
             self._jobs.fail(make_loop_error())
         elif self._latest_jobs is not None and self._latest_jobs is not self._jobs:
@@ -237,6 +234,9 @@ class AttachedNode:
             self._hook.sync()
         else:
             self._hook.after_step(report)
+        detector = self._jobs.worker.detector
+        if self.learner.is_finishing and self._hook.job is None and detector.is_check_due:
+            detector.check(self._losses.measure)
 
     def _is_too_far_ahead(self) -> bool:
         """Return whether the loop must wait for a job before it takes another step."""
@@ -260,10 +260,14 @@ class AttachedNode:
             reason = self._thread.ended.exception() or "it has reached its time limit"
             logger.error("spikemesh: training continues alone, because the node has stopped: %s", reason)
 
-    def close(self) -> AttachedNode:
+    def close(self, ending: Ending) -> AttachedNode:
         """Publish the last round, stop the node and load the merged weights. See `Swarm.close`."""
         learner = self.learner
         timeout_s = self._settings.exit_timeout_s
+        blocked_s = timeout_s if ending is Ending.FINISHED else min(timeout_s, MAX_BLOCKED_AFTER_ERROR_S)
+        self._losses.keep_errors()
+        if ending is Ending.ABANDONED:
+            self._losses.may_evaluate = False
         try:
             if not learner.has_stepped and learner.mirror.has_model_changed():
                 logger.warning(
@@ -271,9 +275,9 @@ class AttachedNode:
                     "Nothing was published, and the model keeps its weights"
                 )
                 return self
-            is_flushed = self._publish_last_round(timeout_s)
+            is_flushed = self._publish_last_round(blocked_s)
             if is_flushed and self._is_running():
-                self._wait_for_delivery(timeout_s)
+                self._wait_for_delivery(wait_for_others=ending is Ending.FINISHED and self._settings.workers > 1)
             self._thread.request_stop()
             self._wait_while(self._is_running)  # Its last job may need a loss, which only this thread can measure.
         finally:
@@ -281,8 +285,11 @@ class AttachedNode:
         self._thread.ended.result()
         if is_flushed:
             self._load_merged_weights()
+            report_final_loss(self._jobs.worker, self._losses, self.folder)
         else:
             logger.warning("spikemesh: the last round was not published, so the model keeps this worker's own weights")
+        if self._losses.kept_error is not None and ending is Ending.FINISHED:  # Else it would hide the loop's error.
+            raise self._losses.kept_error
         return self
 
     def _load_merged_weights(self) -> None:
@@ -310,19 +317,25 @@ class AttachedNode:
         self._wait_while(lambda: not (is_flushed() or has_timed_out()))
         return is_flushed()
 
-    def _wait_for_delivery(self, timeout_s: float) -> None:
-        work = self._session.node.finish_training(wait_for_others=self._settings.workers > 1)
-        delivery = self._thread.submit(work)
+    def _wait_for_delivery(self, *, wait_for_others: bool) -> None:
+        delivery = self._thread.submit(self._session.node.finish_training(wait_for_others=wait_for_others))
+        timeout_s = self._settings.exit_timeout_s
         start_s = time.monotonic()
 
+        def has_failed() -> bool:
+            return wait_for_others and self._losses.kept_error is not None
+
         def wait_until(end_s: float) -> None:
-            self._wait_while(lambda: not delivery.done() and time.monotonic() < end_s)
+            self._wait_while(lambda: not (delivery.done() or has_failed()) and time.monotonic() < end_s)
 
         wait_until(start_s + min(timeout_s, QUIET_EXIT_S))
-        if not delivery.done() and timeout_s > QUIET_EXIT_S:
+        if not (delivery.done() or has_failed()) and timeout_s > QUIET_EXIT_S:
             logger.warning("spikemesh: waiting up to %g s for workers that are still training or offline", timeout_s)
         wait_until(start_s + timeout_s)
-        if delivery.cancel():
+        if has_failed():
+            delivery.cancel()
+            self._wait_for_delivery(wait_for_others=False)
+        elif delivery.cancel():
             logger.warning(
                 "spikemesh: stopped waiting for the other workers after %g s. To exchange the remaining updates, run "
                 "%s while one of them is running",
@@ -343,9 +356,10 @@ class AttachedNode:
         return self._evaluate if self._model.can_evaluate else None
 
     def _evaluate(self, theta: Floats) -> float:
-        if not self._is_ready:
+        loss = self._losses.ask(theta) if self._is_ready else None
+        if loss is None:
             raise TimeoutError  # The guest then submits its update again.
-        return self._losses.ask(theta)
+        return loss
 
     state_bytes = 0
     """An attached model saves no training state."""
@@ -371,50 +385,7 @@ class AttachedNode:
         await self._latest_jobs.serve()
 
 
-def _check_arguments(run: str | Path, folder: Path | None, settings: Settings) -> None:
-    """Refuse unusable arguments before the model is described, which hashes all of its frozen weights."""
-    NodeConfig().with_options(settings.node_options)
-    if _is_ticket(run):
-        decode_ticket(str(run))
-        return
-    if folder is not None and folder != Path(run):
-        raise ValueError(f"`folder` applies only to a ticket, but `run` is the folder {run}")
-    run_folder = RunFolder(Path(run))
-    if not run_folder.has_genesis:
-        run_folder.require_new()
-
-
-def _read_ticket(folder: RunFolder) -> str:
-    try:
-        return get_current_ticket(folder)
-    except ModerationError:  # A member can outlive its invite.
-        return get_current_ticket(folder, invite=False)
-
-
 def _derive_data_seed(node_id: bytes, step: int) -> int:
     """Return a seed of 30 bits, so that adding an epoch or a rank to it cannot overflow int32."""
     digest = blake3(node_id + step.to_bytes(8)).digest(4)
     return int.from_bytes(digest) >> 2
-
-
-def _is_ticket(run: str | Path) -> bool:
-    """Return whether `run` looks like a ticket, even a damaged one, and not like a folder such as "spikemesh-run"."""
-    text = "".join(str(run).split()).lower()
-    return bool(re.search(r"^\W?spikemesh\d[a-z2-7]{24}|[a-z2-7]{80}", text)) and not find_folder(run)
-
-
-def _iter_default_folders(ticket: str) -> Iterator[Path]:
-    name = decode_ticket(ticket).run_id.hex()[:12]
-    yield Path("runs", name)
-    for number in itertools.count(2):
-        yield Path("runs", f"{name}-{number}")
-
-
-def _log_event(event: Event) -> None:
-    if not event.is_important:
-        level = logging.DEBUG
-    elif isinstance(event, ROUTINE_EVENTS):
-        level = logging.INFO
-    else:
-        level = logging.WARNING
-    logger.log(level, "spikemesh: %s", event)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -15,7 +16,8 @@ from torch.optim import Optimizer
 from spikemesh import errors
 from spikemesh.diloco.attached.hooks import Hooks, is_attached
 from spikemesh.diloco.attached.model import AttachedModel
-from spikemesh.diloco.attached.node import AttachedNode, Settings
+from spikemesh.diloco.attached.node import AttachedNode, Ending, Settings
+from spikemesh.diloco.attached.tickets import iter_folders
 from spikemesh.diloco.model_functions import ATTACHED_MODEL
 from spikemesh.run.config.parsing import normalize_bucket_urls
 from spikemesh.run.handle import Run
@@ -47,18 +49,22 @@ def attach(
 
     With `torch.distributed`, call this on all ranks. They then count as one worker.
 
+    If an earlier `Swarm` of this thread still has the model or the folder, as after an interrupted notebook cell, it is
+    closed first. A `Swarm` whose `with` block is still running is never closed.
+
     Args:
         model: The model, which may be wrapped in DDP, FSDP2 or `torch.compile`. Its parameters are shared if they
             require gradients and belong to `optimizer`. Buffers and frozen parameters stay local.
         optimizer: The optimizer, or a list of optimizers in the order in which they step. It is not saved or restored.
+            If the loop goes on with a new optimizer for the same parameters, that one takes its place.
         run: A new folder creates a run from the model's current weights. A ticket joins a run, and the folder of an
             earlier call resumes it. Both replace the model's weights with the run's.
         sync_every: The number of steps per round. The default is the run's, or 50 for a new run.
         evaluate: Returns the model's loss on a small, fixed held-out batch. With it, an update that clearly harms the
-            merged model is withheld, and a rise in the merged model's loss is logged. It is called three times per
-            round, in your thread, in evaluation mode and without gradients.
+            merged model is withheld, and a merged model that is clearly worse than its best is reported. It is called
+            three times per round and while `close` waits, in your thread, in evaluation mode and without gradients.
         workers: The size of a group that starts and ends together. A run without updates then waits for that many
-            directly connected workers, and each worker waits for the others on exit.
+            directly connected workers, and each worker waits for the others on exit, except after an error.
         exit_timeout_s: The longest time to wait for other nodes on exit.
         folder: The node's folder when `run` is a ticket. The default is in `runs/`, and is named after the run's ID.
         buckets: Shared folders or object storage URLs to exchange updates through, in addition to direct connections.
@@ -97,8 +103,6 @@ def attach(
         raise ValueError(f"expected a torch.nn.Module and an optimizer, got {type(model).__name__} and {optimizer!r}")
     if not isinstance(run, str | os.PathLike) or not str(run).strip():
         raise ValueError(f"expected a folder or a ticket, got {run!r}. A run has a ticket only while a worker runs")
-    if is_attached(model):
-        raise ValueError("this model is attached already. Call close() on its Swarm first")
     if evaluate is not None and not callable(evaluate):
         raise ValueError(f"expected `evaluate` to be a function that returns the held-out loss, got {evaluate!r:.80}")
     if public and evaluate is None:
@@ -112,9 +116,14 @@ def attach(
         max_change=max_change,
         public=public,
     )
-    attached = AttachedModel(model, optimizers, evaluate)
     folder_path = None if folder is None else Path(folder)
-    return Swarm(attached, lambda: AttachedNode(attached, run, folder_path, settings))
+    first_choice = next(iter_folders(run, folder_path)).resolve()
+    for swarm in [*_OPEN_SWARMS]:
+        swarm._close_if_abandoned(model, first_choice)
+    if is_attached(model):
+        raise ValueError("this model is attached already. Call close() on its Swarm first")
+    attached = AttachedModel(model, optimizers, evaluate)
+    return Swarm(attached, first_choice, lambda: AttachedNode(attached, run, folder_path, settings))
 
 
 def _unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
@@ -137,6 +146,17 @@ class _Status(NamedTuple):
     error: str = ""
 
 
+class _Origin(NamedTuple):
+    """The circumstances of a call of `attach`."""
+
+    pid: int
+    thread: threading.Thread
+    folder: Path
+    """The folder that the arguments name, resolved. A ticket leads to another one if this one is busy."""
+    handled_error: BaseException | None
+    """The exception that the caller was handling, if any."""
+
+
 class Swarm:
     """A model's connection to a run, as returned by `attach`.
 
@@ -149,9 +169,10 @@ class Swarm:
             with equal digests have identical weights.
     """
 
-    def __init__(self, model: AttachedModel, start_node: Callable[[], AttachedNode]) -> None:
+    def __init__(self, model: AttachedModel, folder: Path, start_node: Callable[[], AttachedNode]) -> None:
         self._model = model
-        self._pid = os.getpid()
+        self._origin = _Origin(os.getpid(), threading.current_thread(), folder, sys.exception())
+        self._is_in_block = False
         self._node: AttachedNode | None = None
 
         def start() -> AttachedNode:
@@ -233,11 +254,18 @@ class Swarm:
         If the last update cannot be published, for example because this worker was banned, the model keeps its own
         weights and a warning is logged. A second call has no effect.
 
+        With `evaluate`, this warns if the merged model is clearly worse than at its best. If it is called while an
+        exception is being handled, as in a `finally` clause, it does not wait for other workers to finish.
+
         Raises:
             SpikemeshError: If the node failed earlier, for example on a full disk. The model keeps its own weights.
         """
+        has_failed = sys.exception() not in (None, self._origin.handled_error)
+        self._close(Ending.FAILED if has_failed else Ending.FINISHED)
+
+    def _close(self, ending: Ending) -> None:
         if self._detach():
-            self._run_on_rank_0(lambda: self._node.close())  # type: ignore[union-attr]
+            self._run_on_rank_0(lambda: self._node.close(ending))  # type: ignore[union-attr]
 
     def _detach(self) -> bool:
         hooks = self._hooks
@@ -247,33 +275,47 @@ class Swarm:
             hooks.remove()
         return hooks is not None
 
-    def _close_after_error(self) -> None:
-        """Save what can be saved, without hiding the error. Other ranks may have failed, so they are not involved."""
+    def _close_if_abandoned(self, model: nn.Module, folder: Path) -> None:
+        """Make way for a new call of `attach`, if this holds its model or its folder and nobody is using this."""
+        origin = self._origin
+        is_used_elsewhere = origin.thread is not threading.current_thread() and origin.thread.is_alive()
+        if self._is_in_block or is_used_elsewhere or origin.pid != os.getpid():
+            return
+        own_folder = origin.folder if self._node is None else self._node.folder.path.resolve()
+        has_model = self._hooks is not None and self._hooks.observes(model)
+        if has_model or folder in (origin.folder, own_folder):
+            logger.warning("spikemesh: closing the earlier Swarm in %s, which was left open", own_folder)
+            self._close_quietly(Ending.ABANDONED)
+
+    def _close_quietly(self, ending: Ending) -> None:
+        """Save what can be saved, without hiding an error. Other ranks may have failed, so they are not involved."""
         if self._model.ranks.size == 1:
             try:
-                self.close()
+                self._close(ending)
             except errors.SpikemeshError as error:
                 logger.warning("spikemesh: the last round was not published: %s", error)
         elif self._detach() and self._node is not None:
             self._node.abort()
 
     def __enter__(self) -> Swarm:
+        self._is_in_block = True
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is None:
-            self.close()
+            self._close(Ending.FINISHED)
         else:
-            self._close_after_error()
+            self._close_quietly(Ending.FAILED)
 
 
 _OPEN_SWARMS: set[Swarm] = set()
 
 
 def _close_open_swarms() -> None:
+    has_crashed = hasattr(sys, "last_value")  # Python sets this when it prints an uncaught exception.
     for swarm in [*_OPEN_SWARMS]:
-        if swarm._pid == os.getpid():  # The processes of a DataLoader inherit this handler.
-            swarm._close_after_error()
+        if swarm._origin.pid == os.getpid():  # The processes of a DataLoader inherit this handler.
+            swarm._close_quietly(Ending.FAILED if has_crashed else Ending.FINISHED)
 
 
 # A handler of `atexit` would never run, because Python first waits for the node's thread pool.

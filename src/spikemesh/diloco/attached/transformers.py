@@ -20,6 +20,7 @@ class SwarmCallback(TrainerCallback):
     """Makes `trainer.train()` train together with other workers. Afterward, the model holds the merged weights.
 
     The callback reseeds the `Trainer`'s random sampler with `Swarm.data_seed`, so that workers read different batches.
+    The `Trainer` saves its last checkpoint before the merge, so call `trainer.save_model()` afterward.
 
     Args:
         run: A new folder, a ticket, or the folder of a run to resume.
@@ -53,7 +54,6 @@ class SwarmCallback(TrainerCallback):
     ) -> None:
         if args.load_best_model_at_end:
             raise ValueError("SwarmCallback ends with the run's merged weights. Set load_best_model_at_end=False")
-        self._close()  # An earlier `train()` may have been interrupted.
         self.swarm = attach(model, optimizer, self._run, **self._options)
         if not _reseed(train_dataloader, self.swarm.data_seed):
             logger.warning(
@@ -65,9 +65,6 @@ class SwarmCallback(TrainerCallback):
             self.swarm.log(loss=float(logs["loss"]))
 
     def on_train_end(self, *_: Any, **__: Any) -> None:
-        self._close()
-
-    def _close(self) -> None:
         if self.swarm is not None:
             self.swarm.close()
 

@@ -96,7 +96,7 @@ class OuterOptimizer:
         max_change: The largest plausible root-mean-square change of the parameters in one round, after dividing each
             by its learning-rate multiplier. A larger update is withheld.
         max_change_advice: A sentence that tells the user how to raise `max_change`, if that is possible.
-        evaluate: Returns the held-out loss of the live weights. If given, a clearly harmful update is withheld.
+        evaluate: Returns the held-out loss of the live weights, or None. With it, a clearly harmful update is withheld.
         merged: The merged weights [A], as for `rebase`. By default, a copy of the live weights.
         scratch_folder: Where large temporary files go (see `Scratch`).
 
@@ -116,7 +116,7 @@ class OuterOptimizer:
         lr_multipliers: Sequence[LrMultiplier] = (),
         max_change: float = math.inf,
         max_change_advice: str = "",
-        evaluate: Callable[[], float] | None = None,
+        evaluate: Callable[[], float | None] | None = None,
         merged: Vector | None = None,
         scratch_folder: Path | None = None,
     ) -> None:
@@ -166,14 +166,14 @@ class OuterOptimizer:
             self.live[span] = theta[span]
 
     @contextmanager
-    def use_merged_weights(self) -> Iterator[None]:
-        """Replace the live weights by the merged weights for the duration of a `with` block, to evaluate them."""
+    def use_merged_weights(self, theta: Vector | None = None) -> Iterator[None]:
+        """Replace the live weights by the merged weights, or by `theta` [A], within a `with` block."""
         dtype = self.live.dtype
         stash = Scratch(dtype.itemsize * self.num_coordinates, self._scratch_folder)
         for span in iter_tiles(self.num_coordinates):
             stash.write(dtype.itemsize * span.start, self.live[span].data)
         try:
-            self._overwrite_live(self._merged)
+            self._overwrite_live(self._merged if theta is None else theta)
             yield
         finally:
             self._overwrite_live(StoredVector(stash.read, 0, dtype, (self.num_coordinates,)))
@@ -276,6 +276,8 @@ class OuterOptimizer:
             before = self._evaluate()
             self._add_to_live(delta, weight)
             after = self._evaluate()
+        if before is None or after is None:
+            return None
         if not math.isfinite(before):
             return None  # The merged model is broken already, so there is nothing to compare with.
         limit = max((MAX_LOSS_RATIO - 1) * abs(before), HARMLESS_LOSS_RISE)

@@ -155,11 +155,15 @@ class Trainer:
             report = self.train_step(hook.progress)
             hook.after_step(report)
 
-    def evaluate(self) -> float | None:
-        """Return the merged weights' loss on one held-out batch in nats per byte, or None if it is not finite."""
+    def evaluate(self, theta: Vector | None = None, /) -> float | None:
+        """Return the loss on one held-out batch in nats per byte, or None if it is not finite.
+
+        Args:
+            theta: The weights [A] to measure. The default is the merged weights.
+        """
         if self._held_out is None:
             return None
-        with self.outer_optimizer.use_merged_weights():
+        with self.outer_optimizer.use_merged_weights(theta):
             loss = self._compute_loss(self._held_out)
         return loss if math.isfinite(loss) else None
 

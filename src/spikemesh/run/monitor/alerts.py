@@ -11,6 +11,7 @@ from typing import ClassVar
 
 from spikemesh.advice import Remedy, Task
 from spikemesh.run.monitor import health
+from spikemesh.run.monitor.loss_advice import explain_loss
 from spikemesh.run.monitor.sealing_advice import explain
 from spikemesh.run.pause import describe_pause, get_pause_remedies
 from spikemesh.swarm.node import Event, NodeStatistics
@@ -136,6 +137,19 @@ class SealingAlert(Event, frozen=True):
         return explain(self.warning).remedies
 
 
+class LossRegressed(Event, frozen=True):
+    """The merged model has become clearly worse on this node's held-out data."""
+
+    is_important: ClassVar[bool] = True
+    warning: health.LossRisen
+
+    def describe(self) -> str:
+        return explain_loss(self.warning).problem
+
+    def get_remedies(self) -> Sequence[Remedy]:
+        return explain_loss(self.warning).remedies
+
+
 class LowSpikeRate(Event, frozen=True):
     """The model's neurons have almost stopped firing."""
 
@@ -229,6 +243,8 @@ class AlertMonitor:
                     yield SealingAlert(warning=problem)
                 case health.NeuronsSilent():
                     yield LowSpikeRate(rate=problem.spike_rate)
+                case health.LossRisen():
+                    yield LossRegressed(warning=problem)
 
     def _poll_pause(self, stats: NodeStatistics) -> Iterator[Event]:
         activity = health.find_activity(stats)

@@ -1,7 +1,7 @@
 """Diagnose a node's health from its statistics.
 
 The dashboard, `spikemesh status` and the alerts of a running node all use this diagnosis. It consists of data only.
-`ui/display/health.py` and `sealing_advice.py` put it into words.
+`ui/display/health.py`, `sealing_advice.py` and `loss_advice.py` put it into words.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import msgspec
 
 from spikemesh.swarm.node.pauses import PauseReason
-from spikemesh.swarm.node.statistics import AuditFinding, NodeStatistics, Role, WorkerStatistics
+from spikemesh.swarm.node.statistics import AuditFinding, NodeStatistics, Regression, Role, WorkerStatistics
 
 STALE_AFTER_S = 60.0
 """The age at which statistics are stale. A running node saves them twice per second, except while it starts."""
@@ -135,7 +135,10 @@ class NeuronsSilent(_State, frozen=True):
 
 
 class LossRisen(_State, frozen=True):
-    """The merged model's held-out loss has risen sharply, and has not recovered."""
+    """The merged model's held-out loss is clearly worse than its best."""
+
+    regression: Regression
+    is_attached: bool
 
 
 # Notices, which are for the admin. They may last for long, so they are shown next to what the node is doing.
@@ -232,8 +235,9 @@ def diagnose(
 
 
 def find_warnings(stats: NodeStatistics, *, is_running: bool) -> list[Problem | Notice]:
-    """Return the problems and then the notices. Of a stopped node's problems, only lost files still matter."""
-    problems = [problem for problem in find_problems(stats) if is_running or isinstance(problem, FilesLost)]
+    """Return the problems and then the notices. Of a stopped node's problems, only those of its model still matter."""
+    lasting = FilesLost | LossRisen
+    problems = [problem for problem in find_problems(stats) if is_running or isinstance(problem, lasting)]
     return [*problems, *find_notices(stats)]
 
 
@@ -277,6 +281,9 @@ def find_problems(stats: NodeStatistics) -> list[Problem]:
     problems = list(_iter_node_problems(stats))
     if stats.worker is not None:
         problems.extend(_iter_training_problems(stats.worker))
+        regression = stats.worker.regression
+        if regression is not None and regression.num_removed == stats.num_records - stats.num_updates:
+            problems.append(LossRisen(regression, stats.is_attached))
     return problems
 
 
@@ -311,10 +318,6 @@ def _iter_training_problems(worker: WorkerStatistics) -> Iterator[Problem]:
         yield UpdateNotMerged(worker.unpublished_reason)
     if worker.spike_rate is not None and worker.spike_rate < MIN_SPIKE_RATE:
         yield NeuronsSilent(worker.spike_rate)
-    if worker.regressions and worker.merged_loss_nats is not None:
-        latest = worker.regressions[-1]
-        if worker.merged_loss_nats >= latest.loss_after_nats:
-            yield LossRisen()
 
 
 def find_activity(stats: NodeStatistics) -> Activity:

@@ -144,22 +144,25 @@ class Recomputed(Event, frozen=True):
         return "recomputed the merged weights and found no error"
 
 
-class LossRegressed(Event, frozen=True):
-    """The merged model's loss on this node's held-out data rose since the previous round."""
+class JoinedWithOtherData(Event, frozen=True):
+    """This node starts to train alone, and the others' training has made the model worse on its held-out data."""
 
     is_important: ClassVar[bool] = True
-    loss_before_nats: float
-    loss_after_nats: float
-    num_updates: int
+    loss_nats: float
+    initial_loss_nats: float
     is_attached: bool = False
 
     def describe(self) -> str:
-        before = format_loss(self.loss_before_nats, is_attached=self.is_attached)
-        after = format_loss(self.loss_after_nats, is_attached=self.is_attached)
-        return f"the merged model's held-out loss rose from {before} to {after} after {self.num_updates} new updates"
+        loss = format_loss(self.loss_nats, is_attached=self.is_attached)
+        initial = format_loss(self.initial_loss_nats, is_attached=self.is_attached)
+        return (
+            f"the merged model has a loss of {loss} on this worker's held-out data, and the run's initial weights have "
+            f"{initial}, so the others probably trained on different data. No reachable worker is training now, so "
+            "this worker's training will overwrite their work"
+        )
 
     def get_remedies(self) -> Sequence[Remedy]:
-        return [Remedy("find the cause", Task.LOG if self.is_attached else Task.MEASURE_UPDATES)]
+        return [Remedy("train while the others do"), Remedy("add data like theirs to yours")]
 
 
 class DownloadingSnapshot(Event, frozen=True):

@@ -41,13 +41,22 @@ class LossPoint(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Regression(msgspec.Struct, frozen=True, kw_only=True):
-    """A rise in the merged model's held-out loss, in nats per byte, after `num_updates` new updates."""
+    """The merged model is clearly worse on this node's held-out data than at its best. Counts start at that best."""
 
-    loss_before_nats: float
-    loss_after_nats: float
-    num_updates: int
-    updates: tuple[str, ...]
-    """The first few of the new updates, each as its record id in hex."""
+    best_loss_nats: float
+    loss_nats: float
+    num_own_updates: int = 0
+    num_other_updates: int = 0
+    num_others: int = 0
+    """The number of other workers that have published updates."""
+    names: tuple[str, ...] = ()
+    """The self-reported names of the few with the most updates, in that order."""
+    num_lone_updates: int = 0
+    """How many of the newest updates in a row are by the first of these, if it has trained on alone. Otherwise 0."""
+    is_seen_by_all: bool = False
+    """Whether the loss changes that workers report for their own updates add up to at least half of the rise."""
+    num_removed: int = 0
+    """How many updates the admin had removed from the run. The comparison is void once that changes."""
 
 
 class DatasetStatistics(msgspec.Struct, frozen=True, kw_only=True):
@@ -131,13 +140,13 @@ class WorkerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     loss_nats: float | None = None
     """Moving average of the training loss on this node's data shard."""
     merged_loss_nats: float | None = None
-    """The merged model's held-out loss at the start of this round."""
+    """The merged model's held-out loss at the start of this round, or its latest after the last round."""
     eta_s: float | None = None
     """Estimated time until the last round ends, based on the recent rounds."""
     spike_rate: float | None = None
     """Mean number of spikes per neuron and token in the latest training step."""
-    regressions: tuple[Regression, ...] = ()
-    """The most recent rises in the held-out loss, oldest first."""
+    regression: Regression | None = None
+    """Set while `merged_loss_nats` is clearly worse than its best."""
     num_unpublished: int = 0
     """Number of this node's updates since it started that failed the self-check or that a sealer refused."""
     unpublished_reason: str = ""

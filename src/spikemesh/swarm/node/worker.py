@@ -18,15 +18,9 @@ from spikemesh.errors import DuplicateKey
 from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.node.node import Node
 from spikemesh.swarm.node.pauses import PauseReason
-from spikemesh.swarm.node.regressions import RegressionDetector
+from spikemesh.swarm.node.regressions import MIN_CHECK_PERIOD_S, Evaluate, RegressionDetector
 from spikemesh.swarm.node.rounds import RoundManager, never_pause
-from spikemesh.swarm.node.statistics import (
-    DatasetStatistics,
-    LossPoint,
-    ThroughputMeter,
-    WorkerStatistics,
-    downsample_losses,
-)
+from spikemesh.swarm.node.statistics import DatasetStatistics, ThroughputMeter, WorkerStatistics
 
 Result = TypeVar("Result")
 
@@ -89,6 +83,7 @@ class Worker:
         folder: The node's folder, where the optimizer state is saved.
         dataset: The dataset statistics from the node's previous sessions.
         get_pause_reason: Returns the reason while training should pause, and None otherwise.
+        check_loss: Runs `RegressionDetector.check` in the loop's thread, after the loop has returned.
     """
 
     def __init__(
@@ -100,6 +95,7 @@ class Worker:
         folder: Path,
         dataset: DatasetStatistics | None = None,
         get_pause_reason: Callable[[], PauseReason | None] = never_pause,
+        check_loss: Callable[[RegressionDetector], Awaitable[None]] | None = None,
     ) -> None:
         self._node = node
         self._loop = loop
@@ -110,9 +106,9 @@ class Worker:
         self._totals = _StepTotals()
         self._round_start = _RoundStart()
         self._throughput = ThroughputMeter()
-        self._detector = RegressionDetector(node.events, is_attached=node.ledger.genesis.is_attached)
+        self.detector = RegressionDetector(node, folder)
+        self._check_loss = check_loss
         self._dataset = dataset
-        self._losses: tuple[LossPoint, ...] = ()
 
     # --- In the node's event loop
 
@@ -130,15 +126,26 @@ class Worker:
             with contextlib.suppress(DuplicateKey):  # It would restart the node.
                 await training
             raise
+        await self._check_loss_if_due()
         self._state = "done"
 
     async def wait_for_rollback(self) -> None:
-        """Wait until the admin rolls the run back, which may leave rounds to train again."""
-        await self._node.admission.wait_for(lambda: self.rounds.is_rolled_back)
+        """Wait until the admin rolls the run back, which may leave rounds to train again.
+
+        Other workers may still be training, so keep measuring the merged model meanwhile.
+        """
+        while not self.rounds.is_rolled_back:
+            await self._check_loss_if_due()
+            await self._node.clock.sleep(MIN_CHECK_PERIOD_S)
+
+    async def _check_loss_if_due(self) -> None:
+        if self._check_loss is not None and self.detector.is_check_due and not self.rounds.is_interrupted:
+            await self._check_loss(self.detector)
 
     def statistics(self) -> WorkerStatistics:
         rounds = self.rounds
         totals = self._totals
+        losses = self.detector.losses
         remaining_steps = (rounds.num_rounds - rounds.num_completed) * self.plan.inner_steps
         return WorkerStatistics(
             state="paused" if rounds.pause_reason else self._state,
@@ -149,11 +156,11 @@ class Worker:
             num_tokens=totals.num_tokens,
             tokens_per_s=self._throughput.tokens_per_s,
             loss_nats=totals.loss,
-            merged_loss_nats=self._losses[-1].loss_nats if self._losses else None,
+            merged_loss_nats=losses[-1].loss_nats if losses else None,
             eta_s=self._throughput.estimate_remaining_s(remaining_steps) if self.plan.num_rounds else None,
             spike_rate=totals.spike_rate,
             progress=rounds.progress,
-            regressions=tuple(self._detector.regressions),
+            regression=self.detector.regression,
             num_unpublished=rounds.unpublished.num_updates,
             unpublished_reason=rounds.unpublished.reason,
             has_recent_unpublished=rounds.unpublished.round >= max(1, rounds.num_completed - 1),
@@ -164,7 +171,7 @@ class Worker:
     def dataset(self) -> DatasetStatistics | None:
         """The constructor's `dataset` statistics plus this session's progress, or None if `dataset` was None."""
         totals = self._totals
-        return self._dataset and self._dataset.add_progress(totals.num_steps, totals.num_tokens, self._losses)
+        return self._dataset and self._dataset.add_progress(totals.num_steps, totals.num_tokens, self.detector.losses)
 
     # --- In the loop's threads
 
@@ -172,7 +179,7 @@ class Worker:
         """Run a coroutine of `rounds` in the node's event loop, and return its result."""
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(request, self._event_loop))
 
-    def start_round(self, evaluate: Callable[[], float | None]) -> None:
+    def start_round(self, evaluate: Evaluate) -> None:
         """Note that training starts a round or continues it. Once per round, record the merged model's loss."""
         self._state = "training"
         records = self.rounds.records
@@ -180,10 +187,8 @@ class Worker:
         is_new_round = (
             rollback_id != self._round_start.rollback_id or self.rounds.num_completed != self._round_start.round
         )
-        loss = evaluate() if is_new_round else None
-        if loss is not None:
-            self._detector.record_loss(loss, records)
-            self._losses = downsample_losses((*self._losses, LossPoint(records.num_visible, loss)))
+        if is_new_round:
+            self.detector.start_round(evaluate, records)
         self._round_start = _RoundStart(
             rollback_id=rollback_id,
             round=self.rounds.num_completed,

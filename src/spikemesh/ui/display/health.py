@@ -11,7 +11,8 @@ import msgspec
 from spikemesh.advice import Interface, describe_remedies, end_sentence
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.monitor import health
-from spikemesh.run.monitor.sealing_advice import explain
+from spikemesh.run.monitor.loss_advice import explain_loss
+from spikemesh.run.monitor.sealing_advice import Explanation, explain
 from spikemesh.run.pause import describe_pause, get_pause_remedies
 from spikemesh.swarm.node.statistics import SealerContact
 from spikemesh.utils.units import format_bytes, format_duration
@@ -60,7 +61,7 @@ def describe_health(state: health.Health | health.Notice, path: str | Path) -> H
             summary = "Training is complete, and this node keeps serving its peers."
             return HealthText("ok", summary, _suggest_model_use(state, folder))
         case _:
-            return _describe_problem(state, folder)
+            return _describe_problem(state, path)
 
 
 def format_age(age_s: float) -> str:
@@ -83,10 +84,14 @@ def describe_contact(contact: SealerContact, own_id: str, *, is_running: bool) -
 
 
 def _describe_sealing(warning: health.SealingWarning) -> HealthText:
-    problem, remedies = explain(warning)
+    return _describe_explanation(explain(warning), "error" if isinstance(warning, health.WrongSum) else "warning")
+
+
+def _describe_explanation(explanation: Explanation, level: Literal["warning", "error"]) -> HealthText:
+    problem, remedies = explanation
     summary = end_sentence(problem[0].upper() + problem[1:])
     advice = describe_remedies(remedies, Interface.COMMAND_LINE)
-    return HealthText("error" if isinstance(warning, health.WrongSum) else "warning", summary, advice)
+    return HealthText(level, summary, advice)
 
 
 def _describe_stopped(state: health.Stopped, folder: str) -> HealthText:
@@ -101,7 +106,8 @@ def _describe_stopped(state: health.Stopped, folder: str) -> HealthText:
     return HealthText("error", f"This node stopped unexpectedly {format_age(state.age_s)}.", advice)
 
 
-def _describe_problem(problem: health.Problem, folder: str) -> HealthText:
+def _describe_problem(problem: health.Problem, path: str | Path) -> HealthText:
+    folder = quote_path(path)
     match problem:
         case health.NoSealerReachable() | health.SealOverdue():
             return _describe_sealing(problem)
@@ -142,8 +148,7 @@ def _describe_problem(problem: health.Problem, folder: str) -> HealthText:
             summary = "The neurons have almost stopped firing, so the model cannot learn."
             advice = f"Continue with a lower learning rate in a new run: `spikemesh init NEW --from {folder}`."
         case health.LossRisen():
-            summary = "The merged model's held-out loss has risen sharply."
-            advice = f"Run `spikemesh admin log {folder}` to find the update that caused it, and tell the admin."
+            return _describe_explanation(explain_loss(problem, path), "warning")
         case _:
             assert_never(problem)
     return HealthText("warning", summary, advice)

@@ -18,13 +18,7 @@ from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.monitor import health
 from spikemesh.run.monitor.status import read_statistics
 from spikemesh.run.pause import describe_pause, get_pause_remedies, read_pause
-from spikemesh.swarm.node.statistics import (
-    DatasetStatistics,
-    NodeStatistics,
-    PeerStatistics,
-    Regression,
-    WorkerStatistics,
-)
+from spikemesh.swarm.node.statistics import DatasetStatistics, NodeStatistics, PeerStatistics, WorkerStatistics
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
 from spikemesh.ui.cli.render.restore_points import build_restore_rows, list_restore_points
 from spikemesh.ui.cli.render.text import escape_name, format_count, format_names, print_json
@@ -187,9 +181,6 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
         yield "dataset", _describe_dataset(stats.dataset)
         if stats.dataset.loss_history_nats:
             yield "merged model", _describe_loss_history(stats.dataset)
-    if worker is not None:
-        for regression in worker.regressions:
-            yield "regression", _describe_regression(regression, show)
     if isinstance(activity, health.Finished):
         export = f"spikemesh export {folder} -o model.safetensors"
         yield "next steps", f"spikemesh generate {folder}\n{export}\nspikemesh init NEW --from {folder}"
@@ -239,15 +230,6 @@ def _build_unmerged_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
     if stats.worker is not None and stats.worker.num_unpublished:
         count = format_count(stats.worker.num_unpublished, "update")
         yield "not merged", f"{count} of yours. The last one was {stats.worker.unpublished_reason}"
-
-
-def _describe_regression(regression: Regression, show: Callable[[float], str]) -> str:
-    """Describe a rise in the held-out loss, and name the updates that were merged just before it."""
-    names = _format_ids(regression.updates)
-    count = format_count(regression.num_updates, "new update")
-    before = show(regression.loss_before_nats)
-    after = show(regression.loss_after_nats)
-    return f"held-out loss rose from {before} to {after} after {count}: {names}"
 
 
 def _format_ids(ids: tuple[str, ...]) -> str:
