@@ -110,6 +110,17 @@ def test_wait_raises_the_error_that_stopped_the_node(tmp_path: Path, monkeypatch
         assert run.ticket
 
 
+def test_finished_worker_keeps_measuring_the_merged_model(tmp_path: Path) -> None:
+    created = spikemesh.create(tmp_path / "first", preset="tiny", rounds=1, overrides={"train.inner_steps": 2})
+    with spikemesh.join(created, **OPTIONS) as first:
+        first.wait()
+        with spikemesh.join(first.ticket, tmp_path / "second", seed=1, **OPTIONS) as second:
+            second.wait()
+            hang.wait_until(lambda: len(first.statistics().dataset.loss_history_nats) == 3, first.statistics)
+    losses = first.statistics().dataset.loss_history_nats
+    assert losses[1:] == second.statistics().dataset.loss_history_nats and losses[1].loss_nats != losses[2].loss_nats
+
+
 def test_wait_reports_progress_in_the_calling_thread(tmp_path: Path) -> None:
     lines: list[tuple[int, str]] = []
     with spikemesh.join(spikemesh.create(tmp_path / "run", preset="tiny", rounds=2), **OPTIONS) as run:

@@ -72,6 +72,7 @@ KINDS = {
     "lock": UNUSED,
     "identity-*.key": UNUSED,
     "corrupt/*": UNUSED,
+    "best_loss": UNUSED,
     "status.json": UNUSED,
     "events*.jsonl": UNUSED,
     "history.jsonl": UNUSED,

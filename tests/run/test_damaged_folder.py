@@ -124,7 +124,7 @@ def add_rare_files(folder: RunFolder) -> None:
     folder.write_fingerprint(DatasetFingerprint("/data", 1, {}))
     folder.write_pause(Pause(since_s=0, for_s=1))
     Identity.generate().save(folder.path / "identity-00.key")
-    for name in ("commands/00.request", "corrupt/00", "model_sample.json", "local/buffers.safetensors"):
+    for name in ("commands/00.request", "corrupt/00", "best_loss", "model_sample.json", "local/buffers.safetensors"):
         (folder.path / name).parent.mkdir(exist_ok=True)
         (folder.path / name).write_bytes(b"{}")
     for path in (folder.buffers_path, folder.frozen_path):

@@ -32,6 +32,7 @@ from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import write_tensors
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis, Record
 from spikemesh.swarm.node import Identity, TrainingPlan, Worker, sealer
+from spikemesh.swarm.node.regressions import Evaluate
 from spikemesh.swarm.store import Store
 from spikemesh.ui.cli import main
 from spikemesh.utils.coordinates import TensorSpec
@@ -55,7 +56,7 @@ class Gate:
         self._rounds = volunteer.rounds
         self._start_round = volunteer.start_round
 
-    def start_round(self, evaluate: Callable[[], float | None]) -> None:
+    def start_round(self, evaluate: Evaluate) -> None:
         self._start_round(evaluate)
         this_round = (self._rounds.records.manifest.body.rollback_id, self._rounds.num_completed)
         if this_round == self._last_round:  # Training continues after a pause.

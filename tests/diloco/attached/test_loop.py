@@ -204,7 +204,7 @@ def test_folder_always_yields_finite_buffers(tmp_path: Path, run: Run) -> None: 
     assert code == 6 and "buffers.safetensors is damaged" in report
 
 
-def test_notebook_cell_run_twice_names_close(tmp_path: Path) -> None:
+def test_swarm_in_a_running_block_keeps_its_folder(tmp_path: Path) -> None:
     with Loop().attach(tmp_path) as swarm:
         for attempt in (lambda: Loop().attach(tmp_path), swarm.run.leave):
             with pytest.raises(StoreBusy, match=r"this process .* call close\(\)"):
@@ -245,20 +245,6 @@ def test_evaluation_does_not_affect_training(tmp_path: Path) -> None:
     (expected, _), (actual, handle) = train("plain", evaluate=False), train("evaluated", evaluate=True)
     assert torch.equal(actual, expected)
     assert all(entry.loss_change_nats for entry in handle.log())
-
-
-def test_error_in_evaluate_is_raised_in_the_loop(tmp_path: Path) -> None:
-    loop = Loop()
-    with pytest.raises(TypeError, match="evaluate must return"), loop.attach(tmp_path, evaluate=lambda: None):
-        loop.train(3)
-    loop.attach(tmp_path).close()
-
-
-def test_error_in_evaluate_is_named_as_the_reason(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    loop = Loop()
-    with pytest.raises(ZeroDivisionError), loop.attach(tmp_path, evaluate=lambda: 1 / 0):
-        loop.train(3)
-    assert "`evaluate` failed with ZeroDivisionError: division by zero" in caplog.text
 
 
 def test_interrupt_publishes_the_partial_round(tmp_path: Path) -> None:
@@ -362,9 +348,9 @@ def test_wrong_run_creates_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert [*Path().iterdir()] == [own_file] and own_file.read_text() == "mine"
 
 
-def test_training_with_another_optimizer_is_not_discarded(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_training_without_an_optimizer_is_not_discarded(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with (loop := Loop()).attach(tmp_path):
-        Loop(loop.model).train(2)
+        loop.model[0].bias.data += 0.01
         trained = loop.weights
     assert torch.equal(loop.weights, trained) and "took no step" in caplog.text
 

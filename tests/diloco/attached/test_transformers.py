@@ -30,11 +30,13 @@ def make_lora(**options: Any) -> PeftModel:
     return get_peft_model(make_base(), LoraConfig(**options))
 
 
-def train(model: torch.nn.Module, folder: Path, **arguments: Any) -> list[int]:
-    """Train for five steps with the `Trainer`, and return the rows that it read."""
+def train(model: torch.nn.Module, folder: Path, *, interrupt_at: int = -1, **arguments: Any) -> list[int]:
+    """Train for five steps with the `Trainer`, and return the rows that it read, or press Ctrl-C at a row."""
     rows: list[int] = []
 
     def collate(indices: list[int]) -> dict[str, torch.Tensor]:
+        if len(rows) == interrupt_at:
+            raise KeyboardInterrupt
         rows.extend(indices)
         return {"input_ids": TOKENS[indices], "labels": TOKENS[indices]}
 
@@ -56,6 +58,15 @@ def test_identical_trainers_read_different_batches(tmp_path: Path) -> None:
     assert statistics.num_updates == 3 and 2 < statistics.worker.loss_nats < 5
     with pytest.raises(ValueError, match="load_best_model_at_end=False"):
         train(make_base(), tmp_path / "third", load_best_model_at_end=True)
+
+
+@pytest.mark.parametrize("keeps_model", [True, False])
+def test_interrupted_cell_runs_again(tmp_path: Path, *, keeps_model: bool) -> None:
+    model = make_base()
+    with pytest.raises(KeyboardInterrupt):
+        train(model, tmp_path / "run", interrupt_at=7 * 8)
+    train(model if keeps_model else make_base(), tmp_path / "run")
+    assert len(spikemesh.open(tmp_path / "run").log()) == 2 + 3
 
 
 @pytest.mark.parametrize(

@@ -154,7 +154,7 @@ class NumpyTrainer:
     def outer_optimizer(self) -> OuterOptimizer:
         return cast(OuterOptimizer, self)
 
-    def evaluate(self) -> float | None:
+    def evaluate(self, theta: Vector | None = None, /) -> float | None:
         return self.loss
 
     def rebase(self, theta: Vector) -> None:

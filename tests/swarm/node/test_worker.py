@@ -94,7 +94,7 @@ def test_two_volunteers_converge_and_count_each_other_as_authors(tmp_path: Path)
     run_in_cluster(tmp_path, scenario)
 
 
-def test_regression_lists_the_new_updates(tmp_path: Path) -> None:
+def test_merged_model_is_measured_at_the_start_of_each_round(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
         worker, trainer = make_worker(cluster, node, 1)
@@ -108,10 +108,9 @@ def test_regression_lists_the_new_updates(tmp_path: Path) -> None:
         trainer.loss = 2.0
         after_each_step(trainer, spoil_in_the_second_round)
         await worker.run()
-        (regression,) = worker.statistics().regressions
-        assert (regression.loss_before_nats, regression.loss_after_nats) == (2.0, 3.0)
-        assert bad.id.hex() in regression.updates
-        assert regression.num_updates == len(regression.updates) == 2
+        regression = worker.statistics().regression
+        assert regression is not None and (regression.best_loss_nats, regression.loss_nats) == (2.0, 3.0)
+        assert (regression.num_own_updates, regression.num_other_updates) == (3, 1)
 
     run_in_cluster(tmp_path, scenario)
 

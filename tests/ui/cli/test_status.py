@@ -62,7 +62,9 @@ def make_worst_case_statistics(time_s: float) -> NodeStatistics:
             make_statistics().worker,
             num_unpublished=2,
             unpublished_reason="refused: \x1b[2J" + "r" * 90,
-            regressions=(Regression(loss_before_nats=1.0, loss_after_nats=2.0, num_updates=1, updates=(AUTHOR,)),),
+            regression=Regression(
+                best_loss_nats=1.0, loss_nats=2.0, num_other_updates=1, num_others=1, names=(name,), num_removed=2
+            ),
         ),
         dataset=DatasetStatistics(
             path="/home/" + "d" * 90,
@@ -98,11 +100,12 @@ def test_output_wraps_without_truncation(
         "b" * 90 + ":7recordsuploaded,8downloaded;gone",
         "d" * 90 + ",shard2/4:86%seen",
         "[/red]" + "W" * 26,
+        "risenfrom1.443bpbto2.885bpb",
         "3.00GBof4.00GBleft",
         "undothelast7updates,backto4d00hago",
     ):
         assert expected in text, expected
-    assert {"role", "retracted", "waiting", "not merged", "disk budget", "rollback", "regression"} <= {
+    assert {"role", "retracted", "waiting", "not merged", "disk budget", "rollback"} <= {
         line[:15].strip() for line in rows
     }
     assert "was 2 records behind" in " ".join(output.split()) and "you 75 %" in output and "█▁" in output

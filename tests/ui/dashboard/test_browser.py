@@ -22,6 +22,7 @@ from spikemesh.run.monitor.status import write_statistics
 from spikemesh.ui.dashboard import serve_dashboard, write_report
 from spikemesh.ui.demo.processes import LocalSwarm
 from spikemesh.utils.files.lock import folder_lock
+from tests.diloco.attached.support import Loop
 from tests.network.lab import PUBLIC_PORT, Lab, both_ways
 from tests.ui.cli.conftest import Run
 from tests.ui.dashboard.conftest import HOSTILE_NAME, NUM_ROUNDS
@@ -107,14 +108,15 @@ def test_page_shows_the_sealers_and_warns_without_hiding_the_activity(page: Page
         expect(warnings.locator("code")).to_have_text(["spikemesh admin sealer FOLDER KEY"])
 
 
-def test_attached_model_shows_its_own_loss(page: Page, tmp_path: Path) -> None:
+def test_attached_model_shows_its_own_loss_and_warns_when_it_rises(page: Page, tmp_path: Path) -> None:
     model = torch.nn.Linear(4, 1)
     optimizer = torch.optim.AdamW(model.parameters())
     options = {"bind": "127.0.0.1:0"}
+    loss = 0.25
     with (
         serve_dashboard(tmp_path / "run") as url,
         spikemesh.attach(
-            model, optimizer, tmp_path / "run", sync_every=2, evaluate=lambda: 0.25, options=options
+            model, optimizer, tmp_path / "run", sync_every=2, evaluate=lambda: loss, options=options
         ) as swarm,
     ):
         for batch in torch.randn(5, 8, 4):
@@ -125,8 +127,16 @@ def test_attached_model_shows_its_own_loss(page: Page, tmp_path: Path) -> None:
         expect(get_fact(page, "Held-out batch loss")).to_have_text("0.2500")
         expect(page.locator("#loss-by-time .u-legend")).to_contain_text("0.5000")
         assert page.locator("#loss-title").inner_text() == "Loss" and page.locator("#model-section").is_hidden()
+        assert "risen" not in page.locator("body").inner_text()
+        other = Loop(torch.nn.Linear(4, 1))
+        with other.attach(swarm.invite(), folder=tmp_path / "other", options=options | {"name": HOSTILE_NAME}):
+            other.idle(12)
+        loss = 2.0
         swarm.close()
         expect(page.locator("#summary")).to_contain_text("This node was stopped")
+        warning = page.locator("#warnings li", has_text="risen from 0.25 to 2.")
+        expect(warning).to_contain_text(HOSTILE_NAME)
+        expect(warning).to_contain_text("probably on different data. Let all workers train at the same time")
 
 
 @contextlib.contextmanager

@@ -114,7 +114,7 @@ def test_busy_swarm_is_in_sync_until_it_splits_or_a_peer_falls_behind() -> None:
     run_in_cluster(None, scenario, link=link)
 
 
-REGRESSION = Regression(loss_before_nats=1, loss_after_nats=2, num_updates=1, updates=())
+REGRESSION = Regression(best_loss_nats=1, loss_nats=2, num_other_updates=1, num_others=1, names=("ada",))
 BROKEN_BUCKET = BucketStatistics(url="s3://canary", num_uploaded=0, num_downloaded=0, error="denied")
 
 
@@ -134,8 +134,8 @@ BROKEN_BUCKET = BucketStatistics(url="s3://canary", num_uploaded=0, num_download
         ({}, {"has_recent_unpublished": True, "unpublished_reason": "refused: harmful"}, "warning", "refused: harmful"),
         ({}, {"is_loss_finite": False}, "warning", "not finite"),
         ({}, {"spike_rate": 0.0}, "warning", "stopped firing"),
-        ({}, {"regressions": (REGRESSION,), "merged_loss_nats": 2.0}, "warning", "spikemesh admin log RUN"),
-        ({}, {"regressions": (REGRESSION,), "merged_loss_nats": 1.0}, "ok", "training"),
+        ({}, {"regression": REGRESSION}, "warning", "spikemesh admin log RUN"),
+        ({"num_records": 99}, {"regression": REGRESSION}, "ok", "training"),
         ({}, {"state": "paused", "pause_reason": Requested(0)}, "idle", "spikemesh resume RUN"),
     ],
 )

@@ -1,0 +1,134 @@
+"""Real workers warn when training on different data has made the merged model worse, and stay silent on mixed data."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+import spikemesh
+from spikemesh.swarm.node import regressions
+from tests import hang
+from tests.diloco.attached.support import LOOPBACK, Loop
+from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
+
+CENTERS = 0.8 * torch.randn(4, 8, generator=torch.Generator().manual_seed(0))
+"""The classes overlap, so the loss of one batch is noisy."""
+FIRST_HALF, SECOND_HALF, MIXED = [0, 1], [2, 3], [0, 1, 2, 3]
+
+
+class Classifier(Loop):
+    """Learns to tell `classes` apart, and evaluates on one batch of them."""
+
+    def __init__(self, name: str, classes: list[int], *, batch_norm: bool = False) -> None:
+        torch.manual_seed(0)
+        middle = nn.BatchNorm1d(16) if batch_norm else nn.Identity()
+        super().__init__(nn.Sequential(nn.Linear(8, 16), middle, nn.ReLU(), nn.Linear(16, 4)), lr=0.02)
+        self._name = name
+        self._classes = torch.tensor(classes)
+        self._generator = torch.Generator().manual_seed(len(name))
+        self._held_out = self._sample()
+
+    def _sample(self) -> tuple[Tensor, Tensor]:
+        labels = self._classes[torch.randint(len(self._classes), (32,), generator=self._generator)]
+        return CENTERS[labels] + torch.randn(32, 8, generator=self._generator), labels
+
+    def compute_loss(self) -> Tensor:
+        inputs, labels = self._sample() if self.model.training else self._held_out
+        return nn.functional.cross_entropy(self.model(inputs), labels)
+
+    def attach(self, source: str | Path, **options: Any) -> spikemesh.Swarm:
+        node_options = LOOPBACK | {"name": self._name}
+        return super().attach(source, sync_every=10, evaluate=self.compute_loss, options=node_options, **options)
+
+
+def read_status(run: Run, folder: Path) -> str:  # noqa: F811
+    return " ".join(run("status", folder)[1].split())
+
+
+@pytest.mark.parametrize("is_split", [True, False])
+def test_worker_that_waits_in_close_notices_who_trains_on_alone(
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    run: Run,  # noqa: F811
+    *,
+    is_split: bool,
+) -> None:
+    mine = Classifier("me", FIRST_HALF if is_split else MIXED)
+    ada = Classifier("ada", SECOND_HALF if is_split else MIXED)
+    folder = tmp_path / "mine"
+    has_trained = threading.Event()
+
+    def train() -> None:
+        with mine.attach(folder, workers=2):
+            mine.train(60)
+            has_trained.set()
+
+    with ThreadPoolExecutor(1) as thread:
+        closed = thread.submit(train)
+        hang.wait_until(lambda: (folder / "ticket").exists() or closed.done(), lambda: "no ticket")
+        with ada.attach(spikemesh.open(folder).ticket, folder=tmp_path / "ada", workers=2):
+            while not (has_trained.is_set() or closed.done()):
+                ada.train(1 if is_split else 2)
+                has_trained.wait(0.01)
+            ada.train(200)
+            if is_split:
+                hang.wait_until(lambda: "Since its best" in read_status(run, folder), lambda: read_status(run, folder))
+                assert not closed.done()
+        closed.result()
+
+    status = read_status(run, folder)
+    final_warnings = [message for message in caplog.messages if "at the end" in message]
+    if is_split:
+        for text in (status, *final_warnings):
+            assert "ada trained on alone for" in text and "different data" in text and "finish together" in text
+        assert f"to {float(mine.model.eval() and mine.compute_loss()):.4g}." in status
+    else:
+        assert "held-out data" not in status + caplog.text
+    assert len(final_warnings) == is_split
+
+
+@pytest.mark.parametrize("is_split", [True, False])
+def test_workers_that_take_turns_are_warned(
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    run: Run,  # noqa: F811
+    *,
+    is_split: bool,
+) -> None:
+    """The first worker finds out after a restart, although BatchNorm's statistics have changed."""
+    folder, buckets = tmp_path / "mine", [tmp_path / "bucket"]
+    mine = Classifier("me", FIRST_HALF if is_split else MIXED, batch_norm=True)
+    with mine.attach(folder, buckets=buckets) as swarm:
+        mine.train(50)
+    ada = Classifier("ada", SECOND_HALF if is_split else MIXED, batch_norm=True)
+    with ada.attach(swarm.invite(), folder=tmp_path / "ada", buckets=buckets):
+        ada.train(100)
+    assert caplog.text.count("will overwrite their work") == is_split
+
+    caplog.clear()
+    Classifier("me", FIRST_HALF if is_split else MIXED, batch_norm=True).attach(folder, buckets=buckets).close()
+    assert ("at the end" in caplog.text) == ("ada trained on alone" in read_status(run, folder)) == is_split
+    if is_split:
+        swarm.run.rollback(next(entry.id for entry in swarm.run.log() if entry.name == "ada"))
+        assert "Since its best" not in read_status(run, folder)
+
+
+def test_final_weights_are_measured_although_no_check_is_due(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(regressions.RegressionDetector, "is_check_due", False)
+    mine, ada = Classifier("me", FIRST_HALF), Classifier("ada", SECOND_HALF)
+    with mine.attach(tmp_path / "mine") as swarm:
+        mine.train(50)
+    with mine.attach(tmp_path / "mine") as swarm:
+        mine.idle_until(lambda: getattr(swarm.run.statistics().worker, "merged_loss_nats", None) is not None)
+        with ada.attach(swarm.invite(), folder=tmp_path / "ada"):
+            ada.train(100)
+    assert "at the end" in caplog.text and "ada" in swarm.run.statistics().worker.regression.names
+    assert "overwrite" not in caplog.text, "ada has joined while another worker was training"
