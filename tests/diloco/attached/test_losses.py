@@ -74,11 +74,11 @@ def test_worker_that_waits_in_close_notices_who_trains_on_alone(
         hang.wait_until(lambda: (folder / "ticket").exists() or closed.done(), lambda: "no ticket")
         with ada.attach(spikemesh.open(folder).ticket, folder=tmp_path / "ada", workers=2):
             while not (has_trained.is_set() or closed.done()):
-                ada.train(1 if is_split else 2)
+                ada.train()
                 has_trained.wait(0.01)
             ada.train(200)
             if is_split:
-                hang.wait_until(lambda: "Since its best" in read_status(run, folder), lambda: read_status(run, folder))
+                hang.wait_until(lambda: "on alone" in read_status(run, folder), lambda: read_status(run, folder))
                 assert not closed.done()
         closed.result()
 
@@ -87,7 +87,8 @@ def test_worker_that_waits_in_close_notices_who_trains_on_alone(
     if is_split:
         for text in (status, *final_warnings):
             assert "ada trained on alone for" in text and "different data" in text and "finish together" in text
-        assert f"to {float(mine.model.eval() and mine.compute_loss()):.4g}." in status
+        mine.model.eval()
+        assert f"to {mine.compute_loss().item():.4g}." in status
     else:
         assert "held-out data" not in status + caplog.text
     assert len(final_warnings) == is_split
@@ -126,9 +127,10 @@ def test_final_weights_are_measured_although_no_check_is_due(
     mine, ada = Classifier("me", FIRST_HALF), Classifier("ada", SECOND_HALF)
     with mine.attach(tmp_path / "mine") as swarm:
         mine.train(50)
-    with mine.attach(tmp_path / "mine") as swarm:
+    with mine.attach(tmp_path / "mine", exit_timeout_s=0) as swarm:
         mine.idle_until(lambda: getattr(swarm.run.statistics().worker, "merged_loss_nats", None) is not None)
         with ada.attach(swarm.invite(), folder=tmp_path / "ada"):
             ada.train(100)
+        hang.wait_until(lambda: len(swarm.run.log()) > 15, swarm.run.log)
     assert "at the end" in caplog.text and "ada" in swarm.run.statistics().worker.regression.names
     assert "overwrite" not in caplog.text, "ada has joined while another worker was training"

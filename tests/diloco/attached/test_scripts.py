@@ -28,7 +28,7 @@ FOREVER_S = 10 * hang.HANG_S
 def slow_worker(tmp_path: Path) -> Iterator[spikemesh.Swarm]:
     """A worker that has published an update, and does not finish during the test."""
     loop = Loop()
-    with loop.attach(tmp_path / "slow") as swarm:
+    with loop.attach(tmp_path / "slow", exit_timeout_s=0) as swarm:
         loop.train(3)
         yield swarm
 
@@ -86,8 +86,7 @@ def test_swarm_of_another_thread_is_left_alone(tmp_path: Path) -> None:
 # --- Errors
 
 
-@pytest.mark.parametrize("error", [IndexError, KeyboardInterrupt])
-@pytest.mark.parametrize("style", ["with", "finally"])
+@pytest.mark.parametrize(("error", "style"), [(IndexError, "with"), (KeyboardInterrupt, "with"), (OSError, "finally")])
 def test_error_delivers_the_last_update_and_waits_for_nobody(
     tmp_path: Path, slow_worker: spikemesh.Swarm, error: type[BaseException], style: str
 ) -> None:

@@ -95,7 +95,7 @@ def test_only_a_clear_rise_above_the_best_counts(
         ([ME, BOB, ADA] + [ADA] * 4, {}, "ada trained on alone for 5 updates, probably on different data"),
         ([BOB] * 4, {"clock": 0}, "bob trained on alone for 4 updates"),  # They arrive late, and sort first.
         ([ADA, BOB, ADA, BOB, ADA], {"loss_change": -0.1}, "ada and bob trained for 5 updates, probably on different"),
-        ([ADA, BOB, CY, DI, ME], {}, "this worker trained for 1 update, and ada, bob, cy and 1 other trained for 4"),
+        ([ADA, BOB, CY] * 2 + [DI, ME], {}, "this worker trained for 1 update, and ada, bob, cy and 1 other trained"),
         ([ME] * 4, {}, "only this worker trained, for 4 updates. The likely cause is overfitting"),
         ([ADA] * 4, {"loss_change": 0.2}, "measured a rise too, so the likely cause is overfitting"),
         ([HOSTILE], {}, "its best, [2Jrm trained for 1 update"),

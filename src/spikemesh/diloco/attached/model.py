@@ -154,13 +154,20 @@ class AttachedModel:
         with _preserve_module_state(self.module), torch.random.fork_rng([*gpus]), torch.no_grad():
             self.module.eval()
             if with_initial_buffers:
-                for name, buffer in self.tensors.buffers.items():
-                    setattr(buffer.module, buffer.attribute, self._initial_buffers[name].to(buffer.tensor, copy=True))
+                self._swap_in_initial_buffers()
             loss = self._evaluate()
         try:
             return float(loss)
         except (TypeError, ValueError, RuntimeError) as error:
             raise TypeError(f"evaluate must return the held-out loss as one number, got {loss!r:.100}") from error
+
+    def _swap_in_initial_buffers(self) -> None:
+        """Replace the buffers by those from before `attach`. `_preserve_module_state` undoes this."""
+        for name, initial in self._initial_buffers.items():
+            buffer = self.tensors.buffers[name]
+            current = getattr(buffer.module, buffer.attribute, None)
+            if current is not None and current.shape == initial.shape:
+                setattr(buffer.module, buffer.attribute, initial.to(current, copy=True))
 
     def reset_training_state(self) -> None:
         """Clear the optimizers' state, and reset any buffer that has diverged. Learning rates are not changed."""
