@@ -303,7 +303,7 @@ class Swarm:
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is None:
-            self._close(Ending.FINISHED)
+            self.close()
         else:
             self._close_quietly(Ending.FAILED)
 
