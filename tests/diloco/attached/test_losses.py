@@ -128,9 +128,8 @@ def test_final_weights_are_measured_although_no_check_is_due(
     with mine.attach(tmp_path / "mine") as swarm:
         mine.train(50)
     with mine.attach(tmp_path / "mine", exit_timeout_s=0) as swarm:
-        mine.idle_until(lambda: getattr(swarm.run.statistics().worker, "merged_loss_nats", None) is not None)
-        with ada.attach(swarm.invite(), folder=tmp_path / "ada"):
+        with ada.attach(swarm.invite(), folder=tmp_path / "ada") as other:
             ada.train(100)
-        hang.wait_until(lambda: len(swarm.run.log()) > 15, swarm.run.log)
+        hang.wait_until(lambda: len(swarm.run.log()) == len(other.run.log()), swarm.run.log)
     assert "at the end" in caplog.text and "ada" in swarm.run.statistics().worker.regression.names
     assert "overwrite" not in caplog.text, "ada has joined while another worker was training"
