@@ -62,8 +62,9 @@ def watch(folder: Path, scenario: Callable[[Watched], Awaitable[None]], *, is_at
 @pytest.mark.parametrize(
     ("is_attached", "initial_loss", "losses", "is_worse"),
     [
-        (False, 5.5, [2.0, 2.04, 2.08], False),
-        (False, 5.5, [2.0, 2.04, 2.08, 2.12], True),  # No single rise is large.
+        (False, 5.5, [3.93, 4.1], False),
+        (False, 5.5, [0.5, 0.58], False),
+        (False, 5.5, [2.0, 2.08, 2.16, 2.24], True),  # No single rise is large.
         (False, 5.5, [2.0, 3.0, 2.05], False),
         (True, 2.3, [0.3, 0.15, 0.35], False),
         (True, 2.3, [0.001, 0.05], False),

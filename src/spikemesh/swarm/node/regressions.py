@@ -27,14 +27,17 @@ from spikemesh.utils.files import write_file_atomic
 
 FILE_NAME = "best_loss"
 
-MARGIN_NATS = 0.1
-"""A spiking model is clearly worse if its loss is this much higher, in nats per byte (see docs/findings.md)."""
+MARGIN = 0.1
+"""A loss is clearly worse if it is higher by this fraction. The outer step can overshoot by a few percent.
 
-ATTACHED_MARGIN = 0.1
-"""An attached model is clearly worse if its loss is higher by this fraction of the initial weights' loss."""
+An attached model's loss may approach zero, so its margin is a fraction of the initial weights' loss, if that is larger.
+"""
+
+MIN_MARGIN_NATS = 0.1
+"""A smaller rise of a spiking model's loss, in nats per byte, never counts (see docs/findings.md)."""
 
 MIN_ATTACHED_MARGIN = 0.02
-"""A smaller rise never counts. A loss near zero can triple by chance."""
+"""The same for an attached model. A loss near zero can triple by chance."""
 
 SAME_DATA_TOLERANCE = 1e-5
 """The relative difference between two measurements of the initial weights that rounding can explain."""
@@ -132,11 +135,11 @@ class RegressionDetector:
 
     def _is_clearly_worse(self, loss: float, reference: float) -> bool:
         if not self._node.ledger.genesis.is_attached:
-            return loss > reference + MARGIN_NATS
+            return loss > reference + max(MARGIN * reference, MIN_MARGIN_NATS)
         scale = abs(reference)
         if math.isfinite(self._initial_loss):
             scale = max(scale, abs(self._initial_loss))
-        return loss > reference + max(ATTACHED_MARGIN * scale, MIN_ATTACHED_MARGIN)
+        return loss > reference + max(MARGIN * scale, MIN_ATTACHED_MARGIN)
 
     def _warn_of_overwriting(self, loss: float, records: RecordSet) -> None:
         node = self._node
