@@ -125,7 +125,7 @@ def add_rare_files(folder: RunFolder) -> None:
     folder.write_fingerprint(DatasetFingerprint("/data", 1, {}))
     folder.write_pause(Pause(since_s=0, for_s=1))
     Identity.generate().save(folder.path / "identity-00.key")
-    for name in ("commands/00.request", "corrupt/00", "model_sample.json", "local/progress"):
+    for name in ("commands/00.request", "corrupt/00", "best_loss", "model_sample.json", "local/progress"):
         (folder.path / name).parent.mkdir(exist_ok=True)
         (folder.path / name).write_bytes(b"{}")
     write_progress(folder, Progress(step=100))

@@ -7,7 +7,6 @@ computed and published, and never lacks the changes that are on their way into t
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -46,13 +45,14 @@ class AttachedLearner:
     """See `Learner`. The constructor loads the merged weights `theta` into the model. Call `buffers.load` next.
 
     Args:
-        ask_for_loss: Lets a job wait until the user's thread has called `compute_loss`.
+        round_length: Says how many steps a round usually has.
+        ask_for_loss: Lets a job wait until the user's thread has called `compute_loss`. None means that it failed.
 
     Attributes:
         step: The number of steps, including those of earlier sessions. The user's thread increments it.
         num_tokens: The number of tokens in this round. The user's thread increments it.
         is_finishing: Set this to make the current round the last.
-        is_mirror_intact: False if an exception has interrupted an exchange. Nothing may then be published.
+        is_mirror_intact: False if an exception has interrupted a change of the weights. Nothing may then be published.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class AttachedLearner:
         session: NodeSession,
         theta: Vector,
         round_length: RoundLength,
-        ask_for_loss: Callable[[Vector], float],
+        ask_for_loss: Callable[[Vector], float | None],
     ) -> None:
         genesis = session.node.ledger.genesis
         self._model = model
@@ -69,6 +69,7 @@ class AttachedLearner:
         self._outer_config = OuterConfig.from_dict(genesis.outer)
         self.round_length = round_length
         self._ask_for_loss = ask_for_loss
+        self._initial_weights = session.node.ledger.theta0
         self._initial_lr = find_peak_lr(model.optimizers)
         self._peak_lr = self._initial_lr  # The highest learning rate that the schedule has reached.
 
@@ -166,9 +167,13 @@ class AttachedLearner:
         self._local.finish(has_stepped=self.has_stepped)
 
     def compute_loss(self, theta: Vector) -> float:
-        """Return the held-out loss of the weights `theta`."""
-        with self.mirror.lend(theta):
-            return self._model.evaluate()
+        """Return the held-out loss of the weights `theta`. Trained buffers would not fit the initial weights."""
+        try:
+            with self.mirror.lend(theta):
+                return self._model.evaluate(with_initial_buffers=theta is self._initial_weights)
+        finally:
+            if self._model.is_stashed:  # Ctrl-C has kept the model from getting its own weights back.
+                self.is_mirror_intact = False
 
     # --- In jobs
 
@@ -177,11 +182,10 @@ class AttachedLearner:
         self._is_reset = True
         self._company.reset()
 
-    def evaluate(self) -> float | None:
+    def evaluate(self, theta: Vector | None = None, /) -> float | None:
         if not self._model.can_evaluate:
             return None
-        loss = self._ask_for_loss(self.outer_optimizer.merged)
-        return loss if math.isfinite(loss) else None
+        return self._ask_for_loss(self.outer_optimizer.merged if theta is None else theta)
 
     def make_update(self, participation: Participation, records: RecordSet) -> RoundResult:
         result = self._company.make_update(participation, records, self._last_round.solo_weight)

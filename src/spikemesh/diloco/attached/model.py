@@ -54,6 +54,10 @@ class AttachedModel:
     def can_evaluate(self) -> bool:
         return self._evaluate is not None
 
+    @property
+    def is_stashed(self) -> bool:
+        return bool(self._stash)
+
     def follow(self) -> None:
         """On a rank other than 0, carry out commands until rank 0 calls `release`."""
         operations: dict[Operation, Callable[..., object]] = {
@@ -63,7 +67,7 @@ class AttachedModel:
             "buffer": partial(self.write_buffer, values=None),
             "stash": lambda _: self.stash(),
             "unstash": lambda _: self.unstash(),
-            "evaluate": lambda _: self.evaluate(),
+            "evaluate": lambda name: self.evaluate(with_initial_buffers=name == "initial"),
             "reset": lambda _: self.reset_training_state(),
         }
         while True:
@@ -205,18 +209,28 @@ class AttachedModel:
         for parameter in map(Tensor.detach, self.tensors.trainable.values()):
             yield parameter.to_local() if isinstance(parameter, DTensor) else parameter
 
-    def evaluate(self) -> float:
+    def evaluate(self, *, with_initial_buffers: bool = False) -> float:
         """Call the user's `evaluate` in evaluation mode, without affecting the training that it interrupts."""
         assert self._evaluate is not None
-        self._command("evaluate")
+        self._command("evaluate", "initial" if with_initial_buffers else "")
         gpus = {parameter.device for parameter in self._parameters.values() if parameter.is_cuda}
         with _preserve_module_state(self.module), torch.random.fork_rng([*gpus]), torch.no_grad():
             self.module.eval()
+            if with_initial_buffers:
+                self._swap_in_initial_buffers()
             loss = self._evaluate()
         try:
             return float(loss)
         except (TypeError, ValueError, RuntimeError) as error:
             raise TypeError(f"evaluate must return the held-out loss as one number, got {loss!r:.100}") from error
+
+    def _swap_in_initial_buffers(self) -> None:
+        """Replace the buffers by those from before `attach`. `_preserve_module_state` undoes this."""
+        for name, initial in self._initial_buffers.items():
+            buffer = self.tensors.buffers[name]
+            current = getattr(buffer.module, buffer.attribute, None)
+            if current is not None and current.shape == initial.shape:
+                setattr(buffer.module, buffer.attribute, initial.to(current, copy=True))
 
     def reset_training_state(self) -> None:
         """Clear the optimizers' state, and reset any buffer that has diverged. Learning rates are not changed."""
