@@ -35,16 +35,15 @@ def load_split(*, held_out: bool) -> tuple[Tensor, Tensor]:
 
 
 class DigitsWorker:
-    """A model with its optimizer and its data: the labels equal to `index` modulo 3, or else every third image."""
+    """A model with its optimizer and its data: the labels equal to `index` modulo 3."""
 
-    def __init__(self, index: int, *, seed: int, is_mixed: bool = False) -> None:
+    def __init__(self, index: int, *, seed: int) -> None:
         torch.manual_seed(seed)
         self.model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=LEARNING_RATE)
         pixels, labels = load_split(held_out=False)
-        keys = torch.arange(len(labels)) if is_mixed else labels
-        self._pixels = pixels[keys % NUM_WORKERS == index]
-        self._labels = labels[keys % NUM_WORKERS == index]
+        self._pixels = pixels[labels % NUM_WORKERS == index]
+        self._labels = labels[labels % NUM_WORKERS == index]
         self._rng = torch.Generator().manual_seed(NUM_WORKERS * seed + index)
 
     def train_step(self) -> None:
@@ -80,10 +79,9 @@ def main() -> None:
     parser.add_argument("--steps", type=int)
     parser.add_argument("--seed", type=int)
     parser.add_argument("--slowdown", type=float, help="how many times slower the first worker is")
-    parser.add_argument("--mixed", action="store_true")
     args = parser.parse_args()
     index = args.shard[0]
-    worker = DigitsWorker(index, seed=args.seed, is_mixed=args.mixed)
+    worker = DigitsWorker(index, seed=args.seed)
     step_s = STEP_S * args.slowdown if index == 0 else STEP_S
     with spikemesh.attach(worker.model, worker.optimizer, args.run):
         for _ in range(args.steps):

@@ -12,6 +12,7 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from statistics import median_low
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -30,7 +31,7 @@ from spikemesh.lm.train.device import DevicePlan
 from spikemesh.lm.train.evaluation import EVAL_BYTES
 from spikemesh.swarm.codec import WEIGHT_ONE, encode_delta
 from spikemesh.swarm.codec.round_result import RoundResult
-from spikemesh.swarm.node.participation import Activity, estimate_participation
+from spikemesh.swarm.node.participation import Activity, Participation, estimate_participation, skip_to_swarm
 from tests.support.deltas import decode_delta, select_top_k
 
 Floats = npt.NDArray[np.float32]
@@ -49,7 +50,7 @@ class Worker(Protocol):
 
     def train(self, num_steps: int, progress: float) -> object: ...
     def end_round(self) -> None: ...
-    def set_num_workers(self, num_workers: int) -> None: ...
+    def make_update(self, participation: Participation) -> RoundResult: ...
 
 
 class TransformerWorker:
@@ -75,7 +76,8 @@ class TransformerWorker:
 
     def end_round(self) -> None: ...
 
-    def set_num_workers(self, num_workers: int) -> None: ...
+    def make_update(self, participation: Participation) -> RoundResult:
+        return self.outer_optimizer.compute_update(*participation)
 
     def _step(self, progress: float) -> None:
         """Take one step, with linear warmup and cosine decay."""
@@ -163,12 +165,15 @@ class Volunteer:
     Attributes:
         step_duration: The time that one step takes.
         time: When the next step starts.
+        num_steps: The steps that it has taken or skipped.
+        last_round: The round of its latest update.
     """
 
     worker: Worker
     step_duration: float
     time: float = 0.0
     num_steps: int = 0
+    last_round: int = 0
     inbox: list[tuple[float, bytes, WeightedDelta]] = field(default_factory=list)
     """The arrival time, signer and delta of each update that has not been applied yet."""
     activity: Counter[bytes | int] = field(default_factory=Counter)
@@ -185,12 +190,17 @@ class Volunteer:
                 self.activity[signer] += 1
             self.worker.outer_optimizer.rebase(theta)
 
+    def keep_up(self, others: Sequence[Volunteer], inner_steps: int) -> None:
+        """Skip the rounds in which this volunteer has fallen behind the `others`."""
+        num_completed = self.num_steps // inner_steps
+        swarm_completed = median_low([other.last_round for other in others] or [0])
+        self.num_steps += inner_steps * (skip_to_swarm(num_completed, swarm_completed) - num_completed)
+
     def end_round(self, key: bytes, num_peers: int) -> RoundResult:
         participation = estimate_participation(self.round_starts, self.activity, key, num_peers)
         self.round_starts = self.round_starts[1], dict(self.activity)
         self.worker.end_round()
-        self.worker.set_num_workers(participation.num_workers)
-        return self.worker.outer_optimizer.compute_update(*participation)
+        return self.worker.make_update(participation)
 
 
 def stagger(workers: Sequence[Worker], inner_steps: int) -> list[Volunteer]:
@@ -214,12 +224,14 @@ def run_swarm(volunteers: Sequence[Volunteer], config: TrainConfig, latency: flo
     while unfinished:
         key, volunteer = min(unfinished.items(), key=lambda item: item[1].time + item[1].step_duration)
         volunteer.receive()
+        volunteer.keep_up([other for other in volunteers if other is not volunteer], config.inner_steps)
         volunteer.worker.train(1, volunteer.num_steps / config.num_steps)
         volunteer.num_steps += 1
         volunteer.time += volunteer.step_duration
         if volunteer.num_steps % config.inner_steps:
             continue
-        update = volunteer.end_round(key, len(volunteers) - 1)
+        update = volunteer.end_round(key, num_peers=len(unfinished) - 1)
+        volunteer.last_round = volunteer.num_steps // config.inner_steps
         delta = WeightedDelta.decode(update, len(theta))
         delta.add_to(theta)
         for other in unfinished.values():

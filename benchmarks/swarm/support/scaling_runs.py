@@ -6,7 +6,7 @@ import contextlib
 import sys
 import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from fractions import Fraction
 from functools import cache
@@ -26,6 +26,7 @@ from spikemesh.diloco.outer import step
 from spikemesh.lm.data import Corpus, sample_batch
 from spikemesh.lm.model import initialize
 from spikemesh.lm.presets import load_preset
+from spikemesh.lm.train import AdamW
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.pause import Pause, write_pause
@@ -36,7 +37,9 @@ PRESET = "nano"
 LATENCY_STEPS = 2.0
 SPARSELOCO_ERROR_DECAY = 0.95
 
-Method = Literal["swarm", "processes", "no_momentum", "no_swarm_beta1", "centralized", "diloco", "sparseloco"]
+Method = Literal[
+    "swarm", "processes", "no_momentum", "no_swarm_beta1", "no_floor", "centralized", "diloco", "sparseloco"
+]
 
 
 @dataclass(frozen=True)
@@ -86,9 +89,9 @@ class Run:
         return inputs
 
 
-def measure(run: Run, rerun: Rerun = None) -> Mapping[str, Any]:
+def measure(run: Run, rerun: Rerun = None, *, folder: str = "swarm_scaling") -> Mapping[str, Any]:
     """Return the run's held-out `loss` in nats per byte, and the `sent_bytes` of one volunteer in the whole run."""
-    return load_or_measure("swarm_scaling", run.name, run.describe(), lambda: _train(run), rerun=rerun)
+    return load_or_measure(folder, run.name, run.describe(), lambda: _train(run), rerun=rerun)
 
 
 @cache
@@ -123,9 +126,17 @@ def _emulate(run: Run, task: Task) -> tuple[Floats, int]:
     elif run.method == "sparseloco":
         last = emulation.run_sparseloco(workers, config, run.outer_lr, SPARSELOCO_ERROR_DECAY)
     else:
-        with mock.patch.object(step, "MAX_MOMENTUM", 0.0) if run.method == "no_momentum" else contextlib.nullcontext():
+        with _ablate(run.method):
             *_, last = emulation.run_swarm(emulation.stagger(workers, config.inner_steps), config, LATENCY_STEPS)
     return last.theta, last.sent_bytes
+
+
+def _ablate(method: Method) -> contextlib.AbstractContextManager[object]:
+    if method == "no_momentum":
+        return mock.patch.object(step, "MAX_MOMENTUM", 0.0)
+    if method == "no_floor":
+        return mock.patch.object(AdamW, "floor_head_moments", lambda _: None)
+    return contextlib.nullcontext()
 
 
 def _train_processes(run: Run) -> tuple[Floats, int]:
@@ -139,17 +150,22 @@ def _train_processes(run: Run) -> tuple[Floats, int]:
             for i, folder in enumerate(folders)
         ]
         with LocalSwarm(volunteers):
-            for index, volunteer in enumerate(volunteers):
-                volunteer.folder.path.mkdir(exist_ok=True)
-                (volunteer.folder.path / "lock").touch()  # Otherwise `join` refuses a folder that contains files.
-                write_pause(volunteer.folder.path, Pause(time.time()))
-                volunteer.start(volunteers[0].wait_for_ticket() if index else str(volunteer.folder.path))
-            wait_until(volunteers, lambda: all(map(_is_paused, volunteers)))
-            for folder in folders:
-                write_pause(folder.path, None)
+            start_together(volunteers)
             wait_until(volunteers, lambda: have_converged([volunteer.statistics() for volunteer in volunteers]))
         merged = read_merged_weights(folders[0].path)
     return merged.theta, sum(body.delta_bytes for body in get_visible(merged.records).values())
+
+
+def start_together(volunteers: Sequence[NodeProcess]) -> None:
+    """Start the processes, of which the first has the run, and let them begin their first round at the same time."""
+    for index, volunteer in enumerate(volunteers):
+        volunteer.folder.path.mkdir(exist_ok=True)
+        (volunteer.folder.path / "lock").touch()  # Otherwise `join` refuses a folder that contains files.
+        write_pause(volunteer.folder.path, Pause(time.time()))
+        volunteer.start(volunteers[0].wait_for_ticket() if index else str(volunteer.folder.path))
+    wait_until(volunteers, lambda: all(map(_is_paused, volunteers)))
+    for volunteer in volunteers:
+        write_pause(volunteer.folder.path, None)
 
 
 def _is_paused(volunteer: NodeProcess) -> bool:

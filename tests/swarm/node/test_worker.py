@@ -341,9 +341,13 @@ def test_late_joiner_skips_completed_rounds(tmp_path: Path) -> None:
     run_in_cluster(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("seqs", [(MAX_ROUNDS,), (1, MAX_ROUNDS), range(1, 9)])
-def test_attacker_cannot_end_training_early(tmp_path: Path, seqs: Sequence[int]) -> None:
-    """An attacker signs one very high round, a few records up to the last round, or a record for every round."""
+@pytest.mark.parametrize(
+    ("seqs", "num_updates"), [((MAX_ROUNDS,), 4), ((1, MAX_ROUNDS), 3), (range(1, 4), 2), (range(1, 9), 1)]
+)
+def test_worker_skips_only_rounds_that_another_has_really_published(
+    tmp_path: Path, seqs: Sequence[int], num_updates: int
+) -> None:
+    """Another member claims a very high round, or is faster. The worker always completes the round that it is in."""
 
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
@@ -355,7 +359,8 @@ def test_attacker_cannot_end_training_early(tmp_path: Path, seqs: Sequence[int])
 
         after_each_step(trainer, attack)
         await worker.run()
-        assert len(trainer.updates) == 4
+        assert len(trainer.updates) == num_updates
+        assert trainer.progress[-1] >= 3 / 4, "its learning rate follows the swarm"
 
     run_in_cluster(tmp_path, scenario)
 

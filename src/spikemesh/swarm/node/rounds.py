@@ -184,6 +184,7 @@ class RoundManager:
             make_folder(self._folder)
         theta = self._materialize(self._ledger.replica)
         self._read_position()
+        self._keep_up()
         # The newest state may belong to an update that the run does not have, because it was refused or dropped.
         submission = self._ledger.submission
         first_seq = max(self._seq, 0 if submission is None else submission.body.seq)
@@ -226,6 +227,14 @@ class RoundManager:
         reachable_ids = {peer.address.id for peer in list(self._node.peers.reachable())}
         return min(estimate_completed_rounds(self.records, reachable_ids, ignored=self._node.id), self.num_rounds)
 
+    def _keep_up(self) -> None:
+        if self.num_rounds == MAX_ROUNDS:  # A run without an end has no schedule to keep up with.
+            return
+        # A round number costs nothing to claim, so some member must also have published that many updates.
+        counts = [count for key, count in self.records.counts.items() if key != self._node.id]
+        swarm_completed = min(self._estimate_swarm_rounds(), max(counts, default=0))
+        self.num_completed = skip_to_swarm(self.num_completed, swarm_completed)
+
     def take_weights(self) -> MergedWeights:
         """Return the latest merged weights. After a rollback, also return to the round that the run has kept."""
         replica = self._ledger.replica
@@ -234,8 +243,7 @@ class RoundManager:
         if is_rolled_back:
             self._read_position()
             self._node.events.emit(RolledBack(round=self.num_completed))
-        if self.num_rounds < MAX_ROUNDS:  # A run without an end has no schedule to keep up with.
-            self.num_completed = skip_to_swarm(self.num_completed, self._estimate_swarm_rounds())
+        self._keep_up()
         return MergedWeights(theta, is_rolled_back)
 
     def _materialize(self, replica: Replica) -> Vector:

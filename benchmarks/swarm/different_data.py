@@ -1,0 +1,152 @@
+"""Measure what it costs if the workers have different data, or different speeds.
+
+The parts are:
+
+    digits     three `attach` processes with different classes, against synchronous federated averaging (10 minutes)
+    text       `nano` on code, a dictionary and prose, against mixed shards of the same text (10 minutes)
+    same_data  what the floor under the head's second moments costs if all workers have the same data (25 minutes)
+    blocked    how long `attach` blocks a loop with 40 M parameters (3 minutes, on an idle machine)
+
+`text` and `same_data` need `dict-gcide`. Finished runs are cached in benchmarks/results/different_data.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import statistics
+import tempfile
+from collections.abc import Callable
+from dataclasses import replace
+from fractions import Fraction
+from functools import cache, partial
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+from benchmarks.common.cache import add_rerun_option, load_or_measure
+from benchmarks.common.report import Report
+from benchmarks.swarm.support import attached_digits, attached_sleeper, scaling_runs, three_texts
+from benchmarks.swarm.support.attached_scripts import run_workers
+from spikemesh.lm.train import AdamW
+from spikemesh.utils.units import nats_to_bits
+
+CACHE = "different_data"
+BPB = "bits per byte"
+SEEDS = (0, 1, 2)
+DIGITS_SLOWDOWN = 5
+TEXT_SLOWDOWN = 3
+MAX_SAME_DATA_COST_BPB = 0.015
+BLOCKED_STEPS = 1200
+
+
+def train_digits(round_steps: int, slowdown: int, seed: int) -> dict[str, Any]:
+    with tempfile.TemporaryDirectory() as root:
+        outcomes = run_workers(
+            Path(attached_digits.__file__),
+            Path(root),
+            num_workers=attached_digits.NUM_WORKERS,
+            num_steps=attached_digits.NUM_STEPS,
+            options={"sync_every": round_steps},
+            arguments=["--seed", str(seed), "--slowdown", str(slowdown)],
+        )
+    assert len({outcome.digest for outcome in outcomes}) == 1
+    return {"accuracy": json.loads(outcomes[0].output)["accuracy"]}
+
+
+def load_digits_run(report: Report, round_steps: int, slowdown: int, seed: int) -> float:
+    name = f"digits.rounds{round_steps}.slowdown{slowdown}.seed{seed}"
+    report.begin(name)
+    measure = partial(train_digits, round_steps, slowdown, seed)
+    return float(load_or_measure(CACHE, name, {}, measure, rerun=report.arguments.rerun)["accuracy"])
+
+
+def measure_digits(report: Report) -> None:
+    for round_steps in (10, 50):
+        baseline = statistics.mean(attached_digits.run_federated_averaging(round_steps, seed) for seed in SEEDS)
+        report.record(f"rounds{round_steps}.federated", baseline, "accuracy", note="synchronous and uncompressed")
+        for name, slowdown, target in (("equal", 1, baseline - 0.05), ("slow", DIGITS_SLOWDOWN, 0.8)):
+            values = [load_digits_run(report, round_steps, slowdown, seed) for seed in SEEDS]
+            note = "seeds: " + "; ".join(f"{value:.3f}" for value in values)
+            report.at_least(
+                f"rounds{round_steps}.{name}", statistics.mean(values), "accuracy", target=target, note=note
+            )
+
+
+def measure_text(report: Report) -> None:
+    load_texts = cache(partial(three_texts.ThreeTexts, report.arguments.wikitext))
+    inputs = {"model": three_texts.PRESET.model.to_dict(), "train": three_texts.PRESET.train.to_dict()}
+
+    def emulate(*, is_mixed: bool = False, slowdown: int = 1) -> dict[str, Any]:
+        return {"loss": load_texts().emulate(is_mixed=is_mixed, slowdown=slowdown)}
+
+    def emulate_without_floor() -> dict[str, Any]:
+        with mock.patch.object(AdamW, "floor_head_moments", lambda _: None):
+            return emulate(is_mixed=True)
+
+    def run_processes() -> dict[str, Any]:
+        loss, counts = load_texts().run_processes(TEXT_SLOWDOWN)
+        return {"loss": loss, "note": f"the workers published {counts} updates"}
+
+    runs = {
+        "mixed.no_floor": emulate_without_floor,
+        "mixed": partial(emulate, is_mixed=True),
+        "split": emulate,
+        "slow": partial(emulate, slowdown=TEXT_SLOWDOWN),
+        "slow.processes": run_processes,
+    }
+    losses = {}
+    for name, measure in runs.items():
+        report.begin(name)
+        result = load_or_measure(CACHE, f"text.{name}", inputs, measure, rerun=report.arguments.rerun)
+        losses[name] = result["loss"]
+        report.record(f"{name}.loss", losses[name], BPB, note=result.get("note", ""))
+    for name, target in (("split", 0.04), ("slow", 0.07), ("slow.processes", 0.07)):
+        excess = losses[name] / losses["mixed"] - 1
+        report.at_most(f"{name}.excess", excess, "fraction", target=target, note="above mixed shards")
+    cost = losses["mixed"] - losses["mixed.no_floor"]
+    report.at_most("mixed.cost", cost, BPB, target=MAX_SAME_DATA_COST_BPB, note="of the floor")
+
+
+def measure_same_data(report: Report) -> None:
+    """At equal speeds, the floor is the only rule that changes what the built-in trainer does."""
+    for run in (scaling_runs.Run("swarm", 4), scaling_runs.Run("swarm", 16, topk=Fraction(1, 64))):
+        losses = []
+        for variant in (replace(run, method="no_floor"), run):
+            report.begin(variant.name)
+            losses.append(nats_to_bits(scaling_runs.measure(variant, report.arguments.rerun, folder=CACHE)["loss"]))
+            report.record(variant.name, losses[-1], BPB, note="")
+        cost = losses[1] - losses[0]
+        report.at_most(f"workers{run.volunteers}.cost", cost, BPB, target=MAX_SAME_DATA_COST_BPB, note="of the floor")
+
+
+def measure_blocked(report: Report) -> None:
+    with tempfile.TemporaryDirectory() as root:
+        outcomes = run_workers(Path(attached_sleeper.__file__), Path(root), num_workers=2, num_steps=BLOCKED_STEPS)
+    results = [json.loads(outcome.output) for outcome in outcomes]
+    share = max(result["blocked_s"] / result["loop_s"] for result in results)
+    report.at_most("share", share, "fraction", target=0.1, note="of the loop's time; the worse of two workers")
+    report.record("round_steps", max(result["round_steps"] for result in results), "steps", note="of the last round")
+    ratio = max(result["round_steps"] * attached_sleeper.STEP_S / result["publishing_s"] for result in results)
+    report.at_most("round_ratio", ratio, "times", target=5.0, note="duration of a round / time of publishing")
+
+
+PARTS: dict[str, Callable[[Report], None]] = {
+    "digits": measure_digits,
+    "text": measure_text,
+    "same_data": measure_same_data,
+    "blocked": measure_blocked,
+}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--part", choices=PARTS, action="append", help="run only this part; can be repeated")
+    parser.add_argument("--wikitext", type=Path, default=Path("build/data/wikitext-2"), help="the folder of WikiText-2")
+    add_rerun_option(parser)
+    exit_code = 0
+    for part in parser.parse_known_args()[0].part or PARTS:
+        report = Report(__file__, parser=argparse.ArgumentParser(parents=[parser], add_help=False))
+        PARTS[part](report)
+        exit_code |= report.finish(part)
+    return exit_code

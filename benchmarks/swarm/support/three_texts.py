@@ -1,0 +1,100 @@
+"""Train `nano` with three volunteers on code, a dictionary and prose, in an emulation or with real processes."""
+
+from __future__ import annotations
+
+import signal
+import statistics
+import tempfile
+import time
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from benchmarks.common.datasets import DICTIONARY
+from benchmarks.model.support.processes import LOCAL, create_run, wait_until
+from benchmarks.swarm.support import emulation
+from benchmarks.swarm.support.emulation import Floats
+from benchmarks.swarm.support.scaling_runs import LATENCY_STEPS, start_together
+from spikemesh.lm.data import Corpus, sample_batch, take_eval_sequences
+from spikemesh.lm.model import SpikingLM, initialize
+from spikemesh.lm.presets import load_preset
+from spikemesh.lm.train import evaluate_loss
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import read_merged_weights
+from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
+from spikemesh.utils.system import keep_freed_memory
+from spikemesh.utils.units import nats_to_bits
+
+OVERRIDES = {"train.num_rounds": 24}
+PRESET = load_preset("nano", OVERRIDES)
+TRAIN_BYTES = 4_000_000
+HELD_OUT_BYTES = 49_152
+TIME_SLICE_S = 0.05
+
+
+class ThreeTexts:
+    """The training and held-out text of the three sources. The first volunteer has the code, and may be slow."""
+
+    def __init__(self, wikitext: Path) -> None:
+        torch.set_num_threads(1)
+        keep_freed_memory()
+        self._corpora = [Corpus.standard_library(), Corpus.load(DICTIONARY), Corpus.load(wikitext)]
+        self._sources = [np.array(corpus.train_text[:TRAIN_BYTES]) for corpus in self._corpora]
+        thirds = [np.array_split(source, 3) for source in self._sources]
+        self._mixed = [np.concatenate(parts) for parts in zip(*thirds, strict=True)]
+
+    def emulate(self, *, is_mixed: bool, slowdown: float) -> float:
+        """Return the final loss of an emulated swarm."""
+        config, train_config, outer_config = PRESET
+        sample = sample_batch(self._mixed[0], seed=7, step=1_000_000, batch_size=16, seq_len=train_config.seq_len)
+        model = initialize(config, sample[:, :-1], seed=0)
+        task = emulation.Task(model, self._corpora[0], train_config, outer_config)
+        texts = self._mixed if is_mixed else self._sources
+        workers = [task.make_worker(text, index, train_config) for index, text in enumerate(texts)]
+        volunteers = emulation.stagger(workers, train_config.inner_steps)
+        volunteers[0].step_duration *= slowdown
+        *_, last = emulation.run_swarm(volunteers, train_config, LATENCY_STEPS)
+        return self._score(last.theta)
+
+    def run_processes(self, slowdown: float) -> tuple[float, list[int]]:
+        """Return the final loss of three `spikemesh join` processes, and each one's number of updates."""
+        with tempfile.TemporaryDirectory() as temp_dir:
+            root = Path(temp_dir)
+            (root / "mixed.txt").write_bytes(self._mixed[0].tobytes())
+            volunteers = []
+            for index, source in enumerate(self._sources):
+                path = root / f"text{index}.txt"
+                path.write_bytes(source.tobytes())
+                options = [*LOCAL, "--data", str(path), "--seed", str(index)]
+                volunteers.append(NodeProcess(RunFolder(root / f"volunteer{index}"), options))
+            create_run(volunteers[0].folder.path, "nano", OVERRIDES, "--data", str(root / "mixed.txt"))
+            with LocalSwarm(volunteers):
+                start_together(volunteers)
+                wait_until(volunteers, partial(_slow_down_until_done, volunteers, slowdown))
+            merged = read_merged_weights(volunteers[0].folder.path)
+            return self._score(merged.theta), sorted(merged.records.counts.values())
+
+    def _score(self, theta: Floats) -> float:
+        """Return the mean held-out loss on the three sources, in bits per byte."""
+        model = SpikingLM.from_flat(PRESET.model, theta)
+        losses = []
+        for corpus in self._corpora:
+            rows = take_eval_sequences(corpus.held_out_text, num_bytes=HELD_OUT_BYTES, seq_len=PRESET.train.seq_len)
+            losses.append(nats_to_bits(evaluate_loss(model, rows)))
+        return statistics.mean(losses)
+
+
+def _slow_down_until_done(volunteers: Sequence[NodeProcess], slowdown: float) -> bool:
+    """Stop the first volunteer's process for most of the time, until all have finished."""
+    process = volunteers[0].process
+    while not have_converged([volunteer.statistics() for volunteer in volunteers]):
+        if any(volunteer.process.poll() is not None for volunteer in volunteers):
+            return False
+        process.send_signal(signal.SIGSTOP)
+        time.sleep((slowdown - 1) * TIME_SLICE_S)
+        process.send_signal(signal.SIGCONT)
+        time.sleep(TIME_SLICE_S)
+    return True
