@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import statistics
 import tempfile
 import time
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 
 import numpy as np
 import torch
 
 from benchmarks.common.datasets import DICTIONARY
-from benchmarks.model.support.processes import LOCAL, create_run, wait_until
+from benchmarks.model.support.processes import LOCAL, create_run
 from benchmarks.swarm.support import emulation
 from benchmarks.swarm.support.emulation import Floats
 from benchmarks.swarm.support.scaling_runs import LATENCY_STEPS, start_together
@@ -73,7 +73,7 @@ class ThreeTexts:
             create_run(volunteers[0].folder.path, "nano", OVERRIDES, "--data", str(root / "mixed.txt"))
             with LocalSwarm(volunteers):
                 start_together(volunteers)
-                wait_until(volunteers, partial(_slow_down_until_done, volunteers, slowdown))
+                _slow_down_until_done(volunteers, slowdown)
             merged = read_merged_weights(volunteers[0].folder.path)
             return self._score(merged.theta), sorted(merged.records.counts.values())
 
@@ -87,14 +87,14 @@ class ThreeTexts:
         return statistics.mean(losses)
 
 
-def _slow_down_until_done(volunteers: Sequence[NodeProcess], slowdown: float) -> bool:
+def _slow_down_until_done(volunteers: Sequence[NodeProcess], slowdown: float) -> None:
     """Stop the first volunteer's process for most of the time, until all have finished."""
-    process = volunteers[0].process
+    pid = volunteers[0].pid
+    assert pid is not None
     while not have_converged([volunteer.statistics() for volunteer in volunteers]):
-        if any(volunteer.process.poll() is not None for volunteer in volunteers):
-            return False
-        process.send_signal(signal.SIGSTOP)
+        for volunteer in volunteers:
+            volunteer.check()
+        os.kill(pid, signal.SIGSTOP)
         time.sleep((slowdown - 1) * TIME_SLICE_S)
-        process.send_signal(signal.SIGCONT)
+        os.kill(pid, signal.SIGCONT)
         time.sleep(TIME_SLICE_S)
-    return True

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import numpy as np
 import pytest
+import torch
 
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.diloco.outer.step import compute_update_weight
@@ -13,6 +14,7 @@ from spikemesh.errors import InvalidData
 from spikemesh.lm.data import take_eval_sequences
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.train import TrainConfig, Trainer, evaluate_loss
+from spikemesh.lm.train.adamw import HEAD_NAME
 from spikemesh.swarm.codec import read_tensor_file, write_tensors
 from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.swarm.node.participation import Participation
@@ -163,3 +165,15 @@ def test_training_lowers_the_loss(make_trainer: MakeTrainer) -> None:
     trainer = make_trainer()
     losses = trainer.train(64, 0.1)
     assert np.mean([s.loss for s in losses[-5:]]) < losses[0].loss - 1.5
+
+
+@pytest.mark.parametrize("num_workers", [1, 2])
+def test_head_moments_get_a_floor_only_in_a_swarm(make_trainer: Callable[..., Trainer], num_workers: int) -> None:
+    trainer = make_trainer()
+    trainer.train(3, 0.5)
+    moments = trainer._optimizer.exp_avg_sq
+    before = {name: values.clone() for name, values in moments.items()}
+    finish_round(trainer, num_workers)
+    changed = [name for name, values in moments.items() if not torch.equal(values, before[name])]
+    assert changed == ([HEAD_NAME] if num_workers > 1 else [])
+    assert (moments[HEAD_NAME].min() == before[HEAD_NAME].mean()) == (num_workers > 1)

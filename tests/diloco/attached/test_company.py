@@ -1,0 +1,100 @@
+"""Real workers that train together and then alone, on the same data or on contradicting data."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+import spikemesh
+from spikemesh.run.merged_weights import read_records
+from spikemesh.swarm.crdt import WEIGHT_ONE, Update
+from tests import hang
+from tests.diloco.attached.support import Loop
+
+SIZE = 256
+ROUND_STEPS = 3
+NUM_SHARED_ROUNDS = 6
+
+
+class Puller(Loop):
+    """Pulls the first half of its weights toward a random target. The second half gets no gradient."""
+
+    def __init__(self, target_seed: int) -> None:
+        model = nn.ParameterList([torch.zeros(SIZE), torch.zeros(SIZE)])
+        super().__init__(model, torch.optim.SGD(model.parameters(), lr=0.02))
+        self.target = torch.randn(SIZE, generator=torch.Generator().manual_seed(target_seed))
+
+    def compute_loss(self) -> Tensor:
+        return (next(self.model.parameters()) - self.target).square().sum() / 2
+
+
+def read_updates(swarm: spikemesh.Swarm) -> list[Update]:
+    return [record.body for record in read_records(swarm.run.path).iter_visible()]
+
+
+def train_in_turns(loops: list[Puller], swarms: list[spikemesh.Swarm], num_rounds: int) -> None:
+    """Let each loop train a round once both nodes have all earlier ones."""
+    nodes = [swarm._node._session.node for swarm in swarms if swarm._node is not None]
+    for loop in loops * num_rounds:
+        expected = nodes[0].ledger.records.num_visible + 1
+        loop.train(ROUND_STEPS)
+        hang.wait_until(lambda: all(node.ledger.records.num_visible >= expected for node in nodes), lambda: "no update")  # noqa: B023
+
+
+@pytest.mark.parametrize(
+    ("who_goes_on", "is_different"),
+    [("same worker", False), ("same worker", True), ("restarted worker", True), ("newcomer", True)],
+)
+def test_lone_worker_takes_over_slowly_only_if_the_data_differs(
+    tmp_path: Path, who_goes_on: str, *, is_different: bool
+) -> None:
+    stayer = Puller(0)
+    leaver = Puller(1 if is_different else 0)
+    buckets = [tmp_path / "bucket"]
+    swarm = stayer.attach(tmp_path / "stayer", buckets=buckets)
+    ticket = swarm.invite()
+    with leaver.attach(ticket, folder=tmp_path / "leaver") as other:
+        train_in_turns([stayer, leaver], [swarm, other], NUM_SHARED_ROUNDS)
+    node = swarm._node._session.node  # type: ignore[union-attr]
+    hang.wait_until(lambda: not any(peer.is_training for peer in node.find_members()), lambda: "it has not left")
+    if who_goes_on != "same worker":
+        swarm.close()
+        stayer = Puller(0)
+        if who_goes_on == "newcomer":
+            swarm = stayer.attach(ticket, folder=tmp_path / "newcomer", buckets=buckets)
+        else:
+            swarm = stayer.attach(tmp_path / "stayer")
+    num_shared = len(read_updates(swarm))
+    with swarm:
+        stayer.train(100 * ROUND_STEPS)
+
+    updates = read_updates(swarm)
+    assert any(update.disagrees for update in updates) == is_different
+    solo_weights = [update.weight / WEIGHT_ONE for update in updates[num_shared:]]
+    if is_different:
+        assert len(solo_weights) < 10 and max(solo_weights) < 0.6
+    else:
+        assert len(solo_weights) > 90 and solo_weights[-1] == 1
+    assert stayer.compute_loss() < 0.01 * stayer.target.square().sum(), "it must still learn its own data in the end"
+
+
+def test_retracted_poison_does_not_return_through_the_drift(tmp_path: Path) -> None:
+    honest = Puller(0)
+    poisoner = Puller(1)
+    with (
+        honest.attach(tmp_path / "honest") as swarm,
+        poisoner.attach(swarm.invite(), folder=tmp_path / "poisoner") as other,
+    ):
+        train_in_turns([honest, poisoner], [swarm, other], 2)
+        list(poisoner.model.parameters())[1].detach().add_(0.5)
+        train_in_turns([honest, poisoner], [swarm, other], 3)
+        assert honest.weights[SIZE:].any() and any(update.disagrees for update in read_updates(swarm))
+        poisoner_id = other._node._session.node.id  # type: ignore[union-attr]
+        other.close()
+        records = read_records(swarm.run.path)
+        swarm.run.retract([record.id.hex() for record in records.iter_visible() if record.body.worker == poisoner_id])
+        honest.train(5 * ROUND_STEPS)
+    assert honest.weights[SIZE:].abs().max() < 1e-3
