@@ -30,8 +30,8 @@ from spikemesh.lm.train import TrainConfig, Trainer, held_out_loss
 from spikemesh.lm.train.device import DevicePlan
 from spikemesh.lm.train.evaluation import EVAL_BYTES
 from spikemesh.swarm.codec import WEIGHT_ONE, encode_delta
-from spikemesh.swarm.codec.round_result import RoundResult
-from spikemesh.swarm.node.participation import Activity, Participation, estimate_participation, skip_to_swarm
+from spikemesh.swarm.codec.round_result import Participation, RoundResult
+from spikemesh.swarm.node.participation import Activity, estimate_participation, skip_to_swarm
 from tests.support.deltas import decode_delta, select_top_k
 
 Floats = npt.NDArray[np.float32]

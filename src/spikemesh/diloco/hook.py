@@ -20,10 +20,9 @@ from spikemesh.errors import UpdateWithheld
 if TYPE_CHECKING:
     from spikemesh.diloco.outer import OuterOptimizer
     from spikemesh.swarm.codec import Tensors
-    from spikemesh.swarm.codec.round_result import RoundResult
+    from spikemesh.swarm.codec.round_result import Participation, RoundResult
     from spikemesh.swarm.crdt import RecordSet
     from spikemesh.swarm.node import StepReport, Worker
-    from spikemesh.swarm.node.participation import Participation
     from spikemesh.utils.coordinates import Vector
 
 Job = Coroutine[Any, Any, bool]

@@ -16,8 +16,7 @@ from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.train import TrainConfig, Trainer, evaluate_loss
 from spikemesh.lm.train.adamw import HEAD_NAME
 from spikemesh.swarm.codec import read_tensor_file, write_tensors
-from spikemesh.swarm.codec.round_result import RoundResult
-from spikemesh.swarm.node.participation import Participation
+from spikemesh.swarm.codec.round_result import Participation, RoundResult
 from tests.support.deltas import decode_delta
 
 MakeTrainer = Callable[..., Trainer]

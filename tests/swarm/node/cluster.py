@@ -16,11 +16,10 @@ import numpy.typing as npt
 from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta
-from spikemesh.swarm.codec.round_result import RoundResult
+from spikemesh.swarm.codec.round_result import Participation, RoundResult
 from spikemesh.swarm.crdt import Genesis, RecordSet
 from spikemesh.swarm.node import BUDGET_BYTES, Identity, Ledger, Node, TrainingPlan, Worker
 from spikemesh.swarm.node.clock import Offload, run_inline
-from spikemesh.swarm.node.participation import Participation
 from spikemesh.swarm.node.pauses import PauseReason
 from spikemesh.swarm.node.rounds import never_pause
 from spikemesh.swarm.node.storage import NodeStorage

@@ -17,9 +17,8 @@ from spikemesh.diloco.outer.disagreement import Arrivals, Disagreement
 from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import WEIGHT_ONE
-from spikemesh.swarm.codec.round_result import RoundResult
+from spikemesh.swarm.codec.round_result import Participation, RoundResult
 from spikemesh.swarm.crdt import RecordSet
-from spikemesh.swarm.node.participation import Participation
 
 logger = logging.getLogger("spikemesh")
 

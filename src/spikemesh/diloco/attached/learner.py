@@ -24,9 +24,8 @@ from spikemesh.diloco.outer import LrMultiplier, OuterConfig, OuterOptimizer
 from spikemesh.run.attached_model import AttachConfig, unpack_masks
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import Tensors
-from spikemesh.swarm.codec.round_result import RoundResult
+from spikemesh.swarm.codec.round_result import Participation, RoundResult
 from spikemesh.swarm.crdt import RecordSet
-from spikemesh.swarm.node.participation import Participation
 from spikemesh.utils.coordinates import Vector
 
 logger = logging.getLogger("spikemesh")

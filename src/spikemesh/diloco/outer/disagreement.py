@@ -101,11 +101,12 @@ class Disagreement:
 
     def record_update(self, result: RoundResult) -> None:
         """Note what this worker has sent."""
-        delta = open_delta(result.delta, num_coordinates=self._outer.num_coordinates)
+        outer = self._outer
+        delta = open_delta(result.delta, num_coordinates=outer.num_coordinates, max_buffer_bytes=len(outer.buffers))
         sample = np.concatenate([self._decode(delta, span) for span in self._meter.spans])
         self._meter.record_own_update(sample * np.float32(result.weight / WEIGHT_ONE))
         if self._drift is not None:
-            for span in iter_tiles(self._outer.num_coordinates):
+            for span in iter_tiles(outer.num_coordinates):
                 self._drift.add(span, DRIFT_RATE * self._decode(delta, span))
 
     def _decode(self, delta: PackedDelta, span: slice) -> Floats:

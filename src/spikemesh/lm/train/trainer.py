@@ -35,8 +35,7 @@ from spikemesh.lm.train.evaluation import evaluate_loss
 from spikemesh.lm.train.memory import tune_allocator
 from spikemesh.lm.train.tbptt import TBPTTRunner
 from spikemesh.swarm.codec import LazyTensor
-from spikemesh.swarm.codec.round_result import RoundResult
-from spikemesh.swarm.node.participation import Participation
+from spikemesh.swarm.codec.round_result import Participation, RoundResult
 from spikemesh.utils.coordinates import Vector
 
 

@@ -1,10 +1,25 @@
-"""What a training loop hands to its node at the end of a round."""
+"""What a training loop and its node hand each other at the end of a round."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from spikemesh.utils.files.scratch import Blob
+
+
+class Participation(NamedTuple):
+    """How many workers train, and how far they got ahead while this node trained one round.
+
+    Attributes:
+        num_workers: The number of other active members and guest slots, plus one for this node.
+        staleness: The number of extra rounds that the average active member finished during this node's round. It is 0
+            if they published at most one update each, and 2 if they published three each. The average is rounded
+            down, so that timing jitter does not count as staleness.
+    """
+
+    num_workers: int
+    staleness: float
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,26 +9,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from statistics import median_low
-from typing import NamedTuple
 
+from spikemesh.swarm.codec.round_result import Participation
 from spikemesh.swarm.crdt import RecordSet
 
 Activity = Mapping[bytes | int, int]
 """The number of visible updates of each member (by key) and of each guest slot (by number)."""
-
-
-class Participation(NamedTuple):
-    """How many workers train, and how far they got ahead while this node trained one round.
-
-    Attributes:
-        num_workers: The number of other active members and guest slots, plus one for this node.
-        staleness: The number of extra rounds that the average active member finished during this node's round. It is 0
-            if they published at most one update each, and 2 if they published three each. The average is rounded
-            down, so that timing jitter does not count as staleness.
-    """
-
-    num_workers: int
-    staleness: float
 
 
 def count_activity(records: RecordSet) -> Activity:

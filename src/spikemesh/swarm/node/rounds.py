@@ -28,14 +28,13 @@ from blake3 import blake3
 from spikemesh.errors import BlobMissing, DuplicateKey, InvalidData, StoreCorrupt
 from spikemesh.swarm.codec import Tensors, sign_record
 from spikemesh.swarm.codec.records import MAX_ROUNDS
-from spikemesh.swarm.codec.round_result import RoundResult
+from spikemesh.swarm.codec.round_result import Participation, RoundResult
 from spikemesh.swarm.codec.tensors import are_finite
 from spikemesh.swarm.crdt import Record, RecordSet, Replica, Update
 from spikemesh.swarm.node.events import FileDamaged, KeyInUse, OwnUpdateRefused, OwnUpdateWithheld, RolledBack
 from spikemesh.swarm.node.node import Node
 from spikemesh.swarm.node.participation import (
     Activity,
-    Participation,
     count_activity,
     estimate_completed_rounds,
     estimate_participation,
