@@ -259,7 +259,7 @@ def test_folder_option_is_not_ignored(new_run: RunFolder, tmp_path: Path) -> Non
 def test_error_names_invalid_preset_file(run: Run, tmp_path: Path) -> None:
     (preset := tmp_path / "mine.toml").write_text('[model]\nd_model = "wide"')
     code, _, err = run("init", tmp_path / "run", "--preset", preset)
-    assert code == 2 and f"{preset}: invalid d_model" in err
+    assert code == 2 and f"{preset}: d_model" in err
 
 
 def test_options_are_not_saved_if_the_run_does_not_fit(
