@@ -22,11 +22,11 @@ from spikemesh.swarm.crdt import RecordSet
 
 logger = logging.getLogger("spikemesh")
 
-SOLO_GAIN = 1.5
+SOLO_GAIN = 1.25
 """The weight of a solo round over its share of the run's steps. A worker that ends last has been outvoted so far."""
 
-MAX_SOLO_WEIGHT = 0.5
-"""A solo round ends when it reaches this weight."""
+MAX_SOLO_WEIGHT = SOLO_GAIN / 3
+"""A solo round ends when it reaches this weight, at a third of the run's steps."""
 
 
 class Company:
