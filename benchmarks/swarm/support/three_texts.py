@@ -32,7 +32,8 @@ OVERRIDES = {"train.num_rounds": 24}
 PRESET = load_preset("nano", OVERRIDES)
 TRAIN_BYTES = 4_000_000
 HELD_OUT_BYTES = 49_152
-TIME_SLICE_S = 0.05
+MAX_STOP_S = 0.2
+MIN_RUN_S = 0.05
 
 
 class ThreeTexts:
@@ -88,13 +89,16 @@ class ThreeTexts:
 
 
 def _slow_down_until_done(volunteers: Sequence[NodeProcess], slowdown: float) -> None:
-    """Stop the first volunteer's process for most of the time, until all have finished."""
+    """Until all have finished, stop the first volunteer's process whenever it is ahead of its share of steps."""
     pid = volunteers[0].pid
     assert pid is not None
-    while not have_converged([volunteer.statistics() for volunteer in volunteers]):
+    while not have_converged(nodes := [volunteer.statistics() for volunteer in volunteers]):
         for volunteer in volunteers:
             volunteer.check()
-        os.kill(pid, signal.SIGSTOP)
-        time.sleep((slowdown - 1) * TIME_SLICE_S)
-        os.kill(pid, signal.SIGCONT)
-        time.sleep(TIME_SLICE_S)
+        workers = [node.worker for node in nodes if node is not None and node.worker is not None]
+        is_training = len(workers) == len(nodes) and all(worker.state == "training" for worker in workers)
+        if is_training and slowdown * workers[0].step > statistics.mean(worker.step for worker in workers[1:]):
+            os.kill(pid, signal.SIGSTOP)
+            time.sleep(MAX_STOP_S)
+            os.kill(pid, signal.SIGCONT)
+        time.sleep(MIN_RUN_S)

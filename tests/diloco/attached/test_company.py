@@ -68,6 +68,7 @@ def test_lone_worker_takes_over_slowly_only_if_the_data_differs(
         else:
             swarm = stayer.attach(tmp_path / "stayer")
     num_shared = len(read_updates(swarm))
+    shared_loss = stayer.compute_loss()
     with swarm:
         stayer.train(100 * ROUND_STEPS)
 
@@ -78,7 +79,7 @@ def test_lone_worker_takes_over_slowly_only_if_the_data_differs(
         assert len(solo_weights) < 10 and max(solo_weights) < 0.6
     else:
         assert len(solo_weights) > 90 and solo_weights[-1] == 1
-    assert stayer.compute_loss() < 0.01 * stayer.target.square().sum(), "it must still learn its own data in the end"
+    assert stayer.compute_loss() < shared_loss / 10, "it must still learn its own data in the end"
 
 
 def test_retracted_poison_does_not_return_through_the_drift(tmp_path: Path) -> None:

@@ -113,7 +113,7 @@ def test_workers_that_take_turns_are_warned(
     assert caplog.text.count("will overwrite their work") == is_split
 
     caplog.clear()
-    Classifier("me", FIRST_HALF if is_split else MIXED, batch_norm=True).attach(folder, buckets=buckets).close()
+    mine.attach(folder, buckets=buckets).close()
     assert ("at the end" in caplog.text) == ("ada trained on alone" in read_status(run, folder)) == is_split
     if is_split:
         swarm.run.rollback(next(entry.id for entry in swarm.run.log() if entry.name == "ada"))

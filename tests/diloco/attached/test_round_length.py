@@ -27,7 +27,10 @@ def choose(step_s: float, publishing_times_s: Sequence[float]) -> RoundLength:
 def test_publishing_fits_into_the_shortest_possible_round(step_s: float, publishing_s: float) -> None:
     length = choose(step_s, [publishing_s])
     assert 50 <= length.num_steps <= MAX_AUTO_STEPS
-    assert length.num_steps == MAX_AUTO_STEPS or (length.max_lag_steps + 1) * step_s >= publishing_s
+    if publishing_s <= module.HARMLESS_PUBLISHING_S:
+        assert length.num_steps == 50
+    elif length.num_steps < MAX_AUTO_STEPS:
+        assert (length.max_lag_steps + 1) * step_s >= publishing_s
     assert length.num_steps == 50 or length.num_steps * step_s <= 5 * publishing_s
 
 

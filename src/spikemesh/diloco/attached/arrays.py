@@ -39,9 +39,9 @@ def _is_packed(tensor: Tensor) -> bool:
 
 
 def to_array(tensor: Tensor) -> Array:
-    """Return the exact values as a dense array, which may share memory with the tensor."""
+    """Return the exact values as a new dense array."""
     dtype = _choose_dtype(tensor)
-    tensor = tensor.detach().cpu()
+    tensor = tensor.detach().to("cpu", copy=True)  # Storage that NumPy has seen can never be resized.
     if tensor.is_quantized:
         tensor = tensor.dequantize()
     tensor = tensor.view(dtype) if _is_packed(tensor) else tensor.to(dtype)

@@ -45,12 +45,16 @@ class SharedBuffers:
         """Overwrite the model's buffers with those of `replica`."""
         if self.base is None:
             self._report_replaced(replica.buffers)
-        arrays = {**self._initial, **replica.buffers.arrays}
+            self._write(self._initial)
+            self._model.remember_initial_buffers()
+        self._write({**self._initial, **replica.buffers.arrays})
+        self.base = replica.records.manifest.body.base
+
+    def _write(self, arrays: Mapping[str, Array]) -> None:
         self._unchanged = {}
         for spec in self._list_fitting():
             self._model.write_buffer(spec.name, from_array(arrays[spec.name], self._model.get(spec.name)))
             self._unchanged[spec.name] = self._read(spec).tobytes()  # The model may have a lower precision.
-        self.base = replica.records.manifest.body.base
 
     def _report_replaced(self, trained: Buffers) -> None:
         """Name the constants that the user's script has set to other values than the creator's did."""

@@ -21,7 +21,7 @@ from spikemesh.diloco.attached.mirror import Mirror
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.round_length import RoundLength
 from spikemesh.diloco.outer import LrMultiplier, OuterConfig, OuterOptimizer
-from spikemesh.run.attached_model import AttachConfig, unpack_masks
+from spikemesh.run.attached_model import AttachConfig, format_names, unpack_masks
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import Tensors
 from spikemesh.swarm.codec.round_result import Participation, RoundResult
@@ -164,6 +164,13 @@ class AttachedLearner:
     def finish(self) -> None:
         """After the node has stopped, compare and save the tensors that are not shared."""
         self._local.finish(has_stepped=self.has_stepped)
+        changed = {} if self.has_stepped else self.buffers.collect_changes().arrays
+        if changed:
+            logger.warning(
+                "spikemesh: discarded your changes to %s, because the optimizer took no step. Change buffers after the "
+                "`with` block, or take a step to publish them",
+                format_names(changed),
+            )
 
     def compute_loss(self, theta: Vector) -> float:
         """Return the held-out loss of the weights `theta`. Trained buffers would not fit the initial weights."""

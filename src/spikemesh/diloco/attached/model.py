@@ -23,7 +23,7 @@ from spikemesh.diloco.attached.tensors import ModelTensors
 from spikemesh.diloco.ranks import Ranks
 from spikemesh.utils.coordinates import BufferSpec
 
-Operation = Literal["read", "write", "mask", "buffer", "stash", "unstash", "evaluate", "reset", "release"]
+Operation = Literal["read", "write", "mask", "buffer", "stash", "unstash", "evaluate", "remember", "reset", "release"]
 
 SAMPLED_VALUES = 256
 
@@ -68,6 +68,7 @@ class AttachedModel:
             "stash": lambda _: self.stash(),
             "unstash": lambda _: self.unstash(),
             "evaluate": lambda name: self.evaluate(with_initial_buffers=name == "initial"),
+            "remember": lambda _: self.remember_initial_buffers(),
             "reset": lambda _: self.reset_training_state(),
         }
         while True:
@@ -224,8 +225,13 @@ class AttachedModel:
         except (TypeError, ValueError, RuntimeError) as error:
             raise TypeError(f"evaluate must return the held-out loss as one number, got {loss!r:.100}") from error
 
+    def remember_initial_buffers(self) -> None:
+        """Note that the buffers now have the values that belong to the run's initial weights."""
+        self._command("remember")
+        self._initial_buffers = self.read_buffers()
+
     def _swap_in_initial_buffers(self) -> None:
-        """Replace the buffers by those from before `attach`. `_preserve_module_state` undoes this."""
+        """Replace the buffers by the initial ones. `_preserve_module_state` undoes this."""
         for name, initial in self._initial_buffers.items():
             buffer = self.tensors.buffers[name]
             current = getattr(buffer.module, buffer.attribute, None)

@@ -20,6 +20,9 @@ therefore reach the model early in that round.
 MAX_AUTO_STEPS = 500
 """The round length of DiLoCo (Douillard et al. 2023). Longer rounds cost loss."""
 
+HARMLESS_PUBLISHING_S = 0.5
+"""Faster publishing does not lengthen rounds. A script that takes only seconds would otherwise get very few of them."""
+
 NUM_STEP_TIMES = 49
 NUM_PUBLISHING_TIMES = 3
 
@@ -74,5 +77,5 @@ class RoundLength:
         self._publishing_times_s.append(duration_s)
         step_s = statistics.median(self._step_times_s or [0.0])
         if step_s > 0:
-            lag_steps = self.publishing_s / step_s
+            lag_steps = self.publishing_s / step_s if self.publishing_s > HARMLESS_PUBLISHING_S else 0.0
             self.num_steps = max(self._min_steps, min(math.ceil(lag_steps / MAX_LAG), self._max_steps))
