@@ -81,7 +81,7 @@ def measure_text(report: Report) -> None:
         return {"loss": load_texts().emulate(is_mixed=is_mixed, slowdown=slowdown)}
 
     def emulate_without_floor() -> dict[str, Any]:
-        with mock.patch.object(AdamW, "floor_head_moments", lambda _: None):
+        with mock.patch.object(AdamW, "floor_head_moments", lambda *_: None):
             return emulate(is_mixed=True)
 
     def run_processes() -> dict[str, Any]:

@@ -135,7 +135,7 @@ def _ablate(method: Method) -> contextlib.AbstractContextManager[object]:
     if method == "no_momentum":
         return mock.patch.object(step, "MAX_MOMENTUM", 0.0)
     if method == "no_floor":
-        return mock.patch.object(AdamW, "floor_head_moments", lambda _: None)
+        return mock.patch.object(AdamW, "floor_head_moments", lambda *_: None)
     return contextlib.nullcontext()
 
 

@@ -38,6 +38,9 @@ from spikemesh.swarm.codec import LazyTensor
 from spikemesh.swarm.codec.round_result import Participation, RoundResult
 from spikemesh.utils.coordinates import Vector
 
+FULL_FLOOR_TOPK = 0.25
+"""Sparser updates get a lower floor under the head's second moments. The full one ruins the loss at top 1/64."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class StepStatistics:
@@ -226,7 +229,8 @@ class Trainer:
         """Return the round's update, and prepare AdamW for the next round. `records` is not needed."""
         self._optimizer.in_swarm = participation.num_workers > 1
         if self._optimizer.in_swarm:
-            self._optimizer.floor_head_moments()
+            topk_fraction = self.outer_optimizer.config.topk_fraction
+            self._optimizer.floor_head_moments(min(1.0, topk_fraction / FULL_FLOOR_TOPK))
         return self.outer_optimizer.compute_update(participation.num_workers, participation.staleness)
 
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
