@@ -72,14 +72,14 @@ class AdamW:
                 buffer.zero_()
         self.num_steps = 0
 
-    def floor_head_moments(self, fraction: float) -> None:
-        """Raise each second moment of the output head to at least `fraction` of the mean of all of them.
+    def floor_head_moments(self) -> None:
+        """Raise each second moment of the output head to at least the mean of all of them.
 
         Adam takes full-size steps even against a byte that this worker's text lacks, although that gradient is tiny.
         Workers without a byte would thus outvote the one that needs it. Decision 060 has the experiments.
         """
         moments = self.exp_avg_sq[HEAD_NAME]
-        moments.clamp_(min=fraction * moments.mean())
+        moments.clamp_(min=moments.mean())
 
     def step(self, lr: float) -> None:
         """Update the parameters from their gradients, and then clear the gradients."""

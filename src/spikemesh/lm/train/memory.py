@@ -52,7 +52,7 @@ def select_quantized(layout: ModelLayout, moment_bits: int) -> set[str]:
     """Return the names of the parameters that have 8-bit Adam moments: the large matrices, if `moment_bits` is 8.
 
     Embedding tables are never quantized. Most of their rows get no gradient in a step, and 8 bits cannot represent the
-    moments of such rows next to those of frequent rows. Neither is the output head, whose moments get a floor.
+    moments of such rows next to those of frequent rows. Neither is the output head, whose moments may get a floor.
     """
     if moment_bits != 8:
         return set()

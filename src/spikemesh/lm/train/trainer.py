@@ -38,8 +38,8 @@ from spikemesh.swarm.codec import LazyTensor
 from spikemesh.swarm.codec.round_result import Participation, RoundResult
 from spikemesh.utils.coordinates import Vector
 
-FULL_FLOOR_TOPK = 0.25
-"""Sparser updates get a lower floor under the head's second moments. The full one ruins the loss at top 1/64."""
+MIN_FLOOR_TOPK = 0.25
+"""With sparser updates, the head's second moments get no floor. At top 1/64, it raised the loss even on equal data."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -228,9 +228,8 @@ class Trainer:
     def make_update(self, participation: Participation, records: object = None) -> RoundResult:
         """Return the round's update, and prepare AdamW for the next round. `records` is not needed."""
         self._optimizer.in_swarm = participation.num_workers > 1
-        if self._optimizer.in_swarm:
-            topk_fraction = self.outer_optimizer.config.topk_fraction
-            self._optimizer.floor_head_moments(min(1.0, topk_fraction / FULL_FLOOR_TOPK))
+        if self._optimizer.in_swarm and self.outer_optimizer.config.topk_fraction >= MIN_FLOOR_TOPK:
+            self._optimizer.floor_head_moments()
         return self.outer_optimizer.compute_update(participation.num_workers, participation.staleness)
 
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
