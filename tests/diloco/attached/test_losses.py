@@ -78,7 +78,12 @@ def test_worker_that_waits_in_close_notices_who_trains_on_alone(
                 has_trained.wait(0.01)
             ada.train(200)
             if is_split:
-                hang.wait_until(lambda: "on alone" in read_status(run, folder), lambda: read_status(run, folder))
+                # The length of a solo round depends on how many steps came before it.
+                hang.wait_until(
+                    lambda: "on alone" in read_status(run, folder),
+                    lambda: read_status(run, folder),
+                    lambda: ada.train(10),
+                )
                 assert not closed.done()
         closed.result()
 
