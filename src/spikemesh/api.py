@@ -95,10 +95,11 @@ def create(
     from spikemesh.run.capacity import check_initial_weights_fit
     from spikemesh.run.create import continue_attached_run, is_attached_source
 
-    run_folder, urls, name = RunFolder(Path(folder)), normalize_bucket_urls(buckets), check_run_name(name)
+    run_folder = RunFolder(Path(folder))
     run_folder.require_new()
+    check_run_name(name)
     overrides = with_rounds(overrides, rounds)
-    network_options: dict[str, object] = {"bucket": urls}
+    network_options: dict[str, object] = {"bucket": normalize_bucket_urls(buckets)}
     if relay is not None:
         network_options["relay"] = check_relay(relay)
     check_seed(seed)
@@ -108,7 +109,7 @@ def create(
     if source is not None and is_attached_source(source):
         if any((data, column, preset, overrides, eval_data)):
             raise ValueError(f"{source} is trained with `attach`, so its script chooses the data and the config")
-        continue_attached_run(run_folder, source, name=name, buckets=urls, public=public)
+        continue_attached_run(run_folder, source, name=name, node_options=network_options, public=public)
     elif source is not None:
         model = PretrainedModel.read(source, preset, overrides)
         options, _ = inherit_options(source, _to_path(data), column, _to_path(eval_data))

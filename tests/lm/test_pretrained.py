@@ -64,6 +64,14 @@ def test_commands_accept_the_name(run: Run) -> None:  # noqa: F811
     assert SpikingLM.from_pretrained(SHIPPED_NAME).config == load_preset(SHIPPED_NAME).model
 
 
+def test_checkpoint_commands_accept_the_name(run: Run) -> None:  # noqa: F811
+    assert "Weight format: int8" in run("inspect", SHIPPED_NAME)[1]
+    assert run("export", SHIPPED_NAME, "-o", "tuned.safetensors")[0] == 0
+    inputs = (SHIPPED_NAME, "tuned.safetensors", "--base", SHIPPED_NAME)
+    assert run("merge", *inputs, "-o", "merged.safetensors")[0] == 0
+    assert run("verify", "merged.safetensors", *inputs)[0] == 0
+
+
 def test_a_folder_of_the_same_name_comes_first() -> None:
     assert find_model(Path(SHIPPED_NAME)) == SHIPPED_FILE
     Path(SHIPPED_NAME).mkdir()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
+import sys
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -22,13 +23,16 @@ from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.node_thread import NodeThread
 from spikemesh.run.pause import Pause
 from spikemesh.run.session import NodeSession
+from spikemesh.run.spares import get_spare_path
 from spikemesh.swarm.codec import iter_tensor_file_parts
 from spikemesh.swarm.codec.checksum import append_checksum
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.moderation import AddInvite
 from spikemesh.swarm.node import Event, Identity, Worker
 from spikemesh.swarm.node.events import FileDamaged
+from spikemesh.ui.cli.render.node import print_events
 from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.files.atomic import TEMP_SUFFIX, temp_path
 from tests.hang import HANG_S
 from tests.run.file_kinds import DAMAGES, KINDS, Outcome, classify_files, damage_file
 from tests.swarm.node.cluster import NumpyTrainer, make_virtual_volunteer
@@ -79,11 +83,12 @@ async def start_node(path: Path, training: FakeTraining, options: Mapping[str, o
             await task
 
     plan = make_plan(path, None, options, training)
-    async with asyncio.timeout(HANG_S), asyncio.TaskGroup() as group:
-        group.create_task(run_node(plan, until=run_until_stopped, listeners=[training.record]))
-        await training.is_finished.wait()
-        yield training.session
-        stop.set()
+    with print_events(plan.folder, json_lines=False, verbose=False, quiet=False) as print_event:
+        async with asyncio.timeout(HANG_S), asyncio.TaskGroup() as group:
+            group.create_task(run_node(plan, until=run_until_stopped, listeners=[training.record, print_event]))
+            await training.is_finished.wait()
+            yield training.session
+            stop.set()
 
 
 @dataclass
@@ -169,9 +174,20 @@ def test_intact_folder_reports_no_damage(image: Image, tmp_path: Path) -> None:
     assert not [event for event in training.events if isinstance(event, FileDamaged)]
 
 
+def test_unfinished_files_of_a_killed_node_are_deleted(image: Image, tmp_path: Path) -> None:
+    folder = RunFolder(shutil.copytree(image.path, tmp_path / "node"))
+    for path in (folder.status_path, folder.frozen_path, get_spare_path(folder.invite_path)):
+        temp_path(path).touch()
+    assert run_and_get_error(folder.path, FakeTraining(1), image.digest) is None
+    assert not [*folder.path.rglob(f"*{TEMP_SUFFIX}")]
+
+
 @pytest.mark.parametrize("damage", ["flip", *(pytest.param(name, marks=pytest.mark.long) for name in DAMAGES[1:])])
 @pytest.mark.parametrize("name", KINDS)
-def test_damaged_file(image: Image, company: str, tmp_path: Path, name: str, damage: str) -> None:
+def test_damaged_file(
+    image: Image, company: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, damage: str
+) -> None:
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)  # A terminal also gets the ticket, which reads more files.
     kind = KINDS[name]
     outcome = kind.alone if company == "alone" else kind.with_peer
     folder = RunFolder(shutil.copytree(image.path, tmp_path / "node"))

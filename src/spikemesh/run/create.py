@@ -11,10 +11,7 @@ from typing import Any
 
 from spikemesh.run.attached_model import list_initial_extras, pack_initial_buffers
 from spikemesh.run.capacity import check_initial_weights_fit
-from spikemesh.run.config.node_config import (
-    NodeConfig,
-    get_changed_options,
-)
+from spikemesh.run.config.node_config import NodeConfig, get_changed_options
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import save_admin_key
 from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights
@@ -102,19 +99,22 @@ def is_attached_source(source: Path) -> bool:
     return folder.has_genesis and folder.read_genesis().is_attached
 
 
-def continue_attached_run(folder: RunFolder, source: Path, *, name: str, buckets: Sequence[str], public: bool) -> None:
+def continue_attached_run(
+    folder: RunFolder, source: Path, *, name: str, node_options: Mapping[str, object], public: bool
+) -> None:
     """Create a run in `folder` that starts from the weights of an attached run, and has its settings.
 
     This does not need the model's code. The training script then attaches to `folder` as it did to the old one.
 
     Args:
         source: The old run's folder, or one of its restore points.
+        node_options: Options that replace those of the old node.
     """
     folder.require_new()
     old_folder = RunFolder(get_run_folder(source))
     genesis = old_folder.read_genesis()
     check_initial_weights_fit(folder.path, genesis.num_coordinates)
-    options = read_inherited_options(source) | {"bucket": buckets}
+    options = {**read_inherited_options(source), **node_options}
     merged = read_merged_weights(source)
     tensors = read_initial_tensors(old_folder.path, genesis, list_initial_extras(genesis))
     tensors |= pack_initial_buffers(merged.buffers.arrays)

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,11 +16,12 @@ from spikemesh.run import pause
 from spikemesh.run.config.node_config import FILE_NAME as CONFIG
 from spikemesh.run.config.node_config import find_config_damage
 from spikemesh.run.folder import DATASET, GENESIS, INVITE, NODE_ID, PEERS, PORT, RunFolder
+from spikemesh.run.spares import FOLDER_NAME as SPARE_FOLDER_NAME
 from spikemesh.run.spares import get_spare_path, read_original, read_spare, write_with_spare
 from spikemesh.swarm.codec.checksum import verify_file
 from spikemesh.swarm.node.events import FileDamaged
 from spikemesh.swarm.store.store import CORRUPT_FOLDER_NAME
-from spikemesh.utils.files.atomic import move_into
+from spikemesh.utils.files.atomic import move_into, remove_temp_files
 from spikemesh.utils.files.os_errors import os_errors
 
 FILES_WITH_SPARES = (GENESIS, CONFIG, NODE_ID, INVITE, DATASET, PEERS, PORT)
@@ -60,6 +62,9 @@ def _compare_with_spare(path: Path) -> Iterator[FileDamaged]:
 
 def restore_files(folder: RunFolder) -> list[FileDamaged]:
     """Set each damaged file aside, and restore it if it has a spare. The caller must hold the folder's lock."""
+    for subfolder in (folder.frozen_path.parent, folder.path / SPARE_FOLDER_NAME):
+        with contextlib.suppress(OSError):
+            remove_temp_files(subfolder)  # A kill may have left one that is as large as the model.
     damaged = list(find_damaged_files(folder))
     for damage in damaged:
         path = Path(damage.peer)

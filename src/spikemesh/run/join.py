@@ -26,7 +26,6 @@ from spikemesh.run.model_functions import Evaluator, ModelFunctions
 from spikemesh.run.monitor.events import (
     IdentityRenewed,
     NeedsTrainingScript,
-    NodeStopped,
     NoPeersReachable,
     NotAdmitted,
     TimeLimitReached,
@@ -203,10 +202,7 @@ async def run_node(
             await until(_run_tasks(session, contact, training, lifetime))
             await _upload_last_updates(session.node)
             if not lifetime.needs_new_key:
-                replica = session.node.ledger.replica
-                session.node.events.emit(
-                    NodeStopped(num_updates=replica.records.num_visible, digest=replica.digest.hex())
-                )
+                session.report_stop()
                 return
         old_key_path, _ = renew_identity(plan.folder)
         session.node.events.emit(IdentityRenewed(old_key_file="" if old_key_path is None else old_key_path.name))
@@ -248,6 +244,21 @@ async def _record(session: NodeSession, worker: Worker | None) -> None:
     await Recorder(session.folder.path, session.node, session.model, get_statistics, tensorboard).run()
 
 
+async def _train(session: NodeSession, worker: Worker) -> None:
+    """Train all rounds, and do so again after each rollback. Run until canceled."""
+    node = session.node
+    while True:
+        await worker.run()
+        await asyncio.gather(*(bucket.upload_own() for bucket in node.buckets))
+        stats = session.write_status(worker)
+        num_unpublished = worker.statistics().num_unpublished
+        folder = str(session.folder.path)
+        node.events.emit(
+            TrainingFinished(folder=folder, num_own_updates=stats.num_own_updates, num_unpublished=num_unpublished)
+        )
+        await worker.wait_for_rollback()
+
+
 async def _run_tasks(
     session: NodeSession, contact: Contact | None, training: Training | None, lifetime: _Lifetime
 ) -> None:
@@ -274,17 +285,8 @@ async def _run_tasks(
                 worker = await training.make_worker(session)
             group.create_task(session.write_status_forever(worker))
             group.create_task(_record(session, worker))
-            while worker is not None:
-                await worker.run()
-                await asyncio.gather(*(bucket.upload_own() for bucket in node.buckets))
-                session.write_status(worker)
-                folder = str(session.folder.path)
-                num_own = node.ledger.records.counts.get(node.id, 0)
-                num_unpublished = worker.statistics().num_unpublished
-                node.events.emit(
-                    TrainingFinished(folder=folder, num_own_updates=num_own, num_unpublished=num_unpublished)
-                )
-                await worker.wait_for_rollback()
+            if worker is not None:
+                await _train(session, worker)
             await asyncio.Event().wait()  # Keep serving peers until canceled.
     except* _TimeLimit:
         node.events.emit(TimeLimitReached(duration=session.config.duration))

@@ -27,11 +27,7 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_duration
 from spikemesh.run.damage import restore_files, save_spares
 from spikemesh.run.folder import FolderCleanup, RunFolder, explain_foreign_records
-from spikemesh.run.keys import (
-    load_admin_key,
-    load_identity,
-    write_ticket,
-)
+from spikemesh.run.keys import load_admin_key, load_identity, write_ticket
 from spikemesh.run.model_functions import Evaluator, ModelFunctions
 from spikemesh.run.monitor.alerts import AlertMonitor
 from spikemesh.run.monitor.events import (
@@ -39,6 +35,7 @@ from spikemesh.run.monitor.events import (
     LimitsActive,
     NodeReturned,
     NodeStarted,
+    NodeStopped,
     RequestingRun,
     UnreliableLocks,
 )
@@ -70,7 +67,8 @@ from spikemesh.swarm.node.service import DeferredHandler
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.store.database import FILE_NAME as DATABASE_NAME
 from spikemesh.swarm.transport import RateLimiter
-from spikemesh.utils.coordinates import Vector
+from spikemesh.swarm.transport.relays import Relays, resolve_relays
+from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, Vector
 from spikemesh.utils.files.lock import find_unsafe_filesystem
 
 STATUS_PERIOD_S = 0.5
@@ -146,13 +144,22 @@ class NodeSession:
 
     def write_status(self, worker: Worker | None) -> NodeStatistics:
         """Update `status.json` and `peers.json`, and return the statistics that were written."""
-        self.folder.write_statistics(stats := self.statistics(worker))
+        stats = self.statistics(worker)
+        self.folder.write_statistics(stats)
+        self.save_peers()
+        return stats
+
+    def save_peers(self) -> None:
         contacts = self.node.peers.list_contacts()
         addresses = tuple(peer.own_address for peer in contacts if peer.own_address is not None)
         proofs = {peer.address.id: peer.proof for peer in contacts if peer.proof is not None}
         if addresses and (addresses != self.folder.read_peers() or proofs != self.folder.read_peer_proofs()):
             self.folder.write_peers(addresses, proofs)
-        return stats
+
+    def report_stop(self) -> None:
+        """Emit the event by which the dashboard tells a clean stop from a crash."""
+        replica = self.node.ledger.replica
+        self.node.events.emit(NodeStopped(num_updates=replica.records.num_visible, digest=replica.digest.hex()))
 
 
 def open_bucket(
@@ -194,31 +201,18 @@ async def open_node(
         evaluator: Judges the updates of guests in a run with an attached model. Without it, they have to wait.
     """
     from spikemesh.swarm.transport.p2p import P2PTransport
-    from spikemesh.swarm.transport.relays import resolve_relays
 
     last_stats = folder.read_statistics()
     with cleanup or contextlib.nullcontext(), Store.open(folder.path, repair=True) as store:
         clock = SystemClock()
         deadline_s = clock.boottime_s() + parse_duration(config.duration) if config.duration else None
         events = EventBus(clock, EventLog(folder.path), *listeners)
-        if last_stats is not None and (offline_s := time.time() - last_stats.time_s) > LONG_OFFLINE_S:
-            events.emit(NodeReturned(offline_s=offline_s))
-        if (filesystem := find_unsafe_filesystem(folder.path)) is not None:
-            events.emit(UnreliableLocks(filesystem=filesystem))
-        if contact is not None and not folder.has_genesis:
-            events.emit(RequestingRun(peer=", ".join((*config.bucket, *map(str, contact.dialable_peers[:1])))))
-        for damage in restore_files(folder):
-            events.emit(damage)
-        if store.has_new_database and folder.read_node_id() is not None:
-            events.emit(FileDamaged(peer=str(folder.path / DATABASE_NAME), effect="It is rebuilt from the blobs"))
+        _report_start(folder, config, contact, last_stats, events)
+        _repair_folder(folder, store, events)
         if contact is not None and contact.invite is not None:
             folder.write_invite(contact.invite)
         identity = load_identity(folder) or Identity.load_or_create(folder.path)
-        relays = resolve_relays(config.relay, config.bind)
-        if relays.is_public and not (last_stats is not None and last_stats.uses_public_relays):
-            events.emit(UsingPublicRelays())
-        if contact is not None and not set(resolve_relays(contact.relays, config.bind).urls) <= set(relays.urls):
-            events.emit(RelaysDiffer(ticket_relays=contact.relays or "public"))
+        relays = _choose_relays(config, contact, last_stats, events)
         ticket_peers = () if contact is None else contact.peers
         # The transport needs the node's request handler, but the node cannot be built until the transport has
         # downloaded the genesis. `deferred_handler` stands in until `deferred_handler.bind` is called below.
@@ -247,15 +241,13 @@ async def open_node(
             genesis = await load_or_fetch_genesis(folder, transport, buckets, contact, accept)
             holders = contact or Contact(expected_run_id, folder.read_peers())
             initial_weights = await load_or_fetch_initial_weights(store, transport, buckets, genesis, holders, events)
-            theta0 = initial_weights["theta0"]
+            theta0 = initial_weights[INITIAL_WEIGHTS_KEY]
             ledger = await asyncio.to_thread(load_ledger, store, genesis, theta0, config)
             admin_key = load_admin_key(genesis)
-            if genesis.guest_slots and not genesis.is_attached:
-                is_needed = identity.id in ledger.roster.sealers
-                evaluator = await asyncio.to_thread(_make_evaluator, model, genesis, config, theta0, check=is_needed)
-            validation = None
-            if evaluator is not None and genesis.guest_slots:
-                validation = Validation(evaluate=evaluator, compute_weight=model.make_weight_rule(genesis))
+            is_sealer = identity.id in ledger.roster.sealers
+            validation = await asyncio.to_thread(
+                _make_validation, model, genesis, config, evaluator, theta0 if is_sealer else None
+            )
             node = Node(
                 identity=identity,
                 ledger=ledger,
@@ -303,6 +295,35 @@ async def open_node(
                 folder.ticket_path.unlink(missing_ok=True)
 
 
+def _report_start(
+    folder: RunFolder, config: NodeConfig, contact: Contact | None, last_stats: NodeStatistics | None, events: EventBus
+) -> None:
+    if last_stats is not None and (offline_s := time.time() - last_stats.time_s) > LONG_OFFLINE_S:
+        events.emit(NodeReturned(offline_s=offline_s))
+    if (filesystem := find_unsafe_filesystem(folder.path)) is not None:
+        events.emit(UnreliableLocks(filesystem=filesystem))
+    if contact is not None and not folder.has_genesis:
+        events.emit(RequestingRun(peer=", ".join((*config.bucket, *map(str, contact.dialable_peers[:1])))))
+
+
+def _repair_folder(folder: RunFolder, store: Store, events: EventBus) -> None:
+    for damage in restore_files(folder):
+        events.emit(damage)
+    if store.has_new_database and folder.read_node_id() is not None:
+        events.emit(FileDamaged(peer=str(folder.path / DATABASE_NAME), effect="It is rebuilt from the blobs"))
+
+
+def _choose_relays(
+    config: NodeConfig, contact: Contact | None, last_stats: NodeStatistics | None, events: EventBus
+) -> Relays:
+    relays = resolve_relays(config.relay, config.bind)
+    if relays.is_public and not (last_stats is not None and last_stats.uses_public_relays):
+        events.emit(UsingPublicRelays())
+    if contact is not None and not set(resolve_relays(contact.relays, config.bind).urls) <= set(relays.urls):
+        events.emit(RelaysDiffer(ticket_relays=contact.relays or "public"))
+    return relays
+
+
 def _replace_old_status(session: NodeSession, last_stats: NodeStatistics | None) -> None:
     """Save the status of a node that stops before it has reported. It has not trained, so that part stays."""
     last_worker = None if last_stats is None else last_stats.worker
@@ -317,29 +338,40 @@ def load_ledger(store: Store, genesis: Genesis, theta0: Vector, config: NodeConf
         return Ledger(store, genesis, compute_run_id(genesis), theta0, round(config.keep_gb * 1e9))
 
 
-def _make_evaluator(
-    model: ModelFunctions, genesis: Genesis, config: NodeConfig, theta: Vector, *, check: bool
-) -> Evaluator:
-    """Return the evaluator for the guests of a public run. It loads its text when it is first called.
+def _make_validation(
+    model: ModelFunctions, genesis: Genesis, config: NodeConfig, evaluator: Evaluator | None, trial: Vector | None
+) -> Validation | None:
+    """Return how the node validates guests, or None if the run has none or the node cannot judge them.
 
-    With `check`, first try it on the weights `theta`.
+    Args:
+        evaluator: That of an attached model. For any other model, the text is loaded when it is first needed.
+        trial: Weights to evaluate at once, so that a sealer without usable text fails to start.
     """
-    load = cache(partial(model.make_evaluator, genesis, config))
+    if not genesis.guest_slots:
+        return None
+    if not genesis.is_attached:
+        load = cache(partial(model.make_evaluator, genesis, config))
 
-    def evaluate(weights: npt.NDArray[np.float32]) -> float:
-        return load()(weights)
+        def evaluate(weights: npt.NDArray[np.float32]) -> float:
+            return load()(weights)
 
-    if check:
-        try:
-            evaluate(theta[:])
-        except DataError as error:
-            raise DataError(
-                f"this run is public, so this node needs text on which to validate guests' updates, but "
-                f"{error.problem}",
-                *error.remedies,
-                Remedy("pass such text", eval_data=...),
-            ) from error
-    return evaluate
+        evaluator = evaluate
+        if trial is not None:
+            _try_evaluator(evaluator, trial)
+    if evaluator is None:
+        return None
+    return Validation(evaluate=evaluator, compute_weight=model.make_weight_rule(genesis))
+
+
+def _try_evaluator(evaluate: Evaluator, weights: Vector) -> None:
+    try:
+        evaluate(weights[:])
+    except DataError as error:
+        raise DataError(
+            f"this run is public, so this node needs text on which to validate guests' updates, but {error.problem}",
+            *error.remedies,
+            Remedy("pass such text", eval_data=...),
+        ) from error
 
 
 async def connect_to_run(session: NodeSession, contact: Contact | None, *, is_patient: bool = False) -> int:

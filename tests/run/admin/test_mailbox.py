@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -16,9 +17,11 @@ from spikemesh.errors import ModerationError
 from spikemesh.run.admin.execution import STALE_S, Command
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.crdt.moderation import AddInvite
+from spikemesh.ui.dashboard.state import StateReader
 from spikemesh.utils.files.lock import folder_lock
 from tests.hang import HANG_S, wait_until
 from tests.run.moderated import LOOPBACK, set_options
+from tests.ui.demo.statistics import make_statistics
 from tests.volunteers.join import create_fake_run
 
 
@@ -81,6 +84,38 @@ def test_command_is_not_repeated_if_the_node_stops_while_executing_it(folder: Ru
         with pytest.raises(ModerationError, match="stopped while it was executing"):
             result.result(HANG_S)
     assert handle.members().open_invites == ("default",) and not any(folder.commands_path.iterdir())
+
+
+def test_command_does_not_wait_forever_for_a_node_that_has_restarted(folder: RunFolder) -> None:
+    """The sender need not see the folder unlocked, such as when the node takes a new key."""
+    with ThreadPoolExecutor(1) as thread, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(RunFolder, "is_running", True)
+        result = thread.submit(spikemesh.open(folder.path).invite, "alice")
+        request = wait_for_request(folder)
+        request.rename(request.with_suffix(".running"))
+        with spikemesh.join(folder.path), pytest.raises(ModerationError, match="whether it took effect"):
+            result.result(HANG_S)
+
+
+def test_command_does_not_wait_forever_for_a_dropped_request(folder: RunFolder) -> None:
+    """A request looks stale to the node after the machine was suspended, or after the clock has jumped."""
+    with ThreadPoolExecutor(1) as thread, folder_lock(folder.path):
+        result = thread.submit(spikemesh.open(folder.path).invite, "alice")
+        wait_for_request(folder).unlink()
+        with pytest.raises(ModerationError, match="whether it took effect"):
+            result.result(HANG_S)
+
+
+@pytest.mark.parametrize("name", ["alice", "default"], ids=["signed", "refused"])
+def test_command_leaves_a_stopped_node_looking_as_it_did(folder: RunFolder, name: str) -> None:
+    with spikemesh.join(folder.path) as node:
+        wait_until(lambda: node.statistics() is not None, lambda: "a status")
+    worker = make_statistics().worker
+    folder.write_statistics(msgspec.structs.replace(node.statistics(), worker=worker))
+    with contextlib.suppress(ModerationError):
+        node.invite(name)
+    shown = StateReader(folder.path).read()["node"]
+    assert shown.health.summary.startswith("This node was stopped") and shown.round == worker.round
 
 
 def test_command_works_inside_an_event_loop(folder: RunFolder) -> None:

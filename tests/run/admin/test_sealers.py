@@ -96,6 +96,16 @@ def test_a_mistyped_sealer_is_refused_or_pointed_out(admin: spikemesh.Run, run: 
     assert f"check that their keys are right: {BOB_KEY[:10]}\n" in out
 
 
+def test_removing_a_sealer_whose_invite_is_unknown_excludes_nobody(admin: spikemesh.Run) -> None:
+    preview = admin.remove_sealer(BOB_KEY, dry_run=True)
+    assert preview.removed_sealers == (BOB_KEY,) and not preview.excluded_keys
+
+
+def test_a_restore_point_with_a_name_for_its_key_is_explained(admin: spikemesh.Run, run: Run) -> None:
+    code, _, err = run("admin", "sealer", admin.path, BOB_KEY, "--remove", "--restore", "alice:1")
+    assert code == MODERATION_ERROR and f"`spikemesh admin points {admin.path}`" in err
+
+
 # Outdated state
 
 

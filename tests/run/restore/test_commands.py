@@ -196,7 +196,9 @@ def test_an_attached_model_continues_from_a_restore_point(tmp_path: Path, run: R
     exported = load_file(tmp_path / "model.safetensors")
     assert np.array_equal(exported["2.weight"], model[2].weight.detach().numpy())
     assert run("init", tmp_path / "new", "--from", pin, "--preset", "tiny")[0] == 2
-    assert run("init", tmp_path / "new", "--from", pin)[0] == 0
+    assert run("init", tmp_path / "new", "--from", pin, "--relay", "none")[0] == 0
+    spikemesh.create(tmp_path / "library", init_from=pin, relay="none")
+    assert {RunFolder(tmp_path / name).read_config().relay for name in ("new", "library")} == {"none"}
     shutil.rmtree(tmp_path / "old")
 
     continued = make_model()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import shutil
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -96,6 +97,18 @@ def test_a_budget_of_zero_saves_and_deletes_nothing(node: Keeping) -> None:
         disabled.clock.advance(WEEK_S)
         disabled.rotate()
     assert node.points == points
+
+
+def test_no_point_is_started_that_could_fill_the_disk(node: Keeping, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node's own writes would fail meanwhile, and that stops it."""
+    contribute(node.ledger)
+    with monkeypatch.context() as patch:
+        usage = shutil.disk_usage(node.folder)._replace(free=compute_max_sum_bytes(SIZE))
+        patch.setattr(shutil, "disk_usage", lambda _: usage)
+        node.rotate()
+    assert not node.points and "could not save a restore point" in str(node.events[-1])
+    node.rotate()
+    assert len(node.points) == 1
 
 
 def save_mixed_point(node: Keeping) -> Path:

@@ -11,6 +11,7 @@ import socket
 import sqlite3
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -192,6 +193,14 @@ def test_clock_behind_or_jumping(node: RunFolder) -> None:
     assert back.state == "note" and "86400 s behind" in back.message
     jumping = machine.check_clock(node.path, written_s + 1, -3600.0)
     assert jumping.state == "note" and "-3600 s" in jumping.message
+
+
+def test_clock_check_ignores_files_that_a_running_node_renames(
+    node: RunFolder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (node.path / "status.json.unfinished").symlink_to("gone")
+    monkeypatch.setattr(Path, "is_file", lambda _: True)  # It was still there at this check.
+    assert machine.check_clock(node.path, time.time() + 1, 0.0).state == "ok"
 
 
 def test_missing_initial_weights(doctor: Callable[..., Report], node: RunFolder) -> None:

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from spikemesh.advice import Remedy, Task
 from spikemesh.errors import ModerationError, check_is_list, first_expected_error, require_extras
 from spikemesh.run.admin.execution import Command, Reply, execute, send_command
 from spikemesh.run.admin.history import check_update_prefix, find_key, find_update
@@ -41,12 +42,7 @@ from spikemesh.swarm.crdt.moderation import (
     Rollback,
 )
 from spikemesh.swarm.node import Event
-from spikemesh.swarm.node.events import (
-    BucketObjectDamaged,
-    BucketWasEmpty,
-    FileDamaged,
-    ImportantFailure,
-)
+from spikemesh.swarm.node.events import BucketObjectDamaged, BucketWasEmpty, FileDamaged, ImportantFailure
 from spikemesh.swarm.node.statistics import PinReason
 
 Confirm = Callable[[Outcome], bool]
@@ -188,6 +184,12 @@ def _moderate(
 
 
 def _get_own_point_name(folder: RunFolder, path: Path) -> str:
+    if path.suffix != ".zip":
+        raise ModerationError(
+            f"expected the path of a restore point, or a member's point such as 3fa85c01d2:7, got {str(path)!r:.80}.",
+            Remedy("list this node's", Task.RESTORE_POINTS, path=folder.path),
+            Remedy("list the members'", Task.MEMBER_POINTS, path=folder.path),
+        )
     own_path = folder.path / FOLDER_NAME / path.name
     if path.exists() and path.resolve() != own_path.resolve():  # No signature covers the sum in a restore point.
         raise ModerationError(
@@ -222,15 +224,17 @@ async def _start_and_execute(folder: RunFolder, model: ModelFunctions, command: 
         asyncio.TaskGroup() as group,
     ):
         running = group.create_task(session.node.run())
-        await connect_to_run(session, None, is_patient=True)
-        reply = await execute(session.node, folder, command)
-        await session.node.wait_until_fetched()
-        session.write_status(None)
+        try:
+            await connect_to_run(session, None, is_patient=True)
+            reply = await execute(session.node, folder, command)
+            await session.node.wait_until_fetched()
+        finally:
+            session.report_stop()
+        session.save_peers()
         running.cancel()
     return reply
 
 
 def _warn(event: Event) -> None:
-    about_buckets = BucketObjectDamaged | BucketWasEmpty
-    if isinstance(event, about_buckets | FileDamaged | ImportantFailure | UsingPublicRelays):
+    if isinstance(event, BucketObjectDamaged | BucketWasEmpty | FileDamaged | ImportantFailure | UsingPublicRelays):
         logging.getLogger(__name__).warning("%s", event)

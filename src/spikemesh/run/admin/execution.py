@@ -37,7 +37,7 @@ from spikemesh.swarm.node.pins import SumCheck
 from spikemesh.swarm.node.sealer import refuse_if_damaged
 from spikemesh.utils.coordinates import CHUNK_COORDINATES
 from spikemesh.utils.files import write_file_atomic
-from spikemesh.utils.files.atomic import make_folder
+from spikemesh.utils.files.atomic import discard, make_folder
 from spikemesh.utils.files.os_errors import os_errors
 
 POLL_S = 0.1
@@ -254,9 +254,13 @@ async def _validate_submissions(node: Node) -> None:
 
 async def serve_commands(node: Node, folder: RunFolder) -> None:
     """Execute the commands that other processes leave in the node's folder. Run until canceled."""
+    for path in folder.commands_path.glob("*.running"):  # The node has stopped while executing these.
+        discard(path)
     async with asyncio.TaskGroup() as group:  # Each command has its own task, so that a sync cannot delay a ban.
         while True:
             for path in sorted(folder.commands_path.glob("*")):
+                if path.suffix == ".running":  # Its sender waits for as long as it exists.
+                    continue
                 with contextlib.suppress(FileNotFoundError):  # The sender has withdrawn its request or has the reply.
                     if abs(time.time() - path.stat().st_mtime) > STALE_S:
                         path.unlink()
@@ -324,8 +328,7 @@ def send_command(folder: RunFolder, command: Command) -> Reply | None:
         make_folder(request.parent)
         write_file_atomic(request, msgspec.msgpack.encode(command))
         try:
-            while folder.is_running and not reply.exists():
-                _touch(request)
+            while folder.is_running and (_touch(request) or running.exists()):
                 time.sleep(POLL_S)
             if reply.exists():
                 result = msgspec.msgpack.decode(reply.read_bytes(), type=Reply | _Refusal)
@@ -335,7 +338,7 @@ def send_command(folder: RunFolder, command: Command) -> Reply | None:
             if request.exists():
                 return None
             raise ModerationError(
-                "the node stopped while it was executing the command.",
+                "the node stopped while it was executing the command, or this process was suspended meanwhile.",
                 Remedy("check whether it took effect", Task.LOG, path=folder.path),
                 Remedy("check the members", Task.MEMBERS, path=folder.path),
             )
@@ -344,6 +347,10 @@ def send_command(folder: RunFolder, command: Command) -> Reply | None:
                 path.unlink(missing_ok=True)
 
 
-def _touch(path: Path) -> None:
-    with contextlib.suppress(FileNotFoundError):  # The node has claimed it.
+def _touch(path: Path) -> bool:
+    """Keep a request fresh. Return False if the node has claimed it, or has dropped it as stale."""
+    try:
         os.utime(path)
+    except FileNotFoundError:
+        return False
+    return True

@@ -224,7 +224,8 @@ def _measure_backward(
             _subtract_(folder, merged, record.body)
         except BlobMissing:
             return
-        yield record, (before := _to_finite(evaluate(merged.theta))), after
+        before = _to_finite(evaluate(merged.theta))
+        yield record, before, after
         after = before
 
 

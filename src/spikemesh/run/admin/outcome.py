@@ -85,7 +85,10 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
     removed = list(before.iter_gained(after))
     closed = [key for key in old.invites if old.is_open(key) and not new.is_open(key)]
     users = {key for invite in closed for key in before.find_invite_users(invite)}
-    left_out = {key for key in users | old.admitted if before.is_member(key) and not after.is_member(key)}
+    # The invite of a sealer that has never published is unknown, so it may well stay a member.
+    unseen = {key for key in old.sealers | new.sealers if not after.get_latest(key)}
+    candidates = users | (old.admitted - unseen)
+    left_out = {key for key in candidates if before.is_member(key) and not after.is_member(key)}
     # The bases also show the repetition of a removal that has lost to a rival base.
     removed_before = old.bases[before.manifest.body.base].removed_sealers
     removed_after = new.bases[after.manifest.body.base].removed_sealers
@@ -103,7 +106,7 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
         excluded_keys=_format_keys((new.banned | left_out) - old.banned),
         kept_keys=_format_keys({key for invite in closed for key in new.closed[invite]}),
         sealers=_format_keys(new.sealers),
-        unseen_sealers=_format_keys(new.sealers - founder - {key for key in new.sealers if after.get_latest(key)}),
+        unseen_sealers=_format_keys((new.sealers & unseen) - founder),
         added_sealers=_format_keys(new.sealers - old.sealers),
         removed_sealers=_format_keys(set(removed_after).difference(removed_before)),
     )

@@ -28,6 +28,7 @@ from spikemesh.swarm.node.events import ImportantFailure
 from spikemesh.swarm.node.pins import Review
 from spikemesh.swarm.node.statistics import NodeStatistics, PinReason
 from spikemesh.utils.files.atomic import remove_temp_files
+from spikemesh.utils.files.capacity import check_space
 from spikemesh.utils.files.os_errors import os_errors
 
 POLL_S = 60.0
@@ -159,6 +160,9 @@ class RestoreKeeper:
         records_bytes = self._budget.max_records_bytes
         if pin_reason in (None, PinReason.CAUGHT_UP):
             records_bytes = min(records_bytes, ROTATING_RECORDS_BYTES)
+        if pin_reason is None:  # Filling the disk even for a moment can stop the node. Only a pin is worth that risk.
+            with os_errors("reading", self._folder):
+                check_space(self._folder, self._budget.max_sum_bytes + records_bytes)
         write_point(new.path, replica, records_bytes)
         _delete(expired)
         self._context.events.emit(RestorePointSaved(path=str(new.path)))

@@ -176,7 +176,7 @@ def init(
     elif is_attached_source(model):
         unused = ["data", "column", "preset", "assignments", "rounds", "eval_data"]
         refuse_options(context, unused, "does not apply to a run that is trained with `spikemesh.attach`")
-        continue_attached_run(run, model, name=name, buckets=buckets, public=public)
+        continue_attached_run(run, model, name=name, node_options=options.network, public=public)
     else:
         _create_from_model(run, model, options)
     _print_summary(run, options)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -10,7 +9,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from spikemesh.errors import InvalidData
+from spikemesh.lm.pretrained import find_model
 from spikemesh.ui.cli.render.text import (
+    print_table,
     describe_ignored,
     escape_name,
     format_count,
@@ -24,15 +25,16 @@ from spikemesh.utils.units import format_bytes
 if TYPE_CHECKING:
     from spikemesh.checkpoint import InspectReport, TensorReport
 
-HEADINGS = ("tensor", "dtype", "shape", "nonzero", "min", "max", "NaN", "infinite")
-NUM_LEFT_ALIGNED = 3
+NUMBERS = ("nonzero", "min", "max", "NaN", "infinite")
 
 
 def inspect(
     path: Annotated[
         Path,
         typer.Argument(
-            metavar="PATH", help="A checkpoint: a .safetensors, .pt or .bin file, an .index.json file or a folder."
+            metavar="PATH",
+            help="A checkpoint: a .safetensors, .pt, .bin or .index.json file, a folder, or `storybook` for the "
+            "shipped model.",
         ),
     ],
     as_json: Annotated[bool, typer.Option("--json", help="Print the report as JSON.")] = False,
@@ -45,7 +47,7 @@ def inspect(
     from spikemesh.checkpoint import inspect as run
 
     with show_progress(hidden=as_json) as progress:
-        report = run(path, progress=progress)
+        report = run(find_model(path), progress=progress)
     model = _describe_model(report.path)
     if as_json:
         print_json({**_build_json(report), "model": model})
@@ -110,21 +112,9 @@ def _build_recipe_json(report: InspectReport) -> dict[str, object] | None:
     }
 
 
-def _format_table(report: InspectReport) -> Iterator[str]:
-    """Yield the lines of the tensor table. A table library would be too slow for 20,000 tensors."""
-    rows = [HEADINGS, *map(_format_row, report.tensors)]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
-        cells = []
-        for column, cell in enumerate(row):
-            align = cell.ljust if column < NUM_LEFT_ALIGNED else cell.rjust
-            cells.append(align(widths[column]))
-        yield "  ".join(cells).rstrip()
-
-
 def _format_row(tensor: TensorReport) -> tuple[str, ...]:
     return (
-        escape_name(tensor.name),
+        tensor.name,
         tensor.dtype,
         "x".join(map(str, tensor.shape)) or "scalar",
         f"{tensor.density:.2%}",
@@ -136,8 +126,7 @@ def _format_row(tensor: TensorReport) -> tuple[str, ...]:
 
 
 def _print_report(report: InspectReport) -> None:
-    for line in _format_table(report):
-        print(line)
+    print_table(("tensor", "dtype", "shape", *NUMBERS), map(_format_row, report.tensors), right=NUMBERS)
     print(
         f"{escape_name(report.path)}: {format_count(len(report.tensors), 'tensor')}, "
         f"{format_count(report.num_elements, 'element')}, {format_bytes(report.size_bytes)}, "

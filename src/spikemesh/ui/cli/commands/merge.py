@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from spikemesh.kernels.merge.methods import METHODS, SUMMARIES
+from spikemesh.lm.pretrained import find_model
 from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.ui.cli.render.dry_run import print_dry_run
 from spikemesh.ui.cli.render.merge import print_merge_report
@@ -61,7 +62,9 @@ def merge(
     inputs: Annotated[
         list[Path] | None,
         typer.Argument(
-            metavar="INPUTS...", help="Checkpoints: .safetensors, .pt, .bin or .index.json files, or folders."
+            metavar="INPUTS...",
+            help="Checkpoints: .safetensors, .pt, .bin or .index.json files, folders, or `storybook` for the shipped "
+            "model.",
         ),
     ] = None,
     *,
@@ -184,7 +187,8 @@ def merge(
     """
     treat_termination_as_interrupt()
     shard_bytes = None if shard_size is None else parse_size(shard_size)
-    inputs = inputs or []
+    inputs = [find_model(path) for path in inputs or ()]
+    base = base and find_model(base)
     options: MergeKwargs = {
         "method": method,
         "dtype": dtype,

@@ -182,8 +182,10 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
         if stats.dataset.loss_history_nats:
             yield "merged model", _describe_loss_history(stats.dataset)
     if isinstance(activity, health.Finished):
-        export = f"spikemesh export {folder} -o model.safetensors"
-        yield "next steps", f"spikemesh generate {folder}\n{export}\nspikemesh init NEW --from {folder}"
+        path = quote_path(folder)
+        steps = [] if stats.is_attached else [f"spikemesh generate {path}"]
+        steps += [f"spikemesh export {path} -o model.safetensors", f"spikemesh init NEW --from {path}"]
+        yield "next steps", "\n".join(steps)
 
 
 def _describe_training(worker: WorkerStatistics, show: Callable[[float], str], *, is_running: bool) -> str:

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from spikemesh.errors import Divergence
+from spikemesh.lm.pretrained import find_model
 from spikemesh.ui.cli.render.text import MAX_LISTED, escape_name, format_count, print_json
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import format_bytes
@@ -35,8 +36,10 @@ def verify(
     """
     from spikemesh.lm.merging import verify as run
 
+    inputs = [find_model(path) for path in inputs or ()]
+    base = base and find_model(base)
     with show_progress(hidden=as_json) as progress:
-        report = run(out, inputs or [], base=base, mask_from=mask_from, progress=progress)
+        report = run(out, inputs, base=base, mask_from=mask_from, progress=progress)
     differences = report.differences
     if as_json:
         print_json({"equal": not differences, "differences": differences})

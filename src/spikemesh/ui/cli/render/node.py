@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 
 from spikemesh.advice import Interface
-from spikemesh.errors import ModerationError, SpikemeshError
+from spikemesh.errors import SpikemeshError
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.alerts import ProgressUpdate
@@ -122,13 +122,14 @@ def describe_ticket(folder: RunFolder) -> str:
     """Return the line that shows a node's ticket. Output that may end up in a log only says how to get the ticket."""
     from spikemesh.run.keys import get_current_ticket, get_shared_invite
 
-    command = f"`spikemesh ticket {quote_path(escape_name(folder.path))}`"
-    if get_shared_invite(folder) is None:
-        return f"ticket {get_current_ticket(folder)}"
-    if sys.stdout.isatty():
-        with contextlib.suppress(ModerationError):  # The invite is closed, which `spikemesh ticket` explains.
-            return f"ticket {get_current_ticket(folder)}\n       Keep it secret: whoever has it can change the model."
-    return f"ticket is a secret; to print it, run {command}"
+    is_secret = get_shared_invite(folder) is not None
+    if sys.stdout.isatty() or not is_secret:
+        # The invite may be closed, or the node may be about to repair its files. `spikemesh ticket` explains either.
+        with contextlib.suppress(SpikemeshError):
+            warning = "\n       Keep it secret: whoever has it can change the model." if is_secret else ""
+            return f"ticket {get_current_ticket(folder)}{warning}"
+    state = "a secret" if is_secret else "not available yet"
+    return f"ticket is {state}; to print it, run `spikemesh ticket {quote_path(escape_name(folder.path))}`"
 
 
 def _format_event(event: Event, folder: RunFolder) -> str:

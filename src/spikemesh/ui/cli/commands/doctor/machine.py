@@ -12,13 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from spikemesh import __version__
-from spikemesh.errors import (
-    MissingPackage,
-    SpikemeshError,
-    StoreError,
-    StoreFull,
-    missing_packages,
-)
+from spikemesh.errors import MissingPackage, SpikemeshError, StoreError, StoreFull, missing_packages
 from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok, problem
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.units import format_bytes
@@ -88,15 +82,18 @@ def _measure_disk(folder: Path, sample_bytes: int) -> tuple[float, float]:
 
 
 def check_clock(folder: Path, now_s: float, jumped_s: float) -> Finding:
-    """Check that the system clock is plausible. A wrong clock is never an error, because records have no timestamps.
+    """Check that the system clock is plausible. A wrong clock is never an error, because the merge does not use it.
 
     `jumped_s` is how far the system clock moved relative to the monotonic clock while the other checks ran.
     """
-    advice = "Correct the clock. It affects logs and file dates but not the run, because records have no timestamps."
+    advice = "Correct the clock. It affects logs, pauses and the rotation of restore points, but not the model."
     if abs(jumped_s) > 1.0:
         return note("clock", f"the clock jumped by {jumped_s:+.0f} s during the checks", advice)
-    files = [Path(__file__), *(path for path in folder.glob("*") if path.is_file())]
-    ahead_s = max(path.stat().st_mtime for path in files) - now_s
+    newest_s = 0.0
+    for path in (Path(__file__), *folder.glob("*")):
+        with contextlib.suppress(OSError):  # A running node keeps renaming its temporary files.
+            newest_s = max(newest_s, path.stat().st_mtime)
+    ahead_s = newest_s - now_s
     if ahead_s > CLOCK_SLACK_S:
         return note("clock", f"the clock is {ahead_s:.0f} s behind the dates of existing files", advice)
     return ok("clock", time.strftime("%Y-%m-%d %H:%M UTC, consistent with file dates", time.gmtime(now_s)))
