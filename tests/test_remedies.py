@@ -19,7 +19,7 @@ import pytest
 import spikemesh
 from spikemesh import advice, checkpoint
 from spikemesh.advice import Interface, Remedy, Task, describe_remedies, format_task, get_flag
-from spikemesh.errors import CheckpointError, describe_error
+from spikemesh.errors import CheckpointError
 from spikemesh.run.admin import execution
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.swarm.node.admin import make_beyond_archive_error
@@ -166,7 +166,7 @@ def test_remedies_survive_pickling() -> None:
     error = CheckpointError("it exists.", Remedy("replace it", force=True))
     copy = pickle.loads(pickle.dumps(error))  # noqa: S301 - our own bytes
     assert str(copy) == "it exists. Replace it (force=True)."
-    assert describe_error(copy, Interface.COMMAND_LINE) == "it exists. Replace it (--force)."
+    assert copy.word_for(Interface.COMMAND_LINE) == "it exists. Replace it (--force)."
 
 
 def test_each_caller_gets_advice_that_it_can_follow(tmp_path: Path, run: Run) -> None:  # noqa: F811

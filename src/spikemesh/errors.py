@@ -35,7 +35,7 @@ import re
 from collections.abc import Mapping
 from os import PathLike
 
-from spikemesh.advice import Advised, Interface, Remedy, add_advice
+from spikemesh.advice import Interface, Remedy, add_advice
 
 
 class AdvisedError(Exception):
@@ -172,11 +172,6 @@ class PeerRefused(PeerUnreachable):
     def __init__(self, message: str, reason: str) -> None:
         super().__init__(message)
         self.reason = reason
-
-
-def describe_error(error: BaseException, interface: Interface) -> str:
-    """Return the error's message, with its remedies worded for `interface`."""
-    return error.word_for(interface) if isinstance(error, Advised) else str(error)
 
 
 def get_problem(error: BaseException) -> str:

@@ -95,7 +95,8 @@ class ModelDescription:
                 )
         self._check_base_model(genesis)
         for key in LORA_SCALING_KEYS:
-            if _parse_json(own := self.lora_config.get(key, "null")) != _parse_json(genesis.model.get(key, "null")):
+            own = self.lora_config.get(key, "null")
+            if _parse_json(own) != _parse_json(genesis.model.get(key, "null")):
                 raise ModelMismatch(f"the run's LoRA adapter has {key}={genesis.model.get(key)}, but yours has {own}.")
 
     def _check_base_model(self, genesis: Genesis) -> None:
@@ -238,13 +239,15 @@ def _read_buffers(folder: RunFolder, merged: MergedWeights) -> Arrays:
 
 
 def _read_trainable(folder: RunFolder, merged: MergedWeights) -> Arrays:
-    genesis, theta, *_ = merged
+    genesis = merged.genesis
     names = [MASK_PREFIX + spec.name for spec in genesis.tensors if spec.masked]
     masks = unpack_masks(genesis, read_initial_tensors(folder.path, genesis, names))
     state = {}
     start = 0
     for spec in genesis.tensors:
-        values = theta[start : (start := start + spec.num_coordinates)]
+        stop = start + spec.num_coordinates
+        values = merged.theta[start:stop]
+        start = stop
         if spec.masked:
             state[spec.name] = np.zeros(spec.shape, np.float32)
             state[spec.name][masks[spec.name]] = values

@@ -63,7 +63,8 @@ async def load_or_fetch_genesis(
     `accept` is called with the genesis before anything is saved, and can refuse the run by raising an exception.
     """
     if folder.has_genesis or contact is None:
-        await asyncio.to_thread(accept, genesis := folder.read_genesis())
+        genesis = folder.read_genesis()
+        await asyncio.to_thread(accept, genesis)
         return genesis
     sources = [partial(bucket.fetch_genesis, contact.run_id) for bucket in buckets]
     sources += [partial(_fetch_genesis_from_peer, transport, peer, contact) for peer in contact.dialable_peers]

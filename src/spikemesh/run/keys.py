@@ -49,7 +49,8 @@ def save_admin_key(key: Identity) -> Path:
 
 def load_admin_key(genesis: Genesis) -> Identity | None:
     """Return the run's admin key, or None if this machine does not have it."""
-    key = Identity.load(path := get_admin_key_path(genesis.admin))
+    path = get_admin_key_path(genesis.admin)
+    key = Identity.load(path)
     if key is not None and key.id != genesis.admin:
         raise StoreCorrupt(f"{path} is not this run's admin key. Restore the file from your backup, or delete it.")
     return key

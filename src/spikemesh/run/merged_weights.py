@@ -38,11 +38,7 @@ from spikemesh.swarm.node.saved import SavedLedger
 from spikemesh.swarm.node.storage import RUN_KEY
 from spikemesh.swarm.store import get_blob_path, open_store_view
 from spikemesh.swarm.store.blobs import read_verified
-from spikemesh.utils.coordinates import (
-    INITIAL_WEIGHTS_KEY,
-    get_initial_shapes,
-    iter_tiles,
-)
+from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes, iter_tiles
 from spikemesh.utils.files.os_errors import corruption_error, os_errors
 from spikemesh.utils.files.scratch import Blob
 

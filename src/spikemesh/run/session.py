@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 import numpy as np
@@ -67,9 +68,11 @@ from spikemesh.swarm.node.service import DeferredHandler
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.store.database import FILE_NAME as DATABASE_NAME
 from spikemesh.swarm.transport import RateLimiter
-from spikemesh.swarm.transport.relays import Relays, resolve_relays
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, Vector
 from spikemesh.utils.files.lock import find_unsafe_filesystem
+
+if TYPE_CHECKING:
+    from spikemesh.swarm.transport.relays import Relays
 
 STATUS_PERIOD_S = 0.5
 
@@ -316,6 +319,8 @@ def _repair_folder(folder: RunFolder, store: Store, events: EventBus) -> None:
 def _choose_relays(
     config: NodeConfig, contact: Contact | None, last_stats: NodeStatistics | None, events: EventBus
 ) -> Relays:
+    from spikemesh.swarm.transport.relays import resolve_relays
+
     relays = resolve_relays(config.relay, config.bind)
     if relays.is_public and not (last_stats is not None and last_stats.uses_public_relays):
         events.emit(UsingPublicRelays())

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import signal
 import sys
 import threading
 import time
@@ -61,6 +62,13 @@ def lower_thread_priority(niceness: int) -> None:
     if sys.platform == "linux":
         thread = threading.get_native_id()
         os.setpriority(os.PRIO_PROCESS, thread, max(niceness, os.getpriority(os.PRIO_PROCESS, thread)))
+
+
+def treat_termination_as_interrupt() -> None:
+    """Make SIGTERM and SIGHUP raise `KeyboardInterrupt`, like Ctrl-C, unless they are ignored or handled already."""
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) is signal.SIG_DFL:
+            signal.signal(number, signal.default_int_handler)
 
 
 def uptime_s() -> float:

@@ -1,6 +1,14 @@
-"""Format sizes and durations for display, and convert losses to the unit that users see."""
+"""Format counts, sizes and durations for display, and convert losses to the unit that users see."""
 
 import math
+
+ID_DIGITS = 10
+"""Keys, digests and the ids of updates are shown with this many hex digits."""
+
+
+def format_count(number: int, noun: str) -> str:
+    """Format a count with a singular or plural noun: `1 tensor`, `2,000 tensors`."""
+    return f"1 {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
 def format_bytes(num_bytes: float) -> str:

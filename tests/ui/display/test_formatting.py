@@ -6,7 +6,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from spikemesh.ui.display.formatting import format_count
+from spikemesh.ui.display.formatting import format_compact
 
 
 @given(st.integers(1000, 10**14))
@@ -14,7 +14,7 @@ from spikemesh.ui.display.formatting import format_count
 @example(99_960)
 @example(999_600)
 def test_a_large_count_has_three_significant_digits(count: int) -> None:
-    text = format_count(count)
+    text = format_compact(count)
     number, suffix = text[:-1], text[-1]
     assert len(number.replace(".", "")) == 3
     assert float(number) * 1000 ** " kMGT".index(suffix) == pytest.approx(count, rel=0.005)

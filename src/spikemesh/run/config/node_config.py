@@ -161,14 +161,19 @@ _VALIDATORS: Mapping[str, Callable[[Any], object]] = {
 """Checks that go beyond an option's type. They are skipped for empty values."""
 
 
+def check_option(name: str, value: object) -> None:
+    """Raise `ValueError` unless `value` is valid for the option with this name in `config.toml`."""
+    converted = msgspec.convert(value, _FIELDS[name].type)
+    if converted and name in _VALIDATORS:
+        _VALIDATORS[name](converted)
+
+
 def _validate_options(options: Mapping[str, object]) -> dict[str, Any]:
     for name, value in options.items():
         if name not in _FIELDS:
             raise ValueError(f"unknown option {name!r}; expected one of {', '.join(_FIELDS)}")
         try:
-            converted = msgspec.convert(value, _FIELDS[name].type)
-            if converted and name in _VALIDATORS:
-                _VALIDATORS[name](converted)
+            check_option(name, value)
         except ValueError as error:
             may_hold_secret = name in ("bucket", "relay") and any(mark in str(value) for mark in "@?")
             entry = name if may_hold_secret else f"{name} = {value!r:.80}"

@@ -219,7 +219,8 @@ def parse_hours(text: str) -> Hours:
     hours = []
     for part in text.split(","):
         match = _HOUR_RANGE.fullmatch(part)
-        start, end = (60 * int(match[i]) + int(match[i + 1] or 0) for i in (1, 3)) if match else (0, 0)
+        start = 0 if match is None else _to_minutes(match[1], match[2])
+        end = 0 if match is None else _to_minutes(match[3], match[4])
         if start == end or start >= MINUTES_PER_DAY or end > MINUTES_PER_DAY:
             raise ValueError(
                 "expected hours of the day such as 22-7 or 12:30-13 (separate several ranges with commas; the start "
@@ -227,6 +228,10 @@ def parse_hours(text: str) -> Hours:
             )
         hours.append((start, end))
     return tuple(hours)
+
+
+def _to_minutes(hour: str, minute: str | None) -> int:
+    return 60 * int(hour) + int(minute or 0)
 
 
 def find_next_start(hours: Hours, now_s: float) -> str | None:

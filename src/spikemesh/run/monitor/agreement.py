@@ -11,9 +11,10 @@ import heapq
 import math
 from dataclasses import dataclass
 
-from spikemesh.run.monitor.history import ID_DIGITS, PeerSample
+from spikemesh.run.monitor.history import PeerSample
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.node.peers import Peer
+from spikemesh.utils.units import ID_DIGITS
 
 GRACE_S = 10.0
 """A peer counts as out of sync after it has reported other digests for this many seconds."""

@@ -17,7 +17,7 @@ from spikemesh.run.pause import describe_pause, get_pause_remedies
 from spikemesh.swarm.node import Event, NodeStatistics
 from spikemesh.swarm.node.pauses import PauseReason
 from spikemesh.swarm.node.statistics import Role
-from spikemesh.utils.units import format_bytes, format_duration, format_loss, format_loss_value
+from spikemesh.utils.units import format_bytes, format_count, format_duration, format_loss, format_loss_value
 
 POLLS_PER_PROGRESS_UPDATE = 120
 """The node calls `AlertMonitor.poll` twice a second, so this gives one progress line per minute."""
@@ -275,6 +275,6 @@ def _describe_progress(stats: NodeStatistics) -> Iterator[str]:
             yield summary
         if worker.state == "training" and worker.tokens_per_s:
             yield f"{worker.tokens_per_s:.0f} tokens/s"
-    yield "1 peer" if stats.num_peers == 1 else f"{stats.num_peers} peers"
+    yield format_count(stats.num_peers, "peer")
     yield f"{stats.num_updates} updates"
     yield f"{format_bytes(stats.sent_bytes)} sent, {format_bytes(stats.received_bytes)} received"

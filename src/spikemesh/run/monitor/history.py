@@ -14,18 +14,17 @@ import msgspec
 
 from spikemesh.swarm.node.statistics import NodeStatistics
 from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.units import ID_DIGITS
 
 Line = TypeVar("Line")
 
 FILE_NAME = "history.jsonl"
 
-NUM_RECENT = NUM_OLDER = 300
+NUM_RECENT = 300
+NUM_OLDER = 300
 """Thinning keeps the newest `NUM_RECENT` samples, and at most `NUM_OLDER` others."""
 
 MAX_SAMPLES = 900
-
-ID_DIGITS = 10
-"""Keys and digests are cut to this many hex digits, as in all other output."""
 
 
 class PeerSample(msgspec.Struct, frozen=True, array_like=True):
@@ -81,7 +80,8 @@ class HistoryWriter:
             peers=peers,
         )
         self._samples.append(sample)
-        can_append, self._is_intact = self._is_intact and len(self._samples) <= MAX_SAMPLES, False
+        can_append = self._is_intact and len(self._samples) <= MAX_SAMPLES
+        self._is_intact = False
         if can_append:
             with self._path.open("ab") as file:
                 file.write(msgspec.json.encode(sample) + b"\n")

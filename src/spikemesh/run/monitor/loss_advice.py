@@ -8,7 +8,7 @@ from spikemesh.advice import Remedy, Task
 from spikemesh.run.monitor.health import LossRisen
 from spikemesh.run.monitor.sealing_advice import Explanation
 from spikemesh.swarm.node.statistics import Regression
-from spikemesh.utils.units import format_loss
+from spikemesh.utils.units import format_count, format_loss
 
 OWN_CAUSES = "overfitting, too high a learning rate, or training data that differs from the held-out data"
 
@@ -37,18 +37,14 @@ def explain_loss(warning: LossRisen, folder: str | Path | None = None) -> Explan
 
 def _describe_workers(regression: Regression) -> str:
     if not regression.num_others:
-        return f"only this worker trained, for {_count(regression.num_own_updates, 'update')}"
+        return f"only this worker trained, for {format_count(regression.num_own_updates, 'update')}"
     if regression.num_lone_updates:
-        return f"{regression.names[0]} trained on alone for {_count(regression.num_lone_updates, 'update')}"
+        return f"{regression.names[0]} trained on alone for {format_count(regression.num_lone_updates, 'update')}"
     names = [*regression.names]
     if regression.num_others > len(names):
-        names.append(_count(regression.num_others - len(names), "other"))
+        names.append(format_count(regression.num_others - len(names), "other"))
     others = names[0] if len(names) == 1 else f"{', '.join(names[:-1])} and {names[-1]}"
-    text = f"{others} trained for {_count(regression.num_other_updates, 'update')}"
+    text = f"{others} trained for {format_count(regression.num_other_updates, 'update')}"
     if regression.num_own_updates:
-        return f"this worker trained for {_count(regression.num_own_updates, 'update')}, and {text}"
+        return f"this worker trained for {format_count(regression.num_own_updates, 'update')}, and {text}"
     return text
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"

@@ -7,9 +7,7 @@ from typing import NamedTuple, assert_never
 from spikemesh.advice import Remedy, Task
 from spikemesh.run.monitor import health
 from spikemesh.swarm.node.statistics import AuditFinding
-from spikemesh.utils.units import format_duration
-
-KEY_DIGITS = 10
+from spikemesh.utils.units import ID_DIGITS, format_duration
 
 
 class Explanation(NamedTuple):
@@ -34,7 +32,7 @@ def explain(warning: health.SealingWarning) -> Explanation:
             problem = "this run has only one sealer, so training will pause if that node stays offline for long"
             return Explanation(problem, [Remedy("the admin should name a second one", Task.ADD_SEALER)])
         case health.WrongSum():
-            return _explain_wrong_sum(warning.signer[:KEY_DIGITS])
+            return _explain_wrong_sum(warning.signer[:ID_DIGITS])
         case AuditFinding():
             return _explain_finding(warning)
         case _:
@@ -69,8 +67,8 @@ def _explain_wrong_sum(signer: str) -> Explanation:
 
 
 def _explain_finding(found: AuditFinding) -> Explanation:
-    key = found.key[:KEY_DIGITS]
-    update = found.update[:KEY_DIGITS]
+    key = found.key[:ID_DIGITS]
+    update = found.update[:ID_DIGITS]
     match found.finding:
         case "base_pending":
             problem = (

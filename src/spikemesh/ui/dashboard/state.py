@@ -19,7 +19,7 @@ import msgspec
 from spikemesh.run.monitor import history, members, model_sample
 from spikemesh.run.monitor.events import LOG_NAME, ROTATED_LOG_NAME
 from spikemesh.run.monitor.health import Health, Notice, diagnose, find_warnings
-from spikemesh.run.monitor.history import ID_DIGITS, Sample, decode_lines, read_history
+from spikemesh.run.monitor.history import Sample, decode_lines, read_history
 from spikemesh.run.monitor.members import MemberList, read_json
 from spikemesh.run.monitor.model_sample import ModelSample
 from spikemesh.run.monitor.status import FILE_NAME as STATUS_NAME
@@ -27,7 +27,7 @@ from spikemesh.swarm.node.statistics import NodeStatistics
 from spikemesh.ui.display.formatting import sanitize_line, sanitize_text
 from spikemesh.ui.display.health import HealthText, describe_contact, describe_health
 from spikemesh.utils.files.lock import is_locked
-from spikemesh.utils.units import nats_to_bits
+from spikemesh.utils.units import ID_DIGITS, nats_to_bits
 
 Value = TypeVar("Value")
 State = dict[str, Any]

@@ -17,7 +17,7 @@ from spikemesh.run.merged_weights import read_records
 from spikemesh.ui.demo.baselines import Baselines
 from spikemesh.ui.demo.state import DemoState
 from spikemesh.ui.demo.swarm import FOUNDER, KILLED, LATE, NAMES
-from spikemesh.ui.display.formatting import format_bpb, format_count, format_percent
+from spikemesh.ui.display.formatting import format_bpb, format_compact, format_percent
 from spikemesh.utils.progress import SILENT, Progress
 from spikemesh.utils.units import format_duration
 
@@ -111,7 +111,7 @@ def evaluate_demo(folder: Path, state: DemoState, corpus: Corpus, progress: Prog
 
 def describe_results(results: Results) -> list[tuple[str, str]]:
     """Return (label, text) rows for the terminal and the HTML report."""
-    tokens = format_count(sum(worker.num_tokens for worker in results.workers))
+    tokens = format_compact(sum(worker.num_tokens for worker in results.workers))
     digest = results.workers[0].digest[:12]
     encoded = results.encoded_bytes_per_parameter
     loss = format_bpb(results.loss_nats)
@@ -132,7 +132,7 @@ def _describe_baselines(loss_nats: float, baselines: Baselines) -> list[tuple[st
     single = baselines.single_worker
     centralized = baselines.centralized
     rows = [
-        (label, f"{format_bpb(baseline.loss_nats)} bpb on {format_count(baseline.num_tokens)} tokens, {setup}")
+        (label, f"{format_bpb(baseline.loss_nats)} bpb on {format_compact(baseline.num_tokens)} tokens, {setup}")
         for label, baseline, setup in (
             ("Single worker", single, "with one data shard"),
             ("Centralized", centralized, "with four times the batch size"),

@@ -5,11 +5,8 @@ Progress is saved in the demo's folder, so an interrupted demo can resume.
 
 from __future__ import annotations
 
-import contextlib
 import shutil
-import signal
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
@@ -35,7 +32,7 @@ from spikemesh.ui.display.formatting import sanitize_text
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import check_can_make_folder
-from spikemesh.utils.system import keep_freed_memory, usable_cores
+from spikemesh.utils.system import keep_freed_memory, treat_termination_as_interrupt, usable_cores
 
 
 def run_demo(
@@ -68,13 +65,17 @@ def run_demo(
         _delete_demo(folder)
     state = DemoState.load(folder, seed=seed, data=data, full=full)
     results = _read_results(folder)
-    with _stop_cleanly(folder):
+    treat_termination_as_interrupt()  # The workers then save their state.
+    try:
         if results is None:
             results = _train(folder, state, preset, full=full, dashboard_url=dashboard_url)
             _write_results(folder, results)
         if compare and results.baselines is None:
             results = _compare(folder, state, results)
             _write_results(folder, results)
+    except KeyboardInterrupt:
+        print(f"Stopped cleanly. Run the same command to resume (the state is in {folder}).")
+        raise
     _print_results(folder, results)
 
 
@@ -168,22 +169,6 @@ def _print_results(folder: Path, results: Results) -> None:
         f"Add {'' if results.baselines else '--compare to train two baselines, or '}--fresh to repeat the demo.",
     ]
     console.out("\n".join(lines), highlight=False)
-
-
-@contextlib.contextmanager
-def _stop_cleanly(folder: Path) -> Iterator[None]:
-    """Treat SIGTERM and SIGHUP like Ctrl-C, so that the workers save their state, and explain how to resume."""
-    numbers = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
-    for number in numbers:
-        signal.signal(number, signal.default_int_handler)
-    try:
-        yield
-    except KeyboardInterrupt:
-        print(f"Stopped cleanly. Run the same command to resume (the state is in {folder}).")
-        raise
-    finally:
-        for number in numbers:
-            signal.signal(number, signal.SIG_DFL)
 
 
 def _delete_demo(folder: Path) -> None:

@@ -50,7 +50,8 @@ def train_swarm(folder: Path, state: DemoState) -> None:
         deadline_s = None
         with show_swarm() as display:
             while True:
-                display.update(rows := [_poll(worker) for worker in workers.values()])
+                rows = [_poll(worker) for worker in workers.values()]
+                display.update(rows)
                 statuses = [row.statistics.worker for row in rows if row.statistics and row.statistics.worker]
                 if state.num_events < len(SCHEDULE):
                     due_at, name, text = SCHEDULE[state.num_events]

@@ -12,13 +12,20 @@ BARS = "▁▂▃▄▅▆▇█"
 REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
 
 
-def format_count(count: float) -> str:
+def format_compact(count: float) -> str:
     """Format a count with at most three digits and a suffix: `999`, `1.23k`, `45.6M`."""
     value = float(count)
     suffixes = ["", "k", "M", "G", "T"]
     while value >= 999.5 and len(suffixes) > 1:
-        value, suffixes = value / 1000, suffixes[1:]
-    return f"{format_three_digits(value) if suffixes[0] else round(value)}{suffixes[0]}"
+        value /= 1000
+        suffixes = suffixes[1:]
+    if not suffixes[0] or value >= 99.95:
+        decimals = 0
+    elif value >= 9.995:
+        decimals = 1
+    else:
+        decimals = 2
+    return f"{value:.{decimals}f}{suffixes[0]}"
 
 
 def format_log_time(seconds: float) -> str:
@@ -34,10 +41,6 @@ def format_bpb(loss_nats: float) -> str:
 
 def format_percent(fraction: float | None, decimals: int = 1) -> str:
     return NO_VALUE if fraction is None else f"{100 * fraction:.{decimals}f} %"
-
-
-def format_three_digits(value: float) -> str:
-    return f"{value:.{2 if value < 9.995 else 1 if value < 99.95 else 0}f}"
 
 
 def draw_sparkline(values: Sequence[float]) -> str:

@@ -15,7 +15,7 @@ from spikemesh.run.monitor.loss_advice import explain_loss
 from spikemesh.run.monitor.sealing_advice import Explanation, explain
 from spikemesh.run.pause import describe_pause, get_pause_remedies
 from spikemesh.swarm.node.statistics import SealerContact
-from spikemesh.utils.units import format_bytes, format_duration
+from spikemesh.utils.units import format_bytes, format_count, format_duration
 
 
 class HealthText(msgspec.Struct, frozen=True):
@@ -50,7 +50,7 @@ def describe_health(state: health.Health | health.Notice, path: str | Path) -> H
         case health.AboutToTrain():
             return HealthText("idle", "This node is about to start training.")
         case health.Training():
-            merged = f"{state.num_own_updates:,} of the model's {_count(state.num_updates, 'update')}"
+            merged = f"{state.num_own_updates:,} of the model's {format_count(state.num_updates, 'update')}"
             summary = f"This node is training {_describe_company(state)}, and has contributed {merged}."
             return HealthText("ok", summary, _suggest_inviting(state, folder))
         case health.Paused():
@@ -124,7 +124,7 @@ def _describe_problem(problem: health.Problem, path: str | Path) -> HealthText:
             summary = f"The admin has {cause}, so its updates do not count."
             return HealthText("error", summary, "Ask the admin for a new ticket.")
         case health.PeersDiverged():
-            summary = f"{_count(problem.num_peers, 'peer')} computed other weights from the same updates."
+            summary = f"{format_count(problem.num_peers, 'peer')} computed other weights from the same updates."
             advice = "If most peers disagree, test this machine's memory. Otherwise tell the admin."
         case health.BucketUnreachable():
             summary = "A bucket is unreachable."
@@ -157,7 +157,7 @@ def _describe_problem(problem: health.Problem, path: str | Path) -> HealthText:
 def _describe_company(state: health.Following | health.Training) -> str:
     links = []
     if state.num_peers:
-        links.append(_count(state.num_peers, "peer"))
+        links.append(format_count(state.num_peers, "peer"))
     if state.has_bucket:
         links.append("a bucket")
     return f"with {' and '.join(links)}" if links else "alone"
@@ -173,7 +173,3 @@ def _suggest_model_use(state: health.Stopped | health.Finished, folder: str) -> 
     if state.is_attached:
         return f"To save the model, run `spikemesh export {folder} -o model.safetensors`."
     return f"To try the model, run `spikemesh generate {folder}`."
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"

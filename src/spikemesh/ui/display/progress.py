@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeAlias
 
-from spikemesh.ui.display.formatting import format_count, format_log_time, sanitize_line
+from spikemesh.ui.display.formatting import format_compact, format_log_time, sanitize_line
 from spikemesh.utils.progress import SILENT, Progress
 from spikemesh.utils.units import format_bytes, format_duration
 
@@ -86,7 +86,7 @@ def format_amount(done: int, total: int, unit: str) -> str:
         return f"{format_bytes(done)} of {format_bytes(total)}"
     if total < 10_000:
         return f"{done} of {total} {unit}"
-    return f"{format_count(done)} of {format_count(total)} {unit}"
+    return f"{format_compact(done)} of {format_compact(total)} {unit}"
 
 
 class BarProgress:

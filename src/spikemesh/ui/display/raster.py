@@ -11,7 +11,8 @@ from collections.abc import Iterator, Sequence
 from spikemesh.lm.inference.shading import NUM_SHADES, shade_events, spread_indices
 from spikemesh.lm.inference.watch import SpikeTrace
 
-BLOCKS, ASCII = " ░▓█", " .o#"
+BLOCKS = " ░▓█"
+ASCII = " .o#"
 """The glyphs for silence and for the three shades of an event, in Unicode and in ASCII."""
 
 LABEL_COLUMNS = 5
@@ -20,7 +21,8 @@ NAME_COLUMNS = 3
 
 If not all populations fit, evenly spaced ones are shown.
 """
-CONTEXT_BEFORE, CONTEXT_AFTER = 7, 4
+CONTEXT_BEFORE = 7
+CONTEXT_AFTER = 4
 """The number of bytes of text that are shown before and after a copy source."""
 COPY_COLUMNS = 10 + CONTEXT_BEFORE + CONTEXT_AFTER + 3
 

@@ -28,13 +28,16 @@ FORMATS = (".svg", ".png")
 MARGIN = 16.0
 LABEL_WIDTH = 106.0
 RATE_WIDTH = 52.0
-COLUMN_WIDTH, FONT_SIZE = 7.4, 10.5
+COLUMN_WIDTH = 7.4
+FONT_SIZE = 10.5
 """The width of one byte's column, and the font size in which the byte is printed."""
 MAX_POPULATIONS = 12
-MAX_ROWS, ROW_HEIGHT = 40, 2.2
+MAX_ROWS = 40
+ROW_HEIGHT = 2.2
 """A raster shows at most `MAX_ROWS` evenly spaced neurons. Each shown neuron gets a row of height `ROW_HEIGHT`."""
 GAP = 17.0
-MAX_ARC_HEIGHT, MIN_ARC_AREA_HEIGHT = 110.0, 26.0
+MAX_ARC_HEIGHT = 110.0
+MIN_ARC_AREA_HEIGHT = 26.0
 """`MAX_ARC_HEIGHT` is the height of an arc that spans the whole text. Shorter arcs are lower.
 
 The area above the text is at least `MIN_ARC_AREA_HEIGHT` high, so that the "copy head" label fits beside the arcs.

@@ -18,8 +18,9 @@ from spikemesh.ui.cli.options import (
     QUANTIZE_OPTION,
     Quantization,
 )
-from spikemesh.ui.cli.render.text import escape_name, format_count, print_json
+from spikemesh.ui.cli.render.text import escape_name, print_json
 from spikemesh.ui.display.progress import show_progress
+from spikemesh.utils.units import format_count
 
 MAX_LISTED = 10
 """The number of skipped files that are named. `--json` lists all of them."""

@@ -11,11 +11,11 @@ import typer
 from spikemesh.lm.loading import read_model_and_run
 from spikemesh.run.restore.points import get_run_folder
 from spikemesh.ui.cli.options import COLUMN_HELP, FORCE_OPTION, MODEL_ARGUMENT, Quantization, require_new_file
-from spikemesh.ui.cli.render.text import format_count, format_model_size
+from spikemesh.ui.cli.render.text import format_model_size
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.files.lock import is_locked
 from spikemesh.utils.files.os_errors import check_can_make_folder
-from spikemesh.utils.units import format_bytes
+from spikemesh.utils.units import format_bytes, format_count
 
 if TYPE_CHECKING:
     from spikemesh.run.folder import RunFolder

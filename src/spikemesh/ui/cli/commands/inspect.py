@@ -11,16 +11,15 @@ import typer
 from spikemesh.errors import InvalidData
 from spikemesh.lm.pretrained import find_model
 from spikemesh.ui.cli.render.text import (
-    print_table,
     describe_ignored,
     escape_name,
-    format_count,
     format_model_size,
     print_json,
+    print_table,
     select_fields,
 )
 from spikemesh.ui.display.progress import show_progress
-from spikemesh.utils.units import format_bytes
+from spikemesh.utils.units import format_bytes, format_count
 
 if TYPE_CHECKING:
     from spikemesh.checkpoint import InspectReport, TensorReport

@@ -14,18 +14,10 @@ import typer
 
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.lm.worker import prepare_training
-from spikemesh.run.config.node_config import MAX_KEEP_GB, MAX_NICENESS, encode_path
-from spikemesh.run.config.parsing import (
-    MAX_SEED,
-    check_bind,
-    check_name,
-    parse_data_shard,
-    parse_duration,
-    parse_hours,
-)
-from spikemesh.run.idle import check_idle_supported
+from spikemesh.run.config.node_config import MAX_KEEP_GB, MAX_NICENESS, check_option, encode_path
+from spikemesh.run.config.parsing import MAX_SEED
 from spikemesh.run.join import prepare_join, run_node
-from spikemesh.swarm.transport.rate_limit import check_max_mbit
+from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.ui.cli.options import (
     BUCKET_HELP,
     COLUMN_HELP,
@@ -41,7 +33,6 @@ from spikemesh.ui.cli.options import (
     check_dashboard_options,
     check_threads,
     parse_bucket_urls,
-    parse_option,
     parse_relays,
     start_dashboard,
 )
@@ -222,13 +213,6 @@ def join(
       spikemesh join TICKET --hours 22-7 --max-mbit 5
       torchrun --nproc-per-node 2 -m spikemesh join my-run
     """
-    # These options are saved as text, so parsing only checks them.
-    if data_shard is not None:
-        parse_option(parse_data_shard, data_shard, "--data-shard")
-    if hours:
-        parse_option(parse_hours, hours, "--hours")
-    if duration:
-        parse_option(parse_duration, duration, "--for")
     options = {
         "data": data and encode_path(data),
         "column": column,
@@ -237,23 +221,26 @@ def join(
         "seed": seed,
         "train": train,
         "hours": hours,
-        "only-idle": only_idle and parse_option(check_idle_supported, only_idle, "--only-idle"),
+        "only-idle": only_idle,
         "nice": nice,
         "for": duration,
         "threads": threads,
         "device": device,
         "precision": precision,
         "micro-batch": micro_batch,
-        "bind": bind and parse_option(check_bind, bind, "--bind"),
+        "bind": bind,
         "bucket": parse_bucket_urls(bucket),
         "relay": parse_relays(relay),
-        "max-mbit": max_mbit and parse_option(check_max_mbit, max_mbit, "--max-mbit"),
-        "name": name and parse_option(check_name, name, "--name"),
+        "max-mbit": max_mbit,
+        "name": name,
         "keep-gb": keep_gb,
         "restore-gb": restore_gb,
         "tensorboard": tensorboard and encode_path(tensorboard),
     }
     options = {name: value for name, value in options.items() if value is not None}
+    for option, value in options.items():
+        with usage_errors(f"--{option}"):
+            check_option(option, value)
     if dashboard or dashboard_bind:
         check_dashboard_options(dashboard_bind)
     ranks = _connect_ranks()

@@ -6,7 +6,6 @@ In this module, a *weight* is an input's merge coefficient, not a model paramete
 from __future__ import annotations
 
 import re
-import signal
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -19,6 +18,7 @@ from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.ui.cli.render.dry_run import print_dry_run
 from spikemesh.ui.cli.render.merge import print_merge_report
 from spikemesh.ui.display.progress import show_progress
+from spikemesh.utils.system import treat_termination_as_interrupt
 
 if TYPE_CHECKING:
     from spikemesh.checkpoint import MergeKwargs
@@ -185,7 +185,7 @@ def merge(
 
     For LoRA adapters, use PEFT. For models with different vocabularies, use mergekit.
     """
-    treat_termination_as_interrupt()
+    treat_termination_as_interrupt()  # Partial output is then cleaned up.
     shard_bytes = None if shard_size is None else parse_size(shard_size)
     inputs = [find_model(path) for path in inputs or ()]
     base = base and find_model(base)
@@ -260,10 +260,3 @@ def reject_with_replay(options: Mapping[str, object]) -> None:
             "still pass input paths and these options: --search-dir, --out, --aux-from, --shard-size, --force and "
             "--json."
         )
-
-
-def treat_termination_as_interrupt() -> None:
-    """Handle SIGTERM and SIGHUP like Ctrl-C, so that partial output is cleaned up."""
-    for signal_number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(signal_number) is signal.SIG_DFL:
-            signal.signal(signal_number, signal.default_int_handler)

@@ -13,21 +13,14 @@ import typer
 from spikemesh.lm.presets import DEFAULT_PRESET, load_preset, parse_overrides
 from spikemesh.run.config.node_config import MAX_KEEP_GB, NodeConfig
 from spikemesh.ui.cli.options import JSON_OPTION, PRESET_HELP, SET_OPTION, complete_preset, parse_option
-from spikemesh.ui.cli.render.text import escape_name, format_count, format_model_size, print_json
+from spikemesh.ui.cli.render.text import escape_name, format_model_size, print_json
 from spikemesh.ui.display.formatting import format_percent
-from spikemesh.utils.units import format_bytes, format_duration
+from spikemesh.utils.units import format_bytes, format_count, format_duration
 
 if TYPE_CHECKING:
     from spikemesh.lm.planner import RunPlan
 
-
-def _reject_nan(value: float | None) -> float | None:
-    if value is not None and math.isnan(value):
-        raise typer.BadParameter("expected a number")
-    return value
-
-
-_number_option = partial(typer.Option, min=1e-6, max=1e9, callback=_reject_nan)
+_number_option = partial(typer.Option, min=1e-6, max=1e9)
 
 
 def plan(

@@ -21,12 +21,12 @@ from spikemesh.run.pause import describe_pause, get_pause_remedies, read_pause
 from spikemesh.swarm.node.statistics import DatasetStatistics, NodeStatistics, PeerStatistics, WorkerStatistics
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
 from spikemesh.ui.cli.render.restore_points import build_restore_rows, list_restore_points
-from spikemesh.ui.cli.render.text import escape_name, format_count, format_names, print_json
+from spikemesh.ui.cli.render.text import escape_name, format_names, print_json
 from spikemesh.ui.cli.streams import can_print
 from spikemesh.ui.display.formatting import draw_sparkline, format_percent
 from spikemesh.ui.display.health import describe_contact, describe_health, format_age
 from spikemesh.utils.files.lock import is_locked
-from spikemesh.utils.units import format_bytes, format_duration, format_loss, nats_to_bits
+from spikemesh.utils.units import format_bytes, format_count, format_duration, format_loss, nats_to_bits
 
 NAME_COLUMNS = 15
 """The width of the label column. A 64-digit hash still fits next to a label on an 80-column terminal."""

@@ -37,10 +37,7 @@ def ticket(
     from spikemesh.run.keys import get_current_ticket
 
     run = RunFolder.open_existing(folder)
-    if invite is None:
-        print(get_current_ticket(run, invite=not no_invite))
-    else:
-        print(get_current_ticket(run, invite=invite))
+    print(get_current_ticket(run, invite=not no_invite if invite is None else invite))
     relay = run.read_config().relay
     if relay == "none":
         print("This ticket turns relays off, so its holder can reach only peers with a direct route.", file=sys.stderr)

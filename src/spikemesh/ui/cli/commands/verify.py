@@ -9,9 +9,9 @@ import typer
 
 from spikemesh.errors import Divergence
 from spikemesh.lm.pretrained import find_model
-from spikemesh.ui.cli.render.text import MAX_LISTED, escape_name, format_count, print_json
+from spikemesh.ui.cli.render.text import MAX_LISTED, escape_name, print_json
 from spikemesh.ui.display.progress import show_progress
-from spikemesh.utils.units import format_bytes
+from spikemesh.utils.units import format_bytes, format_count
 
 
 def verify(

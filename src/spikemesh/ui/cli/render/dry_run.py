@@ -13,12 +13,11 @@ from spikemesh.ui.cli.render.text import (
     describe_ignored,
     describe_renaming,
     escape_name,
-    format_count,
     format_names,
     print_json,
     print_warnings,
 )
-from spikemesh.utils.units import format_bytes
+from spikemesh.utils.units import format_bytes, format_count
 
 if TYPE_CHECKING:
     from spikemesh.checkpoint import PlannedTensor, Preview

@@ -1,10 +1,10 @@
-"""The output of the commands that moderate a run: previews, results and tables."""
+"""The output of the commands that moderate a run: previews and results."""
 
 from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -12,28 +12,14 @@ import typer
 
 from spikemesh.errors import ModerationError
 from spikemesh.run.config.parsing import quote_path
-from spikemesh.ui.cli.render.text import escape_name, format_count, format_names, print_json
-from spikemesh.utils.units import format_duration, nats_to_bits
+from spikemesh.ui.cli.render.text import escape_name, format_names, print_json
+from spikemesh.utils.units import ID_DIGITS, format_count, format_duration, nats_to_bits
 
 if TYPE_CHECKING:
     from spikemesh.run.admin.commands import Confirm
     from spikemesh.run.admin.outcome import Outcome
 
-ID_DIGITS = 10
-"""Number of hex digits with which keys and updates are shown."""
-
 MEMBER_POINT_HINT = "See `spikemesh admin points`, and `--restore` of `spikemesh admin sealer`"
-
-
-def print_table(headings: Sequence[str], rows: Iterable[Sequence[object]], *, right: Sequence[str] = ()) -> None:
-    """Print aligned columns. Cells may be untrusted text. The columns named in `right` are aligned to the right."""
-    cells = [[escape_name(str(cell)) for cell in row] for row in (headings, *rows)]
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    for row in cells:
-        aligned = []
-        for cell, width, heading in zip(row, widths, headings, strict=True):
-            aligned.append(cell.rjust(width) if heading in right else cell.ljust(width))
-        print("  ".join(aligned).rstrip())
 
 
 def format_time_since(time_s: float) -> str:

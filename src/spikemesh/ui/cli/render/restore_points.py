@@ -12,8 +12,8 @@ from spikemesh.errors import StoreError
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.restore.points import RestorePoint, find_pin, list_points
 from spikemesh.swarm.node.statistics import PinReason
-from spikemesh.ui.cli.render.text import format_count
 from spikemesh.ui.display.health import format_age
+from spikemesh.utils.units import format_count
 
 CHANGES = {
     PinReason.CAUGHT_UP: "before this node caught up without the deltas",

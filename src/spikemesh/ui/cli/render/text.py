@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from spikemesh.advice import Interface
-from spikemesh.errors import describe_error
+from spikemesh.advice import Advised, Interface
 from spikemesh.utils.files.hub import shorten_cache_paths
 
 if TYPE_CHECKING:
@@ -26,7 +25,7 @@ def escape_name(name: str | Path) -> str:
 
 def format_error(error: BaseException) -> str:
     """Return the error's message, with flags and subcommands in its advice."""
-    return describe_error(error, Interface.COMMAND_LINE)
+    return error.word_for(Interface.COMMAND_LINE) if isinstance(error, Advised) else str(error)
 
 
 def format_names(names: Collection[str]) -> str:
@@ -59,9 +58,15 @@ def describe_ignored(path: str, reasons: Mapping[str, str]) -> Iterator[str]:
         yield f"Ignored in {escape_name(path)}: {format_names(names)} ({reason})."
 
 
-def format_count(number: int, noun: str) -> str:
-    """Format a count with a singular or plural noun: `1 tensor`, `2 tensors`."""
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+def print_table(headings: Sequence[str], rows: Iterable[Sequence[object]], *, right: Sequence[str] = ()) -> None:
+    """Print aligned columns. Cells may be untrusted text. The columns named in `right` are aligned to the right."""
+    cells = [[escape_name(str(cell)) for cell in row] for row in (headings, *rows)]
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    for row in cells:
+        aligned = []
+        for cell, width, heading in zip(row, widths, headings, strict=True):
+            aligned.append(cell.rjust(width) if heading in right else cell.ljust(width))
+        print("  ".join(aligned).rstrip())
 
 
 def select_fields(report: object, *names: str) -> dict[str, object]:

@@ -14,10 +14,9 @@ from spikemesh.run.admin.history import LogEntry, read_log
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.pause import YEAR_3000_S
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
-from spikemesh.ui.cli.render.moderation import ID_DIGITS, print_table
-from spikemesh.ui.cli.render.text import print_json
+from spikemesh.ui.cli.render.text import print_json, print_table
 from spikemesh.ui.display.progress import show_progress
-from spikemesh.utils.units import format_bytes, nats_to_bits
+from spikemesh.utils.units import ID_DIGITS, format_bytes, nats_to_bits
 
 
 def log(

@@ -8,8 +8,9 @@ from typing import Annotated
 from spikemesh.run.admin.history import read_members
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
-from spikemesh.ui.cli.render.moderation import ID_DIGITS, format_time_since, print_table
-from spikemesh.ui.cli.render.text import escape_name, print_json
+from spikemesh.ui.cli.render.moderation import format_time_since
+from spikemesh.ui.cli.render.text import escape_name, print_json, print_table
+from spikemesh.utils.units import ID_DIGITS
 
 
 def members(folder: Annotated[Path, FOLDER_ARGUMENT], as_json: Annotated[bool, JSON_OPTION] = False) -> None:

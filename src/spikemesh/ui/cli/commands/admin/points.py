@@ -8,9 +8,9 @@ from typing import Annotated
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
-from spikemesh.ui.cli.render.moderation import ID_DIGITS, format_time_since, print_table
-from spikemesh.ui.cli.render.text import format_names, print_json
-from spikemesh.utils.units import format_bytes
+from spikemesh.ui.cli.render.moderation import format_time_since
+from spikemesh.ui.cli.render.text import format_names, print_json, print_table
+from spikemesh.utils.units import ID_DIGITS, format_bytes
 
 
 def points(folder: Annotated[Path, FOLDER_ARGUMENT], as_json: Annotated[bool, JSON_OPTION] = False) -> None:

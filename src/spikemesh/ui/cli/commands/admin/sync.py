@@ -11,7 +11,8 @@ from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
 from spikemesh.ui.cli.render.moderation import describe_delivery
-from spikemesh.ui.cli.render.text import format_count, print_json
+from spikemesh.ui.cli.render.text import print_json
+from spikemesh.utils.units import format_count
 
 if TYPE_CHECKING:
     from spikemesh.run.admin.outcome import Outcome
