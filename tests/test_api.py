@@ -23,11 +23,13 @@ from spikemesh.swarm.node import BucketClient
 from tests import hang
 
 OPTIONS: dict[str, Any] = {"bind": "127.0.0.1:0", "threads": 1}
+DATA = Path(asyncio.__file__).parent
+"""A dataset that loads faster than the whole standard library."""
 
 
-def run_volunteer(run: str, folder: Path, number: int, ticket: Any, stop: Any) -> None:
-    with spikemesh.join(run, folder, data_shard=(number, 3), seed=number, **OPTIONS) as node:
-        ticket.put(node.ticket)
+def run_volunteer(ticket: str, folder: Path, tickets: Any, stop: Any) -> None:
+    with spikemesh.join(ticket, folder, data=DATA, data_shard=(1, 3), seed=1, **OPTIONS) as node:
+        tickets.put(node.ticket)
         node.wait()
         stop.wait()
 
@@ -37,27 +39,27 @@ def have_converged(stats: list[Any]) -> bool:
     return done and len({s.digest for s in stats}) == 1
 
 
-def test_three_processes_train_one_model(tmp_path: Path) -> None:
-    """Create a run, join it three times, and wait for one digest."""
-    run = spikemesh.create(tmp_path / "0", preset="tiny", rounds=3)
+def test_three_nodes_train_one_model(tmp_path: Path) -> None:
+    """Each node joins through the one before it. The second runs in another process."""
+    folders = [tmp_path / str(number) for number in range(3)]
+    run = spikemesh.create(folders[0], preset="tiny", rounds=3, data=DATA)
     spawn = multiprocessing.get_context("spawn")
-    ticket, stop = spawn.Queue(), spawn.Event()
-    target, nodes = str(run.path), []
-    for number in range(3):
-        folder = tmp_path / str(number)
-        nodes.append(spawn.Process(target=run_volunteer, args=(target, folder, number, ticket, stop), daemon=True))
-        nodes[-1].start()
-        target = ticket.get(timeout=hang.HANG_S)
+    tickets = spawn.Queue()
+    stop = spawn.Event()
 
     def stats() -> list[Any]:
-        return [spikemesh.open(tmp_path / str(number)).statistics() for number in range(3)]
+        return [spikemesh.open(folder).statistics() for folder in folders]
 
-    hang.wait_until(lambda: have_converged(stats()), stats)
-    stop.set()
-    for node in nodes:
-        node.join()
-    assert [node.exitcode for node in nodes] == [0, 0, 0]
-    assert len({spikemesh.generate(tmp_path / str(number), temperature=0) for number in range(3)}) == 1
+    with spikemesh.join(run, data_shard=(0, 3), **OPTIONS) as first:
+        second = spawn.Process(target=run_volunteer, args=(first.ticket, folders[1], tickets, stop), daemon=True)
+        second.start()
+        ticket = tickets.get(timeout=hang.HANG_S)
+        with spikemesh.join(ticket, folders[2], data=DATA, data_shard=(2, 3), seed=2, **OPTIONS):
+            hang.wait_until(lambda: have_converged(stats()), stats)
+        stop.set()
+        second.join()
+    assert second.exitcode == 0
+    assert len({spikemesh.generate(folder, temperature=0) for folder in folders}) == 1
 
 
 def test_one_thread_builds_and_uses_the_trainer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

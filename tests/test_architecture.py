@@ -307,7 +307,7 @@ def _call_violations(tree: ast.Module, layer: str, path: str) -> Iterator[tuple[
                 yield node.lineno, f"node uses {name}: {INJECTED}"
             if layer == "swarm.crdt" and name.startswith("numpy.random"):
                 yield node.lineno, "crdt uses numpy.random: the CRDT has no randomness"
-        is_factory = isinstance(node, ast.Call) and ast.unparse(node.func) in FACTORIES
+        is_factory = isinstance(node, ast.Call) and _dotted(node.func) in FACTORIES
         if is_factory and not layer.startswith(("lm", "ui")) and all(item.arg != "device" for item in node.keywords):
             yield node.lineno, "creates a tensor without `device`: the user's script may have set a default device"
         if isinstance(node, ast.keyword) and node.arg == "allow_pickle":
@@ -401,8 +401,9 @@ def _defining_file(module: str) -> Iterator[str]:
 
 
 def test_files_have_no_import_cycle() -> None:
-    assert len(build_import_graph()["swarm/node/node.py"]) > 5
-    assert not find_cycles(build_import_graph())
+    graph = build_import_graph()
+    assert len(graph["swarm/node/node.py"]) > 5
+    assert not find_cycles(graph)
 
 
 def test_cycle_detection() -> None:

@@ -100,7 +100,8 @@ def bare(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def run(*command: str | Path) -> subprocess.CompletedProcess[str]:
-    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    unset = ("PYTHONPATH", "PYTHONDONTWRITEBYTECODE")  # Each command would otherwise compile the bare package again.
+    environment = {name: value for name, value in os.environ.items() if name not in unset}
     return subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, env=environment)
 
 

@@ -9,9 +9,11 @@ import re
 import statistics
 import subprocess
 import sys
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -30,36 +32,43 @@ join_module = import_module("spikemesh.ui.cli.commands.join")
 
 PROGRAM = """
 import json, resource, sys, threading
-from spikemesh.utils.system import keep_freed_memory
-if "keep" in sys.argv and not keep_freed_memory():
-    print("null")
-    sys.exit()
-started = threading.Event()
-other = threading.Thread(target=started.wait, daemon=True)  # Like the network threads during training.
-other.start()
-
 import torch
+from spikemesh.lm.layers import LIF
+from spikemesh.utils.system import keep_freed_memory
+
+keeps = "keep" in sys.argv
+results = {"is_glibc": not keeps or keep_freed_memory()}
+threading.Thread(target=threading.Event().wait, daemon=True).start()  # Like the network threads during training.
 torch.set_num_threads(1)
 torch.manual_seed(0)
+
+def measure_huge_kib(_tensor):
+    lines = open("/proc/self/smaps").read().splitlines() if sys.platform == "linux" else []
+    return sum(int(line.split()[1]) for line in lines if line.startswith("AnonHugePages:"))
+
+results["tensor_huge_kib"] = measure_huge_kib(torch.ones(1 << 24))
+if not keeps:
+    neurons = LIF(1024, beta=0.5, surrogate_slope=2.0)
+    results["spikes_huge_kib"] = measure_huge_kib(neurons(torch.zeros(8, 1024, 1024)))
+
 ROWS = 272 * 1024  # Times 64 float32 is 68 MiB, more than a thread's arena can hold.
 model = torch.nn.Sequential(torch.nn.Linear(8, 64), torch.nn.ReLU(), torch.nn.Linear(64, 1))
-x, faults = torch.randn(ROWS, 8), []
+x = torch.randn(ROWS, 8)
 
-def train():
+def train(where):
+    results[where] = []
     for _ in range(7):
         before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
         model.zero_grad()
         model(x).square().mean().backward()
-        faults.append(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+        results[where].append(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 
-if "thread" in sys.argv:
-    worker = threading.Thread(target=train)
-    worker.start()
-    worker.join()
-else:
-    train()
-started.set()
-print(json.dumps(faults))
+if keeps:
+    train("main")
+worker = threading.Thread(target=train, args=["thread"])
+worker.start()
+worker.join()
+print(json.dumps(results))
 """
 
 TENSOR_PAGES = 68 * 256
@@ -74,43 +83,29 @@ def run(program: str, *arguments: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=True, env=environment).stdout
 
 
-def faults_per_step(*arguments: str) -> float:
+@cache
+def measure(*, keep: bool) -> dict[str, Any]:
+    """Return the results of `PROGRAM`, with or without `keep_freed_memory`."""
+    return dict(json.loads(run(PROGRAM, "keep" if keep else "default")))
+
+
+def faults_per_step(where: str, *, keep: bool) -> float:
     """Return the median number of page faults per step after two warm-up steps."""
-    faults = json.loads(run(PROGRAM, *arguments))
-    if faults is None:
+    results = measure(keep=keep)
+    if sys.platform != "linux" or not results["is_glibc"]:
         skip_unsupported("does not use glibc")
-    return statistics.median(faults[2:])
+    return statistics.median(results[where][2:])
 
 
 @pytest.mark.parametrize("where", ["main", "thread"])
 def test_training_steps_reuse_memory(where: str) -> None:
     """A few faults are allowed, because a busy system may reclaim idle pages."""
-    assert faults_per_step("keep", where) < TENSOR_PAGES / 2
+    assert faults_per_step(where, keep=True) < TENSOR_PAGES / 2
 
 
 def test_steps_page_fault_without_keep_freed_memory() -> None:
     """This is the control for the previous test. If it fails, the setting is no longer needed."""
-    if sys.platform != "linux":
-        skip_unsupported("does not use glibc")
-    assert faults_per_step("thread") > 2 * TENSOR_PAGES
-
-
-PRINT_HUGE_KIB = """
-lines = open("/proc/self/smaps").read().splitlines()
-print(sum(int(line.split()[1]) for line in lines if line.startswith("AnonHugePages:")))
-"""
-
-HUGE = (
-    """
-import sys
-import torch
-from spikemesh.utils.system import keep_freed_memory
-if "keep" in sys.argv:
-    keep_freed_memory()
-tensor = torch.ones(1 << 24)
-"""
-    + PRINT_HUGE_KIB
-)
+    assert faults_per_step("thread", keep=False) > 2 * TENSOR_PAGES
 
 
 def require_huge_pages() -> None:
@@ -122,8 +117,7 @@ def require_huge_pages() -> None:
 @pytest.mark.parametrize("keep", [True, False])
 def test_large_tensors_use_huge_pages(keep: bool) -> None:
     require_huge_pages()
-    arguments = ["keep"] if keep else []
-    assert (int(run(HUGE, *arguments)) > 32 << 10) == keep
+    assert (measure(keep=keep)["tensor_huge_kib"] > 32 << 10) == keep
 
 
 def test_join_configures_the_allocator_before_starting_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,20 +148,10 @@ def test_huge_pages_are_requested_only_within_the_buffer(address: int, num_bytes
     assert requested == ([(whole[0], len(whole) * page)] if whole else [])
 
 
-NEURONS = (
-    """
-import torch
-from spikemesh.lm.layers import LIF
-spikes, _ = LIF(1024, beta=0.5, surrogate_slope=2.0)(torch.zeros(8, 1024, 1024))
-"""
-    + PRINT_HUGE_KIB
-)
-
-
 def test_spikes_use_huge_pages_without_allocator_settings() -> None:
     """Library users do not call `keep_freed_memory`, so each step allocates its large arrays again."""
     require_huge_pages()
-    assert int(run(NEURONS)) > 16 << 10
+    assert measure(keep=False)["spikes_huge_kib"] > 16 << 10
 
 
 WITHOUT_LINUX_CALLS = """

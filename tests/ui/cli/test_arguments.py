@@ -47,6 +47,7 @@ def new_run(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
         (("join", "RUN", "--threads", "100000"), "got 100000"),
         (("join", "RUN", "--keep-gb", "nan"), "expected a finite number"),
         (("join", "RUN", "--data-shard", ""), "expected a data shard I/N"),
+        (("join", "RUN", "--bind", ""), "expected ip:port"),
         (("join", "RUN", "--keep-gb", "inf"), "inf is not in the range"),
         (("join", "RUN", "--nice", "1000000000"), "is not in the range"),
         (("join", "RUN", "--data", "p.txt"), "p.txt is a named pipe"),
@@ -125,8 +126,12 @@ def test_full_stdout_is_an_error_and_closed_stdout_is_not(arguments: tuple[str, 
 
 
 def test_broken_pipe_prints_no_error() -> None:
-    ended = ["sh", "-c", '"$@" | true', "sh", *SPIKEMESH, "plan"]
-    assert subprocess.run(ended, capture_output=True, text=True, timeout=HANG_S).stderr == ""
+    reader, writer = os.pipe()
+    os.close(reader)
+    with os.fdopen(writer, "wb") as pipe:
+        command = [*SPIKEMESH, "init", "--show", "tiny"]
+        result = subprocess.run(command, stdout=pipe, stderr=subprocess.PIPE, text=True, timeout=HANG_S)
+    assert result.returncode == 1 and result.stderr == ""
 
 
 def test_ascii_terminal_without_color(tmp_path: Path) -> None:

@@ -1,37 +1,55 @@
-"""Tests with volunteer processes that communicate only through a bucket."""
+"""Tests with nodes that communicate only through a bucket."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+import spikemesh
+from spikemesh.run import session
 from spikemesh.run.folder import RunFolder
-from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
+from tests.hang import wait_until
+from tests.run.moderated import LOOPBACK
 from tests.s3_server import make_bucket, s3_server, use_s3
 from tests.ui.cli.conftest import Run
-from tests.volunteers.processes import wait_for
 
 
-@pytest.mark.parametrize("kind", ["folder", "s3"])
-def test_two_nodes_converge_through_bucket(
-    kind: str, tmp_path: Path, text: Path, run: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture(params=["folder", "s3"])
+def bucket(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    if request.param == "folder":
+        yield str(tmp_path / "shared")
+        return
+    monkeypatch.setattr(session, "REMOTE_POLLING", session.SHARED_FOLDER_POLLING)
     with s3_server() as endpoint:
         use_s3(monkeypatch, endpoint)
-        bucket = str(tmp_path / "shared") if kind == "folder" else make_bucket("run")
-        assert run("init", tmp_path / "one", "--preset", "tiny", "--data", text, "--bucket", bucket)[0] == 0
-        ticket = run("ticket", tmp_path / "one")[1].strip()
-        options = ["--data", str(text), "--bind", "127.0.0.1:0", "--threads", "1", "--data-shard"]
-        first = NodeProcess(RunFolder(tmp_path / "one"), [*options, "0/2"])
-        # A local path is only valid on one machine, so the ticket does not include it.
-        bucket_options = ["--bucket", bucket] if kind == "folder" else []
-        second = NodeProcess(RunFolder(tmp_path / "two"), [*options, "1/2", *bucket_options])
-        with LocalSwarm([first, second]) as swarm:
-            second.start(ticket)  # The bucket is enough to join before the founder starts.
-            first.start(str(first.folder.path))
-            wait_for(lambda: have_converged([member.statistics() for member in swarm]), [first, second])
-            all_statistics = [member.statistics() for member in swarm]
+        yield make_bucket("run")
+
+
+def contribute_and_pause(node: spikemesh.Run) -> None:
+    wait_until(lambda: bool((stats := node.statistics()) and stats.num_own_updates), node.statistics)
+    node.pause()
+
+
+def have_converged(*nodes: spikemesh.Run) -> bool:
+    statistics = [node.statistics() for node in nodes]
+    are_paused = all(s.worker is not None and s.worker.state == "paused" for s in statistics)
+    return are_paused and len({s.digest for s in statistics}) == 1
+
+
+def test_two_nodes_converge_through_bucket(bucket: str, tmp_path: Path, text: Path, run: Run) -> None:
+    options = ("--preset", "tiny", "--rounds", "10000", "--data", text, "--bucket", bucket)
+    assert run("init", tmp_path / "one", *options)[0] == 0
+    ticket = run("ticket", tmp_path / "one")[1].strip()
+    # A local path is only valid on one machine, so the ticket does not include it.
+    buckets = [] if bucket.startswith("s3://") else [bucket]
+    with spikemesh.join(ticket, tmp_path / "two", data=text, data_shard="1/2", buckets=buckets, **LOOPBACK) as second:
+        contribute_and_pause(second)  # The bucket is enough to join before the founder starts.
+        with spikemesh.join(tmp_path / "one", data_shard="0/2", **LOOPBACK) as first:
+            contribute_and_pause(first)
+            wait_until(lambda: have_converged(first, second), lambda: (first.statistics(), second.statistics()))
+            all_statistics = [first.statistics(), second.statistics()]
     for statistics in all_statistics:
         assert statistics is not None
         assert statistics.num_peers == 0 and statistics.num_workers == 2

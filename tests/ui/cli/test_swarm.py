@@ -55,7 +55,7 @@ def get_error_line(stderr: str) -> str:
 def finished_run(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Iterator[Path]:
     """Train a run with three workers, of which one is killed and restarted, and a fourth that joins late."""
     root = tmp_path_factory.mktemp("run")
-    create_tiny_run(root / "node-0", text, rounds=16)
+    create_tiny_run(root / "node-0", text, rounds=8)
     members = [make_worker(root, number, text) for number in range(4)]
     first, second, third, late = members
     with LocalSwarm([*members]):
@@ -105,21 +105,18 @@ def test_status_and_generate_print_text_and_json(finished_run: Path, tmp_path: P
     assert json.loads(run("generate", folder, "--length", "5", "--json")[1])["prompt"] == "def "
 
 
-def test_ctrl_c_exits_with_code_0_and_join_resumes(finished_run: Path, tmp_path: Path, text: Path) -> None:
-    shutil.copytree(finished_run / "node-2", tmp_path / "node")
-    digest = RunFolder(finished_run / "node-2").read_statistics()
+def test_join_resumes_after_ctrl_c_and_exits_with_code_0(finished_run: Path, tmp_path: Path, text: Path) -> None:
+    """The fixture has stopped this node with SIGINT too. The copy forgets its peers, or it would wait for them."""
+    shutil.copytree(finished_run / "node-2", tmp_path / "node", ignore=shutil.ignore_patterns("peers.json"))
+    before = RunFolder(finished_run / "node-2").read_statistics()
     command = [sys.executable, "-m", "spikemesh", "join", str(tmp_path / "node"), "--data", str(text)]
-    for _ in range(2):
-        process = subprocess.Popen([*command, "--bind", "127.0.0.1:0"], stdout=subprocess.PIPE, text=True)
-        assert process.stdout is not None
-        line = ""
-        while "still serving" not in line:
-            line = process.stdout.readline()
-            assert line, "the process exited early"
-        process.send_signal(signal.SIGINT)
-        rest = process.communicate(timeout=HANG_S)[0]
-        assert process.returncode == 0
-        assert digest is not None and digest.digest in rest
+    process = subprocess.Popen([*command, "--bind", "127.0.0.1:0"], stdout=subprocess.PIPE, text=True)
+    assert process.stdout is not None
+    assert any("still serving" in line for line in process.stdout), "the process exited early"
+    process.send_signal(signal.SIGINT)
+    rest = process.communicate(timeout=HANG_S)[0]
+    assert process.returncode == 0
+    assert before is not None and before.digest in rest
 
 
 def test_second_process_in_same_folder_is_rejected(finished_run: Path, tmp_path: Path) -> None:

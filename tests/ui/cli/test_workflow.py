@@ -10,10 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.run.folder import RunFolder
-from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
+from tests.run.moderated import train
 from tests.ui.cli.conftest import Run
-from tests.volunteers.processes import wait_for
 
 PURE_LIF = [
     "model.max_event=1",
@@ -40,10 +38,7 @@ def test_from_init_to_merging_and_generating(
     for seed, folder in enumerate(folders):
         settings = (*(f"--set={override}" for override in overrides), "--rounds", "2", "--seed", str(seed))
         run_ok("init", folder, "--preset", "tiny", "--data", text, *settings)
-        with LocalSwarm([NodeProcess(RunFolder(folder), ["--data", str(text), "--bind", "127.0.0.1:0"])]) as alone:
-            (volunteer,) = alone
-            volunteer.start(str(folder))
-            wait_for(lambda alone=volunteer: have_converged([alone.statistics()]), [volunteer])
+        train(folder)
         models.append(folder.with_suffix(".safetensors"))
         run_ok("export", folder, "-o", models[-1])
         assert "suffice to train" in run_ok("doctor", folder, "--bind", "127.0.0.1:0")

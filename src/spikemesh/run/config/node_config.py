@@ -158,13 +158,13 @@ _VALIDATORS: Mapping[str, Callable[[Any], object]] = {
     "name": check_name,
     "tensorboard": _check_absolute,
 }
-"""Checks that go beyond an option's type. They are skipped for empty values."""
+"""Checks that go beyond an option's type. They are skipped for its default value."""
 
 
 def check_option(name: str, value: object) -> None:
     """Raise `ValueError` unless `value` is valid for the option with this name in `config.toml`."""
     converted = msgspec.convert(value, _FIELDS[name].type)
-    if converted and name in _VALIDATORS:
+    if name in _VALIDATORS and converted != _DEFAULTS[name]:
         _VALIDATORS[name](converted)
 
 

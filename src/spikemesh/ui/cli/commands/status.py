@@ -183,9 +183,9 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
             yield "merged model", _describe_loss_history(stats.dataset)
     if isinstance(activity, health.Finished):
         path = quote_path(folder)
-        steps = [] if stats.is_attached else [f"spikemesh generate {path}"]
-        steps += [f"spikemesh export {path} -o model.safetensors", f"spikemesh init NEW --from {path}"]
-        yield "next steps", "\n".join(steps)
+        generate = "" if stats.is_attached else f"spikemesh generate {path}\n"
+        export = f"spikemesh export {path} -o model.safetensors"
+        yield "next steps", f"{generate}{export}\nspikemesh init NEW --from {path}"
 
 
 def _describe_training(worker: WorkerStatistics, show: Callable[[float], str], *, is_running: bool) -> str:
