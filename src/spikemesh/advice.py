@@ -15,7 +15,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto, unique
-from typing import Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, runtime_checkable
 
 
 class Interface(Enum):
@@ -106,6 +106,13 @@ class Remedy:
 
     def __repr__(self) -> str:
         return f"<Remedy: {_describe_remedy(self, Interface.PYTHON)}>"
+
+
+class Explanation(NamedTuple):
+    """What is wrong, as a phrase without paths, and the alternatives for fixing it."""
+
+    problem: str
+    remedies: list[Remedy]
 
 
 def describe_remedies(remedies: Sequence[Remedy], interface: Interface) -> str:

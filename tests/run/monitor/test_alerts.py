@@ -12,13 +12,12 @@ from msgspec.structs import replace
 from spikemesh.run.monitor.alerts import (
     POLLS_PER_PROGRESS_UPDATE,
     AlertMonitor,
-    LowDiskSpace,
-    LowSpikeRate,
-    MembershipEnded,
+    HealthAlert,
     ProgressUpdate,
     UpdateRetracted,
     UpdatesRemoved,
 )
+from spikemesh.run.monitor.health import DiskNearlyFull, NeuronsSilent, NoLongerMember
 from spikemesh.run.monitor.relay import PERIOD_S, RelayMonitor
 from spikemesh.swarm.node import EventBus, WorkerStatistics
 from spikemesh.swarm.transport.relays import Relays
@@ -50,15 +49,16 @@ def make_statistics(*, spike_rate: float = 0.2, **changes: object) -> Any:
 def test_alerts_fire_once_and_again_on_recurrence() -> None:
     healthy, monitor = make_statistics(), AlertMonitor(MISSING_FOLDER)
     unhealthy = make_statistics(spike_rate=0.001, retracted_updates=("ab" * 32,), free_bytes=10)
-    emitted = [[type(event) for event in monitor.poll(stats)] for stats in (healthy, unhealthy, unhealthy)]
-    assert emitted == [[], [UpdateRetracted, LowDiskSpace, LowSpikeRate], []]
+    emitted = [[*monitor.poll(stats)] for stats in (healthy, unhealthy, unhealthy)]
+    alerts = [HealthAlert(warning=DiskNearlyFull(10)), HealthAlert(warning=NeuronsSilent(0.001))]
+    assert emitted == [[], [UpdateRetracted(id="ab" * 32), *alerts], []]
     assert not [*monitor.poll(healthy)] and len([*monitor.poll(unhealthy)]) == 3
 
 
 def test_moderation_is_reported_once() -> None:
     monitor, moderated = AlertMonitor(MISSING_FOLDER), make_statistics(num_records=125, role="banned")
     emitted = [[*monitor.poll(stats)] for stats in (make_statistics(num_records=122), moderated, moderated)]
-    assert emitted == [[], [UpdatesRemoved(num_removed=5), MembershipEnded(role="banned")], []]
+    assert emitted == [[], [UpdatesRemoved(num_removed=5), HealthAlert(warning=NoLongerMember("banned"))], []]
 
 
 def test_progress_update_once_a_minute() -> None:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from spikemesh.advice import Interface
 from spikemesh.run.monitor import health, sealing
-from spikemesh.run.monitor.alerts import AlertMonitor, SealerRoleChanged, SealingAlert
+from spikemesh.run.monitor.alerts import AlertMonitor, HealthAlert, SealerRoleChanged
 from spikemesh.run.monitor.sealing import SealingMonitor
 from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics
 from spikemesh.swarm.codec import sign_decision
@@ -54,9 +54,9 @@ class Watcher:
             await asyncio.sleep(MINUTE_S / 2)
             self.poll()
 
-    def list_warnings(self) -> list[health.SealingWarning]:
+    def list_warnings(self) -> list[health.Alert]:
         """Return the logged warnings, except the one that every run with a single sealer gets."""
-        warnings = [event.warning for event in self.events if isinstance(event, SealingAlert)]
+        warnings = [event.warning for event in self.events if isinstance(event, HealthAlert)]
         return [warning for warning in warnings if warning != health.OnlyOneSealer()]
 
 

@@ -11,8 +11,7 @@ from typing import ClassVar
 
 from spikemesh.advice import Remedy, Task
 from spikemesh.run.monitor import health
-from spikemesh.run.monitor.loss_advice import explain_loss
-from spikemesh.run.monitor.sealing_advice import explain
+from spikemesh.run.monitor.explanations import explain
 from spikemesh.run.pause import describe_pause, get_pause_remedies
 from spikemesh.swarm.node import Event, NodeStatistics
 from spikemesh.swarm.node.pauses import PauseReason
@@ -86,17 +85,6 @@ class UpdatesRemoved(Event, frozen=True):
         return [Remedy("list them", Task.LOG)]
 
 
-class MembershipEnded(Event, frozen=True):
-    """The admin has banned this node or closed its invite."""
-
-    is_important: ClassVar[bool] = True
-    role: str
-
-    def describe(self) -> str:
-        cause = "banned this node" if self.role == "banned" else "closed this node's invite"
-        return f"the admin has {cause}, so it can only follow the run"
-
-
 class SealerRoleChanged(Event, frozen=True):
     """The admin has named this node as a sealer, or has removed it."""
 
@@ -120,11 +108,11 @@ class SealerRoleChanged(Event, frozen=True):
         return [Remedy("if its dataset differs from the run's, give it text to validate guests on", eval_data=...)]
 
 
-class SealingAlert(Event, frozen=True):
-    """No seal is coming, or the run's admin should act on what the sealers have done."""
+class HealthAlert(Event, frozen=True):
+    """The node or its run has a new problem, which the type of `warning` identifies."""
 
     is_important: ClassVar[bool] = True
-    warning: health.SealingWarning
+    warning: health.Alert
 
     @property
     def subject(self) -> str:
@@ -135,45 +123,6 @@ class SealingAlert(Event, frozen=True):
 
     def get_remedies(self) -> Sequence[Remedy]:
         return explain(self.warning).remedies
-
-
-class LossRegressed(Event, frozen=True):
-    """The merged model has become clearly worse on this node's held-out data."""
-
-    is_important: ClassVar[bool] = True
-    warning: health.LossRisen
-
-    def describe(self) -> str:
-        return explain_loss(self.warning).problem
-
-    def get_remedies(self) -> Sequence[Remedy]:
-        return explain_loss(self.warning).remedies
-
-
-class LowSpikeRate(Event, frozen=True):
-    """The model's neurons have almost stopped firing."""
-
-    is_important: ClassVar[bool] = True
-    rate: float
-
-    def describe(self) -> str:
-        return f"the spike rate has dropped to {self.rate:.4f} per neuron per token, and silent neurons do not learn"
-
-    def get_remedies(self) -> Sequence[Remedy]:
-        return [Remedy("continue at a lower train.learning_rate in a new run", Task.CONTINUE_RUN)]
-
-
-class LowDiskSpace(Event, frozen=True):
-    """The disk that holds the node's folder is nearly full."""
-
-    is_important: ClassVar[bool] = True
-    free_bytes: int
-
-    def describe(self) -> str:
-        return f"the disk is nearly full: {format_bytes(self.free_bytes)} left"
-
-    def get_remedies(self) -> Sequence[Remedy]:
-        return [Remedy("free some space"), Remedy("lower the node's disk budget", keep_gb=...)]
 
 
 class AlertMonitor:
@@ -225,7 +174,7 @@ class AlertMonitor:
         notices = health.find_notices(stats)
         for notice in notices:
             if notice not in self._notices:
-                yield SealingAlert(warning=notice)
+                yield HealthAlert(warning=notice)
         self._notices = notices
 
     def _poll_problems(self, stats: NodeStatistics) -> Iterator[Event]:
@@ -234,17 +183,8 @@ class AlertMonitor:
         new_problems = [problem for problem in problems if type(problem) not in self._problem_types]
         self._problem_types = {type(problem) for problem in problems}
         for problem in new_problems:
-            match problem:
-                case health.DiskNearlyFull():
-                    yield LowDiskSpace(free_bytes=problem.free_bytes)
-                case health.NoLongerMember():
-                    yield MembershipEnded(role=problem.role)
-                case health.NoSealerReachable() | health.SealOverdue():
-                    yield SealingAlert(warning=problem)
-                case health.NeuronsSilent():
-                    yield LowSpikeRate(rate=problem.spike_rate)
-                case health.LossRisen():
-                    yield LossRegressed(warning=problem)
+            if isinstance(problem, health.Alert):
+                yield HealthAlert(warning=problem)
 
     def _poll_pause(self, stats: NodeStatistics) -> Iterator[Event]:
         activity = health.find_activity(stats)

@@ -1,7 +1,7 @@
 """Diagnose a node's health from its statistics.
 
 The dashboard, `spikemesh status` and the alerts of a running node all use this diagnosis. It consists of data only.
-`ui/display/health.py`, `sealing_advice.py` and `loss_advice.py` put it into words.
+`explanations.py` and `ui/display/health.py` put it into words.
 """
 
 from __future__ import annotations
@@ -187,24 +187,21 @@ class Finished(_State, frozen=True):
     is_attached: bool
 
 
-Problem = (
-    DiskNearlyFull
-    | FilesLost
-    | NoLongerMember
+AnnouncedProblem = DiskNearlyFull | NoLongerMember | NoSealerReachable | SealOverdue | NeuronsSilent | LossRisen
+QuietProblem = (
+    FilesLost
     | PeersDiverged
     | BucketUnreachable
     | NoPeerReachable
-    | NoSealerReachable
-    | SealOverdue
     | BudgetNearlyFull
     | RelayDown
     | LossNotFinite
     | UpdateNotMerged
-    | NeuronsSilent
-    | LossRisen
 )
+"""The problems that get no alert in the log, usually because the node emits an event of its own for them."""
+Problem = AnnouncedProblem | QuietProblem
 Notice = WrongSum | AuditFinding | NoSealer | OnlyOneSealer
-SealingWarning = NoSealerReachable | SealOverdue | Notice
+Alert = AnnouncedProblem | Notice
 Activity = Following | AboutToTrain | Training | Paused | Finished
 Health = NeverStarted | Starting | Stopped | Unresponsive | Problem | Activity
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from spikemesh.advice import Remedy, Task
+from spikemesh.advice import Explanation, Remedy, Task
 from spikemesh.run.monitor.health import LossRisen
-from spikemesh.run.monitor.sealing_advice import Explanation
 from spikemesh.swarm.node.statistics import Regression
 from spikemesh.utils.units import format_count, format_loss
 

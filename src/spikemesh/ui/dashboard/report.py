@@ -23,8 +23,7 @@ SHAREABLE_EVENTS = frozenset(
         "update_retracted",
         "device_chosen",
         "guest_update_judged",
-        "loss_regressed",
-        "membership_ended",
+        "health_alert",
         "node_returned",
         "node_stopped",
         "own_update_refused",
@@ -34,7 +33,6 @@ SHAREABLE_EVENTS = frozenset(
         "record_rejected",
         "rolled_back",
         "sealer_role_changed",
-        "sealing_alert",
         "training_resumed",
         "updates_removed",
     }

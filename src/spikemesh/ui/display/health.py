@@ -11,11 +11,10 @@ import msgspec
 from spikemesh.advice import Interface, describe_remedies, end_sentence
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.monitor import health
-from spikemesh.run.monitor.loss_advice import explain_loss
-from spikemesh.run.monitor.sealing_advice import Explanation, explain
+from spikemesh.run.monitor.explanations import explain
 from spikemesh.run.pause import describe_pause, get_pause_remedies
 from spikemesh.swarm.node.statistics import SealerContact
-from spikemesh.utils.units import format_bytes, format_count, format_duration
+from spikemesh.utils.units import format_count, format_duration
 
 
 class HealthText(msgspec.Struct, frozen=True):
@@ -31,8 +30,8 @@ class HealthText(msgspec.Struct, frozen=True):
 
 def describe_health(state: health.Health | health.Notice, path: str | Path) -> HealthText:
     """Describe `state`. `path` is the node's folder."""
-    if isinstance(state, health.Notice):
-        return _describe_sealing(state)
+    if isinstance(state, health.Alert):
+        return _describe_alert(state, path)
     folder = quote_path(path)
     match state:
         case health.NeverStarted():
@@ -61,7 +60,7 @@ def describe_health(state: health.Health | health.Notice, path: str | Path) -> H
             summary = "Training is complete, and this node keeps serving its peers."
             return HealthText("ok", summary, _suggest_model_use(state, folder))
         case _:
-            return _describe_problem(state, path)
+            return _describe_problem(state)
 
 
 def format_age(age_s: float) -> str:
@@ -83,15 +82,12 @@ def describe_contact(contact: SealerContact, own_id: str, *, is_running: bool) -
     return f"{state}, last heard from {format_age(contact.silent_s)}"
 
 
-def _describe_sealing(warning: health.SealingWarning) -> HealthText:
-    return _describe_explanation(explain(warning), "error" if isinstance(warning, health.WrongSum) else "warning")
-
-
-def _describe_explanation(explanation: Explanation, level: Literal["warning", "error"]) -> HealthText:
-    problem, remedies = explanation
+def _describe_alert(alert: health.Alert, path: str | Path) -> HealthText:
+    is_error = isinstance(alert, health.DiskNearlyFull | health.NoLongerMember | health.WrongSum)
+    problem, remedies = explain(alert, path)
     summary = end_sentence(problem[0].upper() + problem[1:])
     advice = describe_remedies(remedies, Interface.COMMAND_LINE)
-    return HealthText(level, summary, advice)
+    return HealthText("error" if is_error else "warning", summary, advice)
 
 
 def _describe_stopped(state: health.Stopped, folder: str) -> HealthText:
@@ -106,23 +102,13 @@ def _describe_stopped(state: health.Stopped, folder: str) -> HealthText:
     return HealthText("error", f"This node stopped unexpectedly {format_age(state.age_s)}.", advice)
 
 
-def _describe_problem(problem: health.Problem, path: str | Path) -> HealthText:
-    folder = quote_path(path)
+def _describe_problem(problem: health.QuietProblem) -> HealthText:
     match problem:
-        case health.NoSealerReachable() | health.SealOverdue():
-            return _describe_sealing(problem)
-        case health.DiskNearlyFull():
-            summary = f"The disk is nearly full, with {format_bytes(problem.free_bytes)} left."
-            return HealthText("error", summary, "Free some space, or restart the node with a lower `--keep-gb`.")
         case health.FilesLost():
             summary = "Some of this node's files are damaged, and no peer or bucket has delivered them yet."
             paths = ", ".join(problem.paths)
             advice = f"Run this node together with a node that is up to date, or restore these from a backup: {paths}"
             return HealthText("error", summary, advice)
-        case health.NoLongerMember():
-            cause = "banned this node" if problem.role == "banned" else "closed this node's invite"
-            summary = f"The admin has {cause}, so its updates do not count."
-            return HealthText("error", summary, "Ask the admin for a new ticket.")
         case health.PeersDiverged():
             summary = f"{format_count(problem.num_peers, 'peer')} computed other weights from the same updates."
             advice = "If most peers disagree, test this machine's memory. Otherwise tell the admin."
@@ -144,11 +130,6 @@ def _describe_problem(problem: health.Problem, path: str | Path) -> HealthText:
         case health.UpdateNotMerged():
             summary = "One of your latest updates was not merged."
             advice = f"It was {problem.reason}. If this repeats, check your dataset and hardware."
-        case health.NeuronsSilent():
-            summary = "The neurons have almost stopped firing, so the model cannot learn."
-            advice = f"Continue with a lower learning rate in a new run: `spikemesh init NEW --from {folder}`."
-        case health.LossRisen():
-            return _describe_explanation(explain_loss(problem, path), "warning")
         case _:
             assert_never(problem)
     return HealthText("warning", summary, advice)

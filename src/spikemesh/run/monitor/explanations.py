@@ -1,24 +1,33 @@
-"""Word the warnings about a run's sealers, once for the log, the dashboard and `spikemesh status`."""
+"""Word a node's alerts, once for the log, the dashboard and `spikemesh status`."""
 
 from __future__ import annotations
 
-from typing import NamedTuple, assert_never
+from pathlib import Path
+from typing import assert_never
 
-from spikemesh.advice import Remedy, Task
+from spikemesh.advice import Explanation, Remedy, Task
 from spikemesh.run.monitor import health
+from spikemesh.run.monitor.loss_advice import explain_loss
 from spikemesh.swarm.node.statistics import AuditFinding
-from spikemesh.utils.units import ID_DIGITS, format_duration
+from spikemesh.utils.units import ID_DIGITS, format_bytes, format_duration
 
 
-class Explanation(NamedTuple):
-    """What is wrong, as a phrase without paths or names, and the alternatives for fixing it."""
-
-    problem: str
-    remedies: list[Remedy]
-
-
-def explain(warning: health.SealingWarning) -> Explanation:
+def explain(warning: health.Alert, folder: str | Path | None = None) -> Explanation:
+    """Return the problem and its remedies, whose commands name `folder` if it is given."""
     match warning:
+        case health.DiskNearlyFull():
+            problem = f"the disk is nearly full, with {format_bytes(warning.free_bytes)} left"
+            return Explanation(problem, [Remedy("free some space"), Remedy("lower the disk budget", keep_gb=...)])
+        case health.NoLongerMember():
+            cause = "banned this node" if warning.role == "banned" else "closed this node's invite"
+            problem = f"the admin has {cause}, so it can only follow the run"
+            return Explanation(problem, [Remedy("ask the admin for a new ticket")])
+        case health.NeuronsSilent():
+            problem = f"the neurons have almost stopped firing (rate {warning.spike_rate:.4f}), so they cannot learn"
+            remedy = Remedy("continue at a lower train.learning_rate in a new run", Task.CONTINUE_RUN, path=folder)
+            return Explanation(problem, [remedy])
+        case health.LossRisen():
+            return explain_loss(warning, folder)
         case health.NoSealerReachable():
             problem = f"no sealer is reachable, and none has been heard from for {format_duration(warning.silent_s)}"
             return _explain_missing_seal(problem, warning.budget)
