@@ -55,12 +55,12 @@ def get_error_line(stderr: str) -> str:
 def finished_run(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Iterator[Path]:
     """Train a run with three workers, of which one is killed and restarted, and a fourth that joins late."""
     root = tmp_path_factory.mktemp("run")
-    create_tiny_run(root / "node-0", text, rounds=8)
+    create_tiny_run(root / "node-0", text, rounds=10)
     members = [make_worker(root, number, text) for number in range(4)]
     first, second, third, late = members
     with LocalSwarm([*members]):
         for member in (first, second, third):
-            member.hold(after=4)  # Keep the run from finishing before all have started.
+            member.hold(after=2)  # Keep the run from finishing before all have started.
         first.start(str(first.folder.path))
         second.start(first.wait_for_ticket())
         third.start(second.wait_for_ticket())
