@@ -6,14 +6,19 @@ copy of the weights. Only the user's thread touches the model. Decisions 042 and
 Modules:
     swarm: `attach` and the `Swarm` that it returns.
     transformers: `SwarmCallback` for the Hugging Face `Trainer`.
-    node: Starts and stops the node, and calls the step hook.
+    node: Calls the step hook from the user's thread, and leaves the run at the end.
+    start: Creates, resumes or joins the run.
+    training: What the node's threads call.
     tickets: Tells a ticket from a folder, and chooses the node's folder.
     event_log: Passes the node's events to `logging`.
     description: Describes a model for a new run, and chooses the run's numeric ranges.
     tensors: Lists a model's trainable parameters, frozen parameters and buffers.
     model: Reads, writes and evaluates the model, on all ranks of `torch.distributed`.
     learner: Connects the model, its copy and the outer optimizer for the step hook.
-    local_state: Saves the buffers and the frozen parameters.
+    round_length, company: Choose how long a round is, and how a worker with different data publishes it.
+    buffers: Loads and publishes the buffers that the run shares.
+    local_state: Watches and saves the tensors that it does not share.
+    arrays: Converts tensors of any dtype and layout.
     background: Runs the hook's jobs.
     losses: Queues the weights that the user's thread must evaluate.
     step_log: Collects the metrics of `Swarm.log`.

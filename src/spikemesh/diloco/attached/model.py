@@ -216,8 +216,7 @@ class AttachedModel:
         return bool(changed) or any(were_assigned)
 
     def _iter_shards(self) -> Iterator[Tensor]:
-        for parameter in map(Tensor.detach, self.tensors.trainable.values()):
-            yield parameter.to_local() if isinstance(parameter, DTensor) else parameter
+        return map(_get_shard, self.tensors.trainable.values())
 
     def evaluate(self, *, with_initial_buffers: bool = False) -> float:
         """Call the user's `evaluate` in evaluation mode, without affecting the training that it interrupts."""

@@ -1,7 +1,8 @@
-"""Start and stop the node of an attached model. With several ranks, only rank 0 has one.
+"""Drive the node of an attached model, from its start to its exit. With several ranks, only rank 0 has one.
 
-Three threads take part. The user's thread trains, and calls `AttachedNode`. The node's thread talks to peers. A third
-thread runs the step hook's jobs, such as publishing a round, on the `Mirror`, which is a float32 copy of the weights.
+Three threads take part. The user's thread trains, and calls `AttachedNode`. The node's thread talks to peers, and calls
+`AttachedTraining`. A third thread runs the step hook's jobs, such as publishing a round, on the `Mirror`, which is a
+float32 copy of the weights.
 """
 
 from __future__ import annotations
@@ -12,38 +13,24 @@ import time
 from collections.abc import Callable
 from enum import Enum, auto
 from pathlib import Path
-from typing import Annotated, Any, Literal
 
 from blake3 import blake3
-from msgspec import Meta
 from torch import Tensor
 
-from spikemesh.advice import Interface, Remedy, Task, format_task
-from spikemesh.diloco.attached.background import JobThread
-from spikemesh.diloco.attached.description import create_attached_run, describe_model
-from spikemesh.diloco.attached.event_log import log_event
+from spikemesh.advice import Interface, Task, format_task
+from spikemesh.diloco.attached.description import describe_model
 from spikemesh.diloco.attached.learner import AttachedLearner
 from spikemesh.diloco.attached.losses import LossRequests, report_final_loss
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.round_length import RoundLength
+from spikemesh.diloco.attached.start import Settings, create_or_resume, join
 from spikemesh.diloco.attached.step_log import StepLog
-from spikemesh.diloco.attached.tickets import check_arguments, is_ticket, iter_folders, read_ticket
+from spikemesh.diloco.attached.tickets import check_arguments, is_ticket, read_ticket
+from spikemesh.diloco.attached.training import AttachedTraining, Service
 from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.loop_calls import make_loop_error
-from spikemesh.diloco.model_functions import ATTACHED_MODEL
-from spikemesh.diloco.outer import OuterConfig
-from spikemesh.diloco.outer.disagreement import DRIFT_BYTES
-from spikemesh.diloco.outer.optimizer import Floats
-from spikemesh.errors import StoreBusy, TicketError
-from spikemesh.run.config.parsing import suggest_run_folder
-from spikemesh.run.folder import FolderCleanup, RunFolder
-from spikemesh.run.join import prepare_join
-from spikemesh.run.node_thread import NodeThread
-from spikemesh.run.pause import PausePolicy
-from spikemesh.run.session import NodeSession
-from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.node import StepReport, TrainingPlan, Worker
-from spikemesh.utils.config import BaseConfig
+from spikemesh.errors import TicketError
+from spikemesh.swarm.node import StepReport
 
 logger = logging.getLogger("spikemesh")
 
@@ -73,121 +60,55 @@ class Ending(Enum):
     """A new call of `attach` takes over. The old `evaluate` may refer to a variable that holds the new model now."""
 
 
-class Settings(BaseConfig, frozen=True, kw_only=True):
-    """The validated arguments of `attach`."""
-
-    sync_every: Annotated[int, Meta(ge=1, le=1 << 30)] | Literal["auto"]
-    workers: Annotated[int, Meta(ge=1)]
-    exit_timeout_s: Annotated[float, Meta(ge=0)]
-    node_options: dict[str, Any]
-    topk_fraction: Annotated[float, Meta(ge=1e-5, le=1)]
-    max_change: Annotated[float, Meta(gt=0, le=1e30)] | None
-    public: bool
-
-
 class AttachedNode:
     """A running node that serves the user's loop. Use it from the user's thread.
 
-    The constructor creates or joins the run, and loads the run's weights into the model. This object is also the node's
-    `run.join.Training`, whose methods the node's threads call.
+    The constructor creates or joins the run, and loads the run's weights into the model.
     """
 
     learner: AttachedLearner
-    _session: NodeSession
-    """Set by the node's thread in `make_worker`. The constructor waits for that in `_start_training`."""
 
     def __init__(self, model: AttachedModel, run: str | Path, folder: Path | None, settings: Settings) -> None:
         check_arguments(run, folder, settings.node_options)
-        self._model = model
         self._settings = settings
-        self._description = describe_model(model)
         self._losses = LossRequests(lambda theta: self.learner.compute_loss(theta), may_evaluate=model.can_evaluate)
+        self._training = AttachedTraining(describe_model(model), self._losses, settings.sync_every)
         self._step_log = StepLog()
-        self._latest_jobs: JobThread | None = None  # The node sets this whenever it starts to serve a loop.
-        self._is_ready = False
         self._has_reported_failure = False
         with contextlib.ExitStack() as undo:
             undo.callback(self._losses.close)
             if is_ticket(run):
-                self._thread = self._join(run, folder)
+                self._thread, summary = join(run, folder, self._training, settings)
             else:
-                self._thread = self._create_or_resume(Path(run), undo)
+                self._thread, summary = create_or_resume(Path(run), model, self._training, settings, undo)
             undo.callback(self.abort)
-            self._start_training()
-            logger.warning("spikemesh: %s", self._summary)  # Otherwise a mistyped folder would go unnoticed.
+            self.folder = self._thread.folder
+            self._start_training(model)
+            logger.warning("spikemesh: %s", summary)  # Otherwise a mistyped folder would go unnoticed.
             self.ticket = read_ticket(self.folder)
             self._wait_for_workers()
             undo.pop_all()
         self.data_seed = _derive_data_seed(self._session.node.id, self.learner.step)
 
-    def _create_or_resume(self, path: Path, undo: contextlib.ExitStack) -> NodeThread:
-        settings = self._settings
-        self.folder = RunFolder(path)
-        is_new = not self.folder.has_genesis
-        self._summary = f"created a new run in {path}{suggest_run_folder(path)}" if is_new else f"resumed {path}"
-        try:
-            if is_new:
-                cleanup = FolderCleanup(self.folder)
-                create_attached_run(
-                    self.folder,
-                    self._model,
-                    self._description,
-                    sync_every=settings.sync_every,
-                    outer_config=OuterConfig(topk_fraction=settings.topk_fraction),
-                    max_change=settings.max_change,
-                    public=settings.public,
-                    node_options=settings.node_options,
-                )
-                undo.push(lambda kind, error, trace: self._discard_new_run(cleanup, error))
-            return self._start_node(path, None)
-        except StoreBusy as error:
-            raise StoreBusy(
-                f"{error.problem} Each worker needs its own folder.",
-                Remedy("get the ticket for a second worker", Task.TICKET, path=path),
-            ) from error
-
-    def _discard_new_run(self, cleanup: FolderCleanup, error: BaseException | None) -> None:
-        """Delete a run that has failed to start. If its folder is busy, another process has resumed it."""
-        if not self._is_ready and not isinstance(error, StoreBusy):
-            cleanup.undo()
-
-    def _join(self, ticket: str | Path, folder: Path | None) -> NodeThread:
-        candidates = iter_folders(ticket, folder)
-        while True:
-            path = next(candidates)
-            self._summary = f"joined the run; this worker's folder is {path}"
-            try:
-                return self._start_node(ticket, path)
-            except StoreBusy:  # Several workers may share a working directory.
-                if folder is not None:
-                    raise
-
-    def _start_node(self, run: str | Path, folder: Path | None) -> NodeThread:
-        plan = prepare_join(run, folder, self._settings.node_options, lambda *_: self, model=ATTACHED_MODEL)
-        node = NodeThread(plan, log_event, is_attached=True)
-        self.folder = node.folder
-        return node
-
-    def _start_training(self) -> None:
+    def _start_training(self, model: AttachedModel) -> None:
         """Wait until the node has caught up with the run, and load the merged weights into the model."""
-        while self._latest_jobs is None:
+        while (service := self._training.service) is None:
             if not self._thread.may_train:
                 raise self._explain_failed_start()
             time.sleep(POLL_S)
-        jobs = self._latest_jobs
-        ledger = self._session.node.ledger
+        ledger = service.session.node.ledger
         replica = ledger.replica
         self.digest = replica.digest.hex()
         theta = ledger.materialize(replica.accumulator)
         round_length = RoundLength.for_run(ledger.genesis, self._settings.sync_every)
-        self.learner = AttachedLearner(self._model, self._session, theta, round_length, self._losses.ask)
+        self.learner = AttachedLearner(model, service.session, theta, round_length, self._losses.ask)
         self.learner.buffers.load(replica)
-        self._is_ready = True
-        self._start_hook(jobs)
+        self._training.learner = self.learner
+        self._start_hook(service)
 
-    def _start_hook(self, jobs: JobThread) -> None:
-        self._jobs = jobs
-        self._hook = StepHook(self.learner, jobs.worker, jobs.start)
+    def _start_hook(self, service: Service) -> None:
+        self._session, self._jobs = service
+        self._hook = StepHook(self.learner, self._jobs.worker, self._jobs.start)
         self._hook.start()
 
     def _explain_failed_start(self) -> BaseException:
@@ -226,11 +147,11 @@ class AttachedNode:
     def _sync(self, report: StepReport | None = None) -> None:
         """Measure the losses that other threads are waiting for, and call the hook. `report` describes a new step."""
         self._losses.answer()
+        service = self._training.service
         if not self.learner.is_mirror_intact:
             self._jobs.fail(make_loop_error())
-        elif self._latest_jobs is not None and self._latest_jobs is not self._jobs:
-            # The node has restarted with a new key, because a copy of its folder was using the old one.
-            self._start_hook(self._latest_jobs)
+        elif service is not None and service.jobs is not self._jobs:  # The node has restarted with a new key.
+            self._start_hook(service)
         if not self._jobs.is_open:
             return
         if report is None:
@@ -358,43 +279,6 @@ class AttachedNode:
         self._thread.request_stop()
         self._losses.close()
         self._thread.wait_until_ended()
-
-    # --- In the node's threads
-
-    @property
-    def evaluator(self) -> Callable[[Floats], float] | None:
-        return self._evaluate if self._model.can_evaluate else None
-
-    def _evaluate(self, theta: Floats) -> float:
-        loss = self._losses.ask(theta) if self._is_ready else None
-        if loss is None:
-            raise TimeoutError  # The guest then submits its update again.
-        return loss
-
-    @property
-    def state_bytes(self) -> int:
-        """An attached model saves no training state, but it may keep its drift on disk."""
-        return DRIFT_BYTES * sum(spec.num_coordinates for spec in self._description.tensors)
-
-    def accept_run(self, genesis: Genesis) -> AttachedNode:
-        self._description.check_matches(genesis)
-        return self
-
-    async def make_worker(self, session: NodeSession) -> Worker:
-        self._session = session
-        pauses = PausePolicy(session.folder.path)
-        round_length = RoundLength.for_run(session.node.ledger.genesis, self._settings.sync_every)
-        return Worker(
-            node=session.node,
-            loop=self._serve_loop,
-            plan=TrainingPlan(num_rounds=None, inner_steps=round_length.num_steps),
-            folder=session.folder.path,
-            get_pause_reason=lambda: None if self.learner.is_finishing else pauses.get_reason(),
-        )
-
-    async def _serve_loop(self, worker: Worker) -> None:
-        self._latest_jobs = JobThread(worker)
-        await self._latest_jobs.serve()
 
 
 def _derive_data_seed(node_id: bytes, step: int) -> int:

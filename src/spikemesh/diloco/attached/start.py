@@ -1,0 +1,90 @@
+"""Start the node of an attached model: create a run, resume one from its folder, or join one by its ticket."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+from msgspec import Meta
+
+from spikemesh.advice import Remedy, Task
+from spikemesh.diloco.attached.description import create_attached_run
+from spikemesh.diloco.attached.event_log import log_event
+from spikemesh.diloco.attached.model import AttachedModel
+from spikemesh.diloco.attached.tickets import iter_folders
+from spikemesh.diloco.attached.training import AttachedTraining
+from spikemesh.diloco.model_functions import ATTACHED_MODEL
+from spikemesh.diloco.outer import OuterConfig
+from spikemesh.errors import StoreBusy
+from spikemesh.run.config.parsing import suggest_run_folder
+from spikemesh.run.folder import FolderCleanup, RunFolder
+from spikemesh.run.join import prepare_join
+from spikemesh.run.node_thread import NodeThread
+from spikemesh.utils.config import BaseConfig
+
+
+class Settings(BaseConfig, frozen=True, kw_only=True):
+    """The validated arguments of `attach`."""
+
+    sync_every: Annotated[int, Meta(ge=1, le=1 << 30)] | Literal["auto"]
+    workers: Annotated[int, Meta(ge=1)]
+    exit_timeout_s: Annotated[float, Meta(ge=0)]
+    node_options: dict[str, Any]
+    topk_fraction: Annotated[float, Meta(ge=1e-5, le=1)]
+    max_change: Annotated[float, Meta(gt=0, le=1e30)] | None
+    public: bool
+
+
+def create_or_resume(
+    path: Path, model: AttachedModel, training: AttachedTraining, settings: Settings, undo: ExitStack
+) -> tuple[NodeThread, str]:
+    """Return the running node, and a phrase that says what was done. `undo` gets the deletion of a new run."""
+    folder = RunFolder(path)
+    is_new = not folder.has_genesis
+    summary = f"created a new run in {path}{suggest_run_folder(path)}" if is_new else f"resumed {path}"
+    try:
+        if is_new:
+            cleanup = FolderCleanup(folder)
+            create_attached_run(
+                folder,
+                model,
+                training.description,
+                sync_every=settings.sync_every,
+                outer_config=OuterConfig(topk_fraction=settings.topk_fraction),
+                max_change=settings.max_change,
+                public=settings.public,
+                node_options=settings.node_options,
+            )
+            undo.push(lambda kind, error, trace: _discard_new_run(cleanup, training, error))
+        return _start_node(path, None, training, settings), summary
+    except StoreBusy as error:
+        raise StoreBusy(
+            f"{error.problem} Each worker needs its own folder.",
+            Remedy("get the ticket for a second worker", Task.TICKET, path=path),
+        ) from error
+
+
+def _discard_new_run(cleanup: FolderCleanup, training: AttachedTraining, error: BaseException | None) -> None:
+    """Delete a run that has failed to start. If its folder is busy, another process has resumed it."""
+    if training.learner is None and not isinstance(error, StoreBusy):
+        cleanup.undo()
+
+
+def join(
+    ticket: str | Path, folder: Path | None, training: AttachedTraining, settings: Settings
+) -> tuple[NodeThread, str]:
+    """Return the running node, and a phrase that names its folder."""
+    candidates = iter_folders(ticket, folder)
+    while True:
+        path = next(candidates)
+        try:
+            return _start_node(ticket, path, training, settings), f"joined the run; this worker's folder is {path}"
+        except StoreBusy:  # Several workers may share a working directory.
+            if folder is not None:
+                raise
+
+
+def _start_node(run: str | Path, folder: Path | None, training: AttachedTraining, settings: Settings) -> NodeThread:
+    plan = prepare_join(run, folder, settings.node_options, lambda *_: training, model=ATTACHED_MODEL)
+    return NodeThread(plan, log_event, is_attached=True)
