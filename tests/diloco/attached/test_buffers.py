@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import copy
 import warnings
+from itertools import chain, repeat
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 import snntorch
@@ -17,11 +19,12 @@ from transformers import DistilBertConfig, DistilBertForSequenceClassification, 
 from spikemesh.diloco.attached import description
 from spikemesh.diloco.attached.arrays import has_same_bits
 from spikemesh.diloco.attached.buffers import SharedBuffers
-from spikemesh.errors import ModelMismatch
+from spikemesh.errors import DuplicateKey, ModelMismatch
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records, read_stored_delta
 from spikemesh.run.restore.points import list_points
 from spikemesh.swarm.codec import decode_buffers
+from spikemesh.swarm.node.rounds import RoundManager
 from tests.diloco.attached.support import Loop, make_model
 from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
 
@@ -83,6 +86,23 @@ def test_retracted_buffers_do_not_return_and_a_restore_point_has_them(tmp_path: 
     assert read_merged_weights(point).digest.hex() == poisoned_digest
     swarm.run.rollback(point)
     assert read_merged_weights(tmp_path).buffers.arrays["table"][0] == 1e9
+
+
+def test_retracted_buffers_leave_a_worker_whose_node_has_a_new_key(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node restarts after the first round, as if a copy of its folder had published too."""
+    finds_one_copy = AsyncMock(side_effect=chain([DuplicateKey("a copy")], repeat(None)))
+    monkeypatch.setattr(RoundManager, "check_for_copy", finds_one_copy)
+    loop = make_normed()
+    table = loop.model.table.clone()
+    with loop.attach(tmp_path) as swarm:
+        loop.model.table.fill_(1e9)
+        loop.train()
+        loop.idle_until(lambda: len({entry.worker for entry in swarm.run.log()}) == 2)
+        swarm.run.rollback(swarm.run.log()[0].id)
+        loop.idle_until(lambda: not loop.optimizer.state)
+        assert torch.equal(loop.model.table, table)
 
 
 def test_only_own_changes_are_published(tmp_path: Path) -> None:

@@ -68,7 +68,6 @@ class AttachedLearner:
         self._outer_config = OuterConfig.from_dict(genesis.outer)
         self.round_length = round_length
         self._ask_for_loss = ask_for_loss
-        self._initial_weights = session.node.ledger.theta0
         self._initial_lr = find_peak_lr(model.optimizers)
         self._peak_lr = self._initial_lr  # The highest learning rate that the schedule has reached.
 
@@ -85,12 +84,11 @@ class AttachedLearner:
             scratch_folder=session.folder.path,
             max_change_advice="To allow it, start a new run with a larger `max_change`",
         )
-        self._company = Company(session, self.outer_optimizer)
+        self.use_session(session)
         for name, mask in masks.items():
             model.write_mask(name, mask)
         self.mirror.overwrite_model()
 
-        self._node = session.node
         self.buffers = SharedBuffers(model, genesis, session.initial_weights)
         self._local = LocalState(model, session.folder, genesis)
         self._local.start()
@@ -106,6 +104,11 @@ class AttachedLearner:
         self._has_clipped = False
 
     # --- In the user's thread
+
+    def use_session(self, session: NodeSession) -> None:
+        """Work for the node of `session` from now on. A node that restarts with a new key has a new session."""
+        self._node = session.node
+        self._company = Company(session, self.outer_optimizer)
 
     @property
     def has_stepped(self) -> bool:
@@ -177,7 +180,7 @@ class AttachedLearner:
         """Return the held-out loss of the weights `theta`. Trained buffers would not fit the initial weights."""
         try:
             with self.mirror.lend(theta):
-                return self._model.evaluate(with_initial_buffers=theta is self._initial_weights)
+                return self._model.evaluate(with_initial_buffers=theta is self._node.ledger.theta0)
         finally:
             if self._model.is_stashed:  # Ctrl-C has kept the model from getting its own weights back.
                 self.is_mirror_intact = False

@@ -151,6 +151,7 @@ class AttachedNode:
         if not self.learner.is_mirror_intact:
             self._jobs.fail(make_loop_error())
         elif service is not None and service.jobs is not self._jobs:  # The node has restarted with a new key.
+            self.learner.use_session(service.session)
             self._start_hook(service)
         if not self._jobs.is_open:
             return
