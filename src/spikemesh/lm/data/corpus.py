@@ -268,16 +268,17 @@ def _split(documents: Sequence[Document]) -> _Split:
             budget -= len(document.text)
     if not split_names and not whole_names:
         split_names = {d.name for d in documents}
-    train = [
-        Document(d.name, d.text[: _get_split_offset(d)]) if d.name in split_names else d
-        for d in documents
-        if d.name not in whole_names
-    ]
-    held_out = [
-        Document(d.name, d.text[_get_split_offset(d) :]) if d.name in split_names else d
-        for d in documents
-        if d.name in split_names | whole_names
-    ]
+    train = []
+    held_out = []
+    for document in documents:
+        if document.name in split_names:
+            offset = _get_split_offset(document)
+            train.append(Document(document.name, document.text[:offset]))
+            held_out.append(Document(document.name, document.text[offset:]))
+        elif document.name in whole_names:
+            held_out.append(document)
+        else:
+            train.append(document)
     if not any(len(d.text) for d in train):
         raise DataError(f"{documents[0].name} is too short to train on ({num_bytes} bytes). Use a longer text.")
     return tuple(train), tuple(held_out)

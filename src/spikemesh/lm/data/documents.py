@@ -24,7 +24,6 @@ Bytes = npt.NDArray[np.uint8]
 MAX_IN_MEMORY_BYTES = 64 << 20
 """Text up to this size is read once and kept in memory."""
 
-
 BLOCK_BYTES = 1 << 20
 
 
@@ -74,7 +73,8 @@ class FileSlice:
         offset = self.start
         while remaining and (part := os.pread(file.fileno(), remaining, offset)):
             parts.append(part)
-            remaining, offset = remaining - len(part), offset + len(part)
+            remaining -= len(part)
+            offset += len(part)
         return b"".join(parts)
 
 

@@ -17,7 +17,8 @@ from spikemesh.errors import MissingPackage, StoreError, StoreFull
 from spikemesh.lm.data.documents import FileSlice
 from spikemesh.utils.system import NO_SPACE_ERRNOS
 
-GZIP_MAGIC, ZSTD_MAGIC = b"\x1f\x8b", b"\x28\xb5\x2f\xfd"
+GZIP_MAGIC = b"\x1f\x8b"
+ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
 """The leading bytes that identify each format, regardless of the file name."""
 
 READ_BYTES = 1 << 20
