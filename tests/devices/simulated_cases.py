@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import numpy as np
 import pytest
@@ -43,6 +43,8 @@ ALL_PARTS = {
     "train.warmup_ratio": 0.0,
     "train.learning_rate": 0.01,
 }
+JOIN_OPTIONS = {**LOOPBACK, "options": {"nice": 0}}
+"""At a low priority, a trainer would hardly run beside other tests."""
 
 
 @pytest.fixture(autouse=True)
@@ -121,7 +123,7 @@ def test_worker_publishes_evaluates_resumes_and_rebases(
     digits = tmp_path / "digits.txt"
     digits.write_text("7 17 737\n" * 1000)
     created = spikemesh.create(tmp_path / "gpu", data=letters, preset="tiny", overrides=ALL_PARTS)
-    with spikemesh.join(created, **LOOPBACK) as run:
+    with spikemesh.join(created, **JOIN_OPTIONS) as run:
         wait_for(run, lambda: len(run.log()) >= 2)
     losses = [point.loss_nats for point in run.statistics().dataset.loss_history_nats]
     assert losses[1] < losses[0]
@@ -131,11 +133,13 @@ def test_worker_publishes_evaluates_resumes_and_rebases(
     num_published_steps = len(run.log()) * ALL_PARTS["train.inner_steps"]
     steps.clear()
     device.owner = None  # Each node has a training thread of its own.
-    with spikemesh.join(created, **LOOPBACK) as run:
+    with spikemesh.join(created, **JOIN_OPTIONS) as run:
         wait_for(run, lambda: steps)
         assert steps[0].number > num_published_steps
-        with spikemesh.join(run.ticket, tmp_path / "cpu", data=digits, device="cpu", **LOOPBACK) as other:
+        run.pause()  # Steps on this device are slow.
+        with spikemesh.join(run.ticket, tmp_path / "cpu", data=digits, device="cpu", **JOIN_OPTIONS) as other:
             wait_for(other, lambda: len({entry.worker for entry in run.log()}) == 2)
+        run.resume()
         wait_for(run, lambda: steps[-1].embedding_of_7 != initial)
 
 
@@ -145,14 +149,14 @@ def test_join_refuses_a_faulty_device(tmp_path: Path, steps: list[Step]) -> None
     text.write_text("the quick brown fox\n" * 500)
     run = spikemesh.create(tmp_path / "run", data=text, preset="tiny", rounds=1)
     with pytest.raises(SpikemeshError, match=r"disagrees with the CPU.*embedding\.ngrams.*device='cpu'"):
-        spikemesh.join(run, **LOOPBACK).leave()
+        spikemesh.join(run, **JOIN_OPTIONS).leave()
     assert not steps and not run.log()
 
 
 @pytest.mark.usefixtures("wrong_remainder")
 def test_other_rank_refuses_a_faulty_device() -> None:
     config, train_config, _ = load_preset("tiny")
-    ranks = Mock(rank=1, size=2)
+    ranks = MagicMock(rank=1, size=2)
     data_parallel.send_setup(ranks, config, train_config, DevicePlan(device=NAME, micro_batch=1))
     ranks.receive.side_effect = [*ranks.send.call_args.args, RuntimeError("connection closed")]
     with pytest.raises(SpikemeshError, match="disagrees with the CPU"):

@@ -1,4 +1,4 @@
-"""Send commands and tensors from rank 0 to the other processes of `torch.distributed`, without pickling."""
+"""Send commands, tensors and errors between the processes of `torch.distributed`, without pickling."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ T = TypeVar("T")
 
 TIMEOUT = timedelta(days=365)
 """Rank 0 may be downloading or paused for a long time. If its process dies, the other ranks fail at once anyway."""
+
+MAX_GATHERED_BYTES = 1024
 
 
 class Ranks:
@@ -47,3 +49,11 @@ class Ranks:
         num_bytes = self.broadcast_(torch.tensor([0], device="cpu"))
         data = self.broadcast_(torch.empty(int(num_bytes), dtype=torch.uint8, device="cpu"))
         return msgspec.msgpack.decode(data.numpy().data, type=kind)
+
+    def gather(self, text: str) -> list[str]:
+        """Return the start of each rank's `text`, on all of several ranks."""
+        padded = text.encode(errors="replace")[:MAX_GATHERED_BYTES].ljust(MAX_GATHERED_BYTES, b"\0")
+        own = torch.frombuffer(bytearray(padded), dtype=torch.uint8)
+        parts = [torch.empty_like(own) for _ in range(self.size)]
+        dist.all_gather(parts, own, self._group)
+        return [part.numpy().tobytes().rstrip(b"\0").decode(errors="ignore") for part in parts]

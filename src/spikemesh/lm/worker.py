@@ -25,11 +25,7 @@ from spikemesh.run.config.parsing import check_separate_folders, parse_data_shar
 from spikemesh.run.dataset import DatasetFingerprint
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.idle import IdleDetector
-from spikemesh.run.monitor.events import (
-    DeviceChosen,
-    DuplicateDataShard,
-    RanOutOfMemory,
-)
+from spikemesh.run.monitor.events import DeviceChosen, DuplicateDataShard, RanOutOfMemory
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.crdt import Genesis
@@ -57,6 +53,8 @@ class TrainingSetup:
     config: NodeConfig
     corpus: Corpus | None = None
     """The dataset, once `load_dataset` has loaded it."""
+    shard: Text | None = None
+    """This node's part of its training text."""
     fingerprint: DatasetFingerprint | None = None
     """The fingerprint of the dataset that this node last trained on."""
     plan: DevicePlan | None = None
@@ -80,11 +78,6 @@ class TrainingSetup:
 
     def get_or_make_thread(self) -> Executor:
         return self.thread or make_low_priority_thread(self.config.nice)
-
-    def get_shard(self) -> Text:
-        """Return this node's part of the training text."""
-        assert self.corpus is not None, "load_dataset must be called first"
-        return self.corpus.get_shard(*parse_data_shard(self.config.data_shard))
 
     evaluator = None
     """The node builds its own evaluator for a spiking model, so that it works without training too."""
@@ -139,21 +132,22 @@ def load_dataset(training: TrainingSetup, progress: Progress = SILENT) -> Traini
         problem = f"{end_sentence(error.problem)} {KEEPS_DATASET}"
         raise DataError(problem, *error.remedies, *DATASET_REMEDIES) from error
     index, num_shards = parse_data_shard(config.data_shard)
-    num_bytes = len(corpus.get_shard(index, num_shards))
-    if num_bytes < MIN_SHARD_BYTES:
+    shard = corpus.get_shard(index, num_shards)
+    if len(shard) < MIN_SHARD_BYTES:
         remedies = [Remedy("pass more", data=...)]
         if num_shards > 1:
             remedies.append(Remedy("use fewer data shards", data_shard=...))
-        raise DataError(f"expected at least {MIN_SHARD_BYTES} bytes of text to train on, got {num_bytes}.", *remedies)
+        raise DataError(f"expected at least {MIN_SHARD_BYTES} bytes of text to train on, got {len(shard)}.", *remedies)
+    training = replace(training, corpus=corpus, shard=shard)
     if fingerprint is None or training.data is None or fingerprint.data != config.data:
-        return replace(training, corpus=corpus, fingerprint=None)
+        return replace(training, fingerprint=None)
     if is_same_dataset(fingerprint, corpus):
-        return replace(training, corpus=corpus)
+        return training
     if not training.is_data_explicit:
         raise DataError(
             f"{training.data} now holds a different dataset than before. {KEEPS_DATASET}", *DATASET_REMEDIES
         )
-    return replace(training, corpus=corpus, fingerprint=None)
+    return replace(training, fingerprint=None)
 
 
 def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
@@ -163,25 +157,29 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
         InsufficientMemory: If the model does not fit on this machine.
         SpikemeshError: If a small step on the chosen GPU disagrees with the CPU.
     """
-    from spikemesh.lm.train import TrainConfig, plan_training
+    from spikemesh.lm.train import TrainConfig
     from spikemesh.lm.train.agreement import check_device
 
-    config = training.config
     model_config = read_model_config(genesis)
     train_config = TrainConfig.from_dict(genesis.train)
     thread = training.get_or_make_thread()
-    planning = thread.submit(
-        plan_training,
-        model_config,
-        train_config,
-        device=config.device,
-        precision=config.precision,
-        micro_batch=config.micro_batch,
-    )
-    plan = planning.result()
+    plan = thread.submit(_choose_plan, training.config, genesis, judges_guests=False).result()
     thread.submit(check_device, model_config, train_config, plan).result()
     state_bytes = estimate_state_bytes(model_config.layout, train_config)
     return replace(training, plan=plan, thread=thread, state_bytes=state_bytes)
+
+
+def _choose_plan(config: NodeConfig, genesis: Genesis, *, judges_guests: bool) -> DevicePlan:
+    from spikemesh.lm.train import TrainConfig, plan_training
+
+    return plan_training(
+        read_model_config(genesis),
+        TrainConfig.from_dict(genesis.train),
+        device=config.device,
+        precision=config.precision,
+        micro_batch=config.micro_batch,
+        judges_guests=judges_guests,
+    )
 
 
 async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
@@ -192,12 +190,13 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
     idle = IdleDetector(SystemClock()) if config.only_idle else None
     pauses = PausePolicy(session.folder.path, config.hours, idle)
     train_config = trainer.train_config
+    assert training.shard is not None
     return Worker(
         node=session.node,
         loop=partial(run_loop, trainer, thread, niceness=config.nice),
         plan=TrainingPlan(num_rounds=train_config.num_rounds, inner_steps=train_config.inner_steps),
         folder=session.folder.path,
-        dataset=_resume_dataset_statistics(session.totals.dataset, config, len(training.get_shard())),
+        dataset=_resume_dataset_statistics(session.totals.dataset, config, len(training.shard)),
         get_pause_reason=pauses.get_reason,
         check_loss=lambda detector: asyncio.wrap_future(thread.submit(detector.check, trainer.evaluate)),
     )
@@ -226,13 +225,15 @@ def build_trainer(session: NodeSession, training: TrainingSetup) -> Trainer:
 
     from spikemesh.diloco.outer import OuterConfig
     from spikemesh.lm.train import TrainConfig, Trainer
+    from spikemesh.lm.train.data_parallel import send_setup
 
     config = training.config
     if config.threads:
         torch.set_num_threads(min(config.threads, os.cpu_count() or 1))
     corpus = training.corpus
-    assert corpus is not None, "load_dataset must be called first"
-    text = training.get_shard()
+    text = training.shard
+    plan = training.plan
+    assert corpus is not None and text is not None and plan is not None, "call load_dataset and plan_device first"
     events = session.node.events
     events.emit(describe_dataset(corpus))
     events.emit(describe_shard(config, len(text), corpus, training.fingerprint))
@@ -242,17 +243,22 @@ def build_trainer(session: NodeSession, training: TrainingSetup) -> Trainer:
         events.emit(DuplicateDataShard(folder=str(folder)))
     genesis = session.node.ledger.genesis
     model_config = read_model_config(genesis)
-    events.emit(DeviceChosen(size=model_config.layout.describe_size(), plan=str(training.plan)))
+    train_config = TrainConfig.from_dict(genesis.train)
+    if genesis.guest_slots and session.node.role == "sealer":  # `plan_device` could not know the role yet.
+        plan = _choose_plan(config, genesis, judges_guests=True)
+    events.emit(DeviceChosen(size=model_config.layout.describe_size(), plan=str(plan)))
+    if training.ranks is not None:
+        send_setup(training.ranks, model_config, train_config, plan, config.micro_batch)
     return Trainer(
         model_config,
-        TrainConfig.from_dict(genesis.train),
+        train_config,
         OuterConfig.from_dict(genesis.outer),
         session.initial_weights[INITIAL_WEIGHTS_KEY],
         text,
         seed=config.seed,
         held_out=corpus.held_out_text,
         fixed_point_exponent=genesis.fixed_point_exponent,
-        plan=training.plan,
+        plan=plan,
         ranks=training.ranks,
         scratch_folder=session.folder.path,
         on_shrink=lambda plan: events.emit(RanOutOfMemory(plan=str(plan))),

@@ -1,15 +1,21 @@
-"""Which GPU a rank of `torchrun` takes. `tests/diloco/attached/test_processes.py` runs real ranks."""
+"""Which GPU a rank of `torchrun` takes, and how ranks fail. `diloco/attached/test_processes.py` trains with them."""
 
 from __future__ import annotations
 
-from unittest.mock import Mock
+import os
+import subprocess
+import sys
+from pathlib import Path
+from unittest.mock import MagicMock, Mock
 
 import pytest
 import torch
 
+from benchmarks.swarm.support.attached_ranks import ENVIRONMENT
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan, data_parallel
+from tests.hang import HANG_S
 
 
 def follow_as_rank_1(patch: pytest.MonkeyPatch, device: str, num_gpus: int) -> list[int]:
@@ -20,13 +26,14 @@ def follow_as_rank_1(patch: pytest.MonkeyPatch, device: str, num_gpus: int) -> l
     patch.setattr(torch.cuda, "device_count", lambda: num_gpus)
     patch.setattr(torch.cuda, "set_device", selected.append)
     patch.setattr(torch.distributed, "init_process_group", Mock())
-    patch.setattr(data_parallel, "Ranks", lambda: Mock(rank=1, size=2))
+    patch.setattr(data_parallel, "Ranks", lambda: MagicMock(rank=1, size=2))
     patch.setattr(data_parallel, "plan_training", Mock(return_value=DevicePlan(micro_batch=1)))
     ranks = data_parallel.init_ranks()
     config, train_config, _ = load_preset("tiny")
-    data_parallel.send_setup(ranks, config, train_config, DevicePlan(device=device, micro_batch=1))
+    data_parallel.send_setup(ranks, config, train_config, DevicePlan(device=device, micro_batch=1), micro_batch=3)
     ranks.receive.side_effect = [*ranks.send.call_args.args, RuntimeError("connection closed")]
     data_parallel.follow(ranks)
+    assert data_parallel.plan_training.call_args.kwargs["micro_batch"] == 3, "the user's option applies to all ranks"
     return selected
 
 
@@ -40,3 +47,49 @@ def test_rank_selects_a_gpu_only_to_train_on_it(
 def test_rank_without_a_gpu_of_its_own_explains_why(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(SpikemeshError, match="one process per GPU"):
         follow_as_rank_1(monkeypatch, "cuda", num_gpus=1)
+
+
+FAILING_RANKS = """
+import os, sys
+from unittest.mock import Mock, patch
+
+import numpy as np, torch.distributed as dist
+from spikemesh.diloco.ranks import Ranks
+from spikemesh.errors import SpikemeshError
+from spikemesh.lm.presets import load_preset
+from spikemesh.lm.train import DevicePlan, Trainer, data_parallel
+
+rank = 0 if os.fork() else 1  # Both ranks thus share the time of the imports.
+dist.init_process_group("gloo", f"file://{sys.argv[1]}", rank=rank, world_size=2)
+ranks = Ranks()
+preset = load_preset("tiny")
+theta = np.zeros(preset.model.layout.num_parameters, np.float32)
+backward = "accumulation.GradientAccumulator.backward"
+for failing_rank, name in (1, "data_parallel.check_device"), (1, backward), (0, backward):
+    failure = patch(f"spikemesh.lm.train.{name}", Mock(side_effect=SpikemeshError("the GPU is faulty.")))
+    if rank == failing_rank:
+        failure.start()
+    try:
+        if rank == 0:
+            data_parallel.send_setup(ranks, preset.model, preset.train, DevicePlan(micro_batch=1))
+            Trainer(*preset, theta, np.zeros(1000, np.uint8), seed=0, ranks=ranks).train_step(0.0)
+        else:
+            data_parallel.follow(ranks)
+    except SpikemeshError as error:
+        os.write(1, f"{rank} says {error}\\n".encode())
+    patch.stopall()
+"""
+
+
+def test_every_rank_reports_why_one_of_them_cannot_train(tmp_path: Path) -> None:
+    """Rank 1 refuses to start, then rank 1 fails in a step, and then rank 0 does."""
+    command = [sys.executable, "-c", FAILING_RANKS, tmp_path / "store"]
+    done = subprocess.run(command, env=os.environ | ENVIRONMENT, capture_output=True, text=True, timeout=HANG_S)
+    assert sorted(done.stdout.splitlines()) == [
+        "0 says rank 1 cannot train: the GPU is faulty.",
+        "0 says rank 1 cannot train: the GPU is faulty.",
+        "0 says the GPU is faulty.",
+        "1 says rank 0 cannot train: the GPU is faulty.",
+        "1 says the GPU is faulty.",
+        "1 says the GPU is faulty.",
+    ], done.stderr

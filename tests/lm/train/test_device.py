@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 import torch
 
+import spikemesh
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan, device, plan_training
 from spikemesh.lm.train.speed import T4
+from tests.hang import HANG_S
 
 
 @dataclass
@@ -18,6 +21,7 @@ class Machine:
     host_gb: float = 12
     gpu: str = ""
     gpu_gb: float = 15
+    cached_gb: float = 0
     capability: tuple[int, int] = (7, 5)
     has_gpu_kernels: bool = True
     has_triton: bool = False
@@ -33,7 +37,8 @@ class Machine:
             patch.setattr(torch.cuda, "is_available", lambda: self.gpu == "cuda")
             patch.setattr(torch.cuda, "get_device_capability", lambda: self.capability)
             patch.setattr(torch.cuda, "get_device_name", lambda: "Tesla T4")
-            patch.setattr(torch.cuda, "mem_get_info", lambda: (int(self.gpu_gb * 1e9), 16 * 10**9))
+            patch.setattr(torch.cuda, "mem_get_info", lambda: (int((self.gpu_gb - self.cached_gb) * 1e9), 16 * 10**9))
+            patch.setattr(torch.cuda, "empty_cache", lambda: setattr(self, "cached_gb", 0))
             patch.setattr(torch.backends.mps, "is_available", lambda: self.gpu == "mps")
             patch.setattr(torch.mps, "recommended_max_memory", lambda: int(self.gpu_gb * 1e9))
             patch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: self.has_cpu_bf16)
@@ -66,6 +71,25 @@ class Machine:
 )
 def test_automatic_choices(machine: Machine, preset: str, expected: str) -> None:
     assert str(machine.plan(preset)) == expected
+
+
+def test_memory_that_torch_has_cached_counts_as_free() -> None:
+    """A notebook that joins for the second time still holds the memory of its first trainer."""
+    assert Machine(gpu="cuda", cached_gb=14).plan() == Machine(gpu="cuda").plan()
+
+
+def test_sealer_of_a_public_run_needs_main_memory_to_judge_guests(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With copies as large as any machine's memory, only a node that judges guests is refused."""
+    monkeypatch.setattr(device, "JUDGING_COPIES", 1 << 40)
+    (text := tmp_path / "text.txt").write_text("the quick brown fox\n" * 500)
+    options = {"data": text, "preset": "tiny", "rounds": 1, "overrides": {"train.inner_steps": 1}}
+    with spikemesh.join(spikemesh.create(tmp_path / "private", **options), bind="127.0.0.1:0") as run:
+        run.wait(HANG_S)
+    public = spikemesh.create(tmp_path / "public", public=True, **options)
+    with pytest.raises(InsufficientMemory), spikemesh.join(public, bind="127.0.0.1:0") as run:
+        run.wait(HANG_S)
 
 
 def test_gpu_worker_needs_main_memory_for_the_mirror_and_the_moments() -> None:

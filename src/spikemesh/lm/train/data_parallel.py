@@ -9,6 +9,8 @@ overflowing fp16. The other ranks also need no code for merging, resuming or rol
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import msgspec
@@ -22,7 +24,7 @@ from spikemesh.diloco.ranks import Ranks
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.data.documents import Text
 from spikemesh.lm.model import ModelConfig, SpikingLM, parse_model_config
-from spikemesh.lm.train.accumulation import Batch, GradientAccumulator
+from spikemesh.lm.train.accumulation import Batch, GradientAccumulator, explain_out_of_memory
 from spikemesh.lm.train.agreement import check_device
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.device import DevicePlan, plan_training
@@ -35,6 +37,7 @@ class _Setup(msgspec.Struct, tag=True):
     model: dict[str, Any]
     train: dict[str, Any]
     plan: DevicePlan
+    micro_batch: int
 
 
 class _Step(msgspec.Struct, tag=True):
@@ -51,22 +54,45 @@ def init_ranks() -> Ranks:
     return Ranks()
 
 
-def send_setup(ranks: Ranks, config: ModelConfig, train_config: TrainConfig, plan: DevicePlan) -> None:
-    """On rank 0, have the other ranks build the model. See `Trainer` for the arguments."""
+def send_setup(
+    ranks: Ranks, config: ModelConfig, train_config: TrainConfig, plan: DevicePlan, micro_batch: int = 0
+) -> None:
+    """On rank 0, wait until the other ranks have built the model. Raise `SpikemeshError` if one of them cannot.
+
+    Each rank takes the device type and the precision from `plan`, and passes `micro_batch` to `plan_training`.
+    """
     if train_config.batch_size < ranks.size:
         raise SpikemeshError(
             f"the run's batches have {train_config.batch_size} sequences, which is too few for {ranks.size} processes. "
             "Start fewer processes, or start several workers."
         )
-    ranks.send(_Setup(config.to_dict(), train_config.to_dict(), plan))
+    ranks.send(_Setup(config.to_dict(), train_config.to_dict(), plan, micro_batch))
+    _check_other_ranks(ranks)
+
+
+@contextmanager
+def _share_errors(ranks: Ranks) -> Iterator[None]:
+    """Tell the other ranks whether the block has failed. They would otherwise see only a closed connection."""
+    try:
+        yield
+    except SpikemeshError as error:
+        ranks.gather(error.problem)
+        raise
+    _check_other_ranks(ranks)
+
+
+def _check_other_ranks(ranks: Ranks) -> None:
+    for rank, problem in enumerate(ranks.gather("")):
+        if problem:
+            raise SpikemeshError(f"rank {rank} cannot train: {problem}")
 
 
 def follow(ranks: Ranks) -> None:
     """On a rank other than 0, compute gradients until the process of rank 0 ends.
 
     Raises:
-        SpikemeshError: This rank has no GPU of its own, or one that disagrees with the CPU. Rank 0 then cannot finish a
-            step, and so publishes nothing.
+        SpikemeshError: A rank cannot train, for example because it has no GPU of its own, or one that disagrees with
+            the CPU.
     """
     while True:
         try:
@@ -74,7 +100,8 @@ def follow(ranks: Ranks) -> None:
         except RuntimeError:  # gloo has no particular exception for a closed connection.
             return
         if isinstance(message, _Setup):
-            model, runner = _build(ranks, message)
+            with _share_errors(ranks):
+                model, runner = _build(ranks, message)
         elif isinstance(message, _Step):
             runner.backward(model, message.step)
         else:
@@ -87,10 +114,16 @@ def _build(ranks: Ranks, setup: _Setup) -> tuple[SpikingLM, DataParallelRunner]:
     if setup.plan.device == "cuda":
         _select_gpu()
     plan = plan_training(
-        config, train_config, device=setup.plan.device, precision=setup.plan.precision, is_worker=False
+        config,
+        train_config,
+        device=setup.plan.device,
+        precision=setup.plan.precision,
+        micro_batch=setup.micro_batch,
+        is_worker=False,
     )
     check_device(config, train_config, plan)
-    model = SpikingLM(config).to(plan.device)
+    with explain_out_of_memory():
+        model = SpikingLM(config).to(plan.device)
     no_text = np.empty(0, np.uint8)
     return model, DataParallelRunner(ranks, no_text, train_config, seed=0, accumulator=GradientAccumulator(plan))
 
@@ -116,7 +149,9 @@ class DataParallelRunner(TBPTTRunner):
     ) -> None:
         super().__init__(text, config, seed=seed, accumulator=accumulator)
         self._ranks = ranks
-        self._rows = slice(*(config.batch_size * (ranks.rank + end) // ranks.size for end in (0, 1)))
+        first_row = config.batch_size * ranks.rank // ranks.size
+        end_row = config.batch_size * (ranks.rank + 1) // ranks.size
+        self._rows = slice(first_row, end_row)
 
     def reset(self) -> None:
         if self._ranks.rank == 0:
@@ -125,11 +160,12 @@ class DataParallelRunner(TBPTTRunner):
 
     def backward(self, model: SpikingLM, step: int) -> tuple[Tensor, Tensor]:
         """Compute the whole batch's gradient. Only the result on rank 0 is meaningful."""
-        if self._ranks.rank == 0:
-            self._ranks.send(_Step(step))
+        batch = self._share_batch(step)
         for work in [dist.broadcast(weights.detach(), 0, async_op=True) for weights in model.parameters()]:
             work.wait()
-        loss, _ = super().backward(model, step)
+        with _share_errors(self._ranks):
+            loss, _, state = self._accumulator.backward(model, batch)
+        self._carry(step, state)
         for weights in model.parameters():
             weights.grad = torch.zeros_like(weights) if weights.grad is None else weights.grad.contiguous()
         gradients = [weights.grad for weights in model.parameters() if weights.grad is not None]
@@ -138,10 +174,12 @@ class DataParallelRunner(TBPTTRunner):
             work.wait()
         return loss, nn.utils.get_total_norm(gradients)
 
-    def _sample(self, step: int) -> Batch:
+    def _share_batch(self, step: int) -> Batch:
+        """Return this rank's rows. Rank 0 announces the step only once it has read the text, which can fail."""
         config = self._config
         if self._ranks.rank == 0:
-            tokens, resets, _ = super()._sample(step)
+            tokens, resets, _ = self._sample(step)
+            self._ranks.send(_Step(step))
         else:
             tokens = torch.empty(config.batch_size, config.seq_len + 1, dtype=torch.int64)
             resets = None if config.tbptt_sequences == 1 else torch.empty_like(tokens[:, 1:], dtype=torch.bool)

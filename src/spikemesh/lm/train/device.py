@@ -5,6 +5,7 @@ These choices are local. They change a worker's results only through rounding, s
 
 from __future__ import annotations
 
+import gc
 import logging
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
@@ -20,7 +21,7 @@ from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.memory import USABLE_FRACTION, estimate_device_bytes, estimate_moment_bytes
 from spikemesh.lm.train.quantized_moments import import_kernels
 from spikemesh.lm.train.speed import T4
-from spikemesh.run.capacity import estimate_host_bytes
+from spikemesh.run.capacity import WEIGHT_BYTES, estimate_host_bytes
 from spikemesh.utils.system import available_memory_bytes
 from spikemesh.utils.units import format_bytes
 
@@ -30,6 +31,8 @@ SMALL_MODEL_PARAMETERS = 1 << 21
 """Below this size, matrix products are too small a part of a step for "auto" to choose a GPU or 16 bits on a CPU."""
 MIN_FUSED_MICRO_BATCH = 16
 """With fewer sequences, a neuron's 16-bit values at one token do not fill the 32 bytes that a GPU reads at once."""
+JUDGING_COPIES = 2
+"""To judge a guest's update, a sealer holds the flat weights and the C runtime's copy of them."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -93,6 +96,7 @@ def plan_training(
     precision: str = "auto",
     micro_batch: int = 0,
     is_worker: bool = True,
+    judges_guests: bool = False,
     allow_fused: bool = True,
 ) -> DevicePlan:
     """Choose the fastest plan that is expected to fit in the memory that is free now.
@@ -104,6 +108,7 @@ def plan_training(
         precision: "fp32", "bf16", "fp16" or "auto". See `select_precision`.
         micro_batch: Sequences per pass. 0 chooses the most that fit. Any other value is used even if it may not fit.
         is_worker: Whether to reserve main memory for exchanging updates with other workers.
+        judges_guests: Whether to also reserve main memory for validating the updates of guests.
         allow_fused: Whether to use the fused kernels where they work.
 
     Raises:
@@ -124,6 +129,8 @@ def plan_training(
     )
     gpu_moment_bytes = estimate_moment_bytes(layout, train_config.moment_bits) if device == "cuda" else None
     host_bytes = estimate_host_bytes(layout.num_parameters, gpu_moment_bytes=gpu_moment_bytes) * is_worker
+    if judges_guests:
+        host_bytes += JUDGING_COPIES * WEIGHT_BYTES * layout.num_parameters
     available_bytes = available_memory_bytes()
     free_bytes = _get_free_device_bytes(device, available_bytes - host_bytes)
     if micro_batch:
@@ -243,6 +250,9 @@ def _has_native_bf16(device: str) -> bool:
 
 def _get_free_device_bytes(device: str, free_host_bytes: int) -> int:
     if device == "cuda":
+        # The driver counts the memory of an earlier trainer in this process as used, until torch has returned it.
+        gc.collect()
+        torch.cuda.empty_cache()
         return int(USABLE_FRACTION * torch.cuda.mem_get_info()[0])
     if device == "mps":  # Apple GPUs share the main memory.
         return min(int(USABLE_FRACTION * torch.mps.recommended_max_memory()), free_host_bytes)

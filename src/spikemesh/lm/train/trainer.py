@@ -35,7 +35,7 @@ from spikemesh.lm.model import ModelConfig, SpikeMeter, SpikingLM
 from spikemesh.lm.train.accumulation import GradientAccumulator, explain_out_of_memory
 from spikemesh.lm.train.adamw import AdamW
 from spikemesh.lm.train.config import TrainConfig
-from spikemesh.lm.train.data_parallel import DataParallelRunner, send_setup
+from spikemesh.lm.train.data_parallel import DataParallelRunner
 from spikemesh.lm.train.device import DevicePlan
 from spikemesh.lm.train.device_weights import DeviceWeights
 from spikemesh.lm.train.evaluation import evaluate_loss
@@ -92,7 +92,7 @@ class Trainer:
         plan: The device, precision and micro-batch size (see `plan_training`). None runs whole batches on the CPU in
             float32.
         on_shrink: Called with the smaller plan that the trainer switches to after running out of memory.
-        ranks: The processes that share each batch. This one must be rank 0, and the others run `data_parallel.follow`.
+        ranks: The processes that share each batch. This one must be rank 0, and have called `send_setup`.
         scratch_folder: Where large temporary files go (see `Scratch`).
         in_background: Whether the outer optimizer works on a copy of the weights in main memory, instead of on the
             model itself. By default it does if the device has memory of its own.
@@ -147,8 +147,6 @@ class Trainer:
             merged=initial_weights,
             scratch_folder=scratch_folder,
         )
-        if ranks is not None:
-            send_setup(ranks, config, train_config, plan)
         make_runner = TBPTTRunner if ranks is None else partial(DataParallelRunner, ranks)
         self._runner = make_runner(text, train_config, seed=seed, accumulator=self._accumulator)
         self._step = 0
