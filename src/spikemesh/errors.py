@@ -88,10 +88,6 @@ class UpdateWithheld(SpikemeshError):
     """A round's update is not finite, far out of scale or clearly harmful, and must not be published."""
 
 
-class UpdateOutOfScale(UpdateWithheld):
-    """A round has changed the weights by more than the run allows."""
-
-
 class MissingPackage(SpikemeshError, ImportError):
     """An optional dependency is not installed. The message includes the command that installs it.
 

@@ -29,10 +29,7 @@ from spikemesh.lm.size import estimate_footprint
 from spikemesh.lm.train import TrainConfig
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_cpu_worker_bytes
 from spikemesh.run.capacity import WEIGHT_BYTES, check_new_run
-from spikemesh.run.config.node_config import (
-    decode_path,
-    make_dataset_options,
-)
+from spikemesh.run.config.node_config import decode_path, make_dataset_options
 from spikemesh.run.create import ADMIN_KEEP_GB, read_inherited_options, write_run_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.restore.points import get_run_folder

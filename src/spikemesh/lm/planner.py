@@ -17,6 +17,7 @@ from typing import Literal
 
 import msgspec
 
+from spikemesh.diloco.hook import MAX_LAG
 from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.size import SizeEstimate, estimate_footprint, estimate_size
@@ -29,15 +30,14 @@ from spikemesh.swarm.node.sealer import SEAL_DELTAS, SEAL_RECORDS
 PROTOCOL_OVERHEAD = 0.1
 """Packet headers, records and repeated downloads, as a fraction of the payload."""
 
-PASS_S_PER_PARAMETER, MERGE_S_PER_VALUE = 25e-9, 10e-9
+PASS_S_PER_PARAMETER = 25e-9
+MERGE_S_PER_VALUE = 10e-9
 """Merging a batch of updates takes one pass over the accumulator, and some time for each value that they send."""
 MERGE_BATCH = 32
 MERGES_PER_UPDATE = 2
 """A node adds an update when it arrives, and adds it to the sealed accumulator when a manifest lists it."""
 PUBLISH_S_PER_PARAMETER = 150e-9
-"""Computing an update and saving the training state, once per round. A GPU trains on meanwhile."""
-MAX_OVERLAP = 0.25
-"""The part of the next round that it may train before it waits for that (see `diloco.hook`)."""
+"""Computing an update and saving the training state, once per round. A GPU trains on for `MAX_LAG` of a round."""
 ROUND_COPY_S_PER_PARAMETER = 20e-9
 REBASE_COPY_S_PER_PARAMETER = 2e-9
 """A GPU waits while its state is copied at the end of a round, and its weights after a rebase."""
@@ -194,7 +194,7 @@ def _estimate_training_s(num_parameters: int, steps_s: float, num_workers: float
     num_rebases = min(num_workers - 1, steps_s / (REBASE_INTERVAL_S_PER_PARAMETER * num_parameters))
     copying_s = num_parameters * (ROUND_COPY_S_PER_PARAMETER + num_rebases * REBASE_COPY_S_PER_PARAMETER)
     publishing_s = num_parameters * PUBLISH_S_PER_PARAMETER
-    return steps_s + copying_s + max(0, publishing_s - MAX_OVERLAP * steps_s)
+    return steps_s + copying_s + max(0, publishing_s - MAX_LAG * steps_s)
 
 
 @cache

@@ -104,7 +104,7 @@ def test_invalid_state_is_rejected() -> None:
         (Learner(32).save(), "another run"),
         (state | {"adam.exp_avg.codes": state["adam.exp_avg.codes"][:-1]}, "another run"),
         (state | {"adam.exp_avg.scales": state["adam.exp_avg.scales"] + np.float32("nan")}, "non-finite"),
-        (state | {"adam.counters": np.array([-1, 0])}, "step count"),
+        (state | {"adam.counters": np.array([-1, 0])}, "negative"),
     ):
         with pytest.raises(InvalidData, match=reason):
             learner.optimizer.load_state(bad_state)

@@ -1,4 +1,4 @@
-"""Tests for the held-out loss and the n-gram baselines."""
+"""Tests for the held-out loss and the bigram baseline."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import torch
 from spikemesh.lm.data import Corpus, take_eval_sequences
 from spikemesh.lm.data.discovery import Document
 from spikemesh.lm.data.documents import Bytes
-from spikemesh.lm.train import Trainer, bigram_loss, evaluate_loss, held_out_loss, unigram_loss
+from spikemesh.lm.train import Trainer, bigram_loss, evaluate_loss, held_out_loss
 
 
 def test_loss_is_the_mean_over_all_bytes(make_trainer: Callable[..., Trainer], text: Bytes) -> None:
@@ -32,9 +32,8 @@ def test_held_out_loss_is_deterministic(make_trainer: Callable[..., Trainer], te
     assert held_out_loss(model, corpus) == held_out_loss(model, corpus)
 
 
-def test_ngram_baselines_match_known_entropies() -> None:
+def test_bigram_baseline_matches_known_entropies() -> None:
     cycle = Corpus.from_documents([Document("cycle.txt", bytes(range(16)) * 4000)])
-    assert unigram_loss(cycle) == pytest.approx(math.log(16), abs=0.01)
     assert bigram_loss(cycle) == pytest.approx(0.0, abs=0.01)
     coin = bytes(np.random.default_rng(1).integers(0, 2, 80_000, dtype=np.uint8))
     assert bigram_loss(Corpus.from_documents([Document("coin.txt", coin)])) == pytest.approx(math.log(2), abs=0.01)

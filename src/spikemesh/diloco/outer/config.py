@@ -13,8 +13,7 @@ from spikemesh.utils.config import BaseConfig
 
 
 class OuterConfig(BaseConfig, frozen=True, kw_only=True):
-    """How strongly updates are compressed. `spikemesh.diloco.outer.step` derives the outer optimizer's other
-    settings."""
+    """How strongly updates are compressed. The module `step` derives the outer optimizer's other settings."""
 
     topk_fraction: Annotated[
         float,

@@ -13,13 +13,11 @@ from collections.abc import Iterator
 from itertools import accumulate, pairwise
 
 import numpy as np
-import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
+from spikemesh.diloco.outer.step import Floats
 from spikemesh.utils.coordinates import Vector, iter_tiles
-
-Floats = npt.NDArray[np.float32]
 
 
 class ParameterVector:

@@ -3,8 +3,8 @@
 A worker trains locally for one round and then publishes the largest changes in its weights. Unlike in DiLoCo, there is
 no synchronous all-reduce. `spikemesh.diloco.outer.step` has the equations.
 
-The live weights equal the latest merged weights plus the local update. Updates from
-other workers are added to both, so they never overwrite local progress.
+The live weights equal the latest merged weights plus the local update. Updates from other workers are added to both, so
+they never overwrite local progress.
 
 The merged weights can be a view of a node's accumulator on disk, and every operation works on one tile of the
 parameters at a time. The optimizer's own memory then does not grow with the model.
@@ -31,7 +31,7 @@ from spikemesh.diloco.outer.step import (
     compute_update_weight,
     keep_remainder_,
 )
-from spikemesh.errors import InvalidData, UpdateOutOfScale, UpdateWithheld
+from spikemesh.errors import InvalidData, UpdateWithheld
 from spikemesh.swarm.codec import (
     WEIGHT_ONE,
     LazyTensor,
@@ -265,7 +265,7 @@ class OuterOptimizer:
             )
         if change > self.max_change + ROUNDING_TOLERANCE:
             advice = f". {self._max_change_advice}" if self._max_change_advice else ""
-            raise UpdateOutOfScale(
+            raise UpdateWithheld(
                 f"the weights changed by {change:.2g}, but the run's learning rate explains at most "
                 f"{self.max_change:.2g}. The likely cause is an optimizer with a higher learning rate than the run's"
                 + advice

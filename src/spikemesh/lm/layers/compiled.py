@@ -19,12 +19,7 @@ from torch.autograd.function import once_differentiable
 
 from spikemesh.kernels import lif_backward, lif_forward
 from spikemesh.kernels.spiking.copy_head import copy_head_backward, copy_head_forward
-from spikemesh.lm.layers.memory_format import (
-    empty_like,
-    is_feature_major,
-    match_format,
-    use_huge_pages,
-)
+from spikemesh.lm.layers.memory_format import empty_like, is_feature_major, match_format, use_huge_pages
 
 FloatArray = npt.NDArray[np.float32]
 

@@ -83,20 +83,17 @@ def _parse_compact(config: ModelConfig, arrays: Mapping[str, npt.NDArray[Any]], 
     )
 
 
-def write_model_file(
-    path: Path, weights: ModelWeights, *, dense: bool = False, metadata: Mapping[str, str] | None = None
-) -> None:
+def write_model_file(path: Path, weights: ModelWeights, *, dense: bool = False) -> None:
     """Write a model file piece by piece, and then rename it to `path`. `weights` may be a memory map of `path`.
 
     Args:
         dense: Write full float32 matrices instead of a compact file.
-        metadata: Entries to add to the file's metadata, or to replace in it.
 
     Raises:
         StoreFull: If the disk has too little space. Nothing is written.
     """
     layout = weights.config.layout
-    metadata = {"format": "pt", **build_model_metadata(weights.config), **(metadata or {})}
+    metadata = {"format": "pt", **build_model_metadata(weights.config)}
     tensors: dict[str, npt.NDArray[Any] | LazyTensor] = {}
     if dense:
         for name, shape in layout.tensor_shapes.items():

@@ -19,7 +19,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.errors import InvalidData
 from spikemesh.kernels.spiking.ngrams import LINE, WORD, lookup_rows
 from spikemesh.lm.layers.connectivity import sample_permutation
 from spikemesh.utils.coordinates import TensorSpec
@@ -168,12 +167,3 @@ class ModelLayout:
         """Return the layout of the flat parameter vector: the compact tensors in name order."""
         shapes = sorted(self.compact_shapes.items())
         return tuple(TensorSpec(name, shape, math.prod(shape), masked=False) for name, shape in shapes)
-
-    def validate_tensors(self, tensors: Mapping[str, npt.NDArray[Any]]) -> None:
-        """Raise `InvalidData` unless `tensors` have this model's names and shapes and are finite float32 arrays."""
-        shapes_found = {name: array.shape for name, array in tensors.items() if array.dtype == np.float32}
-        if shapes_found != self.tensor_shapes or len(tensors) != len(self.tensor_shapes):
-            raise InvalidData(f"expected the float32 tensors {self.tensor_shapes!s:.500}, got {shapes_found!s:.500}")
-        for name, array in tensors.items():
-            if not bool(np.isfinite(array).all()):
-                raise InvalidData(f"expected finite weights in {name}, got an infinity or NaN")

@@ -53,9 +53,11 @@ class ModelWeights(NamedTuple):
         Raises:
             InvalidData: If the tensors do not match `config`.
         """
-        config.layout.validate_tensors(tensors)
+        shapes = config.layout.tensor_shapes
+        check_stored_shapes(tensors, {name: (np.dtype(np.float32), shape) for name, shape in shapes.items()})
         compact = {}
         for name, dense in tensors.items():
+            require_finite(name, dense)
             values = compact_tensor(config.layout, name, dense)
             if values is None:
                 return cls.from_dense(ModelConfig.from_dict({**config.to_dict(), "density": 1.0}), tensors)
@@ -92,7 +94,8 @@ class ModelWeights(NamedTuple):
         """Return all tensors in their dense form. Raise `SpikemeshError` if they would not fit in memory."""
         layout = self.config.layout
         require_memory(4 * layout.num_weights, "the dense form of this model")
-        return {name: expand_tensor(layout, name, self.get_floats(name)) for name in self.tensors}
+        views = {name: DenseView(layout, name, self.get_floats(name)) for name in self.tensors}
+        return {name: view.get_rows(0, view.shape[0]) for name, view in views.items()}
 
     def check_quantizable(self, weight_format: WeightFormat) -> None:
         """Raise `CheckpointError` if quantizing to `weight_format` would round the weights a second time."""
@@ -146,21 +149,8 @@ class DenseView:
             yield self.get_rows(start, min(start + step, num_rows))
 
 
-def expand_tensor(layout: ModelLayout, name: str, values: Floats) -> Floats:
-    """Convert the tensor `name` from its compact form to its dense form.
-
-    Raises:
-        SpikemeshError: If the result would not fit in memory.
-    """
-    if name not in layout.matrices:
-        return values
-    shape = layout.tensor_shapes[name]
-    require_memory(4 * math.prod(shape), f"the dense form of {name}")
-    return DenseView(layout, name, values).get_rows(0, shape[0])
-
-
 def compact_tensor(layout: ModelLayout, name: str, dense: Floats) -> Floats | None:
-    """Invert `expand_tensor`. Return None if `dense` has a nonzero weight outside the blocks."""
+    """Return the compact form of the tensor `name`, or None if `dense` has a nonzero weight outside the blocks."""
     if name not in layout.matrices:
         return dense
     rows, columns = layout.get_block_indices(layout.matrices[name])

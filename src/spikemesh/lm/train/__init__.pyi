@@ -2,7 +2,7 @@ from .adamw import AdamW
 from .config import TrainConfig
 from .device import DevicePlan, plan_training
 from .evaluation import EVAL_BYTES, EVAL_SEQ_LEN, evaluate_loss, held_out_loss
-from .ngram_baseline import bigram_loss, unigram_loss
+from .ngram_baseline import bigram_loss
 from .step import train_step
 from .tbptt import TBPTTRunner
 from .trainer import Trainer
@@ -20,5 +20,4 @@ __all__ = [
     "held_out_loss",
     "plan_training",
     "train_step",
-    "unigram_loss",
 ]

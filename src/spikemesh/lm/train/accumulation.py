@@ -93,7 +93,8 @@ class GradientAccumulator:
         self.plan = plan
         self._on_shrink = on_shrink
         self.loss_scale = INITIAL_LOSS_SCALE if plan.precision == "fp16" else 1.0
-        self._steps_at_scale = self._non_finite_steps = 0
+        self._steps_at_scale = 0
+        self._non_finite_steps = 0
 
     def backward(self, model: SpikingLM, batch: Batch) -> tuple[Tensor, Tensor, ModelState | None]:
         """Store the unscaled gradient of the batch's loss in the `grad` of each parameter.
@@ -123,7 +124,8 @@ class GradientAccumulator:
                 self.loss_scale = initial_scale  # The scale was not the cause.
                 self._record_failure()
                 return loss, norm, None
-            self.loss_scale, self._steps_at_scale = self.loss_scale / 2, 0
+            self.loss_scale /= 2
+            self._steps_at_scale = 0
 
     def run_within_memory(self, model: SpikingLM, function: Callable[[DevicePlan], T]) -> T:
         """Clear the model's gradients and return `function(plan)`, shrinking the plan until the call fits in memory.
@@ -152,9 +154,11 @@ class GradientAccumulator:
                 self._on_shrink(smaller)
 
     def _record_success(self) -> None:
-        self._non_finite_steps, self._steps_at_scale = 0, self._steps_at_scale + 1
+        self._non_finite_steps = 0
+        self._steps_at_scale += 1
         if self.plan.precision == "fp16" and self._steps_at_scale == LOSS_SCALE_GROWTH_STEPS:
-            self.loss_scale, self._steps_at_scale = 2 * self.loss_scale, 0
+            self.loss_scale *= 2
+            self._steps_at_scale = 0
 
     def _record_failure(self) -> None:
         self._non_finite_steps += 1

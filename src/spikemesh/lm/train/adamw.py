@@ -12,8 +12,7 @@ import torch
 from torch import Tensor
 from torch.optim.adamw import adamw
 
-from spikemesh.diloco.outer.optimizer import State
-from spikemesh.errors import InvalidData
+from spikemesh.diloco.outer.optimizer import State, check_state
 from spikemesh.lm.model import ModelConfig, Role, SpikingLM
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.memory import select_quantized
@@ -140,25 +139,16 @@ class AdamW:
         """Resume from `state()`, ignoring unknown keys. The vectors are read in slices, so they may be on disk.
 
         Raises:
-            InvalidData: If the state is damaged or belongs to a different model. Call `reset` afterward.
+            InvalidData: If the state is damaged or belongs to a different model.
         """
-        expected = {key: (vector.shape, vector.dtype) for key, vector in self.state().items()}
-        actual = {key: (state[key].shape, state[key].dtype) for key in expected if key in state}
-        if actual != expected:
-            raise InvalidData(f"the saved training state may be from another run: expected {expected}, got {actual}")
-        num_steps, in_swarm = state["adam.counters"][0:2].tolist()
-        if num_steps < 0:
-            raise InvalidData(f"the saved training state is damaged: AdamW's step count is {num_steps}")
-        self.num_steps = num_steps
+        check_state(state, {key: (vector.shape, vector.dtype.type) for key, vector in self.state().items()})
+        self.num_steps, in_swarm = state["adam.counters"][0:2].tolist()
         self.in_swarm = bool(in_swarm)
         for key, buffers in self._vectors.items():
             start = 0
             for buffer in buffers:
                 stop = start + buffer.numel()
-                values = state[key][start:stop]
-                if not np.isfinite(values).all():
-                    raise InvalidData(f"the saved training state is damaged: {key} has non-finite values")
-                buffer.copy_(torch.tensor(values).view_as(buffer))
+                buffer.copy_(torch.tensor(state[key][start:stop]).view_as(buffer))
                 start = stop
 
 

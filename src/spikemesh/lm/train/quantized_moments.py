@@ -1,10 +1,7 @@
 """Adam's moments in 8 bits (Dettmers et al. 2022), using the kernels of bitsandbytes.
 
 A moment is stored as a one-byte *code*, which indexes a table of 256 values in [-1, 1], times the float32 *scale* of
-its block of 256 weights.
-
-Embedding tables keep 32-bit moments. Most of their rows get no gradient in a step, so the moments of rare rows would
-become too small to represent next to those of frequent rows.
+its block of 256 weights. `memory.select_quantized` says which parameters have such moments.
 """
 
 from __future__ import annotations
