@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import ROOT
+from benchmarks.common import instruction_sets
 from spikemesh.kernels import native
 from tests.hang import HANG_S
 
@@ -84,20 +85,28 @@ def test_torch_and_numpy_are_limited(trial: TrialResults) -> None:
     assert limits["MKL_ENABLE_INSTRUCTIONS"] == "AVX2" and limits["OPENBLAS_CORETYPE"] == "Haswell"
 
 
-def test_results_of_other_sets_are_kept_and_mentioned(tmp_path: Path) -> None:
+def commit_ratio(folder: Path, value: float) -> None:
+    document = {"date": "2026-01-02", "hardware": {"cpu": "Another"}, "set": SETS[-1]}
+    document["results"] = [{"name": "ratio", "value": value}]
+    (folder / f"trial.{SETS[-1]}.json").write_text(json.dumps(document))
+
+
+def test_results_of_other_sets_are_kept_and_a_regression_is_reported(tmp_path: Path) -> None:
+    commit_ratio(tmp_path, 3.1)
     committed = json.dumps({"set": "sve", "date": "2026-01-02", "hardware": {"cpu": "Another"}, "results": []})
     (tmp_path / "trial.sve.json").write_text(committed)
     by_set, stderr = run_trial(tmp_path, "--commit", "--set", SETS[-1])
     assert [name for name, lines in by_set.items() if lines] == [SETS[-1]]
     assert "trial: sve was not measured; its results are from 2026-01-02 on Another" in stderr
     assert (tmp_path / "trial.sve.json").read_text() == committed
+    assert "ratio fell to 2.5 (2.0 to 3.0) from 3.1 (2026-01-02 on Another)" in stderr
 
 
-def test_regression_beyond_the_spread_is_reported(tmp_path: Path) -> None:
-    name = SETS[-1]
-    document = {"date": "2026-01-02", "hardware": {"cpu": "Another"}, "set": name}
-    for previous, is_reported in ((3.1, True), (3.0, False)):
-        committed = json.dumps({**document, "results": [{"name": "ratio", "value": previous}]})
-        (tmp_path / f"trial.{name}.json").write_text(committed)
-        _, stderr = run_trial(tmp_path, "--set", name)
-        assert (f"ratio fell to 2.5 (2.0 to 3.0) from {previous} (2026-01-02 on Another)" in stderr) == is_reported
+def test_result_within_the_spread_is_no_regression(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(instruction_sets, "RESULTS", tmp_path)
+    commit_ratio(tmp_path, 3.0)
+    measured = {"name": "ratio", "value": 2.5, "unit": "", "spread": [2.0, 3.0]}
+    instruction_sets.print_regressions("trial", SETS[-1], [measured])
+    assert not capsys.readouterr().err

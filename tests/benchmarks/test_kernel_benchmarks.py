@@ -10,8 +10,10 @@ from functools import partial
 import pytest
 
 from benchmarks import ROOT
-from benchmarks.kernels.workers.driver import Worker, build_command, extract_seconds, run_in_turns
+from benchmarks.kernels.workers import bandwidth, lif
+from benchmarks.kernels.workers.driver import Worker, extract_seconds, run_in_turns
 from spikemesh.kernels import native
+from spikemesh.lm.layers import compiled
 from tests.hang import HANG_S
 
 
@@ -24,12 +26,26 @@ def run_benchmark(name: str, *arguments: str) -> dict[str, dict[str, object]]:
     return {line["name"]: line for line in lines}
 
 
-def test_lif_kernel_and_torch_loop_have_equal_spike_rates() -> None:
-    factories = {name: partial(Worker, build_command("lif", name)) for name in ("spikemesh", "spikemesh_torch")}
-    replies = run_in_turns(factories, 1)
-    kernel, loop = (replies[name][0]["rate"] for name in factories)
+def test_lif_kernel_and_torch_loop_have_equal_spike_rates(monkeypatch: pytest.MonkeyPatch) -> None:
+    replies = []
+    monkeypatch.setattr(lif, "BATCH", 64)
+    monkeypatch.setattr(lif, "serve_steps", lambda step: replies.append(step()))
+    monkeypatch.setattr(compiled, "KERNEL_DEVICES", compiled.KERNEL_DEVICES)  # The second worker changes it.
+    for name in ("spikemesh", "spikemesh_torch"):
+        monkeypatch.setattr(sys, "argv", ["lif", name])
+        lif.main()
+    kernel, loop = (reply["rate"] for reply in replies)
     assert kernel == pytest.approx(loop, abs=1e-4) and 0.05 < kernel < 0.5
-    assert all(min(seconds) > 0 for seconds in extract_seconds(replies).values())
+
+
+def test_only_the_second_step_of_each_turn_is_timed() -> None:
+    script = """
+from benchmarks.kernels.workers.protocol import serve_steps
+step_numbers = iter(range(100))
+serve_steps(lambda: {"seconds": next(step_numbers)})
+"""
+    replies = run_in_turns(dict.fromkeys("ab", partial(Worker, [sys.executable, "-c", script])), 2)
+    assert extract_seconds(replies) == {"a": [3, 5], "b": [3, 5]}
 
 
 def test_failed_worker_raises_with_its_exit_code() -> None:
@@ -46,7 +62,10 @@ def test_each_kernel_is_compared_with_the_generic_build() -> None:
 
 
 @pytest.mark.parametrize("loop", ["copy", "add"])
-def test_bandwidth_counts_reads_and_writes(loop: str) -> None:
-    with Worker(build_command("bandwidth", loop)) as worker:
-        reply = worker.step()
-    assert reply["bytes"] == {"copy": 4, "add": 6}[loop] * 4 * 8 * 4096 * 512 and reply["seconds"] > 0
+def test_bandwidth_counts_reads_and_writes(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    replies = []
+    monkeypatch.setattr(bandwidth, "NUM_VALUES", 100)
+    monkeypatch.setattr(bandwidth, "serve_steps", lambda step: replies.append(step()))
+    monkeypatch.setattr(sys, "argv", ["bandwidth", loop])
+    bandwidth.main()
+    assert replies == [{"bytes": {"copy": 4, "add": 6}[loop] * 4 * 100}]

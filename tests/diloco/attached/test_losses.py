@@ -25,18 +25,18 @@ FIRST_HALF, SECOND_HALF, MIXED = [0, 1], [2, 3], [0, 1, 2, 3]
 class Classifier(Loop):
     """Learns to tell `classes` apart, and evaluates on one batch of them."""
 
-    def __init__(self, name: str, classes: list[int], *, batch_norm: bool = False) -> None:
+    def __init__(self, name: str, classes: list[int], *, batch_norm: bool = False, num_held_out: int = 32) -> None:
         torch.manual_seed(0)
         middle = nn.BatchNorm1d(16) if batch_norm else nn.Identity()
         super().__init__(nn.Sequential(nn.Linear(8, 16), middle, nn.ReLU(), nn.Linear(16, 4)), lr=0.02)
         self._name = name
         self._classes = torch.tensor(classes)
         self._generator = torch.Generator().manual_seed(len(name))
-        self._held_out = self._sample()
+        self._held_out = self._sample(num_held_out)
 
-    def _sample(self) -> tuple[Tensor, Tensor]:
-        labels = self._classes[torch.randint(len(self._classes), (32,), generator=self._generator)]
-        return CENTERS[labels] + torch.randn(32, 8, generator=self._generator), labels
+    def _sample(self, size: int = 32) -> tuple[Tensor, Tensor]:
+        labels = self._classes[torch.randint(len(self._classes), (size,), generator=self._generator)]
+        return CENTERS[labels] + torch.randn(size, 8, generator=self._generator), labels
 
     def compute_loss(self) -> Tensor:
         inputs, labels = self._sample() if self.model.training else self._held_out
@@ -59,8 +59,9 @@ def test_worker_that_waits_in_close_notices_who_trains_on_alone(
     *,
     is_split: bool,
 ) -> None:
-    mine = Classifier("me", FIRST_HALF if is_split else MIXED)
-    ada = Classifier("ada", SECOND_HALF if is_split else MIXED)
+    """The order of the updates depends on the machine. On a small held-out batch, some orders look harmful."""
+    mine = Classifier("me", FIRST_HALF if is_split else MIXED, num_held_out=1024)
+    ada = Classifier("ada", SECOND_HALF if is_split else MIXED, num_held_out=1024)
     folder = tmp_path / "mine"
     has_trained = threading.Event()
 

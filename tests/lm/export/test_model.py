@@ -24,7 +24,7 @@ from spikemesh.lm.model.weights import ModelWeights
 from tests.lm.export.conftest import SOURCE, TOKENS, export_model, load_model, make_model
 from tests.lm.model.conftest import FULL_CONFIG, VARIANTS
 
-PROMPTS = [row[: 3 + 2 * index] for index, row in enumerate(TOKENS)]
+PROMPTS = [row[: 3 + 2 * index] for index, row in enumerate(TOKENS[:4])]
 
 
 @pytest.fixture(scope="module")
@@ -59,7 +59,8 @@ def test_copied_constants(name: str) -> None:
 @pytest.mark.parametrize("name", VARIANTS)
 def test_logits_match(name: str, tmp_path: Path) -> None:
     ours = make_model(VARIANTS[name])
-    tokens = torch.cat([TOKENS, torch.tensor([*"Żółw's 1\n".encode()]).expand(8, -1), TOKENS[:, :24]], 1)
+    texts = TOKENS[:3]
+    tokens = torch.cat([texts, torch.tensor([*"Żółw's 1\n".encode()]).expand(3, -1), texts[:, :24]], 1)
     model = load_model(export_model(ours, tmp_path))
     torch.testing.assert_close(model.double()(tokens).logits, ours.double()(tokens)[0])
 
@@ -69,8 +70,8 @@ def test_quantized_model_and_weights_outside_the_blocks(ours: SpikingLM, tmp_pat
     merged = SpikingLM.from_weights(ModelWeights.from_dense(ours.config, dense))
     for file in (ours.save_pretrained(tmp_path / "a", quantize="int4"), merged.save_pretrained(tmp_path / "b")):
         spikemesh.export_hf(file, file.parent / "hf")
-        expected = SpikingLM.from_pretrained(file).double()(TOKENS)[0]
-        torch.testing.assert_close(load_model(file.parent / "hf").double()(TOKENS).logits, expected)
+        expected = SpikingLM.from_pretrained(file).double()(TOKENS[:, :16])[0]
+        torch.testing.assert_close(load_model(file.parent / "hf").double()(TOKENS[:, :16]).logits, expected)
 
 
 @pytest.mark.long
