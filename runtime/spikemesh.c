@@ -13,6 +13,9 @@
 // Every matrix multiplies events, which are small integers and mostly zero. An event adds one contiguous row of
 // weights, and the rows of silent neurons are never read. docs/design/model-file.md has the equations and the file.
 //
+// The structs come first, then the layers, and then sm_step, which joins them and is a good place to start reading.
+// Sampling and loading follow. The layers pass their results to each other in `model->scratch`.
+//
 // The products use the vector types of GCC and Clang, which work on any processor. The other loops are vectorized at
 // -O3. No sum depends on the vector width, so all processors give the same logits, to the bit, unless the compiler
 // fuses multiplications and additions (see -ffp-contract).
@@ -37,11 +40,14 @@ void SM_FREE(void *memory);
 
 enum {
     NUM_BYTES = 256,     // the vocabulary
-    MAX_TABLES = 33,     // n-grams of 2 to 32 bytes, words and columns
+    MAX_NGRAM = 32,      // the length of the longest n-grams that can have embeddings
     MAX_WORD = 16,       // Only this many letters select a word's embedding.
     MAX_COLUMN = 127,    // Later positions in a line share this one's embedding.
     COLUMN_WIDTH = 8,    // the width of that embedding
     COPY_WINDOW = 4096,  // how far back the copy head searches
+    MASK_BITS = 64,      // how many neurons are searched for events at once
+
+    MAX_TABLES = (MAX_NGRAM - 1) + 2,  // one for each length of n-grams from 2 on, one for words and one for columns
 
     // A head of the fast weights has keys in groups, and stores a row of values for each key.
     NUM_KEY_GROUPS = 8,
@@ -73,7 +79,8 @@ typedef struct {
     int copy_length;
 } Config;
 
-// A block-diagonal matrix. Each input has a row of weights, which reach the outputs of its group.
+// A block-diagonal matrix. Each input has a row of weights, which reach only the outputs of its group. So that the
+// groups mix from one matrix to the next, neurons are assigned to the rows in a fixed random order, the *shuffle*.
 typedef struct {
     Format format;
     int num_groups;
@@ -99,23 +106,26 @@ typedef struct {
 
 // In the following structs, constant pointers point into the file, and all others to allocated memory.
 
+// A population of LIF neurons. At each step, a neuron sends an *event*: 0 if it is silent, and otherwise a size from 1
+// to max_event.
 typedef struct {
     int size;
     const float *thresholds;
-    const uint32_t *shuffle;  // the neuron that each input of the next matrix reads, or NULL if they are in order
-    float *leaks;
+    const uint32_t *shuffle;  // the neuron of each row of the next matrix, or NULL if they are in order
+    float *leaks;             // the fraction of its potential that a neuron keeps per step
     float *potentials;
     uint8_t *events;
-    uint64_t num_events;
+    uint64_t num_events;  // how often any of them has fired in this text
 } Neurons;
 
-// The part of a block, or of the output layer, that reads the residual stream.
+// LIF(conv(norm(u))), with which a block or the output layer reads the residual stream.
 typedef struct {
-    float *taps;  // [conv_size, d_model]
+    float *taps;  // [conv_size, d_model]: the convolution's weights, starting with those of the latest step
     float *past;  // [conv_size, d_model]: a ring of the latest normalized streams
     Neurons neurons;
 } Input;
 
+// One head of a block's associative memory.
 typedef struct {
     float rows[NUM_KEYS][HEAD_WIDTH];
     int winners[NUM_KEY_GROUPS];  // the keys that won at the latest step
@@ -130,14 +140,14 @@ typedef struct {
     Matrix w_out;
 } Block;
 
-// A *match* is an earlier place where the text ended in the same bytes as it does now. Arrays are indexed by the age of
-// the byte that followed the match.
+// A *match* is an earlier place where the text ended in the same bytes as it does now. It votes for the byte that came
+// next there. The *age* of a byte is the number of bytes that have been read after it.
 typedef struct {
-    float *length_weights;  // [copy_length + 1]
+    float *length_weights;  // [copy_length + 1]: a vote is the product of this weight and the next
     float *age_weights;     // [COPY_WINDOW]
-    float prior;
+    float prior;            // The logits grow by gain * votes / (prior + all votes).
     float gain;
-    uint8_t *match_lengths;  // [COPY_WINDOW]
+    uint8_t *match_lengths;  // [COPY_WINDOW], by the age of the byte that a match votes for
     int longest_ignored;     // Matches up to this length did not count at the latest step.
     float scale;             // what turned that step's votes into logits
 } CopyHead;
@@ -159,14 +169,14 @@ typedef struct {
 
 // Vectors that live for part of a step.
 typedef struct {
-    float *stream;
-    float *currents;
-    float *outputs;
-    uint8_t *shuffled;  // the events of a population, and 64 zeros
-    Events events;
+    float *stream;      // the residual stream, u
+    float *currents;    // the input of the population that fires next
+    float *outputs;     // the product of W_memory or W_out
+    uint8_t *shuffled;  // the events of a population in the order of the rows, and then MASK_BITS zeros
+    Events events;      // those that are not 0
 } Scratch;
 
-// The header of an allocation. The union aligns what follows it.
+// The header of an allocation. They form a list for sm_reset and sm_close. The union aligns what follows it.
 typedef union Allocation {
     struct {
         union Allocation *next;
@@ -209,7 +219,7 @@ static inline float clamp(float x, float low, float high) {
 // It computes 2^n * 2^r for an integer n and |r| <= 1/2. The minimax polynomial for 2^r is off by at most 1e-7.
 static inline float exponential(float x) {
     float exponent = clamp(x * 1.44269504f, -126.0f, 126.0f);
-    int32_t biased_n = (int32_t)(exponent + 127.5f);
+    int32_t biased_n = (int32_t)(exponent + 127.5f);  // the nearest integer, plus the bias of a float's exponent
     float r = exponent - (float)(biased_n - 127);
     // Pairs of terms do not wait for each other, unlike the steps of Horner's rule.
     float low = 1.0f + 0.693146978f * r;
@@ -217,7 +227,7 @@ static inline float exponential(float x) {
     float high = 0.00967151266f + 0.00132647269f * r;
     float square = r * r;
     float series = low + square * (middle + square * high);
-    int32_t bits = biased_n << 23;
+    int32_t bits = biased_n << 23;  // These are the bits of the float 2^n.
     float power;
     memcpy(&power, &bits, sizeof power);
     return series * power;
@@ -249,7 +259,8 @@ static void normalize(const Config *config, float *x, int size) {
 // An event of size n has the value n * unit.
 static float get_unit(const Config *config) { return sqrtf(2.0f / (float)(config->max_event + 1)); }
 
-// Advances the neurons by a step. Those that reach their threshold fire, and are reset to zero.
+// Advances the neurons by a step. Those that reach their threshold fire, and are reset to zero. An event is
+// larger by one for each unit above the threshold. The arrays are parameters so that they can be `restrict`.
 static void integrate(const Config *config, const Neurons *neurons, const float *restrict currents,
                       float *restrict potentials, uint8_t *restrict events) {
     const float *leaks = neurons->leaks;
@@ -266,14 +277,16 @@ static void integrate(const Config *config, const Neurons *neurons, const float 
     }
 }
 
-// Returns a mask with one bit for each of 64 events, which says whether it is not 0.
+// Returns a mask in which bit i says whether events[i] is not 0.
 static uint64_t find_nonzero(const uint8_t *events) {
     uint64_t mask = 0;
-    for (int i = 0; i < 64; i += 8) {
+    for (int i = 0; i < MASK_BITS; i += 8) {
         uint64_t bytes;
         memcpy(&bytes, events + i, sizeof bytes);
-        uint64_t top_bits = (bytes + 0x7F7F7F7F7F7F7F7Fu) & 0x8080808080808080u;  // Events are at most 127.
-        mask |= (top_bits * 0x0002040810204081u >> 56) << i;                     // This collects the eight bits.
+        // Events are at most 127, so adding 127 sets a byte's top bit unless it is 0, and never carries into the next.
+        uint64_t top_bits = (bytes + 0x7F7F7F7F7F7F7F7Fu) & 0x8080808080808080u;
+        // The multiplication moves these eight bits next to each other, into the highest byte.
+        mask |= (top_bits * 0x0002040810204081u >> 56) << i;
     }
     return mask;
 }
@@ -287,12 +300,12 @@ static void fire(sm_model *model, Neurons *neurons) {
     uint8_t *shuffled = model->scratch.shuffled;
     int size = neurons->size;
     for (int row = 0; row < size; row++) shuffled[row] = events[shuffle ? (int)shuffle[row] : row];
-    memset(shuffled + size, 0, 64);
+    memset(shuffled + size, 0, MASK_BITS);
 
     // A processor could not predict a branch on each neuron, so we visit the set bits of a mask instead.
-    Events list = model->scratch.events;
+    Events list = model->scratch.events;  // A copy can stay in registers.
     list.count = 0;
-    for (int first = 0; first < size; first += 64) {
+    for (int first = 0; first < size; first += MASK_BITS) {
         for (uint64_t mask = find_nonzero(shuffled + first); mask != 0; mask &= mask - 1) {
             int row = first + __builtin_ctzll(mask);
             list.rows[list.count] = row;
@@ -304,7 +317,7 @@ static void fire(sm_model *model, Neurons *neurons) {
     neurons->num_events += (uint64_t)list.count;
 }
 
-// Computes LIF(conv(norm(stream))).
+// Lists the events of LIF(conv(norm(scratch.stream))) in scratch.events.
 static void read_stream(sm_model *model, Input *input) {
     int width = model->config.d_model;
     int num_taps = model->config.conv_size;
@@ -325,6 +338,10 @@ static void read_stream(sm_model *model, Input *input) {
 
 // ---------------------------------------------------------------------------------------------------------------------
 // Matrices
+//
+// A product is the sum of the rows of the events, each times its size. `multiply`, at the end of this section, cuts the
+// events into *batches* of a few rows, and a batch into *strips* of a few columns, whose sums fit in registers. The
+// rows are scattered over the matrix, so the processor cannot guess them. Summing one batch prefetches the next.
 
 #if defined(__AVX512BW__)
 #define VECTOR_BYTES 64
@@ -338,12 +355,10 @@ typedef int16_t Shorts __attribute__((vector_size(VECTOR_BYTES)));
 typedef uint16_t UnsignedShorts __attribute__((vector_size(VECTOR_BYTES)));
 
 enum {
-    // Rows are summed in strips of this many bytes, whose sums stay in registers. The last strip of a row may reach
-    // beyond it, and that part of its sums is not used.
-    STRIP_BYTES = 64,
+    STRIP_BYTES = 64,  // The last strip of a row may reach beyond it, and that part of its sums is not used.
     STRIP_VECTORS = STRIP_BYTES / VECTOR_BYTES,
-    MAX_BATCH_ROWS = 12,   // Memory serves more rows at once less well.
-    MAX_BATCH_SIZE = 255,  // If a batch's events add up to no more, their products with 8-bit weights fit 16 bits.
+    MAX_BATCH_ROWS = 12,    // Reading more rows side by side is slower.
+    MAX_BATCH_TOTAL = 255,  // If a batch's events add up to no more, its sums of 8-bit weights fit 16 bits.
 };
 
 // Consecutive events of one group, whose rows are summed together.
@@ -351,7 +366,7 @@ typedef struct {
     int count;
     const int16_t *sizes;
     const uint8_t *rows[MAX_BATCH_ROWS];
-    const uint8_t *later_rows[MAX_BATCH_ROWS];  // Reading a strip of a row requests that strip of a later row.
+    const uint8_t *later_rows[MAX_BATCH_ROWS];  // what to prefetch while reading each of these rows
 } Batch;
 
 // Fills a batch with as many of the events from `first` on as fit. Their rows must be below `end_row`.
@@ -362,7 +377,7 @@ static void take_batch(const Matrix *matrix, const Events *events, int first, in
     for (; count < max_count; count++) {
         int event = first + count;
         total_size += events->sizes[event];
-        if (events->rows[event] >= end_row || total_size > MAX_BATCH_SIZE) break;
+        if (events->rows[event] >= end_row || total_size > MAX_BATCH_TOTAL) break;
         int later_event = min_int(event + MAX_BATCH_ROWS, events->count - 1);
         batch->rows[count] = matrix->rows + (size_t)events->rows[event] * (size_t)matrix->row_bytes;
         batch->later_rows[count] = matrix->rows + (size_t)events->rows[later_event] * (size_t)matrix->row_bytes;
@@ -372,7 +387,7 @@ static void take_batch(const Matrix *matrix, const Events *events, int first, in
     batch->sizes = events->sizes + first;
 }
 
-// Adds the strip from byte `start` on, which has `num_bytes` within the row, to the outputs of a group.
+// Adds one strip of a batch to the outputs of its group. It starts at byte `start`, and has `num_bytes` within the row.
 static void add_float_strip(const Batch *batch, int start, int num_bytes, float *outputs) {
     Floats sums[STRIP_VECTORS] = {0};
     for (int k = 0; k < batch->count; k++) {
@@ -388,7 +403,7 @@ static void add_float_strip(const Batch *batch, int start, int num_bytes, float 
     for (int i = 0; i < num_bytes / 4; i++) outputs[start / 4 + i] += strip[i];
 }
 
-// Sums a strip of integers with `width` bits, which start at bit `offset` of each byte.
+// The same for integer weights of `width` bits, which start at bit `offset` of each byte.
 //
 // It reads the bytes in pairs, as 16-bit numbers. Shifting such a number left and then right extracts a weight with its
 // sign, and unlike widening, that is fast in every instruction set.
@@ -407,6 +422,7 @@ __attribute__((always_inline)) static inline void add_integer_strip(const Batch 
             odd_sums[v] += batch->sizes[k] * odd;
         }
     }
+    // Put the sums of the even and the odd bytes back in order.
     int16_t even[STRIP_BYTES / 2];
     int16_t odd[STRIP_BYTES / 2];
     int16_t strip[STRIP_BYTES];
@@ -429,7 +445,8 @@ static void add_batch(const Matrix *matrix, const Batch *batch, float *outputs) 
         } else if (matrix->format == INT8) {
             add_integer_strip(batch, start, num_bytes, 0, 8, outputs);
         } else {
-            // The low halves of the bytes are the first half of the row. A row of odd length ends with a spare half.
+            // The low 4 bits of the bytes hold the first half of the row, and the high 4 bits the rest. If the row's
+            // length is odd, the last byte's high bits are unused.
             int num_high = min_int(num_bytes, matrix->fan_out - row_bytes - start);
             add_integer_strip(batch, start, num_bytes, 0, 4, outputs);
             add_integer_strip(batch, start, num_high, 4, 4, outputs + row_bytes);
@@ -472,6 +489,7 @@ static int to_word_character(int byte) {
 
 static uint64_t mix(uint64_t hash, int item) { return (hash * 1000003 + (uint64_t)item) & 0x7FFFFFFF; }
 
+// Returns the row that the end of the text selects. Words and n-grams are hashed, starting with their latest byte.
 static int find_row(const Table *table, const Text *text) {
     if (table->kind == BY_COLUMN) {  // As in training, a line whose start is unknown counts as a long one.
         int column = 0;
@@ -505,6 +523,7 @@ static void add_row(const Table *table, int row, float *stream) {
     }
 }
 
+// Starts the residual stream.
 static void embed(sm_model *model) {
     float *stream = model->scratch.stream;
     memset(stream, 0, (size_t)model->config.d_model * sizeof(float));
@@ -541,14 +560,15 @@ static void average_winners(const FastWeights *head, float *restrict mean) {
     }
 }
 
-// Moves the rows of the previous winners toward the new values, and then recalls the rows of the new winners.
+// Moves the rows of the previous step's winners toward the new values, and then recalls the rows of the new winners. A
+// key thus recalls what came after it the last time. The first step of a text has no previous winners.
 static void step_fast_weights(FastWeights *head, const float *inputs, bool has_winners, float *restrict recalled) {
     if (has_winners) {
         const float *values = inputs + NUM_KEYS;
         float gate = inputs[NUM_KEYS + HEAD_WIDTH];
         float strength = 1.0f / (1.0f + (1.0f + gate) * (1.0f + gate));  // between 0 and 1
         float update[HEAD_WIDTH];
-        average_winners(head, update);
+        average_winners(head, update);  // what these keys recall so far
         for (int i = 0; i < HEAD_WIDTH; i++) update[i] = (values[i] - update[i]) * strength;
         for (int group = 0; group < NUM_KEY_GROUPS; group++) {
             float *row = head->rows[head->winners[group]];
@@ -572,9 +592,10 @@ static void step_copy_head(sm_model *model) {
     const uint8_t *bytes = model->text.bytes;
     uint8_t *lengths = head->match_lengths;
     int num_ages = model->text.length - 1;
-    uint8_t longest_to_extend = (uint8_t)(model->config.copy_length - 1);
+    uint8_t longest_to_extend = (uint8_t)(model->config.copy_length - 1);  // Lengths stop growing at copy_length.
     uint8_t latest = bytes[0];
-    // A match and the end of the text both move on by one byte, so the match keeps its age and its place in the array.
+    // A match grows by one if it voted for the latest byte, and otherwise ends. It then votes for the byte after that
+    // one, which by now has the same age, so it keeps its place in the array.
     for (int age = 0; age < num_ages; age++) {
         uint8_t kept = lengths[age] < longest_to_extend ? lengths[age] : longest_to_extend;
         lengths[age] = bytes[age + 1] == latest ? (uint8_t)(kept + 1) : 0;
@@ -652,10 +673,11 @@ static bool may_follow(const Text *text, int byte) {
     }
 }
 
+// Adds a byte to the text. A prompt need not be valid UTF-8.
 static void append(Text *text, uint8_t byte, bool is_generated) {
     if (text->num_missing > 0 && may_follow(text, byte)) {
         text->num_missing--;
-    } else {
+    } else {  // The first byte of a character says how many more follow.
         text->num_missing = byte > 0xF4 ? 0 : (byte >= 0xC2) + (byte >= 0xE0) + (byte >= 0xF0);
     }
     int num_kept = min_int(text->length, COPY_WINDOW);
@@ -727,7 +749,7 @@ SM_API uint8_t sm_sample(const sm_model *model, sm_sampler *sampler) {
         cumulative[i] = exponential((logits[candidates[i]] - logits[best]) / sampler->temperature);
     }
     for (int i = 1; i < count; i++) cumulative[i] += cumulative[i - 1];
-    int last = 0;
+    int last = 0;  // the last candidate within top_p
     while (last < count - 1 && cumulative[last] < top_p * cumulative[count - 1]) last++;
 
     float target = draw_uniform(&sampler->random_state) * cumulative[last];
@@ -745,7 +767,7 @@ SM_API uint8_t sm_sample(const sm_model *model, sm_sampler *sampler) {
 
 enum { INDEX_MAGIC = 0x6B697073, INDEX_VERSION = 1 };  // The magic number reads "spik".
 
-// After the first error, the loader returns only NULL and zeros. Callers need check it only before they use a pointer.
+// After the first error, the loader returns only NULL and zeros. So it is enough to check before using a pointer.
 typedef struct {
     sm_model *model;
     const uint8_t *tensors;
@@ -775,11 +797,11 @@ static void *allocate(Loader *loader, int count, size_t element_size) {
 // Returns memory that sm_reset also clears.
 static void *allocate_state(Loader *loader, int count, size_t element_size) {
     void *memory = allocate(loader, count, element_size);
-    if (memory) loader->model->allocations->num_state_bytes = (size_t)count * element_size;
+    if (memory) loader->model->allocations->num_state_bytes = (size_t)count * element_size;  // It is first in the list.
     return memory;
 }
 
-// All reads of the tensors get their pointer here.
+// Returns a pointer into the tensors, after checking its bounds. Every read of the tensors gets its pointer here.
 static const void *locate(Loader *loader, uint64_t offset, uint64_t num_bytes, unsigned alignment) {
     require(loader, offset <= loader->size && num_bytes <= loader->size - offset, "the file is truncated or damaged");
     require(loader, offset % alignment == 0, "the file is damaged: a tensor is not aligned");
@@ -789,6 +811,7 @@ static const void *locate(Loader *loader, uint64_t offset, uint64_t num_bytes, u
     return loader->error ? NULL : loader->tensors + offset;
 }
 
+// The functions named take_ consume the next entry of the index, which consists of 32-bit words.
 static const uint32_t *take_words(Loader *loader, int count) {
     const uint32_t *words = locate(loader, loader->position, 4 * (uint64_t)count, 4);
     loader->position += 4 * (uint64_t)count;
@@ -807,6 +830,7 @@ static int take_setting(Loader *loader, uint32_t low, uint32_t high) {
     return (int)(loader->error ? low : value);
 }
 
+// A tensor's entry is its offset, in two words.
 static const void *take_tensor(Loader *loader, int num_rows, int row_bytes, unsigned alignment) {
     uint64_t low = take_word(loader);
     uint64_t high = take_word(loader);
@@ -834,7 +858,7 @@ static void load_config(Loader *loader, Config *config) {
     config->max_event = take_setting(loader, 1, 127);
     config->gate = take_setting(loader, 0, 1);
     config->norm = take_setting(loader, 0, 1);
-    config->ngram_order = take_setting(loader, 1, MAX_TABLES - 1);
+    config->ngram_order = take_setting(loader, 1, MAX_NGRAM);
     config->word_embedding = take_setting(loader, 0, 1);
     config->ngram_rows = take_setting(loader, 1, 1 << 24);
     config->ngram_dim = take_setting(loader, 1, 1 << 14);
@@ -872,7 +896,8 @@ static void load_tables(Loader *loader, sm_model *model) {
     }
 }
 
-// The last strip of the last row must be readable too. A valid file ends with the output layer, which has whole strips.
+// Takes the rows of a matrix. The last strip may reach beyond them, but not beyond the file. That holds for every valid
+// file, because it ends with the output layer, whose rows are whole strips.
 static const uint8_t *take_rows(Loader *loader, int num_rows, int row_bytes, unsigned alignment) {
     const uint8_t *rows = take_tensor(loader, num_rows, row_bytes, alignment);
     if (!rows) return NULL;
@@ -933,7 +958,7 @@ static int get_w_in_outputs(const Config *config) { return config->gate ? 2 * co
 
 static int get_num_hidden(const Config *config) { return config->d_ff + config->fast_weight_heads * HEAD_WIDTH; }
 
-static int find_common_divisor(int a, int b) { return b == 0 ? a : find_common_divisor(b, a % b); }
+static int gcd(int a, int b) { return b == 0 ? a : gcd(b, a % b); }
 
 static void load_block(Loader *loader, Block *block) {
     const Config *config = &loader->model->config;
@@ -942,7 +967,7 @@ static void load_block(Loader *loader, Block *block) {
     load_input(loader, &block->input, true);
     block->w_in = load_matrix(loader, config->format, width, get_w_in_outputs(config), config->num_groups);
     if (num_heads > 0) {
-        int num_groups = find_common_divisor(config->num_groups, num_heads);  // No head may straddle two groups.
+        int num_groups = gcd(config->num_groups, num_heads);  // No head may straddle two groups.
         block->w_memory = load_matrix(loader, get_precise_format(config), width, num_heads * HEAD_INPUTS, num_groups);
         block->heads = allocate_state(loader, num_heads, sizeof(FastWeights));
     }
@@ -963,7 +988,7 @@ static void load_copy_head(Loader *loader, CopyHead *head) {
     for (int length = 1; length <= max_length; length++) {
         head->length_weights[length] = exponential(clamp(length_logits[length - 1], -INFINITY, 40.0f));
     }
-    double weight = decay;
+    double weight = decay;  // decay^(age + 1)
     for (int age = 0; age < COPY_WINDOW && weight > 1e-30; age++) {  // Smaller floats would be slow to multiply.
         head->age_weights[age] = (float)weight;
         weight *= decay;
@@ -978,7 +1003,7 @@ static void allocate_scratch(Loader *loader, Scratch *scratch) {
     scratch->stream = allocate(loader, config->d_model, sizeof(float));
     scratch->currents = allocate(loader, max_currents, sizeof(float));
     scratch->outputs = allocate(loader, max_outputs, sizeof(float));
-    scratch->shuffled = allocate(loader, max_neurons + 64, sizeof(uint8_t));
+    scratch->shuffled = allocate(loader, max_neurons + MASK_BITS, sizeof(uint8_t));
     scratch->events.rows = allocate(loader, max_neurons, sizeof(int));
     scratch->events.sizes = allocate(loader, max_neurons, sizeof(int16_t));
 }
@@ -998,6 +1023,7 @@ static void load_model(Loader *loader, sm_model *model) {
     model->statistics.max_event = config->max_event;
 }
 
+// Points the loader at the tensors.
 static void skip_json(Loader *loader, const uint8_t *file, size_t size) {
     uint64_t json_size = 0;
     if (size >= sizeof json_size) memcpy(&json_size, file, sizeof json_size);

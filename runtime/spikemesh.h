@@ -45,7 +45,7 @@ SM_API void sm_reset(sm_model *model);
 
 // Reads one byte, and returns the 256 logits of the next one. The next call overwrites them.
 //
-// Set `is_generated` for bytes that the model has produced itself. It then avoids copying them, which makes it loop.
+// Set `is_generated` for bytes that the model has produced itself. Otherwise it copies from them, and soon loops.
 // The next byte without this flag, such as a user's reply, turns all earlier text into a prompt that it may copy from.
 SM_API const float *sm_step(sm_model *model, uint8_t byte, bool is_generated);
 
