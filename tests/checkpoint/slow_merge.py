@@ -10,6 +10,7 @@ import time
 from typing import Any
 
 from spikemesh.checkpoint import engine
+from spikemesh.checkpoint.io import tiles
 from spikemesh.ui import cli
 
 TILE_MESSAGE = "next tile\n"
@@ -24,4 +25,5 @@ if __name__ == "__main__":
         return combine(*args, **kwargs)
 
     engine.combine = combine_slowly
+    tiles.usable_cores = lambda: 1  # With many cores, all tiles would start at once.
     cli.main()

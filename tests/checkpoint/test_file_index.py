@@ -20,9 +20,15 @@ from tests.machine import make_read_only, small_disk
 CONTENT_HASH = "c" * 64
 
 
+def open_index(cache: Path) -> FileIndex:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(CACHE_VARIABLE, str(cache))
+        return FileIndex()
+
+
 @pytest.fixture
 def file_index(folder: Path) -> FileIndex:
-    return FileIndex(folder / "cache")
+    return open_index(folder / "cache")
 
 
 @pytest.fixture
@@ -121,7 +127,7 @@ def write_wrong_schema(cache: Path) -> None:
 
 
 def write_invalid_rows(cache: Path) -> None:
-    FileIndex(cache).find("")  # Any query creates the table.
+    open_index(cache).find("")  # Any query creates the table.
     with closing(sqlite3.connect(cache / "checkpoints.sqlite")) as database:
         for number, files in enumerate(
             ("[", "7", "[7]", '[["a"]]', '[["a", 1, 2, 3, 4, 5]]', '{"a": 1}', "\ud800" * 0)
@@ -159,16 +165,16 @@ def test_merge_works_with_unusable_cache(
 
 def test_invalid_rows_are_ignored(folder: Path) -> None:
     write_invalid_rows(folder / "cache")
-    assert FileIndex(folder / "cache").find(CONTENT_HASH) is None
+    assert open_index(folder / "cache").find(CONTENT_HASH) is None
 
 
 def test_read_only_cache_is_still_readable(tmp_path: Path, folder: Path, checkpoint: Checkpoint, path: Path) -> None:
     cache = tmp_path / "cache"
     cache.mkdir()
     with small_disk(cache):
-        FileIndex(cache).record(checkpoint, CONTENT_HASH)
+        open_index(cache).record(checkpoint, CONTENT_HASH)
         make_read_only(cache)
-        file_index = FileIndex(cache)
+        file_index = open_index(cache)
         file_index.record(checkpoint, "d" * 64)  # does nothing
         assert file_index.find(CONTENT_HASH) == path.resolve()  # existing entries remain readable
         assert file_index.find("d" * 64) is None

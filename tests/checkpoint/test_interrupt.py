@@ -12,15 +12,16 @@ import numpy as np
 import pytest
 
 from spikemesh.checkpoint import merge
+from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
 from spikemesh.utils.files.lock import mark_in_use
 from tests.checkpoint.files import Raw, list_leftovers, write_safetensors
 from tests.checkpoint.slow_merge import TILE_MESSAGE
 from tests.hang import HANG_S, wait_until
 
 ROOT = Path(__file__).parent.parent.parent
-NUM_ELEMENTS = 20 << 20
-NUM_TILES = 80
-SECONDS = 0.2  # Delay per tile.
+NUM_TILES = 20
+NUM_ELEMENTS = NUM_TILES * CHUNK_BYTES // 4
+SECONDS = 0.4  # Delay per tile.
 
 
 @pytest.fixture

@@ -6,8 +6,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from spikemesh.checkpoint import inspect
 from spikemesh.utils.files.safetensors_header import Entry, pack_header
 from tests.checkpoint.files import write_torch
@@ -48,12 +46,11 @@ def test_memory_is_bounded(folder: Path) -> None:
     assert inspect(folder / "3.safetensors").recipe is not None
 
 
-@pytest.mark.parametrize("transposed", [False, True], ids=["contiguous", "transposed"])
-def test_memory_is_bounded_for_pytorch_files(folder: Path, transposed: bool) -> None:
+def test_memory_is_bounded_for_pytorch_files(folder: Path) -> None:
     import torch
 
     paths = []
     for number in (1, 2):
         tensor = torch.full((2, 20 * MB // 4), float(number))
-        paths.append(write_torch(folder / f"{number}.pt", {"w": tensor.t() if transposed else tensor}))
+        paths.append(write_torch(folder / f"{number}.pt", {"contiguous": tensor, "transposed": tensor.t()}))
     assert measure_peak_bytes(folder / "out.safetensors", *paths) < 40 * MB

@@ -207,13 +207,17 @@ MUTANTS = [
 ]
 
 
-MUTANT_FILTERS: dict[str, Callable[[Case], bool]] = {
-    "forgets_weights": lambda case: case.weights is not None,
-    "forgets_divisor": lambda case: case.method == "sum" and case.weights is not None,
-    "forgets_base": lambda case: bool(case.base),
-    "forgets_mask": lambda case: bool(case.mask),
+def with_method(method: str) -> st.SearchStrategy[Case]:
+    return cases(min_inputs=2).map(lambda case: dataclasses.replace(case, method=method))
+
+
+AFFECTED_CASES: dict[str, st.SearchStrategy[Case]] = {
+    "forgets_weights": cases(min_inputs=2).filter(lambda case: case.weights is not None),
+    "forgets_divisor": with_method("sum").filter(lambda case: case.weights is not None),
+    "forgets_base": with_method("active-mean").filter(lambda case: bool(case.base)),
+    "forgets_mask": with_method("active-mean").filter(lambda case: bool(case.mask)),
 }
-"""For each bug, a filter for the cases in which it can have an effect."""
+"""For each bug, the cases in which it can have an effect. Otherwise, finding one would depend on luck."""
 
 
 @pytest.mark.parametrize(("mutant", "check"), MUTANTS, ids=lambda part: part.__name__)
@@ -222,12 +226,8 @@ def test_properties_detect_mutant_kernels(
 ) -> None:
     monkeypatch.setattr("spikemesh.checkpoint.engine.combine", mutant)
 
-    # Generate only cases that use the dropped argument. Otherwise, finding one would depend on luck and test order.
-    is_affected = MUTANT_FILTERS.get(mutant.__name__, lambda case: True)
-    affected_cases = cases().filter(is_affected)
-
     @settings(max_examples=800, phases=[Phase.generate], suppress_health_check=[HealthCheck.filter_too_much])
-    @given(affected_cases)
+    @given(AFFECTED_CASES.get(mutant.__name__, cases()))
     def law(case: Case) -> None:
         check(case)
 

@@ -54,7 +54,7 @@ class JobContext(ExitStack):
         if digest is None and self.dry_run:
             return hash_sample(checkpoint).hex()
         if digest is None:
-            digest = hash_checkpoint(checkpoint, kind, self.progress)
+            digest = hash_checkpoint(checkpoint, kind, self.progress, self.num_threads)
             self.file_index.record(checkpoint, digest, kind)
         return digest
 

@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.checkpoint.io.tiles import Bytes
-from spikemesh.kernels import DType, Method, combine
+from spikemesh.kernels import ALL_DTYPES, DType, Method, combine
 
 Flags = npt.NDArray[np.bool_]
 Bits = npt.NDArray[np.unsignedinteger]
@@ -33,6 +33,8 @@ NON_FINITE_BITS = {
 In F8_E4M3, which has no infinity, this pattern means NaN. In all other dtypes it means infinity.
 """
 DTYPES_WITH_INFINITY = frozenset(NON_FINITE_BITS) - {"F8_E4M3"}
+NAN_BITS = {"F64": 0x7FF8 << 48, "F32": 0x7FC00000, "F16": 0x7E00, "BF16": 0x7FC0, "F8_E4M3": 0x7F, "F8_E5M2": 0x7F}
+"""The canonical NaN of each dtype. It is quiet and positive."""
 
 
 def upcast(data: Bytes, dtype: DType, out_dtype: DType) -> Bytes:
@@ -52,8 +54,6 @@ def upcast(data: Bytes, dtype: DType, out_dtype: DType) -> Bytes:
 @cache
 def _build_fp8_table(dtype: DType) -> npt.NDArray[np.float32]:
     """Return the float32 value of each of the 256 bit patterns of an FP8 dtype."""
-    from spikemesh.kernels import ALL_DTYPES
-
     codes = np.arange(256, dtype=np.uint8)
     values = np.empty(1024, np.uint8)
     combine(Method.MEAN, [codes], dtype=dtype, out=values, out_dtype=ALL_DTYPES["F32"], weights=[1])
@@ -74,10 +74,14 @@ def is_not_finite(data: Bytes, dtype: DType) -> Flags:
     return result
 
 
+def _get_sign_bit(dtype: DType) -> int:
+    return 1 << (8 * dtype.size_bytes - 1)
+
+
 def _strip_sign(data: Bytes, dtype: DType) -> tuple[Bits, int]:
     """Return the bit patterns without their sign bits, and the smallest pattern that is not finite."""
     bits: Bits = data.view(f"<u{dtype.size_bytes}")
-    return np.bitwise_and(bits, bits.dtype.type((1 << (8 * dtype.size_bytes - 1)) - 1)), NON_FINITE_BITS[dtype.name]
+    return np.bitwise_and(bits, bits.dtype.type(_get_sign_bit(dtype) - 1)), NON_FINITE_BITS[dtype.name]
 
 
 def count_infinite(data: Bytes, dtype: DType) -> int:
@@ -99,49 +103,32 @@ def merge_non_finite(values: Sequence[Bytes], dtype: DType, out: Bytes, out_dtyp
     bits = [data.view(f"<u{dtype.size_bytes}") for data in values]
     flags = [is_not_finite(data, dtype) for data in values]
     any_non_finite = np.logical_or.reduce(flags)
-    identical = any_non_finite & np.logical_and.reduce([other == bits[0] for other in bits[1:]] or [any_non_finite])
+    identical = any_non_finite & np.logical_and.reduce([other == bits[0] for other in bits])
     out_bits = out.view(f"<u{out_dtype.size_bytes}")
     out_bits[identical] = _cast_non_finite(bits[0][identical], dtype, out_dtype)
     conflicts: Flags = any_non_finite & ~identical
     if not propagate or not conflicts.any():
         return conflicts
-    sign = 1 << (8 * dtype.size_bytes - 1)
-    infinity = NON_FINITE_BITS[dtype.name] if dtype.name in DTYPES_WITH_INFINITY else None
-    plus, minus, nans = (np.zeros(conflicts.shape, np.bool_) for _ in range(3))
-    for value, flag in zip(bits, flags, strict=True):
-        is_plus = flag & (value == infinity) if infinity is not None else np.zeros_like(flag)
-        is_minus = flag & (value == infinity + sign) if infinity is not None else np.zeros_like(flag)
-        plus = plus | is_plus
-        minus = minus | is_minus
-        nans = nans | (flag & ~is_plus & ~is_minus)
-    result = np.full(conflicts.shape, _get_nan_bits(dtype), bits[0].dtype)
-    if infinity is not None:
-        result[plus & ~minus & ~nans] = infinity
-        result[minus & ~plus & ~nans] = infinity + sign
+    result = np.full(conflicts.shape, NAN_BITS[dtype.name], bits[0].dtype)
+    if dtype.name in DTYPES_WITH_INFINITY:
+        plus_infinity = NON_FINITE_BITS[dtype.name]
+        for infinity in (plus_infinity, plus_infinity | _get_sign_bit(dtype)):
+            agrees = [~flag | (value == infinity) for value, flag in zip(bits, flags, strict=True)]
+            result[np.logical_and.reduce(agrees)] = infinity
     out_bits[conflicts] = _cast_non_finite(result[conflicts], dtype, out_dtype)
     return np.zeros(conflicts.shape, np.bool_)
-
-
-def _get_nan_bits(dtype: DType) -> int:
-    """Return the bit pattern of the canonical NaN: quiet, positive and without a payload."""
-    limit = NON_FINITE_BITS[dtype.name]
-    return {"F64": limit | 1 << 51, "F32": limit | 1 << 22, "F16": limit | 1 << 9, "BF16": limit | 1 << 6}.get(
-        dtype.name, 0x7F
-    )
 
 
 def _cast_non_finite(bits: Bits, dtype: DType, out_dtype: DType) -> Bits:
     """Cast non-finite values to another dtype. Infinities are kept if possible, and NaN becomes the canonical NaN."""
     if dtype == out_dtype:
         return bits
-    sign = 1 << (8 * dtype.size_bytes - 1)
-    out_sign = 1 << (8 * out_dtype.size_bytes - 1)
     bits_dtype = f"<u{out_dtype.size_bytes}"
-    result = np.full(bits.shape, _get_nan_bits(out_dtype), bits_dtype)
+    result = np.full(bits.shape, NAN_BITS[out_dtype.name], bits_dtype)
     if dtype.name in DTYPES_WITH_INFINITY and out_dtype.name in DTYPES_WITH_INFINITY:
         limit = NON_FINITE_BITS[dtype.name]
         result[bits == limit] = NON_FINITE_BITS[out_dtype.name]
-        result[bits == limit | sign] = NON_FINITE_BITS[out_dtype.name] | out_sign
+        result[bits == limit | _get_sign_bit(dtype)] = NON_FINITE_BITS[out_dtype.name] | _get_sign_bit(out_dtype)
     return result
 
 
@@ -171,7 +158,7 @@ def make_weights_positive(
 
 def _negate(data: Bytes, dtype: DType) -> Bytes:
     bits: Bits = data.view(f"<u{dtype.size_bytes}")
-    flipped: Bytes = np.bitwise_xor(bits, bits.dtype.type(1 << (8 * dtype.size_bytes - 1))).view(np.uint8)
+    flipped: Bytes = np.bitwise_xor(bits, bits.dtype.type(_get_sign_bit(dtype))).view(np.uint8)
     return flipped
 
 
@@ -179,7 +166,7 @@ def compute_maximum(values: Sequence[Bytes], dtype: DType) -> tuple[Bytes, int]:
     """Return the elementwise maximum of integer or boolean inputs, and the number of elements where they differ."""
     views = [data.view("u1" if dtype.kind == "bool" else dtype.numpy) for data in values]
     result = np.maximum.reduce(views)
-    differing = np.logical_or.reduce([view != views[0] for view in views[1:]] or [np.zeros(views[0].shape, np.bool_)])
+    differing = np.logical_or.reduce([view != views[0] for view in views])
     return np.ascontiguousarray(result).view(np.uint8), int(np.count_nonzero(differing))
 
 

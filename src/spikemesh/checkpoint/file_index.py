@@ -52,8 +52,8 @@ def get_cache_folder() -> Path | None:
 class FileIndex:
     """The cache of checkpoint hashes. If the database is unusable, writes are ignored and lookups find nothing."""
 
-    def __init__(self, folder: Path | None = None) -> None:
-        self._folder = folder or get_cache_folder()
+    def __init__(self) -> None:
+        self._folder = get_cache_folder()
 
     def record(self, checkpoint: Checkpoint, digest: str, kind: HashKind = CONTENT) -> None:
         """Store the hash of a checkpoint, with the size and timestamps that its files had when they were opened."""

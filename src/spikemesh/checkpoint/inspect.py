@@ -12,10 +12,10 @@ import numpy as np
 
 from spikemesh.checkpoint.elements import count_infinite
 from spikemesh.checkpoint.file_index import FileIndex
-from spikemesh.checkpoint.io.hashing import CHECKSUM, CHUNK_BYTES, TreeHash
+from spikemesh.checkpoint.io.hashing import CHECKSUM, TreeHash, read_chunks
 from spikemesh.checkpoint.io.loader import open_checkpoint
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
-from spikemesh.checkpoint.io.tiles import Buffers, Tile, iter_tiles, parallel_for_each
+from spikemesh.checkpoint.io.tiles import Bytes
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY, MergeRecipe, Source, read_recipe
 from spikemesh.kernels import scan
 from spikemesh.utils.progress import SILENT, Progress
@@ -116,29 +116,21 @@ def inspect(path: str | Path, *, progress: Progress = SILENT, num_threads: int |
         >>> spikemesh.inspect("ours.safetensors").density
         0.6666666666666666
     """
-    file_index = FileIndex()
     with closing(open_checkpoint(Path(path))) as checkpoint:
         stats = {name: _TensorStats() for name in checkpoint.tensors}
         content_hash = TreeHash(checkpoint.tensors)
         checksum = TreeHash(checkpoint.tensors, CHECKSUM)
 
-        def process_tile(item: tuple[Tensor, Tile], buffers: Buffers) -> None:
-            tensor, tile = item
-            data = buffers(0, tile.count)
-            tensor.read(tile.start, data.data)
-            content_hash.add(tensor.name, tile.start, data)
-            checksum.add(tensor.name, tile.start, data)
+        def visit(tensor: Tensor, start: int, data: Bytes) -> None:
+            content_hash.add(tensor.name, start, data)
+            checksum.add(tensor.name, start, data)
             stats[tensor.name].add(*_scan_tile(tensor, data))
-            progress.advance(tile.count)
 
-        progress.begin(f"reading {checkpoint.path.name}", checkpoint.size_bytes)
-        tensors = checkpoint.tensors.values()
-        tiles = ((tensor, tile) for tensor in tensors for tile in iter_tiles(tensor.size_bytes, CHUNK_BYTES))
-        parallel_for_each(tiles, process_tile, num_threads=num_threads)
-        return _build_report(checkpoint, stats, content_hash.hexdigest(), checksum.hexdigest(), file_index)
+        read_chunks(checkpoint, visit, progress, num_threads)
+        return _build_report(checkpoint, stats, content_hash.hexdigest(), checksum.hexdigest())
 
 
-def _scan_tile(tensor: Tensor, data: np.ndarray) -> tuple[int, int, int, tuple[float, float] | None]:
+def _scan_tile(tensor: Tensor, data: Bytes) -> tuple[int, int, int, tuple[float, float] | None]:
     """Count the nonzero, NaN and infinite elements, and find the (min, max) of the finite ones, if any."""
     if tensor.dtype.kind == "float":
         counts = scan(data, tensor.dtype)
@@ -151,9 +143,10 @@ def _scan_tile(tensor: Tensor, data: np.ndarray) -> tuple[int, int, int, tuple[f
 
 
 def _build_report(
-    checkpoint: Checkpoint, stats: dict[str, _TensorStats], content_hash: str, checksum: str, file_index: FileIndex
+    checkpoint: Checkpoint, stats: dict[str, _TensorStats], content_hash: str, checksum: str
 ) -> InspectReport:
     recipe = read_recipe(checkpoint.metadata, path=checkpoint.path)
+    file_index = FileIndex()
     file_index.record(checkpoint, content_hash)
     reports = []
     for name, tensor in checkpoint.tensors.items():

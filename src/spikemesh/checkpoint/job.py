@@ -15,10 +15,7 @@ from spikemesh.checkpoint.io.destination import require_inputs_kept
 from spikemesh.checkpoint.io.filenames import choose_output_stem
 from spikemesh.checkpoint.io.hashing import PLACEHOLDER_HASH
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
-from spikemesh.checkpoint.io.state_dict import (
-    MemorySink,
-    require_numpy_dtypes,
-)
+from spikemesh.checkpoint.io.state_dict import MemorySink, require_numpy_dtypes
 from spikemesh.checkpoint.io.writer import CheckpointWriter
 from spikemesh.checkpoint.plan.auxiliary import choose_aux_files
 from spikemesh.checkpoint.plan.sources import PreparedMerge

@@ -15,11 +15,7 @@ from spikemesh.checkpoint.context import JobContext, PathLike
 from spikemesh.checkpoint.conversion import Converter, refuse_compact_files
 from spikemesh.checkpoint.io.destination import check_destination
 from spikemesh.checkpoint.io.source import Checkpoint
-from spikemesh.checkpoint.io.state_dict import (
-    StateDict,
-    is_torch_tensor,
-    open_state_dict,
-)
+from spikemesh.checkpoint.io.state_dict import StateDict, is_torch_tensor, open_state_dict
 from spikemesh.checkpoint.job import MergeJob, OutputSpec
 from spikemesh.checkpoint.plan.config_checks import check_settings
 from spikemesh.checkpoint.plan.inputs import InputResolver

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import itertools
 import json
 import os
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -223,6 +225,22 @@ def test_hub_cache_symlinks_are_followed(folder: Path) -> None:
     blobs.rename(folder / "elsewhere")
     blobs.symlink_to(folder / "private")  # A malicious archive could contain such a link.
     assert scan_folder(snapshot, ["model.safetensors"]).files == {}
+
+
+def test_unreadable_subfolder_is_skipped(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    model = write_model(folder / "a", make_aux_files("a", "config.json", "lost+found/a.json"))
+    scandir = os.scandir
+
+    def refuse_subfolder(path: Any) -> Any:  # File modes would not stop root.
+        if str(path).endswith("lost+found"):
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return scandir(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", refuse_subfolder)
+        report = merge([model], out=folder / "out")
+    assert list(report.aux_files.files) == ["config.json"]
+    assert report.aux_files.skipped == {model: {"lost+found/": auxiliary_files.UNREADABLE}}
 
 
 def test_shorten_cache_paths_is_fast_on_adversarial_text() -> None:

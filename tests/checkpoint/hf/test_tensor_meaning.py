@@ -59,6 +59,13 @@ def test_frozen_statistics_do_not_dilute_a_sum_and_weights_still_add_up() -> Non
     np.testing.assert_equal(merged, {"running_var": [0.25], "weight": [4]})
 
 
+def test_statistic_that_only_a_subtracted_input_has_comes_from_the_base() -> None:
+    base = {"running_var": floats(1), "weight": floats(1)}
+    subtracted = {"running_var": floats(3), "weight": floats(2)}
+    merged = merge([subtracted, {"weight": floats(5)}], base=base, method="sum", weights=[-1, 1], out=None).tensors
+    np.testing.assert_equal(merged, {"running_var": [1], "weight": [4]})
+
+
 # ---- labels ----------------------------------------------------------------------------------------------------------
 
 

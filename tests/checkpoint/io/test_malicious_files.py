@@ -142,15 +142,27 @@ def test_memory_is_bounded_by_file_size(folder: Path) -> None:
         assert peak < 4_000_000 + 30 * len(data), param.id
 
 
-def test_small_file_with_too_many_values_is_rejected(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("leaf", [1, []], ids=["numbers", "empty lists"])
+def test_small_file_with_too_many_values_is_rejected(
+    leaf: object, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Nested shared references expand a few bytes into a million values."""
     monkeypatch.setattr(torch_file, "MAX_VALUES", 1000)
-    value: object = 1
+    value = leaf
     for _ in range(6):
         value = [value] * 10
     path = folder / "a.pt"
     path.write_bytes(torch_files.save_to_bytes(value))
     with time_limit(10), pytest.raises(InvalidData, match="more than 1000 values"):
+        open_checkpoint(path)
+
+
+def test_small_file_with_too_long_names_is_rejected(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every name below a key repeats that key, so a megabyte of a file could become a terabyte of names."""
+    monkeypatch.setattr(torch_file, "MAX_NAME_CHARACTERS", 100_000)
+    path = folder / "a.pt"
+    path.write_bytes(torch_files.save_to_bytes({"k" * 1000: [1] * 1000}))
+    with pytest.raises(InvalidData, match=r"names in .* are too long"):
         open_checkpoint(path)
 
 

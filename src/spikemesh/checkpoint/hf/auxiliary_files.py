@@ -210,7 +210,7 @@ def _list_skipped(other: AuxFolder, source: AuxFolder | None) -> dict[str, str]:
 
 def is_aux_file(name: str) -> bool:
     """Return whether a file with this name counts as an auxiliary file."""
-    return not name.startswith(".") and _get_skip_reason(name) is None
+    return _get_skip_reason(name) is None
 
 
 def _get_skip_reason(name: str) -> str | None:
@@ -246,8 +246,9 @@ def find_aux_files(checkpoint: Checkpoint) -> AuxFolder | None:
 
 def scan_folder(folder: Path, weight_names: Collection[str] = ()) -> AuxFolder:
     """Scan `folder` for auxiliary files, ignoring `weight_names` (the weight files and index being merged)."""
-    scanner = _Scanner(folder)
-    scan = scanner.scan(scanner.root, "", frozenset(weight_names))
+    with os_errors("reading", folder):
+        root = folder.resolve(strict=True)
+        scan = _Scanner(root).scan(root, "", frozenset(weight_names))
     files = scan.files
     skipped = scan.skipped
     if not any(MODEL_CONFIG.fullmatch(name) for name in files):
@@ -273,16 +274,14 @@ class _ScanResult:
 class _Scanner:
     """Walk a checkpoint's folder recursively, examining at most `MAX_ENTRIES` entries in total."""
 
-    def __init__(self, folder: Path) -> None:
-        with os_errors("reading", folder):
-            self.root = folder.resolve(strict=True)
-        self._roots = [self.root, *_find_cache_blobs(self.root)]
+    def __init__(self, root: Path) -> None:
+        self._roots = [root, *_find_cache_blobs(root)]
         self._entry_budget = MAX_ENTRIES
 
     def scan(self, folder: Path, prefix: str, weight_names: Collection[str] = ()) -> _ScanResult:
         """Classify the entries of `folder`, whose path relative to the root is `prefix`."""
         scan = _ScanResult()
-        with os_errors("reading", folder), os.scandir(folder) as entries:
+        with os.scandir(folder) as entries:
             listing = list(islice(entries, self._entry_budget + 1))
         if len(listing) > self._entry_budget:
             scan.skipped[prefix + "..."] = TOO_MANY_ENTRIES
@@ -295,7 +294,8 @@ class _Scanner:
 
     def _add_entry(self, entry: os.DirEntry[str], name: str, scan: _ScanResult) -> None:
         if entry.is_dir(follow_symlinks=False):
-            self._add_folder(entry, name, scan)
+            if reason := self._add_folder(entry, name, scan):
+                scan.skipped[name + "/"] = reason
             return
         reason = _get_skip_reason(entry.name)
         scan.has_weights |= is_weight_file(entry.name)
@@ -311,7 +311,7 @@ class _Scanner:
             else:
                 scan.files[name] = AuxFile(target, status.st_size)
                 return
-        scan.skipped[name] = reason or UNKNOWN_TYPE
+        scan.skipped[name] = reason
 
     def _resolve_link(self, link: Path) -> tuple[Path, str | None]:
         """Return a symlink's target, and the reason to skip it (None if it is safe to copy)."""
@@ -326,23 +326,26 @@ class _Scanner:
             return target, HIDDEN
         return target, FOLDER_LINK if target.is_dir() else None
 
-    def _add_folder(self, entry: os.DirEntry[str], name: str, scan: _ScanResult) -> None:
-        reason = HIDDEN if entry.name.startswith(".") else TRAINING_ARTIFACT if entry.name in LOG_FOLDERS else None
-        if reason is None and name.count("/") >= MAX_DEPTH:
-            reason = TOO_DEEP
-        if reason is None:
-            try:
-                inner = self.scan(Path(entry.path), name + "/")
-            except PermissionError:
-                inner = _ScanResult()
-                reason = UNREADABLE
-            scan.has_weights |= inner.has_weights
-            reason = reason or (NESTED_CHECKPOINT if inner.has_weights else None if inner.files else NO_USABLE_FILES)
-            if reason is None:
-                scan.files |= inner.files
-                scan.skipped |= inner.skipped
-                return
-        scan.skipped[name + "/"] = reason
+    def _add_folder(self, entry: os.DirEntry[str], name: str, scan: _ScanResult) -> str | None:
+        """Add the files of a subfolder to `scan`, or return the reason to skip it."""
+        if entry.name.startswith("."):
+            return HIDDEN
+        if entry.name in LOG_FOLDERS:
+            return TRAINING_ARTIFACT
+        if name.count("/") >= MAX_DEPTH:
+            return TOO_DEEP
+        try:
+            inner = self.scan(Path(entry.path), name + "/")
+        except PermissionError:
+            return UNREADABLE
+        if inner.has_weights:
+            scan.has_weights = True
+            return NESTED_CHECKPOINT
+        if not inner.files:
+            return NO_USABLE_FILES
+        scan.files |= inner.files
+        scan.skipped |= inner.skipped
+        return None
 
 
 def _find_cache_blobs(root: Path) -> list[Path]:

@@ -21,7 +21,7 @@ from xxhash import xxh3_128_digest
 
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorInfo
 from spikemesh.checkpoint.io.tiles import Buffers, Bytes, Tile, iter_tiles, parallel_for_each
-from spikemesh.utils.progress import SILENT, Progress
+from spikemesh.utils.progress import Progress
 
 CHUNK_BYTES = 1 << 20
 
@@ -89,20 +89,27 @@ def count_chunks(tensor: TensorInfo) -> int:
     return -(-tensor.size_bytes // CHUNK_BYTES)
 
 
-def hash_checkpoint(checkpoint: Checkpoint, kind: HashKind = CONTENT, progress: Progress = SILENT) -> str:
-    """Read every tensor of a checkpoint and return its hash in hexadecimal."""
-    progress.begin(f"reading {checkpoint.path.name}", checkpoint.size_bytes)
-    tree = TreeHash(checkpoint.tensors, kind)
+def read_chunks(
+    checkpoint: Checkpoint, visit: Callable[[Tensor, int, Bytes], None], progress: Progress, num_threads: int | None
+) -> None:
+    """Read every tensor, and call `visit(tensor, start, data)` for each chunk, from several threads."""
 
     def read(item: tuple[Tensor, Tile], buffers: Buffers) -> None:
         tensor, tile = item
         data = buffers(0, tile.count)
         tensor.read(tile.start, data.data)
-        tree.add(tensor.name, tile.start, data)
+        visit(tensor, tile.start, data)
         progress.advance(len(data))
 
+    progress.begin(f"reading {checkpoint.path.name}", checkpoint.size_bytes)
     items = ((t, tile) for t in checkpoint.tensors.values() for tile in iter_tiles(t.size_bytes, CHUNK_BYTES))
-    parallel_for_each(items, read)
+    parallel_for_each(items, read, num_threads=num_threads)
+
+
+def hash_checkpoint(checkpoint: Checkpoint, kind: HashKind, progress: Progress, num_threads: int | None) -> str:
+    """Read every tensor of a checkpoint and return its hash in hexadecimal."""
+    tree = TreeHash(checkpoint.tensors, kind)
+    read_chunks(checkpoint, lambda tensor, start, data: tree.add(tensor.name, start, data), progress, num_threads)
     return tree.hexdigest()
 
 

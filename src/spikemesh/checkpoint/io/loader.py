@@ -194,7 +194,7 @@ def _open_shards(index_path: Path) -> Checkpoint:
     shards: dict[str, Checkpoint] = {}
     with ExitStack() as stack:
         for name in _list_shards(index_path.parent, set(weight_map.values())):
-            shards[name] = _open_shard(index_path, index_path.parent, name)
+            shards[name] = _open_shard(index_path, name)
             stack.callback(shards[name].close)
         tensors, ignored = _collect_tensors(index_path, weight_map, shards)
         resources = stack.pop_all()
@@ -242,14 +242,15 @@ def _collect_tensors(
     return dict(sorted(tensors.items())), ignored
 
 
-def _open_shard(index_path: Path, folder: Path, name: str) -> Checkpoint:
+def _open_shard(index_path: Path, name: str) -> Checkpoint:
     if Path(name).name != name or name in ("", ".", ".."):
         raise InvalidData(f"{index_path}: shards must be files in the same folder as the index, got {name[:200]!r}.")
-    with os_errors("opening", folder / name):
-        exists = (folder / name).exists()
+    path = index_path.parent / name
+    with os_errors("opening", path):
+        exists = path.exists()
     if not exists:
         raise CheckpointError(f"{index_path} lists {name}, which does not exist. Download the missing shard.")
-    return _open_file(folder / name)
+    return _open_file(path)
 
 
 def _get_tensor(index_path: Path, shard: Checkpoint, name: str) -> Tensor:

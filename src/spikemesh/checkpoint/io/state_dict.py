@@ -12,7 +12,7 @@ import numpy as np
 
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorInfo
 from spikemesh.checkpoint.io.tiles import Bytes
-from spikemesh.checkpoint.io.torch_file import wrap_torch_tensor
+from spikemesh.checkpoint.io.torch_file import DTYPE_NAMES, wrap_torch_tensor
 from spikemesh.errors import CheckpointError
 from spikemesh.kernels import ALL_DTYPES
 
@@ -82,8 +82,6 @@ class MemorySink:
 
     def _as_torch(self, result: TensorInfo) -> Any:
         import torch
-
-        from spikemesh.checkpoint.io.torch_file import DTYPE_NAMES
 
         dtype = next(name for name, safetensors_name in DTYPE_NAMES.items() if safetensors_name == result.dtype.name)
         flat = torch.empty(result.num_elements, dtype=getattr(torch, dtype.removeprefix("torch.")), device="cpu")

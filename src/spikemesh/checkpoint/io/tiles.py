@@ -63,11 +63,6 @@ class Buffers:
         return buffer[start : start + size]
 
 
-def get_default_num_threads() -> int:
-    """Return twice the number of available cores, because about half of the threads are waiting for the disk."""
-    return 2 * usable_cores()
-
-
 def parallel_for_each(
     items: Iterable[Item], work: Callable[[Item, Buffers], None], *, num_threads: int | None = None
 ) -> None:
@@ -89,7 +84,7 @@ def parallel_for_each(
                 return
             work(item, buffers)
 
-    count = num_threads or get_default_num_threads()
+    count = num_threads or 2 * usable_cores()  # About half of the threads are waiting for the disk.
     with ThreadPoolExecutor(count) as pool:
         try:
             futures = [pool.submit(loop) for _ in range(count)]

@@ -43,6 +43,8 @@ DTYPE_NAMES = {
 NOT_A_TENSOR = "not a tensor"
 MAX_DEPTH = 32
 MAX_VALUES = 1 << 20
+MAX_NAME_CHARACTERS = 100_000_000
+"""The total length of all names. This is about what the header of a safetensors file can hold."""
 RESERVED_NAME = "__metadata__"
 """The header key that safetensors reserves for metadata."""
 
@@ -99,9 +101,7 @@ def _build_checkpoint(path: Path, stamp: FileStamp, loaded: Any, entry_sizes: fr
 
     tensors: dict[str, Tensor] = {}
     ignored: set[str] = set()
-    for index, (name, value) in enumerate(_flatten(loaded, path)):
-        if index >= MAX_VALUES:
-            raise InvalidData(f"{path} contains more than {MAX_VALUES} values. Save only its state_dict.")
+    for name, value in _flatten(loaded, path):
         if not isinstance(value, torch.Tensor):
             ignored.add(name)
         elif name in tensors:
@@ -147,19 +147,31 @@ def _read_zip_entry_sizes(path: Path, size: int) -> frozenset[int]:
     return frozenset(entry.file_size for entry in entries) | {0}
 
 
-def _flatten(value: Any, path: Path, names: tuple[str, ...] = ()) -> Iterator[tuple[str, Any]]:
-    """Yield `(dotted name, value)` for every leaf of nested dictionaries, lists and tuples."""
-    if len(names) > MAX_DEPTH:
-        raise InvalidData(f"{path} is nested more than {MAX_DEPTH} levels deep.")
-    if isinstance(value, Mapping):
-        items: Iterator[tuple[Any, Any]] = iter(value.items())
-    elif isinstance(value, list | tuple):
-        items = enumerate(value)
-    else:
-        yield ".".join(names) or "tensor", value
-        return
-    for key, inner in items:
-        yield from _flatten(inner, path, (*names, str(key)))
+def _flatten(loaded: Any, path: Path) -> Iterator[tuple[str, Any]]:
+    """Yield `(dotted name, value)` for every leaf of nested dictionaries, lists and tuples.
+
+    A pickle can refer to one object many times, so the size of the file limits neither the values nor their names.
+    """
+    num_characters = 0
+    for count, (keys, value) in enumerate(_walk(loaded), 1):
+        name = ".".join(keys)
+        num_characters += len(name)
+        if len(keys) > MAX_DEPTH:
+            raise InvalidData(f"{path} is nested more than {MAX_DEPTH} levels deep.")
+        if count > MAX_VALUES:
+            raise InvalidData(f"{path} contains more than {MAX_VALUES} values. Save only its state_dict.")
+        if num_characters > MAX_NAME_CHARACTERS:
+            raise InvalidData(f"the names in {path} are too long. Save only its state_dict.")
+        if not isinstance(value, Mapping | list | tuple):
+            yield name or "tensor", value
+
+
+def _walk(value: Any, keys: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+    """Yield `value` and then everything within it, each with the keys that lead to it."""
+    yield keys, value
+    if isinstance(value, Mapping | list | tuple):
+        for key, inner in value.items() if isinstance(value, Mapping) else enumerate(value):
+            yield from _walk(inner, (*keys, str(key)))
 
 
 def wrap_torch_tensor(path: Path, name: str, tensor: TorchTensor, max_bytes: int) -> Tensor:

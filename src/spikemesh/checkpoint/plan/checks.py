@@ -191,7 +191,7 @@ def _require_equal_scales(plan: Plan) -> None:
 
 
 def _find_differing_scales(tensor: MergedTensor, plan: Plan) -> Iterator[str]:
-    if tensor.copied:
+    if len(tensor.sources) == 1 and tensor.base is None:  # That source can be the base.
         return
     tables = [plan.inputs[index] for index, _ in tensor.sources]
     if tensor.base is not None and plan.base is not None:
@@ -206,8 +206,10 @@ def _read_scale(tensor: Tensor | None) -> bytes | None:
 
     A tensor larger than `MAX_SCALE_BYTES` is not read. Its result is unique, so it compares unequal to every other.
     """
-    if tensor is None or tensor.size_bytes > MAX_SCALE_BYTES:
-        return None if tensor is None else str(id(tensor)).encode()
+    if tensor is None:
+        return None
+    if tensor.size_bytes > MAX_SCALE_BYTES:
+        return str(id(tensor)).encode()
     data = bytearray(tensor.size_bytes)
     tensor.read(0, memoryview(data))
     return tensor.describe().encode() + data
