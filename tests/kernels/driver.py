@@ -33,17 +33,17 @@ class Driver:
     installed: Path | None = None
     """The package build whose object files the driver reuses, or None if it compiled its own."""
 
-    def run(self, instruction_set: str, kernel: str, rate: float = 0.15) -> tuple[int, Arrays]:
+    def run(self, instruction_set: str, kernel: str) -> tuple[int, Arrays]:
         """Run a kernel and return its amount of work and its output arrays by name."""
-        command = [*self.emulator, self.folder / "driver", instruction_set, kernel, str(rate)]
+        command = [*self.emulator, self.folder / "driver", instruction_set, kernel]
         out = subprocess.run(command, capture_output=True, check=True, timeout=600).stdout
         first, _, rest = out.partition(b"\n")
         return int(first.removeprefix(b"work ")), dict(_parse_arrays(rest))
 
-    def count_instructions(self, instruction_set: str, kernel: str, rate: float) -> int:
+    def count_instructions(self, instruction_set: str, kernel: str) -> int:
         """Count the instructions of one kernel call with callgrind."""
         command = ["valgrind", "--tool=callgrind", "--callgrind-out-file=/dev/null", "--toggle-collect=run_measured"]
-        command += [str(self.folder / "driver"), instruction_set, kernel, str(rate)]
+        command += [str(self.folder / "driver"), instruction_set, kernel]
         result = subprocess.run(command, capture_output=True, timeout=600)
         match = re.search(rb"Collected : (\d+)", result.stderr)
         assert result.returncode == 0 and match, result.stderr.decode(errors="replace")

@@ -52,17 +52,14 @@ MEASURED: dict[str, tuple[float, float]] = {
 - select_largest: one value
 - quantize, encode_positions, decode_sections, accumulate: one sent value
 - combine, scan: one coordinate of one input
-
-The number after `@` is the firing rate, which defaults to 0.15.
 """
 
 
 def _count_per_unit(instruction_set: str, name: str) -> float:
     if instruction_set != "generic" and instruction_set not in COMPILED:
         skip_unsupported(f"has no {instruction_set}")
-    kernel, _, rate = name.partition("@")
-    work, _ = native_driver().run(instruction_set, kernel, float(rate or 0.15))
-    return native_driver().count_instructions(instruction_set, kernel, float(rate or 0.15)) / work
+    work, _ = native_driver().run(instruction_set, name)
+    return native_driver().count_instructions(instruction_set, name) / work
 
 
 @pytest.mark.parametrize("name", MEASURED)
@@ -77,4 +74,4 @@ def test_instructions_stay_within_bounds(name: str) -> None:
 
 def test_every_kernel_is_counted() -> None:
     require_commands("valgrind")
-    assert {name.partition("@")[0] for name in MEASURED} == set(native_driver().list_names("kernel"))
+    assert set(MEASURED) == set(native_driver().list_names("kernel"))

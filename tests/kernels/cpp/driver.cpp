@@ -1,13 +1,9 @@
 // Runs one kernel on fixed inputs, without Python.
 //
-//     driver SET KERNEL [RATE [REPETITIONS]]
+//     driver SET KERNEL
 //
-// It prints "work N" and then the results. With REPETITIONS, it prints the best time as "seconds S" instead of the
-// results. Without arguments, it lists the instruction sets and kernels.
+// It prints "work N" and then the results. Without arguments, it lists the instruction sets and kernels.
 #include "driver.hpp"
-
-#include <chrono>
-#include <cstdlib>
 
 using namespace driver;
 
@@ -31,16 +27,6 @@ const std::map<std::string, Kernels> kSets = {
 #endif
 };
 
-double best_time(const Case& test_case, int repetitions) {
-    double best = 1e9;
-    for (int i = 0; i < repetitions; ++i) {
-        const auto start = std::chrono::steady_clock::now();
-        run_measured(test_case.kernel);
-        best = std::min(best, std::chrono::duration<double>(std::chrono::steady_clock::now() - start).count());
-    }
-    return best;
-}
-
 int list(const Cases& cases) {
     for (const auto& [name, kernels] : kSets) std::printf("set %s\n", name.c_str());
     for (const auto& [name, make] : cases) std::printf("kernel %s\n", name.c_str());
@@ -53,17 +39,13 @@ int main(int argc, char** argv) {
     Cases cases;
     add_delta(cases);
     add_merge(cases);
-    add_spiking(cases, argc > 3 ? std::strtof(argv[3], nullptr) : 0.15f);
+    add_spiking(cases);
     if (argc < 3) return list(cases);
     const auto set = kSets.find(argv[1]);
     const auto make = cases.find(argv[2]);
     if (set == kSets.end() || make == cases.end()) return std::fprintf(stderr, "no such instruction set or kernel\n"), 2;
     const Case test_case = make->second(set->second);
     std::printf("work %lld\n", static_cast<long long>(test_case.work));
-    if (argc > 4) {
-        std::printf("seconds %.9f\n", best_time(test_case, std::atoi(argv[4])));
-        return 0;
-    }
     run_measured(test_case.kernel);
     test_case.write();
 }

@@ -96,6 +96,6 @@ using Cases = std::map<std::string, std::function<Case(const Kernels&)>>;  // ke
 
 void add_delta(Cases& cases);
 void add_merge(Cases& cases);
-void add_spiking(Cases& cases, float rate);  // rate is in spikes per neuron and token
+void add_spiking(Cases& cases);
 
 }  // namespace driver

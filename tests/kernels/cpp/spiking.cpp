@@ -18,18 +18,18 @@ struct Neurons {
     Array<float> x, grad_y, grad_x, v, leak, threshold, scratch;
     Array<double> grad_leak, grad_threshold;
 
-    explicit Neurons(float rate)
+    Neurons()
         : x(Random(9).normals(kSteps * kBatch * kNeurons, 1.0f)), grad_y(Random(10).normals(kSteps * kBatch * kNeurons, 1.0f)),
           grad_x(x.size()), v(kBatch * kNeurons), leak(kNeurons),
           scratch(static_cast<size_t>(std::max(lif_scratch_size(kSteps, false), lif_scratch_size(kSteps, true)))),
           grad_leak(kNeurons), grad_threshold(kNeurons) {
         for (float& value : leak) value = 0.9f;
-        threshold = Array<float>(kNeurons, rate < 0.1f ? 2.5f : 1.5f);
+        threshold = Array<float>(kNeurons, 1.5f);
     }
 };
 
-Case lif_forward(const Kernels& kernels, float rate, EventScale scale, bool feature_major) {
-    auto n = std::make_shared<Neurons>(rate);
+Case lif_forward(const Kernels& kernels, EventScale scale, bool feature_major) {
+    auto n = std::make_shared<Neurons>();
     const LifForward job{n->shape, scale, n->x.data(), nullptr, n->leak.data(), n->threshold.data(), n->grad_x.data(), n->v.data()};
     return {[=] {
                 if (feature_major) kernels.lif_forward_feature_major(job, 0, kNeurons, n->scratch.data());
@@ -41,8 +41,8 @@ Case lif_forward(const Kernels& kernels, float rate, EventScale scale, bool feat
             }};
 }
 
-Case lif_backward(const Kernels& kernels, float rate, EventScale scale, bool feature_major) {
-    auto n = std::make_shared<Neurons>(rate);
+Case lif_backward(const Kernels& kernels, EventScale scale, bool feature_major) {
+    auto n = std::make_shared<Neurons>();
     const LifBackward job{n->shape, scale, 4.0f, n->x.data(), nullptr, n->leak.data(), n->threshold.data(), n->grad_y.data(),
                           nullptr, n->grad_x.data(), nullptr};
     return {[=] {
@@ -114,10 +114,10 @@ enum Format : uint32_t { kFloat, kInt8, kInt4 };
 class ModelFile {
   public:
     // The tensors overlap, but the runtime requires room for all of them.
-    ModelFile(Format format, float rate) : format_(format), data_(kWeights + 4 * kWidth * 256) {
+    explicit ModelFile(Format format) : format_(format), data_(kWeights + 4 * kWidth * 256) {
         std::fill(&data_[kScales], &data_[kLeaks], 0.02f);
         std::fill(&data_[kLeaks], &data_[kThresholds], -1.7f);
-        std::fill(&data_[kThresholds], &data_[kWeights], rate < 0.1f ? 1.6f : 0.6f);
+        std::fill(&data_[kThresholds], &data_[kWeights], 0.6f);
         const Array<float> weights = Random(21).normals(kWidth * 256, 0.25f);  // The integer formats read these bytes too.
         std::copy(weights.begin(), weights.end(), &data_[kWeights]);
 
@@ -159,8 +159,8 @@ class ModelFile {
     std::vector<uint32_t> index_;
 };
 
-Case run_model(const Kernels& kernels, Format format, float rate) {
-    const auto file = std::make_shared<ModelFile>(format, rate);
+Case run_model(const Kernels& kernels, Format format) {
+    const auto file = std::make_shared<ModelFile>(format);
     const char* error = nullptr;
     const std::shared_ptr<sm_model> model(kernels.runtime->open(file->data(), file->size(), &error), kernels.runtime->close);
     if (!model) throw std::runtime_error(error);
@@ -174,20 +174,20 @@ Case run_model(const Kernels& kernels, Format format, float rate) {
 
 }  // namespace
 
-void add_spiking(Cases& cases, float rate) {
-    cases["lif_forward_feature_major"] = [=](const Kernels& kernels) { return lif_forward(kernels, rate, kBinary, true); };
-    cases["lif_forward_time_major"] = [=](const Kernels& kernels) { return lif_forward(kernels, rate, kBinary, false); };
-    cases["lif_backward_feature_major"] = [=](const Kernels& kernels) { return lif_backward(kernels, rate, kBinary, true); };
-    cases["lif_backward_time_major"] = [=](const Kernels& kernels) { return lif_backward(kernels, rate, kBinary, false); };
-    cases["lif_forward_graded"] = [=](const Kernels& kernels) { return lif_forward(kernels, rate, kGraded, true); };
-    cases["lif_backward_graded"] = [=](const Kernels& kernels) { return lif_backward(kernels, rate, kGraded, true); };
+void add_spiking(Cases& cases) {
+    cases["lif_forward_feature_major"] = [](const Kernels& kernels) { return lif_forward(kernels, kBinary, true); };
+    cases["lif_forward_time_major"] = [](const Kernels& kernels) { return lif_forward(kernels, kBinary, false); };
+    cases["lif_backward_feature_major"] = [](const Kernels& kernels) { return lif_backward(kernels, kBinary, true); };
+    cases["lif_backward_time_major"] = [](const Kernels& kernels) { return lif_backward(kernels, kBinary, false); };
+    cases["lif_forward_graded"] = [](const Kernels& kernels) { return lif_forward(kernels, kGraded, true); };
+    cases["lif_backward_graded"] = [](const Kernels& kernels) { return lif_backward(kernels, kGraded, true); };
     cases["fast_weights_forward"] = fast_weights_forward;
     cases["fast_weights_backward"] = fast_weights_backward;
     cases["conv_forward"] = conv_forward;
     cases["conv_backward"] = conv_backward;
-    cases["runtime_float"] = [=](const Kernels& kernels) { return run_model(kernels, kFloat, rate); };
-    cases["runtime_int8"] = [=](const Kernels& kernels) { return run_model(kernels, kInt8, rate); };
-    cases["runtime_int4"] = [=](const Kernels& kernels) { return run_model(kernels, kInt4, rate); };
+    cases["runtime_float"] = [](const Kernels& kernels) { return run_model(kernels, kFloat); };
+    cases["runtime_int8"] = [](const Kernels& kernels) { return run_model(kernels, kInt8); };
+    cases["runtime_int4"] = [](const Kernels& kernels) { return run_model(kernels, kInt4); };
 }
 
 }  // namespace driver

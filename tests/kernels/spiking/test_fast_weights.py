@@ -16,11 +16,11 @@ from spikemesh.kernels.spiking.fast_weights import (
     NUM_KEYS,
     fast_weights_backward,
     fast_weights_forward,
-    step_fast_weights,
 )
 from spikemesh.lm.layers.fast_weights import fast_weights, initial_state
 from tests.kernels.guards import GuardedArrays
 from tests.kernels.implementations import COMPILED, using
+from tests.support.reference_kernels.fast_weights import step_fast_weights
 
 
 def _currents(length: int, batch: int, heads: int, seed: int) -> Tensor:

@@ -67,7 +67,8 @@ def select_largest(values: Floats, num_sent: int) -> Integers | None:
     Returns:
         Their coordinates [K] in ascending order, or None if any value is not finite. Ties go to the lower coordinate.
     """
-    values, indices = np.ascontiguousarray(values, np.float32), np.empty(num_sent, np.int64)
+    values = np.ascontiguousarray(values, np.float32)
+    indices = np.empty(num_sent, np.int64)
     finite = not num_sent or native.select_largest(values, indices)
     return indices if finite else None
 

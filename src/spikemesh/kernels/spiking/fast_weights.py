@@ -6,8 +6,7 @@ strength. In each group, the key with the highest score *wins*. The head updates
 winners so that the mean of these rows moves toward the 32 input values (the delta rule). It then outputs twice the mean
 of the current winners' rows. `lm/layers/fast_weights.py` has the equations and the torch reference implementation.
 
-`step_fast_weights` computes one token in NumPy, and matches the compiled forward pass bit for bit. All arrays are
-contiguous float32.
+All arrays are contiguous float32.
 
 Shapes: L tokens, B batch, H heads.
 """
@@ -52,35 +51,3 @@ def fast_weights_backward(
     """
     arrays = (flat_view(array) for array in (x, initial_state, grad_y, grad_state, grad_x))
     native.fast_weights_backward(*arrays, len(x), num_threads)
-
-
-def step_fast_weights(x: Floats, state: Floats) -> Floats:
-    """Advance heads by one token: map `x` [heads, 97] to [heads, 32], updating `state` [heads, 2112] in place."""
-    heads = np.arange(len(x))[:, None]
-    rows = state[:, : NUM_KEYS * HEAD_DIM].reshape(-1, NUM_KEYS, HEAD_DIM)
-    winner_flags = state[:, NUM_KEYS * HEAD_DIM :]
-    last = _find_winners(winner_flags)
-    current = _find_winners(x[:, :NUM_KEYS])
-    gate = np.float32(1) + x[:, NUM_KEYS + HEAD_DIM :]
-    error = x[:, NUM_KEYS : NUM_KEYS + HEAD_DIM] - _sum_rows(rows[heads, last]) / np.float32(NUM_KEY_GROUPS)
-    strength = np.float32(1) / (np.float32(1) + gate * gate)
-    old_rows = rows[heads, last]
-    new_rows = old_rows * np.float32(ROW_DECAY) + (error * strength)[:, None]
-    rows[heads, last] = np.where(winner_flags.max(1, keepdims=True)[:, :, None] > 0, new_rows, old_rows)
-    winner_flags[:] = 0
-    winner_flags[heads, current] = 1
-    return _sum_rows(rows[heads, current]) * np.float32(2 / NUM_KEY_GROUPS)
-
-
-def _find_winners(x: Floats) -> npt.NDArray[np.int64]:
-    """Return the index of the highest-scoring key in each group, as [heads, 8]."""
-    best: npt.NDArray[np.int64] = x.reshape(len(x), NUM_KEY_GROUPS, KEYS_PER_GROUP).argmax(2)
-    return best + np.arange(NUM_KEY_GROUPS) * KEYS_PER_GROUP
-
-
-def _sum_rows(rows: Floats) -> Floats:
-    """Sum `rows` [heads, 8, 32] over the groups one at a time, to round exactly like the compiled kernel."""
-    total = rows[:, 0].copy()
-    for row in rows.swapaxes(0, 1)[1:]:
-        total += row
-    return total

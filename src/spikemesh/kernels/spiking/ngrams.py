@@ -4,8 +4,7 @@ Each table has an integer *order*, which determines how the row is chosen. With 
 hash of the last n bytes. With the special order `WORD`, the row index is a hash of the current word. With the special
 order `LINE`, it is the position in the current line.
 
-The functions accept NumPy arrays and torch tensors. `ngram_rows` and `word_rows` also accept plain integers. The C
-runtime repeats this logic in `runtime/spikemesh.c`, and must select the same rows.
+The functions accept NumPy arrays and torch tensors. `runtime/spikemesh.c` must select the same rows.
 
 Shapes: T tokens of history, B batch.
 """

@@ -187,8 +187,14 @@ static void scan_as(const uint8_t* data, int64_t size, ScanResult& result) {
     result.nonzero = reduce_sum(nonzero);
     result.non_finite = size - reduce_sum(finite);
     double low = INFINITY, high = -INFINITY;
-    for (int l = 0; l < kVecSize; ++l) low = smallest[l] < low ? smallest[l] : low, high = largest[l] > high ? largest[l] : high;
-    if (low <= high) result.smallest = low + 0.0, result.largest = high + 0.0;  // adding 0.0 turns -0 into +0
+    for (int l = 0; l < kVecSize; ++l) {
+        low = smallest[l] < low ? smallest[l] : low;
+        high = largest[l] > high ? largest[l] : high;
+    }
+    if (low <= high) {  // adding 0.0 turns -0 into +0
+        result.smallest = low + 0.0;
+        result.largest = high + 0.0;
+    }
 }
 
 }  // namespace

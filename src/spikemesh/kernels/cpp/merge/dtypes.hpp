@@ -1,5 +1,5 @@
-// The floating-point dtypes of checkpoint files, and casts between floats and their bit patterns. The merge kernels
-// compute in double, which represents every value of these dtypes exactly.
+// The floating-point dtypes of checkpoint files. The merge kernels compute in double, which represents every value of
+// these dtypes exactly.
 #pragma once
 #include <cstdint>
 #include <cstring>
@@ -32,27 +32,9 @@ static inline Format get_format(int dtype) {
     }
 }
 
-static inline double from_bits(uint64_t bits) {
-    double x;
-    std::memcpy(&x, &bits, 8);
-    return x;
-}
-
 static inline uint64_t to_bits(double x) {
     uint64_t bits;
     std::memcpy(&bits, &x, 8);
-    return bits;
-}
-
-static inline float float_from_bits(uint32_t bits) {
-    float x;
-    std::memcpy(&x, &bits, 4);
-    return x;
-}
-
-static inline uint32_t float_to_bits(float x) {
-    uint32_t bits;
-    std::memcpy(&bits, &x, 4);
     return bits;
 }
 

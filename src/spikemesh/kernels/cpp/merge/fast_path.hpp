@@ -157,7 +157,8 @@ struct WeightedSum {
         const int64_t denominator = job.method == SUM ? job.divisor : total;
         const int64_t base_term = !job.base ? 0 : job.method == SIGN_ELECT ? -total : denominator - total;
         const int weight_bits = 64 - __builtin_clzll(static_cast<uint64_t>(total + max(base_term, -base_term)));
-        base_weight = static_cast<double>(base_term), divisor = static_cast<double>(denominator);
+        base_weight = static_cast<double>(base_term);
+        divisor = static_cast<double>(denominator);
         max_spread = (53 - get_format(dtype).precision - weight_bits) * (1 << 23);
     }
 
@@ -226,7 +227,8 @@ struct WeightedSum {
 
     INLINE void add(DoublePair& sum, double weight, WideFloats x) {
         const DoublePair wide = widen(x);
-        sum.low += weight * wide.low, sum.high += weight * wide.high;
+        sum.low += weight * wide.low;
+        sum.high += weight * wide.high;
     }
 };
 
@@ -253,7 +255,11 @@ static int64_t combine_with(const CombineJob& job, int64_t index, CombineStats& 
         nonzero -= is_nonzero;
         if (out_dtype == F16) underflowed -= ~is_nonzero & (abs_value != 0.0f);
     }
-    for (int l = 0; l < kWideFloats; ++l) stats.active += active[l], stats.nonzero += nonzero[l], stats.underflowed += underflowed[l];
+    for (int l = 0; l < kWideFloats; ++l) {
+        stats.active += active[l];
+        stats.nonzero += nonzero[l];
+        stats.underflowed += underflowed[l];
+    }
     return index;
 }
 

@@ -88,7 +88,8 @@ void copy_head_backward(In<int64_t> tokens, In<float> weight, In<float> decay, f
     const auto to_float = [](double x) { return static_cast<float>(x); };
     std::transform(by_length.begin(), by_length.end(), grad_weight.data(), to_float);
     std::transform(by_distance.begin(), by_distance.end(), grad_decay.data(), to_float);
-    grad_scalars.data()[0] = to_float(gradients.prior), grad_scalars.data()[1] = to_float(gradients.gain);
+    grad_scalars.data()[0] = to_float(gradients.prior);
+    grad_scalars.data()[1] = to_float(gradients.gain);
 }
 
 }  // namespace

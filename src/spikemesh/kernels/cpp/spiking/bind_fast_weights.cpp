@@ -1,7 +1,5 @@
 // Python bindings of the fast-weight kernels. Fast weights are an associative memory that is updated at every token and
 // consists of independent *heads*. fast_weights.hpp describes the arrays.
-#include <cstring>
-
 #include "../arrays.hpp"
 #include "../bindings.hpp"
 #include "../dispatch.hpp"
@@ -48,10 +46,8 @@ void fast_weights_backward(In<float> x, In<float> initial_state, In<float> grad_
 }  // namespace
 
 void bind_fast_weights(nb::module_& m) {
-    m.def("fast_weights_forward", &fast_weights_forward, nb::arg("x"), nb::arg("state").noconvert(),
-          nb::arg("y").noconvert(), nb::arg("num_steps"), nb::arg("num_threads"));
-    m.def("fast_weights_backward", &fast_weights_backward, nb::arg("x"), nb::arg("initial_state"), nb::arg("grad_y"),
-          nb::arg("grad_state").noconvert(), nb::arg("grad_x").noconvert(), nb::arg("num_steps"), nb::arg("num_threads"));
+    m.def("fast_weights_forward", &fast_weights_forward);
+    m.def("fast_weights_backward", &fast_weights_backward);
 }
 
 }  // namespace spikemesh

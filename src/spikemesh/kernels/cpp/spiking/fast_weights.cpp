@@ -42,20 +42,10 @@ INLINE Winners find_winners(const float* x) {
     return winners;
 }
 
-// The piece of a row that fits in one SIMD register.
-constexpr int kPart = kRegisterBytes / 4;
-typedef float Part __attribute__((vector_size(kRegisterBytes)));
-INLINE Part load_part(const float* data) {
-    Part part;
-    std::memcpy(&part, data, sizeof part);
-    return part;
-}
-INLINE void store_part(float* data, Part part) { std::memcpy(data, &part, sizeof part); }
-
 // Sums the winners' rows, in group order, for the vector of values that starts at v.
-INLINE Part sum_rows(const float* rows, const Winners& winners, int v) {
-    Part sum = load_part(rows + winners.keys[0] * kHeadDim + v);
-    for (int g = 1; g < kKeyGroups; ++g) sum += load_part(rows + winners.keys[g] * kHeadDim + v);
+INLINE Floats sum_rows(const float* rows, const Winners& winners, int v) {
+    Floats sum = load(rows + winners.keys[0] * kHeadDim + v);
+    for (int g = 1; g < kKeyGroups; ++g) sum += load(rows + winners.keys[g] * kHeadDim + v);
     return sum;
 }
 
@@ -64,18 +54,18 @@ INLINE float write_strength(float gate) { return 1.0f / (1.0f + (1.0f + gate) * 
 
 // Computes the values in x [97] minus the mean row of the previous winners.
 INLINE void compute_error(const float* rows, const Winners& last, const float* x, float* error) {
-    for (int v = 0; v < kHeadDim; v += kPart) store_part(error + v, load_part(x + kNumKeys + v) - sum_rows(rows, last, v) / float{kKeyGroups});
+    for (int v = 0; v < kHeadDim; v += kVecSize) store(error + v, load(x + kNumKeys + v) - sum_rows(rows, last, v) / float{kKeyGroups});
 }
 
 INLINE void write_rows(const float* error, float strength, const Winners& last, float* rows) {
-    for (int v = 0; v < kHeadDim; v += kPart) {
-        const Part update = load_part(error + v) * strength;
-        for (const int key : last.keys) store_part(rows + key * kHeadDim + v, load_part(rows + key * kHeadDim + v) * kRowDecay + update);
+    for (int v = 0; v < kHeadDim; v += kVecSize) {
+        const Floats update = load(error + v) * strength;
+        for (const int key : last.keys) store(rows + key * kHeadDim + v, load(rows + key * kHeadDim + v) * kRowDecay + update);
     }
 }
 
 INLINE void read_rows(const float* rows, const Winners& current, float* y) {
-    for (int v = 0; v < kHeadDim; v += kPart) store_part(y + v, sum_rows(rows, current, v) * (2.0f / kKeyGroups));
+    for (int v = 0; v < kHeadDim; v += kVecSize) store(y + v, sum_rows(rows, current, v) * (2.0f / kKeyGroups));
 }
 
 // Advances one head by a token: x [97] -> y [32].
@@ -97,7 +87,10 @@ constexpr int kRowVectors = kHeadDim / kVecSize;  // vectors per row
 // Computes out[key] = dot(first[key], a) + dot(second[key], b) for every key.
 INLINE void dot_rows(const float* first, const float* a, const float* second, const float* b, float* out) {
     Floats a_vectors[kRowVectors], b_vectors[kRowVectors];
-    for (int i = 0; i < kRowVectors; ++i) a_vectors[i] = load(a + i * kVecSize), b_vectors[i] = load(b + i * kVecSize);
+    for (int i = 0; i < kRowVectors; ++i) {
+        a_vectors[i] = load(a + i * kVecSize);
+        b_vectors[i] = load(b + i * kVecSize);
+    }
     for (int key = 0; key < kNumKeys; key += 4) {
         Floats sums[4]{};
         for (int k = 0; k < 4; ++k)

@@ -275,7 +275,8 @@ INLINE void backward_pair(const NeuronParams& neurons, int first, int64_t num_st
     for (int64_t t = num_steps - 2; t >= 0; --t) step(t, BoolTag<false>{});
     for (int i = 0; i < kPair; ++i) {
         grad_v[first + i] = neurons.leak[first + i] * grad[i];
-        sums.leak[first + i] = leak[i] + grad[i] * v0[first + i], sums.threshold[first + i] = threshold[i];
+        sums.leak[first + i] = leak[i] + grad[i] * v0[first + i];
+        sums.threshold[first + i] = threshold[i];
     }
 }
 

@@ -67,7 +67,10 @@ template <class Visit>
 INLINE void for_each_step_group(int64_t num_steps, const Visit& visit) {
     int64_t done = 0;
     for (; done + 4 <= num_steps; done += 4) visit(done, IntTag<4>{});
-    if (num_steps & 2) visit(done, IntTag<2>{}), done += 2;
+    if (num_steps & 2) {
+        visit(done, IntTag<2>{});
+        done += 2;
+    }
     if (num_steps & 1) visit(done, IntTag<1>{});
 }
 
@@ -84,7 +87,10 @@ struct Prefetcher {
         for (int i = 0; i < num_lines; ++i) {
             __builtin_prefetch(address + offset);
             offset += line;
-            if (steps > 1 && offset == kBlockLanes) offset = 0, address += step;
+            if (steps > 1 && offset == kBlockLanes) {
+                offset = 0;
+                address += step;
+            }
         }
     }
 };
@@ -108,7 +114,9 @@ INLINE void forward_steps(const Block& block, EventScale scale, int64_t num_lane
         Floats leak[vectors.value], threshold[vectors.value], v[vectors.value];
         for (int i = 0; i < vectors.value; ++i) {
             const int64_t lane = offset + i * kVecSize;
-            leak[i] = load(block.leak + lane), threshold[i] = load(block.threshold + lane), v[i] = load_partial(v0 + lane, lanes);
+            leak[i] = load(block.leak + lane);
+            threshold[i] = load(block.threshold + lane);
+            v[i] = load_partial(v0 + lane, lanes);
         }
         for (int t = 0; t < count; ++t)
             for (int i = 0; i < vectors.value; ++i) {
@@ -132,8 +140,13 @@ INLINE void backward_steps(const Block& block, int64_t num_lanes, const Surrogat
         Floats grad_leak[vectors.value] = {}, grad_threshold[vectors.value] = {};
         for (int i = 0; i < vectors.value; ++i) {
             const int64_t lane = offset + i * kVecSize;
-            leak[i] = load(block.leak + lane), threshold[i] = load(block.threshold + lane), grad[i] = load_partial(grad_next + lane, lanes);
-            if (!last) grad_leak[i] = load(block.grad_leak + lane), grad_threshold[i] = load(block.grad_threshold + lane);
+            leak[i] = load(block.leak + lane);
+            threshold[i] = load(block.threshold + lane);
+            grad[i] = load_partial(grad_next + lane, lanes);
+            if (!last) {
+                grad_leak[i] = load(block.grad_leak + lane);
+                grad_threshold[i] = load(block.grad_threshold + lane);
+            }
         }
         for (int t = count - 1; t >= 0; --t)
             for (int i = 0; i < vectors.value; ++i) {
@@ -147,7 +160,8 @@ INLINE void backward_steps(const Block& block, int64_t num_lanes, const Surrogat
             }
         for (int i = 0; i < vectors.value; ++i) {
             const int64_t lane = offset + i * kVecSize;
-            store(block.grad + lane, grad[i]), store(block.grad_leak + lane, grad_leak[i]);
+            store(block.grad + lane, grad[i]);
+            store(block.grad_leak + lane, grad_leak[i]);
             store(block.grad_threshold + lane, grad_threshold[i]);
         }
         prefetcher.fetch<vectors.value, count>();

@@ -15,13 +15,7 @@
 
 namespace spikemesh::ISA {
 
-#if defined(__AVX512F__)
-constexpr int kVecSize = 16;
-#elif defined(__AVX2__)
-constexpr int kVecSize = 8;
-#else
-constexpr int kVecSize = 4;
-#endif
+constexpr int kVecSize = kRegisterBytes / 4;
 
 typedef float Floats __attribute__((vector_size(4 * kVecSize)));
 typedef int32_t Ints __attribute__((vector_size(4 * kVecSize)));  // also used as masks (all ones means true)
@@ -65,22 +59,10 @@ INLINE void store_halves(float* low, float* high, Floats x) {
     _mm_storeu_ps(low, _mm256_castps256_ps128((__m256)x));
     _mm_storeu_ps(high, _mm256_extractf128_ps((__m256)x, 1));
 #else
-    low[0] = x[0], low[1] = x[1], high[0] = x[2], high[1] = x[3];
-#endif
-}
-
-// Packs a lane mask into one bit per lane.
-INLINE uint32_t to_bitmask(Ints mask) {
-#if defined(__AVX512F__)
-    return _mm512_movepi32_mask((__m512i)mask);
-#elif defined(__AVX2__)
-    return static_cast<uint32_t>(_mm256_movemask_ps((__m256)mask));
-#elif defined(__SSE2__)
-    return static_cast<uint32_t>(_mm_movemask_ps((__m128)mask));
-#else
-    uint32_t bits = 0;
-    for (int l = 0; l < kVecSize; ++l) bits |= static_cast<uint32_t>(mask[l] & 1) << l;
-    return bits;
+    low[0] = x[0];
+    low[1] = x[1];
+    high[0] = x[2];
+    high[1] = x[3];
 #endif
 }
 
