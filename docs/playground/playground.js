@@ -187,7 +187,7 @@ document.ondrop = (event) => {
   queueModel(event.dataTransfer.files[0]);
 };
 
-$("position").oninput = () => view?.draw();
+$("position").oninput = () => view?.showPosition();
 window.onresize = () => view?.draw();
 matchMedia("(prefers-color-scheme: dark)").onchange = () => view?.draw();
 

@@ -27,7 +27,8 @@ def main() -> None:
         page.fill("#seed", str(arguments.seed))
         page.click("#generate")
         wait_for_text(page)
-        page.locator("#text").evaluate("text => text.scrollTo(0, 0)")
+        # The raster then shows the prompt, and the text scrolls to it. A key or a click would leave a focus ring.
+        page.locator("#position").evaluate("slider => { slider.value = slider.min; slider.oninput(); }")
         page.screenshot(path=arguments.output, full_page=True)
 
 

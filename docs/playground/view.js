@@ -29,7 +29,7 @@ class View {
     const counts = new Set(model.shownLayers.map((layer) => layer.neurons.length));
     const numShown = [...counts].join(" or ");
     const layers = this.rows.length < model.numLayers ? `${this.rows.length} of ${model.numLayers}` : model.numLayers;
-    $("shown").textContent = `You see ${numShown} neurons from each of ${layers} layers, and its firing rate.`;
+    $("shown").textContent = `You see ${numShown} neurons from each of ${layers} layers, and each layer's firing rate.`;
     this.showSpeed(NaN);
   }
 
@@ -53,7 +53,14 @@ class View {
     this.rows.forEach((row, i) => (row.querySelector(".rate").textContent = formatPercent(latest.layerRates[i])));
     $("position").max = this.steps.length;
     $("position").value = this.steps.length;
+    this.showPosition();
+  }
+
+  // Draws the raster, and scrolls the text to the bytes that it shows.
+  showPosition() {
     this.draw();
+    const last = this.steps[$("position").valueAsNumber - 1]?.span;
+    if (last) $("text").scrollTop = last.offsetTop + 1.5 * last.offsetHeight - $("text").clientHeight;
   }
 
   // Draws the bytes that end at the slider's position, and marks them in the text.
@@ -63,8 +70,6 @@ class View {
     const first = Math.max(0, $("position").valueAsNumber - numColumns);
     const steps = this.steps.slice(first, first + numColumns);
     this.steps.forEach((step, i) => step.span.classList.toggle("in-raster", i >= first && i < first + numColumns));
-    const last = steps.at(-1)?.span;
-    if (last) $("text").scrollTop = last.offsetTop + 1.5 * last.offsetHeight - $("text").clientHeight;
     drawBytes($("bytes"), steps);
     this.rows.forEach((row, layer) => drawSpikes(row.querySelector("canvas"), steps, layer));
   }

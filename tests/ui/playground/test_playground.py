@@ -155,6 +155,17 @@ def test_raster_shows_the_spikes_of_the_marked_bytes(page: Page, url: str, model
         assert page.locator(".layer canvas").evaluate_all(read_marks, column) == expected
 
 
+def test_text_follows_the_raster_but_not_the_size_of_the_window(page: Page, url: str) -> None:
+    """A phone resizes the window whenever it hides its address bar."""
+    page.set_viewport_size({"width": 360, "height": 800})
+    open_idle_worker(page, url)
+    assert page.evaluate("$('text').scrollTop") > 0
+    page.evaluate("$('text').scrollTop = 0; dispatchEvent(new Event('resize'))")
+    assert page.evaluate("$('text').scrollTop") == 0
+    page.press("#position", "ArrowLeft")
+    assert page.evaluate("$('text').scrollTop") > 0
+
+
 @pytest.mark.parametrize("weight_format", ["float", "int8", "int4"])
 def test_logits_equal_the_native_ones(page: Page, url: str, tmp_path: Path, weight_format: WeightFormat) -> None:
     path = write_model(tmp_path / "model.safetensors", weight_format)
