@@ -71,16 +71,10 @@ def _truncate_at_stop(stops: Sequence[bytes], text: Iterator[int]) -> Iterator[i
         if stop_length := max((len(stop) for stop in stops if pending.endswith(stop)), default=0):
             yield from pending[:-stop_length]
             return
-        num_pending = next(
-            size for size in range(len(pending), -1, -1) if _is_stop_prefix(pending[len(pending) - size :], stops)
-        )
-        yield from pending[: len(pending) - num_pending]
-        pending = pending[len(pending) - num_pending :]
+        while pending and not any(stop.startswith(pending) for stop in stops):
+            yield pending[0]
+            pending = pending[1:]
     yield from pending
-
-
-def _is_stop_prefix(suffix: bytes, stops: Sequence[bytes]) -> bool:
-    return not suffix or any(stop.startswith(suffix) for stop in stops)
 
 
 def generate(
