@@ -9,8 +9,12 @@
     chromium    The same for WebAssembly in Chromium.
     fuzzing     Feed the runtime a million mutated model files, under AddressSanitizer and UBSan.
 
-`train` resumes within a minute of where it stopped. It counts CPU time, so it may share the machine. The timings need
-an idle one. The checkpoints are not committed, and the cached losses hold only for them.
+`train` resumes within a minute of where it stopped. It counts CPU time, so it may share the machine, but all four
+models must train on the same kind of CPU. The timings need an idle machine. The checkpoints are not committed, and the
+cached losses hold only for them.
+
+Both sides are timed while they read test text one byte at a time and compute all logits. Neither samples. The
+transformer has 128 to 256 bytes of context then, as it has when it is scored. Our copy head searches 4,096.
 
 The comparison favors llama.cpp where it cannot be equal. llama.cpp has no n-gram tables and no copy head, so the
 transformer is timed without these aids, but scored with them. Our times include them. Each GGUF file runs with the

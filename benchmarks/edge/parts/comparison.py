@@ -125,7 +125,8 @@ def _describe_speed(best: Entry, speeds: Mapping[Entry, Spread]) -> str:
     if best.settings is None:
         return "with its aids"
     trials = [f"{'/'.join(entry.settings)} {speed.median:.0f}" for entry, speed in speeds.items() if entry.settings]
-    return f"without its aids; {best.settings.describe()}; the best of {', '.join(trials)}"
+    context = f"{NUM_UNTIMED} to {SEQ_LEN} bytes of context"
+    return f"without its aids; {context}; {best.settings.describe()}; the best of {', '.join(trials)}"
 
 
 def _report_exact_logits(report: Report, entry: Entry, programs: Programs, windows: Sequence[bytes]) -> None:
