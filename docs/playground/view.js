@@ -29,7 +29,7 @@ class View {
     const counts = new Set(model.shownLayers.map((layer) => layer.neurons.length));
     const numShown = [...counts].join(" or ");
     const layers = this.rows.length < model.numLayers ? `${this.rows.length} of ${model.numLayers}` : model.numLayers;
-    $("shown").textContent = `You see ${numShown} neurons from each of ${layers} layers, and each layer's firing rate.`;
+    $("shown").textContent = `You see ${numShown} neurons from each of ${layers} layers, and their firing rates.`;
     this.showSpeed(NaN);
   }
 
