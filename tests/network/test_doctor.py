@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,9 @@ def run_doctor(host: Host, ticket: str, folder: Path) -> tuple[int, dict[str, di
 
 def test_doctor_distinguishes_nat_partition_firewall_and_no_route(lab: Lab, tmp_path: Path) -> None:
     outside, home = lab.host("outside"), lab.host("home", nat=True)
+    cut_off = lab.host("cut", nat=True)
+    walled = lab.host("walled", nat=True)
+    unrouted = lab.host("unrouted", nat=True)
     member = ControlledVolunteer(tmp_path / "volunteer", ["--bind", f"0.0.0.0:{PUBLIC_PORT}"], prefix=outside.prefix)
     create_fake_run(member.folder.path)
     with LocalSwarm([member]):
@@ -34,17 +38,16 @@ def test_doctor_distinguishes_nat_partition_firewall_and_no_route(lab: Lab, tmp_
         assert code == 0 and findings["peers"]["state"] == "ok"
         assert findings["reachable"]["state"] == "note" and "behind NAT" in findings["reachable"]["message"]
 
-        def diagnose() -> str:
-            code, findings = run_doctor(home, ticket, tmp_path / "new")
+        def diagnose(host: Host) -> str:
+            code, findings = run_doctor(host, ticket, tmp_path / host.name)
             assert code == 4 and findings["peers"]["state"] == "error"
             (peer,) = (finding for name, finding in findings.items() if name.startswith("peer "))
             return str(peer["message"])
 
-        lab.set_faults(cut=both_ways([home], [outside]))
-        assert "no reply" in diagnose()
-        lab.set_faults()
-        run("ip", "netns", "exec", home.namespace, "nft", "-f", "-", stdin=NO_UDP_OUT)
-        assert "a firewall on this machine blocks UDP" in diagnose()
-        run("ip", "netns", "exec", home.namespace, "nft", "flush", "ruleset")
-        run("ip", "-n", home.namespace, "route", "del", "default")
-        assert "no route" in diagnose()
+        lab.set_faults(cut=both_ways([cut_off], [outside]))
+        run("ip", "netns", "exec", walled.namespace, "nft", "-f", "-", stdin=NO_UDP_OUT)
+        run("ip", "-n", unrouted.namespace, "route", "del", "default")
+        expected = ["no reply", "a firewall on this machine blocks UDP", "no route"]
+        with ThreadPoolExecutor() as threads:  # Each diagnosis waits for a timeout.
+            for text, message in zip(expected, threads.map(diagnose, [cut_off, walled, unrouted]), strict=True):
+                assert text in message

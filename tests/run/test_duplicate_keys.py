@@ -123,7 +123,7 @@ def test_copied_folder_takes_a_new_key_and_continues(tmp_path: Path, copied: str
             async with running(peer, trains=False):
                 await asyncio.sleep(SETTLE_S / 2)
         new = get_key(copy)
-        assert new != old and (copy.path / f"identity-{old.short_id}.key").read_bytes() == old.secret
+        assert new != old and (copy.path / f"identity-{old.id.hex()[:16]}.key").read_bytes() == old.secret
         assert (copy.path / "events.jsonl").read_text().count("identity_renewed") == 1
         await assert_all_updates_merge(peer, copy, original)
         records = read_records(peer.path)
@@ -140,5 +140,5 @@ def test_identity_new_command(tmp_path: Path, run: Run) -> None:  # noqa: F811
         assert run("config", folder.path, "--new-identity")[0] == 7 and get_key(folder) == old
     code, out, _ = run("config", folder.path, "--new-identity")
     assert code == 0 and get_key(folder) != old and get_key(folder).id.hex() in out and "admin sealer" in out
-    assert (folder.path / f"identity-{old.short_id}.key").read_bytes() == old.secret
+    assert (folder.path / f"identity-{old.id.hex()[:16]}.key").read_bytes() == old.secret
     assert "admin sealer" not in run("config", folder.path, "--new-identity")[1], "it is no longer a sealer"

@@ -24,8 +24,9 @@ from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.node import BucketClient, EventBus, Identity, to_peer_address, to_peer_info
 from spikemesh.swarm.node.clock import run_in_thread
 from spikemesh.swarm.node.events import FileDamaged
+from spikemesh.swarm.node.multipart import DiskPartCache
 from spikemesh.swarm.node.rpc import fetch_genesis, greet
-from spikemesh.swarm.node.transfer import DiskPartCache, fetch_blob
+from spikemesh.swarm.node.transfer import fetch_blob
 from spikemesh.swarm.store import Store, get_blob_path
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.utils.coordinates import Vector, get_initial_shapes

@@ -8,7 +8,6 @@ import asyncio
 import json
 import shutil
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -52,7 +51,7 @@ def send_manifests(path: Path, forges: list[Forge]) -> None:
             running = asyncio.ensure_future(node.run())
             await connect_to_run(session, None)
             for forge in forges:
-                await node.admission.switch(partial(node.ledger.adopt, forge(node.ledger, key)))
+                await node.admission.change(node.ledger.adopt, forge(node.ledger, key))
                 while node.find_members() and not node.has_delivered():
                     await node.sync_with([peer.address for peer in node.find_members()])
                     await asyncio.sleep(0.005)

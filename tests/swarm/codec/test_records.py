@@ -33,6 +33,7 @@ from spikemesh.swarm.codec.decisions import (
 )
 from spikemesh.swarm.codec.delta import MAX_COORDINATES
 from spikemesh.swarm.codec.pages import MAX_PAGE_BYTES, LazyPageIndex
+from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import WEIGHT_ONE, BlobRef, Decision, DecisionBody, Genesis, Guest, Invite, Manifest, Roster
 from spikemesh.swarm.crdt.history import PAGE_RECORDS
 from spikemesh.swarm.crdt.records import FORMAT, MAX_COUNTER
@@ -108,7 +109,8 @@ def test_signed_bytes_follow_the_specification() -> None:
             "delta_hash": ids,
             "name": st.text(st.characters(codec="utf-8"), max_size=32),
             "loss_change": st.none() | st.floats(allow_nan=False, allow_infinity=False),
-            **dict.fromkeys(("rollback_id", "seq", "clock", "num_tokens", "time_s"), counters),
+            **dict.fromkeys(("rollback_id", "seq", "clock", "time_s"), counters),
+            "num_tokens": st.integers(0, MAX_TOKENS),
         }
     )
 )
@@ -118,7 +120,7 @@ def test_record_round_trip(fields: dict[str, object]) -> None:
 
 
 def test_largest_record_is_within_the_limit() -> None:
-    counts = dict.fromkeys(("rollback_id", "seq", "clock", "num_tokens", "time_s"), MAX_COUNTER)
+    counts = dict.fromkeys(("rollback_id", "seq", "clock", "time_s"), MAX_COUNTER) | {"num_tokens": MAX_TOKENS}
     body = replace(
         BODY, **counts, guest=Guest(AUTHOR, 1023), delta_bytes=1 << 31, round=1 << 20, name="🧠" * 32, loss_change=0.1
     )

@@ -9,13 +9,17 @@ from functools import cache
 from itertools import takewhile
 from typing import NamedTuple
 
+import msgspec
 import pytest
 from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from spikemesh.swarm.codec.canonical import HASH_BYTES
+from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
 from spikemesh.swarm.codec.pages import MemoryKeyTable, PageIndex
+from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import BlobRef, Guest, History, Manifest, Record, RecordSet, Removal, iter_terms
 from spikemesh.swarm.crdt.history import PAGE_RECORDS, pack_records
 from spikemesh.swarm.crdt.moderation import seal
@@ -180,3 +184,10 @@ def check_tally(manifest: Manifest, key: bytes, branch: Branch) -> None:
     if sealed:
         last = sealed[max(sealed)]
         assert (tally.last_position, tally.last_id, tally.latest) == (max(sealed), last.id, last.body)
+
+
+def test_false_token_counts_cannot_overflow_a_tally() -> None:
+    """Every node saves the tallies with each manifest, so a total that cannot be encoded would stop them all."""
+    max_updates = MAX_MANIFEST_BYTES // HASH_BYTES * PAGE_RECORDS
+    total = max_updates * MAX_TOKENS
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(total)) == total

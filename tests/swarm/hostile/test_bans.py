@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from spikemesh.swarm.crdt.moderation import AddInvite, BanInvite, BanKey
-from spikemesh.swarm.node import admission
+from spikemesh.swarm.node import transfer
 from spikemesh.swarm.node.catch_up import MAX_SOURCES
 from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import ADMIN_KEY, peer_id
@@ -67,7 +67,7 @@ def test_keys_that_survive_the_ban_of_a_key_end_with_the_ban_of_its_invite() -> 
 
 def test_banned_keys_cannot_displace_the_honest_sources_of_their_ban(monkeypatch: pytest.MonkeyPatch) -> None:
     """They offer the manifest of their retraction far more often than the admin does, and never deliver its history."""
-    monkeypatch.setattr(admission, "MAX_OTHER_SOURCES", 0)  # With enough keys, the random peers are the attacker's too.
+    monkeypatch.setattr(transfer, "MAX_OTHER_SOURCES", 0)  # With enough keys, the random peers are the attacker's too.
 
     async def scenario(run: Run) -> None:
         attacker, victim = await start_with_member(run, MAX_SOURCES), run.nodes[1]

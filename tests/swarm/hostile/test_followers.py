@@ -200,7 +200,9 @@ def test_followers_that_agree_on_a_false_part_list_are_not_asked_for_parts() -> 
         member.ledger.store.blobs.put_verified(digest, blob)
         followers = [await cluster.start(ATTACKER + n, invite=None, prepare=rewrite_replies(forge)) for n in (0, 1)]
         node = await cluster.start(1, member, *followers)
-        assert bytes(await node.admission.download(digest, len(blob), [followers[0].transport.address])) == blob
+        assert (
+            bytes(await node.context.downloader.download(digest, len(blob), [followers[0].transport.address])) == blob
+        )
         assert not requested
 
     run_in_cluster(None, scenario)

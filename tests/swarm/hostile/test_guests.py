@@ -20,7 +20,7 @@ from spikemesh.swarm.crdt.moderation import BanKey, Retract, Rollback
 from spikemesh.swarm.node import BucketConfig
 from spikemesh.swarm.node.guests import MAX_QUEUED, TOLERANCE_NATS
 from spikemesh.swarm.node.pauses import AwaitingVerdict, NotMember
-from spikemesh.swarm.node.rounds import QUIET_WAIT_S
+from spikemesh.swarm.node.submission import QUIET_WAIT_S
 from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import peer_id
 from tests.swarm.hostile import runs
@@ -328,5 +328,17 @@ def test_guest_that_trains_alone_is_not_slowed_by_idle_polling(
         await Guest(run, tmp_path, [make_step(-0.01, seed) for seed in range(900, 910)]).train(
             timeout_s=10 * 4 * ROUND_S
         )
+
+    run_public(scenario, backend)
+
+
+def test_guest_whose_delta_is_lost_continues_with_the_next_round(backend: Backend, tmp_path: Path) -> None:
+    async def scenario(run: Run) -> None:
+        ledger = run.nodes[GUEST].ledger
+        lost = run.sign(GUEST, invite=None)
+        ledger.set_submission(lost, run.deltas[lost.body.delta_hash])
+        ledger.store.blobs.delete(lost.body.delta_hash)
+        await Guest(run, tmp_path, [HELPFUL]).train()
+        assert [body.delta_hash for body in run.list_guest_updates()] == [blake3(HELPFUL).digest()]
 
     run_public(scenario, backend)

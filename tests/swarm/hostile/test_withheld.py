@@ -11,8 +11,9 @@ from blake3 import blake3
 from spikemesh.errors import PeerUnreachable
 from spikemesh.swarm.crdt import SyncMessage
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.node.admission import MAX_FETCHES, MAX_FETCHES_PER_SENDER, OverdueFetches
-from spikemesh.swarm.node.transfer import GRACE_S
+from spikemesh.swarm.node.admission import MAX_FETCHES, MAX_FETCHES_PER_SENDER
+from spikemesh.swarm.node.multipart import GRACE_S
+from spikemesh.swarm.node.transfer import OverdueFetches
 from tests.support.sim.fixtures import make_update
 from tests.swarm.hostile.attacks import ATTACKER, delay_replies, forge_update
 from tests.swarm.node.cluster import Cluster, run_in_cluster
@@ -88,7 +89,7 @@ def test_pushes_prefer_contributors_that_are_not_slow(tmp_path: Path) -> None:
         first, second, *others = await start_contributors(cluster, 1, 2, *range(10, 22))
         for other in others:
             delay_replies(3600, SyncMessage)(other)
-            first.admission.downlink.slow_peers.add(other.id)
+            first.context.downloader.downlink.slow_peers.add(other.id)
         for seq in range(20, 25):
             record, delta = make_update(1, seq)
             await first.publish(record, delta)

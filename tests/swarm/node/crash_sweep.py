@@ -37,7 +37,6 @@ from tests.swarm.transport.memory import MemoryNetwork, MemoryTransport
 
 NUM_SEALED, NUM_ROUNDS = 12, 2
 FAULTS = {"kill": 0, "torn": -1, "EIO": errno.EIO, "ENOSPC": errno.ENOSPC}
-FAILED = 3
 
 
 class Announcement(NamedTuple):
@@ -148,25 +147,36 @@ def run_without_fault(folder: Path, announced: Sequence[Announcement] = ()) -> N
 
 
 def run_with_fault(folder: Path, call_index: int, fault: int) -> tuple[list[Announcement], bool]:
-    """Run a session with a fault in a forked process. Return its announcements and whether it finished."""
+    """Run a session with a fault. Return its announcements and whether it finished."""
     read_end, write_end = os.pipe()
-    if (pid := os.fork()) == 0:
-        LIBRARY.faults_arm(call_index, fault, 0)
-        try:
-            run_in_virtual_time(run_session(folder, 1, write_end))
-        except StoreError:
-            os._exit(FAILED)
-        os._exit(0)
+    if fault > 0:  # An error needs no process of its own, and forking would double the time.
+        has_finished = try_session(folder, call_index, fault, write_end)
+    else:
+        if (pid := os.fork()) == 0:
+            os._exit(0 if try_session(folder, call_index, fault, write_end) else 1)
+        status = os.waitpid(pid, 0)[1]
+        assert status in (0, signal.SIGKILL), f"exit status {status}"
+        has_finished = status == 0
     os.close(write_end)
     with os.fdopen(read_end) as lines:
-        announced = [Announcement.parse(line) for line in lines]
-    status = os.waitpid(pid, 0)[1]
-    assert status in (0, signal.SIGKILL) or os.WEXITSTATUS(status) == FAILED, f"exit status {status}"
-    return announced, status == 0
+        return [Announcement.parse(line) for line in lines], has_finished
+
+
+def try_session(folder: Path, call_index: int, fault: int, log_fd: int) -> bool:
+    LIBRARY.faults_arm(call_index, fault, 0)
+    try:
+        run_in_virtual_time(run_session(folder, 1, log_fd))
+    except StoreError:
+        return False
+    finally:
+        LIBRARY.faults_arm(0, 0, 0)
+    return True
 
 
 def sweep(root: Path, fault: int) -> tuple[int, int]:
     """Return the number of disk calls at which the fault should end a session, and the number that it ended."""
+    # A kill leaves the same files before a sync as before the next call, by which the node may have announced more.
+    LIBRARY.faults_skip_syncs(fault <= 0)
     LIBRARY.faults_arm(0, 0, 0)
     with count_checkpoint_calls(LIBRARY) as checkpoint_calls:
         run_without_fault(root / "no-fault")

@@ -118,6 +118,27 @@ def test_hanging_bucket_times_out_and_can_be_retried(tmp_path: Path) -> None:
     run_in_cluster(tmp_path, scenario)
 
 
+def test_unavailable_bucket_gets_no_uploads_and_stays_reported(tmp_path: Path) -> None:
+    """An upload to a bucket that hangs would wait in the queue of its threads, and keep its delta in memory."""
+
+    async def scenario(cluster: Cluster) -> None:
+        bucket = make_bucket_store(cluster)
+        node = await start_bucket_node(cluster, 1, bucket)
+        (backend,) = node.buckets
+        bucket.rate = 3.0  # Every call is denied.
+        assert not await backend.sync()
+        await node.publish(*make_update(2, 1))
+        await cluster.clock.sleep(0.01)
+        assert backend.statistics().error is not None
+        await node.publish(*make_update(1, 1))
+        await cluster.clock.sleep(0.01)
+        assert not any(call == "put" for call, _ in bucket.log)
+        bucket.rate = 0.0
+        await cluster.wait_until(lambda: backend.statistics().num_uploaded == 2, timeout_s=60)
+
+    run_in_cluster(tmp_path, scenario)
+
+
 def make_bucket_store(cluster: Cluster, rate: float = 0.0, seed: int = 0) -> FaultyBucket:
     return FaultyBucket(Bucket(str(cluster.folder / "bucket")), random.Random(seed), rate)
 
@@ -219,7 +240,7 @@ def test_malicious_objects_are_ignored_and_retried_with_backoff(tmp_path: Path) 
         (backend,) = node.buckets
         await node.publish(*make_update(1, 1))
         await cluster.wait_until(lambda: backend.statistics().num_uploaded == 1, timeout_s=60)
-        num_polls = backend.num_polls
+        num_polls = bucket.log.count(("page", "updates"))
         reads = sum(call == "get" and name.startswith(("updates/", "manifests/")) for call, name in bucket.log)
         assert num_polls > 20 and reads <= 7 * 6 and bucket.bytes_read < 20_000
 

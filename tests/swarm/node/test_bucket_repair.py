@@ -7,6 +7,7 @@ import os
 from collections import Counter
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from blake3 import blake3
@@ -40,9 +41,9 @@ def test_idle_poll_makes_four_listings_and_at_most_one_read(tmp_path: Path) -> N
         (backend,) = run.mesh.nodes[MEMBER].buckets
         await run.poll(1)
         run.bucket.log.clear()
-        polls_before = backend.num_polls
-        await run.poll(40)
-        num_polls = backend.num_polls - polls_before
+        with mock.patch.object(backend, "sync", wraps=backend.sync) as sync:
+            await run.poll(40)
+        num_polls = sync.call_count
         calls = Counter(call for call, _ in run.bucket.log)
         assert calls.keys() == {"page", "range"}
         assert calls["page"] <= 4 * num_polls and calls["range"] <= num_polls

@@ -149,7 +149,7 @@ def test_sealer_cannot_sign_nan_and_its_removal_undoes_other_values() -> None:
         assert "NaN" in mesh.find_events(0, ImportantFailure)[-1].reason
 
         forged = sign_draft(ledger, draft, chunks, make_identity(1), make_buffers(var=POISON, mask=True))
-        assert await rogue.admission.switch(lambda: ledger.adopt(forged))
+        assert await rogue.admission.change(ledger.adopt, forged)
         assert await settle(mesh, 1) == make_buffers(var=POISON, mask=True)
         await mesh.decide(RemoveSealer(rogue.id))
         assert await settle(mesh, 1) == make_buffers(var=8)

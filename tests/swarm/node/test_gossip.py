@@ -181,3 +181,23 @@ def test_record_for_another_run_is_rejected(tmp_path: Path) -> None:
         assert node.admission.num_rejected == 1
 
     run_in_cluster(tmp_path, scenario)
+
+
+def test_starting_node_waits_for_a_record_that_another_task_is_admitting(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        peer = await cluster.start(1)
+        node = await cluster.start(2)
+        record, delta = make_update(1, 1)
+        await peer.publish(record, delta)
+
+        class SlowSource:
+            async def fetch_blob(self, digest: bytes, num_bytes: int) -> bytes:
+                await cluster.clock.sleep(2.0)
+                return delta
+
+        admitting = asyncio.ensure_future(node.admission.admit([record.wire], SlowSource()))
+        await node.bootstrap((peer.transport.address,))
+        assert record.id in node.ledger.records
+        await admitting
+
+    run_in_cluster(tmp_path, scenario)

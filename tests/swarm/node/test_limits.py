@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from spikemesh.swarm.codec import Hello, PeerInfo, Refusal, decode_message, encode_message
 from spikemesh.swarm.crdt import make_push
-from spikemesh.swarm.node import Node, admission
-from spikemesh.swarm.node.admission import MAX_OTHER_SOURCES
+from spikemesh.swarm.node import Node, admission, transfer
 from spikemesh.swarm.node.backends.gossip import MAX_ADMISSIONS, MAX_INBOX
 from spikemesh.swarm.node.catch_up import MAX_CANDIDATES, MAX_SOURCES
 from spikemesh.swarm.node.peers import MAX_PEERS
+from spikemesh.swarm.node.transfer import MAX_OTHER_SOURCES
 from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim.fixtures import RUN_ID, make_identity, make_proof, make_update
 from tests.swarm.hostile.attacks import delay_replies
@@ -86,7 +86,7 @@ def test_missing_deltas_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 def test_slow_peer_set_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A set that is over the limit is cleared before the next download, which adds only a few peers."""
-    monkeypatch.setattr(admission, "MAX_SLOW_PEERS", 1)
+    monkeypatch.setattr(transfer, "MAX_SLOW_PEERS", 1)
 
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
@@ -96,7 +96,7 @@ def test_slow_peer_set_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
             for holder in slow_nodes:
                 holder.ledger.store.blobs.put(delta)
             await node.admission.admit([record.wire], peer.transport.address)
-            assert 0 < len(node.admission.downlink.slow_peers) <= 1 + MAX_OTHER_SOURCES + 1
+            assert 0 < len(node.context.downloader.downlink.slow_peers) <= 1 + MAX_OTHER_SOURCES + 1
 
     run_in_cluster(tmp_path, scenario)
 

@@ -15,7 +15,7 @@ from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_
 from spikemesh.swarm.crdt import WEIGHT_ONE, Accumulator, Genesis
 from spikemesh.swarm.crdt.accumulator import TERMS_PER_PASS
 from spikemesh.swarm.crdt.moderation import Retract
-from spikemesh.swarm.node import Ledger, admission, chunks, transfer
+from spikemesh.swarm.node import Ledger, admission, chunks, multipart, transfer
 from spikemesh.swarm.node.backends.bucket import client as bucket_client
 from spikemesh.swarm.node.chunks import SLOT_BYTES, ChunkPool, WeightsView
 from spikemesh.swarm.store import Store, blobs
@@ -34,6 +34,7 @@ def _shrink_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(vector, "TILE_COORDINATES", 2 * CHUNK_COORDINATES)
     monkeypatch.setattr(bucket_client, "RANGE_BYTES", 100_000)
     monkeypatch.setattr(transfer, "PART_BYTES", 100_000)
+    monkeypatch.setattr(multipart, "PART_BYTES", 100_000)
     monkeypatch.setattr("spikemesh.swarm.node.service.PART_BYTES", 100_000)
     for module in (scratch, blobs, bucket_client):
         monkeypatch.setattr(module, "MAX_HEAP_BYTES", 2000)

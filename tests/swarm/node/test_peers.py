@@ -109,11 +109,11 @@ def test_nodes_converge_within_three_periods_after_a_long_partition(tmp_path: Pa
         for number in range(1, 6):
             nodes.append(await cluster.start(number, *nodes[:1]))
         await cluster.wait_until(lambda: all(node.peers.num_reachable() == 4 for node in nodes), timeout_s=120)
-        for seq in (1, 2, 3):
+        for seq, duration_s in enumerate((600, 90, 90), 1):  # The time between retries peaks within 90 s.
             cut = True
             for number, node in enumerate(nodes, 1):
                 await node.publish(*make_update(number, seq))
-            await cluster.clock.sleep(600)
+            await cluster.clock.sleep(duration_s)
             assert get_digests(nodes[0]) != get_digests(nodes[2])
             cut = False
             await cluster.wait_until_equal(*nodes, timeout_s=3 * GossipConfig().period_s)

@@ -23,7 +23,8 @@ from spikemesh.swarm.codec import (
     encode_message,
 )
 from spikemesh.swarm.node.clock import run_inline
-from spikemesh.swarm.node.transfer import GRACE_S, DiskPartCache, MemoryPartCache, PartCache, fetch_blob
+from spikemesh.swarm.node.multipart import GRACE_S, DiskPartCache, MemoryPartCache, PartCache
+from spikemesh.swarm.node.transfer import fetch_blob
 from spikemesh.swarm.store import BlobStore
 from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim import run_in_virtual_time

@@ -497,6 +497,20 @@ def test_copied_key_is_detected_and_both_copies_count(tmp_path: Path, backend: s
     run_in_mesh(backend, scenario)
 
 
+def test_worker_forgets_its_old_updates_without_taking_them_for_a_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("spikemesh.swarm.node.rounds.COPY_CHECK_UPDATES", 3)
+
+    async def scenario(mesh: Mesh) -> None:
+        await mesh.join(1)
+        worker, _ = mesh.make_worker(1, tmp_path, 8)
+        await worker.run()
+        assert len(worker.rounds._published) == 3
+
+    run_in_mesh("gossip", scenario)
+
+
 @each_backend
 def test_restored_backup_continues_after_its_last_published_round(tmp_path: Path, backend: str) -> None:
     async def scenario(mesh: Mesh) -> None:

@@ -55,12 +55,12 @@ def test_stalled_delta_does_not_block_other_records() -> None:
                 await swarm.start(number, *range(number))
             receiver = swarm.node(2)
             await swarm.publish(0)
-            while not receiver.admission._claimed:
+            while not receiver.admission.num_waiting:
                 await swarm.clock.sleep(0.01)
             swarm.links.muted.update(swarm.ids([0]))  # The record has arrived, but its delta never will.
             record = await swarm.publish(1)
             took_s = await swarm.wait_until(lambda: swarm.count_holders(record) >= 2, within_s=30, description="a push")
-            assert swarm.node(2).admission._claimed and took_s <= 3.0
+            assert swarm.node(2).admission.num_waiting and took_s <= 3.0
 
     run_in_virtual_time(scenario())
 

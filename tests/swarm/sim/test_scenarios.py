@@ -7,6 +7,7 @@ import pytest
 from tests.support.sim import SCENARIOS, simulate
 
 SINGLE_FAULT_SCENARIOS = [name for name in SCENARIOS if name != "chaos"]
+WEEK_S = 7 * 24 * 3600
 
 
 def test_every_reported_failure_has_a_scenario() -> None:
@@ -28,11 +29,7 @@ def test_scenario_passes(name: str, seed: int) -> None:
     """The scenario itself checks that all nodes converge and that no acknowledged record is lost."""
     outcome = simulate(name, num_nodes=min(60, SCENARIOS[name].num_nodes), seed=seed)
     assert outcome.num_acknowledged > 0
-    assert outcome.virtual_s > 0
-
-
-def test_week_offline_simulates_a_full_week() -> None:
-    assert simulate("week-offline").virtual_s > 7 * 24 * 3600
+    assert outcome.virtual_s > (WEEK_S if name == "week-offline" else 0)
 
 
 @pytest.mark.long

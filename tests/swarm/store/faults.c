@@ -9,6 +9,7 @@
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/stat.h>
 #include <sys/types.h>
 #include <sys/uio.h>
@@ -18,10 +19,11 @@
 enum { KILL = 0, TORN = -1 }; /* Any positive fault is an errno value. */
 
 static long calls, fail_at, sticky;
-static int fault, trace_fd = -1;
+static int fault, skips_syncs, trace_fd = -1;
 
 void faults_arm(long at, int what, int keeps_failing) { calls = 0, fail_at = at, fault = what, sticky = keeps_failing; }
 long faults_calls(void) { return calls; }
+void faults_skip_syncs(int skips) { skips_syncs = skips; } /* They are then neither counted nor made to fail. */
 void faults_trace(int fd) { trace_fd = fd; }
 
 static int due(void) {
@@ -81,7 +83,8 @@ WRITES(pwrite64, (int fd, const void *data, size_t size, off64_t at), (fd, data,
 
 #define ON_FD(name, word, parameters, arguments, at, ...)                                                             \
     int name parameters {                                                                                             \
-        if (goes_wrong()) return -1;                                                                                  \
+        int is_skipped = skips_syncs && strcmp(word, "sync") == 0;                                                    \
+        if (!is_skipped && goes_wrong()) return -1;                                                                   \
         int result = REAL(name, int, __VA_ARGS__) arguments;                                                          \
         if (result == 0) trace_of(word, fd, at, "", 0);                                                               \
         return result;                                                                                                \

@@ -18,7 +18,6 @@ from spikemesh.swarm.transport.base import (
     PeerAddress,
     TransportStatistics,
     check_reply,
-    check_request,
 )
 from spikemesh.swarm.transport.inflight import InFlightRequests
 from spikemesh.swarm.transport.serving import Dispatcher
@@ -84,7 +83,6 @@ class MemoryTransport:
         self._network.nodes[self._address.id] = self
 
     async def request(self, peer: PeerAddress, message: bytes, *, timeout_s: float, max_reply_bytes: int) -> bytes:
-        check_request(message, timeout_s, max_reply_bytes)
         if self._dispatcher is None or self._closed:
             raise PeerUnreachable(f"cannot send to peer {peer}: this node's transport is not open")
         return await self._requests.run(

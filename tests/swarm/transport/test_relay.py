@@ -105,6 +105,13 @@ def test_sweeps_are_rare_and_only_for_known_peers():
     assert dialer.choose_relays(PeerAddress(id=known, relay_url="forged"), len(choices)) == ["a", "b", "c"]
 
 
+def test_failed_sweeps_of_only_the_latest_peers_are_remembered():
+    dialer = Dialer(["a", "b"], lambda peer_id: True, HANG_S)
+    for number in range(2000):
+        dialer.choose_relays(PeerAddress(id=number.to_bytes(32), relay_url="a"), 0)
+    assert len(dialer._failed_sweeps) < 2000
+
+
 def test_only_own_relay_is_contacted(p2p_world, run):
     """A peer can advertise any URL, so following it would let the peer make this node connect anywhere."""
 

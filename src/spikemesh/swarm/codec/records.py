@@ -48,7 +48,8 @@ MAX_LABEL_CHARS = 32
 
 MAX_GUEST_SLOTS = 1024
 MAX_ROUNDS = 1 << 20
-MAX_TOKENS = 1 << 48
+MAX_TOKENS = 1 << 38
+"""The most tokens of one update. The total of the longest possible history then fits in MessagePack's 64 bits."""
 MAX_BLOB_BYTES = 1 << 40
 
 MAX_GENESIS_BYTES = 1 << 20

@@ -5,7 +5,6 @@ Any node that has the admin key can do this, whether or not it is a sealer. It n
 
 from __future__ import annotations
 
-from functools import partial
 from typing import NamedTuple
 
 from spikemesh.advice import Remedy, Task
@@ -51,7 +50,7 @@ class Admin:
             ModerationError: The action is invalid, needs deltas that this node has deleted, or would build on a wrong
                 sum or on outdated state. Nothing is changed.
         """
-        return await self._context.admission.switch(partial(self._apply, action, earlier, force))
+        return await self._context.admission.change(self._apply, action, earlier, force)
 
     def _apply(self, action: Action | None, earlier: Replica | None, force: bool) -> Change:
         ledger = self._ledger

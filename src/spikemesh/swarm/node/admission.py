@@ -20,26 +20,27 @@ misses its deadline is *overdue* but keeps running, and the peer that it is wait
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections import OrderedDict, deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, Literal, TypeVar
 from weakref import WeakValueDictionary
 
 from blake3 import blake3
 
-from spikemesh.errors import BlobMissing, InvalidData, PeerUnreachable, StoreCorrupt, TransportError
+from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportError
 from spikemesh.swarm.codec import PART_BYTES, decode_record, decode_stored_record
 from spikemesh.swarm.codec.decisions import decode_new_decisions
 from spikemesh.swarm.crdt import Record, RecordSet, Update
 from spikemesh.swarm.node.clock import Offload
 from spikemesh.swarm.node.events import DeltaMissing, EventBus, ImportantFailure, RecordRejected
 from spikemesh.swarm.node.ledger import Ledger
+from spikemesh.swarm.node.multipart import wait_for_batch
 from spikemesh.swarm.node.peers import PeerTable
-from spikemesh.swarm.node.transfer import Downlink, MemoryPartCache, fetch_blob, wait_for_batch
-from spikemesh.swarm.transport import FairSlots, PeerAddress, Transport
+from spikemesh.swarm.node.transfer import Downloader, OverdueFetches, Source, describe_source
+from spikemesh.swarm.transport import FairSlots, PeerAddress
 from spikemesh.utils.files.scratch import Blob
 
 Result = TypeVar("Result")
@@ -57,73 +58,29 @@ MAX_DOWNLOADED_BYTES = 512 << 20
 """No download starts while the deltas that wait to be inserted are larger than this."""
 MAX_BATCH_RECORDS = 64
 """Maximum number of records that are taken from one source at a time. Batching speeds up downloading a long history."""
-MAX_OTHER_SOURCES = 3
-"""Number of random peers to ask for a blob, in addition to those that are expected to have it."""
 MAX_REJECTED = 65_536
 """Maximum number of invalid records to remember, so that they are not validated again."""
 MAX_MISSING_DELTAS = 1024
-MAX_SLOW_PEERS = 1024
-"""Maximum number of peers that are remembered as slow. Slow peers are asked for a delta last."""
-
-
 RejectedPart = Literal["record", "delta"]
 """The part that failed validation: the signed record itself, or the delta that it refers to."""
 
 
-class BlobSource(Protocol):
-    """A source of deltas other than a peer, such as a bucket."""
+@dataclass(eq=False)
+class _Batch:
+    """Valid records from one source that wait for their deltas.
 
-    async def fetch_blob(self, digest: bytes, num_bytes: int) -> Blob:
-        """Download the blob with this hash and length, or raise `TransportError` if it is unavailable."""
+    Attributes:
+        timed_out: The slow senders that have failed to deliver. All batches of one `admit` call share this set.
+        claimed: The ids of the records whose deltas this batch downloads, and which other batches therefore skip.
+        downloaded: The records that have their deltas, and wait for the ledger's lock.
+    """
 
-
-Source = PeerAddress | BlobSource
-
-
-class OverdueFetches:
-    """Overdue downloads that are still running. The oldest is canceled when their total size exceeds `max_bytes`."""
-
-    def __init__(self, max_bytes: int) -> None:
-        self._max_bytes = max_bytes
-        self._num_bytes = dict[asyncio.Future[Blob | None], int]()
-
-    async def wait_for(self, fetch: asyncio.Future[Blob | None], num_bytes: int) -> Blob | None:
-        """Return the result of `fetch`. Raise `PeerUnreachable` if it is canceled to make room for a newer download."""
-        if fetch.done():
-            return fetch.result()
-        self._num_bytes[fetch] = num_bytes
-        try:
-            while sum(self._num_bytes.values()) > self._max_bytes and len(self._num_bytes) > 1:
-                oldest = next(iter(self._num_bytes))
-                del self._num_bytes[oldest]
-                oldest.cancel()
-            await asyncio.wait([fetch])
-            if fetch.cancelled():
-                raise PeerUnreachable("the delta download was overdue and was canceled in favor of newer downloads")
-            return fetch.result()
-        finally:
-            self._num_bytes.pop(fetch, None)
-            fetch.cancel()
-
-
-class _Claims:
-    """The record ids that one task is processing. A claim stops other tasks from repeating the same work."""
-
-    def __init__(self, all_claimed: set[bytes]) -> None:
-        self._all = all_claimed
-        self.own = set[bytes]()
-
-    def try_claim(self, record_id: bytes) -> bool:
-        """Claim a record id. Return False if it is already claimed."""
-        if record_id in self._all:
-            return False
-        self._all.add(record_id)
-        self.own.add(record_id)
-        return True
-
-    def release(self, *record_ids: bytes) -> None:
-        self._all.difference_update(record_ids)
-        self.own.difference_update(record_ids)
+    records: list[Record]
+    source: Source
+    timed_out: set[bytes]
+    claimed: set[bytes] = field(default_factory=set)
+    downloaded: list[tuple[Record, Blob]] = field(default_factory=list)
+    has_ended: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class Admission:
@@ -131,21 +88,22 @@ class Admission:
 
     Args:
         offload: Runs blocking work outside the event loop.
-        on_insert: Called with the inserted records after each insert.
+        on_insert: Called with the records that a change has added to the tail, unless it is a switch.
     """
 
     def __init__(
         self,
         *,
         ledger: Ledger,
-        transport: Transport,
+        downloader: Downloader,
         peers: PeerTable,
         offload: Offload,
         events: EventBus,
         on_insert: Callable[[Sequence[Record]], None],
     ) -> None:
         self._ledger = ledger
-        self._transport = transport
+        self._downloader = downloader
+        self._downlink = downloader.downlink
         self._peers = peers
         self._offload = offload
         self._events = events
@@ -154,20 +112,19 @@ class Admission:
         self._fetch_slots = FairSlots(MAX_FETCHES)
         self._sender_limits: WeakValueDictionary[tuple[bytes, bool], asyncio.Semaphore] = WeakValueDictionary()
         self._overdue = OverdueFetches(MAX_OVERDUE_BYTES)
-        self._claimed = set[bytes]()
-        self._downloaded = deque[tuple[Record, Blob]]()
+        self._batches = list[_Batch]()
         self._rejected: OrderedDict[bytes, None] = OrderedDict()
-        self._part_cache = MemoryPartCache()
         self.switch_listeners: list[Callable[[RecordSet, RecordSet], None]] = []
-        """Called with the old and the new record set whenever the node has new decisions or a new manifest."""
-        self.buckets: list[BlobSource] = []
+        """Called with the old and the new record set after each *switch* to new decisions or a new manifest."""
         self.missing_deltas = dict[bytes, bytes]()
         """The latest updates whose deltas could not be downloaded, as a map from record id to signer."""
-        self.downlink = Downlink()
         self.num_rejected = 0
         self.num_deltas_fetched = 0
-        self.num_waiting = 0
+
+    @property
+    def num_waiting(self) -> int:
         """The number of valid records that are waiting for their deltas."""
+        return sum(len(batch.records) for batch in self._batches)
 
     async def admit(self, wires: Iterable[bytes], source: Source) -> None:
         """Validate the encoded records that `source` sent, download their deltas, and insert them.
@@ -177,15 +134,21 @@ class Admission:
         """
         remaining = iter(wires)
         timed_out = set[bytes]()
-        while batch := list(islice(remaining, MAX_BATCH_RECORDS)):
+        while next_wires := list(islice(remaining, MAX_BATCH_RECORDS)):
             if self._ledger.is_full:
                 return
-            records = await self._decode_new(batch, source)
-            self.num_waiting += len(records)
+            batch = _Batch(await self._decode_new(next_wires, source), source, timed_out)
+            self._batches.append(batch)
             try:
-                await self._fetch_and_insert(records, source, timed_out)
+                await self._fetch_and_insert(batch)
             finally:
-                self.num_waiting -= len(records)
+                self._batches.remove(batch)
+                batch.has_ended.set()
+
+    async def wait_for_pending(self) -> None:
+        """Wait until the records that are waiting for their deltas now have been inserted or skipped."""
+        for batch in list(self._batches):
+            await batch.has_ended.wait()
 
     def has_priority(self, peer_id: bytes) -> bool:
         """Return whether a peer's records get the reserved slots: it is a sealer, or a member whose updates count.
@@ -199,10 +162,25 @@ class Admission:
     async def change(self, work: Callable[..., Result], *args: Any) -> Result:
         """Run `work(*args)`, which changes the ledger, outside the event loop and with no other change in progress."""
         async with self._changed:
-            try:
-                return await self._offload(work, *args)
-            finally:  # `work` also completes if this task is canceled.
-                self._changed.notify_all()
+            return await self._change_locked(work, *args)
+
+    async def _change_locked(self, work: Callable[..., Result], *args: Any) -> Result:
+        old = self._ledger.records
+        try:
+            return await self._offload(work, *args)
+        finally:  # `work` also completes if this task is canceled.
+            self._changed.notify_all()
+            self._announce(old, self._ledger.records)
+
+    def _announce(self, old: RecordSet, new: RecordSet) -> None:
+        if new is old:
+            return
+        if new.roster is not old.roster or new.manifest is not old.manifest:
+            self.missing_deltas.clear()
+            for listener in self.switch_listeners:
+                listener(old, new)
+        elif inserted := [record for record in new.tail.values() if record.id not in old.tail]:
+            self._on_insert(inserted)
 
     async def wait_for(self, condition: Callable[[], bool]) -> None:
         """Wait until `condition` holds. It is tested after each change of the ledger."""
@@ -211,10 +189,7 @@ class Admission:
 
     async def insert(self, records: Sequence[Record], deltas: Mapping[bytes, Blob]) -> list[Record]:
         """Insert those of `records` that count, and return them. `deltas` holds their validated deltas by hash."""
-        inserted = await self.change(self._ledger.insert, records, deltas)
-        if inserted:
-            self._on_insert(inserted)
-        return inserted
+        return await self.change(self._ledger.insert, records, deltas)
 
     async def admit_decisions(self, wires: Sequence[bytes]) -> None:
         """Verify encoded decisions and add them. Raise `InvalidData`, and add none, if one of them is invalid."""
@@ -224,81 +199,9 @@ class Admission:
         if not decisions:
             return
         try:
-            await self.switch(partial(ledger.add_decisions, decisions))
+            await self.change(ledger.add_decisions, decisions)
         except (BlobMissing, StoreCorrupt) as error:  # They will be offered again, and `Repair` replaces the file.
             self._events.emit(ImportantFailure(summary="could not apply the admin's decisions yet", reason=str(error)))
-
-    async def switch(self, work: Callable[[], Result]) -> Result:
-        """Like `change`, for work that may add decisions or adopt a manifest. If it does, tell the listeners."""
-
-        def run() -> tuple[RecordSet, Result, RecordSet]:
-            old = self._ledger.records
-            result = work()
-            return old, result, self._ledger.records
-
-        old, result, new = await self.change(run)
-        if new.roster is not old.roster or new.manifest is not old.manifest:
-            self.missing_deltas.clear()
-            for listener in self.switch_listeners:
-                listener(old, new)
-        return result
-
-    async def download(
-        self, digest: bytes, num_bytes: int, sources: Sequence[Source], *, ask_others: bool = True
-    ) -> Blob:
-        """Download a blob and verify its hash.
-
-        With `ask_others`, some random peers and all buckets are asked as well if `sources` do not deliver.
-
-        Raises:
-            TransportError: Nobody delivered the blob.
-        """
-        peers, stores = self._list_sources(sources, ask_others)
-        if len(self.downlink.slow_peers) > MAX_SLOW_PEERS:
-            self.downlink.slow_peers.clear()
-        from_peers = partial(
-            fetch_blob,
-            self._transport,
-            peers,
-            cache=self._part_cache,
-            downlink=self.downlink,
-            folder=self._ledger.store.folder,
-            is_trusted=self._peers.is_member,
-        )
-        fetchers: list[Callable[[bytes, int], Awaitable[Blob]]] = [store.fetch_blob for store in stores]
-        if isinstance(sources[0], PeerAddress):
-            fetchers.insert(0, from_peers)
-        else:
-            fetchers.append(from_peers)
-        errors = []
-        for fetch in fetchers:
-            try:
-                blob = await fetch(digest, num_bytes)
-                if fetch is not from_peers and await self._offload(_hash, blob) != digest:
-                    raise TransportError(f"blob {digest.hex()[:8]} has the wrong hash")
-                return blob
-            except TransportError as error:
-                errors.append(error)
-        raise errors[0]
-
-    def _list_sources(self, sources: Sequence[Source], ask_others: bool) -> tuple[list[PeerAddress], list[BlobSource]]:
-        """Return the peers and the other sources to ask for a blob, each in order and without duplicates."""
-        peers = [source for source in sources if isinstance(source, PeerAddress)]
-        stores = [source for source in sources if not isinstance(source, PeerAddress)]
-        if ask_others:
-            peers += self._peers.sample(MAX_OTHER_SOURCES, exclude=peers[0].id if peers else b"")
-            stores += self.buckets
-        peers_by_id = {peer.id: peer for peer in peers}
-        return list(peers_by_id.values()), list(dict.fromkeys(stores))
-
-    @contextlib.contextmanager
-    def _claim_scope(self) -> Iterator[_Claims]:
-        """Yield a set of claims that are released when the block ends."""
-        claims = _Claims(self._claimed)
-        try:
-            yield claims
-        finally:
-            claims.release(*claims.own)
 
     async def _decode_new(self, wires: Sequence[bytes], source: Source) -> list[Record]:
         """Return the valid records that are new to this node and count. They are decoded off the event loop."""
@@ -328,35 +231,33 @@ class Admission:
         except InvalidData as error:
             return error
 
-    async def _fetch_and_insert(self, records: list[Record], source: Source, timed_out: set[bytes]) -> None:
+    async def _fetch_and_insert(self, batch: _Batch) -> None:
         """Download the deltas concurrently, and insert each record as soon as its delta is present.
 
-        A delta that never arrives does not block other records. A slow sender that fails to deliver a delta is added to
-        `timed_out`. That sender's other deltas are skipped for the rest of the current `admit` call.
+        A delta that never arrives does not block other records.
         """
-        with self._claim_scope() as claims:
-            fetches = {
-                asyncio.ensure_future(self._fetch_in_slot(record, source, claims, timed_out)): record
-                for record in records
-            }
-            try:
-                while fetches:
-                    done = await wait_for_batch(fetches)
-                    results = [(fetches.pop(fetch), fetch.result()) for fetch in [*fetches] if fetch in done]
-                    ready = [(record, blob) for record, blob in results if blob is not None]
-                    self._downloaded.extend(ready)
-                    if not ready:
-                        continue
-                    inserted = await self.change(self._insert_downloaded)
-                    if inserted:
-                        self._on_insert(inserted)
-            finally:
-                for fetch in fetches:
-                    fetch.cancel()
+        fetches = {asyncio.ensure_future(self._fetch_in_slot(record, batch)): record for record in batch.records}
+        try:
+            while fetches:
+                done = await wait_for_batch(fetches)
+                results = [(fetches.pop(fetch), fetch.result()) for fetch in [*fetches] if fetch in done]
+                batch.downloaded = [(record, blob) for record, blob in results if blob is not None]
+                if batch.downloaded:
+                    await self._insert_downloaded()
+        finally:
+            for fetch in fetches:
+                fetch.cancel()
 
-    def _insert_downloaded(self) -> list[Record]:
-        """Insert what all tasks have downloaded so far, because one pass over the accumulator can add many deltas."""
-        ready = [self._downloaded.popleft() for _ in range(len(self._downloaded))]
+    async def _insert_downloaded(self) -> None:
+        """Insert what all batches have downloaded so far, because one pass over the accumulator can add many deltas."""
+        async with self._changed:
+            ready = list[tuple[Record, Blob]]()
+            for batch in self._batches:
+                ready += batch.downloaded
+                batch.downloaded = []
+            await self._change_locked(self._insert_within_budget, ready)
+
+    def _insert_within_budget(self, ready: list[tuple[Record, Blob]]) -> None:
         free_bytes = self._ledger.budget_bytes - self._ledger.records.tail_bytes
         fitting = []
         for record, blob in ready:
@@ -364,54 +265,53 @@ class Admission:
             if free_bytes >= 0:
                 fitting.append(record)
         deltas = {record.body.delta_hash: blob for record, blob in ready}
-        return self._ledger.insert(fitting, deltas)
+        self._ledger.insert(fitting, deltas)
 
-    async def _fetch_in_slot(
-        self, record: Record, source: Source, claims: _Claims, timed_out: set[bytes]
-    ) -> Blob | None:
-        """Get a validated delta, or None if it is invalid, unavailable or claimed by another task."""
-        sender = self._choose_sender(record.body, source)
-        was_slow = sender in self.downlink.slow_peers
+    async def _fetch_in_slot(self, record: Record, batch: _Batch) -> Blob | None:
+        """Get a validated delta, or None if it is invalid, unavailable or claimed by another batch."""
+        sender = self._choose_sender(record.body, batch.source)
+        was_slow = sender in self._downlink.slow_peers
         max_fetches = 1 if was_slow else MAX_FETCHES_PER_SENDER
         sender_limit = self._sender_limits.setdefault((sender, was_slow), asyncio.Semaphore(max_fetches))
         async with sender_limit:
-            if sender in timed_out:
+            if sender in batch.timed_out:
                 return None
-            fetch = await self._start_fetch(record, source, sender, claims)
+            fetch = await self._start_fetch(record, batch, sender)
             if fetch is None:
                 return None
             try:
                 blob = await self._overdue.wait_for(fetch, max(PART_BYTES, record.body.delta_bytes))
             except TransportError as error:
-                claims.release(record.id)
-                if sender in self.downlink.slow_peers:
-                    timed_out.add(sender)
+                batch.claimed.discard(record.id)
+                if sender in self._downlink.slow_peers:
+                    batch.timed_out.add(sender)
                 self._report_missing_delta(record, error)
                 return None
             self.missing_deltas.pop(record.id, None)
             return blob
 
-    async def _start_fetch(
-        self, record: Record, source: Source, sender: bytes, claims: _Claims
-    ) -> asyncio.Future[Blob | None] | None:
+    async def _start_fetch(self, record: Record, batch: _Batch, sender: bytes) -> asyncio.Future[Blob | None] | None:
         """Start downloading a delta, and return the download once it is done or overdue. Return None if it is skipped.
 
-        A download needs one of `MAX_FETCHES` slots to start. This task claims the record only after it gets a slot.
-        Until then, another task may download the same delta from another peer that announced the record.
+        A download needs one of `MAX_FETCHES` slots to start. The batch claims the record only after it gets a slot.
+        Until then, another batch may download the same delta from another peer that announced the record.
 
         To avoid blocking other downloads, an overdue download releases its slot and continues without one. A download
         from a slow sender releases its slot immediately.
         """
+        source = batch.source
         # The announcer decides, because anyone can announce a member's record and then withhold the delta.
         has_priority = not isinstance(source, PeerAddress) or self.has_priority(source.id)
         async with self._fetch_slots.slot(has_priority=has_priority):
             is_needed = self._ledger.records.accepts(record) and not self._ledger.is_full
-            if not is_needed or self._is_backed_up() or not claims.try_claim(record.id):
+            is_claimed = any(record.id in other.claimed for other in self._batches)
+            if not is_needed or is_claimed or self._is_backed_up():
                 return None
-            deadline_s = self.downlink.deadline_s(record.body.delta_bytes)
+            batch.claimed.add(record.id)
+            deadline_s = self._downlink.deadline_s(record.body.delta_bytes)
             fetch = asyncio.ensure_future(self._load_checked_delta(record, source))
             try:
-                await asyncio.wait([fetch], timeout=0 if sender in self.downlink.slow_peers else deadline_s)
+                await asyncio.wait([fetch], timeout=0 if sender in self._downlink.slow_peers else deadline_s)
             except asyncio.CancelledError:
                 fetch.cancel()
                 raise
@@ -419,8 +319,7 @@ class Admission:
 
     def _is_backed_up(self) -> bool:
         """Return whether too many downloaded deltas are waiting to be inserted."""
-        downloaded = list(self._downloaded)  # A background thread may be taking items from the queue.
-        return sum(len(blob) for _, blob in downloaded) > MAX_DOWNLOADED_BYTES
+        return sum(len(blob) for batch in self._batches for _, blob in batch.downloaded) > MAX_DOWNLOADED_BYTES
 
     def _report_missing_delta(self, record: Record, error: TransportError) -> None:
         signer = record.body.signer
@@ -437,7 +336,7 @@ class Admission:
         """
         announcer = source.id if isinstance(source, PeerAddress) else b"bucket"
         signer = update.signer
-        slow = self.downlink.slow_peers
+        slow = self._downlink.slow_peers
         if announcer in slow and signer not in slow and self._peers.get(signer) is not None:
             return signer
         return announcer
@@ -450,7 +349,7 @@ class Admission:
         # For a record from a bucket, no peer is asked, so that a peer that stalls cannot hold up the poll.
         is_peer = isinstance(source, PeerAddress)
         sources = [source, signer.address] if is_peer and signer is not None else [source]
-        blob = stored or await self.download(body.delta_hash, body.delta_bytes, sources, ask_others=is_peer)
+        blob = stored or await self._downloader.download(body.delta_hash, body.delta_bytes, sources, ask_others=is_peer)
         try:
             await self._offload(self._ledger.sums.check_delta, body, blob)
         except InvalidData as error:
@@ -467,12 +366,3 @@ class Admission:
         self._rejected[record_id] = None
         while len(self._rejected) > MAX_REJECTED:
             self._rejected.popitem(last=False)
-
-
-def _hash(blob: Blob) -> bytes:
-    return blake3(blob).digest()
-
-
-def describe_source(source: Source) -> str:
-    """Return a peer's key in hex or a bucket's URL, for `Event.peer`."""
-    return source.id.hex() if isinstance(source, PeerAddress) else str(source)

@@ -24,11 +24,12 @@ from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportEr
 from spikemesh.swarm.codec import PackedDelta, decode_manifest
 from spikemesh.swarm.crdt import BlobRef, Manifest, Rank, SignedManifest, Term, iter_terms
 from spikemesh.swarm.crdt.accumulator import TERMS_PER_PASS
-from spikemesh.swarm.node.admission import Admission, Source, describe_source
+from spikemesh.swarm.node.admission import Admission
 from spikemesh.swarm.node.clock import Clock, Offload
 from spikemesh.swarm.node.events import DownloadingSnapshot, EventBus, ImportantFailure, Recomputed
 from spikemesh.swarm.node.ledger import Ledger
 from spikemesh.swarm.node.peers import PeerTable
+from spikemesh.swarm.node.transfer import Downloader, Source, describe_source
 from spikemesh.swarm.transport import PeerAddress
 
 Item = TypeVar("Item")
@@ -58,10 +59,18 @@ class CatchUp:
     """Adopts the manifests that peers and buckets offer, and repairs the accumulator if a peer disagrees with it."""
 
     def __init__(
-        self, ledger: Ledger, admission: Admission, peers: PeerTable, clock: Clock, events: EventBus, offload: Offload
+        self,
+        ledger: Ledger,
+        admission: Admission,
+        downloader: Downloader,
+        peers: PeerTable,
+        clock: Clock,
+        events: EventBus,
+        offload: Offload,
     ) -> None:
         self._ledger = ledger
         self._admission = admission
+        self._downloader = downloader
         self._peers = peers
         self._clock = clock
         self._events = events
@@ -128,7 +137,6 @@ class CatchUp:
             for signed, sources in self._rank_candidates():
                 was_trusted = self._is_trusted(sources[0])
                 if not was_trusted and self._has_trusted_candidate():
-                    self._has_candidates.set()
                     has_failed = True
                     break
                 is_adopted = await self.adopt(signed, sources)
@@ -136,7 +144,9 @@ class CatchUp:
                 if is_adopted or was_trusted or not self._is_trusted(sources[0]):
                     self._candidates.pop(signed.id, None)  # A peer that still has it will offer it again.
             # A slow node may always have a newer manifest waiting, and non-members can always offer theirs again.
-            if not (has_failed and self._has_trusted_candidate()):
+            if has_failed and self._has_trusted_candidate():
+                self._has_candidates.set()
+            else:
                 self._is_idle.set()
             if has_failed:
                 await self._clock.sleep(RETRY_S)
@@ -165,7 +175,7 @@ class CatchUp:
         """Stop a download from non-members, who could send their data as slowly as they like. Its chunks are kept."""
         if self._untrusted_download is not None:
             self._untrusted_download.cancel()
-            self._untrusted_download = None  # A second cancellation would not wait for the download's threads.
+            self._untrusted_download = None
 
     def _is_trusted(self, source: Source) -> bool:
         """Return whether `source` is a bucket or a member."""
@@ -182,7 +192,7 @@ class CatchUp:
                     manifest = await self._download_interruptibly(signed, sources, is_trusted=is_trusted)
                     if manifest is None:
                         return False
-                    await self._admission.switch(partial(self._ledger.adopt, manifest))
+                    await self._admission.change(self._ledger.adopt, manifest)
             except (TransportError, InvalidData, BlobMissing, StoreCorrupt) as error:
                 summary = "could not catch up with the newest manifest yet"
                 self._events.emit(
@@ -218,15 +228,10 @@ class CatchUp:
         """Store and index the pages that the current manifest does not have."""
         ledger = self._ledger
         await self._admission.change(ledger.expect, signed)
-
-        async def fetch(page: BlobRef) -> None:
-            if await self._offload(ledger.sums.read_blob, page.hash) is None:
-                data = await self._admission.download(page.hash, page.num_bytes, sources)
-                await self._offload(ledger.store.blobs.put_verified, page.hash, data)
-
         known = ledger.manifest.signed.blobs
         last_page = signed.body.pages[-1:]  # It is read again even if it is known, so it must be intact.
-        await _for_each([page for page in signed.body.pages if page.hash not in known or page in last_page], fetch)
+        pages = [page for page in signed.body.pages if page.hash not in known or page in last_page]
+        await _for_each(pages, lambda page: self._fetch_unless_stored(page, sources))
         manifest = Manifest(signed, await self._offload(ledger.index.open_history, signed.body))
         if not await self._offload(ledger.roster.starts_with_base, manifest):
             raise InvalidData("the manifest's history does not start with that of its base")
@@ -241,10 +246,14 @@ class CatchUp:
         own = ledger.replica.buffers
         if own.ref == ref:
             await self._offload(ledger.sums.buffers.store, own)
-        elif await self._offload(ledger.sums.read_blob, ref.hash) is None:
-            data = await self._admission.download(ref.hash, ref.num_bytes, sources)
-            await self._offload(ledger.store.blobs.put_verified, ref.hash, data)
+        else:
+            await self._fetch_unless_stored(ref, sources)
         await self._offload(ledger.sums.buffers.read_sealed, signed.body)
+
+    async def _fetch_unless_stored(self, ref: BlobRef, sources: Sequence[Source]) -> None:
+        if await self._offload(self._ledger.sums.read_blob, ref.hash) is None:
+            data = await self._downloader.download(ref.hash, ref.num_bytes, sources)
+            await self._offload(self._ledger.store.blobs.put_verified, ref.hash, data)
 
     async def _get_chunks(self, manifest: Manifest, sources: Sequence[Source]) -> None:
         """Store every chunk of the manifest's sealed accumulator."""
@@ -282,7 +291,7 @@ class CatchUp:
         # Staging `manifest` gives up the chunks downloaded so far. A pruned delta justifies that, but an outage does
         # not. In an outage this download raises an error, because every source of a manifest has its pages.
         page = manifest.body.pages[-1]
-        await self._admission.download(page.hash, page.num_bytes, sources)
+        await self._downloader.download(page.hash, page.num_bytes, sources)
 
     def _are_deltas_cheaper(self, start: Manifest, manifest: Manifest) -> bool:
         """Return whether the deltas from `start` to `manifest` are a smaller download than the chunks they yield."""
@@ -309,7 +318,7 @@ class CatchUp:
         async def load(term: Term) -> None:
             body, weight = term
             stored = await self._offload(ledger.sums.read_blob, body.delta_hash)
-            blob = stored or await self._admission.download(body.delta_hash, body.delta_bytes, sources)
+            blob = stored or await self._downloader.download(body.delta_hash, body.delta_bytes, sources)
             delta = await self._offload(ledger.sums.check_delta, body, blob)
             batch.append((delta, weight))
             if stored is None:
@@ -336,7 +345,7 @@ class CatchUp:
             takers = trusted or sources
             first = takers[number % len(takers)]
             rotated = [first, *(source for source in sources if source != first)]
-            download = partial(self._admission.download, digest, sizes[digest], rotated)
+            download = partial(self._downloader.download, digest, sizes[digest], rotated)
             try:
                 data = await download()
             except TransportError:  # One failed request must not cost the whole snapshot.

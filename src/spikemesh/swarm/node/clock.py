@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -70,7 +71,14 @@ async def run_in_thread(work: Callable[..., Result], /, *args: Any) -> Result:
     If the caller is canceled, the cancellation is delayed until `work` has finished. A thread cannot be interrupted, so
     without this delay `work` could still be changing the node's state while the caller moves on.
     """
-    return await await_uninterrupted(asyncio.ensure_future(asyncio.to_thread(work, *args)))
+    thread = asyncio.ensure_future(asyncio.to_thread(work, *args))
+    try:
+        return await asyncio.shield(thread)
+    except asyncio.CancelledError:
+        while not thread.done():
+            with contextlib.suppress(asyncio.CancelledError):  # For example, a timeout follows a peer's abort.
+                await asyncio.wait({thread})
+        raise
 
 
 def make_low_priority_thread(niceness: int = NICENESS) -> ThreadPoolExecutor:
@@ -82,15 +90,6 @@ def make_low_priority_thread(niceness: int = NICENESS) -> ThreadPoolExecutor:
     Only Linux has per-thread priorities, so on other systems the thread has normal priority.
     """
     return ThreadPoolExecutor(1, thread_name_prefix="training", initializer=lower_thread_priority, initargs=(niceness,))
-
-
-async def await_uninterrupted(task: asyncio.Future[Result]) -> Result:
-    """Return the task's result. If the caller is canceled, let the task finish before re-raising."""
-    try:
-        return await asyncio.shield(task)
-    except asyncio.CancelledError:
-        await asyncio.wait({task})
-        raise
 
 
 async def run_inline(work: Callable[..., Result], /, *args: Any) -> Result:

@@ -19,11 +19,11 @@ from msgspec.structs import replace
 from spikemesh.errors import BlobMissing, DataError, InvalidData, StoreCorrupt, TransportError
 from spikemesh.swarm.codec import PackedDelta, Verdict, decode_record, sign_record
 from spikemesh.swarm.crdt import Accumulator, Guest, Record, RecordSet, Update
-from spikemesh.swarm.node.admission import Source
 from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.events import GuestUpdateJudged, ImportantFailure
 from spikemesh.swarm.node.participation import estimate_completed_rounds
 from spikemesh.swarm.node.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S
+from spikemesh.swarm.node.transfer import Source
 from spikemesh.swarm.transport import FairSlots
 
 TOLERANCE_NATS = 0.02
@@ -170,7 +170,7 @@ class GuestValidator:
     async def _download_and_judge(self, body: Update, source: Source) -> Verdict:
         context = self._context
         async with asyncio.timeout(REQUEST_TIMEOUT_S + body.delta_bytes / MIN_BYTES_PER_S):
-            blob = await context.admission.download(body.delta_hash, body.delta_bytes, [source], ask_others=False)
+            blob = await context.downloader.download(body.delta_hash, body.delta_bytes, [source], ask_others=False)
         try:
             delta = await context.offload(self._ledger.sums.check_delta, body, blob)
         except InvalidData as error:

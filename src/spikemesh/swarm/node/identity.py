@@ -41,11 +41,6 @@ class Identity:
     def id(self) -> bytes:
         return self.private_key.public_key().public_bytes_raw()
 
-    @property
-    def short_id(self) -> str:
-        """The start of the public key in hex, for file names."""
-        return self.id.hex()[:NAME_DIGITS]
-
     @classmethod
     def generate(cls) -> Identity:
         """Return a new random key pair."""

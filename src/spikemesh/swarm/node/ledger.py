@@ -16,11 +16,10 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
 from itertools import islice
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
-from spikemesh.swarm.codec import decode_manifest, decode_stored_record, max_delta_bytes, open_delta
+from spikemesh.swarm.codec import decode_stored_record, max_delta_bytes
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, count_roster_bytes, encode_roster
 from spikemesh.swarm.codec.pages import PageIndex
 from spikemesh.swarm.crdt import (
@@ -116,8 +115,10 @@ class Ledger:
         wire = store.get_value(SUBMISSION_KEY)
         self.submission = decode_stored_record(wire, run_id=run_id) if wire else None
         saved = SavedLedger.read(store)
-        self.stored_records = self._load_records(saved)
+        self.stored_records = saved.recover_records(genesis, run_id, self.index)
         """The records on disk. Their tail includes those without a delta, and their history is empty if it is lost."""
+        if not saved.tallies and self.stored_records.manifest.history:
+            store.set_value(TALLIES_KEY, encode_tallies(self.stored_records.manifest))
         self.sum_check = saved.decode_sum_check(self.stored_records.manifest)
         self.staging = Staging(store, genesis, run_id, self.index)
         self.staging.drop_up_to(self.stored_records.rank)
@@ -172,9 +173,7 @@ class Ledger:
         for record in new:
             self.store.blobs.put_verified(record.body.delta_hash, deltas[record.body.delta_hash])
             self.store.blobs.put_verified(record.id, record.wire)
-        buffers = self.sums.buffers
-        open_blob = partial(open_delta, num_coordinates=self.num_coordinates, max_buffer_bytes=buffers.max_bytes)
-        replica = self.replica.insert(new, lambda body: open_blob(deltas[body.delta_hash]), buffers.loader)
+        replica = self.sums.extend_replica(self.replica, new, deltas)
         self.store.add_records(record.wire for record in new)
         self.stored_records = RecordSet(self.roster, self.manifest, {**self.stored_records.tail, **accepted})
         self._set_replica(replica)
@@ -323,18 +322,6 @@ class Ledger:
         self.stored_records = records
 
     # --- Loading and repairing
-
-    def _load_records(self, saved: SavedLedger) -> RecordSet:
-        try:
-            manifest = saved.decode_manifest(self.genesis, self.run_id, self.index)
-            _ = manifest.tallies  # After the loss of the database, this reads all pages.
-        except (BlobMissing, StoreCorrupt):
-            manifest = Manifest(decode_manifest(saved.manifest, self.genesis, run_id=self.run_id))
-        if not saved.tallies and manifest.history:
-            self.store.set_value(TALLIES_KEY, encode_tallies(manifest))
-        records = saved.decode_records(self.genesis, self.run_id, manifest)
-        # A rebuilt database may also have records that a crash left behind.
-        return RecordSet(records.roster, manifest).insert(records.tail.values())
 
     def _load_replica(self) -> Mapping[bytes, int]:
         """Compute the replica, after rebuilding lost blobs if necessary. Return those that were lost."""

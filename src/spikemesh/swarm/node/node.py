@@ -18,7 +18,7 @@ import asyncio
 import contextlib
 import math
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 
 from spikemesh import __version__
 from spikemesh.swarm.codec import Hello, Verdict, is_valid_proof, sign_proof
@@ -39,6 +39,7 @@ from spikemesh.swarm.node.repair import Repair
 from spikemesh.swarm.node.sealer import Sealer
 from spikemesh.swarm.node.service import Service
 from spikemesh.swarm.node.statistics import Role
+from spikemesh.swarm.node.transfer import Downloader
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.utils.files.scratch import Blob
 
@@ -108,21 +109,23 @@ class Node:
         self.is_training = is_training
         self.events = events or EventBus(clock)
         self.peers = PeerTable(self.id, clock, rng, self.events, self._is_member)
+        downloader = Downloader(transport, self.peers, offload, ledger.store.folder)
         self.admission = Admission(
             ledger=ledger,
-            transport=transport,
+            downloader=downloader,
             peers=self.peers,
             offload=offload,
             events=self.events,
             on_insert=self._announce_records,
         )
         self.admission.switch_listeners.append(self._announce_switch)
-        self.catch_up = CatchUp(ledger, self.admission, self.peers, clock, self.events, offload)
+        self.catch_up = CatchUp(ledger, self.admission, downloader, self.peers, clock, self.events, offload)
         self.context = NodeContext(
             identity=identity,
             proof=None if invite is None else sign_proof(ledger.run_id, self.id, invite.private_key),
             ledger=ledger,
             admission=self.admission,
+            downloader=downloader,
             catch_up=self.catch_up,
             clock=clock,
             events=self.events,
@@ -191,7 +194,7 @@ class Node:
         """Add a bucket backend. Call this before `bootstrap` and `run`."""
         self.backends.append(bucket)
         self.buckets.append(bucket)
-        self.admission.buckets.append(bucket)
+        self.context.downloader.buckets.append(bucket)
 
     async def publish(self, record: Record, delta: Blob) -> bool:
         """Store a record that this node signed and its delta, and send them to peers.
@@ -234,13 +237,10 @@ class Node:
         for address in contacts:
             proof = None if proofs is None else proofs.get(address.id)
             is_valid = proof is not None and is_valid_proof(proof, self.ledger.run_id, address.id)
-            self.peers.add(
-                address, proof if is_valid else None
-            )  # A contact that does not respond now is retried later.
+            # A contact that does not respond now is retried later.
+            self.peers.add(address, proof if is_valid else None)
         reachable = await self._greet(contacts[:MAX_GREETED], is_patient=is_patient)
         await self.sync_with(reachable)
-        if self.admission.num_waiting:  # An exchange that a peer has started may be fetching the same records.
-            await self.clock.sleep(GREET_GRACE_S)
         num_buckets = 0
         for bucket in self.buckets:
             if await bucket.sync():
@@ -256,32 +256,29 @@ class Node:
             rank = self.ledger.records.rank
             members = [peer for peer in peers if self.peers.is_member(peer.address.id)]
             others = [peer for peer in peers if peer not in members]
-            await self._exchange_with_all(members, EXCHANGE_TIMEOUT_S)
+            async with _give_up_after(EXCHANGE_TIMEOUT_S):
+                await asyncio.gather(*map(self.gossip.exchange, members))
             # The others may be members too, under a decision that this node lacks.
             depends_on_others = not members and self.admin is None
-            await self._exchange_with_all(others, EXCHANGE_TIMEOUT_S if depends_on_others else NON_MEMBER_TIMEOUT_S)
+            async with _give_up_after(EXCHANGE_TIMEOUT_S if depends_on_others else NON_MEMBER_TIMEOUT_S):
+                await asyncio.gather(*map(self.gossip.exchange, others))
+                await self.admission.wait_for_pending()  # An exchange skips the records that another one is fetching.
             # Anyone can claim a rank, so a claim counts only if a sealer has signed such a manifest.
             highest = max(self.catch_up.highest_offered, self.ledger.records.rank)
             if not any(peer.rank is not None and rank < peer.rank <= highest for peer in peers):
                 return
             await self.catch_up.wait_until_idle()
 
-    async def _exchange_with_all(self, peers: Sequence[Peer], timeout_s: float) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await asyncio.gather(*map(self.gossip.exchange, peers))
-
     async def wait_until_fetched(self) -> None:
         """Give a peer a limited time to download and merge what only this node has. Call this before exiting."""
         timeout_s = EXCHANGE_TIMEOUT_S + self.ledger.num_coordinates // MIN_MERGED_PER_S
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while not any(bucket.error is None for bucket in self.buckets):
-                    members = self.find_members()
-                    if not members or any(peer.set_digest == self.ledger.records.digest for peer in members):
-                        return
-                    await self.gossip.exchange(members[0])
-                    await self.clock.sleep(GREET_GRACE_S)
+        async with _give_up_after(timeout_s):
+            while not any(bucket.error is None for bucket in self.buckets):
+                members = self.find_members()
+                if not members or any(peer.set_digest == self.ledger.records.digest for peer in members):
+                    return
+                await self.gossip.exchange(members[0])
+                await self.clock.sleep(GREET_GRACE_S)
 
     async def finish_training(self, *, wait_for_others: bool) -> None:
         """Announce that this node will publish no more updates, and wait until its updates have been delivered.
@@ -371,3 +368,10 @@ class Node:
         replica = self.ledger.replica
         digest = replica.digest.hex()
         self.events.emit(AccumulatorUpdated(num_updates=replica.records.num_visible, digest=digest))
+
+
+@contextlib.asynccontextmanager
+async def _give_up_after(timeout_s: float) -> AsyncIterator[None]:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            yield

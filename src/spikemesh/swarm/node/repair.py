@@ -14,11 +14,11 @@ from pathlib import Path
 
 from spikemesh.advice import Remedy, Task
 from spikemesh.errors import BlobMissing, StoreCorrupt, TransportError
-from spikemesh.swarm.node.admission import Source
 from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.events import FileDamaged, ImportantFailure
 from spikemesh.swarm.node.ledger import Ledger
 from spikemesh.swarm.node.peers import PeerTable
+from spikemesh.swarm.node.transfer import Source
 from spikemesh.swarm.store import get_blob_path
 from spikemesh.swarm.store.index import FILE_NAME as INDEX_NAME
 
@@ -79,7 +79,7 @@ class Repair:
         await context.admission.change(self._ledger.archive.count_further_back, NUM_COUNTED_DELTAS)
         lost = await context.admission.change(self._ledger.repair)
         self._report(lost)
-        sources: list[Source] = [*self._peers.sample(MAX_PEERS_ASKED, exclude=b""), *context.admission.buckets]
+        sources: list[Source] = [*self._peers.sample(MAX_PEERS_ASKED, exclude=b""), *context.downloader.buckets]
         if not sources:
             return
         if self._ledger.is_damaged:  # To adopt its own manifest, the node fetches what it lacks in the usual way.
@@ -137,7 +137,7 @@ class Repair:
         if blobs.has(digest):
             return
         with contextlib.suppress(TransportError):
-            blob = await context.admission.download(digest, num_bytes, sources, ask_others=False)
+            blob = await context.downloader.download(digest, num_bytes, sources, ask_others=False)
             await context.admission.change(self._ledger.restore_blob, digest, blob)
 
     def _report(self, lost: Collection[bytes]) -> None:
@@ -145,14 +145,14 @@ class Repair:
             if digest not in self._lost:
                 is_rebuilt = self._ledger.store.blobs.has(digest)
                 effect = "It has been rebuilt" if is_rebuilt else "It will be downloaded if a peer or a bucket has it"
-                self._context.events.emit(FileDamaged(peer=_name_blob(self._ledger, digest), effect=effect))
+                self._context.events.emit(FileDamaged(peer=name_blob(self._ledger, digest), effect=effect))
         self._lost = {digest for digest in lost if not self._ledger.store.blobs.has(digest)}
 
 
 def name_lost_blobs(ledger: Ledger, digests: Iterable[bytes]) -> tuple[str, ...]:
     """Return the paths of the first few of these blobs that are not stored."""
     lost = sorted(digest for digest in digests if not ledger.store.blobs.has(digest))
-    return tuple(_name_blob(ledger, digest) for digest in lost[:MAX_NAMED_FILES])
+    return tuple(name_blob(ledger, digest) for digest in lost[:MAX_NAMED_FILES])
 
 
 def make_damage_error(ledger: Ledger) -> StoreCorrupt:
@@ -166,6 +166,7 @@ def make_damage_error(ledger: Ledger) -> StoreCorrupt:
     )
 
 
-def _name_blob(ledger: Ledger, digest: bytes) -> str:
+def name_blob(ledger: Ledger, digest: bytes) -> str:
+    """Return a blob's path, for messages."""
     folder = ledger.store.folder
     return digest.hex() if folder is None else str(get_blob_path(folder / "blobs", digest))

@@ -40,23 +40,15 @@ from spikemesh.swarm.node.participation import (
     estimate_participation,
     skip_to_swarm,
 )
-from spikemesh.swarm.node.pauses import AwaitingVerdict, BudgetFull, PauseReason, find_role_pause
+from spikemesh.swarm.node.pauses import BudgetFull, PauseReason, find_role_pause
 from spikemesh.swarm.node.saved_state import SavedStates, open_state
+from spikemesh.swarm.node.submission import submit_until_decided
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files.atomic import make_folder
 from spikemesh.utils.files.os_errors import os_errors
 
 PAUSE_POLL_S = 1.0
 """Time between two checks of whether paused training may resume."""
-
-VERDICT_POLL_S = 0.25
-"""Time before a guest first asks for the verdict again. It doubles up to `PAUSE_POLL_S`."""
-
-MAX_UNCONFIRMED_VERDICTS = 30
-"""A guest stops waiting after this many "accepted" verdicts without receiving its update. Verdicts can be forged."""
-
-QUIET_WAIT_S = 30.0
-"""A guest reports waiting for a verdict as a pause only after this long."""
 
 COPY_CHECK_UPDATES = 1024
 """After each round, a node looks among this many newest updates for one by a copy of itself."""
@@ -125,7 +117,7 @@ class RoundManager:
         self._waiting: asyncio.Future[None] | None = None
         self._start_time_s = int(node.clock.time_s())
         self._seq = 0  # The sequence number of this node's last update.
-        self._published: dict[bytes, int] = {}  # The sequence number of each record that this process has published.
+        self._published: dict[bytes, int] = {}  # The sequence numbers of the newest records of this process, by id.
         self._round_starts: tuple[Activity, Activity] = ({}, {})
         """The activity at the start of the previous round and of the current round."""
         self._is_guest = False  # The node's role when the last round ended.
@@ -294,6 +286,8 @@ class RoundManager:
             await node.admission.change(self._ledger.set_submission, record, result.delta)
         elif await node.publish(record, result.delta):
             self._published[record.id] = record.body.seq
+            if len(self._published) > COPY_CHECK_UPDATES:
+                del self._published[next(iter(self._published))]
         self._seq = record.body.seq
         await node.offload(self._states.delete_others, self._seq)
         self.num_completed += 1
@@ -327,33 +321,14 @@ class RoundManager:
         )
 
     async def _wait_for_verdict(self, record: Record) -> None:
-        """Submit this guest's update until the run has it or a sealer has refused it."""
-        node = self._node
-        wait_s = VERDICT_POLL_S
-        start_s = node.clock.monotonic_s()
-        num_accepted = 0
+        def report_pause(reason: PauseReason) -> None:
+            self.pause_reason = reason
 
-        def is_open() -> bool:
-            known = self._ledger.records.find_by_delta(record.body.delta_hash)
-            is_merged = known is not None and (known.worker, known.seq) == (node.id, record.body.seq)
-            return node.role == "guest" and not (is_merged or self.is_rolled_back)
-
-        while is_open():
-            verdict = await node.submit(record)
-            if verdict is not None and verdict.state == "refused":
-                self._count_unpublished(f"refused: {verdict.reason}", record.body.round)
-                node.events.emit(OwnUpdateRefused(reason=verdict.reason))
-                break
-            num_accepted += verdict is not None and verdict.state == "accepted"
-            if num_accepted > MAX_UNCONFIRMED_VERDICTS:
-                break
-            if node.clock.monotonic_s() - start_s > QUIET_WAIT_S:
-                answer = "" if verdict is None else verdict.reason
-                self.pause_reason = AwaitingVerdict(is_sealer_reachable=verdict is not None, answer=answer)
-            if is_open():
-                await node.clock.sleep(wait_s)
-                wait_s = min(2 * wait_s, PAUSE_POLL_S)
-        await node.admission.change(self._ledger.set_submission, None)
+        refusal = await submit_until_decided(self._node, record, report_pause)
+        if refusal is not None:
+            self._count_unpublished(f"refused: {refusal}", record.body.round)
+            self._node.events.emit(OwnUpdateRefused(reason=refusal))
+        await self._node.admission.change(self._ledger.set_submission, None)
 
     async def check_for_copy(self) -> None:
         """Raise `DuplicateKey` if another process has published with this key since this process began to.

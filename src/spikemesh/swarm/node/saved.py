@@ -7,7 +7,8 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from spikemesh.swarm.codec import decode_stored_manifest, decode_stored_record
+from spikemesh.errors import BlobMissing, StoreCorrupt
+from spikemesh.swarm.codec import decode_manifest, decode_stored_manifest, decode_stored_record
 from spikemesh.swarm.codec.decisions import decode_stored_roster
 from spikemesh.swarm.codec.pages import PageIndex
 from spikemesh.swarm.crdt import Genesis, Manifest, RecordSet
@@ -57,6 +58,17 @@ class SavedLedger(NamedTuple):
         records = (decode_stored_record(wire, run_id=run_id) for wire in self.tail)
         roster = decode_stored_roster(self.roster, genesis, run_id)
         return RecordSet(roster, manifest, {record.id: record for record in records})
+
+    def recover_records(self, genesis: Genesis, run_id: bytes, index: PageIndex) -> RecordSet:
+        """Return the record set for a node that starts. If a page is lost, its manifest has an empty history."""
+        try:
+            manifest = self.decode_manifest(genesis, run_id, index)
+            _ = manifest.tallies  # After the loss of the database, this reads all pages.
+        except (BlobMissing, StoreCorrupt):
+            manifest = Manifest(decode_manifest(self.manifest, genesis, run_id=run_id))
+        records = self.decode_records(genesis, run_id, manifest)
+        # A rebuilt database may also have records that a crash left behind.
+        return RecordSet(records.roster, manifest).insert(records.tail.values())
 
     def decode_sum_check(self, manifest: Manifest) -> SumCheck:
         if not self.sum_check:

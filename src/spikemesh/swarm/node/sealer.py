@@ -54,7 +54,7 @@ class Sealer:
         Raises:
             ModerationError: The node's own files are damaged. Nothing is changed.
         """
-        return await self._context.admission.switch(self._seal)
+        return await self._context.admission.change(self._seal)
 
     def _seal(self) -> bool:
         ledger = self._ledger

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 
 from blake3 import blake3
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
-from spikemesh.swarm.codec import PackedDelta, decode_buffers, read_delta
+from spikemesh.swarm.codec import PackedDelta, decode_buffers, open_delta, read_delta
 from spikemesh.swarm.codec.chunks import encode_chunk
-from spikemesh.swarm.crdt import Accumulator, BlobRef, Genesis, Manifest, RecordSet, Replica, Update, iter_terms
+from spikemesh.swarm.crdt import Accumulator, BlobRef, Genesis, Manifest, Record, RecordSet, Replica, Update, iter_terms
 from spikemesh.swarm.node.buffers import StoredBuffers
 from spikemesh.swarm.node.chunks import ChunkPool
 from spikemesh.swarm.node.storage import NodeStorage
@@ -96,6 +96,15 @@ class StoredSums:
             return store_sum(self.open_sealed(sealed), RecordSet(roster, sealed))
         except (BlobMissing, StoreCorrupt):
             return store_sum(current.accumulator, current.records)
+
+    def extend_replica(self, replica: Replica, records: Sequence[Record], deltas: Mapping[bytes, Blob]) -> Replica:
+        """Return `replica` with these records. `deltas` holds their validated deltas by hash."""
+
+        def load(update: Update) -> PackedDelta:
+            blob = deltas[update.delta_hash]
+            return open_delta(blob, num_coordinates=self._num_coordinates, max_buffer_bytes=self.buffers.max_bytes)
+
+        return replica.insert(records, load, self.buffers.loader)
 
     def build_replica(self, records: RecordSet, known: Accumulator | None = None) -> Replica:
         """Add the tail to the stored sealed accumulator, dropping each record whose delta is unusable.

@@ -113,7 +113,7 @@ class Database:
         Args:
             action: A phrase that precedes the file's path in error messages, such as "adding records to".
         """
-        with self._acquire(action) as connection:
+        with self.reading(action) as connection:
             connection.execute("BEGIN IMMEDIATE")
             try:
                 yield connection
@@ -127,11 +127,6 @@ class Database:
     @contextlib.contextmanager
     def reading(self, action: str) -> Iterator[sqlite3.Connection]:
         """Give the `with` block a consistent view. Keep the block short, because other threads wait until it ends."""
-        with self._acquire(action) as connection:
-            yield connection
-
-    @contextlib.contextmanager
-    def _acquire(self, action: str) -> Iterator[sqlite3.Connection]:
         with self._lock, sqlite_errors(action, self.path):
             if not self._is_open:
                 raise ValueError(f"the store {self.path.parent} is closed")

@@ -20,7 +20,6 @@ from typing import Literal, Protocol
 from spikemesh.errors import PeerUnreachable
 
 ID_BYTES = 32
-MAX_FRAME_BYTES = 2**32 - 1
 
 SMALL_MESSAGE_BYTES = 64 << 10
 """Messages up to this size count as small. They never wait in line behind large messages to be sent or read."""
@@ -89,13 +88,6 @@ class Limits:
     idle_timeout_s: float = 60.0
     """Time without a request in either direction after which a connection is closed."""
 
-    def __post_init__(self) -> None:
-        for name in self.__dataclass_fields__:
-            if getattr(self, name) <= 0:
-                raise ValueError(f"{name} must be positive, got {getattr(self, name)}")
-        if self.max_request_bytes > MAX_FRAME_BYTES:
-            raise ValueError(f"max_request_bytes must be at most {MAX_FRAME_BYTES}, got {self.max_request_bytes}")
-
 
 @dataclass(frozen=True, kw_only=True)
 class TransportStatistics:
@@ -161,16 +153,6 @@ HEADER = struct.Struct(">BI")
 The length lets the receiver reject an oversized body before reading it. The length also reveals a truncated body. QUIC
 alone may not, because a stream that the sender abandons halfway can look like one that ended normally.
 """
-
-
-def check_request(message: bytes, timeout_s: float, max_reply_bytes: int) -> None:
-    """Raise `ValueError` if the arguments of `Transport.request` are out of range."""
-    if len(message) > MAX_FRAME_BYTES:
-        raise ValueError(f"a message must be at most {MAX_FRAME_BYTES} bytes, got {len(message)}")
-    if timeout_s <= 0:
-        raise ValueError(f"timeout_s must be positive, got {timeout_s}")
-    if max_reply_bytes < 0:
-        raise ValueError(f"max_reply_bytes must not be negative, got {max_reply_bytes}")
 
 
 def check_reply(peer: PeerAddress, kind: int, num_bytes: int, max_reply_bytes: int) -> None:

@@ -36,6 +36,9 @@ NUM_PROMPT_SWEEPS = 3
 SWEEP_PERIOD_S = 30.0
 """After `NUM_PROMPT_SWEEPS` failures, a peer gets one sweep in this time, because public relays are rate-limited."""
 
+MAX_SWEPT_PEERS = 1024
+"""Failed sweeps are remembered for this many peers, because one invite admits any number of keys."""
+
 
 @dataclass(frozen=True)
 class _FailedSweeps:
@@ -71,6 +74,8 @@ class Dialer:
         if failed.count >= NUM_PROMPT_SWEEPS and now_s < failed.last_s + SWEEP_PERIOD_S:
             return advertised
         self._failed_sweeps[peer.id] = _FailedSweeps(failed.count + 1, now_s)
+        if len(self._failed_sweeps) > MAX_SWEPT_PEERS:
+            del self._failed_sweeps[next(iter(self._failed_sweeps))]
         return advertised + others
 
     def record_connection(self, peer_id: bytes) -> None:

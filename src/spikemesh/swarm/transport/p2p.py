@@ -25,7 +25,6 @@ from spikemesh.swarm.transport.base import (
     PeerAddress,
     TransportStatistics,
     assume_member,
-    check_request,
 )
 from spikemesh.swarm.transport.binding import IROH_ERRORS, speed_up_writes
 from spikemesh.swarm.transport.connection import Connection, WireBytes, accept_connection
@@ -137,7 +136,6 @@ class P2PTransport:
         return task
 
     async def request(self, peer: PeerAddress, message: bytes, *, timeout_s: float, max_reply_bytes: int) -> bytes:
-        check_request(message, timeout_s, max_reply_bytes)
         if self._dispatcher is None or self._closed:
             raise PeerUnreachable(f"cannot send to peer {peer}: this node's transport is not open")
         return await self._requests.run(

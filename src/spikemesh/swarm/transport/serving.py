@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
+from weakref import WeakValueDictionary
 
 from spikemesh.swarm.transport.base import FrameKind, Handler, Limits, MemberCheck, assume_member
 from spikemesh.swarm.transport.slots import FairSlots
@@ -25,8 +25,7 @@ class PeerSlots:
         self._slots = FairSlots(max_total)
         self._max_per_peer = max_per_peer
         self._is_member = is_member
-        self._per_peer: dict[bytes, asyncio.Semaphore] = {}
-        self._num_users: Counter[bytes] = Counter()
+        self._per_peer: WeakValueDictionary[bytes, asyncio.Semaphore] = WeakValueDictionary()
         self.num_taken = 0
 
     @asynccontextmanager
@@ -37,18 +36,12 @@ class PeerSlots:
         one peer from filling that queue.
         """
         peer_semaphore = self._per_peer.setdefault(peer, asyncio.Semaphore(self._max_per_peer))
-        self._num_users[peer] += 1
-        try:
-            async with peer_semaphore, self._slots.slot(has_priority=self._is_member(peer)):
-                self.num_taken += 1
-                try:
-                    yield
-                finally:
-                    self.num_taken -= 1
-        finally:
-            self._num_users[peer] -= 1
-            if not self._num_users[peer]:
-                del self._num_users[peer], self._per_peer[peer]
+        async with peer_semaphore, self._slots.slot(has_priority=self._is_member(peer)):
+            self.num_taken += 1
+            try:
+                yield
+            finally:
+                self.num_taken -= 1
 
 
 class MemoryBudget:

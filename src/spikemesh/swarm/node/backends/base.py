@@ -14,12 +14,13 @@ from typing import Protocol
 
 from spikemesh.swarm.codec import Verdict
 from spikemesh.swarm.crdt import Proof, Record, RecordSet
-from spikemesh.swarm.node.admission import Admission, Source
+from spikemesh.swarm.node.admission import Admission
 from spikemesh.swarm.node.catch_up import CatchUp
 from spikemesh.swarm.node.clock import Clock, Offload
 from spikemesh.swarm.node.events import EventBus
 from spikemesh.swarm.node.identity import Identity
 from spikemesh.swarm.node.ledger import Ledger
+from spikemesh.swarm.node.transfer import Downloader, Source
 
 
 class SyncBackend(Protocol):
@@ -64,6 +65,7 @@ class NodeContext:
         proof: Shows that the node holds an invite, if it does.
         ledger: The node's records and its accumulator.
         admission: Validates received records and adds them to the ledger.
+        downloader: Downloads blobs from peers and buckets.
         catch_up: Adopts received manifests.
         offload: Runs blocking work outside the event loop.
         has_admin_key: Whether the node can sign decisions.
@@ -75,6 +77,7 @@ class NodeContext:
     proof: Proof | None
     ledger: Ledger
     admission: Admission
+    downloader: Downloader
     catch_up: CatchUp
     clock: Clock
     events: EventBus

@@ -190,7 +190,7 @@ class GossipBackend:
 
     def _is_fast_member(self, peer: Peer) -> bool:
         peer_id = peer.address.id
-        return self._peers.is_member(peer_id) and peer_id not in self._admission.downlink.slow_peers
+        return self._peers.is_member(peer_id) and peer_id not in self._context.downloader.downlink.slow_peers
 
     async def _reconcile_forever(self) -> None:
         async with asyncio.TaskGroup() as exchanges:

@@ -74,7 +74,6 @@ class BucketBackend:
         self._is_upload_due = asyncio.Event()
         self._is_repair_due = asyncio.Event()
         self._has_checked_genesis = False
-        self.num_polls = 0
         self.error: str | None = "not polled yet"
 
     def __str__(self) -> str:
@@ -107,7 +106,7 @@ class BucketBackend:
         return await self._blobs.fetch_blob(digest, num_bytes)
 
     async def submit(self, record: Record) -> Verdict | None:
-        with contextlib.suppress(TransportError, InvalidData):
+        with contextlib.suppress(TransportError, InvalidData, BlobMissing, StoreCorrupt):
             verdict = await self._inbox.submit(record, self._config.period_s)
             if verdict.state == "accepted":
                 await self.sync()
@@ -134,7 +133,7 @@ class BucketBackend:
 
     async def upload_own(self) -> None:
         """Upload this node's records that the bucket lacks, and the decisions and the manifest that it has signed."""
-        if self.num_polls:  # Before the first poll, it is unknown what the bucket lacks.
+        if self.error is None:  # Otherwise, only a poll can tell what the bucket lacks, and whether it is back.
             await self._record_outcome(self._upload_own())
 
     async def upload_state(self) -> bool:
@@ -167,7 +166,6 @@ class BucketBackend:
         return self._records.num_uploaded + self._downloader.num_downloaded + self._inbox.num_seen
 
     async def _poll(self, upload_all: bool) -> None:
-        self.num_polls += 1
         await self._download()
         if self._context.is_member or upload_all:
             await self._upload(upload_all)

@@ -10,7 +10,6 @@ from spikemesh.errors import InvalidData
 from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
 from spikemesh.swarm.crdt import BlobRef, Manifest, ManifestBody, Rank, SignedManifest
 from spikemesh.swarm.crdt.history import PAGE_RECORDS
-from spikemesh.swarm.node.admission import BlobSource
 from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.backends.bucket.backoff import Backoff
 from spikemesh.swarm.node.backends.bucket.blobs import BucketBlobs
@@ -24,6 +23,7 @@ from spikemesh.swarm.node.backends.bucket.layout import (
 )
 from spikemesh.swarm.node.backends.bucket.needed import NeededObjects, list_sealed_since, only_seals
 from spikemesh.swarm.node.events import BucketObjectDamaged
+from spikemesh.swarm.node.transfer import BlobSource
 
 MAX_MANIFEST_READS = 16
 """Maximum number of invalid manifests to read per listing. The next one continues with the rest."""

@@ -9,13 +9,13 @@ from collections.abc import Callable, Sequence
 from spikemesh.errors import TransportError
 from spikemesh.swarm.codec import MAX_RECORD_BYTES, decode_stored_record
 from spikemesh.swarm.crdt import Manifest, Record, RecordSet
-from spikemesh.swarm.node.admission import BlobSource
 from spikemesh.swarm.node.backends.base import NodeContext
 from spikemesh.swarm.node.backends.bucket.backoff import SHORT_WAIT_POLLS, Backoff
 from spikemesh.swarm.node.backends.bucket.blobs import BucketBlobs
 from spikemesh.swarm.node.backends.bucket.client import BucketClient, ObjectUnusable
 from spikemesh.swarm.node.backends.bucket.layout import Folder, name_by_hash
 from spikemesh.swarm.node.events import BucketObjectDamaged
+from spikemesh.swarm.node.transfer import BlobSource
 
 MAX_DOWNLOADS_PER_POLL = 1024
 """Maximum number of records to download per poll. The next poll continues with the rest."""
