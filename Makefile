@@ -8,6 +8,7 @@ PIP := $(BIN)/pip install --quiet --disable-pip-version-check --constraint const
 STEP := $(PYTHON) .ci/step
 # The extension module is rebuilt when one of these changes.
 NATIVE_SOURCES := CMakeLists.txt $(wildcard runtime/spikemesh.[ch] src/spikemesh/kernels/cpp/*.* src/spikemesh/kernels/cpp/*/*.*)
+C_SOURCES = $(shell git ls-files '*.c' '*.h' '*.cpp' '*.hpp')
 
 .PHONY: install develop demo wheel docs docs-serve test test-long test-busy test-avx512 check bench fuzz clean
 
@@ -71,6 +72,7 @@ test-avx512: develop
 check: develop
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/clang-format --dry-run --Werror $(C_SOURCES)
 	$(BIN)/mypy
 
 # Lists the benchmarks, or runs one: make bench ARGS='wire --commit'.

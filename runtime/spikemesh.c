@@ -988,7 +988,7 @@ static void load_copy_head(Loader *loader, CopyHead *head) {
     for (int length = 1; length <= max_length; length++) {
         head->length_weights[length] = exponential(clamp(length_logits[length - 1], -INFINITY, 40.0f));
     }
-    double weight = decay;  // decay^(age + 1)
+    double weight = decay;                                           // decay^(age + 1)
     for (int age = 0; age < COPY_WINDOW && weight > 1e-30; age++) {  // Smaller floats would be slow to multiply.
         head->age_weights[age] = (float)weight;
         weight *= decay;

@@ -52,8 +52,8 @@ static inline void stream(float* to, __m512 x) {
 }  // namespace stand_in
 
 #define _load_mask32(from) (*(from))
-#define _mm512_cvtepi32_epi16(x) ((__m256i)__builtin_convertvector((__v16su)(x), __v16hu))
-#define _mm512_cvtepu16_epi32(x) ((__m512i)__builtin_convertvector((__v16hu)(x), __v16su))
+#define _mm512_cvtepi32_epi16(x) ((__m256i) __builtin_convertvector((__v16su)(x), __v16hu))
+#define _mm512_cvtepu16_epi32(x) ((__m512i) __builtin_convertvector((__v16hu)(x), __v16su))
 #define _mm512_cvtph_ps stand_in::from_halves
 #define _mm512_cvtps_ph(x, rounding) stand_in::to_halves(x)
 #define _mm512_extractf32x8_ps stand_in::half_of

@@ -7,7 +7,8 @@
 namespace driver {
 namespace {
 
-constexpr int64_t kCoordinates = 200'000, kSent = kCoordinates / 4;
+constexpr int64_t kCoordinates = 200'000;
+constexpr int64_t kSent = kCoordinates / 4;
 constexpr int kLevels[kNumCodes] = {-15, -12, -9, -7, -5, -3, -2, -1, 0, 1, 2, 4, 6, 8, 11, 14};
 
 // Random values and their top-k selection, computed with the generic kernels.
@@ -38,7 +39,9 @@ struct Positions {
     Array<int64_t> num_sent = Array<int64_t>(kChunks), num_bytes = num_sent;
     Array<uint16_t> scratch = Array<uint16_t>(kChunkSize), positions = Array<uint16_t>(kSent);
 
-    EncodedChunks encoded() { return {forms.data(), num_sent.data(), num_bytes.data(), data.data(), static_cast<int64_t>(data.size())}; }
+    EncodedChunks encoded() {
+        return {forms.data(), num_sent.data(), num_bytes.data(), data.data(), static_cast<int64_t>(data.size())};
+    }
     ChunkTable chunks() const { return {kCoordinates, forms.data(), num_sent.data(), num_bytes.data()}; }
     // Returns the sections, filled with random codes and scales.
     Array<uint8_t> sections() const {
@@ -47,11 +50,13 @@ struct Positions {
         const uint8_t* position_data = data.data();
         for (int64_t chunk = 0; chunk < kChunks; ++chunk) {
             const Section section = chunks().section(chunk);
-            for (int64_t i = 0; i < section.code_bytes(); ++i) result.push_back(static_cast<uint8_t>(random.next_below(256)));
+            for (int64_t i = 0; i < section.code_bytes(); ++i)
+                result.push_back(static_cast<uint8_t>(random.next_below(256)));
             if (section.num_sent % 2) result.back() &= 15;
             result.insert(result.end(), position_data, position_data + section.position_bytes);
             position_data += section.position_bytes;
-            for (int64_t i = 0; i < section.num_groups(); ++i) result.push_back(static_cast<uint8_t>(random.next_below(kNumScales)));
+            for (int64_t i = 0; i < section.num_groups(); ++i)
+                result.push_back(static_cast<uint8_t>(random.next_below(kNumScales)));
         }
         return result;
     }
@@ -62,20 +67,27 @@ struct Positions {
 
 Case select(const Kernels& kernels) {
     auto delta = std::make_shared<Delta>();
-    return {[=] { kernels.select_largest(delta->values.data(), kCoordinates, kSent, delta->indices.data(), delta->scratch.data()); },
+    return {[=] {
+                kernels.select_largest(delta->values.data(), kCoordinates, kSent, delta->indices.data(),
+                                       delta->scratch.data());
+            },
             kCoordinates, [=] { print("indices", delta->indices); }};
 }
 
 Case quantize(const Kernels& kernels) {
     auto delta = std::make_shared<Delta>();
-    return {[=] { kernels.quantize(delta->sent.data(), kSent, levels(), 3, delta->codes.data(), delta->scales.data()); },
-            kSent, [=] { print("codes", delta->codes), print("scales", delta->scales); }};
+    return {
+        [=] { kernels.quantize(delta->sent.data(), kSent, levels(), 3, delta->codes.data(), delta->scales.data()); },
+        kSent, [=] { print("codes", delta->codes), print("scales", delta->scales); }};
 }
 
 Case encode(const Kernels& kernels) {
     auto delta = std::make_shared<Delta>();
     auto encoding = std::make_shared<Positions>();
-    return {[=] { kernels.encode_positions(delta->indices.data(), kSent, kCoordinates, encoding->encoded(), encoding->scratch.data()); },
+    return {[=] {
+                kernels.encode_positions(delta->indices.data(), kSent, kCoordinates, encoding->encoded(),
+                                         encoding->scratch.data());
+            },
             kSent, [=] { encoding->write(); }};
 }
 
@@ -86,20 +98,25 @@ struct Sections {
 
     Sections() {
         const Delta delta;
-        generic::encode_positions(delta.indices.data(), kSent, kCoordinates, encoding.encoded(), encoding.scratch.data());
+        generic::encode_positions(delta.indices.data(), kSent, kCoordinates, encoding.encoded(),
+                                  encoding.scratch.data());
         bytes = encoding.sections();
     }
 };
 
 Case decode(const Kernels& kernels) {
     auto input = std::make_shared<Sections>();
-    return {[=] { kernels.decode_sections(input->encoding.chunks(), input->bytes.data(), input->encoding.positions.data()); },
+    return {[=] {
+                kernels.decode_sections(input->encoding.chunks(), input->bytes.data(),
+                                        input->encoding.positions.data());
+            },
             kSent, [=] { print("positions", input->encoding.positions); }};
 }
 
 Case accumulate(const Kernels& kernels) {
     auto input = std::make_shared<Sections>();
-    auto sums = std::make_shared<Array<int64_t>>(kCoordinates), after = std::make_shared<Array<int64_t>>(kCoordinates);
+    auto sums = std::make_shared<Array<int64_t>>(kCoordinates);
+    auto after = std::make_shared<Array<int64_t>>(kCoordinates);
     generic::decode_sections(input->encoding.chunks(), input->bytes.data(), input->encoding.positions.data());
     Random random(3);
     for (int64_t& sum : *sums) sum = random.next_below(1 << 20);

@@ -43,7 +43,8 @@ int main(int argc, char** argv) {
     if (argc < 3) return list(cases);
     const auto set = kSets.find(argv[1]);
     const auto make = cases.find(argv[2]);
-    if (set == kSets.end() || make == cases.end()) return std::fprintf(stderr, "no such instruction set or kernel\n"), 2;
+    if (set == kSets.end() || make == cases.end())
+        return std::fprintf(stderr, "no such instruction set or kernel\n"), 2;
     const Case test_case = make->second(set->second);
     std::printf("work %lld\n", static_cast<long long>(test_case.work));
     run_measured(test_case.kernel);

@@ -22,11 +22,11 @@ namespace driver {
 using namespace spikemesh;
 
 // Kernels holds a function pointer for each kernel of one instruction set.
-#define FOR_KERNELS(X)                                                                                              \
-    X(combine) X(scan) X(select_largest) X(quantize) X(encode_positions) X(decode_sections) X(accumulate)           \
-    X(conv_forward) X(conv_backward) X(runtime)                                                                     \
-    X(lif_forward_feature_major) X(lif_backward_feature_major) X(lif_forward_time_major) X(lif_backward_time_major) \
-    X(fast_weights_forward) X(fast_weights_backward)
+#define FOR_KERNELS(X)                                                                                         \
+    X(combine)                                                                                                 \
+    X(scan) X(select_largest) X(quantize) X(encode_positions) X(decode_sections) X(accumulate) X(conv_forward) \
+        X(conv_backward) X(runtime) X(lif_forward_feature_major) X(lif_backward_feature_major)                 \
+            X(lif_forward_time_major) X(lif_backward_time_major) X(fast_weights_forward) X(fast_weights_backward)
 struct Kernels {
 #define MEMBER(name) std::decay_t<decltype(generic::name)> name;
     FOR_KERNELS(MEMBER)
@@ -50,7 +50,7 @@ using Array = std::vector<T, AlignedAllocator<T>>;
 
 // SplitMix64 (Steele et al. 2014).
 class Random {
-  public:
+public:
     explicit Random(uint64_t seed) : state_(seed) {}
     uint64_t bits() {
         uint64_t z = state_ += 0x9e3779b97f4a7c15;
@@ -69,7 +69,7 @@ class Random {
         return result;
     }
 
-  private:
+private:
     uint64_t state_;
 };
 

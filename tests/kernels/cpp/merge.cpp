@@ -29,10 +29,13 @@ std::vector<uint8_t> random_elements(const Scenario& scenario, Random& random, c
         std::memcpy(&bits, &x, 4);
         if (scenario.dtype == BF16) bits >>= 16;
         if (scenario.dtype == F16) bits = static_cast<uint32_t>(random.next_below(0x5800) | random.next_below(2) << 15);
-        if (scenario.dtype == F8_E4M3) bits = static_cast<uint32_t>(random.next_below(0x7f) | random.next_below(2) << 7);
+        if (scenario.dtype == F8_E4M3)
+            bits = static_cast<uint32_t>(random.next_below(0x7f) | random.next_below(2) << 7);
         const bool same = random.chance(0.33f);
-        if (!same) std::memcpy(&data[at], &bits, size);
-        else if (base) std::memcpy(&data[at], &(*base)[at], size);
+        if (!same)
+            std::memcpy(&data[at], &bits, size);
+        else if (base)
+            std::memcpy(&data[at], &(*base)[at], size);
     }
     return data;
 }
@@ -57,23 +60,35 @@ std::shared_ptr<Buffers> make_buffers(const Scenario& scenario) {
         buffers->weights.push_back(scenario.equal_weights ? 1 : 1 + random.next_below(9));
     }
     for (const auto& input : buffers->inputs) buffers->pointers.push_back(input.data());
-    buffers->job = {scenario.method, scenario.num_inputs, buffers->pointers.data(), buffers->weights.data(), 3,
-                      scenario.has_base ? buffers->base.data() : nullptr, nullptr, scenario.dtype, scenario.dtype, buffers->out.data(), kSize};
+    buffers->job = {scenario.method,
+                    scenario.num_inputs,
+                    buffers->pointers.data(),
+                    buffers->weights.data(),
+                    3,
+                    scenario.has_base ? buffers->base.data() : nullptr,
+                    nullptr,
+                    scenario.dtype,
+                    scenario.dtype,
+                    buffers->out.data(),
+                    kSize};
     return buffers;
 }
 
 Case combine(const Scenario& scenario, const Kernels& kernels) {
     const auto buffers = make_buffers(scenario);
-    return {[=] { kernels.combine(buffers->job, buffers->stats); }, kSize * scenario.num_inputs, [=] {
+    return {[=] { kernels.combine(buffers->job, buffers->stats); }, kSize * scenario.num_inputs,
+            [=] {
                 print("out", buffers->out);
                 const CombineStats& stats = buffers->stats;
-                print("stats", std::vector<int64_t>{stats.active, stats.nonzero, stats.underflowed, stats.first_overflow});
+                print("stats",
+                      std::vector<int64_t>{stats.active, stats.nonzero, stats.underflowed, stats.first_overflow});
             }};
 }
 
 Case scan(const Kernels& kernels) {
     const auto buffers = make_buffers({MEAN, BF16, 1, false, true});
-    return {[=] { kernels.scan(buffers->inputs[0].data(), BF16, kSize, buffers->scan); }, kSize, [=] {
+    return {[=] { kernels.scan(buffers->inputs[0].data(), BF16, kSize, buffers->scan); }, kSize,
+            [=] {
                 print("found", std::vector<double>{buffers->scan.smallest, buffers->scan.largest,
                                                    static_cast<double>(buffers->scan.nonzero)});
             }};
@@ -83,12 +98,17 @@ Case scan(const Kernels& kernels) {
 
 void add_merge(Cases& cases) {
     const std::map<std::string, Scenario> scenarios = {
-        {"combine_pair_f32", {ACTIVE_MEAN, F32, 2, false, true}},   {"combine_pair_bf16", {ACTIVE_MEAN, BF16, 2, false, true}},
-        {"combine_mean_f32", {MEAN, F32, 3, false, false}},         {"combine_sum_f16", {SUM, F16, 3, true, false}},
-        {"combine_trimmed_f32", {TRIMMED_MEAN, F32, 5, true, false}}, {"combine_sign_bf16", {SIGN_ELECT, BF16, 3, true, false}},
-        {"combine_largest_f32", {MAX_MAGNITUDE, F32, 3, true, false}}, {"combine_mean_f8", {ACTIVE_MEAN, F8_E4M3, 3, false, false}},
+        {"combine_pair_f32", {ACTIVE_MEAN, F32, 2, false, true}},
+        {"combine_pair_bf16", {ACTIVE_MEAN, BF16, 2, false, true}},
+        {"combine_mean_f32", {MEAN, F32, 3, false, false}},
+        {"combine_sum_f16", {SUM, F16, 3, true, false}},
+        {"combine_trimmed_f32", {TRIMMED_MEAN, F32, 5, true, false}},
+        {"combine_sign_bf16", {SIGN_ELECT, BF16, 3, true, false}},
+        {"combine_largest_f32", {MAX_MAGNITUDE, F32, 3, true, false}},
+        {"combine_mean_f8", {ACTIVE_MEAN, F8_E4M3, 3, false, false}},
     };
-    for (const auto& [name, scenario] : scenarios) cases[name] = [scenario = scenario](const Kernels& kernels) { return combine(scenario, kernels); };
+    for (const auto& [name, scenario] : scenarios)
+        cases[name] = [scenario = scenario](const Kernels& kernels) { return combine(scenario, kernels); };
     cases["scan"] = scan;
 }
 

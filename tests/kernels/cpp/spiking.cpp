@@ -10,7 +10,10 @@ namespace {
 
 // ---- neurons --------------------------------------------------------------------------------------------------------
 
-constexpr int64_t kSteps = 128, kBatch = 8, kNeurons = 256, kTokens = kSteps * kBatch;
+constexpr int64_t kSteps = 128;
+constexpr int64_t kBatch = 8;
+constexpr int64_t kNeurons = 256;
+constexpr int64_t kTokens = kSteps * kBatch;
 constexpr EventScale kBinary{1, 1.0f}, kGraded{127, 0.125f};
 
 struct Neurons {
@@ -19,10 +22,14 @@ struct Neurons {
     Array<double> grad_leak, grad_threshold;
 
     Neurons()
-        : x(Random(9).normals(kSteps * kBatch * kNeurons, 1.0f)), grad_y(Random(10).normals(kSteps * kBatch * kNeurons, 1.0f)),
-          grad_x(x.size()), v(kBatch * kNeurons), leak(kNeurons),
+        : x(Random(9).normals(kSteps * kBatch * kNeurons, 1.0f)),
+          grad_y(Random(10).normals(kSteps * kBatch * kNeurons, 1.0f)),
+          grad_x(x.size()),
+          v(kBatch * kNeurons),
+          leak(kNeurons),
           scratch(static_cast<size_t>(std::max(lif_scratch_size(kSteps, false), lif_scratch_size(kSteps, true)))),
-          grad_leak(kNeurons), grad_threshold(kNeurons) {
+          grad_leak(kNeurons),
+          grad_threshold(kNeurons) {
         for (float& value : leak) value = 0.9f;
         threshold = Array<float>(kNeurons, 1.5f);
     }
@@ -30,12 +37,16 @@ struct Neurons {
 
 Case lif_forward(const Kernels& kernels, EventScale scale, bool feature_major) {
     auto n = std::make_shared<Neurons>();
-    const LifForward job{n->shape, scale, n->x.data(), nullptr, n->leak.data(), n->threshold.data(), n->grad_x.data(), n->v.data()};
+    const LifForward job{n->shape,         scale,      n->x.data(), nullptr, n->leak.data(), n->threshold.data(),
+                         n->grad_x.data(), n->v.data()};
     return {[=] {
-                if (feature_major) kernels.lif_forward_feature_major(job, 0, kNeurons, n->scratch.data());
-                else kernels.lif_forward_time_major(job, 0, kBatch * kNeurons, n->scratch.data());
+                if (feature_major)
+                    kernels.lif_forward_feature_major(job, 0, kNeurons, n->scratch.data());
+                else
+                    kernels.lif_forward_time_major(job, 0, kBatch * kNeurons, n->scratch.data());
             },
-            kSteps * kBatch * kNeurons, [=] {
+            kSteps * kBatch * kNeurons,
+            [=] {
                 print("v", n->v);
                 print("y", n->grad_x);
             }};
@@ -43,14 +54,27 @@ Case lif_forward(const Kernels& kernels, EventScale scale, bool feature_major) {
 
 Case lif_backward(const Kernels& kernels, EventScale scale, bool feature_major) {
     auto n = std::make_shared<Neurons>();
-    const LifBackward job{n->shape, scale, 4.0f, n->x.data(), nullptr, n->leak.data(), n->threshold.data(), n->grad_y.data(),
-                          nullptr, n->grad_x.data(), nullptr};
+    const LifBackward job{n->shape,
+                          scale,
+                          4.0f,
+                          n->x.data(),
+                          nullptr,
+                          n->leak.data(),
+                          n->threshold.data(),
+                          n->grad_y.data(),
+                          nullptr,
+                          n->grad_x.data(),
+                          nullptr};
     return {[=] {
                 const auto run = feature_major ? kernels.lif_backward_feature_major : kernels.lif_backward_time_major;
-                run(job, 0, feature_major ? kNeurons : kBatch * kNeurons, n->scratch.data(), n->grad_leak.data(), n->grad_threshold.data());
+                run(job, 0, feature_major ? kNeurons : kBatch * kNeurons, n->scratch.data(), n->grad_leak.data(),
+                    n->grad_threshold.data());
             },
             kSteps * kBatch * kNeurons,
-            [=] { print("grad_x", n->grad_x), print("grad_leak", n->grad_leak), print("grad_threshold", n->grad_threshold); }};
+            [=] {
+                print("grad_x", n->grad_x), print("grad_leak", n->grad_leak),
+                    print("grad_threshold", n->grad_threshold);
+            }};
 }
 
 // ---- fast weights ---------------------------------------------------------------------------------------------------
@@ -58,7 +82,8 @@ Case lif_backward(const Kernels& kernels, EventScale scale, bool feature_major) 
 struct Heads {
     static constexpr int64_t kHeads = 4;
     FastWeightsShape shape{kSteps, kHeads};
-    Array<float> x = Random(17).normals(kSteps * kHeads * kHeadInputs, 1.0f), y = Random(18).normals(kSteps * kHeads * kHeadDim, 1.0f);
+    Array<float> x = Random(17).normals(kSteps * kHeads * kHeadInputs, 1.0f),
+                 y = Random(18).normals(kSteps * kHeads * kHeadDim, 1.0f);
     Array<float> grad_x = Array<float>(x.size()), state = Array<float>(kHeads * kHeadStateSize), initial_state = state;
     Array<float> scratch = Array<float>(static_cast<size_t>(fast_weights_scratch_size(kSteps)));
 };
@@ -67,7 +92,8 @@ Case fast_weights_forward(const Kernels& kernels) {
     auto h = std::make_shared<Heads>();
     return {[=] {
                 for (int64_t lane = 0; lane < Heads::kHeads; ++lane)
-                    kernels.fast_weights_forward(h->shape, lane, h->x.data(), h->state.data() + lane * kHeadStateSize, h->y.data());
+                    kernels.fast_weights_forward(h->shape, lane, h->x.data(), h->state.data() + lane * kHeadStateSize,
+                                                 h->y.data());
             },
             kSteps * Heads::kHeads, [=] { print("y", h->y), print("state", h->state); }};
 }
@@ -77,7 +103,8 @@ Case fast_weights_backward(const Kernels& kernels) {
     return {[=] {
                 for (int64_t lane = 0; lane < Heads::kHeads; ++lane)
                     kernels.fast_weights_backward(h->shape, lane, h->x.data(), h->initial_state.data(), h->y.data(),
-                                                  h->state.data() + lane * kHeadStateSize, h->grad_x.data(), h->scratch.data());
+                                                  h->state.data() + lane * kHeadStateSize, h->grad_x.data(),
+                                                  h->scratch.data());
             },
             kSteps * Heads::kHeads, [=] { print("grad_x", h->grad_x), print("grad_state", h->state); }};
 }
@@ -96,12 +123,16 @@ struct Channel {
 
 Case conv_forward(const Kernels& kernels) {
     auto c = std::make_shared<Channel>();
-    return {[=] { kernels.conv_forward(c->shape, c->x.data(), c->weight.data(), c->y.data()); }, kTokens, [=] { print("y", c->y); }};
+    return {[=] { kernels.conv_forward(c->shape, c->x.data(), c->weight.data(), c->y.data()); }, kTokens,
+            [=] { print("y", c->y); }};
 }
 
 Case conv_backward(const Kernels& kernels) {
     auto c = std::make_shared<Channel>();
-    return {[=] { kernels.conv_backward(c->shape, c->x.data(), c->weight.data(), c->y.data(), c->grad_x.data(), c->grad_weight.data()); },
+    return {[=] {
+                kernels.conv_backward(c->shape, c->x.data(), c->weight.data(), c->y.data(), c->grad_x.data(),
+                                      c->grad_weight.data());
+            },
             kTokens, [=] { print("grad_x", c->grad_x), print("grad_weight", c->grad_weight); }};
 }
 
@@ -109,16 +140,17 @@ Case conv_backward(const Kernels& kernels) {
 
 enum Format : uint32_t { kFloat, kInt8, kInt4 };
 
-// A model file (docs/design/model-file.md) with one gated block, graded events, all tables, one fast-weight head and the
-// copy head. Its tensors overlap, which keeps it small.
+// A model file (docs/design/model-file.md) with one gated block, graded events, all tables, one fast-weight head and
+// the copy head. Its tensors overlap, which keeps it small.
 class ModelFile {
-  public:
+public:
     // The tensors overlap, but the runtime requires room for all of them.
     explicit ModelFile(Format format) : format_(format), data_(kWeights + 4 * kWidth * 256) {
         std::fill(&data_[kScales], &data_[kLeaks], 0.02f);
         std::fill(&data_[kLeaks], &data_[kThresholds], -1.7f);
         std::fill(&data_[kThresholds], &data_[kWeights], 0.6f);
-        const Array<float> weights = Random(21).normals(kWidth * 256, 0.25f);  // The integer formats read these bytes too.
+        // The integer formats read these bytes too.
+        const Array<float> weights = Random(21).normals(kWidth * 256, 0.25f);
         std::copy(weights.begin(), weights.end(), &data_[kWeights]);
 
         index_ = {0x6B697073, 1, format, kWidth, kHidden, 1, 4, 8, 127, 1, 1, 3, 1, 64, kWidth / 2, 1, 1, 3};
@@ -138,10 +170,15 @@ class ModelFile {
     const void* data() const { return data_.data(); }
     size_t size() const { return data_.size() * sizeof(float); }
 
-  private:
-    static constexpr uint32_t kWidth = 128, kHidden = 512;
+private:
+    static constexpr uint32_t kWidth = 128;
+    static constexpr uint32_t kHidden = 512;
     // Positions in `data_`. Its first 8 bytes are the length of the JSON header, which is 0.
-    static constexpr uint32_t kIndex = 2, kScales = 1024, kLeaks = 2048, kThresholds = 3072, kWeights = 4096;
+    static constexpr uint32_t kIndex = 2;
+    static constexpr uint32_t kScales = 1024;
+    static constexpr uint32_t kLeaks = 2048;
+    static constexpr uint32_t kThresholds = 3072;
+    static constexpr uint32_t kWeights = 4096;
 
     void add_tensor(uint32_t position) { index_.insert(index_.end(), {4 * (position - kIndex), 0}); }
     void add_weights() {
@@ -162,12 +199,14 @@ class ModelFile {
 Case run_model(const Kernels& kernels, Format format) {
     const auto file = std::make_shared<ModelFile>(format);
     const char* error = nullptr;
-    const std::shared_ptr<sm_model> model(kernels.runtime->open(file->data(), file->size(), &error), kernels.runtime->close);
+    const std::shared_ptr<sm_model> model(kernels.runtime->open(file->data(), file->size(), &error),
+                                          kernels.runtime->close);
     if (!model) throw std::runtime_error(error);
     const auto logits = std::make_shared<const float*>();
     const std::string text = "ab ab\nab";
     return {[=, file = file] {
-                for (const char byte : text) *logits = kernels.runtime->step(model.get(), static_cast<uint8_t>(byte), false);
+                for (const char byte : text)
+                    *logits = kernels.runtime->step(model.get(), static_cast<uint8_t>(byte), false);
             },
             static_cast<int64_t>(text.size()), [=] { print("logits", *logits, 256); }};
 }

@@ -62,60 +62,60 @@ static int is_file(int fd) {
     return fd > 2 && fstat(fd, &status) == 0 && S_ISREG(status.st_mode); /* Skip stdin, stdout and stderr. */
 }
 
-#define REAL(name, type, ...) ((type(*)(__VA_ARGS__))dlsym(RTLD_NEXT, #name))
+#define REAL(name, type, ...) ((type (*)(__VA_ARGS__))dlsym(RTLD_NEXT, #name))
 
-#define WRITES(name, parameters, arguments, half, place, ...)                                                         \
-    ssize_t name parameters {                                                                                         \
-        ssize_t (*real) parameters = REAL(name, ssize_t, __VA_ARGS__);                                                \
-        if (!is_file(fd) || trace_fd == fd) return real arguments;                                                    \
-        if (fail_at && fault == TORN && calls + 1 == fail_at) real half;                                              \
-        if (goes_wrong()) return -1;                                                                                  \
-        ssize_t written = real arguments;                                                                             \
-        if (written > 0) trace_of("write", fd, place, data, written);                                                 \
-        return written;                                                                                               \
+#define WRITES(name, parameters, arguments, half, place, ...)            \
+    ssize_t name parameters {                                            \
+        ssize_t(*real) parameters = REAL(name, ssize_t, __VA_ARGS__);    \
+        if (!is_file(fd) || trace_fd == fd) return real arguments;       \
+        if (fail_at && fault == TORN && calls + 1 == fail_at) real half; \
+        if (goes_wrong()) return -1;                                     \
+        ssize_t written = real arguments;                                \
+        if (written > 0) trace_of("write", fd, place, data, written);    \
+        return written;                                                  \
     }
 WRITES(write, (int fd, const void *data, size_t size), (fd, data, size), (fd, data, size / 2),
        lseek(fd, 0, SEEK_CUR) - written, int, const void *, size_t)
-WRITES(pwrite, (int fd, const void *data, size_t size, off_t at), (fd, data, size, at), (fd, data, size / 2, at), at, int,
-       const void *, size_t, off_t)
-WRITES(pwrite64, (int fd, const void *data, size_t size, off64_t at), (fd, data, size, at), (fd, data, size / 2, at), at,
-       int, const void *, size_t, off64_t)
+WRITES(pwrite, (int fd, const void *data, size_t size, off_t at), (fd, data, size, at), (fd, data, size / 2, at), at,
+       int, const void *, size_t, off_t)
+WRITES(pwrite64, (int fd, const void *data, size_t size, off64_t at), (fd, data, size, at), (fd, data, size / 2, at),
+       at, int, const void *, size_t, off64_t)
 
-#define ON_FD(name, word, parameters, arguments, at, ...)                                                             \
-    int name parameters {                                                                                             \
-        int is_skipped = skips_syncs && strcmp(word, "sync") == 0;                                                    \
-        if (!is_skipped && goes_wrong()) return -1;                                                                   \
-        int result = REAL(name, int, __VA_ARGS__) arguments;                                                          \
-        if (result == 0) trace_of(word, fd, at, "", 0);                                                               \
-        return result;                                                                                                \
+#define ON_FD(name, word, parameters, arguments, at, ...)          \
+    int name parameters {                                          \
+        int is_skipped = skips_syncs && strcmp(word, "sync") == 0; \
+        if (!is_skipped && goes_wrong()) return -1;                \
+        int result = REAL(name, int, __VA_ARGS__) arguments;       \
+        if (result == 0) trace_of(word, fd, at, "", 0);            \
+        return result;                                             \
     }
 ON_FD(fsync, "sync", (int fd), (fd), 0, int)
 ON_FD(fdatasync, "sync", (int fd), (fd), 0, int)
 ON_FD(ftruncate, "truncate", (int fd, off_t size), (fd, size), size, int, off_t)
 ON_FD(ftruncate64, "truncate", (int fd, off64_t size), (fd, size), size, int, off64_t)
 
-#define ON_PATH(name, parameters, arguments, target, ...)                                                             \
-    int name parameters {                                                                                             \
-        if (goes_wrong()) return -1;                                                                                  \
-        int result = REAL(name, int, __VA_ARGS__) arguments;                                                          \
-        if (result == 0) trace(#name, path, target, 0, "", 0);                                                        \
-        return result;                                                                                                \
+#define ON_PATH(name, parameters, arguments, target, ...)      \
+    int name parameters {                                      \
+        if (goes_wrong()) return -1;                           \
+        int result = REAL(name, int, __VA_ARGS__) arguments;   \
+        if (result == 0) trace(#name, path, target, 0, "", 0); \
+        return result;                                         \
     }
 ON_PATH(rename, (const char *path, const char *to), (path, to), to, const char *, const char *)
 ON_PATH(unlink, (const char *path), (path), "", const char *)
 ON_PATH(mkdir, (const char *path, mode_t mode), (path, mode), "", const char *, mode_t)
 
-#define OPENS(name)                                                                                                   \
-    int name(const char *path, int flags, ...) {                                                                      \
-        va_list rest;                                                                                                 \
-        va_start(rest, flags);                                                                                        \
-        mode_t mode = flags & O_CREAT ? va_arg(rest, mode_t) : 0;                                                     \
-        va_end(rest);                                                                                                 \
-        int creates = (flags & O_CREAT) && access(path, F_OK) != 0;                                                   \
-        if (creates && goes_wrong()) return -1;                                                                       \
-        int fd = REAL(name, int, const char *, int, ...)(path, flags, mode);                                          \
-        if (creates && fd >= 0) trace("create", path, "", 0, "", 0);                                                  \
-        return fd;                                                                                                    \
+#define OPENS(name)                                                          \
+    int name(const char *path, int flags, ...) {                             \
+        va_list rest;                                                        \
+        va_start(rest, flags);                                               \
+        mode_t mode = flags & O_CREAT ? va_arg(rest, mode_t) : 0;            \
+        va_end(rest);                                                        \
+        int creates = (flags & O_CREAT) && access(path, F_OK) != 0;          \
+        if (creates && goes_wrong()) return -1;                              \
+        int fd = REAL(name, int, const char *, int, ...)(path, flags, mode); \
+        if (creates && fd >= 0) trace("create", path, "", 0, "", 0);         \
+        return fd;                                                           \
     }
 OPENS(open)
 OPENS(open64)

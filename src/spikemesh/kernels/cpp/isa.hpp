@@ -27,9 +27,13 @@ constexpr int kRegisterBytes = 16;
 // Replacements for std::min and std::max. The linker could share one compiled copy of those templates between
 // instruction sets, and that copy might not run on an older CPU (see inline.hpp).
 template <class T>
-INLINE T min(T a, T b) { return b < a ? b : a; }
+INLINE T min(T a, T b) {
+    return b < a ? b : a;
+}
 template <class T>
-INLINE T max(T a, T b) { return a < b ? b : a; }
+INLINE T max(T a, T b) {
+    return a < b ? b : a;
+}
 
 // Returns the elements of `table` at `indices`, which must be in range. Clang lacks GCC's __builtin_shuffle, so it gets
 // a loop that its optimizer turns into shuffles.

@@ -34,13 +34,13 @@ void parallel_for(int64_t num_items, int num_threads, const Work& work) {
 // Scratch memory with `size` elements per worker. Workers do not share cache lines.
 template <class T>
 class Scratch {
-  public:
+public:
     Scratch(int64_t size, int num_workers)
         : size_((size + 15) / 16 * 16),
           data_(static_cast<T*>(::operator new(static_cast<size_t>(size_ * num_workers) * sizeof(T), kCacheLine))) {}
     T* for_worker(int worker) const { return data_.get() + worker * size_; }
 
-  private:
+private:
     static constexpr std::align_val_t kCacheLine{64};
     struct Free {
         void operator()(T* data) const { ::operator delete(data, kCacheLine); }

@@ -20,7 +20,9 @@ constexpr int64_t kTile = 4 * kGroupSize;  // sent values processed at a time
 constexpr int64_t kCopyBlock = 16384;      // accumulator entries copied at a time (128 KiB)
 
 // Wraps on overflow, like NumPy. The sum is then still independent of the order of the additions.
-INLINE int64_t wrapping_add(int64_t a, int64_t b) { return static_cast<int64_t>(static_cast<uint64_t>(a) + static_cast<uint64_t>(b)); }
+INLINE int64_t wrapping_add(int64_t a, int64_t b) {
+    return static_cast<int64_t>(static_cast<uint64_t>(a) + static_cast<uint64_t>(b));
+}
 
 static bool is_ascending(const uint16_t* positions, int64_t count, int64_t size) {
     int out_of_order = 0;
@@ -44,7 +46,8 @@ static void decode_levels(const int8_t* codebook, const uint8_t* codes, int64_t 
     for (; start + 32 <= end; start += 32, codes += 16, levels += 32) {
         Bytes pairs;
         std::memcpy(&pairs, codes, sizeof pairs);
-        const Bytes first = pairs & 15, second = pairs >> 4;
+        const Bytes first = pairs & 15;
+        const Bytes second = pairs >> 4;
         const Bytes low = shuffle(first, second, Bytes{0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7, 23});
         const Bytes high = shuffle(first, second, Bytes{8, 24, 9, 25, 10, 26, 11, 27, 12, 28, 13, 29, 14, 30, 15, 31});
         const Signed both[] = {shuffle(table, (Signed)low), shuffle(table, (Signed)high)};
@@ -60,12 +63,15 @@ static void scatter_add(int64_t* out, const uint16_t* positions, const int8_t* l
 
 // Accumulates one chunk of `size` parameters with `count` sent values. `positions` is null if every value is sent.
 static void accumulate_chunk(const int8_t* codebook, const uint8_t* codes, const uint8_t* scales, int64_t weight,
-                             int64_t count, const uint16_t* positions, int64_t size, const int64_t* before, int64_t* after) {
+                             int64_t count, const uint16_t* positions, int64_t size, const int64_t* before,
+                             int64_t* after) {
     int64_t num_copied = 0;
     const auto copy_through = [&](int64_t position) {
         if (position < num_copied) return;
         const int64_t stop = min(size, max(position + 1, num_copied + kCopyBlock));
-        if (before != after) std::memcpy(after + num_copied, before + num_copied, static_cast<size_t>(stop - num_copied) * sizeof *after);
+        if (before != after)
+            std::memcpy(after + num_copied, before + num_copied,
+                        static_cast<size_t>(stop - num_copied) * sizeof *after);
         num_copied = stop;
     };
     for (int64_t tile = 0; tile < count; tile += kTile) {
@@ -90,18 +96,22 @@ static void accumulate_chunk(const int8_t* codebook, const uint8_t* codes, const
 
 }  // namespace
 
-bool accumulate(const ChunkTable& chunks, const PackedDelta& sent, int64_t weight, const int64_t* const* before, int64_t* const* after) {
+bool accumulate(const ChunkTable& chunks, const PackedDelta& sent, int64_t weight, const int64_t* const* before,
+                int64_t* const* after) {
     const uint16_t* positions = sent.positions;
     const uint8_t* sections = sent.sections;
     for (int64_t chunk = 0; chunk < chunks.num_chunks(); ++chunk) {
         const Section section = chunks.section(chunk);
-        const int64_t count = section.num_sent, size = chunks.size(chunk);
+        const int64_t count = section.num_sent;
+        const int64_t size = chunks.size(chunk);
         const uint8_t *const codes = sections, *const scales = codes + section.code_bytes() + section.position_bytes;
         sections += section.num_bytes();
         if (!count) continue;
         const bool sends_all = count == size;
-        if (!are_valid_scales(scales, section.num_groups()) || !(sends_all || is_ascending(positions, count, size))) return false;
-        accumulate_chunk(sent.levels, codes, scales, weight, count, sends_all ? nullptr : positions, size, *before++, *after++);
+        if (!are_valid_scales(scales, section.num_groups()) || !(sends_all || is_ascending(positions, count, size)))
+            return false;
+        accumulate_chunk(sent.levels, codes, scales, weight, count, sends_all ? nullptr : positions, size, *before++,
+                         *after++);
         if (!sends_all) positions += count;
     }
     return true;

@@ -30,7 +30,8 @@ bool select_largest(In<float> values, Out<int64_t> indices) {
     const std::unique_ptr<uint32_t[]> scratch(new uint32_t[static_cast<size_t>(select_scratch_size(size))]);
     bool finite = false;
     run_without_gil([&] {
-        finite = DISPATCH(select_largest)(values.data(), size, to_signed(indices.size()), indices.data(), scratch.get());
+        finite =
+            DISPATCH(select_largest)(values.data(), size, to_signed(indices.size()), indices.data(), scratch.get());
     });
     return finite;
 }
@@ -43,7 +44,8 @@ Codebook make_codebook(const In<int32_t>& levels, const In<uint8_t>& nearest) {
     Codebook codebook;
     int code = -1;
     for (size_t cell = 0; cell < nearest.size(); ++cell) {
-        require(nearest.data()[cell] < kNumCodes && nearest.data()[cell] >= code, "expected the codes in `nearest` to be below 16 and ascending");
+        require(nearest.data()[cell] < kNumCodes && nearest.data()[cell] >= code,
+                "expected the codes in `nearest` to be below 16 and ascending");
         while (code < nearest.data()[cell]) codebook.thresholds[++code] = cell ? static_cast<float>(cell) : -HUGE_VALF;
     }
     while (code < kNumCodes - 1) codebook.thresholds[++code] = HUGE_VALF;
@@ -51,17 +53,21 @@ Codebook make_codebook(const In<int32_t>& levels, const In<uint8_t>& nearest) {
     return codebook;
 }
 
-bool quantize(In<float> values, In<int32_t> levels, In<uint8_t> nearest, int shift, Out<uint8_t> codes, Out<uint8_t> scales) {
+bool quantize(In<float> values, In<int32_t> levels, In<uint8_t> nearest, int shift, Out<uint8_t> codes,
+              Out<uint8_t> scales) {
     require(codes.size() == values.size() && scales.size() == num_groups(values.size()),
             "expected one code per value and one scale per 64 values");
     const Codebook codebook = make_codebook(levels, nearest);
     bool in_range = false;
-    run_without_gil([&] { in_range = DISPATCH(quantize)(values.data(), to_signed(values.size()), codebook, shift, codes.data(), scales.data()); });
+    run_without_gil([&] {
+        in_range =
+            DISPATCH(quantize)(values.data(), to_signed(values.size()), codebook, shift, codes.data(), scales.data());
+    });
     return in_range;
 }
 
-ChunkTable make_chunk_table(int64_t num_coordinates, const uint8_t* forms, const int64_t* num_sent, const int64_t* num_bytes,
-                            size_t num_entries) {
+ChunkTable make_chunk_table(int64_t num_coordinates, const uint8_t* forms, const int64_t* num_sent,
+                            const int64_t* num_bytes, size_t num_entries) {
     require(num_coordinates > 0 && num_coordinates <= (int64_t{1} << 32), "expected 1 to 2**32 coordinates");
     const ChunkTable chunks{num_coordinates, forms, num_sent, num_bytes};
     require(chunks.num_chunks() == to_signed(num_entries), "expected one entry per chunk");
@@ -72,11 +78,14 @@ int64_t encode_positions(In<int64_t> indices, int64_t num_coordinates, Out<uint8
                          Out<int64_t> num_bytes, Out<uint8_t> positions) {
     require(forms.size() == num_sent.size() && forms.size() == num_bytes.size(), "expected one entry per chunk");
     make_chunk_table(num_coordinates, nullptr, nullptr, nullptr, forms.size());
-    const EncodedChunks encoded{forms.data(), num_sent.data(), num_bytes.data(), positions.data(), to_signed(positions.size())};
+    const EncodedChunks encoded{forms.data(), num_sent.data(), num_bytes.data(), positions.data(),
+                                to_signed(positions.size())};
     const std::unique_ptr<uint16_t[]> scratch(new uint16_t[kChunkSize]);
     const int64_t size = to_signed(indices.size());
     int64_t num_written = -1;
-    run_without_gil([&] { num_written = DISPATCH(encode_positions)(indices.data(), size, num_coordinates, encoded, scratch.get()); });
+    run_without_gil([&] {
+        num_written = DISPATCH(encode_positions)(indices.data(), size, num_coordinates, encoded, scratch.get());
+    });
     return num_written;
 }
 
@@ -85,7 +94,8 @@ int64_t encode_positions(In<int64_t> indices, int64_t num_coordinates, Out<uint8
 int64_t num_positions(const ChunkTable& chunks) {
     int64_t total = 0;
     for (int64_t i = 0; i < chunks.num_chunks(); ++i) {
-        require(chunks.num_sent[i] >= 0 && chunks.num_sent[i] <= chunks.size(i), "more sent values than a chunk has coordinates");
+        require(chunks.num_sent[i] >= 0 && chunks.num_sent[i] <= chunks.size(i),
+                "more sent values than a chunk has coordinates");
         total += chunks.num_sent[i] == chunks.size(i) ? 0 : chunks.num_sent[i];
     }
     return total;
@@ -95,7 +105,8 @@ int64_t num_positions(const ChunkTable& chunks) {
 void check_sections(const ChunkTable& chunks, const In<uint8_t>& sections) {
     int64_t num_bytes = 0;
     for (int64_t i = 0; i < chunks.num_chunks(); ++i) {
-        require(chunks.num_bytes[i] >= 0 && chunks.num_bytes[i] < kChunkSize, "a chunk's position size is out of range");
+        require(chunks.num_bytes[i] >= 0 && chunks.num_bytes[i] < kChunkSize,
+                "a chunk's position size is out of range");
         num_bytes += chunks.section(i).num_bytes();
     }
     require(num_bytes == to_signed(sections.size()), "the size of `sections` does not match the chunk table");
@@ -115,7 +126,8 @@ std::string describe_defect(const Defect& defect, const ChunkTable& chunks) {
         case Defect::kScale: return "a scale byte must be at most " + to_string(kNumScales - 1) + got;
         case Defect::kPositionCount: {
             const char* const items = chunks.forms[chunk] >= kRice ? " Golomb-Rice gaps in " : " positions in ";
-            return "expected " + to_string(chunks.num_sent[chunk]) + items + to_string(chunks.num_bytes[chunk]) + " bytes" + got;
+            return "expected " + to_string(chunks.num_sent[chunk]) + items + to_string(chunks.num_bytes[chunk]) +
+                   " bytes" + got;
         }
         case Defect::kPositionRange: return "expected positions below " + to_string(chunks.size(chunk)) + got;
         default: return "the positions do not use their canonical (shortest) encoding";
@@ -125,23 +137,29 @@ std::string describe_defect(const Defect& defect, const ChunkTable& chunks) {
 void decode_sections(In<uint8_t> forms, In<int64_t> num_sent, In<int64_t> num_bytes, In<uint8_t> sections,
                      int64_t num_coordinates, Out<uint16_t> positions) {
     require(forms.size() == num_sent.size() && forms.size() == num_bytes.size(), "expected one entry per chunk");
-    const ChunkTable chunks = make_chunk_table(num_coordinates, forms.data(), num_sent.data(), num_bytes.data(), forms.size());
-    require(to_signed(positions.size()) == num_positions(chunks), "the size of `positions` does not match the chunk table");
+    const ChunkTable chunks =
+        make_chunk_table(num_coordinates, forms.data(), num_sent.data(), num_bytes.data(), forms.size());
+    require(to_signed(positions.size()) == num_positions(chunks),
+            "the size of `positions` does not match the chunk table");
     for (int64_t i = 0; i < chunks.num_chunks(); ++i) require(chunks.forms[i] < kNumForms, "unknown position encoding");
     check_sections(chunks, sections);
     Defect defect{};
     run_without_gil([&] { defect = DISPATCH(decode_sections)(chunks, sections.data(), positions.data()); });
     if (defect.kind != Defect::kNone)
-        throw MalformedSection("chunk " + std::to_string(defect.chunk) + " of the delta is malformed: " + describe_defect(defect, chunks));
+        throw MalformedSection("chunk " + std::to_string(defect.chunk) +
+                               " of the delta is malformed: " + describe_defect(defect, chunks));
 }
 
 // Adds weight * delta to running sums. before[i] and after[i] are the old and new sums of the i-th chunk that has sent
 // values.
-bool accumulate(In<int64_t> num_sent, In<int64_t> num_bytes, int64_t num_coordinates, In<uint16_t> positions, In<uint8_t> sections,
-                In<int32_t> levels, int64_t weight, const std::vector<In<int64_t>>& before, const std::vector<Out<int64_t>>& after) {
+bool accumulate(In<int64_t> num_sent, In<int64_t> num_bytes, int64_t num_coordinates, In<uint16_t> positions,
+                In<uint8_t> sections, In<int32_t> levels, int64_t weight, const std::vector<In<int64_t>>& before,
+                const std::vector<Out<int64_t>>& after) {
     require(num_sent.size() == num_bytes.size(), "expected one entry per chunk");
-    const ChunkTable chunks = make_chunk_table(num_coordinates, nullptr, num_sent.data(), num_bytes.data(), num_sent.size());
-    require(to_signed(positions.size()) == num_positions(chunks), "the size of `positions` does not match the chunk table");
+    const ChunkTable chunks =
+        make_chunk_table(num_coordinates, nullptr, num_sent.data(), num_bytes.data(), num_sent.size());
+    require(to_signed(positions.size()) == num_positions(chunks),
+            "the size of `positions` does not match the chunk table");
     check_sections(chunks, sections);
     require(weight >= -(int64_t{1} << 31) && weight <= (int64_t{1} << 31), "expected a weight of at most 32 bits");
     require(levels.size() == kNumCodes, "expected 16 levels");
@@ -183,8 +201,8 @@ void bind_delta(nb::module_& m) {
     m.def("decode_sections", &decode_sections, strict_arg("forms"), strict_arg("num_sent"), strict_arg("num_bytes"),
           strict_arg("sections"), strict_arg("num_coordinates"), strict_arg("positions"));
     m.def("accumulate", &accumulate, strict_arg("num_sent"), strict_arg("num_bytes"), strict_arg("num_coordinates"),
-          strict_arg("positions"), strict_arg("sections"), strict_arg("levels"), strict_arg("weight"), strict_arg("before"),
-          strict_arg("after"));
+          strict_arg("positions"), strict_arg("sections"), strict_arg("levels"), strict_arg("weight"),
+          strict_arg("before"), strict_arg("after"));
 }
 
 }  // namespace spikemesh

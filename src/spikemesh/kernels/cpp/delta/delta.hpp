@@ -111,14 +111,16 @@ INLINE int64_t select_scratch_size(int64_t size) { return size + 16; }  // vecto
 // accumulate: Adds a delta to running int64 sums: after = before + weight * level * unit at each sent value. `before`
 // and `after` hold one array per chunk that has sent values, and may be the same arrays. Returns false if a position or
 // scale is out of range, or if the positions are not strictly ascending. `after` is then undefined.
-#define SPIKEMESH_DECLARE(isa)                                                                                                               \
-    namespace isa {                                                                                                                          \
-    bool select_largest(const float* values, int64_t size, int64_t num_sent, int64_t* indices, uint32_t* scratch);                           \
-    bool quantize(const float* values, int64_t size, const Codebook& levels, int shift, uint8_t* codes, uint8_t* scales);                    \
-    int64_t encode_positions(const int64_t* indices, int64_t size, int64_t num_coordinates, const EncodedChunks& encoded,                    \
-                             uint16_t* scratch);                                                                                             \
-    Defect decode_sections(const ChunkTable& chunks, const uint8_t* sections, uint16_t* positions);                                          \
-    bool accumulate(const ChunkTable& chunks, const PackedDelta& sent, int64_t weight, const int64_t* const* before, int64_t* const* after); \
+#define SPIKEMESH_DECLARE(isa)                                                                                       \
+    namespace isa {                                                                                                  \
+    bool select_largest(const float* values, int64_t size, int64_t num_sent, int64_t* indices, uint32_t* scratch);   \
+    bool quantize(const float* values, int64_t size, const Codebook& levels, int shift, uint8_t* codes,              \
+                  uint8_t* scales);                                                                                  \
+    int64_t encode_positions(const int64_t* indices, int64_t size, int64_t num_coordinates,                          \
+                             const EncodedChunks& encoded, uint16_t* scratch);                                       \
+    Defect decode_sections(const ChunkTable& chunks, const uint8_t* sections, uint16_t* positions);                  \
+    bool accumulate(const ChunkTable& chunks, const PackedDelta& sent, int64_t weight, const int64_t* const* before, \
+                    int64_t* const* after);                                                                          \
     }
 FOR_EACH_ISA(SPIKEMESH_DECLARE)
 #undef SPIKEMESH_DECLARE

@@ -32,7 +32,8 @@ struct Encoding {
 // the sums fit in 16 bits and 32 gaps can be processed at a time.
 static void sum_shifted_gaps(const uint16_t* positions, int64_t count, int64_t* sums) {
     typedef uint16_t Shorts __attribute__((vector_size(64)));
-    constexpr int kTile = 256, kVecSize = 32;
+    constexpr int kTile = 256;
+    constexpr int kVecSize = 32;
     Shorts totals[kMaxK + 1] = {}, tile[kTile / kVecSize];
     for (int64_t start = 0; start < count; start += kTile) {
         const int64_t num = min<int64_t>(kTile, count - start);
@@ -92,7 +93,7 @@ struct BitWriter {
     }
     void finish() { std::memcpy(out, &word, static_cast<size_t>(bits_to_bytes(used))); }
 
-   private:
+private:
     void next_word() {
         std::memcpy(out, &word, sizeof word);
         out += sizeof word;
@@ -130,8 +131,10 @@ static int64_t count_below(const int64_t* indices, int64_t size, int64_t limit) 
     int64_t low = 0;
     while (low < size) {
         const int64_t middle = low + (size - low) / 2;
-        if (indices[middle] < limit) low = middle + 1;
-        else size = middle;
+        if (indices[middle] < limit)
+            low = middle + 1;
+        else
+            size = middle;
     }
     return low;
 }
@@ -238,7 +241,8 @@ constexpr uint64_t kFieldOnes = 0x0001000100010001;
 // Widens the four lowest k-bit fields of x to 16 bits each. Requires k <= 8.
 template <class Word>
 INLINE Word spread_fields(Word x, int k) {
-    const uint64_t one = (uint64_t{1} << k) - 1, two = (uint64_t{1} << 2 * k) - 1;
+    const uint64_t one = (uint64_t{1} << k) - 1;
+    const uint64_t two = (uint64_t{1} << 2 * k) - 1;
     x = (x & two) | (x << (32 - 2 * k) & two << 32);
     return (x & (one | one << 32)) | (x << (16 - k) & (one << 16 | one << 48));
 }
@@ -274,7 +278,8 @@ static int64_t add_low_parts(const BitReader& reader, int k, int64_t count, uint
     const Words zero{}, lane{0, 1, 2, 3, 4, 5, 6, 7}, one_lane_up{0, 8, 9, 10, 11, 12, 13, 14};
     for (; k <= 8 && i + 32 <= count; i += 32) {  // 4 words of 8 fields; 8 fields take k bytes
         const int64_t byte = i / 8 * k;
-        const uint64_t words[] = {reader.word_at(byte), reader.word_at(byte + k), reader.word_at(byte + 2 * k), reader.word_at(byte + 3 * k)};
+        const uint64_t words[] = {reader.word_at(byte), reader.word_at(byte + k), reader.word_at(byte + 2 * k),
+                                  reader.word_at(byte + 3 * k)};
         const Words pairs{words[0], words[0], words[1], words[1], words[2], words[2], words[3], words[3]};
         const Words parts = prefix_sums(spread_fields(pairs >> (lane & 1) * static_cast<uint64_t>(4 * k), k));
         Words running_total = parts >> 48;  // the total of each lane, then a prefix sum over the lanes
@@ -291,7 +296,8 @@ static int64_t add_low_parts(const BitReader& reader, int k, int64_t count, uint
 #endif
     for (; k <= 8 && i + 4 <= count; i += 4) {
         const uint64_t parts = prefix_sums(spread_fields(reader.word_at(i * k / 8) >> (i * k % 8), k));
-        convert_to_positions<uint64_t>(out + i, static_cast<uint64_t>(i) * kFieldOnes + kFieldIndices, k, parts + low * kFieldOnes);
+        convert_to_positions<uint64_t>(out + i, static_cast<uint64_t>(i) * kFieldOnes + kFieldIndices, k,
+                                       parts + low * kFieldOnes);
         low += parts >> 48;
     }
     for (; i < count; ++i) {
@@ -314,7 +320,8 @@ static Defect decode_chunk(int form, const BitReader& reader, int64_t count, int
     const int64_t last = count ? add_low_parts(reader, k, count, out) : -1;
     if (last >= size) return {Defect::kPositionRange, last};
     const Encoding best = choose_encoding(out, count, size);
-    const bool canonical = best.form == form && best.num_bits == num_bits && bits_to_bytes(num_bits) == reader.num_bytes;
+    const bool canonical =
+        best.form == form && best.num_bits == num_bits && bits_to_bytes(num_bits) == reader.num_bytes;
     return {canonical ? Defect::kNone : Defect::kNotCanonical};
 }
 
@@ -329,7 +336,8 @@ Defect decode_sections(const ChunkTable& chunks, const uint8_t* sections, uint16
         for (int64_t group = 0; group < section.num_groups(); ++group)
             if (scales[group] >= kNumScales) return {Defect::kScale, scales[group], chunk};
         const BitReader reader{sections + section.code_bytes(), section.position_bytes};
-        const Defect defect = decode_chunk(chunks.forms[chunk], reader, section.num_sent, chunks.size(chunk), positions);
+        const Defect defect =
+            decode_chunk(chunks.forms[chunk], reader, section.num_sent, chunks.size(chunk), positions);
         if (defect.kind != Defect::kNone) return {defect.kind, defect.found, chunk};
         if (section.num_sent != chunks.size(chunk)) positions += section.num_sent;
         sections += section.num_bytes();

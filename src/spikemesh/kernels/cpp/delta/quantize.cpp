@@ -55,7 +55,9 @@ struct LevelSearch {
 
 #if defined(__AVX512F__)
 // With `shuffle`, clang would look up one element at a time.
-INLINE Floats look_up(const Floats* table, Ints code) { return (Floats)_mm512_permutexvar_ps((__m512i)code, (__m512)table[0]); }
+INLINE Floats look_up(const Floats* table, Ints code) {
+    return (Floats)_mm512_permutexvar_ps((__m512i)code, (__m512)table[0]);
+}
 #elif defined(__AVX2__)
 INLINE Floats look_up(const Floats* table, Ints code) { return shuffle(table[0], table[1], code); }
 #endif
@@ -114,14 +116,16 @@ INLINE float max_magnitude(const Floats* group) {
 
 // Quantizes one group, already multiplied by 2**shift. Returns false if a value is too large to represent even with the
 // largest unit.
-INLINE bool quantize_group(const LevelSearch& search, const Floats* group, float max_level, uint8_t* codes, uint8_t* scale) {
+INLINE bool quantize_group(const LevelSearch& search, const Floats* group, float max_level, uint8_t* codes,
+                           uint8_t* scale) {
     const int first = find_scale(max_magnitude(group) / max_level);
     if (first >= kNumScales) return false;
     float best_error = HUGE_VALF;
     int best = 0;
     for (const int offset : kCandidates) {
         const int candidate = min(max(first + offset, 0), kNumScales - 1);
-        const float unit = static_cast<float>(scale_to_unit(candidate)), cells_per_step = 2.0f / unit;
+        const float unit = static_cast<float>(scale_to_unit(candidate));
+        const float cells_per_step = 2.0f / unit;
         Floats differences[kNumVectors];
         for (int v = 0; v < kNumVectors; ++v)
             differences[v] = nearest_level(search, group[v] * cells_per_step + 256.0f) * unit - group[v];
@@ -133,7 +137,8 @@ INLINE bool quantize_group(const LevelSearch& search, const Floats* group, float
     }
     const float cells_per_step = 2.0f / static_cast<float>(scale_to_unit(best));
     for (int v = 0; v < kNumVectors; ++v) {
-        const Bytes group_codes = __builtin_convertvector(nearest_code(search, group[v] * cells_per_step + 256.0f), Bytes);
+        const Bytes group_codes =
+            __builtin_convertvector(nearest_code(search, group[v] * cells_per_step + 256.0f), Bytes);
         std::memcpy(codes + v * kVecSize, &group_codes, sizeof group_codes);
     }
     *scale = static_cast<uint8_t>(best);

@@ -76,10 +76,12 @@ static Bounds estimate_bounds(const float* values, int64_t size, int64_t rank) {
     uint32_t sample[2 * kSampleSize];
     int64_t num = 0;
     for (int64_t i = 0; i < size; i += step) sample[num++] = magnitude(values[i]);
-    const int64_t last = num - 1, margin = last / 50 + 8;
+    const int64_t last = num - 1;
+    const int64_t margin = last / 50 + 8;
     const int64_t middle = 1 + (rank - 1) * last / size;  // the corresponding rank in the sample
     const auto value_at_rank = [&](int64_t sample_rank) { return radix_select(sample, num, sample_rank); };
-    return {middle + margin <= last ? value_at_rank(middle + margin) : 0, middle - margin > 1 ? value_at_rank(middle - margin) : kInfinity - 1};
+    return {middle + margin <= last ? value_at_rank(middle + margin) : 0,
+            middle - margin > 1 ? value_at_rank(middle - margin) : kInfinity - 1};
 }
 
 struct Counts {
@@ -94,7 +96,8 @@ static Counts collect_candidates(const float* values, int64_t size, Bounds bound
     int64_t i = 0;
     uint32_t* out = candidates;
 #if defined(__AVX512F__)
-    const __m512i low = _mm512_set1_epi32(static_cast<int>(bounds.low)), high = _mm512_set1_epi32(static_cast<int>(bounds.high));
+    const __m512i low = _mm512_set1_epi32(static_cast<int>(bounds.low));
+    const __m512i high = _mm512_set1_epi32(static_cast<int>(bounds.high));
     __m512i lane_max = _mm512_setzero_si512();
     for (; i + 16 <= size; i += 16) {
         const __m512i bits = _mm512_and_si512(_mm512_loadu_si512(values + i), _mm512_set1_epi32(0x7fffffff));
@@ -107,7 +110,8 @@ static Counts collect_candidates(const float* values, int64_t size, Bounds bound
     }
     largest = static_cast<uint32_t>(_mm512_reduce_max_epi32(lane_max));
 #else
-    const Ints low = Ints{} + static_cast<int32_t>(bounds.low), high = Ints{} + static_cast<int32_t>(bounds.high);
+    const Ints low = Ints{} + static_cast<int32_t>(bounds.low);
+    const Ints high = Ints{} + static_cast<int32_t>(bounds.high);
     Ints lane_max{}, above{};
     for (; i + kVecSize <= size; i += kVecSize) {
         const Ints bits = magnitudes(values + i);
@@ -137,9 +141,11 @@ static Counts collect_candidates(const float* values, int64_t size, Bounds bound
 // threshold.
 static void write_selected(const float* values, int64_t size, uint32_t threshold, int64_t num_equal, int64_t num_sent,
                            int64_t* indices) {
-    int64_t done = 0, i = 0;
+    int64_t done = 0;
+    int64_t i = 0;
 #if defined(__AVX512F__)
-    const __m512i lanes = _mm512_set_epi64(7, 6, 5, 4, 3, 2, 1, 0), limit = _mm512_set1_epi32(static_cast<int>(threshold));
+    const __m512i lanes = _mm512_set_epi64(7, 6, 5, 4, 3, 2, 1, 0);
+    const __m512i limit = _mm512_set1_epi32(static_cast<int>(threshold));
     for (; i + 16 <= size && done + 16 <= num_sent; i += 16) {
         const __m512i bits = _mm512_and_si512(_mm512_loadu_si512(values + i), _mm512_set1_epi32(0x7fffffff));
         unsigned chosen = _mm512_cmpgt_epi32_mask(bits, limit);

@@ -16,9 +16,11 @@
 namespace spikemesh {
 namespace {
 
-nb::tuple combine(int method, const std::vector<In<uint8_t>>& inputs, const std::vector<int64_t>& weights, int64_t divisor,
-                  std::optional<In<uint8_t>> base, std::optional<In<uint8_t>> mask, int dtype, int out_dtype, Out<uint8_t> out) {
-    const Format in = get_format(dtype), result = get_format(out_dtype);
+nb::tuple combine(int method, const std::vector<In<uint8_t>>& inputs, const std::vector<int64_t>& weights,
+                  int64_t divisor, std::optional<In<uint8_t>> base, std::optional<In<uint8_t>> mask, int dtype,
+                  int out_dtype, Out<uint8_t> out) {
+    const Format in = get_format(dtype);
+    const Format result = get_format(out_dtype);
     require(method >= 0 && method < kNumMethods, "unknown merge method");
     require(in.size && result.size, "unknown dtype");
     require(!inputs.empty() && inputs.size() <= kMaxInputs, "expected 1 to 256 inputs");
@@ -35,7 +37,8 @@ nb::tuple combine(int method, const std::vector<In<uint8_t>>& inputs, const std:
         total += weights[i];
         pointers.push_back(inputs[i].data());
     }
-    require(divisor > 0 && divisor <= kMaxWeight - total, "expected a positive divisor, with weights + divisor <= 2**28");
+    require(divisor > 0 && divisor <= kMaxWeight - total,
+            "expected a positive divisor, with weights + divisor <= 2**28");
     require(!base || base->size() == in_bytes, "expected `base` to have as many elements as `out`");
     require(!mask || mask->size() == static_cast<size_t>(job.size), "expected one mask byte per coordinate");
     job.method = method;
@@ -52,14 +55,16 @@ nb::tuple combine(int method, const std::vector<In<uint8_t>>& inputs, const std:
     run_without_gil([&] { DISPATCH(combine)(job, stats); });
     nb::list first_nonfinite;
     for (int i = 0; i < job.num_inputs; ++i) first_nonfinite.append(stats.first_nonfinite[i]);
-    return nb::make_tuple(stats.active, stats.nonzero, stats.underflowed, stats.first_overflow, first_nonfinite, stats.first_nonfinite_base);
+    return nb::make_tuple(stats.active, stats.nonzero, stats.underflowed, stats.first_overflow, first_nonfinite,
+                          stats.first_nonfinite_base);
 }
 
 nb::tuple scan(In<uint8_t> data, int dtype) {
     const Format format = get_format(dtype);
     require(format.size && data.size() % format.size == 0, "expected a whole number of elements of a known dtype");
     ScanResult result;
-    run_without_gil([&] { DISPATCH(scan)(data.data(), dtype, static_cast<int64_t>(data.size()) / format.size, result); });
+    run_without_gil(
+        [&] { DISPATCH(scan)(data.data(), dtype, static_cast<int64_t>(data.size()) / format.size, result); });
     return nb::make_tuple(result.nonzero, result.non_finite, result.smallest, result.largest);
 }
 

@@ -67,11 +67,13 @@ INLINE void combine_lanes(const CombineJob& job, const BlockPointers& pointers, 
 
 // Slow path, rarely taken: finds the first non-finite coordinate of each input, the base and the result.
 template <int dtype>
-static void locate_nonfinite(const CombineJob& job, const BlockPointers& pointers, int64_t start, int64_t count, CombineStats& stats) {
+static void locate_nonfinite(const CombineJob& job, const BlockPointers& pointers, int64_t start, int64_t count,
+                             CombineStats& stats) {
     const auto find_first = [&](const uint8_t* data, int data_dtype, int64_t& first_index) {
         const int size = dtype_size(data_dtype);
         for (int64_t l = 0; l < count && first_index == kNone; ++l)
-            if (!(__builtin_fabs(decode_one(data_dtype, data + l * size)) <= get_format(data_dtype).largest)) first_index = start + l;
+            if (!(__builtin_fabs(decode_one(data_dtype, data + l * size)) <= get_format(data_dtype).largest))
+                first_index = start + l;
     };
     for (int i = 0; i < job.num_inputs; ++i) find_first(pointers.inputs[i], dtype, stats.first_nonfinite[i]);
     if (pointers.base) find_first(pointers.base, dtype, stats.first_nonfinite_base);
@@ -121,7 +123,8 @@ static void combine_as(const CombineJob& job, CombineStats& stats) {
         // The fast path stopped at a vector that it cannot handle. If it handled several vectors first, this vector is
         // probably an outlier, so the general path merges only this vector. If the fast path stopped almost at once,
         // the general path merges a whole block.
-        const int64_t count = min<int64_t>(vector_end - start, start - from > 2 * kWideFloats ? kWideFloats : kBlockSize);
+        const int64_t count =
+            min<int64_t>(vector_end - start, start - from > 2 * kWideFloats ? kWideFloats : kBlockSize);
         locate();
         combine_block<dtype>(job, pointers, start, count, weights, stats);
         start += count;
@@ -165,7 +168,8 @@ namespace {
 template <int dtype>
 static void scan_as(const uint8_t* data, int64_t size, ScanResult& result) {
     const int width = get_format(dtype).size;
-    Doubles smallest = splat(INFINITY), largest = splat(-INFINITY);
+    Doubles smallest = splat(INFINITY);
+    Doubles largest = splat(-INFINITY);
     Longs nonzero{}, finite{};
     for (int64_t start = 0; start < size; start += kVecSize) {
         const int num_lanes = size - start < kVecSize ? static_cast<int>(size - start) : kVecSize;
@@ -186,7 +190,8 @@ static void scan_as(const uint8_t* data, int64_t size, ScanResult& result) {
     }
     result.nonzero = reduce_sum(nonzero);
     result.non_finite = size - reduce_sum(finite);
-    double low = INFINITY, high = -INFINITY;
+    double low = INFINITY;
+    double high = -INFINITY;
     for (int l = 0; l < kVecSize; ++l) {
         low = smallest[l] < low ? smallest[l] : low;
         high = largest[l] > high ? largest[l] : high;

@@ -19,7 +19,8 @@ namespace spikemesh {
 
 constexpr int kMaxInputs = 256;
 constexpr int64_t kNone = -1;
-constexpr int64_t kMaxWeight = int64_t{1} << 28;  // limit on the total weight, so that weight * float is exact in a double
+// Limit on the total weight, so that weight * float is exact in a double.
+constexpr int64_t kMaxWeight = int64_t{1} << 28;
 
 struct CombineJob {
     int method;  // a Method of methods.hpp

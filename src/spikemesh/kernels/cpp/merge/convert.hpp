@@ -52,7 +52,8 @@ INLINE int64_t reduce_sum(Longs x) {
 // ---- decode ---------------------------------------------------------------------------------------------------------
 
 constexpr double decode_f8(int bits, int mantissa_bits, int bias) {
-    const int exponent = (bits & 0x7f) >> mantissa_bits, mantissa = bits & ((1 << mantissa_bits) - 1);
+    const int exponent = (bits & 0x7f) >> mantissa_bits;
+    const int mantissa = bits & ((1 << mantissa_bits) - 1);
     double abs_value = exponent ? (1 << mantissa_bits) + mantissa : mantissa;
     int power = (exponent ? exponent : 1) - bias - mantissa_bits;
     for (; power > 0; --power) abs_value *= 2.0;
@@ -118,7 +119,8 @@ static uint8_t encode_f8(double x, int mantissa_bits, int bias) {
     const uint64_t bits = to_bits(x);
     const int exponent = static_cast<int>((bits >> 52) & 0x7ff) - 1023;
     const uint8_t sign = bits >> 63 ? 0x80 : 0;
-    if (exponent < 1 - bias) return sign | static_cast<uint8_t>(__builtin_ldexp(__builtin_fabs(x), bias - 1 + mantissa_bits));
+    if (exponent < 1 - bias)
+        return sign | static_cast<uint8_t>(__builtin_ldexp(__builtin_fabs(x), bias - 1 + mantissa_bits));
     const int mantissa = static_cast<int>((bits >> (52 - mantissa_bits)) & ((1u << mantissa_bits) - 1));
     return sign | static_cast<uint8_t>(((exponent + bias) << mantissa_bits) | mantissa);
 }
@@ -153,11 +155,12 @@ INLINE Doubles encode(int dtype, const Format& format, Doubles x, uint8_t* out) 
     x = round_to(x, format);
     const Longs overflowed = ~(magnitude(x) <= format.largest);
     if (dtype == BF16) {
-        const Shorts bits = __builtin_convertvector((Ints)__builtin_convertvector(x, Floats) >> 16, Shorts);
+        const Shorts bits = __builtin_convertvector((Ints) __builtin_convertvector(x, Floats) >> 16, Shorts);
         std::memcpy(out, &bits, sizeof bits);
     } else if (dtype == F16) {  // the inverse of decode_f16
         const Floats y = __builtin_convertvector(x, Floats);
-        const Ints sign = (Ints)y >> 31 << 15, abs_bits = (Ints)((Floats)((Ints)y & 0x7fffffff) * 0x1p-112f) >> 13;
+        const Ints sign = (Ints)y >> 31 << 15;
+        const Ints abs_bits = (Ints)((Floats)((Ints)y & 0x7fffffff) * 0x1p-112f) >> 13;
         const Shorts bits = __builtin_convertvector(abs_bits | sign, Shorts);
         std::memcpy(out, &bits, sizeof bits);
     } else {

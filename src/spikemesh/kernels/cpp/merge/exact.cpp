@@ -15,7 +15,8 @@ namespace {
 
 // Returns the exact sum. Even 2^31 terms over the whole range of double need only 38 of WideSum's 64-bit words.
 WideSum sum_terms(const Term* terms, int count) {
-    int low = 1 << 20, high = -(1 << 20);
+    int low = 1 << 20;
+    int high = -(1 << 20);
     for (int i = 0; i < count; ++i) {
         if (terms[i].weight == 0 || terms[i].value == 0.0) continue;
         const int exponent = Significand(terms[i].value).exponent;

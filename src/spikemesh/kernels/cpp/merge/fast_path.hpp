@@ -88,7 +88,8 @@ INLINE DoublePair widen(WideInts x) {
 }
 
 INLINE WideFloats narrow(Doubles low, Doubles high) {
-    const Floats first = __builtin_convertvector(low, Floats), second = __builtin_convertvector(high, Floats);
+    const Floats first = __builtin_convertvector(low, Floats);
+    const Floats second = __builtin_convertvector(high, Floats);
 #if defined(__AVX512F__)
     return (WideFloats)_mm512_insertf32x8(_mm512_castps256_ps512((__m256)first), (__m256)second, 1);
 #elif defined(__AVX2__)
@@ -126,8 +127,10 @@ struct MeanOfPair {
         : first(job.inputs[0]), second(job.inputs[1]), use_all_inputs(WideInts{} - (job.method == MEAN)) {}
 
     INLINE_MEMBER FastResult operator()(int64_t index, WideFloats base) const {
-        const WideFloats a = read_floats<dtype>(first, index), b = read_floats<dtype>(second, index);
-        const WideInts a_active = a != base, b_active = b != base;
+        const WideFloats a = read_floats<dtype>(first, index);
+        const WideFloats b = read_floats<dtype>(second, index);
+        const WideInts a_active = a != base;
+        const WideInts b_active = b != base;
         // Replace an inactive input with the other one.
         const WideFloats sum = ((a_active | use_all_inputs) < 0 ? a : b) + ((b_active | use_all_inputs) < 0 ? b : a);
         return {sum * 0.5f, a_active | b_active, (magnitude(sum) < 0x1p-124f) & (sum != 0.0f)};
@@ -176,8 +179,10 @@ struct WeightedSum {
         add(votes, base_weight, base);
         for (int i = 0; i < job.num_inputs; ++i) add(votes, weights[i], input(i, index));
         const WideFloats side = narrow(votes.low, votes.high);
-        const WideInts up = side > 0.0f, down = side < 0.0f;
-        return weighted_sum<true>(index, base, [&](int, WideFloats x) { return (up & (x > base)) | (down & (x < base)); });
+        const WideInts up = side > 0.0f;
+        const WideInts down = side < 0.0f;
+        return weighted_sum<true>(index, base,
+                                  [&](int, WideFloats x) { return (up & (x > base)) | (down & (x < base)); });
     }
 
     // Ranks the active inputs by value and then by weight, so the order of the inputs does not matter.
@@ -195,15 +200,18 @@ struct WeightedSum {
             ranks[i] = rank;
             num_active -= x != base;
         }
-        const WideInts first = (num_active >> 2) - (num_active == 3), end = num_active - first;  // see num_trimmed
-        return weighted_sum<true>(index, base, [&](int i, WideFloats x) { return (x != base) & (ranks[i] >= first) & (ranks[i] < end); });
+        const WideInts first = (num_active >> 2) - (num_active == 3);  // see num_trimmed
+        const WideInts end = num_active - first;
+        return weighted_sum<true>(
+            index, base, [&](int i, WideFloats x) { return (x != base) & (ranks[i] >= first) & (ranks[i] < end); });
     }
 
     // Sums the chosen inputs. With `is_mean_of_chosen`, it divides the sum by their total weight. Otherwise, it adds
     // base_weight * base and divides by `divisor`.
     template <bool is_mean_of_chosen, class Choice>
     INLINE_MEMBER FastResult weighted_sum(int64_t index, WideFloats base, Choice is_chosen) const {
-        WideBits max_bits = (WideBits)magnitude(base), min_bits_less_1 = max_bits - 1;  // zero wraps around, so it is never the minimum
+        WideBits max_bits = (WideBits)magnitude(base);
+        WideBits min_bits_less_1 = max_bits - 1;  // zero wraps around, so it is never the minimum
         WideInts active{}, total{};
         DoublePair sum{};
         if (!is_mean_of_chosen) add(sum, base_weight, base);
@@ -217,9 +225,11 @@ struct WeightedSum {
             add(sum, weights[i], (WideFloats)((WideInts)x & chosen));
         }
         const DoublePair denominator = is_mean_of_chosen ? widen(total) : DoublePair{splat(divisor), splat(divisor)};
-        const Doubles low = sum.low / denominator.low, high = sum.high / denominator.high;
+        const Doubles low = sum.low / denominator.low;
+        const Doubles high = sum.high / denominator.high;
         const WideFloats value = out_dtype == F32 ? narrow(low, high) : narrow(to_odd_float(low), to_odd_float(high));
-        const WideInts needs_fallback = ((WideInts)(max_bits - min_bits_less_1) > max_spread) | (min_bits_less_1 < kTiny) | ((WideInts)max_bits > kFinite);
+        const WideInts needs_fallback = ((WideInts)(max_bits - min_bits_less_1) > max_spread) |
+                                        (min_bits_less_1 < kTiny) | ((WideInts)max_bits > kFinite);
         return {is_mean_of_chosen ? (total == 0 ? base : value) : value, active, needs_fallback};
     }
 
@@ -240,7 +250,8 @@ static int64_t combine_with(const CombineJob& job, int64_t index, CombineStats& 
     const uint8_t* const base_data = job.base;
     uint8_t* const out = job.out;
     const float largest = static_cast<float>(get_format(out_dtype).largest);
-    const int64_t last = min(job.size, index + INT32_MAX) - kWideFloats;  // keeps the 32-bit lane counters from overflowing
+    // Keeps the 32-bit lane counters from overflowing.
+    const int64_t last = min(job.size, index + INT32_MAX) - kWideFloats;
     WideInts active{}, nonzero{}, underflowed{};
     for (; index <= last; index += kWideFloats) {
         const WideFloats base = base_data ? read_floats<dtype>(base_data, index) : WideFloats{};
@@ -269,7 +280,8 @@ template <int dtype>
 static int64_t combine_fast(const CombineJob& job, int64_t index, CombineStats& stats) {
     if constexpr (dtype == F32 || dtype == BF16 || dtype == F16) {
         const bool is_mean = job.method == ACTIVE_MEAN || job.method == MEAN;
-        const bool is_supported = is_mean || job.method == SUM || job.method == SIGN_ELECT || job.method == TRIMMED_MEAN;
+        const bool is_supported =
+            is_mean || job.method == SUM || job.method == SIGN_ELECT || job.method == TRIMMED_MEAN;
         if (job.mask || !is_supported) return index;
         if (is_mean && job.num_inputs == 2 && job.weights[0] == job.weights[1] && job.out_dtype == dtype)
             return combine_with<dtype, dtype, MeanOfPair<dtype>>(job, index, stats);

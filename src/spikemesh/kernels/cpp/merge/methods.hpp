@@ -78,7 +78,8 @@ static inline double select_max_magnitude(const Term* terms, int count, double b
     double best = terms[0].value;
     for (int i = 1; i < count; ++i) {
         const double v = terms[i].value;
-        const int s = v > base ? 1 : -1, t = best > base ? 1 : -1;
+        const int s = v > base ? 1 : -1;
+        const int t = best > base ? 1 : -1;
         const Term difference[3] = {{s, v}, {-t, best}, {t - s, base}};  // |v - base| - |best - base|
         const int sign = sign_of_sum(difference, 3);
         if (sign > 0 || (sign == 0 && v > best)) best = v;
@@ -96,12 +97,8 @@ struct Fraction {
 // `terms` must have space for count + 1 entries.
 static inline Fraction apply_method(const CombineJob& job, Term* terms, int count, double base) {
     switch (job.method) {
-        case SUM:
-            terms[count] = {job.divisor - total_weight(terms, count), base};
-            return {count + 1, job.divisor};
-        case MAX_MAGNITUDE:
-            terms[0] = {1, select_max_magnitude(terms, count, base)};
-            return {1, 1};
+        case SUM: terms[count] = {job.divisor - total_weight(terms, count), base}; return {count + 1, job.divisor};
+        case MAX_MAGNITUDE: terms[0] = {1, select_max_magnitude(terms, count, base)}; return {1, 1};
         case TRIMMED_MEAN: count = trim_extremes(terms, count); break;
         case SIGN_ELECT: count = elect_sign(terms, count, base); break;
         default: break;

@@ -51,10 +51,12 @@ static void trim_extremes(Lanes& lanes, const double* weights, int num_inputs) {
     constexpr double kSides[] = {1.0, -1.0};
     for (int round = 0; round < rounds; ++round)
         for (const double side : kSides) {
-            Doubles best = splat(INFINITY), weight = splat(INFINITY);
+            Doubles best = splat(INFINITY);
+            Doubles weight = splat(INFINITY);
             Longs index = Longs{} - 1;
             for (int i = 0; i < num_inputs; ++i) {
-                const Doubles x = side * lanes.values[i], w = splat(side * weights[i]);
+                const Doubles x = side * lanes.values[i];
+                const Doubles w = splat(side * weights[i]);
                 const Longs better = lanes.active[i] & ((x < best) | ((x == best) & (w < weight)));
                 best = better ? x : best;
                 weight = better ? w : weight;
@@ -68,11 +70,11 @@ static void trim_extremes(Lanes& lanes, const double* weights, int num_inputs) {
 // If that sum is zero, no input stays active. Returns the lanes where the sum was inexact and may have the wrong sign.
 static Longs elect_sign(Lanes& lanes, const double* weights, int num_inputs) {
     Sum sum;
-    for (int i = 0; i < num_inputs; ++i)
-        add<1>(sum, lanes.active[i] ? splat(weights[i]) : Doubles{}, lanes.values[i]);
+    for (int i = 0; i < num_inputs; ++i) add<1>(sum, lanes.active[i] ? splat(weights[i]) : Doubles{}, lanes.values[i]);
     add<1>(sum, -sum.total, lanes.base);
     for (int i = 0; i < num_inputs; ++i) {
-        const Longs above = lanes.values[i] > lanes.base, below = lanes.values[i] < lanes.base;
+        const Longs above = lanes.values[i] > lanes.base;
+        const Longs below = lanes.values[i] < lanes.base;
         lanes.active[i] &= (above & (sum.high > 0.0)) | (below & (sum.high < 0.0));
     }
     return sum.inexact != 0.0;
@@ -99,11 +101,16 @@ static Doubles select_max_magnitude(const Lanes& lanes, int num_inputs) {
 
 // Returns the method's weighted sum over the inputs that are still active, and sets its denominator.
 template <int tier>
-INLINE Sum sum_selected(const CombineJob& job, const Lanes& lanes, const double* weights, int num_inputs, Doubles& denominator) {
+INLINE Sum sum_selected(const CombineJob& job, const Lanes& lanes, const double* weights, int num_inputs,
+                        Doubles& denominator) {
     Sum sum;
     const bool use_all_inputs = uses_all_inputs(job.method);
     for (int i = 0; i < num_inputs; ++i)
-        add<tier>(sum, use_all_inputs ? splat(weights[i]) : lanes.active[i] ? splat(weights[i]) : Doubles{}, lanes.values[i]);
+        add<tier>(sum,
+                  use_all_inputs    ? splat(weights[i])
+                  : lanes.active[i] ? splat(weights[i])
+                                    : Doubles{},
+                  lanes.values[i]);
     denominator = sum.total == 0.0 ? splat(1.0) : sum.total;
     if (job.method == SUM) {
         denominator = splat(static_cast<double>(job.divisor));

@@ -15,7 +15,8 @@ struct Sum {
 
 // Adds x to `high` and returns the rounding error.
 INLINE Doubles two_sum(Doubles& high, Doubles x) {
-    const Doubles sum = high + x, part = sum - high;
+    const Doubles sum = high + x;
+    const Doubles part = sum - high;
     const Doubles error = (high - (sum - part)) + (x - part);
     high = sum;
     return error;
@@ -53,7 +54,8 @@ INLINE Doubles quotient_to_odd(const Sum& sum, Doubles denominator) {
     Doubles q = high / denominator;
     q += (fused_multiply_add(-q, denominator, high) + low) / denominator;
     const Doubles remainder = fused_multiply_add(-q, denominator, high) + low;
-    const Longs away = ~((remainder > 0.0) ^ (q > 0.0)), inexact_even = (remainder != 0.0) & (((Longs)q & 1) == 0);
+    const Longs away = ~((remainder > 0.0) ^ (q > 0.0));
+    const Longs inexact_even = (remainder != 0.0) & (((Longs)q & 1) == 0);
     return (Doubles)((Words)q + (Words)(inexact_even & ((away & 2) - 1)));
 }
 

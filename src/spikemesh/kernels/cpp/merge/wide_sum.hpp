@@ -24,7 +24,7 @@ struct Significand {
 
 // A two's complement big integer times 2^scale. Its 64-bit words are called limbs and are stored lowest first.
 class WideSum {
-  public:
+public:
     // All terms must be multiples of 2^low, and their magnitudes must add up to less than 2^high.
     WideSum(int low, int high) : size_(high > low ? (high - low) / 64 + 2 : 1), scale_(low) {
         for (int i = 0; i < size_; ++i) limbs_[i] = 0;
@@ -32,8 +32,10 @@ class WideSum {
 
     // Adds the integer in the first `count` `limbs`, times 2^exponent. Subtracts it instead if `negative`.
     void add(const uint64_t* limbs, int count, int exponent, bool negative) {
-        const int limb = (exponent - scale_) / 64, bit = (exponent - scale_) % 64;
-        uint64_t carry = negative, previous_word = 0;
+        const int limb = (exponent - scale_) / 64;
+        const int bit = (exponent - scale_) % 64;
+        uint64_t carry = negative;
+        uint64_t previous_word = 0;
         const uint64_t flip = negative ? ~uint64_t{0} : 0;
         for (int i = limb; i < size_; ++i) {
             const uint64_t word = i - limb < count ? limbs[i - limb] : 0;
@@ -69,7 +71,7 @@ class WideSum {
         return sign * round_to_double(quotient, size, scale_ - 128, remainder != 0, rounding);
     }
 
-  private:
+private:
     // Enough for 2^31 products of a 31-bit integer and a double of any magnitude.
     static constexpr int kLimbs = 38;
     uint64_t limbs_[kLimbs];
@@ -93,7 +95,8 @@ class WideSum {
         int num_dropped = length - 53;                                 // bits below the significand
         if (scale + num_dropped < -1074) num_dropped = -1074 - scale;  // subnormals have fewer significand bits
         uint64_t significand = bits_at(limbs, size, num_dropped);
-        bool half = false, sticky = has_remainder;
+        bool half = false;
+        bool sticky = has_remainder;
         if (num_dropped > 0) {
             half = bit_at(limbs, size, num_dropped - 1);
             for (int i = 0; i < (num_dropped - 1) / 64 && i < size; ++i) sticky |= limbs[i] != 0;
@@ -113,7 +116,8 @@ class WideSum {
 
     // Returns the 53 bits that start at bit `from`.
     static uint64_t bits_at(const uint64_t* limbs, int size, int from) {
-        const int limb = from / 64, bit = from % 64;
+        const int limb = from / 64;
+        const int bit = from % 64;
         if (limb >= size) return 0;
         uint64_t bits = limbs[limb] >> bit;
         if (bit && limb + 1 < size) bits |= limbs[limb + 1] << (64 - bit);

@@ -23,8 +23,9 @@ CopyHead make_copy_head(const In<float>& weight, const In<float>& decay, float p
 // Validates `tokens` [T, B] and stores each sequence in reverse order. Negative tokens are padding and may appear only
 // at the start of a sequence.
 class Histories {
-  public:
-    Histories(const In<int64_t>& tokens, int64_t batch_size, int64_t num_steps) : batch_size_(batch_size), num_steps_(num_steps) {
+public:
+    Histories(const In<int64_t>& tokens, int64_t batch_size, int64_t num_steps)
+        : batch_size_(batch_size), num_steps_(num_steps) {
         require(batch_size > 0 && num_steps > 0 && tokens.size() % static_cast<size_t>(batch_size) == 0,
                 "expected nonempty `tokens` of shape [T, B]");
         length_ = static_cast<int64_t>(tokens.size()) / batch_size;
@@ -41,11 +42,13 @@ class Histories {
             num_valid_.push_back(num_valid);
         }
     }
-    TokenHistory operator[](int64_t row) const { return {tokens_.data() + row * length_, num_valid_[static_cast<size_t>(row)], num_steps_}; }
+    TokenHistory operator[](int64_t row) const {
+        return {tokens_.data() + row * length_, num_valid_[static_cast<size_t>(row)], num_steps_};
+    }
     int64_t batch_size() const { return batch_size_; }
     int64_t num_steps() const { return num_steps_; }
 
-  private:
+private:
     int64_t batch_size_, num_steps_, length_ = 0;
     std::vector<uint8_t> tokens_;
     std::vector<int64_t> num_valid_;
@@ -71,7 +74,8 @@ void copy_head_forward(In<int64_t> tokens, In<float> weight, In<float> decay, fl
 }
 
 void copy_head_backward(In<int64_t> tokens, In<float> weight, In<float> decay, float prior, float gain, In<float> grad,
-                        Out<float> grad_weight, Out<float> grad_decay, Out<float> grad_scalars, int64_t batch_size, int64_t num_steps) {
+                        Out<float> grad_weight, Out<float> grad_decay, Out<float> grad_scalars, int64_t batch_size,
+                        int64_t num_steps) {
     const CopyHead copy_head = make_copy_head(weight, decay, prior, gain);
     const Histories histories(tokens, batch_size, num_steps);
     require_logits(grad, histories);

@@ -14,15 +14,21 @@ template <class Work>
 void for_each_head(const FastWeightsShape& shape, int64_t scratch_size, int num_threads, const Work& work) {
     require(num_threads > 0, "expected at least one thread");
     const Scratch<float> scratch(scratch_size, num_threads);
-    run_without_gil([&] { parallel_for(shape.num_heads, num_threads, [&](int64_t head, int worker) { work(head, scratch.for_worker(worker)); }); });
+    run_without_gil([&] {
+        parallel_for(shape.num_heads, num_threads,
+                     [&](int64_t head, int worker) { work(head, scratch.for_worker(worker)); });
+    });
 }
 
 template <class X, class Y, class State>
 FastWeightsShape make_shape(const X& x, const Y& y, const State& state, int64_t num_steps) {
     const FastWeightsShape shape{num_steps, static_cast<int64_t>(state.size()) / kHeadStateSize};
-    const auto has_size = [&](size_t size, int64_t per_head) { return static_cast<int64_t>(size) == num_steps * shape.num_heads * per_head; };
+    const auto has_size = [&](size_t size, int64_t per_head) {
+        return static_cast<int64_t>(size) == num_steps * shape.num_heads * per_head;
+    };
     require(num_steps >= 0 && state.size() % kHeadStateSize == 0, "expected a whole number of head states");
-    require(has_size(x.size(), kHeadInputs) && has_size(y.size(), kHeadDim), "expected 97 inputs and 32 outputs per head and token");
+    require(has_size(x.size(), kHeadInputs) && has_size(y.size(), kHeadDim),
+            "expected 97 inputs and 32 outputs per head and token");
     return shape;
 }
 
@@ -39,7 +45,8 @@ void fast_weights_backward(In<float> x, In<float> initial_state, In<float> grad_
     require(grad_x.size() == x.size() && grad_state.size() == initial_state.size(), "gradient and input sizes differ");
     for_each_head(shape, fast_weights_scratch_size(num_steps), num_threads, [&](int64_t head, float* scratch) {
         DISPATCH(fast_weights_backward)(shape, head, x.data(), initial_state.data() + head * kHeadStateSize,
-                                        grad_y.data(), grad_state.data() + head * kHeadStateSize, grad_x.data(), scratch);
+                                        grad_y.data(), grad_state.data() + head * kHeadStateSize, grad_x.data(),
+                                        scratch);
     });
 }
 

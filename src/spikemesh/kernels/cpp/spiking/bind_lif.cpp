@@ -58,7 +58,8 @@ int64_t num_parts(const LifShape& shape, bool feature_major) {
 template <class Work>
 void for_each_part(const LifShape& shape, bool feature_major, int num_threads, const Work& work) {
     if (shape.batch_size * shape.num_neurons == 0) return;
-    const int64_t parts = num_parts(shape, feature_major), size = feature_major ? shape.num_neurons : shape.batch_size;
+    const int64_t parts = num_parts(shape, feature_major);
+    const int64_t size = feature_major ? shape.num_neurons : shape.batch_size;
     const int64_t unit = feature_major ? 1 : shape.num_neurons;
     num_threads = static_cast<int>(std::min<int64_t>(num_threads, parts));
     const Scratch<float> scratch(lif_scratch_size(shape.num_steps, feature_major), num_threads);
@@ -69,19 +70,24 @@ void for_each_part(const LifShape& shape, bool feature_major, int num_threads, c
     });
 }
 
-void lif_forward(In<float> x, OptionalIn v0, In<float> leak, In<float> threshold, int max_event, float unit, Out<float> y, Out<float> v,
-                 int64_t num_steps, int64_t batch_size, bool feature_major, int num_threads) {
+void lif_forward(In<float> x, OptionalIn v0, In<float> leak, In<float> threshold, int max_event, float unit,
+                 Out<float> y, Out<float> v, int64_t num_steps, int64_t batch_size, bool feature_major,
+                 int num_threads) {
     const LifShape shape = make_shape(num_steps, batch_size, leak);
-    const int64_t num_neurons = shape.num_neurons, num_lanes = batch_size * num_neurons;
+    const int64_t num_neurons = shape.num_neurons;
+    const int64_t num_lanes = batch_size * num_neurons;
     require_size(x, num_steps * num_lanes);
     require_size(y, num_steps * num_lanes);
     require_size(v0, num_lanes);
     require_size(v, num_lanes);
     require_size(threshold, num_neurons);
     require(num_threads > 0, "expected at least one thread");
-    const LifForward job{shape, make_scale(max_event, unit), x.data(), data_or_null(v0), leak.data(), threshold.data(), y.data(), v.data()};
+    const LifForward job{
+        shape,   make_scale(max_event, unit), x.data(), data_or_null(v0), leak.data(), threshold.data(), y.data(),
+        v.data()};
     for_each_part(shape, feature_major, num_threads, [&](int64_t, int64_t first, int64_t last, float* scratch) {
-        (feature_major ? DISPATCH(lif_forward_feature_major) : DISPATCH(lif_forward_time_major))(job, first, last, scratch);
+        (feature_major ? DISPATCH(lif_forward_feature_major) : DISPATCH(lif_forward_time_major))(job, first, last,
+                                                                                                 scratch);
     });
 }
 
@@ -94,11 +100,13 @@ void reduce_parts(const std::vector<double>& sums, int64_t num_neurons, float* o
     }
 }
 
-void lif_backward(In<float> x, OptionalIn v0, In<float> leak, In<float> threshold, int max_event, float unit, float surrogate_slope,
-                  In<float> grad_y, OptionalIn grad_v, Out<float> grad_x, OptionalOut grad_v0, Out<float> grad_leak,
-                  Out<float> grad_threshold, int64_t num_steps, int64_t batch_size, bool feature_major, int num_threads) {
+void lif_backward(In<float> x, OptionalIn v0, In<float> leak, In<float> threshold, int max_event, float unit,
+                  float surrogate_slope, In<float> grad_y, OptionalIn grad_v, Out<float> grad_x, OptionalOut grad_v0,
+                  Out<float> grad_leak, Out<float> grad_threshold, int64_t num_steps, int64_t batch_size,
+                  bool feature_major, int num_threads) {
     const LifShape shape = make_shape(num_steps, batch_size, leak);
-    const int64_t num_neurons = shape.num_neurons, num_lanes = batch_size * num_neurons;
+    const int64_t num_neurons = shape.num_neurons;
+    const int64_t num_lanes = batch_size * num_neurons;
     for (const auto* array : {&x, &grad_y}) require_size(*array, num_steps * num_lanes);
     require_size(grad_x, num_steps * num_lanes);
     require_size(v0, num_lanes);
@@ -108,8 +116,17 @@ void lif_backward(In<float> x, OptionalIn v0, In<float> leak, In<float> threshol
     require_size(threshold, num_neurons);
     require_size(grad_threshold, num_neurons);
     require(num_threads > 0, "expected at least one thread");
-    const LifBackward job{shape, make_scale(max_event, unit), surrogate_slope, x.data(), data_or_null(v0), leak.data(), threshold.data(),
-                          grad_y.data(), data_or_null(grad_v), grad_x.data(), grad_v0 ? grad_v0->data() : nullptr};
+    const LifBackward job{shape,
+                          make_scale(max_event, unit),
+                          surrogate_slope,
+                          x.data(),
+                          data_or_null(v0),
+                          leak.data(),
+                          threshold.data(),
+                          grad_y.data(),
+                          data_or_null(grad_v),
+                          grad_x.data(),
+                          grad_v0 ? grad_v0->data() : nullptr};
     // In the feature-major layout each neuron belongs to a single part, so one set of sums is enough.
     const int64_t sets = feature_major ? 1 : num_parts(shape, false);
     std::vector<double> leaks(static_cast<size_t>(sets * num_neurons)), thresholds(leaks.size());
@@ -125,12 +142,14 @@ void lif_backward(In<float> x, OptionalIn v0, In<float> leak, In<float> threshol
 }  // namespace
 
 void bind_lif(nb::module_& m) {
-    m.def("lif_forward", &lif_forward, nb::arg("x"), nb::arg("v0").none(), nb::arg("leak"), nb::arg("threshold"), nb::arg("max_event"), nb::arg("unit"),
-          nb::arg("y"), nb::arg("v"), nb::arg("num_steps"), nb::arg("batch_size"), nb::arg("feature_major"), nb::arg("num_threads"));
-    m.def("lif_backward", &lif_backward, nb::arg("x"), nb::arg("v0").none(), nb::arg("leak"), nb::arg("threshold"),
-          nb::arg("max_event"), nb::arg("unit"), nb::arg("surrogate_slope"), nb::arg("grad_y"), nb::arg("grad_v").none(), nb::arg("grad_x"),
-          nb::arg("grad_v0").none(), nb::arg("grad_leak"), nb::arg("grad_threshold"), nb::arg("num_steps"),
+    m.def("lif_forward", &lif_forward, nb::arg("x"), nb::arg("v0").none(), nb::arg("leak"), nb::arg("threshold"),
+          nb::arg("max_event"), nb::arg("unit"), nb::arg("y"), nb::arg("v"), nb::arg("num_steps"),
           nb::arg("batch_size"), nb::arg("feature_major"), nb::arg("num_threads"));
+    m.def("lif_backward", &lif_backward, nb::arg("x"), nb::arg("v0").none(), nb::arg("leak"), nb::arg("threshold"),
+          nb::arg("max_event"), nb::arg("unit"), nb::arg("surrogate_slope"), nb::arg("grad_y"),
+          nb::arg("grad_v").none(), nb::arg("grad_x"), nb::arg("grad_v0").none(), nb::arg("grad_leak"),
+          nb::arg("grad_threshold"), nb::arg("num_steps"), nb::arg("batch_size"), nb::arg("feature_major"),
+          nb::arg("num_threads"));
 }
 
 }  // namespace spikemesh

@@ -14,7 +14,7 @@ constexpr size_t kNumLogits = 256;
 // Keeps a model file's memory alive. The runtime checks a file only when it opens it, so Python must be unable to
 // change it later. A read-only view is not enough, because the object behind it may be writable.
 class FileBuffer {
-  public:
+public:
     explicit FileBuffer(nb::handle file) {
         const bool is_mapping = file.type().is(nb::module_::import_("mmap").attr("mmap"));
         require(is_mapping || PyBytes_CheckExact(file.ptr()), "expected a model file as bytes or as a read-only mmap");
@@ -29,12 +29,12 @@ class FileBuffer {
     const void* data() const { return view_.buf; }
     size_t size() const { return static_cast<size_t>(view_.len); }
 
-  private:
+private:
     Py_buffer view_;
 };
 
 class Session {
-  public:
+public:
     explicit Session(nb::handle file) : file_(file), runtime_(*DISPATCH(runtime)) {
         const char* error = nullptr;
         run_without_gil([&] { model_ = runtime_.open(file_.data(), file_.size(), &error); });
@@ -98,7 +98,7 @@ class Session {
         for (int age = 0; age < num_ages; ++age) by_age.data()[age] = runtime_.get_copy_logit(model, age);
     }
 
-  private:
+private:
     // Every method gets the model here, while it holds the GIL. The GIL therefore protects `is_busy_`.
     sm_model* get_model() const {
         if (is_busy_) throw std::runtime_error("another thread is using this session. Give each thread its own");

@@ -15,11 +15,11 @@ struct ConvShape {
 };
 
 // `x` and `grad_x` are [K - 1 + L, B] and start with the K - 1 earlier tokens. `y` and `grad_y` are [L, B].
-#define SPIKEMESH_DECLARE(isa)                                                                                           \
-    namespace isa {                                                                                                      \
-    void conv_forward(const ConvShape& shape, const float* x, const float* weight, float* y);                            \
-    void conv_backward(const ConvShape& shape, const float* x, const float* weight, const float* grad_y, float* grad_x, \
-                       float* grad_weight);                                                                              \
+#define SPIKEMESH_DECLARE(isa)                                                                           \
+    namespace isa {                                                                                      \
+    void conv_forward(const ConvShape& shape, const float* x, const float* weight, float* y);            \
+    void conv_backward(const ConvShape& shape, const float* x, const float* weight, const float* grad_y, \
+                       float* grad_x, float* grad_weight);                                               \
     }
 FOR_EACH_ISA(SPIKEMESH_DECLARE)
 #undef SPIKEMESH_DECLARE

@@ -14,8 +14,10 @@ namespace {
 
 // Updates the match lengths at the distances 1..num_distances. latest[0] is the new token, and latest[d] is the token d
 // steps earlier.
-INLINE void update_matches(const uint8_t* __restrict latest, int64_t num_distances, int max_match, uint8_t* __restrict match_lengths) {
-    const uint8_t token = latest[0], limit = static_cast<uint8_t>(max_match);
+INLINE void update_matches(const uint8_t* __restrict latest, int64_t num_distances, int max_match,
+                           uint8_t* __restrict match_lengths) {
+    const uint8_t token = latest[0];
+    const uint8_t limit = static_cast<uint8_t>(max_match);
     for (int64_t i = 0; i < num_distances; ++i) {
         const uint8_t extended = match_lengths[i] < limit ? static_cast<uint8_t>(match_lengths[i] + 1) : limit;
         match_lengths[i] = latest[i + 1] == token ? extended : 0;
@@ -62,7 +64,8 @@ INLINE void add_copy_logits(const CopyHead& copy_head, const uint8_t* latest, co
 // Calls visit(step, latest, num_distances) for each of the last num_steps tokens. latest[d] is the token d steps back,
 // and `num_distances` is the largest distance that can be searched.
 template <class Visit>
-INLINE void for_each_step(const CopyHead& copy_head, const TokenHistory& history, uint8_t* match_lengths, const Visit& visit) {
+INLINE void for_each_step(const CopyHead& copy_head, const TokenHistory& history, uint8_t* match_lengths,
+                          const Visit& visit) {
     std::memset(match_lengths, 0, static_cast<size_t>(copy_head.span) + 8);
     const int64_t first = history.length - history.num_steps;
     // A match length depends only on the last max_match tokens, so start that many tokens before the first output.
@@ -76,7 +79,8 @@ INLINE void for_each_step(const CopyHead& copy_head, const TokenHistory& history
 
 }  // namespace
 
-void copy_head_forward(const CopyHead& copy_head, const TokenHistory& history, float* out, int64_t stride, uint8_t* match_lengths) {
+void copy_head_forward(const CopyHead& copy_head, const TokenHistory& history, float* out, int64_t stride,
+                       uint8_t* match_lengths) {
     for_each_step(copy_head, history, match_lengths, [&](int64_t step, const uint8_t* latest, int64_t num_distances) {
         float* logits = out + step * stride;
         std::memset(logits, 0, kByteValues * sizeof(float));
@@ -94,7 +98,8 @@ void copy_head_backward(const CopyHead& copy_head, const TokenHistory& history, 
         double sums[kByteValues] = {};
         const double total = sum_followers(copy_head, latest, match_lengths, num_distances, sums);
         if (total == 0) return;
-        const double denominator = static_cast<double>(copy_head.prior) + total, scale = static_cast<double>(copy_head.gain) / denominator;
+        const double denominator = static_cast<double>(copy_head.prior) + total;
+        const double scale = static_cast<double>(copy_head.gain) / denominator;
         double mean = 0;
         for (int x = 0; x < kByteValues; ++x) mean += static_cast<double>(grad_logits[x]) * sums[x];
         mean /= denominator;

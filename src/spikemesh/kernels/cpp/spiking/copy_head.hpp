@@ -40,11 +40,12 @@ struct CopyHeadGradients {
 
 // copy_head_forward writes the logits `out` [num_steps, 256], with `stride` floats between rows. copy_head_backward
 // reads `grad` in the same layout. `match_lengths` is a scratch buffer of D + 8 bytes.
-#define SPIKEMESH_DECLARE(isa)                                                                                                                       \
-    namespace isa {                                                                                                                                  \
-    void copy_head_forward(const CopyHead& copy_head, const TokenHistory& history, float* out, int64_t stride, uint8_t* match_lengths);              \
-    void copy_head_backward(const CopyHead& copy_head, const TokenHistory& history, const float* grad, int64_t stride, CopyHeadGradients& gradients, \
-                            uint8_t* match_lengths);                                                                                                 \
+#define SPIKEMESH_DECLARE(isa)                                                                                         \
+    namespace isa {                                                                                                    \
+    void copy_head_forward(const CopyHead& copy_head, const TokenHistory& history, float* out, int64_t stride,         \
+                           uint8_t* match_lengths);                                                                    \
+    void copy_head_backward(const CopyHead& copy_head, const TokenHistory& history, const float* grad, int64_t stride, \
+                            CopyHeadGradients& gradients, uint8_t* match_lengths);                                     \
     }
 FOR_EACH_ISA(SPIKEMESH_DECLARE)
 #undef SPIKEMESH_DECLARE

@@ -54,13 +54,15 @@ INLINE float write_strength(float gate) { return 1.0f / (1.0f + (1.0f + gate) * 
 
 // Computes the values in x [97] minus the mean row of the previous winners.
 INLINE void compute_error(const float* rows, const Winners& last, const float* x, float* error) {
-    for (int v = 0; v < kHeadDim; v += kVecSize) store(error + v, load(x + kNumKeys + v) - sum_rows(rows, last, v) / float{kKeyGroups});
+    for (int v = 0; v < kHeadDim; v += kVecSize)
+        store(error + v, load(x + kNumKeys + v) - sum_rows(rows, last, v) / float{kKeyGroups});
 }
 
 INLINE void write_rows(const float* error, float strength, const Winners& last, float* rows) {
     for (int v = 0; v < kHeadDim; v += kVecSize) {
         const Floats update = load(error + v) * strength;
-        for (const int key : last.keys) store(rows + key * kHeadDim + v, load(rows + key * kHeadDim + v) * kRowDecay + update);
+        for (const int key : last.keys)
+            store(rows + key * kHeadDim + v, load(rows + key * kHeadDim + v) * kRowDecay + update);
     }
 }
 
@@ -71,7 +73,8 @@ INLINE void read_rows(const float* rows, const Winners& current, float* y) {
 // Advances one head by a token: x [97] -> y [32].
 INLINE void step_fast_weights(const float* x, float* state, float* y) {
     float *rows = state, *won = state + kNumKeys * kHeadDim;
-    const Winners last = find_winners(won), current = find_winners(x);
+    const Winners last = find_winners(won);
+    const Winners current = find_winners(x);
     if (won[last.keys[0]] != 0) {  // skipped at the first token
         float error[kHeadDim];
         compute_error(rows, last, x, error);
@@ -110,7 +113,8 @@ struct StepRecord {
     int32_t* won;  // [8]: the winning keys
 
     INLINE_MEMBER StepRecord(float* scratch, int64_t t)
-        : rows(scratch + kHeadStateSize + kStepRecordSize * t), error(rows + kKeyGroups * kHeadDim),
+        : rows(scratch + kHeadStateSize + kStepRecordSize * t),
+          error(rows + kKeyGroups * kHeadDim),
           won(reinterpret_cast<int32_t*>(error + kHeadDim)) {}
     INLINE_MEMBER Winners winners() const {
         Winners winners;
@@ -124,7 +128,8 @@ struct StepRecord {
 INLINE void update_row_gradients(const Winners& winners, const float* grad_read, float decay, float* grad_rows) {
     for (int v = 0; v < kHeadDim; v += kVecSize) {
         const Floats part = load(grad_read + v);
-        for (const int key : winners.keys) store(grad_rows + key * kHeadDim + v, load(grad_rows + key * kHeadDim + v) * decay + part);
+        for (const int key : winners.keys)
+            store(grad_rows + key * kHeadDim + v, load(grad_rows + key * kHeadDim + v) * decay + part);
     }
 }
 
@@ -151,7 +156,8 @@ void fast_weights_backward(const FastWeightsShape& shape, int64_t head, const fl
     for (int64_t t = 0; t < shape.num_steps; ++t) {
         const float* x_t = x + (t * shape.num_heads + head) * kHeadInputs;
         const StepRecord step(scratch, t);
-        for (int g = 0; g < kKeyGroups; ++g) std::memcpy(step.rows + g * kHeadDim, rows + last.keys[g] * kHeadDim, kHeadDim * sizeof(float));
+        for (int g = 0; g < kKeyGroups; ++g)
+            std::memcpy(step.rows + g * kHeadDim, rows + last.keys[g] * kHeadDim, kHeadDim * sizeof(float));
         if (t > 0 || !starts_empty) {
             compute_error(rows, last, x_t, step.error);
             write_rows(step.error, write_strength(x_t[kNumKeys + kHeadDim]), last, rows);
@@ -167,7 +173,8 @@ void fast_weights_backward(const FastWeightsShape& shape, int64_t head, const fl
         const float* x_t = x + index * kHeadInputs;
         float* grad = grad_x + index * kHeadInputs;
         const StepRecord step(scratch, t);
-        const Winners winners = step.winners(), written_keys = t > 0 ? StepRecord(scratch, t - 1).winners() : first;
+        const Winners winners = step.winners();
+        const Winners written_keys = t > 0 ? StepRecord(scratch, t - 1).winners() : first;
         for (int v = 0; v < kHeadDim; ++v) grad_read[v] += grad_y[index * kHeadDim + v] * (2.0f / kKeyGroups);
         dot_rows(grad_rows, update, rows, grad_read, grad);
         if (t == shape.num_steps - 1)
@@ -178,7 +185,8 @@ void fast_weights_backward(const FastWeightsShape& shape, int64_t head, const fl
             std::memset(grad_won, 0, kNumKeys * sizeof(float));
             return;
         }
-        const float gate = x_t[kNumKeys + kHeadDim], strength = write_strength(gate);
+        const float gate = x_t[kNumKeys + kHeadDim];
+        const float strength = write_strength(gate);
         float grad_update[kHeadDim], grad_strength[kHeadDim];
         for (int v = 0; v < kHeadDim; v += kVecSize) store(grad_update + v, sum_rows(grad_rows, written_keys, v));
         for (int v = 0; v < kHeadDim; ++v) {

@@ -18,7 +18,10 @@
 namespace spikemesh {
 
 // Must match kernels/spiking/fast_weights.py.
-constexpr int kKeyGroups = 8, kKeysPerGroup = 8, kNumKeys = kKeyGroups * kKeysPerGroup, kHeadDim = 32;
+constexpr int kKeyGroups = 8;
+constexpr int kKeysPerGroup = 8;
+constexpr int kNumKeys = kKeyGroups * kKeysPerGroup;
+constexpr int kHeadDim = 32;
 constexpr int kHeadInputs = kNumKeys + kHeadDim + 1;  // per head and token: keys, values and one gate
 constexpr int kHeadStateSize = kNumKeys * kHeadDim + kNumKeys;
 constexpr float kRowDecay = 63.0f / 64;  // multiplies a row whenever it is written
@@ -33,11 +36,12 @@ struct FastWeightsShape {
 // fast_weights_backward: Backpropagates through one head. `grad_state` holds the gradient of the final state on entry,
 // and the gradient of `initial_state` on return. Choosing a winner is not differentiable. In place of the gradient of a
 // key's score, `grad_x` therefore receives the gradient of that key's 0/1 winner flag.
-#define SPIKEMESH_DECLARE(isa)                                                                                                               \
-    namespace isa {                                                                                                                          \
-    void fast_weights_forward(const FastWeightsShape& shape, int64_t head, const float* x, float* state, float* y);                          \
-    void fast_weights_backward(const FastWeightsShape& shape, int64_t head, const float* x, const float* initial_state, const float* grad_y, \
-                               float* grad_state, float* grad_x, float* scratch);                                                            \
+#define SPIKEMESH_DECLARE(isa)                                                                                      \
+    namespace isa {                                                                                                 \
+    void fast_weights_forward(const FastWeightsShape& shape, int64_t head, const float* x, float* state, float* y); \
+    void fast_weights_backward(const FastWeightsShape& shape, int64_t head, const float* x,                         \
+                               const float* initial_state, const float* grad_y, float* grad_state, float* grad_x,   \
+                               float* scratch);                                                                     \
     }
 FOR_EACH_ISA(SPIKEMESH_DECLARE)
 #undef SPIKEMESH_DECLARE

@@ -60,14 +60,14 @@ INLINE int64_t lif_scratch_size(int64_t num_steps, bool feature_major) {
 
 // The range [first, last) counts lanes in the time-major kernels and neurons in the feature-major kernels. The backward
 // kernels add to `grad_leak` and `grad_threshold`, both [N].
-#define SPIKEMESH_DECLARE(isa)                                                                                              \
-    namespace isa {                                                                                                         \
-    void lif_forward_time_major(const LifForward& job, int64_t first, int64_t last, float* scratch);                        \
-    void lif_forward_feature_major(const LifForward& job, int64_t first, int64_t last, float* scratch);                     \
-    void lif_backward_time_major(const LifBackward& job, int64_t first, int64_t last, float* scratch, double* grad_leak,    \
-                                 double* grad_threshold);                                                                   \
-    void lif_backward_feature_major(const LifBackward& job, int64_t first, int64_t last, float* scratch, double* grad_leak, \
-                                    double* grad_threshold);                                                                \
+#define SPIKEMESH_DECLARE(isa)                                                                           \
+    namespace isa {                                                                                      \
+    void lif_forward_time_major(const LifForward& job, int64_t first, int64_t last, float* scratch);     \
+    void lif_forward_feature_major(const LifForward& job, int64_t first, int64_t last, float* scratch);  \
+    void lif_backward_time_major(const LifBackward& job, int64_t first, int64_t last, float* scratch,    \
+                                 double* grad_leak, double* grad_threshold);                             \
+    void lif_backward_feature_major(const LifBackward& job, int64_t first, int64_t last, float* scratch, \
+                                    double* grad_leak, double* grad_threshold);                          \
     }
 FOR_EACH_ISA(SPIKEMESH_DECLARE)
 #undef SPIKEMESH_DECLARE

@@ -30,7 +30,8 @@ INLINE Tile make_tile(const LifShape& shape, int64_t lane, int64_t end) {
 // Calls visit(offset, neuron, row, count) for each run of lanes that share a neuron. `offset` is relative to the tile.
 template <class Visit>
 INLINE void for_each_run(const LifShape& shape, const Tile& tile, const Visit& visit) {
-    int64_t neuron = tile.neuron, row = tile.row;
+    int64_t neuron = tile.neuron;
+    int64_t row = tile.row;
     for (int64_t offset = 0; offset < tile.count; row = 0, ++neuron) {
         const int64_t count = min(tile.count - offset, shape.batch_size - row);
         visit(offset, neuron, row, count);
@@ -39,10 +40,13 @@ INLINE void for_each_run(const LifShape& shape, const Tile& tile, const Visit& v
 }
 
 // Returns whether the tile is full and all of its lanes belong to one neuron.
-INLINE bool is_single_neuron(const LifShape& shape, const Tile& tile) { return tile.count == kTileLanes && tile.row + kTileLanes <= shape.batch_size; }
+INLINE bool is_single_neuron(const LifShape& shape, const Tile& tile) {
+    return tile.count == kTileLanes && tile.row + kTileLanes <= shape.batch_size;
+}
 
 // Copies a per-neuron parameter to each lane of the tile. Unused lanes get `padding`.
-INLINE void broadcast_parameter(const LifShape& shape, const Tile& tile, const float* parameter, float padding, Floats* out) {
+INLINE void broadcast_parameter(const LifShape& shape, const Tile& tile, const float* parameter, float padding,
+                                Floats* out) {
     if (is_single_neuron(shape, tile)) {
         for (int i = 0; i < kVectors; ++i) out[i] = splat(parameter[tile.neuron]);
         return;
@@ -79,8 +83,10 @@ INLINE void load_lanes(const Tile& tile, const float* data, Floats* out) {
 }
 
 INLINE void store_lanes(const Tile& tile, const Floats* values, float* data) {
-    if (tile.count == kTileLanes) std::memcpy(data + tile.lane, values, kTileLanes * sizeof(float));
-    else std::memcpy(data + tile.lane, values, static_cast<size_t>(tile.count) * sizeof(float));
+    if (tile.count == kTileLanes)
+        std::memcpy(data + tile.lane, values, kTileLanes * sizeof(float));
+    else
+        std::memcpy(data + tile.lane, values, static_cast<size_t>(tile.count) * sizeof(float));
 }
 
 // ---- addressing -----------------------------------------------------------------------------------------------------
@@ -98,15 +104,19 @@ struct TileView {
 template <int parts, class Float>
 INLINE Floats read(const TileView<Float, parts>& steps, int i, int64_t t) {
     const int64_t offset = t * steps.step;
-    return parts == 1 ? load(steps.ptr[i] + offset) : load_halves(steps.ptr[2 * i] + offset, steps.ptr[2 * i + 1] + offset);
+    return parts == 1 ? load(steps.ptr[i] + offset)
+                      : load_halves(steps.ptr[2 * i] + offset, steps.ptr[2 * i + 1] + offset);
 }
 
 template <bool streaming, int parts>
 INLINE void write(const TileView<float, parts>& steps, int i, int64_t t, Floats x) {
     const int64_t offset = t * steps.step;
-    if (streaming) stream_store(steps.ptr[i] + offset, x);
-    else if (parts == 1) store(steps.ptr[i] + offset, x);
-    else store_halves(steps.ptr[2 * i] + offset, steps.ptr[2 * i + 1] + offset, x);
+    if (streaming)
+        stream_store(steps.ptr[i] + offset, x);
+    else if (parts == 1)
+        store(steps.ptr[i] + offset, x);
+    else
+        store_halves(steps.ptr[2 * i] + offset, steps.ptr[2 * i + 1] + offset, x);
 }
 
 // Returns the number of addresses that each vector of the tile is loaded from. Returns 0 if a vector would need more
@@ -118,7 +128,9 @@ INLINE int count_parts(const LifShape& shape, const Tile& tile) {
 }
 
 // Returns the offset of a neuron's batch row at step 0.
-INLINE int64_t row_offset(const LifShape& shape, int64_t neuron, int64_t row) { return neuron * shape.num_steps * shape.batch_size + row; }
+INLINE int64_t row_offset(const LifShape& shape, int64_t neuron, int64_t row) {
+    return neuron * shape.num_steps * shape.batch_size + row;
+}
 
 template <int parts, class Float>
 INLINE TileView<Float, parts> view_in_place(const LifShape& shape, const Tile& tile, Float* data) {
@@ -148,7 +160,8 @@ INLINE void copy_run(const float* from, int64_t from_step, float* to, int64_t to
     for (int64_t t = 0; t < num_steps; ++t) std::memcpy(to + t * to_step, from + t * from_step, count * sizeof(float));
 }
 
-static void copy_run_dynamic(int64_t count, const float* from, int64_t from_step, float* to, int64_t to_step, int64_t num_steps) {
+static void copy_run_dynamic(int64_t count, const float* from, int64_t from_step, float* to, int64_t to_step,
+                             int64_t num_steps) {
     switch (count) {
         case 1: return copy_run<1>(from, from_step, to, to_step, num_steps);
         case 2: return copy_run<2>(from, from_step, to, to_step, num_steps);
@@ -163,13 +176,15 @@ static void gather(const LifShape& shape, const Tile& tile, const float* data, f
     const int64_t num_steps = shape.num_steps;
     if (tile.count < kTileLanes) std::memset(scratch, 0, static_cast<size_t>(num_steps * kTileLanes) * sizeof(float));
     for_each_run(shape, tile, [&](int64_t offset, int64_t neuron, int64_t row, int64_t count) {
-        copy_run_dynamic(count, data + row_offset(shape, neuron, row), shape.batch_size, scratch + offset, kTileLanes, num_steps);
+        copy_run_dynamic(count, data + row_offset(shape, neuron, row), shape.batch_size, scratch + offset, kTileLanes,
+                         num_steps);
     });
 }
 
 static void scatter(const LifShape& shape, const Tile& tile, const float* scratch, float* data) {
     for_each_run(shape, tile, [&](int64_t offset, int64_t neuron, int64_t row, int64_t count) {
-        copy_run_dynamic(count, scratch + offset, kTileLanes, data + row_offset(shape, neuron, row), shape.batch_size, shape.num_steps);
+        copy_run_dynamic(count, scratch + offset, kTileLanes, data + row_offset(shape, neuron, row), shape.batch_size,
+                         shape.num_steps);
     });
 }
 
@@ -187,8 +202,8 @@ INLINE NeuronParams load_neurons(const LifShape& shape, const Tile& tile, const 
 }
 
 template <Firing firing, bool streaming, int x_parts, int y_parts>
-INLINE void forward_steps(const NeuronParams& neurons, EventScale scale, int64_t num_steps, const TileView<const float, x_parts>& x,
-                          Floats* v, const TileView<float, y_parts>& y) {
+INLINE void forward_steps(const NeuronParams& neurons, EventScale scale, int64_t num_steps,
+                          const TileView<const float, x_parts>& x, Floats* v, const TileView<float, y_parts>& y) {
     for (int64_t t = 0; t < num_steps; ++t)
         for (int i = 0; i < kVectors; ++i) {
             const Floats u = read(x, i, t) + neurons.leak[i] * v[i];
@@ -200,7 +215,8 @@ INLINE void forward_steps(const NeuronParams& neurons, EventScale scale, int64_t
 template <Firing firing, bool streaming>
 static void forward(const LifForward& job, int64_t first, int64_t last, float* scratch) {
     const LifShape& shape = job.shape;
-    const int64_t num_steps = shape.num_steps, end = last * shape.batch_size;
+    const int64_t num_steps = shape.num_steps;
+    const int64_t end = last * shape.batch_size;
     for (int64_t lane = first * shape.batch_size; lane < end; lane += kTileLanes) {
         const Tile tile = make_tile(shape, lane, end);
         const NeuronParams neurons = load_neurons(shape, tile, job.leak, job.threshold);
@@ -208,12 +224,15 @@ static void forward(const LifForward& job, int64_t first, int64_t last, float* s
         load_lanes(tile, job.v0, v);
         const int parts = count_parts(shape, tile);
         if (parts == 1) {
-            forward_steps<firing, streaming>(neurons, job.scale, num_steps, view_in_place<1>(shape, tile, job.x), v, view_in_place<1>(shape, tile, job.y));
+            forward_steps<firing, streaming>(neurons, job.scale, num_steps, view_in_place<1>(shape, tile, job.x), v,
+                                             view_in_place<1>(shape, tile, job.y));
         } else if (parts == 2) {
-            forward_steps<firing, false>(neurons, job.scale, num_steps, view_in_place<2>(shape, tile, job.x), v, view_in_place<2>(shape, tile, job.y));
+            forward_steps<firing, false>(neurons, job.scale, num_steps, view_in_place<2>(shape, tile, job.x), v,
+                                         view_in_place<2>(shape, tile, job.y));
         } else {
             gather(shape, tile, job.x, scratch);
-            forward_steps<firing, false>(neurons, job.scale, num_steps, view_scratch<const float>(scratch), v, view_scratch(scratch));
+            forward_steps<firing, false>(neurons, job.scale, num_steps, view_scratch<const float>(scratch), v,
+                                         view_scratch(scratch));
             scatter(shape, tile, scratch, job.y);
         }
         store_lanes(tile, v, job.v);
@@ -222,7 +241,8 @@ static void forward(const LifForward& job, int64_t first, int64_t last, float* s
 
 void lif_forward_feature_major(const LifForward& job, int64_t first, int64_t last, float* scratch) {
     const bool streaming = should_stream(job.shape, job.shape.batch_size, job.y);
-    const auto kernel = dispatch_firing(job, [&](auto firing) { return streaming ? forward<firing.value, true> : forward<firing.value, false>; });
+    const auto kernel = dispatch_firing(
+        job, [&](auto firing) { return streaming ? forward<firing.value, true> : forward<firing.value, false>; });
     kernel(job, first, last, scratch);
 }
 
@@ -266,8 +286,9 @@ INLINE void backward_pair(const NeuronParams& neurons, int first, int64_t num_st
     const auto step = [&](int64_t t, auto last) {
         for (int i = 0; i < kPair; ++i) {
             __builtin_prefetch(grad_y.ptr[(first + i) * parts] + t * grad_y.step - kPrefetchDistance);
-            backward_step<firing, last.value>(load(potentials + (t * kPair + i) * kVecSize), read(grad_y, first + i, t), neurons.leak[first + i],
-                                              neurons.threshold[first + i], surrogate, grad[i], leak[i], threshold[i]);
+            backward_step<firing, last.value>(load(potentials + (t * kPair + i) * kVecSize), read(grad_y, first + i, t),
+                                              neurons.leak[first + i], neurons.threshold[first + i], surrogate, grad[i],
+                                              leak[i], threshold[i]);
             write<streaming>(grad_x, first + i, t, grad[i]);
         }
     };
@@ -294,7 +315,8 @@ INLINE void backward_tile(const LifBackward& job, const Tile& tile, const TileVi
     load_lanes(tile, job.grad_v, grad_v);
     for (int first = 0; first < kVectors; first += kPair) {
         recompute(neurons, first, shape.num_steps, x, v0, potentials);
-        backward_pair<firing, streaming>(neurons, first, shape.num_steps, surrogate, potentials, v0, grad_y, grad_x, grad_v, sums);
+        backward_pair<firing, streaming>(neurons, first, shape.num_steps, surrogate, potentials, v0, grad_y, grad_x,
+                                         grad_v, sums);
     }
     if (job.grad_v0) store_lanes(tile, grad_v, job.grad_v0);
     reduce_to_neurons(shape, tile, sums.leak, grad_leak);
@@ -302,24 +324,28 @@ INLINE void backward_tile(const LifBackward& job, const Tile& tile, const TileVi
 }
 
 template <Firing firing, bool streaming>
-static void backward(const LifBackward& job, int64_t first, int64_t last, float* scratch, double* grad_leak, double* grad_threshold) {
+static void backward(const LifBackward& job, int64_t first, int64_t last, float* scratch, double* grad_leak,
+                     double* grad_threshold) {
     const LifShape& shape = job.shape;
-    const int64_t end = last * shape.batch_size, size = kTileLanes * shape.num_steps;
+    const int64_t end = last * shape.batch_size;
+    const int64_t size = kTileLanes * shape.num_steps;
     float *const potentials = scratch, *const x = scratch + size, *const grad = scratch + 2 * size;
     for (int64_t lane = first * shape.batch_size; lane < end; lane += kTileLanes) {
         const Tile tile = make_tile(shape, lane, end);
         const int parts = count_parts(shape, tile);
         if (parts == 1) {
-            backward_tile<firing, streaming>(job, tile, view_in_place<1>(shape, tile, job.x), view_in_place<1>(shape, tile, job.grad_y),
-                                             view_in_place<1>(shape, tile, job.grad_x), potentials, grad_leak, grad_threshold);
+            backward_tile<firing, streaming>(
+                job, tile, view_in_place<1>(shape, tile, job.x), view_in_place<1>(shape, tile, job.grad_y),
+                view_in_place<1>(shape, tile, job.grad_x), potentials, grad_leak, grad_threshold);
         } else if (parts == 2) {
-            backward_tile<firing, false>(job, tile, view_in_place<2>(shape, tile, job.x), view_in_place<2>(shape, tile, job.grad_y),
-                                         view_in_place<2>(shape, tile, job.grad_x), potentials, grad_leak, grad_threshold);
+            backward_tile<firing, false>(
+                job, tile, view_in_place<2>(shape, tile, job.x), view_in_place<2>(shape, tile, job.grad_y),
+                view_in_place<2>(shape, tile, job.grad_x), potentials, grad_leak, grad_threshold);
         } else {
             gather(shape, tile, job.x, x);
             gather(shape, tile, job.grad_y, grad);
-            backward_tile<firing, false>(job, tile, view_scratch<const float>(x), view_scratch<const float>(grad), view_scratch(grad), potentials,
-                                         grad_leak, grad_threshold);
+            backward_tile<firing, false>(job, tile, view_scratch<const float>(x), view_scratch<const float>(grad),
+                                         view_scratch(grad), potentials, grad_leak, grad_threshold);
             scatter(shape, tile, grad, job.grad_x);
         }
     }
@@ -328,7 +354,8 @@ static void backward(const LifBackward& job, int64_t first, int64_t last, float*
 void lif_backward_feature_major(const LifBackward& job, int64_t first, int64_t last, float* scratch, double* grad_leak,
                                 double* grad_threshold) {
     const bool streaming = should_stream(job.shape, job.shape.batch_size, job.grad_x);
-    const auto kernel = dispatch_firing(job, [&](auto firing) { return streaming ? backward<firing.value, true> : backward<firing.value, false>; });
+    const auto kernel = dispatch_firing(
+        job, [&](auto firing) { return streaming ? backward<firing.value, true> : backward<firing.value, false>; });
     kernel(job, first, last, scratch, grad_leak, grad_threshold);
 }
 

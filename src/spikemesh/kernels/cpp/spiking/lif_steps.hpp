@@ -74,9 +74,11 @@ INLINE void backward_step(Floats u, Floats grad_y, Floats leak, Floats threshold
 // Returns whether to write `out` with non-temporal stores. That pays off only if the output is larger than the cache
 // and each run of `run_length` floats covers whole cache lines. Streaming half a line is slower than a normal store.
 INLINE bool should_stream(const LifShape& shape, int64_t run_length, const float* out) {
-    constexpr int64_t line = 64, min_bytes = 32 << 20;  // bytes
+    constexpr int64_t line = 64;  // bytes
+    constexpr int64_t min_bytes = 32 << 20;
     const int64_t size = shape.num_steps * shape.batch_size * shape.num_neurons * static_cast<int64_t>(sizeof(float));
-    return reinterpret_cast<uintptr_t>(out) % line == 0 && run_length % (line / static_cast<int64_t>(sizeof(float))) == 0 && size >= min_bytes;
+    return reinterpret_cast<uintptr_t>(out) % line == 0 &&
+           run_length % (line / static_cast<int64_t>(sizeof(float))) == 0 && size >= min_bytes;
 }
 
 }  // namespace spikemesh::ISA

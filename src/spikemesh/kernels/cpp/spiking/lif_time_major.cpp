@@ -15,8 +15,14 @@ struct Block {
     float *leak, *threshold, *v, *grad, *grad_leak, *grad_threshold, *zeros, *steps;
 
     INLINE_MEMBER explicit Block(float* scratch)
-        : leak(scratch), threshold(leak + kBlockLanes), v(threshold + kBlockLanes), grad(v + kBlockLanes), grad_leak(grad + kBlockLanes),
-          grad_threshold(grad_leak + kBlockLanes), zeros(grad_threshold + kBlockLanes), steps(zeros + kBlockLanes) {
+        : leak(scratch),
+          threshold(leak + kBlockLanes),
+          v(threshold + kBlockLanes),
+          grad(v + kBlockLanes),
+          grad_leak(grad + kBlockLanes),
+          grad_threshold(grad_leak + kBlockLanes),
+          zeros(grad_threshold + kBlockLanes),
+          steps(zeros + kBlockLanes) {
         std::memset(zeros, 0, kBlockLanes * sizeof(float));
     }
 
@@ -36,7 +42,9 @@ INLINE void for_each_run(int64_t num_neurons, int64_t lane, int64_t num_lanes, c
     }
 }
 
-INLINE void copy(const float* from, int64_t count, float* to) { std::memcpy(to, from, static_cast<size_t>(count) * sizeof(float)); }
+INLINE void copy(const float* from, int64_t count, float* to) {
+    std::memcpy(to, from, static_cast<size_t>(count) * sizeof(float));
+}
 
 template <class Job>
 INLINE void load_neurons(const Job& job, int64_t lane, int64_t num_lanes, const Block& block) {
@@ -58,7 +66,8 @@ template <class Visit>
 INLINE void for_each_vector(int64_t num_lanes, const Visit& visit) {
     int64_t offset = 0;
     for (; offset + 2 * kVecSize <= num_lanes; offset += 2 * kVecSize) visit(offset, IntTag<2>{}, int64_t{kVecSize});
-    for (; offset < num_lanes; offset += kVecSize) visit(offset, IntTag<1>{}, min(num_lanes - offset, int64_t{kVecSize}));
+    for (; offset < num_lanes; offset += kVecSize)
+        visit(offset, IntTag<1>{}, min(num_lanes - offset, int64_t{kVecSize}));
 }
 
 // Calls visit(steps done, steps in this group) for groups of up to four steps. Within a group, the state of a vector
@@ -83,7 +92,8 @@ struct Prefetcher {
     // Prefetches as many cache lines as `vectors` vectors occupy over `steps` steps.
     template <int vectors, int steps>
     INLINE_MEMBER void fetch() {
-        constexpr int line = 64 / sizeof(float), num_lines = (vectors * kVecSize * steps + line - 1) / line;
+        constexpr int line = 64 / sizeof(float);
+        constexpr int num_lines = (vectors * kVecSize * steps + line - 1) / line;
         for (int i = 0; i < num_lines; ++i) {
             __builtin_prefetch(address + offset);
             offset += line;
@@ -108,8 +118,8 @@ enum class Output { potentials, events };
 // Advances the lanes from the potentials `v0` through `count` steps and writes potentials or events to `out`. The
 // strides between steps are `step` for x and `out_step` for `out`.
 template <Firing firing, Output output, bool streaming, int count>
-INLINE void forward_steps(const Block& block, EventScale scale, int64_t num_lanes, const float* v0, const float* x, int64_t step,
-                          float* out, int64_t out_step, Prefetcher prefetcher) {
+INLINE void forward_steps(const Block& block, EventScale scale, int64_t num_lanes, const float* v0, const float* x,
+                          int64_t step, float* out, int64_t out_step, Prefetcher prefetcher) {
     for_each_vector(num_lanes, [&](int64_t offset, auto vectors, int64_t lanes) {
         Floats leak[vectors.value], threshold[vectors.value], v[vectors.value];
         for (int i = 0; i < vectors.value; ++i) {
@@ -122,7 +132,8 @@ INLINE void forward_steps(const Block& block, EventScale scale, int64_t num_lane
             for (int i = 0; i < vectors.value; ++i) {
                 const int64_t lane = offset + i * kVecSize;
                 const Floats u = load_partial(x + t * step + lane, lanes) + leak[i] * v[i];
-                write<streaming>(out + t * out_step + lane, output == Output::events ? compute_event<firing>(u, threshold[i], scale) : u, lanes);
+                write<streaming>(out + t * out_step + lane,
+                                 output == Output::events ? compute_event<firing>(u, threshold[i], scale) : u, lanes);
                 v[i] = zero_if_fired(u, u, threshold[i]);
             }
         for (int i = 0; i < vectors.value; ++i) store(block.v + offset + i * kVecSize, v[i]);
@@ -151,11 +162,14 @@ INLINE void backward_steps(const Block& block, int64_t num_lanes, const Surrogat
         for (int t = count - 1; t >= 0; --t)
             for (int i = 0; i < vectors.value; ++i) {
                 const int64_t lane = offset + i * kVecSize;
-                const Floats u = load(buffer + t * kBlockLanes + lane), grad_out = load_partial(grad_y + t * step + lane, lanes);
+                const Floats u = load(buffer + t * kBlockLanes + lane);
+                const Floats grad_out = load_partial(grad_y + t * step + lane, lanes);
                 if (last && t == count - 1)
-                    backward_step<firing, true>(u, grad_out, leak[i], threshold[i], surrogate, grad[i], grad_leak[i], grad_threshold[i]);
+                    backward_step<firing, true>(u, grad_out, leak[i], threshold[i], surrogate, grad[i], grad_leak[i],
+                                                grad_threshold[i]);
                 else
-                    backward_step<firing, false>(u, grad_out, leak[i], threshold[i], surrogate, grad[i], grad_leak[i], grad_threshold[i]);
+                    backward_step<firing, false>(u, grad_out, leak[i], threshold[i], surrogate, grad[i], grad_leak[i],
+                                                 grad_threshold[i]);
                 store(buffer + t * kBlockLanes + lane, grad[i]);
             }
         for (int i = 0; i < vectors.value; ++i) {
@@ -171,7 +185,8 @@ INLINE void backward_steps(const Block& block, int64_t num_lanes, const Surrogat
 template <bool streaming>
 INLINE void write_step(const float* values, int64_t num_lanes, float* out) {
     for_each_vector(num_lanes, [&](int64_t offset, auto vectors, int64_t lanes) {
-        for (int i = 0; i < vectors.value; ++i) write<streaming>(out + offset + i * kVecSize, load(values + offset + i * kVecSize), lanes);
+        for (int i = 0; i < vectors.value; ++i)
+            write<streaming>(out + offset + i * kVecSize, load(values + offset + i * kVecSize), lanes);
     });
 }
 
@@ -179,7 +194,8 @@ INLINE void write_step(const float* values, int64_t num_lanes, float* out) {
 
 template <Firing firing, bool streaming>
 static void forward(const LifForward& job, int64_t first, int64_t last, float* scratch) {
-    const int64_t num_steps = job.shape.num_steps, step = job.shape.batch_size * job.shape.num_neurons;
+    const int64_t num_steps = job.shape.num_steps;
+    const int64_t step = job.shape.batch_size * job.shape.num_neurons;
     const Block block(scratch);
     for (int64_t lane = first; lane < last; lane += kBlockLanes) {
         const int64_t num_lanes = min(kBlockLanes, last - lane);
@@ -187,15 +203,18 @@ static void forward(const LifForward& job, int64_t first, int64_t last, float* s
         const float* v = block.or_zeros(job.v0, lane);
         for (int64_t t = 0; t < num_steps; ++t, v = block.v) {
             const float* x = job.x + t * step + lane;
-            forward_steps<firing, Output::events, streaming, 1>(block, job.scale, num_lanes, v, x, step, job.y + t * step + lane, step, {x + kBlockLanes, step});
+            forward_steps<firing, Output::events, streaming, 1>(block, job.scale, num_lanes, v, x, step,
+                                                                job.y + t * step + lane, step, {x + kBlockLanes, step});
         }
         copy(v, num_lanes, job.v + lane);
     }
 }
 
 template <Firing firing, bool streaming>
-static void backward(const LifBackward& job, int64_t first, int64_t last, float* scratch, double* grad_leak, double* grad_threshold) {
-    const int64_t num_steps = job.shape.num_steps, step = job.shape.batch_size * job.shape.num_neurons;
+static void backward(const LifBackward& job, int64_t first, int64_t last, float* scratch, double* grad_leak,
+                     double* grad_threshold) {
+    const int64_t num_steps = job.shape.num_steps;
+    const int64_t step = job.shape.batch_size * job.shape.num_neurons;
     const Surrogate surrogate = make_surrogate(job.surrogate_slope, job.scale);
     const Block block(scratch);
     for (int64_t lane = first; lane < last; lane += kBlockLanes) {
@@ -218,17 +237,21 @@ static void backward(const LifBackward& job, int64_t first, int64_t last, float*
                 backward_steps<firing, true, count.value>(block, num_lanes, surrogate, block.or_zeros(job.grad_v, lane),
                                                           grad_y, step, buffer, prefetcher);
             else
-                backward_steps<firing, false, count.value>(block, num_lanes, surrogate, block.grad, grad_y, step, buffer, prefetcher);
-            for (int k = 0; k < count.value; ++k) write_step<streaming>(buffer + k * kBlockLanes, num_lanes, job.grad_x + (t + k) * step + lane);
+                backward_steps<firing, false, count.value>(block, num_lanes, surrogate, block.grad, grad_y, step,
+                                                           buffer, prefetcher);
+            for (int k = 0; k < count.value; ++k)
+                write_step<streaming>(buffer + k * kBlockLanes, num_lanes, job.grad_x + (t + k) * step + lane);
         });
         if (num_steps == 0) {
             if (job.grad_v0) copy(block.or_zeros(job.grad_v, lane), num_lanes, job.grad_v0 + lane);
             continue;
         }
         if (job.v0)
-            for (int64_t offset = 0; offset < num_lanes; ++offset) block.grad_leak[offset] += block.grad[offset] * job.v0[lane + offset];
+            for (int64_t offset = 0; offset < num_lanes; ++offset)
+                block.grad_leak[offset] += block.grad[offset] * job.v0[lane + offset];
         if (job.grad_v0)
-            for (int64_t offset = 0; offset < num_lanes; ++offset) job.grad_v0[lane + offset] = block.grad[offset] * block.leak[offset];
+            for (int64_t offset = 0; offset < num_lanes; ++offset)
+                job.grad_v0[lane + offset] = block.grad[offset] * block.leak[offset];
         for_each_run(job.shape.num_neurons, lane, num_lanes, [&](int64_t offset, int64_t neuron, int64_t count) {
             for (int64_t l = 0; l < count; ++l) grad_leak[neuron + l] += block.grad_leak[offset + l];
             for (int64_t l = 0; l < count; ++l) grad_threshold[neuron + l] += block.grad_threshold[offset + l];
@@ -238,14 +261,16 @@ static void backward(const LifBackward& job, int64_t first, int64_t last, float*
 
 void lif_forward_time_major(const LifForward& job, int64_t first, int64_t last, float* scratch) {
     const bool streaming = should_stream(job.shape, job.shape.num_neurons, job.y);
-    const auto kernel = dispatch_firing(job, [&](auto firing) { return streaming ? forward<firing.value, true> : forward<firing.value, false>; });
+    const auto kernel = dispatch_firing(
+        job, [&](auto firing) { return streaming ? forward<firing.value, true> : forward<firing.value, false>; });
     kernel(job, first, last, scratch);
 }
 
 void lif_backward_time_major(const LifBackward& job, int64_t first, int64_t last, float* scratch, double* grad_leak,
                              double* grad_threshold) {
     const bool streaming = should_stream(job.shape, job.shape.num_neurons, job.grad_x);
-    const auto kernel = dispatch_firing(job, [&](auto firing) { return streaming ? backward<firing.value, true> : backward<firing.value, false>; });
+    const auto kernel = dispatch_firing(
+        job, [&](auto firing) { return streaming ? backward<firing.value, true> : backward<firing.value, false>; });
     kernel(job, first, last, scratch, grad_leak, grad_threshold);
 }
 

@@ -116,11 +116,15 @@ INLINE Floats4 reduce_sum4(const Floats* x) {
     const __m256 pairs = _mm256_hadd_ps(_mm256_hadd_ps(halves[0], halves[1]), _mm256_hadd_ps(halves[2], halves[3]));
     return (Floats4)_mm_add_ps(_mm256_castps256_ps128(pairs), _mm256_extractf128_ps(pairs, 1));
 #elif defined(__SSE2__)
-    __m128 a = (__m128)x[0], b = (__m128)x[1], c = (__m128)x[2], d = (__m128)x[3];
+    __m128 a = (__m128)x[0];
+    __m128 b = (__m128)x[1];
+    __m128 c = (__m128)x[2];
+    __m128 d = (__m128)x[3];
     _MM_TRANSPOSE4_PS(a, b, c, d);
     return (Floats4)_mm_add_ps(_mm_add_ps(a, b), _mm_add_ps(c, d));
 #elif defined(__aarch64__)
-    return (Floats4)vpaddq_f32(vpaddq_f32((float32x4_t)x[0], (float32x4_t)x[1]), vpaddq_f32((float32x4_t)x[2], (float32x4_t)x[3]));
+    return (Floats4)vpaddq_f32(vpaddq_f32((float32x4_t)x[0], (float32x4_t)x[1]),
+                               vpaddq_f32((float32x4_t)x[2], (float32x4_t)x[3]));
 #else
     return Floats4{reduce_sum(x[0]), reduce_sum(x[1]), reduce_sum(x[2]), reduce_sum(x[3])};
 #endif
