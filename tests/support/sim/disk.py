@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from blake3 import blake3
 
-from spikemesh.errors import BlobMissing, InvalidData
+from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
 from spikemesh.swarm.codec.pages import MemoryKeyTable
 from spikemesh.utils.files.scratch import Blob
 
@@ -16,6 +16,7 @@ class MemoryBlobs:
 
     def __init__(self) -> None:
         self._blobs: dict[bytes, bytes] = {}
+        self._damaged = set[bytes]()
 
     @property
     def total_bytes(self) -> int:
@@ -26,7 +27,20 @@ class MemoryBlobs:
             raise ValueError(f"the data ({len(data)} bytes) does not match the hash {digest.hex()}")
         self._blobs[digest] = bytes(data)
 
+    def flip_bit(self, digest: bytes) -> None:
+        """Damage a blob. As on a disk, only `get` notices."""
+        data = self._blobs[digest]
+        self._blobs[digest] = bytes([data[0] ^ 1]) + data[1:]
+        self._damaged.add(digest)
+
     def get(self, digest: bytes) -> bytes:
+        if digest in self._damaged:
+            self._damaged.remove(digest)
+            self.delete(digest)
+            raise StoreCorrupt(f"Blob {digest.hex()} is damaged. Download it from a peer.")
+        return self._read(digest)
+
+    def _read(self, digest: bytes) -> bytes:
         if digest not in self._blobs:
             raise BlobMissing(f"Blob {digest.hex()} is not in this store. Download it from a peer.")
         return self._blobs[digest]
@@ -35,10 +49,10 @@ class MemoryBlobs:
         return digest in self._blobs
 
     def size(self, digest: bytes) -> int:
-        return len(self.get(digest))
+        return len(self._read(digest))
 
     def read_range(self, digest: bytes, offset: int, length: int) -> bytes:
-        return self.get(digest)[offset : offset + length]
+        return self._read(digest)[offset : offset + length]
 
     def hashes(self) -> Iterator[bytes]:
         return iter(sorted(self._blobs))

@@ -17,11 +17,12 @@ from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.swarm.crdt import WEIGHT_ONE
 from spikemesh.swarm.crdt.moderation import BanKey, Retract, Rollback
-from spikemesh.swarm.node import BucketConfig
+from spikemesh.swarm.node import BucketConfig, repair
 from spikemesh.swarm.node.guests import MAX_QUEUED, TOLERANCE_NATS
 from spikemesh.swarm.node.pauses import AwaitingVerdict, NotMember
 from spikemesh.swarm.node.submission import QUIET_WAIT_S
 from tests.support.sealing import get_visible
+from tests.support.sim.disk import MemoryBlobs
 from tests.support.sim.fixtures import peer_id
 from tests.swarm.hostile import runs
 from tests.swarm.hostile.runs import (
@@ -332,13 +333,17 @@ def test_guest_that_trains_alone_is_not_slowed_by_idle_polling(
     run_public(scenario, backend)
 
 
-def test_guest_whose_delta_is_lost_continues_with_the_next_round(backend: Backend, tmp_path: Path) -> None:
+@pytest.mark.parametrize("damage", [MemoryBlobs.delete, MemoryBlobs.flip_bit])
+def test_guest_whose_delta_is_lost_continues_with_the_next_round(
+    backend: Backend, damage: Callable[[MemoryBlobs, bytes], None], tmp_path: Path
+) -> None:
     async def scenario(run: Run) -> None:
+        await run.cluster.clock.sleep(2 * repair.PERIOD_S)  # The first scrub is over, and the next is a day away.
         ledger = run.nodes[GUEST].ledger
         lost = run.sign(GUEST, invite=None)
         ledger.set_submission(lost, run.deltas[lost.body.delta_hash])
-        ledger.store.blobs.delete(lost.body.delta_hash)
-        await Guest(run, tmp_path, [HELPFUL]).train()
+        damage(ledger.store.blobs, lost.body.delta_hash)
+        await asyncio.wait_for(Guest(run, tmp_path, [HELPFUL]).train(), 10 * QUIET_WAIT_S)
         assert [body.delta_hash for body in run.list_guest_updates()] == [blake3(HELPFUL).digest()]
 
     run_public(scenario, backend)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import io
 import subprocess
 import sys
 from pathlib import Path
@@ -91,18 +93,31 @@ def test_damaged_blob_is_quarantined_and_can_be_replaced(store: Store, damaged: 
     assert store.blobs.get(HASH) == DATA
 
 
-def test_transient_bad_read_does_not_quarantine(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    """This happens when another thread has just rewritten the blob, or when a bit flips in memory."""
+@pytest.mark.parametrize("fault", ["flipped bits", "bad sector"])
+@pytest.mark.parametrize("num_bad_reads", [1, 2])
+def test_blob_is_quarantined_only_if_a_second_read_fails_too(
+    store: Store, monkeypatch: pytest.MonkeyPatch, fault: str, num_bad_reads: int
+) -> None:
+    """One read fails when another thread has just rewritten the blob, or when a bit flips in memory."""
     store.blobs.put(DATA)
-    real_read_bytes, reads = Path.read_bytes, []
+    faults = [fault] * num_bad_reads
 
-    def damaged_once(path: Path) -> bytes:
-        reads.append(path)
-        return real_read_bytes(path) if len(reads) > 1 else b"?" * len(DATA)
+    class FaultyFile(io.FileIO):
+        def read(self) -> bytes:
+            if not faults:
+                return super().read()
+            if faults.pop() == "bad sector":
+                raise OSError(errno.EIO, "Input/output error")
+            return b"?" * len(DATA)
 
-    monkeypatch.setattr(Path, "read_bytes", damaged_once)
-    assert store.blobs.get(HASH) == DATA
-    assert store.blobs.has(HASH)
+    monkeypatch.setattr(Path, "open", lambda path, mode: FaultyFile(path))
+    if num_bad_reads == 1:
+        assert store.blobs.get(HASH) == DATA
+    else:
+        with pytest.raises(StoreCorrupt, match="Fetch it from a peer"):
+            store.blobs.get(HASH)
+    assert not faults
+    assert store.blobs.has(HASH) == (num_bad_reads == 1)
 
 
 def test_blob_of_wrong_size_is_rewritten(store: Store) -> None:

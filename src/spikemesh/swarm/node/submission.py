@@ -30,6 +30,7 @@ async def submit_until_decided(
     start_s = node.clock.monotonic_s()
     num_accepted = 0
     delta_hash = record.body.delta_hash
+    has_checked_delta = False
     while _is_open(node, record):
         if not node.ledger.store.blobs.has(delta_hash):  # No peer has a copy, so no sealer could ever judge it.
             node.events.emit(FileDamaged(peer=name_blob(node.ledger, delta_hash), effect="This update is dropped"))
@@ -43,6 +44,9 @@ async def submit_until_decided(
         if node.clock.monotonic_s() - start_s > QUIET_WAIT_S:
             answer = "" if verdict is None else verdict.reason
             report_pause(AwaitingVerdict(is_sealer_reachable=verdict is not None, answer=answer))
+            if not has_checked_delta:  # A sealer cannot download a damaged delta. Reading it sets it aside.
+                await node.offload(node.ledger.sums.read_blob, delta_hash)
+                has_checked_delta = True
         if _is_open(node, record):
             await node.clock.sleep(wait_s)
             wait_s = min(2 * wait_s, MAX_VERDICT_POLL_S)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import os
 import re
@@ -243,7 +244,20 @@ class BlobStore:
 
 
 def read_verified(path: Path, digest: bytes) -> Blob | None:
-    """Return the content of a blob's file, or None if its hash is not `digest`. Raise `OSError` if it is unreadable."""
+    """Return the content of a blob's file, or None if its hash is not `digest` or it lies on a bad sector.
+
+    Raises:
+        OSError: The file cannot be read for another reason.
+    """
+    try:
+        return _read_if_intact(path, digest)
+    except OSError as error:
+        if error.errno == errno.EIO:
+            return None
+        raise
+
+
+def _read_if_intact(path: Path, digest: bytes) -> Blob | None:
     with path.open("rb") as file:
         if os.fstat(file.fileno()).st_size <= MAX_HEAP_BYTES:
             data = file.read()
