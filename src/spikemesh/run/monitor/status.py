@@ -26,4 +26,6 @@ def read_statistics(folder: Path) -> NodeStatistics | None:
 
 
 def write_statistics(folder: Path, statistics: NodeStatistics) -> None:
-    write_file_atomic(folder / FILE_NAME, msgspec.json.format(msgspec.json.encode(statistics)))
+    """Replace the file. The node's event loop calls this twice a second, so it must not wait for a busy disk."""
+    text = msgspec.json.format(msgspec.json.encode(statistics))
+    write_file_atomic(folder / FILE_NAME, text, fsync=False)

@@ -25,20 +25,23 @@ Data = bytes | memoryview | Iterable[bytes | memoryview]
 """File contents, either whole or as a sequence of parts that need not be in memory together."""
 
 
-def write_file_atomic(path: Path, data: Data, *, mode: int = 0o644) -> None:
+def write_file_atomic(path: Path, data: Data, *, mode: int = 0o644, fsync: bool = True) -> None:
     """Write `data` to `path` durably. Readers, and a restart after a crash, see either the old or the new contents.
+
+    Without `fsync`, this does not wait for the disk, and a power failure may leave the file empty.
 
     Raises:
         StoreError: The write failed (`StoreFull` if the disk is full). The old file is left in place.
     """
     with os_errors("writing", path):
-        temp = write_temp_file(path, data, mode)
+        temp = write_temp_file(path, data, mode, fsync=fsync)
         try:
             temp.replace(path)
         except OSError:
             discard(temp)
             raise
-        fsync_path(path.parent)
+        if fsync:
+            fsync_path(path.parent)
 
 
 def write_folder_atomic(path: Path, files: Mapping[str, Data]) -> None:
@@ -68,7 +71,7 @@ def write_folder_atomic(path: Path, files: Mapping[str, Data]) -> None:
                 shutil.rmtree(leftover, ignore_errors=True)
 
 
-def write_temp_file(path: Path, data: Data, mode: int = 0o644) -> Path:
+def write_temp_file(path: Path, data: Data, mode: int = 0o644, *, fsync: bool = True) -> Path:
     """Write and fsync `data` to a temporary file next to `path`. Return that file's path for the caller to rename."""
     temp = temp_path(path)
     fd = os.open(temp, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
@@ -76,7 +79,8 @@ def write_temp_file(path: Path, data: Data, mode: int = 0o644) -> Path:
         try:
             for part in (data,) if isinstance(data, bytes | memoryview) else data:
                 _write_all(fd, part)
-            os.fsync(fd)
+            if fsync:
+                os.fsync(fd)
         finally:
             os.close(fd)
     except BaseException:  # The iterator that produces the parts can fail too.
