@@ -22,11 +22,13 @@ namespace driver {
 using namespace spikemesh;
 
 // Kernels holds a function pointer for each kernel of one instruction set.
-#define FOR_KERNELS(X)                                                                                         \
-    X(combine)                                                                                                 \
-    X(scan) X(select_largest) X(quantize) X(encode_positions) X(decode_sections) X(accumulate) X(conv_forward) \
-        X(conv_backward) X(runtime) X(lif_forward_feature_major) X(lif_backward_feature_major)                 \
-            X(lif_forward_time_major) X(lif_backward_time_major) X(fast_weights_forward) X(fast_weights_backward)
+// clang-format off
+#define FOR_KERNELS(X)                                                                                              \
+    X(combine) X(scan) X(select_largest) X(quantize) X(encode_positions) X(decode_sections) X(accumulate)           \
+    X(conv_forward) X(conv_backward) X(runtime)                                                                     \
+    X(lif_forward_feature_major) X(lif_backward_feature_major) X(lif_forward_time_major) X(lif_backward_time_major) \
+    X(fast_weights_forward) X(fast_weights_backward)
+// clang-format on
 struct Kernels {
 #define MEMBER(name) std::decay_t<decltype(generic::name)> name;
     FOR_KERNELS(MEMBER)
