@@ -11,6 +11,8 @@ from tests.kernels.driver import native_driver, require_commands
 from tests.kernels.implementations import COMPILED
 from tests.machine import skip_unsupported
 
+pytestmark = pytest.mark.long  # Compiling the kernels takes over a minute.
+
 TOLERANCE = 1.15
 """Allows for other compilers and versions of the C library."""
 

@@ -14,12 +14,14 @@ import pytest
 
 from tests.kernels.driver import native_driver, require_commands
 
+pytestmark = pytest.mark.long  # Compiling the kernels takes over a minute.
+
 # https://sourceware.org/binutils/docs/binutils/nm.html
 WEAK = "VWu"
 GLOBAL = "ABCDGRST"
 PERSONALITY = "DW.ref.__gxx_personality_v0"
 """A pointer used for stack unwinding. It is identical in all objects and contains no instructions."""
-OBJECTS = ["shipped", pytest.param("unoptimized", marks=pytest.mark.long)]
+OBJECTS = ["shipped", "unoptimized"]
 """The unoptimized variant recompiles all kernels."""
 
 
