@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import timedelta
 from typing import TypeVar
 
@@ -57,3 +58,16 @@ class Ranks:
         parts = [torch.empty_like(own) for _ in range(self.size)]
         dist.all_gather(parts, own, self._group)
         return [part.numpy().tobytes().rstrip(b"\0").decode(errors="ignore") for part in parts]
+
+    def barrier(self) -> None:
+        """Wait until all ranks have received everything, so that `close` cannot cut a message short."""
+        if self._group is not None:
+            with suppress(RuntimeError):  # A rank that has passed the barrier may have closed its connections already.
+                dist.barrier(self._group)
+
+    def close(self) -> None:
+        """Free the group's threads and connections, without waiting. A rank that still uses them gets an error."""
+        if self._group is not None:
+            with suppress(ValueError):  # Destroying the default group has destroyed this one too.
+                dist.destroy_process_group(self._group)
+            self._group = None

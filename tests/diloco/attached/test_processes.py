@@ -55,6 +55,49 @@ def test_two_ranks_train_like_one_process(
     assert get_relative_error(*(result["weights"] - single["weights"][0] for result in (first, single))) < 0.01
 
 
+ENDING_RANKS = """
+import os, sys
+from contextlib import suppress
+
+import torch, torch.distributed as dist
+from spikemesh import attach
+from spikemesh.errors import SpikemeshError
+
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+rank = 0 if os.fork() else 1  # Both ranks thus share the time of the imports.
+dist.init_process_group("gloo", f"file://{sys.argv[1]}/rendezvous", rank=rank, world_size=2)
+
+def start(name):
+    return attach(model, optimizer, f"{sys.argv[1]}/{name}", options={"bind": "127.0.0.1:0"})
+
+def report(ending):
+    os.write(1, f"{ending}: {len(dist.distributed_c10d._world.pg_map)}\\n".encode())
+
+start("run").close()
+report("closed")
+with suppress(SpikemeshError):
+    start("")  # This folder contains other files.
+report("refused")
+with suppress(KeyError), start("run"):
+    raise KeyError
+report("failed")
+with suppress(KeyError), start("run"):
+    dist.barrier()
+    dist.destroy_process_group()
+    raise KeyError
+report("destroyed")
+"""
+
+
+def test_an_attachment_leaves_no_process_group_behind(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", ENDING_RANKS, tmp_path]
+    environment = os.environ | attached_ranks.ENVIRONMENT
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=hang.HANG_S)
+    expected = ["closed: 1", "refused: 1", "failed: 1", "destroyed: 0"]
+    assert sorted(done.stdout.splitlines()) == sorted(2 * expected), done.stderr
+
+
 def test_slurm_script_trains_like_one_process(tmp_path: Path) -> None:
     """`srun` and `scontrol` are stand-ins for one host. The ranks have two and three rows, and carry neuron state."""
     overrides = {"train.batch_size": 5, "train.tbptt_sequences": 2, "train.inner_steps": 12, "outer.topk_fraction": 1.0}

@@ -44,11 +44,11 @@ class AttachedModel:
         self._sharded_modules = [child for child in module.modules() if isinstance(child, FSDPModule)]
         self._reshard()
         self.tensors = ModelTensors.from_model(module, optimizers)
-        self.ranks = Ranks()
         self._parameters = self.tensors.trainable | self.tensors.frozen
         self._initial_buffers = self.read_buffers()
         self._shared_buffers: dict[str, None] = {}  # The names that `write_buffer` has been called with, in order.
         self._stash: list[Tensor] = []
+        self.ranks = Ranks()
 
     @property
     def trainable(self) -> Mapping[str, Tensor]:

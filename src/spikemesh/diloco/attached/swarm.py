@@ -7,6 +7,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -181,7 +182,11 @@ class Swarm:
             self._node = start_node()
             return self._node
 
-        self._run_on_rank_0(start)
+        try:
+            self._run_on_rank_0(start)
+        except BaseException:
+            model.ranks.close()
+            raise
         self._hooks: Hooks | None = Hooks(model, self._after_step)
         _OPEN_SWARMS.add(self)
 
@@ -192,6 +197,7 @@ class Swarm:
         if ranks.rank:
             self._model.follow()
             status = ranks.receive(_Status)
+            ranks.barrier()
             if status.error:
                 raise errors.SpikemeshError(f"rank 0 failed: {status.error}")
         else:
@@ -204,6 +210,7 @@ class Swarm:
             finally:
                 self._model.release()
                 ranks.send(status)
+                ranks.barrier()
         self.step = status.step
         self.data_seed = status.data_seed
         self.digest = status.digest
@@ -267,7 +274,8 @@ class Swarm:
 
     def _close(self, ending: Ending) -> None:
         if self._detach():
-            self._run_on_rank_0(lambda: self._node.close(ending))  # type: ignore[union-attr]
+            with closing(self._model.ranks):
+                self._run_on_rank_0(lambda: self._node.close(ending))  # type: ignore[union-attr]
 
     def _detach(self) -> bool:
         hooks = self._hooks
@@ -296,8 +304,10 @@ class Swarm:
                 self._close(ending)
             except errors.SpikemeshError as error:
                 logger.warning("spikemesh: the last round was not published: %s", error)
-        elif self._detach() and self._node is not None:
-            self._node.abort()
+        elif self._detach():
+            self._model.ranks.close()
+            if self._node is not None:
+                self._node.abort()
 
     def __enter__(self) -> Swarm:
         self._is_in_block = True
