@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import io
 import json
+import shutil
 import sys
 import time
 from pathlib import Path
@@ -21,6 +22,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import require_admin_key
 from spikemesh.run.merged_weights import read_records
 from spikemesh.run.restore.points import DAY_S, HOUR_S
+from spikemesh.run.restore.sharing import get_download_name
 from spikemesh.swarm.codec import sign_decision
 from spikemesh.swarm.crdt import BlobRef, Manifest, RecordSet, SignedManifest
 from spikemesh.swarm.crdt.moderation import RemoveSealer, Retract, decide
@@ -94,6 +96,7 @@ def test_a_mistyped_sealer_is_refused_or_pointed_out(admin: spikemesh.Run, run: 
     assert "the id of the run" in run("admin", "sealer", admin.path, run_id)[2]
     out = run("admin", "sealer", admin.path, peer_id(LAPTOP).hex(), "--yes")[1]
     assert f"check that their keys are right: {BOB_KEY[:10]}\n" in out
+    assert f"{BOB_KEY[:10]}  (no update yet)" in run("admin", "members", admin.path)[1]
 
 
 def test_removing_a_sealer_whose_invite_is_unknown_excludes_nobody(admin: spikemesh.Run) -> None:
@@ -226,6 +229,19 @@ def test_without_a_point_the_removal_returns_to_the_initial_weights(admin: spike
     code, out, _ = run("admin", "sealer", admin.path, BOB_KEY, "--remove", "--yes")
     assert code == 0 and out.index("INITIAL WEIGHTS") < out.index("returned to the initial weights")
     assert not admin.log()
+
+
+def test_returning_to_a_removed_sealers_own_point_warns(admin: spikemesh.Run, caplog: pytest.LogCaptureFixture) -> None:
+    own = save_point_later(admin, 0)
+    laptops = shutil.copy(own, own.with_name(get_download_name(f"{peer_id(LAPTOP).hex()[:10]}:1")))
+    bobs = shutil.copy(own, own.with_name(get_download_name(f"{BOB_KEY[:12]}:1")))
+    warning = f"comes from {BOB_KEY[:10]}"
+    admin.remove_sealer(BOB_KEY, restore=laptops, dry_run=True)
+    assert "comes from" not in caplog.text
+    admin.remove_sealer(BOB_KEY, restore=bobs)
+    assert caplog.text.count(warning) == 1
+    admin.rollback(bobs, dry_run=True)
+    assert caplog.text.count(warning) == 2
 
 
 def test_an_admin_who_was_offline_returns_to_a_members_point(tmp_path: Path, run: Run) -> None:

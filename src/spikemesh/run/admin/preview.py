@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 
 from msgspec.structs import replace
 
@@ -16,7 +17,8 @@ from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.restore.file import read_point_records, verify_point
 from spikemesh.run.restore.points import FOLDER_NAME, RestorePoint, list_points
-from spikemesh.swarm.crdt import Rank, RecordSet
+from spikemesh.run.restore.sharing import DOWNLOAD_PREFIX
+from spikemesh.swarm.crdt import Rank, RecordSet, Roster
 from spikemesh.swarm.crdt.moderation import Action, BanInvite, BanKey, decide
 from spikemesh.swarm.node.admin import check_base, make_beyond_archive_error, make_draft
 from spikemesh.swarm.node.pins import WrongSum
@@ -71,6 +73,8 @@ def make_preview(
     draft = make_draft(records, command.action, earlier)
     if draft.decision.body.base is not None:
         check_base(records, synced.sum_check, earlier, force=command.force)
+    if command.restore_point is not None:
+        _warn_if_from_removed_sealer(command.restore_point, draft.records.roster)
     preview = compare(records, draft.records)
     if earlier is not None:
         path = None if command.restore_point is None else folder.path / FOLDER_NAME / command.restore_point
@@ -95,6 +99,17 @@ def add_context(outcome: Outcome, command: Command, reply: Reply) -> Outcome:
         wrong_sum_signer=None if wrong is None else wrong.signer.hex(),
         num_unchecked_updates=reply.sum_check.num_unchecked,
     )
+
+
+def _warn_if_from_removed_sealer(point_name: str, roster: Roster) -> None:
+    for key in roster.removed_sealers:
+        prefix = key.hex()[:10]
+        if point_name.startswith(DOWNLOAD_PREFIX + prefix):
+            logging.getLogger(__name__).warning(
+                "warning: this restore point comes from %s, which is removed as a sealer and could have put any "
+                "weights into it. Unless you still trust that node, choose another member's point",
+                prefix,
+            )
 
 
 def _read_earlier(folder: RunFolder, command: Command) -> RecordSet | None:

@@ -16,8 +16,8 @@ from spikemesh.utils.units import ID_DIGITS
 def members(folder: Annotated[Path, FOLDER_ARGUMENT], as_json: Annotated[bool, JSON_OPTION] = False) -> None:
     """List a run's members, their updates, the sealers and the invites.
 
-    A node appears here once it has published an update or is a sealer. It chooses its name and reports its tokens
-    itself, so identify a person by their invite.
+    A node appears here once it has published an update or is a sealer. Its name and its tokens come from its updates,
+    and it chooses them itself, so identify a person by their invite.
     """
     result = read_members(RunFolder.open_existing(folder))
     if as_json:
@@ -26,7 +26,7 @@ def members(folder: Annotated[Path, FOLDER_ARGUMENT], as_json: Annotated[bool, J
     rows = [
         (
             member.key[:ID_DIGITS],
-            member.name,
+            "(no update yet)" if member.last_time_s is None else member.name,
             member.role,
             member.invite,
             member.num_updates,
