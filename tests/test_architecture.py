@@ -122,7 +122,7 @@ LAYERS: Mapping[str, Layer] = {
         "numpy torch transformers",
     ),
     "snn": _layer("snn only gives the layers their public name", "lm.layers"),
-    "api": _layer("the Python API only connects runs to the model", "utils.files swarm.node run lm lm.data lm.presets"),
+    "api": _layer("the Python API only connects runs to the model", "utils.files swarm.node run lm lm.presets"),
     "ui.display": _layer(
         "display only formats results", "utils.files swarm.node run lm lm.inference", "msgspec matplotlib rich"
     ),

@@ -13,10 +13,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from spikemesh.errors import require_extras
-from spikemesh.lm.evaluator import make_eval_options
 from spikemesh.lm.model_functions import SPIKING_MODEL
-from spikemesh.lm.presets import DEFAULT_PRESET, load_preset, with_rounds
-from spikemesh.run.config.node_config import encode_path, make_dataset_options
+from spikemesh.lm.presets import with_rounds
+from spikemesh.run.config.node_config import encode_path
 from spikemesh.run.config.parsing import check_relay, check_run_name, check_seed, normalize_bucket_urls
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
@@ -90,47 +89,27 @@ def create(
         'mine'
     """
     require_extras("node", "train")
-    from spikemesh.lm.create import PretrainedModel, create_run, create_run_from_model, inherit_options
-    from spikemesh.lm.data import Corpus
-    from spikemesh.run.capacity import check_initial_weights_fit
-    from spikemesh.run.create import continue_attached_run, is_attached_source
+    from spikemesh.lm.create import RunRequest, create_requested_run
 
-    run_folder = RunFolder(Path(folder))
-    run_folder.require_new()
     check_run_name(name)
-    overrides = with_rounds(overrides, rounds)
-    network_options: dict[str, object] = {"bucket": normalize_bucket_urls(buckets)}
-    if relay is not None:
-        network_options["relay"] = check_relay(relay)
     check_seed(seed)
     check_dataset_exists(data)
     check_dataset_exists(eval_data)
-    source = init_from.path if isinstance(init_from, Run) else _to_path(init_from)
-    if source is not None and is_attached_source(source):
-        if any((data, column, preset, overrides, eval_data)):
-            raise ValueError(f"{source} is trained with `attach`, so its script chooses the data and the config")
-        continue_attached_run(run_folder, source, name=name, node_options=network_options, public=public)
-    elif source is not None:
-        model = PretrainedModel.read(source, preset, overrides)
-        options, _ = inherit_options(source, _to_path(data), column, _to_path(eval_data))
-        create_run_from_model(run_folder, model, name=name, node_options={**options, **network_options}, public=public)
-    else:
-        column = column or "text"
-        preset = preset or DEFAULT_PRESET
-        layout = load_preset(preset, overrides).model.layout
-        check_initial_weights_fit(run_folder.path, layout.num_parameters)
-        corpus = Corpus.load(data, column=column)
-        options = {**make_eval_options(_to_path(eval_data), column), **make_dataset_options(_to_path(data), column)}
-        create_run(
-            run_folder,
-            data=corpus,
-            name=name,
-            preset=preset,
-            seed=seed,
-            overrides=overrides,
-            node_options={**options, **network_options},
-            public=public,
-        )
+    request = RunRequest(
+        name=name,
+        init_from=init_from.path if isinstance(init_from, Run) else _to_path(init_from),
+        data=_to_path(data),
+        column=column,
+        eval_data=_to_path(eval_data),
+        preset=preset,
+        overrides=with_rounds(overrides, rounds),
+        seed=seed,
+        buckets=normalize_bucket_urls(buckets),
+        relay=None if relay is None else check_relay(relay),
+        public=public,
+    )
+    run_folder = RunFolder(Path(folder))
+    create_requested_run(run_folder, request)
     return Run(run_folder, SPIKING_MODEL)
 
 

@@ -7,11 +7,11 @@ fires at the spike rate that the model config asks for.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -24,13 +24,26 @@ from spikemesh.lm.data.corpus import DEFAULT_COLUMN
 from spikemesh.lm.evaluator import make_eval_options
 from spikemesh.lm.loading import read_model, read_model_config
 from spikemesh.lm.model import ModelConfig, ModelWeights
-from spikemesh.lm.presets import Preset, build_preset, find_closest_preset, flatten_sections, load_preset
+from spikemesh.lm.presets import (
+    DEFAULT_PRESET,
+    Preset,
+    build_preset,
+    find_closest_preset,
+    flatten_sections,
+    load_preset,
+)
 from spikemesh.lm.size import estimate_footprint
 from spikemesh.lm.train import TrainConfig
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_cpu_worker_bytes
-from spikemesh.run.capacity import WEIGHT_BYTES, check_new_run
+from spikemesh.run.capacity import WEIGHT_BYTES, check_initial_weights_fit, check_new_run
 from spikemesh.run.config.node_config import decode_path, make_dataset_options
-from spikemesh.run.create import ADMIN_KEEP_GB, read_inherited_options, write_run_folder
+from spikemesh.run.create import (
+    ADMIN_KEEP_GB,
+    continue_attached_run,
+    is_attached_source,
+    read_inherited_options,
+    write_run_folder,
+)
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.restore.points import get_run_folder
 from spikemesh.swarm.codec import TensorFileLayout
@@ -47,6 +60,96 @@ MAX_CALIBRATION_ACTIVATIONS = 1 << 25
 """A wide model is calibrated on shorter sequences, so that tokens times neurons per block stay below this number."""
 BYTES_PER_ACTIVATION = 24
 """The peak memory of calibration per token and neuron of a block."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunRequest:
+    """The arguments of `spikemesh.create`, which documents them. The caller has parsed and checked each one."""
+
+    name: str
+    init_from: Path | None
+    data: Path | None
+    column: str | None
+    eval_data: Path | None
+    preset: str | Path | None
+    overrides: Mapping[str, object]
+    seed: int
+    buckets: Sequence[str]
+    relay: str | None
+    public: bool
+
+
+class Inheritance(NamedTuple):
+    """The node's options and the preset with which a run continues from a trained spiking model."""
+
+    options: Mapping[str, object]
+    preset: str | Path | None
+
+
+def create_requested_run(
+    folder: RunFolder,
+    request: RunRequest,
+    *,
+    progress: Progress = SILENT,
+    on_dataset: Callable[[Corpus], None] = lambda _: None,
+) -> Inheritance | None:
+    """Create a run from new weights, from a trained model or from an attached run. The quick checks come first.
+
+    Args:
+        on_dataset: Receives the node's dataset once it is loaded, unless the node uses the default one.
+
+    Returns:
+        What the run has inherited, if it continues from a trained spiking model.
+    """
+    folder.require_new()
+    network: dict[str, object] = {"bucket": request.buckets}
+    if request.relay is not None:
+        network["relay"] = request.relay
+    source = request.init_from
+    if source is None:
+        _create_from_scratch(folder, request, network, progress, on_dataset)
+        return None
+    if is_attached_source(source):
+        if any((request.data, request.column, request.preset, request.overrides, request.eval_data)):
+            raise ValueError(f"{source} is trained with `attach`, so its script chooses the data and the config")
+        continue_attached_run(folder, source, name=request.name, node_options=network, public=request.public)
+        return None
+    model = PretrainedModel.read(source, request.preset, request.overrides)
+    options, corpus = _inherit_options(source, request.data, request.column, request.eval_data, progress)
+    if corpus is not None:
+        on_dataset(corpus)
+    create_run_from_model(
+        folder, model, name=request.name, node_options=options | network, public=request.public, progress=progress
+    )
+    return Inheritance(options, model.preset)
+
+
+def _create_from_scratch(
+    folder: RunFolder,
+    request: RunRequest,
+    network: Mapping[str, object],
+    progress: Progress,
+    on_dataset: Callable[[Corpus], None],
+) -> None:
+    preset = request.preset or DEFAULT_PRESET
+    column = request.column or DEFAULT_COLUMN
+    layout = load_preset(preset, request.overrides).model.layout
+    check_initial_weights_fit(folder.path, layout.num_parameters)
+    options = {**make_eval_options(request.eval_data, column), **make_dataset_options(request.data, column), **network}
+    corpus = Corpus.load(request.data, column=column, progress=progress)
+    if request.data is not None:
+        on_dataset(corpus)
+    create_run(
+        folder,
+        data=corpus,
+        name=request.name,
+        preset=preset,
+        seed=request.seed,
+        overrides=request.overrides,
+        node_options=options,
+        public=request.public,
+        progress=progress,
+    )
 
 
 def create_run(
@@ -157,8 +260,8 @@ class PretrainedModel:
         return cls(ModelWeights(new_config, weights.tensors), train_config, outer_config, preset)
 
 
-def inherit_options(
-    source: Path, data: Path | None, column: str | None, eval_data: Path | None, progress: Progress = SILENT
+def _inherit_options(
+    source: Path, data: Path | None, column: str | None, eval_data: Path | None, progress: Progress
 ) -> tuple[dict[str, object], Corpus | None]:
     """Return the options of a node that continues from `source`, and its dataset unless it uses the default one.
 
@@ -258,10 +361,10 @@ def store_initial_weights(
     Returns:
         The hash of the blob.
     """
+    progress.begin("initializing weights", config.layout.num_parameters, "weights")
     # This imports torch, which a run from a model file does not need.
     from spikemesh.lm.model import iter_initial_tensors
 
-    progress.begin("initializing weights", config.layout.num_parameters, "weights")
     return _write_weights_blob(store, config, iter_initial_tensors(config, sample, seed=seed), progress)
 
 

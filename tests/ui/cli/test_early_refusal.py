@@ -109,6 +109,7 @@ CALLS: dict[str, Callable[[], object]] = {
     "unknown preset": lambda: spikemesh.create("new", preset="huge"),
     "num_rounds = 1000000000000": lambda: spikemesh.create("new", rounds=10**12),
     "missing does not exist": lambda: spikemesh.create("new", eval_data="missing"),
+    "the dataset path is empty": lambda: spikemesh.create("new", data=""),
     "top_p": lambda: spikemesh.generate("run", top_p=2),
     "stop strings": lambda: spikemesh.generate("run", stop=""),
     "at most 1,000 bytes": lambda: spikemesh.watch("run", num_bytes=10**9),

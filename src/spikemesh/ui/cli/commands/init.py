@@ -2,25 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from spikemesh.advice import Interface
 from spikemesh.errors import require_extras
 from spikemesh.lm.dataset import describe_dataset
-from spikemesh.lm.evaluator import make_eval_options
 from spikemesh.lm.loading import read_model_config
-from spikemesh.lm.presets import DEFAULT_PRESET, format_preset, load_preset, parse_overrides, with_rounds
-from spikemesh.run.config.node_config import make_dataset_options
+from spikemesh.lm.presets import DEFAULT_PRESET, format_preset, parse_overrides, with_rounds
 from spikemesh.run.config.parsing import MAX_SEED, check_run_name, quote_path
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.monitor.events import DatasetLoaded
-from spikemesh.ui.cli.arguments import refuse_options
+from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.options import (
     BUCKET_HELP,
     COLUMN_HELP,
@@ -38,26 +33,9 @@ from spikemesh.ui.cli.render.node import describe_ticket
 from spikemesh.ui.cli.render.text import escape_name, format_model_size
 from spikemesh.ui.display.progress import show_progress
 
-
-@dataclass(frozen=True, kw_only=True)
-class _Options:
-    """The parsed options of `init` that apply both to a new model and to a trained one."""
-
-    name: str
-    data: Path | None
-    column: str | None
-    eval_data: Path | None
-    preset: str | None
-    overrides: Mapping[str, object]
-    buckets: Sequence[str]
-    relay: str | None
-    public: bool
-
-    @property
-    def network(self) -> dict[str, object]:
-        """The options of the first node that say how it reaches the others."""
-        relay = {} if self.relay is None else {"relay": self.relay}
-        return {"bucket": self.buckets, **relay}
+if TYPE_CHECKING:
+    from spikemesh.lm.create import Inheritance, RunRequest
+    from spikemesh.lm.data import Corpus
 
 
 def init(
@@ -152,37 +130,52 @@ def init(
         raise typer.BadParameter("expected the name of a new folder for the run", param_hint="FOLDER")
     name = parse_option(check_run_name, name, "--name")
     require_extras("node", "train")
-    run = RunFolder(folder)
-    buckets = parse_bucket_urls(bucket)
-    run.require_new()
-    from spikemesh.run.create import continue_attached_run, is_attached_source
+    from spikemesh.lm.create import RunRequest, create_requested_run
+    from spikemesh.run.create import is_attached_source
     from spikemesh.utils.files.hub import check_dataset_exists
 
     check_dataset_exists(data)
     check_dataset_exists(eval_data)
-    options = _Options(
+    request = RunRequest(
         name=name,
+        init_from=model,
         data=data,
         column=column,
         eval_data=eval_data,
         preset=preset,
         overrides=overrides,
-        buckets=buckets,
+        seed=seed,
+        buckets=parse_bucket_urls(bucket),
         relay=parse_relays(relay),
         public=public,
     )
-    if model is None:
-        _create_from_scratch(run, seed, options)
-    elif is_attached_source(model):
+    if model is not None and is_attached_source(model):
         unused = ["data", "column", "preset", "assignments", "rounds", "eval_data"]
         refuse_options(context, unused, "does not apply to a run that is trained with `spikemesh.attach`")
-        continue_attached_run(run, model, name=name, node_options=options.network, public=public)
-    else:
-        _create_from_model(run, model, options)
-    _print_summary(run, options)
+    run = RunFolder(folder)
+    with show_progress() as progress, usage_errors():
+        inherited = create_requested_run(run, request, progress=progress, on_dataset=_print_dataset)
+    if inherited is not None:
+        _print_inheritance(run, request, inherited)
+    _print_summary(run, request)
 
 
-def _print_summary(run: RunFolder, options: _Options) -> None:
+def _print_dataset(corpus: Corpus) -> None:
+    text = describe_dataset(corpus).word_for(Interface.COMMAND_LINE)
+    print("\n".join(map(escape_name, text.split("\n"))))
+
+
+def _print_inheritance(run: RunFolder, request: RunRequest, inherited: Inheritance) -> None:
+    dataset = inherited.options.get("data", "Python's standard library, unless you pass --data to `spikemesh join`")
+    print(escape_name(f"the node will train on {dataset}"))
+    others = [option for option in inherited.options if option not in ("data", "column", "keep-gb")]
+    if others:
+        print(f"its other options are {', '.join(others)} (see `spikemesh config {quote_path(run.path)}`)")
+    if request.preset is None and inherited.preset is not None:
+        print(f"the training hyperparameters are those of the closest preset, {inherited.preset} (see --preset)")
+
+
+def _print_summary(run: RunFolder, request: RunRequest) -> None:
     from spikemesh.run.keys import get_admin_key_path
 
     genesis = run.read_genesis()
@@ -197,67 +190,10 @@ def _print_summary(run: RunFolder, options: _Options) -> None:
     if genesis.is_attached:
         print(f"to train it, attach to the new folder: spikemesh.attach(model, optimizer, {str(run.path)!r})")
         return
-    if options.public:
+    if request.public:
         saved = run.read_config()
         text = saved.eval_data or f"the held-out part of {saved.data or 'the standard library'}"
         print(f"the run is public. Your node will validate guests' updates on {escape_name(text)} (see --eval-data)")
     print(f"start the run's first node with: spikemesh join {quote_path(run.path)}")
-    if options.buckets:
+    if request.buckets:
         print(describe_ticket(run))
-
-
-def _create_from_model(run: RunFolder, source: Path, options: _Options) -> None:
-    from spikemesh.lm.create import PretrainedModel, create_run_from_model, inherit_options
-
-    read_model = partial(PretrainedModel.read, preset=options.preset, overrides=options.overrides)
-    model = parse_option(read_model, source)
-    with show_progress() as progress:
-        inherited, corpus = inherit_options(source, options.data, options.column, options.eval_data, progress)
-        node_options = {**inherited, **options.network}
-        create_run_from_model(
-            run, model, name=options.name, node_options=node_options, public=options.public, progress=progress
-        )
-    if corpus is not None:
-        _print_dataset(describe_dataset(corpus))
-    dataset = inherited.get("data", "Python's standard library, unless you pass --data to `spikemesh join`")
-    print(escape_name(f"the node will train on {dataset}"))
-    others = [option for option in inherited if option not in ("data", "column", "keep-gb")]
-    if others:
-        print(f"its other options are {', '.join(others)} (see `spikemesh config {quote_path(run.path)}`)")
-    if options.preset is None and model.preset is not None:
-        print(f"the training hyperparameters are those of the closest preset, {model.preset} (see --preset)")
-
-
-def _print_dataset(dataset: DatasetLoaded) -> None:
-    print("\n".join(map(escape_name, dataset.word_for(Interface.COMMAND_LINE).split("\n"))))
-
-
-def _create_from_scratch(run: RunFolder, seed: int, options: _Options) -> None:
-    from spikemesh.run.capacity import check_initial_weights_fit
-
-    preset = options.preset or DEFAULT_PRESET
-    column = options.column or "text"
-    configs = parse_option(partial(load_preset, overrides=options.overrides), preset)
-    check_initial_weights_fit(run.path, configs.model.layout.num_parameters)
-    eval_options = make_eval_options(options.eval_data, column)
-    from spikemesh.lm.data import Corpus
-
-    with show_progress() as progress:
-        corpus = Corpus.load(options.data, column=column, progress=progress)
-    if options.data is not None:
-        _print_dataset(describe_dataset(corpus))
-    from spikemesh.lm.create import create_run
-
-    dataset_options = make_dataset_options(options.data, column)
-    with show_progress() as progress:
-        create_run(
-            run,
-            data=corpus,
-            name=options.name,
-            preset=preset,
-            seed=seed,
-            overrides=options.overrides,
-            node_options={**eval_options, **options.network, **dataset_options},
-            public=options.public,
-            progress=progress,
-        )
