@@ -68,7 +68,7 @@ def test_checkpoint_commands_accept_the_name(run: Run) -> None:  # noqa: F811
     assert "Weight format: int8" in run("inspect", SHIPPED_NAME)[1]
     assert run("export", SHIPPED_NAME, "-o", "tuned.safetensors")[0] == 0
     inputs = (SHIPPED_NAME, "tuned.safetensors", "--base", SHIPPED_NAME)
-    assert run("merge", *inputs, "-o", "merged.safetensors")[0] == 0
+    assert run("merge", *inputs, "--take", f"embedding.*={SHIPPED_NAME}", "-o", "merged.safetensors")[0] == 0
     assert run("verify", "merged.safetensors", *inputs)[0] == 0
 
 
