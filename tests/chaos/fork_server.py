@@ -23,7 +23,7 @@ from pathlib import Path
 
 import msgspec
 
-import spikemesh.run.session  # noqa: F401  Imported once, before forking.
+import spikemesh.run.startup  # noqa: F401  Imported once, before forking.
 from spikemesh.ui.cli import main
 from tests.volunteers.join import FakeTrainer, instrument, seal_often
 

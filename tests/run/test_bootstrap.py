@@ -14,10 +14,10 @@ from blake3 import blake3
 from spikemesh.advice import Interface
 from spikemesh.errors import PeerUnreachable
 from spikemesh.lm.model_functions import SPIKING_MODEL
-from spikemesh.run.bootstrap import load_or_fetch_genesis
+from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.session import Contact, open_node
+from spikemesh.run.startup import open_node
 from spikemesh.swarm.codec import (
     PART_BYTES,
     BlobPart,

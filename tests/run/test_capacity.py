@@ -86,7 +86,7 @@ def test_join_refuses_before_downloading(
     ticket, folder = run("ticket", founder.path)[1].strip(), founder.path.with_name("joiner")
     set_free_bytes(monkeypatch, free_bytes)
     monkeypatch.setattr("spikemesh.run.capacity.available_memory_bytes", lambda: 1000)
-    monkeypatch.setattr("spikemesh.run.session.load_or_fetch_initial_weights", pytest.fail)
+    monkeypatch.setattr("spikemesh.run.startup.load_or_fetch_initial_weights", pytest.fail)
     places = "--bucket", folder.with_name("bucket"), "--folder", folder, "--bind", "127.0.0.1:0"
     code, _, err = run("join", ticket, *places, *(options or ("--data", text)))
     assert code == exit_code and message in err and not folder.exists()

@@ -23,7 +23,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.restore.file import write_point
 from spikemesh.run.restore.points import RestorePoint
-from spikemesh.run.session import load_ledger, open_node
+from spikemesh.run.startup import load_ledger, open_node
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.store import Store
 from spikemesh.utils.files.lock import folder_lock

@@ -70,7 +70,7 @@ def in_virtual_time(rng: random.Random, watch: Callable[[NodeSession], None] | N
 
     with (
         mock.patch("spikemesh.swarm.transport.p2p.P2PTransport", transport),
-        mock.patch("spikemesh.run.session.SystemClock", VirtualClock),
+        mock.patch("spikemesh.run.startup.SystemClock", VirtualClock),
         mock.patch("spikemesh.lm.worker.plan_device", lambda training, _: training),
         mock.patch("spikemesh.lm.worker.make_worker", volunteer),
         mock.patch.object(

@@ -20,7 +20,8 @@ from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.session import NodeSession, connect_to_run, open_node
+from spikemesh.run.session import NodeSession
+from spikemesh.run.startup import connect_to_run, open_node
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, decode_ticket, encode_delta, sign_record
 from spikemesh.swarm.crdt import Update
 from spikemesh.swarm.node import Identity, to_peer_address

@@ -6,7 +6,8 @@ Creating and joining a run:
     handle: The `Run` that `spikemesh.create`, `spikemesh.open` and `spikemesh.join` return.
     create: Writes the folder of a new run's first node.
     join: Runs a node, given its existing folder or a ticket.
-    session: Opens and closes the components of one running node.
+    startup: Opens and closes the components of one running node.
+    session: Holds those components, and writes the node's status.
     node_thread: Runs a node in the background.
     bootstrap: Downloads the genesis and the initial weights for a joining node.
     capacity: Estimates a node's disk space and memory, and refuses a run that does not fit.

@@ -16,7 +16,7 @@ from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import save_admin_key
 from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights
 from spikemesh.run.restore.points import get_run_folder
-from spikemesh.run.session import open_bucket
+from spikemesh.run.startup import open_bucket
 from spikemesh.swarm.codec import compute_run_id, write_tensors
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis
 from spikemesh.swarm.node import Identity

@@ -32,7 +32,8 @@ from spikemesh.run.monitor.events import (
     TrainingFinished,
 )
 from spikemesh.run.monitor.recorder import Recorder
-from spikemesh.run.session import NodeSession, connect_to_run, open_node
+from spikemesh.run.session import NodeSession
+from spikemesh.run.startup import connect_to_run, open_node
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.moderation import AddSealer

@@ -22,7 +22,7 @@ from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import require_admin_key
 from spikemesh.run.merged_weights import read_merged_weights, read_records
-from spikemesh.run.session import connect_to_run, open_node
+from spikemesh.run.startup import connect_to_run, open_node
 from spikemesh.swarm.crdt import Manifest
 from spikemesh.swarm.node import Identity, Ledger
 from tests.hang import HANG_S, wait_until

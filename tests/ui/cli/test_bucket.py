@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import spikemesh
-from spikemesh.run import session
+from spikemesh.run import startup
 from spikemesh.run.folder import RunFolder
 from tests.hang import wait_until
 from tests.run.moderated import LOOPBACK
@@ -21,7 +21,7 @@ def bucket(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
     if request.param == "folder":
         yield str(tmp_path / "shared")
         return
-    monkeypatch.setattr(session, "REMOTE_POLLING", session.SHARED_FOLDER_POLLING)
+    monkeypatch.setattr(startup, "REMOTE_POLLING", startup.SHARED_FOLDER_POLLING)
     with s3_server() as endpoint:
         use_s3(monkeypatch, endpoint)
         yield make_bucket("run")

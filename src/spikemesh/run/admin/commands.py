@@ -29,7 +29,7 @@ from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.relay import UsingPublicRelays
 from spikemesh.run.restore.points import FOLDER_NAME, list_points
 from spikemesh.run.restore.sharing import MEMBER_POINT, MemberPoint, get_download_name
-from spikemesh.run.session import connect_to_run, open_node
+from spikemesh.run.startup import connect_to_run, open_node
 from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.crdt.moderation import (
     Action,

@@ -69,7 +69,7 @@ def check_membership(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 def check_store(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Check the initial weights, the records and the merged model."""
     from spikemesh.run.merged_weights import read_initial_tensors, read_records
-    from spikemesh.run.session import load_ledger
+    from spikemesh.run.startup import load_ledger
     from spikemesh.swarm.node.repair import make_damage_error, name_lost_blobs
     from spikemesh.swarm.store import Store
 

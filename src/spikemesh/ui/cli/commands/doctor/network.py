@@ -228,7 +228,7 @@ async def _probe_peer(transport: Transport, peer: PeerAddress, run_id: bytes, re
 
 
 async def _probe_bucket(url: str, run_id: bytes) -> ProbeResult:
-    from spikemesh.run.session import open_bucket
+    from spikemesh.run.startup import open_bucket
 
     try:
         await open_bucket(url, run_id).fetch_genesis(run_id)

@@ -1,0 +1,341 @@
+"""Open a node from its folder: set up its storage, signing key and network connections, and close them on exit.
+
+A node that joins with a ticket first downloads the genesis and the initial weights.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache, partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.advice import Remedy
+from spikemesh.errors import DataError, PeerUnreachable, StoreError
+from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis, load_or_fetch_initial_weights
+from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.config.parsing import parse_duration
+from spikemesh.run.damage import restore_files, save_spares
+from spikemesh.run.folder import FolderCleanup, RunFolder, explain_foreign_records
+from spikemesh.run.keys import load_admin_key, load_identity, write_ticket
+from spikemesh.run.model_functions import Evaluator, ModelFunctions
+from spikemesh.run.monitor.events import (
+    EventLog,
+    LimitsActive,
+    NodeReturned,
+    NodeStarted,
+    RequestingRun,
+    UnreliableLocks,
+)
+from spikemesh.run.monitor.relay import RelayMonitor, RelaysDiffer, UsingPublicRelays, is_cut_off
+from spikemesh.run.monitor.sealing import SealingMonitor
+from spikemesh.run.monitor.statistics import LifetimeTotals
+from spikemesh.run.restore.keeper import RestoreKeeper
+from spikemesh.run.restore.sharing import SharedPoints
+from spikemesh.run.session import NodeSession
+from spikemesh.swarm.codec import compute_run_id, is_portable_url
+from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.node import (
+    BucketBackend,
+    BucketClient,
+    BucketConfig,
+    EventBus,
+    Identity,
+    Ledger,
+    Listener,
+    Node,
+    NodeStatistics,
+    SystemClock,
+    Validation,
+)
+from spikemesh.swarm.node.events import FileDamaged
+from spikemesh.swarm.node.service import DeferredHandler
+from spikemesh.swarm.store import Store
+from spikemesh.swarm.store.database import FILE_NAME as DATABASE_NAME
+from spikemesh.swarm.transport import RateLimiter
+from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, Vector
+from spikemesh.utils.files.lock import find_unsafe_filesystem
+
+if TYPE_CHECKING:
+    from spikemesh.swarm.transport.p2p import P2PTransport
+    from spikemesh.swarm.transport.relays import Relays
+
+LONG_OFFLINE_S = 3600.0
+"""At startup, the node logs how long it was offline, unless it was offline for at most this many seconds."""
+
+BUCKET_THREADS = 4
+"""The size of each bucket's thread pool. Separate pools keep a hanging bucket from blocking the node's disk I/O."""
+
+SHARED_FOLDER_POLLING = BucketConfig(period_s=1.0, max_period_s=5.0)
+REMOTE_POLLING = BucketConfig(period_s=5.0, max_period_s=60.0)
+"""Cloud storage charges for every request, so it is polled less often than a shared folder."""
+
+
+def open_bucket(
+    url: str, run_id: bytes, rate_limiter: RateLimiter | None = None, scratch_folder: Path | None = None
+) -> BucketClient:
+    """Return a client, with its own thread pool, for the run's folder inside the bucket at `url`."""
+    from spikemesh.swarm.transport.bucket import Bucket
+
+    threads = ThreadPoolExecutor(BUCKET_THREADS, thread_name_prefix="bucket")
+    offload = partial(asyncio.get_running_loop().run_in_executor, threads)
+    return BucketClient(Bucket(f"{url.rstrip('/')}/{run_id.hex()}"), offload, rate_limiter, scratch_folder)  # type: ignore[arg-type]
+
+
+@contextlib.asynccontextmanager
+async def open_node(
+    folder: RunFolder,
+    config: NodeConfig,
+    *,
+    model: ModelFunctions,
+    contact: Contact | None,
+    listeners: Sequence[Listener] = (),
+    save_config: bool = True,
+    cleanup: FolderCleanup | None = None,
+    accept_run: Callable[[Genesis], None] = lambda _: None,
+    evaluator: Evaluator | None = None,
+) -> AsyncIterator[NodeSession]:
+    """Open the node in `folder` for the duration of an `async with` block.
+
+    Args:
+        folder: The node's folder, which is locked while the node is open.
+        config: The node's options.
+        model: The functions through which the node validates guests.
+        contact: The content of the ticket, or None if the node is restarted without one. If the folder lacks the
+            genesis or the initial weights, they are downloaded from a bucket or from the ticket's peers.
+        listeners: Callbacks that receive the node's events, in addition to the folder's event log.
+        save_config: Whether to save `config` in the folder once the node is listening and has accepted the run.
+        cleanup: Deletes the newly created files if this call fails before the genesis has been downloaded.
+        accept_run: Called with the genesis before any weights are downloaded. It can refuse the run by raising.
+        evaluator: Judges the updates of guests in a run with an attached model. Without it, they have to wait.
+    """
+
+    def accept(genesis: Genesis) -> None:
+        accept_run(genesis)
+        if save_config:  # This happens only now, so that options that cannot work are not remembered.
+            folder.write_config(config)
+
+    last_stats = folder.read_statistics()
+    with cleanup or contextlib.nullcontext(), Store.open(folder.path, repair=True) as store:
+        clock = SystemClock()
+        deadline_s = clock.boottime_s() + parse_duration(config.duration) if config.duration else None
+        events = EventBus(clock, EventLog(folder.path), *listeners)
+        _report_start(folder, config, contact, last_stats, events)
+        _repair_folder(folder, store, events)
+        if contact is not None and contact.invite is not None:
+            folder.write_invite(contact.invite)
+        identity = load_identity(folder) or Identity.load_or_create(folder.path)
+        relays = _choose_relays(config, contact, last_stats, events)
+        # The transport needs the node's request handler, but the node cannot be built until the transport has
+        # downloaded the genesis. `deferred_handler` stands in until `deferred_handler.bind` is called below.
+        deferred_handler = DeferredHandler()
+        rate_limiter = RateLimiter.from_mbit(config.max_mbit)
+        async with _listen(folder, config, contact, identity, relays, deferred_handler, rate_limiter) as transport:
+            expected_run_id = folder.read_run_id() if contact is None else contact.run_id
+            buckets = [open_bucket(url, expected_run_id, rate_limiter, folder.path) for url in config.bucket]
+            genesis = await load_or_fetch_genesis(folder, transport, buckets, contact, accept)
+            holders = contact or Contact(expected_run_id, folder.read_peers())
+            initial_weights = await load_or_fetch_initial_weights(store, transport, buckets, genesis, holders, events)
+            theta0 = initial_weights[INITIAL_WEIGHTS_KEY]
+            ledger = await asyncio.to_thread(load_ledger, store, genesis, theta0, config)
+            admin_key = load_admin_key(genesis)
+            is_sealer = identity.id in ledger.roster.sealers
+            validation = await asyncio.to_thread(
+                _make_validation, model, genesis, config, evaluator, theta0 if is_sealer else None
+            )
+            node = Node(
+                identity=identity,
+                ledger=ledger,
+                transport=transport,
+                clock=clock,
+                rng=random.Random(identity.id),
+                invite=folder.read_invite(),
+                admin_key=admin_key,
+                validation=validation,
+                name=config.name,
+                is_training=config.train,
+                events=events,
+            )
+            folder.write_node_id(identity.id)
+            save_spares(folder)
+            _add_buckets(node, config.bucket, buckets)
+            node.handler.points = SharedPoints(folder.path)
+            deferred_handler.bind(node.handler, node.peers.is_member)
+            session = NodeSession(
+                folder=folder,
+                config=config,
+                model=model,
+                node=node,
+                initial_weights=initial_weights,
+                totals=LifetimeTotals.from_statistics(last_stats),
+                relay=RelayMonitor(relays, transport.wait_for_relay, partial(is_cut_off, node), clock, events),
+                sealing=SealingMonitor(node),
+                restore_keeper=RestoreKeeper(folder.path, node.context, round(config.restore_gb * 1e9), last_stats),
+                deadline_s=deadline_s,
+            )
+            _announce(session)
+            try:
+                yield session
+            finally:
+                _replace_old_status(session, last_stats)
+
+
+@contextlib.asynccontextmanager
+async def _listen(
+    folder: RunFolder,
+    config: NodeConfig,
+    contact: Contact | None,
+    identity: Identity,
+    relays: Relays,
+    handler: DeferredHandler,
+    rate_limiter: RateLimiter | None,
+) -> AsyncIterator[P2PTransport]:
+    """Accept connections during the block. Afterward, delete the ticket, which names this address."""
+    from spikemesh.swarm.transport.p2p import P2PTransport
+
+    ticket_peers = () if contact is None else contact.peers
+    transport = P2PTransport(
+        secret_key=identity.secret,
+        bind=config.bind,
+        last_port=folder.read_port(),
+        relay_urls=relays.urls,
+        contacts={peer.id for peer in (*ticket_peers, *folder.read_peers())},
+        is_member=handler.is_member,
+        limiter=rate_limiter,
+    )
+    await transport.start(handler)
+    try:
+        folder.write_port(transport.address)
+        yield transport
+    finally:
+        await transport.close()
+        with contextlib.suppress(OSError):  # Do not mask the original error if the disk is full or read-only.
+            folder.ticket_path.unlink(missing_ok=True)
+
+
+def _add_buckets(node: Node, urls: Sequence[str], clients: Sequence[BucketClient]) -> None:
+    for url, client in zip(urls, clients, strict=True):
+        polling = REMOTE_POLLING if is_portable_url(url) else SHARED_FOLDER_POLLING
+        rng = random.Random()  # With a fixed seed, each start would check the same objects for damage.
+        node.add_bucket(BucketBackend(context=node.context, client=client, rng=rng, config=polling))
+
+
+def _announce(session: NodeSession) -> None:
+    node = session.node
+    write_ticket(session.folder, node.transport.address)
+    relay = str(session.relay.relays) or None
+    node.events.emit(NodeStarted(run=node.ledger.run_id.hex(), node=node.id.hex(), relay=relay))
+    if limits := LimitsActive.describe_limits(session.config):
+        node.events.emit(LimitsActive(limits=limits, folder=str(session.folder.path)))
+
+
+def _report_start(
+    folder: RunFolder, config: NodeConfig, contact: Contact | None, last_stats: NodeStatistics | None, events: EventBus
+) -> None:
+    if last_stats is not None and (offline_s := time.time() - last_stats.time_s) > LONG_OFFLINE_S:
+        events.emit(NodeReturned(offline_s=offline_s))
+    if (filesystem := find_unsafe_filesystem(folder.path)) is not None:
+        events.emit(UnreliableLocks(filesystem=filesystem))
+    if contact is not None and not folder.has_genesis:
+        events.emit(RequestingRun(peer=", ".join((*config.bucket, *map(str, contact.dialable_peers[:1])))))
+
+
+def _repair_folder(folder: RunFolder, store: Store, events: EventBus) -> None:
+    for damage in restore_files(folder):
+        events.emit(damage)
+    if store.has_new_database and folder.read_node_id() is not None:
+        events.emit(FileDamaged(peer=str(folder.path / DATABASE_NAME), effect="It is rebuilt from the blobs"))
+
+
+def _choose_relays(
+    config: NodeConfig, contact: Contact | None, last_stats: NodeStatistics | None, events: EventBus
+) -> Relays:
+    from spikemesh.swarm.transport.relays import resolve_relays
+
+    relays = resolve_relays(config.relay, config.bind)
+    if relays.is_public and not (last_stats is not None and last_stats.uses_public_relays):
+        events.emit(UsingPublicRelays())
+    if contact is not None and not set(resolve_relays(contact.relays, config.bind).urls) <= set(relays.urls):
+        events.emit(RelaysDiffer(ticket_relays=contact.relays or "public"))
+    return relays
+
+
+def _replace_old_status(session: NodeSession, last_stats: NodeStatistics | None) -> None:
+    """Save the status of a node that stops before it has reported. It has not trained, so that part stays."""
+    last_worker = None if last_stats is None else last_stats.worker
+    with contextlib.suppress(StoreError, OSError):  # Do not mask the error that has stopped the node.
+        if session.folder.read_statistics() == last_stats:
+            session.folder.write_statistics(msgspec.structs.replace(session.statistics(), worker=last_worker))
+
+
+def load_ledger(store: Store, genesis: Genesis, theta0: Vector, config: NodeConfig) -> Ledger:
+    """Load the records and the merged model that a node has saved. Raise `StoreCorrupt` if they are damaged."""
+    with explain_foreign_records(store.folder):
+        return Ledger(store, genesis, compute_run_id(genesis), theta0, round(config.keep_gb * 1e9))
+
+
+def _make_validation(
+    model: ModelFunctions, genesis: Genesis, config: NodeConfig, evaluator: Evaluator | None, trial: Vector | None
+) -> Validation | None:
+    """Return how the node validates guests, or None if the run has none or the node cannot judge them.
+
+    Args:
+        evaluator: That of an attached model. For any other model, the text is loaded when it is first needed.
+        trial: Weights to evaluate at once, so that a sealer without usable text fails to start.
+    """
+    if not genesis.guest_slots:
+        return None
+    if not genesis.is_attached:
+        load = cache(partial(model.make_evaluator, genesis, config))
+
+        def evaluate(weights: npt.NDArray[np.float32]) -> float:
+            return load()(weights)
+
+        evaluator = evaluate
+        if trial is not None:
+            _try_evaluator(evaluator, trial)
+    if evaluator is None:
+        return None
+    return Validation(evaluate=evaluator, compute_weight=model.make_weight_rule(genesis))
+
+
+def _try_evaluator(evaluate: Evaluator, weights: Vector) -> None:
+    try:
+        evaluate(weights[:])
+    except DataError as error:
+        raise DataError(
+            f"this run is public, so this node needs text on which to validate guests' updates, but {error.problem}",
+            *error.remedies,
+            Remedy("pass such text", eval_data=...),
+        ) from error
+
+
+async def connect_to_run(session: NodeSession, contact: Contact | None, *, is_patient: bool = False) -> int:
+    """Connect to the ticket's peers and to all previously known peers, and return how many responded.
+
+    Raises:
+        PeerUnreachable: If the node joins with a ticket, has no records yet, and reaches neither a peer nor a bucket.
+    """
+    peers = {} if contact is None else {peer.id: peer for peer in contact.peers}
+    for peer in session.folder.read_peers():
+        peers.setdefault(peer.id, peer)
+    proofs = session.folder.read_peer_proofs()
+    # Save the addresses first, so that a restart can retry without the ticket if connecting fails.
+    session.folder.write_peers(tuple(peers.values()), proofs)
+    num_reached = await session.node.bootstrap(tuple(peers.values()), proofs, is_patient=is_patient)
+    if contact is not None and not num_reached and not len(session.node.ledger.records):
+        raise PeerUnreachable(
+            f"none of the {len(peers)} known peers responded, and no bucket is reachable.",
+            Remedy("ask for a fresh ticket from a running node"),
+            Remedy("pass a bucket", buckets=[...]),
+        )
+    return num_reached
