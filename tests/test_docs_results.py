@@ -31,6 +31,8 @@ METHODS = (
 VOLUNTEERS = "swarm_scaling.volunteers"
 TRANSFORMER = "swarm_scaling.transformer:transformer"
 SETS = "{avx2,avx512}"
+OUR_FILES = "edge.llama:spiking.{1,4}M.int{8,4}"
+GGUF_FILES = "edge.llama:aided.{1,4}M.Q{8,4}_0"
 FUZZ = "fuzz.{delta,record,manifest,page,message,ticket,genesis,safetensors}"
 
 # Each table row's label, with the pattern and format of its cells. One further cell, if present, is the target.
@@ -70,6 +72,17 @@ ROWS = {
     "Estimated speed of `10b` on a T4 (bytes/s)": ("gpu_step:10b.{fused,plain}.speed", ",.0f"),
     "Wait per round (s)": ("gpu_step:wait.{background,foreground}.round", ".1f"),
     "Wait per rebase (s)": ("gpu_step:wait.{background,foreground}.rebase", ".2f"),
+    "Test loss of [`storybook`](../reference/storybook.md) (bpb)": ("edge.shipped:loss", "bpb"),
+    "Its speed (bytes/s)": ("edge.shipped:speed", ",.0f"),
+    "Its writable memory (bytes)": ("edge.shipped:memory", ",.0f"),
+    "Its loss on x86-64, difference from torch (bpb)": ("edge.shipped:loss.difference", ".5f"),
+    "The same on ARM under qemu, for the first 50 kB (bpb)": ("edge.arm:arm.loss.difference", ".5f"),
+    "The same in Chromium (bpb)": ("edge.chromium:chromium.loss.difference", ".5f"),
+    "Loss of the spiking model (bpb)": (f"{OUR_FILES}.loss", "bpb"),
+    "Loss of the transformer with aids (bpb)": (f"{GGUF_FILES}.loss", "bpb"),
+    "Speed of the spiking model (bytes/s)": (f"{OUR_FILES}.speed", ",.0f"),
+    "Speed of the transformer's layers (bytes/s)": (f"{GGUF_FILES}.speed", ",.0f"),
+    "Speedup over the fastest transformer whose loss is no higher": (f"{OUR_FILES}.speedup", ".1f"),
     "Weight bytes of `1b` read per second, relative to sequential reading (%)": ("edge.bandwidth:1b.share", "%"),
     "Mutated model files under AddressSanitizer and UBSan": ("edge.fuzzing:fuzzing.files", ",.0f"),
     "Findings in these files": ("edge.fuzzing:fuzzing.findings", ".0f"),
@@ -230,6 +243,7 @@ WIKITEXT_COLUMNS = {"loss": "bpb", "operations": ",.0f", "training": ".0f", "gen
 
 MISSED_TARGETS = (
     "edge.bandwidth:1b.share",
+    "edge.llama:spiking.4M.int{8,4}.speedup",
     "wikitext:ratio.1M.loss",
     "swarm_quality:seed0.wall_seconds",
     "merge_checkpoints.avx2:side.400MB.faster_than.crdt_merge",
