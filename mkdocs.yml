@@ -105,6 +105,7 @@ nav:
       - reference/api.md
       - reference/snn.md
       - reference/storybook.md
+      - reference/compatibility.md
       - reference/glossary.md
       - Specifications:
           - design/membership.md
