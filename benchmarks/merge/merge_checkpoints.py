@@ -9,7 +9,6 @@ All parts run by default:
     in_process  merge time excluding imports, against mergekit's in-memory API
     methods     sign-elect and trimmed-mean against active-mean
     laws        commutativity, idempotence, associativity and numerical error
-    trained     the `trained_merge` benchmark
 
 The other tools are installed under --work-dir on first use. The benchmark reads /proc, so it needs Linux, and the
 machine should be idle. The results file is named after the CPU's fastest instruction set.
@@ -35,15 +34,6 @@ from benchmarks.merge.support.competitors import Competitors
 from benchmarks.merge.support.context import Context, ResumableReport
 from spikemesh.kernels.dispatch import instruction_set
 
-
-def measure_trained(report: ResumableReport, context: Context) -> None:
-    """Run the `trained_merge` benchmark as a part of this one."""
-    from benchmarks.merge import trained_merge
-
-    with context.scratch_folder("trained", 1 << 30) as folder:
-        trained_merge.measure(report.with_prefix("trained"), folder)
-
-
 PARTS = {
     "shape": measure_full_size,
     "memory": measure_memory,
@@ -52,7 +42,6 @@ PARTS = {
     "in_process": measure_in_process,
     "methods": measure_methods,
     "laws": measure_laws,
-    "trained": measure_trained,
 }
 
 

@@ -1,4 +1,4 @@
-"""Compare spiking models with transformers on WikiText-2, in bits per byte, operations per byte and speed.
+"""Compare spiking models with transformers on WikiText-2, in bits per byte and operations per byte.
 
     sizes   Train each kind of model at 0.25 and 1 M parameters for one epoch, and score the test split.
     parts   Change one part of the 0.25 M spiking model at a time, and score the validation split.
@@ -6,7 +6,7 @@
 The "aided" transformer has the spiking model's n-gram tables and copy head, and the "plain" one does not. Each run uses
 one core. An interrupted command resumes within minutes of where it stopped: finished runs are cached in
 benchmarks/results/wikitext, and unfinished ones have a checkpoint. The cache is committed, so delete it to measure on
-your machine, which takes about six CPU hours. With the checkpoints in place, `--rerun .speed` times generation again.
+your machine, which takes about six CPU hours.
 """
 
 from __future__ import annotations
@@ -75,15 +75,12 @@ def report_sizes(report: Report, lab: Lab) -> None:
 
 def report_model(report: Report, lab: Lab, recipe: Recipe) -> Result:
     """Report the loss and the costs of a trained model, and return all of its results."""
-    result = lab.measure(recipe, "valid") | lab.measure(recipe, "test") | lab.measure(recipe, "speed")
+    result = lab.measure(recipe, "valid") | lab.measure(recipe, "test")
     name = f"{recipe.kind}.{recipe.size / 1e6:g}M"
     note = f"{result['num_parameters']:,} parameters, {recipe.num_layers} layers, one epoch"
     report.record(f"{name}.loss", result["bits_per_byte"], BPB, note=note)
     report.record(f"{name}.operations", result["operations_per_byte"], "per byte", note="a multiply-add counts as one")
     report.record(f"{name}.training", result["train_cpu_s"] / 60, "CPU minutes", note=result["precision"])
-    report.record(f"{name}.generation", result["generated_bytes_per_s"], "bytes/s", note="one core, float32")
-    if (bound := result.get("generated_bytes_per_s_bound")) is not None:
-        report.record(f"{name}.generation_bound", bound, "bytes/s", note="one BLAS product with all matrix weights")
     return result
 
 

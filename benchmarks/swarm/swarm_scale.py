@@ -16,10 +16,9 @@ import asyncio
 import math
 import random
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from types import MappingProxyType
 
 from blake3 import blake3
 
@@ -85,17 +84,11 @@ async def measure(num_nodes: int, seed: int) -> ScaleResult:
         )
 
 
-async def populate_swarm(
-    swarm: Swarm, num_nodes: int, patches: Mapping[int, Callable[[Node], None]] = MappingProxyType({})
-) -> None:
-    """Start nodes that share one history and each know a few peers.
-
-    `patches` maps a node's index to a function that modifies the node before it starts, for example to make it
-    malicious.
-    """
+async def populate_swarm(swarm: Swarm, num_nodes: int) -> None:
+    """Start nodes that share one history and each know a few peers."""
     history = make_history(swarm, range(num_nodes))
     for index in range(num_nodes):
-        node = await start_from_history(swarm, index, history, patches.get(index, lambda _: None))
+        node = await start_from_history(swarm, index, history)
         for peer_index in swarm.rng.sample(range(num_nodes), min(KNOWN_PEERS, num_nodes)):
             node.peers.add(PeerAddress(id=peer_id(peer_index)))
 
@@ -110,7 +103,7 @@ def make_history(swarm: Swarm, signers: Iterable[int]) -> Replica:
     return ledger.replica
 
 
-async def start_from_history(swarm: Swarm, index: int, history: Replica, patch: Callable[[Node], None]) -> Node:
+async def start_from_history(swarm: Swarm, index: int, history: Replica) -> Node:
     """Start a node that shares `history` in memory, because loading a copy for each node would take quadratic time."""
     member = swarm.members[index] = Member(index, last_seq=1)
     ledger = Ledger(member.store, GENESIS, RUN_ID, THETA0)
@@ -118,7 +111,7 @@ async def start_from_history(swarm: Swarm, index: int, history: Replica, patch: 
     ledger.replica = history
     ledger.stored_records = history.records
     ledger.recompute()  # The ledger then also knows the digest to compare with those of peers.
-    return await swarm.open(member, ledger, patch)
+    return await swarm.open(member, ledger)
 
 
 async def time_spread(swarm: Swarm, signer: int, receivers: Collection[int]) -> float:

@@ -1,21 +1,17 @@
-"""Measure how the loss depends on the number of volunteers and on the compression of their updates.
+"""Measure how the loss of a swarm depends on the compression and the delay of its updates.
 
 All runs train on `dict-gcide`, in rounds of 22 steps of 1,024 bytes per volunteer. The parts are:
 
     targets       the three runs that have targets; run this after changing the outer optimizer
-    volunteers    1, 4, 16 and 64 volunteers for 24 rounds, against centralized training on as many bytes
     compression   four volunteers for 96 rounds at three top-k fractions, against DiLoCo and SparseLoCo
     processes     the top-1/64 run again, with four real nodes
     background    four volunteers whose updates are late, because they publish and rebase while they train on
-    ablations     the swarm without momentum, and without `train.swarm_beta1`
-    transformer   a plain transformer of the same size with `torch.optim.AdamW`
 
 Except in `processes`, the swarm is emulated in one process, with the real outer optimizer and codec. DiLoCo and
 SparseLoCo are synchronous, and get the best of three and four outer settings in a run of 24 rounds.
 
-Everything takes about three hours on one core of an AMD EPYC. Finished runs are cached, so an interrupted benchmark
-resumes, and two processes can work on different parts. With --commit, `volunteers` and `compression`
-also save their plots.
+Everything takes about two hours on one core of an AMD EPYC. Finished runs are cached, so an interrupted benchmark
+resumes, and two processes can work on different parts. With --commit, `compression` also saves its plot.
 """
 
 from __future__ import annotations
@@ -30,10 +26,9 @@ from typing import Any
 
 from benchmarks.common.cache import add_rerun_option
 from benchmarks.common.report import RESULTS, Report
-from benchmarks.swarm.support.scaling_plots import plot_compression, plot_volunteers
+from benchmarks.swarm.support.scaling_plots import plot_compression
 from benchmarks.swarm.support.scaling_runs import Method, Run, measure
 
-SWARM_SIZES = (1, 4, 16, 64)
 LONG_ROUNDS = 96
 DEFAULT, MEDIUM, SPARSE = Fraction(1, 4), Fraction(1, 16), Fraction(1, 64)
 DILOCO_SETTINGS = ((1.0, 0.3), (0.8, 0.6), (0.7, 0.9))
@@ -81,19 +76,6 @@ def measure_targets(report: Report) -> None:
     report_cost(report, "top1_64", sparse["loss"], default["loss"], MAX_SPARSE_COST)
 
 
-def measure_volunteers(report: Report) -> None:
-    swarm, centralized = (
-        {size: report_run(report, Run(method, size))["loss"] for size in SWARM_SIZES}
-        for method in ("swarm", "centralized")
-    )
-    for size in SWARM_SIZES[1:]:
-        share = (centralized[1] - swarm[size]) / (centralized[1] - centralized[size])
-        report.record(f"share.{size}", share, "fraction", note="of centralized training's gain over one worker")
-    report.at_least("gain.64_over_16", swarm[16] - swarm[64], NATS, target=0.0, note="")
-    if report.arguments.commit:
-        plot_volunteers(swarm, centralized, RESULTS / "swarm_scaling.volunteers.svg")
-
-
 def measure_compression(report: Report) -> None:
     swarm = {
         topk: report_run(report, Run("swarm", rounds=LONG_ROUNDS, topk=topk)) for topk in (DEFAULT, MEDIUM, SPARSE)
@@ -130,28 +112,11 @@ def measure_background(report: Report) -> None:
             report.at_most(name, cost, "bits per byte", target=MAX_DELAY_COST_BITS, note=note)
 
 
-def measure_ablations(report: Report) -> None:
-    for run in (Run("no_momentum", 16), Run("no_swarm_beta1", 4)):
-        change = report_run(report, run)["loss"] - report_run(report, replace(run, method="swarm"))["loss"]
-        report.record(f"{run.method}.change", change, NATS, note=f"{run.volunteers} volunteers")
-
-
-def measure_transformer(report: Report) -> None:
-    swarm = Run("swarm", model="transformer")
-    centralized = replace(swarm, method="centralized")
-    for run in (replace(centralized, volunteers=1), centralized, swarm, replace(swarm, topk=SPARSE)):
-        report_run(report, run)
-    tune_diloco(report, replace(swarm, method="diloco"))
-
-
 PARTS: dict[str, Callable[[Report], None]] = {
     "targets": measure_targets,
-    "volunteers": measure_volunteers,
     "compression": measure_compression,
     "processes": measure_processes,
     "background": measure_background,
-    "ablations": measure_ablations,
-    "transformer": measure_transformer,
 }
 
 

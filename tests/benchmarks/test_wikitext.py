@@ -20,12 +20,11 @@ from benchmarks.model.quality.measurement import (
     compute_stream_losses,
     compute_window_losses,
 )
-from benchmarks.model.quality.recipes import SEQ_LEN, Kind, Recipe
+from benchmarks.model.quality.recipes import Kind, Recipe
 from benchmarks.model.quality.training import Training
 from benchmarks.model.quality.transformer import AidedTransformer
 from benchmarks.model.quality.tuning import SPIKING, STARTS, find_best, tune
 from benchmarks.model.scaling import LADDER
-from benchmarks.model.support.baselines import KVCache
 from benchmarks.model.wikitext import BINARY, LARGE, SMALL, SPIKING_SIZES, WITHOUT
 from spikemesh.lm.data.corpus import INTERLEAVE_STEPS
 
@@ -97,16 +96,6 @@ def test_windows_score_each_byte_from_the_bytes_before_it(kind: Kind) -> None:
         assert losses[index] == pytest.approx(
             F.cross_entropy(logits[0, -1], torch.tensor(text[index + 1])).item(), 1e-4
         )
-
-
-@torch.no_grad()
-def test_cached_generation_matches_a_forward_pass() -> None:
-    model, tokens = AidedTransformer(STARTS["aided"]), torch.tensor([[*TEXT[:40]]])
-    shape, state = model.recipe.transformer_shape, model.initial_state(1)
-    caches, (expected, _) = [KVCache(shape, SEQ_LEN) for _ in range(shape.num_layers)], model(tokens, state)
-    for position in range(tokens.shape[1]):
-        logits, state = model(tokens[:, position, None], state, caches)
-        torch.testing.assert_close(logits[:, 0], expected[:, position], atol=1e-4, rtol=1e-4)
 
 
 @pytest.mark.parametrize("recipe", [SPIKING, STARTS["aided"]], ids=["spiking", "aided"])

@@ -1,1 +1,1 @@
-"""Helpers of the `byzantine_swarm` and `membership` benchmarks."""
+"""Helpers of the `membership` benchmark."""

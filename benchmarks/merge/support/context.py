@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import json
 import shutil
 from collections.abc import Callable, Iterator
@@ -56,13 +55,6 @@ class ResumableReport:
     def __init__(self, report: Report, folder: Path) -> None:
         self._report, self._folder = report, folder
         self._calls: list[tuple[str, list[Any], dict[str, Any]]] = []
-        self._prefix = ""
-
-    def with_prefix(self, prefix: str) -> ResumableReport:
-        """Return a view of this report that adds a prefix to every result name."""
-        report = copy.copy(self)
-        report._prefix = f"{prefix}."
-        return report
 
     def at_most(self, *args: Any, **kwargs: Any) -> None:
         self._forward("at_most", args, kwargs)
@@ -98,6 +90,5 @@ class ResumableReport:
         saved_path.write_text(json.dumps(self._calls, default=float))
 
     def _forward(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        args = (self._prefix + args[0], *args[1:])
         getattr(self._report, method)(*args, **kwargs)
         self._calls.append((method, list(args), kwargs))

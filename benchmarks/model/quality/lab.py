@@ -18,7 +18,7 @@ from benchmarks.model.quality.recipes import Recipe
 from spikemesh.utils.system import usable_cores
 
 Result = dict[str, Any]
-Measurement = Literal["valid", "test", "speed"]
+Measurement = Literal["valid", "test"]
 
 BPB = "bits per byte"
 
@@ -61,7 +61,7 @@ class Lab:
         """Return a cached result, or compute it in this process."""
         if (recipe, what) not in self._results:
             experiment = Experiment(recipe, self._corpus, self._checkpoints)
-            work = {"valid": experiment.validate, "test": experiment.test, "speed": experiment.time_generation}[what]
+            work = experiment.validate if what == "valid" else experiment.test
             name = f"{experiment.name}.{what}"
             result = load_or_measure(self._corpus.name, name, experiment.inputs, work, rerun=self._rerun)
             self._results[recipe, what] = result
@@ -74,7 +74,7 @@ class Lab:
             futures = {recipe: pool.submit(self.measure, recipe, what) for recipe in dict.fromkeys(recipes)}
         self._results |= {(recipe, what): future.result() for recipe, future in futures.items()}
 
-    def get_loss(self, recipe: Recipe, split: Literal["valid", "test"]) -> float:
+    def get_loss(self, recipe: Recipe, split: Measurement) -> float:
         """Return a recipe's loss in bits per byte."""
         loss: float = self.measure(recipe, split)["bits_per_byte"]
         return loss

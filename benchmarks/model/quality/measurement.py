@@ -1,4 +1,4 @@
-"""Train a recipe, and measure its loss, its operations per byte and its generation speed.
+"""Train a recipe, and measure its loss and its operations per byte.
 
 Shapes: B windows in a batch, L bytes in a window.
 """
@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-import statistics
 import time
-from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -22,9 +20,7 @@ from benchmarks.model.quality.corpora import Corpus
 from benchmarks.model.quality.recipes import SEQ_LEN, Recipe, SpikingRecipe
 from benchmarks.model.quality.training import PRECISION, Model, Training
 from benchmarks.model.quality.transformer import AidedTransformer
-from benchmarks.model.support.baselines import KVCache
 from spikemesh.lm.data import take_spaced_sequences
-from spikemesh.lm.inference import Runtime, sample
 from spikemesh.lm.layers import LIF
 from spikemesh.lm.model import ModelState, SpikingLM, measure_spike_rates
 from spikemesh.lm.size import count_operations
@@ -38,7 +34,6 @@ WINDOWS_PER_BATCH = 16
 CHUNK_BYTES = 2048
 """A spiking model scores a text in chunks of this size, and carries its state from each to the next."""
 CURVE_POINTS = 20
-GENERATED_BYTES, TIMING_REPEATS = 1024, 5
 
 
 @dataclass(frozen=True)
@@ -82,9 +77,6 @@ class Experiment:
         model, text, start_s = self._train().model, self.corpus.read("test"), time.process_time()
         result = {"bits_per_byte": round(score(model, text), 4), **measure_operations(model, text)}
         return result | {"score_cpu_s": round(time.process_time() - start_s)}
-
-    def time_generation(self) -> dict[str, int]:
-        return measure_generation(self._train().model)
 
     def _train(self) -> Training:
         torch.set_num_threads(1)
@@ -151,44 +143,3 @@ def measure_operations(model: Model, text: bytes) -> dict[str, Any]:
         "operations_per_byte": round(sum(count_operations(model.config, rates))),
         "spike_rates": {name: round(rate, 3) for name, rate in rates.items()},
     }
-
-
-def measure_generation(model: Model) -> dict[str, int]:
-    """Return the generation speed on one core."""
-    if not isinstance(model, SpikingLM):
-        return _measure_transformer_generation(model)
-    runtime = Runtime(model.to_weights())
-    return {"generated_bytes_per_s": _measure_speed(lambda: bytes(sample(runtime, b"", num_bytes=GENERATED_BYTES)))}
-
-
-@torch.inference_mode()
-def _measure_transformer_generation(model: AidedTransformer) -> dict[str, int]:
-    """Eager PyTorch spends most of its time on overhead, so also time one product with all weights, as a bound."""
-    shape = model.recipe.transformer_shape
-    generator = torch.Generator().manual_seed(0)
-    weights, x = (
-        torch.rand(model.num_matrix_weights // shape.width, shape.width).numpy(),
-        np.ones(shape.width, np.float32),
-    )
-
-    def generate() -> None:
-        token, state = ord("\n"), model.initial_state(1)
-        caches = [KVCache(shape, SEQ_LEN) for _ in range(shape.num_layers)]
-        for _ in range(GENERATED_BYTES):
-            logits, state = model(torch.tensor([[token]]), state, caches)
-            token = int(torch.multinomial(torch.softmax(logits[0, 0] / 0.8, 0), 1, generator=generator))
-
-    return {
-        "generated_bytes_per_s": _measure_speed(generate),
-        "generated_bytes_per_s_bound": _measure_speed(lambda: [weights @ x for _ in range(GENERATED_BYTES)]),
-    }
-
-
-def _measure_speed(generate: Callable[[], object]) -> int:
-    """Return the median of `GENERATED_BYTES` per second of CPU time."""
-    speeds = []
-    for _ in range(TIMING_REPEATS):
-        start_s = time.process_time()
-        generate()
-        speeds.append(GENERATED_BYTES / (time.process_time() - start_s))
-    return round(statistics.median(speeds))

@@ -5,14 +5,12 @@ Shapes: B batch, L tokens, T tokens including the earlier text.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
 from benchmarks.model.quality.recipes import SEQ_LEN, Recipe
-from benchmarks.model.support.baselines import KVCache, Transformer
+from benchmarks.model.support.baselines import Transformer
 from spikemesh.lm.layers.connectivity import COPY_WINDOW
 from spikemesh.lm.layers.copy_head import CopyHead
 from spikemesh.lm.model import ModelState
@@ -44,16 +42,14 @@ class AidedTransformer(nn.Module):
     def initial_state(self, batch_size: int) -> ModelState:
         return ModelState(torch.full((self._history_length, batch_size), -1))
 
-    def forward(
-        self, tokens: Tensor, state: ModelState, caches: Sequence[KVCache] | None = None
-    ) -> tuple[Tensor, ModelState]:
+    def forward(self, tokens: Tensor, state: ModelState) -> tuple[Tensor, ModelState]:
         """Return the logits [B, L, 256] for `tokens` [B, L], and the state after them."""
         context, length = torch.cat([state.last_tokens, tokens.T]), tokens.shape[1]
         x = self.decoder.embedding(tokens)
         for spec, table in zip(self._specs, self.tables, strict=True):
             rows = F.embedding(spec.lookup_rows(context, length).T, table)
             x = x + F.pad(rows, (spec.first_channel, x.shape[2] - spec.channels.stop))
-        logits = self.decoder.decode(x, caches)
+        logits = self.decoder.decode(x)
         if self.copy_head is not None:
             logits = logits + self.copy_head(context, length).transpose(0, 1)
         return logits, ModelState(context[length:])

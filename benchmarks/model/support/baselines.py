@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
@@ -44,27 +43,12 @@ class Transformer(nn.Module):
     def forward(self, tokens: Tensor) -> Tensor:
         return self.decode(self.embedding(tokens))
 
-    def decode(self, x: Tensor, caches: Sequence[KVCache] | None = None) -> Tensor:
-        """Map embeddings [batch, length, width] to logits. With one cache per layer, the length must be 1."""
-        for index, layer in enumerate(self.layers):
-            x = layer(x, None if caches is None else caches[index])
+    def decode(self, x: Tensor) -> Tensor:
+        """Map embeddings [batch, length, width] to logits."""
+        for layer in self.layers:
+            x = layer(x)
         logits: Tensor = self.head(self.norm(x))
         return logits
-
-
-class KVCache:
-    """The keys and values of one layer for the latest `window` tokens of one sequence, in a ring buffer."""
-
-    def __init__(self, shape: Shape, window: int) -> None:
-        self._entries = torch.zeros(2, 1, shape.num_heads, window, shape.width // shape.num_heads)
-        self.length = 0
-
-    def append(self, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
-        """Add one token's key and value [1, heads, 1, head size], and return all keys and values."""
-        self._entries[..., self.length % self._entries.shape[3], :] = torch.stack([key, value]).squeeze(3)
-        self.length += 1
-        keys, values = self._entries[..., : self.length, :]
-        return keys, values
 
 
 class _Layer(nn.Module):
@@ -82,22 +66,18 @@ class _Layer(nn.Module):
         frequencies = ROPE_BASE ** -(torch.arange(0, head_size, 2) / head_size)
         self.register_buffer("angles", torch.outer(torch.arange(MAX_TOKENS), frequencies), persistent=False)
 
-    def forward(self, x: Tensor, cache: KVCache | None = None) -> Tensor:
+    def forward(self, x: Tensor) -> Tensor:
         batch, length, width = x.shape
         parts = self.qkv(self.attention_norm(x)).view(batch, length, 3, self.num_heads, -1)
         queries, keys, values = parts.permute(2, 0, 3, 1, 4)
-        start = 0 if cache is None else cache.length
-        queries, keys = self._rotate(queries, start), self._rotate(keys, start)
-        if cache is not None:
-            keys, values = cache.append(keys, values)
-        attended = F.scaled_dot_product_attention(queries, keys, values, is_causal=cache is None)
+        attended = F.scaled_dot_product_attention(self._rotate(queries), self._rotate(keys), values, is_causal=True)
         x = x + self.out(attended.transpose(1, 2).reshape(batch, length, width))
         up, gate = self.up(self.mlp_norm(x)).chunk(2, -1)
         result: Tensor = x + self.down(up * F.silu(gate))
         return result
 
-    def _rotate(self, x: Tensor, start: int) -> Tensor:
-        angles = self.angles[start : start + x.shape[2]]
+    def _rotate(self, x: Tensor) -> Tensor:
+        angles = self.angles[: x.shape[2]]
         first, second = x.chunk(2, -1)
         cos, sin = angles.cos(), angles.sin()
         return torch.cat([first * cos - second * sin, first * sin + second * cos], -1)

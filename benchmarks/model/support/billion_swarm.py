@@ -27,8 +27,8 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from spikemesh.utils.units import nats_to_bits
 
-SWARM_TRAIN = {"train.batch_size": 2, "train.inner_steps": 30, "outer.topk_fraction": 0.25}
-"""Small batches, because one CPU core reads less than 1 MB in 45 minutes. So short a run also needs denser updates."""
+SWARM_TRAIN = {"train.batch_size": 2, "train.inner_steps": 30}
+"""Short rounds of small batches, because one CPU core reads under 1 MB in 45 minutes."""
 HELD_OUT_BYTES = 16_000
 KILL_AT, LATE_JOIN_AT = 0.4, 0.7
 """When one volunteer is killed, and when the late peer joins, as fractions of the rounds."""

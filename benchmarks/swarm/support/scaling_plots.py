@@ -1,4 +1,4 @@
-"""The two plots of the `swarm_scaling` benchmark. The functions take losses in nats and plot them in bits."""
+"""The plot of the `swarm_scaling` benchmark, which takes losses in nats and shows them in bits."""
 
 from __future__ import annotations
 
@@ -16,16 +16,6 @@ Result = Mapping[str, Any]
 
 OURS, BASELINE, GRAY = "#c2410c", "#2a6fc9", "#666666"
 BASELINE_LABELS = {"diloco": "DiLoCo, fp32", "sparseloco": "SparseLoCo, top 1/64"}
-
-
-def plot_volunteers(swarm: Mapping[int, float], centralized: Mapping[int, float], path: Path) -> None:
-    """Plot the final loss against the number of volunteers."""
-    axes = _make_axes("More volunteers lower the loss (nano, 24 rounds)", "volunteers")
-    for losses, color, label in ((swarm, OURS, "swarm, top 1/4"), (centralized, BASELINE, "centralized, same bytes")):
-        axes.plot([*losses], [*map(nats_to_bits, losses.values())], color=color, marker="o", label=label)
-    axes.set_xticks([*swarm], [*map(str, swarm)])
-    axes.legend(frameon=False)
-    axes.figure.savefig(path, metadata={"Date": None})
 
 
 def plot_compression(

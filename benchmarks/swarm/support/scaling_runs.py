@@ -18,7 +18,6 @@ import torch
 
 from benchmarks.common.cache import Rerun, load_or_measure
 from benchmarks.common.datasets import DICTIONARY
-from benchmarks.model.support.baselines import Shape, Transformer
 from benchmarks.model.support.processes import LOCAL, create_run, wait_until
 from benchmarks.swarm.support import emulation
 from benchmarks.swarm.support.emulation import NO_DELAYS, Delays, Floats, Task
@@ -50,8 +49,6 @@ Method = Literal[
     "processes",
     "background",
     "late",
-    "no_momentum",
-    "no_swarm_beta1",
     "no_floor",
     "centralized",
     "diloco",
@@ -61,11 +58,11 @@ Method = Literal[
 
 @dataclass(frozen=True)
 class Run:
-    """One training run. Both models use the batch size and round length of `nano`.
+    """One training run of `nano`.
 
     Attributes:
-        method: "swarm" emulates our outer optimizer, "processes" runs it in real nodes, and "no_..." are its ablations.
-            The keys of `DELAYS` emulate it with jobs in the background.
+        method: "swarm" emulates our outer optimizer, and "processes" runs it in real nodes. "no_floor" leaves out the
+            floor of Adam's moments. The keys of `DELAYS` emulate it with jobs in the background.
         outer_lr: The outer learning rate of DiLoCo and SparseLoCo.
         outer_momentum: The Nesterov momentum of DiLoCo.
         seed: The seed of the batches.
@@ -75,14 +72,13 @@ class Run:
     volunteers: int = 4
     rounds: int = 24
     topk: Fraction = Fraction(1, 4)
-    model: Literal["nano", "transformer"] = "nano"
     outer_lr: float = 1.0
     outer_momentum: float = 0.0
     seed: int = 0
 
     @property
     def name(self) -> str:
-        parts = [self.model, self.method, f"{self.volunteers}x{self.rounds}"]
+        parts = [PRESET, self.method, f"{self.volunteers}x{self.rounds}"]
         if self.method not in ("centralized", "diloco"):
             parts.append(f"top{self.topk.numerator}_{self.topk.denominator}")
         if self.method in ("diloco", "sparseloco"):
@@ -93,16 +89,14 @@ class Run:
 
     @property
     def overrides(self) -> dict[str, float]:
-        overrides = {"train.num_rounds": self.rounds, "outer.topk_fraction": float(self.topk)}
-        return overrides | ({"train.swarm_beta1": 0.0} if self.method == "no_swarm_beta1" else {})
+        return {"train.num_rounds": self.rounds, "outer.topk_fraction": float(self.topk)}
 
     def describe(self) -> dict[str, Any]:
         """Return everything that the result depends on, for use as a cache key."""
         config, train_config, _ = load_preset(PRESET, self.overrides)
-        inputs = asdict(self) | {"topk": str(self.topk), "train": train_config.to_dict()}
+        inputs = asdict(self) | {"topk": str(self.topk), "model": PRESET, "train": train_config.to_dict()}
         del inputs["seed"]  # It is part of the name.
-        if self.model == "nano":
-            inputs["config"] = config.to_dict()
+        inputs["config"] = config.to_dict()
         if self.method not in ("centralized", "diloco", "sparseloco"):
             inputs["outer"] = {
                 "weight": step.compute_update_weight(float(self.topk), self.volunteers),
@@ -131,7 +125,7 @@ def _train(run: Run) -> dict[str, Any]:
     start_s, corpus = time.monotonic(), _load_corpus()
     config, train_config, outer_config = load_preset(PRESET, run.overrides)
     sample = sample_batch(corpus.train_text, seed=7, step=1_000_000, batch_size=16, seq_len=train_config.seq_len)
-    model = initialize(config, sample[:, :-1], seed=0) if run.model == "nano" else Transformer(Shape(), seed=0)
+    model = initialize(config, sample[:, :-1], seed=0)
     task = Task(model, corpus, train_config, outer_config, run.seed, in_background=run.method in DELAYS)
     theta, sent_bytes = _train_processes(run) if run.method == "processes" else _emulate(run, task)
     return {
@@ -158,8 +152,6 @@ def _emulate(run: Run, task: Task) -> tuple[Floats, int]:
 
 
 def _ablate(method: Method) -> contextlib.AbstractContextManager[object]:
-    if method == "no_momentum":
-        return mock.patch.object(step, "MAX_MOMENTUM", 0.0)
     if method == "no_floor":
         return mock.patch.object(AdamW, "floor_head_moments", lambda *_: None)
     return contextlib.nullcontext()
