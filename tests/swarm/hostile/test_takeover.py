@@ -1,7 +1,7 @@
-"""The attacks A1 to A7 of docs/design/threat-model.md, by gossip and through a bucket.
+"""Seven attacks that try to take over a run, by gossip and through a bucket. See docs/design/threat-model.md.
 
 The attacker is an outsider with an invite that it made itself, a guest of a public run, or a banned member who uses the
-old invite with the banned key and with fresh keys. For A1 to A3, it is also a member.
+old invite with the banned key and with fresh keys. For attacks 1 to 3, it is also a member.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Print the transport measurements cited in decision 002 as JSON lines: `python tests/swarm/transport/measure.py`."""
+"""Print the costs of the transport (decision 002) as JSON lines: `python tests/swarm/transport/measure.py`."""
 
 from __future__ import annotations
 

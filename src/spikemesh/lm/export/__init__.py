@@ -1,4 +1,4 @@
-"""Export a model as a folder that Hugging Face transformers loads without spikemesh. Decision 024 has the reasons.
+"""Export a model as a folder that Hugging Face transformers loads without spikemesh.
 
 Modules:
     export: Writes the folder. It imports neither torch nor transformers.
