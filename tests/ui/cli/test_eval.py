@@ -19,6 +19,7 @@ from pyarrow import parquet
 
 import spikemesh
 from spikemesh.lm.data import DocumentStream, documents, extraction
+from spikemesh.lm.evaluation import Evaluation
 from spikemesh.lm.inference import Runtime, score_documents
 from spikemesh.lm.loading import load_model_file, read_model
 from spikemesh.lm.model import ModelConfig, initialize
@@ -84,8 +85,7 @@ def test_all_formats_give_the_same_result_and_keep_duplicates(run: Run, model: P
     parquet.write_table(pa.table({"body": rows}), tmp_path / "a.parquet")
     (output,) = {run("eval", model, "--data", path, "--column", "body", "--json")[1] for path in tmp_path.glob("a.*")}
     assert json.loads(output)["num_bytes"] == 16 and json.loads(output)["num_documents"] == 3
-    docs = (Path(__file__).parents[3] / "docs/how-to/run-a-model.md").read_text()
-    assert all(f"| `{field}` |" in docs for field in json.loads(output))
+    assert all(f" {field}: " in str(Evaluation.__doc__) for field in json.loads(output))
     code, _, err = run("eval", model, "--data", jsonl)
     assert code == 8 and "--column" in err
 

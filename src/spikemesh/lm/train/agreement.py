@@ -34,8 +34,9 @@ MAX_LOSS_DIFFERENCE_BPB = 0.02
 MAX_ERROR = 0.4
 """The limits within which a device agrees with the CPU.
 
-They are loose, because rounding makes a few neurons near their threshold fire differently. docs/how-to/large-models.md
-has the measured margin.
+They are loose, because rounding makes a few neurons near their threshold fire differently. On a CPU under autocast,
+the worst tensor of any preset was off by 4 % in fp16 and 12 % in bf16, and that of 50 random configs by 29 % in bf16.
+Matrix products that were a fifth too large gave 51 %.
 """
 
 
