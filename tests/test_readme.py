@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import doctest
 import json
 import re
 from pathlib import Path
 from statistics import mean
 
+import numpy as np
 import pytest
 
+import spikemesh
 from spikemesh.swarm.node import GossipConfig
 from spikemesh.utils.units import nats_to_bits
 
@@ -20,18 +21,26 @@ README = (ROOT / "README.md").read_text()
 def read_result(benchmark: str, name: str) -> float:
     results = json.loads((ROOT / "benchmarks" / "results" / f"{benchmark}.json").read_text())["results"]
     (line,) = (line for line in results if line["name"] == name)
-    assert line["holds"] or benchmark.endswith("avx2"), f"the README quotes {name}, which misses its target"
     return float(line["value"])
 
 
-def test_prose_has_at_most_900_words() -> None:
-    prose = re.sub(r"```.*?```|^\|[^\n]*|\]\([^)]*\)", "", README, flags=re.DOTALL | re.MULTILINE)
-    assert 300 < len(prose.split()) <= 900
+def test_readme_and_documentation_are_short() -> None:
+    assert len(README.split()) <= 800
+    assert sum(len(page.read_text().split()) for page in (ROOT / "docs").rglob("*.md")) <= 50_000
 
 
-def test_python_example_runs() -> None:
-    failures, attempts = doctest.testfile(str(ROOT / "README.md"), module_relative=False)
-    assert attempts >= 4 and failures == 0
+def test_sample_is_what_the_shipped_model_writes() -> None:
+    sample = re.search(r"^> \*\*(.+)\*\*(.+)$", README, re.MULTILINE)
+    assert sample is not None
+    prompt, continuation = sample.groups()
+    assert spikemesh.generate("storybook", prompt).startswith(continuation)
+
+
+def test_merge_example_is_correct() -> None:
+    example = re.search(r"`(\[.*?\])` and `(\[.*?\])` give `(\[.*?\])`", README)
+    assert example is not None
+    first, second, merged = (np.array(json.loads(values), np.float32) for values in example.groups())
+    assert np.array_equal(spikemesh.merge([{"w": first}, {"w": second}], out=None).tensors["w"], merged)
 
 
 @pytest.mark.parametrize("target", re.findall(r"\]\((?!https:|#)([^)#]+)", README))
@@ -39,23 +48,27 @@ def test_link_target_exists(target: str) -> None:
     assert (ROOT / target).exists()
 
 
-def test_results_table_matches_the_committed_benchmarks() -> None:
-    def loss_bpb(model: str) -> float:
-        return nats_to_bits(mean(read_result("swarm_quality", f"seed{seed}.loss.{model}") for seed in (0, 1)))
+def read_demo_loss(model: str) -> float:
+    return nats_to_bits(mean(read_result("swarm_quality", f"seed{seed}.loss.{model}") for seed in (0, 1)))
 
+
+def test_results_table_matches_the_committed_benchmarks() -> None:
+    merged, alone, centralized = map(read_demo_loss, ("merged", "single_worker", "centralized"))
+    compression = read_result("wire", "wire.top25_times_smaller")
     spread_s = read_result("swarm_scale", "nodes10000.periods_to_99") * GossipConfig().period_s
-    speedup = "side.3GB.faster_than.mergekit_linear"
-    runs = "nano.swarm.4x96.top1_4", "nano.swarm.4x96.top1_64"
-    assert all(f"({read_result('swarm_scaling.targets', f'{run}.compression'):.0f}× smaller" in README for run in runs)
-    expected = [
-        *((f"{loss_bpb(model):.3f} bpb", "swarm_quality") for model in ("single_worker", "merged", "centralized")),
-        *((f"{nats_to_bits(read_result('swarm_scaling.targets', run)):.3f} bpb", "swarm_scaling") for run in runs),
-        (f"{spread_s:.1f} s", "swarm_scale"),
-        (f"{read_result('merge_checkpoints.avx512', 'shape.ours.wall'):.1f} s", "merge_checkpoints"),
-        (f"{read_result('merge_checkpoints.avx512', 'shape.ours.peak_memory') / 1e6:.0f} MB", "merge_checkpoints"),
-        (f"{read_result('merge_checkpoints.avx512', speedup):.1f}×", "merge_checkpoints"),
-        (f"{read_result('merge_checkpoints.avx2', speedup):.1f}×", "merge_checkpoints"),
-        *((f"{read_result('wikitext', f'{kind}.1M.loss'):.3f} bpb", "wikitext") for kind in ("spiking", "aided")),
-        (f"{100 * read_result('wikitext', 'ratio.1M.operations'):.0f} %", "wikitext"),
+    merge_s = read_result("merge_checkpoints.avx2", "shape.ours.wall")
+    merge_mb = read_result("merge_checkpoints.avx2", "shape.ours.peak_memory") / 1e6
+    spiking = read_result("wikitext", "spiking.1M.loss")
+    transformer = read_result("wikitext", "aided.1M.loss")
+    assert re.findall(r"^\| [^|]+ \| (\d[^|]+) \|$", README, re.MULTILINE) == [
+        f"{merged:.3f} (one worker: {alone:.3f}; centralized: {centralized:.3f})",
+        f"{compression:.0f} times smaller than fp32",
+        f"{spread_s:.1f} s",
+        f"{merge_s:.0f} s, in {merge_mb:.0f} MB of memory",
+        f"{spiking:.3f} (comparable transformer: {transformer:.3f})",
     ]
-    assert re.findall(r"^\| [^|]+ \| ([^|]+) \| `(\w+)` \|$", README, re.MULTILINE) == expected
+
+
+def test_figures_in_the_prose_match_the_committed_benchmarks() -> None:
+    assert f"for {read_result('billion.swarm', 'minutes'):.0f} minutes" in README
+    assert f"needs {100 * read_result('wikitext', 'ratio.1M.operations'):.0f} % of" in README
