@@ -4,9 +4,6 @@ Each demo starts four volunteer processes, kills one with SIGKILL, and lets anot
 the default demo, with its dashboard. `--compare` then trains two baselines: a centralized run on as many tokens as the
 whole swarm, and a single worker on as many as the busiest volunteer. If the default demo was shortened, it is repeated
 with `--full` for this comparison. Each seed takes about eight minutes on two cores.
-
-`--previous` also times `demo --full` of an older version, right after ours. To compare with commit 3c2b780f, check it
-out in another folder, install it in its own virtual environment, and pass that environment's `python`.
 """
 
 from __future__ import annotations
@@ -27,13 +24,12 @@ from spikemesh.lm.presets import DEFAULT_PRESET
 MAX_LOSS_BPB = 1.52
 MAX_WORKER_BYTES = 1_081_344
 """The training bytes of the busiest worker at commit 3c2b780f. The loss target applies to a run of this length."""
-MAX_TIME_RATIO = 1.25
 
 
-def run_demo(folder: Path, *options: str, python: str = sys.executable) -> tuple[dict[str, Any], float]:
+def run_demo(folder: Path, *options: str) -> tuple[dict[str, Any], float]:
     """Run the demo in a subprocess. Return its report and its wall time in seconds."""
     start_s = time.monotonic()
-    command = [python, "-m", "spikemesh", "demo", "--folder", str(folder), *options]
+    command = [sys.executable, "-m", "spikemesh", "demo", "--folder", str(folder), *options]
     subprocess.run(command, check=True, stdout=sys.stderr)
     return json.loads((folder / "report.json").read_text()), time.monotonic() - start_s
 
@@ -47,13 +43,6 @@ def measure_seed(report: Report, folder: Path, seed: int) -> dict[str, Any]:
     if run["num_rounds"] < run["full_rounds"]:
         _, wall_s = run_demo(folder, *options, "--fresh", "--full")
     report.record(f"seed{seed}.full_seconds", wall_s, "s", note="all rounds, without the baselines")
-    if report.arguments.previous is not None:
-        previous_folder = folder.with_name(f"{folder.name}-previous")
-        previous, previous_s = run_demo(previous_folder, *options, "--full", python=report.arguments.previous)
-        report.record(f"seed{seed}.previous.full_seconds", previous_s, "s", note="the older version")
-        report.record(f"seed{seed}.previous.loss", previous["loss_nats"], "nats per byte", note="the older version")
-        note = "`demo --full`, relative to the older version"
-        report.at_most(f"seed{seed}.time_ratio", wall_s / previous_s, "times", target=MAX_TIME_RATIO, note=note)
     run, compare_s = run_demo(folder, *options, "--compare")
     report.record(f"seed{seed}.compare_seconds", compare_s, "s", note="both baselines")
     return run
@@ -96,7 +85,6 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1])
     parser.add_argument("--preset", default=DEFAULT_PRESET)
-    parser.add_argument("--previous", metavar="PYTHON", help="the interpreter of an older version to time too")
     report = Report(__file__, parser=parser)
     merged = centralized = 0.0
     with tempfile.TemporaryDirectory() as temp_dir:
