@@ -59,6 +59,15 @@ def test_workers_start_together_and_end_with_the_same_weights(tmp_path: Path, mo
     assert len(swarms[0].run.log()) == 2 + 3 + 4 and loops[0].compute_loss() < initial_loss
 
 
+def test_worker_says_that_it_resumes_without_its_group(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    loop = Loop(make_model(0))
+    with loop.attach(tmp_path / "run"):
+        loop.train(3)
+    assert "already started" not in caplog.text
+    with loop.attach(tmp_path / "run", workers=2):
+        assert "does not wait until 2 are connected" in caplog.text
+
+
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_half_precision_keeps_updates_below_its_resolution(tmp_path: Path, dtype: torch.dtype) -> None:
     """Each update is a third of the weights' resolution. They must add up, and the receiver must not undo them."""

@@ -65,8 +65,16 @@ def test_progress_update_once_a_minute() -> None:
     monitor = AlertMonitor(MISSING_FOLDER)
     emitted = [event for _ in range(3 * POLLS_PER_PROGRESS_UPDATE) for event in monitor.poll(make_statistics())]
     assert [type(event) for event in emitted] == [ProgressUpdate] * 3
-    expected = "round 12 of 60, 12 min 00 s left, loss 3.075 bpb (merged 2.963), 512 tokens/s, 3 peers, 120 updates, "
+    expected = "round 12 of 60, 12 min 00 s left, loss 3.075 bpb (held-out 2.963), 512 tokens/s, 3 peers, 120 updates"
     assert str(emitted[0]).startswith(expected)
+
+
+def test_progress_never_passes_the_last_round() -> None:
+    statistics = make_statistics()
+    statistics = replace(statistics, worker=replace(statistics.worker, round=60))
+    monitor = AlertMonitor(MISSING_FOLDER)
+    (update,) = (event for _ in range(POLLS_PER_PROGRESS_UPDATE) for event in monitor.poll(statistics))
+    assert str(update).startswith("round 60 of 60")
 
 
 def test_status_line_fits_the_terminal_and_stays_last() -> None:

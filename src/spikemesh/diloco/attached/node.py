@@ -119,13 +119,25 @@ class AttachedNode:
         return TicketError("the ticket has no invite. Ask the run's admin for a ticket with an invite.")
 
     def _wait_for_workers(self) -> None:
-        def is_incomplete() -> bool:
-            node = self._session.node
-            num_others = sum(peer.is_training for peer in node.find_members())
-            has_run_started = node.ledger.records.num_visible > 0  # The others may have come and gone.
-            return 1 + num_others < self._settings.workers and not has_run_started
+        node = self._session.node
 
-        if is_incomplete() and self._session.node.admin is not None:
+        def is_group_complete() -> bool:
+            num_others = sum(peer.is_training for peer in node.find_members())
+            return 1 + num_others >= self._settings.workers
+
+        def has_run_started() -> bool:
+            return node.ledger.records.num_visible > 0
+
+        def is_incomplete() -> bool:
+            return not is_group_complete() and not has_run_started()  # The others may have come and gone.
+
+        if has_run_started() and not is_group_complete():
+            logger.warning(
+                "spikemesh: the run has already started, so this worker does not wait until %d are connected. Workers "
+                "that never meet end with different weights. To start together again, use a new folder",
+                self._settings.workers,
+            )
+        elif is_incomplete() and node.admin is not None:
             # The script is blocked here, so the user needs a command for another terminal.
             command = format_task(Task.TICKET, Interface.COMMAND_LINE, self.folder.path)
             logger.warning(

@@ -15,7 +15,7 @@ from spikemesh.run.monitor.explanations import explain
 from spikemesh.run.pause import describe_pause, get_pause_remedies
 from spikemesh.swarm.node import Event, NodeStatistics
 from spikemesh.swarm.node.pauses import PauseReason
-from spikemesh.swarm.node.statistics import Role
+from spikemesh.swarm.node.statistics import Role, WorkerStatistics
 from spikemesh.utils.units import format_bytes, format_count, format_duration, format_loss, format_loss_value
 
 POLLS_PER_PROGRESS_UPDATE = 120
@@ -196,13 +196,19 @@ class AlertMonitor:
             yield TrainingResumed()
 
 
+def _describe_round(worker: WorkerStatistics) -> str:
+    if worker.num_rounds is None:
+        return f"round {worker.round + 1}"
+    # After its last round, a worker is still training until it has evaluated the model.
+    return f"round {min(worker.round + 1, worker.num_rounds)} of {worker.num_rounds}"
+
+
 def _describe_progress(stats: NodeStatistics) -> Iterator[str]:
     if (worker := stats.worker) is not None:
         state = worker.state
         if worker.pause_reason is not None:
             state = f"paused {describe_pause(worker.pause_reason, stats.time_s)}"
-        total = "" if worker.num_rounds is None else f" of {worker.num_rounds}"
-        yield f"round {worker.round + 1}{total}" if worker.state == "training" else state
+        yield _describe_round(worker) if worker.state == "training" else state
         if worker.state == "training" and worker.eta_s is not None:
             yield f"{format_duration(worker.eta_s)} left"
     if stats.exit_in_s is not None:
@@ -211,10 +217,10 @@ def _describe_progress(stats: NodeStatistics) -> Iterator[str]:
         if worker.loss_nats is not None:
             summary = f"loss {format_loss(worker.loss_nats, is_attached=stats.is_attached)}"
             if worker.merged_loss_nats is not None:
-                summary += f" (merged {format_loss_value(worker.merged_loss_nats, is_attached=stats.is_attached)})"
+                summary += f" (held-out {format_loss_value(worker.merged_loss_nats, is_attached=stats.is_attached)})"
             yield summary
         if worker.state == "training" and worker.tokens_per_s:
             yield f"{worker.tokens_per_s:.0f} tokens/s"
     yield format_count(stats.num_peers, "peer")
-    yield f"{stats.num_updates} updates"
+    yield format_count(stats.num_updates, "update")
     yield f"{format_bytes(stats.sent_bytes)} sent, {format_bytes(stats.received_bytes)} received"

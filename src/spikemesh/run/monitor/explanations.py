@@ -38,8 +38,12 @@ def explain(warning: health.Alert, folder: str | Path | None = None) -> Explanat
             problem = "this run has no sealer, so training will pause when the disk budget is full"
             return Explanation(problem, [Remedy("the admin should name one", Task.ADD_SEALER)])
         case health.OnlyOneSealer():
-            problem = "this run has only one sealer, so training will pause if that node stays offline for long"
-            return Explanation(problem, [Remedy("the admin should name a second one", Task.ADD_SEALER)])
+            problem = (
+                "this run has only one sealer (a node that signs the sum of all updates), so training will pause if "
+                "that node stays offline for long"
+            )
+            remedy = Remedy("for a long run, the admin should name a second one by its node's key", Task.ADD_SEALER)
+            return Explanation(problem, [remedy])
         case health.WrongSum():
             return _explain_wrong_sum(warning.signer[:ID_DIGITS])
         case AuditFinding():
