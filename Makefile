@@ -10,7 +10,7 @@ STEP := $(PYTHON) .ci/step
 NATIVE_SOURCES := CMakeLists.txt $(wildcard runtime/spikemesh.[ch] src/spikemesh/kernels/cpp/*.* src/spikemesh/kernels/cpp/*/*.*)
 C_SOURCES = $(shell git ls-files '*.c' '*.h' '*.cpp' '*.hpp')
 
-.PHONY: install develop demo wheel docs docs-serve test test-long test-busy test-avx512 check bench fuzz clean
+.PHONY: install develop demo wheel docs docs-serve test test-long test-busy test-avx512 check bench fuzz soak clean
 
 install: $(VENV)/installed
 
@@ -83,6 +83,10 @@ bench: develop
 fuzz: develop
 	@$(PIP) atheris==3.0.0
 	$(BIN)/python -m benchmarks fuzz $(ARGS)
+
+# Runs real nodes under random faults for an hour, and needs root: make soak ARGS='--seed 2 --commit'.
+soak: develop
+	$(BIN)/python -m benchmarks soak $(ARGS)
 
 clean:
 	rm -rf $(VENV) build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis

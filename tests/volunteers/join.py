@@ -21,6 +21,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+import numpy.typing as npt
 from blake3 import blake3
 
 from spikemesh.diloco.hook import StepHook
@@ -36,7 +38,7 @@ from spikemesh.swarm.node.regressions import Evaluate
 from spikemesh.swarm.store import Store
 from spikemesh.ui.cli import main
 from spikemesh.utils.coordinates import TensorSpec
-from tests.support.sim.fixtures import NUM_COORDINATES, THETA0
+from tests.support.sim.fixtures import THETA0
 from tests.swarm.node.cluster import NumpyTrainer
 
 GATE, WAITING, ACKNOWLEDGED, PERIODS = "gate", "waiting", "acknowledged", "periods"
@@ -87,11 +89,11 @@ class FakeTrainer(NumpyTrainer):
             hook.after_step(self.train_step(hook.progress))
 
 
-def create_fake_run(path: Path) -> RunFolder:
+def create_fake_run(path: Path, theta0: npt.NDArray[np.float32] = THETA0) -> RunFolder:
     """Create the founder's folder for a run with `FakeTrainer` volunteers, like `spikemesh init`."""
     folder, admin = RunFolder(path), Identity.generate()
     invite = admin.derive_invite(DEFAULT_INVITE)
-    initial_weights = write_tensors({"theta0": THETA0})
+    initial_weights = write_tensors({"theta0": theta0})
     with Store.open(path) as store:
         store.blobs.put(initial_weights)
         founder = Identity.load_or_create(path).id
@@ -106,7 +108,7 @@ def create_fake_run(path: Path) -> RunFolder:
             model={},
             train={},
             outer={},
-            tensors=(TensorSpec("w", (NUM_COORDINATES,), NUM_COORDINATES, False),),
+            tensors=(TensorSpec("w", theta0.shape, theta0.size, False),),
             init_hash=blake3(initial_weights).digest(),
             init_bytes=len(initial_weights),
         )

@@ -1,0 +1,49 @@
+"""Run real nodes behind emulated NATs and one bucket for an hour, under faults in a seeded random order.
+
+The faults are kills, partitions, full disks, flipped bits, an absent admin, a lost sealer, a ban and rollbacks. The
+soak passes if all digests are equal, exactly the right updates count, and memory and open files stay flat. The nodes
+publish noise instead of training. It needs root, iproute2 and nftables. With `--minutes 0`, each fault occurs once.
+"""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import signal
+import sys
+import tempfile
+from pathlib import Path
+
+from benchmarks.common.report import Report
+from tests.network.lab import find_missing_requirement
+from tests.soak.play import run_soak
+
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+def exit_once(number: int, _: object) -> None:
+    """Exit through the cleanup, which a second signal must not interrupt."""
+    for each in STOP_SIGNALS:
+        signal.signal(each, signal.SIG_IGN)
+    sys.exit(128 + number)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seed", type=int, default=1, help="determines the faults and their order")
+    parser.add_argument("--minutes", type=float, default=60, help="the least duration")
+    report = Report(__file__, parser=parser, silent=True)
+    for number in STOP_SIGNALS:
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # Respect nohup.
+            signal.signal(number, exit_once)
+    missing = find_missing_requirement()
+    if missing is not None:
+        sys.exit(f"The soak cannot run, because this machine {missing}.")
+    root = Path(tempfile.mkdtemp(prefix="soak-"))
+    print(f"working in {root}, which is kept if the soak fails", file=sys.stderr)
+    for figure in run_soak(root, report.arguments.seed, report.arguments.minutes):
+        report.at_most(figure.name, figure.value, figure.unit, target=figure.limit, note=figure.note)
+    code = report.finish(f"seed{report.arguments.seed}")
+    if not code:
+        shutil.rmtree(root)
+    return code

@@ -1,0 +1,118 @@
+"""Judge what a soak has observed. What must count follows from the soak's own logs, and not from any node's state."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass
+from statistics import median
+
+MIN_JUDGED_S = 1800.0
+"""In a shorter soak, caches are still filling, and growth is reported without a limit."""
+
+MAX_MEMORY_GROWTH_BYTES = 5_000_000
+MAX_FILES_GROWTH = 2
+MAX_THREADS_GROWTH = 2
+MAX_OVER_BUDGET_BYTES = 1_000_000
+"""The budget does not cover the initial weights, the chunks and the copies of records."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Sample:
+    """What the witness holds at one moment. `is_sealing` says whether it has signed the current manifest."""
+
+    time_s: float
+    num_updates: int
+    is_sealing: bool
+    memory_bytes: int
+    num_files: int
+    num_threads: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Observations:
+    """The state at the end of a soak.
+
+    Attributes:
+        attempted: The updates that trainers have handed to their nodes.
+        acknowledged: Those for which the node has answered that they count.
+        forbidden: Those that a ban or a rollback must have removed.
+        num_crashes: How often a process was killed or has stopped on a full disk.
+        counted: The updates in the model of each node.
+        digests: The digests in each node's memory and folder, and that of the sum of the logged deltas.
+        alarms: Tracebacks, wrong sums and other signs of a bug that the nodes have logged.
+        over_budget_bytes: By how much the largest store of blobs, without the history, exceeds the disk budget.
+    """
+
+    attempted: Set[bytes]
+    acknowledged: Set[bytes]
+    forbidden: Set[bytes]
+    num_crashes: int
+    counted: Mapping[str, Set[bytes]]
+    digests: Mapping[str, str]
+    alarms: Sequence[str]
+    over_budget_bytes: int
+    samples: Sequence[Sample]
+
+
+@dataclass(frozen=True)
+class Figure:
+    """A result, which must not exceed `limit` if there is one."""
+
+    name: str
+    value: float
+    unit: str
+    limit: float | None
+    note: str
+
+    @property
+    def holds(self) -> bool:
+        return self.limit is None or self.value <= self.limit
+
+
+def judge(seen: Observations) -> list[Figure]:
+    required = seen.acknowledged - seen.forbidden
+    undecided = seen.attempted - seen.acknowledged - seen.forbidden
+    lost = set().union(*(required - counted for counted in seen.counted.values()))
+    wrong = set().union(*seen.counted.values()) - required - undecided
+    sources = f"in the memory and the folders of {len(seen.counted)} nodes, and from the sum of the logged deltas"
+    return [
+        Figure("digests", len(set(seen.digests.values())), "digests", 1, sources),
+        Figure("acknowledged", len(seen.acknowledged), "updates", None, "by a node to its trainer"),
+        Figure("must_count", len(required), "updates", None, "acknowledged, and neither banned nor rolled back"),
+        Figure("lost", len(lost), "updates", 0, "must count, and are missing on some node"),
+        Figure("wrongly_counted", len(wrong), "updates", 0, "banned, rolled back or unknown, and count on some node"),
+        Figure("undecided", len(undecided), "updates", seen.num_crashes, "never acknowledged; at most one per crash"),
+        Figure("alarms", len(seen.alarms), "lines", 0, "tracebacks, wrong sums and diverged peers in the nodes' logs"),
+        Figure("over_budget", seen.over_budget_bytes, "bytes", MAX_OVER_BUDGET_BYTES, "blobs other than the history"),
+        *judge_growth(seen.samples),
+    ]
+
+
+def judge_growth(samples: Sequence[Sample]) -> list[Figure]:
+    """Compare the last quarter of the samples with the second. The first is left to warming up."""
+    quarter = len(samples) // 4
+    early = samples[quarter : 2 * quarter]
+    late = samples[-quarter:]
+    is_judged = samples[-1].time_s - samples[0].time_s >= MIN_JUDGED_S
+
+    def compare(name: str, value: float, unit: str, limit: float | None, what: str) -> Figure:
+        note = f"{what}, of a sealer that never restarts, from the second quarter to the last"
+        if is_judged:
+            return Figure(f"growth.{name}", value, unit, limit, note)
+        return Figure(f"growth.{name}", value, unit, None, f"{note}; not judged in so short a soak")
+
+    early_bytes = median(sample.memory_bytes for sample in early)
+    memory = median(sample.memory_bytes for sample in late) - early_bytes
+    num_updates = median(sample.num_updates for sample in late) - median(sample.num_updates for sample in early)
+    # Connections and thread pools come and go, but a leak raises the minimum.
+    files = min(sample.num_files for sample in late) - min(sample.num_files for sample in early)
+    threads = min(sample.num_threads for sample in late) - min(sample.num_threads for sample in early)
+    num_idle = sum(not any(sample.is_sealing for sample in window) for window in (early, late))
+    return [
+        Figure("memory", early_bytes, "bytes", None, "median anonymous memory of that sealer in the second quarter"),
+        compare("memory", memory, "bytes", MAX_MEMORY_GROWTH_BYTES, "median anonymous memory"),
+        compare("memory_per_update", memory / max(1, num_updates), "bytes", None, "median anonymous memory"),
+        compare("open_files", files, "files", MAX_FILES_GROWTH, "fewest open files"),
+        compare("threads", threads, "threads", MAX_THREADS_GROWTH, "fewest threads"),
+        Figure("idle_quarters", num_idle, "quarters", 0 if is_judged else None, "of these two, without its own seal"),
+    ]
