@@ -12,6 +12,7 @@ import shutil
 import signal
 import sys
 import tempfile
+import threading
 from pathlib import Path
 
 from benchmarks.common.report import Report
@@ -21,11 +22,19 @@ from tests.soak.play import run_soak
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-def exit_once(number: int, _: object) -> None:
-    """Exit through the cleanup, which a second signal must not interrupt."""
-    for each in STOP_SIGNALS:
-        signal.signal(each, signal.SIG_IGN)
-    sys.exit(128 + number)
+def catch_signals() -> threading.Event:
+    """Return an event that the first signal sets. Further signals are ignored, so that they cannot end the cleanup."""
+    interrupt = threading.Event()
+
+    def handle(*_: object) -> None:
+        interrupt.set()
+        for number in STOP_SIGNALS:
+            signal.signal(number, signal.SIG_IGN)
+
+    for number in STOP_SIGNALS:
+        if signal.getsignal(number) != signal.SIG_IGN:  # As under nohup.
+            signal.signal(number, handle)
+    return interrupt
 
 
 def main() -> int:
@@ -33,15 +42,13 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1, help="determines the faults and their order")
     parser.add_argument("--minutes", type=float, default=60, help="the least duration")
     report = Report(__file__, parser=parser, silent=True)
-    for number in STOP_SIGNALS:
-        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # Respect nohup.
-            signal.signal(number, exit_once)
+    interrupt = catch_signals()
     missing = find_missing_requirement()
     if missing is not None:
         sys.exit(f"The soak cannot run, because this machine {missing}.")
     root = Path(tempfile.mkdtemp(prefix="soak-"))
     print(f"working in {root}, which is kept if the soak fails", file=sys.stderr)
-    for figure in run_soak(root, report.arguments.seed, report.arguments.minutes):
+    for figure in run_soak(root, report.arguments.seed, report.arguments.minutes, interrupt):
         report.at_most(figure.name, figure.value, figure.unit, target=figure.limit, note=figure.note)
     code = report.finish(f"seed{report.arguments.seed}")
     if not code:

@@ -21,6 +21,7 @@ MAX_UPDATES_APART = 400
 """The loser of a race between sealers must still have its deltas, so a partition stays within half the disk budget."""
 
 NUM_ROLLED_BACK = 20
+MAX_ROLLBACK_TRIES = 20
 NUM_DOOMED = 2
 """How many updates a node that is cut off publishes after the ban or the rollback that it has not heard of."""
 
@@ -218,21 +219,15 @@ def roll_back(world: World, fault: Fault) -> None:
     """Roll back from a state that all nodes share, while one of them is cut off and trains on."""
     admin = world.members["admin"]
     unaware = world.members[fault.target]
-    # After an absence, the admin's node lacks the deltas that it would have to subtract.
-    world.wait("the admin's node can roll back", lambda: admin.statistics().num_reversible >= 2 * NUM_ROLLED_BACK)
-    world.settle()
-    records = read_records(admin.folder.path)
-    log = [record.id for record in records.iter_visible()]
-    # The order of the tail may still change, so the first update to remove must be a sealed one.
-    start = min(len(log) - NUM_ROLLED_BACK, records.manifest.num_visible - 1)
+    doomed = _settle_for_rollback(world)
+    old_id = read_records(admin.folder.path).manifest.body.rollback_id
     earlier = {node: node.list_attempts() for node in world.members.values()}
     world.cut_off(unaware)
-    world.command(admin, lambda run: run.rollback(log[start].hex()))
+    world.command(admin, lambda run: run.rollback(doomed[0].hex()))
     world.release()
     world.wait_for_updates(unaware, NUM_DOOMED)
     world.cut_off()
-    world.forbidden.update(log[start:])
-    old_id = records.manifest.body.rollback_id
+    world.forbidden.update(doomed)
 
     def has_restarted(node: SoakNode) -> bool:
         return node.read_attempt(node.acknowledged()[-1]).body.rollback_id != old_id
@@ -241,6 +236,21 @@ def roll_back(world: World, fault: Fault) -> None:
     for node, attempts in earlier.items():
         later = node.list_attempts() - attempts
         world.forbidden.update(update for update in later if node.read_attempt(update).body.rollback_id == old_id)
+
+
+def _settle_for_rollback(world: World) -> list[bytes]:
+    """Settle once the admin's node has the newest deltas, which it lacks after an absence. Return their updates."""
+    admin = world.members["admin"]
+    for _ in range(MAX_ROLLBACK_TRIES):
+        world.settle()
+        records = read_records(admin.folder.path)
+        # The order of the tail may still change, so the first update to remove must be a sealed one.
+        count = max(NUM_ROLLED_BACK, len(records.unsealed) + 1)
+        if admin.statistics().num_reversible >= count:
+            return [record.id for record in records.iter_visible()][-count:]
+        world.release()
+        world.wait_for_updates(admin, 5)
+    raise AssertionError("the admin's node never has the deltas for a rollback")
 
 
 INJECTORS = {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import threading
 from collections import Counter
 from collections.abc import Set
 from contextlib import ExitStack
@@ -27,17 +28,18 @@ from tests.support.deltas import decode_delta, to_fixed_point
 ALARM = re.compile(r"Traceback|panicked|never retrieved|peer_diverged|recomputed|wrong.sum|identity_renewed|key_in_use")
 
 
-def run_soak(root: Path, seed: int, minutes: float) -> list[Figure]:
+def run_soak(root: Path, seed: int, minutes: float, interrupt: threading.Event) -> list[Figure]:
     """Play a soak in the empty folder `root`, where the logs and copies of the nodes' folders remain.
 
     Raises:
         AssertionError: If a fault has no effect, or the run does not recover from it.
         SpikemeshError: If a node exits without a reason, or refuses a command.
+        KeyboardInterrupt: If `interrupt` is set.
     """
     environment = {ADMIN_KEYS_VARIABLE: str(root / "keys"), "SPIKEMESH_PUBLIC_RELAYS": "none", "OMP_NUM_THREADS": "1"}
     schedule = make_schedule(seed, minutes)
     with mock.patch.dict(os.environ, environment), ExitStack() as stack:
-        world = World(root, stack)
+        world = World(root, stack, interrupt)
         world.log(f"seed {seed}, {len(schedule)} faults, in {root}")
         world.found(seed)
         start_s = world.elapsed_s

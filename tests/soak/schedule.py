@@ -31,8 +31,14 @@ class File(StrEnum):
     BUCKET = "initial weights in the bucket"
 
 
-REPEATED = {Kind.KILL: 3, Kind.PARTITION: 3, Kind.FULL_DISK: 2, Kind.FLIPPED_BIT: 4, Kind.ABSENT_ADMIN: 1}
-REPEATED |= {Kind.ROLLBACK: 1}
+REPEATED = {
+    Kind.KILL: 3,
+    Kind.PARTITION: 3,
+    Kind.FULL_DISK: 2,
+    Kind.FLIPPED_BIT: 4,
+    Kind.ABSENT_ADMIN: 1,
+    Kind.ROLLBACK: 1,
+}
 """The kinds that fill the soak, and their relative frequencies."""
 
 SEALERS = ("admin", "sealer", "witness")

@@ -59,6 +59,9 @@ MODEL = replace(SPIKING_MODEL, make_evaluator=lambda genesis, config: lambda the
 class World:
     """A run in the folder `root`. Everything that it starts or mounts ends with `stack`.
 
+    Setting `interrupt` makes the next wait raise `KeyboardInterrupt`. A signal handler that raised it at once could do
+    so between a mount and the registration of its cleanup.
+
     Attributes:
         members: The nodes that must converge, by role.
         nodes: All nodes that have ever run.
@@ -67,7 +70,7 @@ class World:
         chores: Generators that advance by one step at every poll, whatever the soak is waiting for.
     """
 
-    def __init__(self, root: Path, stack: ExitStack) -> None:
+    def __init__(self, root: Path, stack: ExitStack, interrupt: threading.Event) -> None:
         self.root = root
         self.members: dict[str, SoakNode] = {}
         self.nodes: list[SoakNode] = []
@@ -76,6 +79,7 @@ class World:
         self.chores: dict[str, Iterator[None]] = {}
         self.num_background_kills = 0
         self._stack = stack
+        self._interrupt = interrupt
         self._start_s = time.monotonic()
         self._lab = stack.enter_context(Lab())
         self._relay = RelayProcess(self._lab.host("relay"))
@@ -129,7 +133,7 @@ class World:
     def _add_node(self, name: str, source: str, *options: str) -> SoakNode:
         folder = self.root / name
         folder.mkdir()
-        self._stack.enter_context(small_disk(folder, "64m"))
+        self._stack.enter_context(small_disk(folder, "128m"))
         keys = os.environ[ADMIN_KEYS_VARIABLE] if name == "admin" else "/nonexistent"
         common = ["--name", name, "--keep-gb", str(BUDGET_BYTES / 1e9), "--data", str(self.root / "text.txt")]
         host = self._lab.host(name, nat=True)
@@ -185,6 +189,8 @@ class World:
         while not condition():
             assert time.monotonic() < deadline_s, f"this did not happen within {timeout_s:.0f} s: {what}"
             time.sleep(POLL_S)
+            if self._interrupt.is_set():
+                raise KeyboardInterrupt
             for node in self.nodes:
                 code = node.supervise()
                 if code is not None:
