@@ -57,7 +57,7 @@ BUGS = [
     ("over_budget", {"over_budget_bytes": 2_000_000}),
     ("growth.memory", {"samples": make_samples(leak_bytes=1500)}),
     ("growth.open_files", {"samples": make_samples(leaked_files=8)}),
-    ("growth.threads", {"samples": make_samples(leaked_threads=8)}),
+    ("growth.threads", {"samples": make_samples(leaked_threads=12)}),
     ("idle_quarters", {"samples": [replace(sample, is_sealing=False) for sample in make_samples()]}),
 ]
 

@@ -11,7 +11,9 @@ MIN_JUDGED_S = 1800.0
 
 MAX_MEMORY_GROWTH_BYTES = 5_000_000
 MAX_FILES_GROWTH = 2
-MAX_THREADS_GROWTH = 2
+MAX_THREADS_GROWTH = 4
+"""A bounded thread pool starts its last threads only at its busiest moment, which can come late."""
+
 MAX_OVER_BUDGET_BYTES = 1_000_000
 """The budget does not cover the initial weights, the chunks and the copies of records."""
 
