@@ -21,8 +21,8 @@ develop: $(VENV)/developed
 # pip does not byte-compile an editable install, which would slow down every command in a read-only container.
 $(VENV)/installed: pyproject.toml constraints.txt $(NATIVE_SOURCES)
 	@$(STEP) 1/3 10 'Creating $(VENV)' $(PYTHON) -m venv $(VENV)
-	@$(STEP) 2/3 120 'Installing torch' $(PIP) torch
-	@$(STEP) 3/3 120 'Installing spikemesh and compiling its kernels' $(PIP) --editable '.[all]'
+	@$(STEP) 2/3 30 'Installing torch' $(PIP) torch
+	@$(STEP) 3/3 75 'Installing spikemesh and compiling its kernels' $(PIP) --editable '.[all]'
 	@$(BIN)/python -m compileall -q src
 	@touch $@
 
@@ -37,9 +37,20 @@ demo: install
 
 # Builds a wheel in dist/ that installs without a compiler.
 # From Python 3.12 on, the wheel uses the stable ABI and so also serves later versions.
+# On Linux, auditwheel tags it with the oldest glibc that it runs on. The kernels use only system libraries, so there is
+# nothing to bundle, and `--patcher none` saves installing patchelf.
 wheel:
-	@$(STEP) 1/1 120 'Building a wheel' $(PYTHON) -m pip wheel --quiet --disable-pip-version-check --no-deps \
-		--wheel-dir dist --config-settings wheel.py-api=cp312 .
+	@rm -rf build/wheel
+	@$(STEP) 1/3 5 'Creating build/wheel' $(PYTHON) -m venv build/wheel
+	@$(STEP) 2/3 60 'Building a wheel' build/wheel/bin/pip wheel --quiet --disable-pip-version-check --no-deps \
+		--wheel-dir build/wheel --config-settings wheel.py-api=cp312 .
+ifeq ($(shell uname),Linux)
+	@$(STEP) 3/3 5 'Installing auditwheel' build/wheel/bin/pip install --quiet --disable-pip-version-check auditwheel==6.8.2
+	build/wheel/bin/auditwheel repair --patcher none --wheel-dir dist build/wheel/*.whl
+else
+	mkdir -p dist
+	cp build/wheel/*.whl dist
+endif
 
 # Builds the documentation site in build/site. Broken links and other warnings are errors.
 docs: develop

@@ -24,10 +24,9 @@ jobs:
       # PyPI's torch bundles CUDA, which is too large for the runner's disk.
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
     steps:
-      - uses: actions/checkout@v4
-      - name: Install Python 3.12 and 3.13 for the smoke test
-        run: |
-          pip install uv
-          uv python install 3.12 3.13
-          echo "$HOME/.local/bin" >> "$GITHUB_PATH"
+      - uses: actions/checkout@v6
+      - name: Install micromamba, which provides actionlint and Python 3.12 to 3.14
+        uses: mamba-org/setup-micromamba@v3
+        with:
+          init-shell: none
       - run: .ci/run

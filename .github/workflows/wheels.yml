@@ -1,0 +1,38 @@
+# Builds and tests wheels, and keeps them as artifacts of the run. It publishes nothing.
+# The configuration of cibuildwheel is in pyproject.toml.
+#
+# This workflow has never run. It passes actionlint, and .ci/smoke runs the same test script on x86-64 Linux.
+# The wheels for ARM and macOS are untested.
+name: Wheels
+
+on:
+  push:
+    tags: ["v*"]
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  wheels:
+    strategy:
+      fail-fast: false
+      matrix:
+        # Each runner builds for its own architecture: x86-64, 64-bit ARM and Apple silicon.
+        runner: [ubuntu-24.04, ubuntu-24.04-arm, macos-15]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: python -m pip install cibuildwheel==4.4.0
+      - run: python -m cibuildwheel --output-dir dist
+      - uses: actions/upload-artifact@v6
+        with:
+          name: wheels-${{ matrix.runner }}
+          path: dist/*.whl
+          if-no-files-found: error
