@@ -1,4 +1,4 @@
-"""Seven attacks that try to take over a run, by gossip and through a bucket. See docs/design/threat-model.md.
+"""Seven attacks, by gossip and through a bucket, that succeeded against an earlier design that counted votes.
 
 The attacker is an outsider with an invite that it made itself, a guest of a public run, or a banned member who uses the
 old invite with the banned key and with fresh keys. For attacks 1 to 3, it is also a member.
