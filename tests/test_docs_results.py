@@ -31,6 +31,7 @@ METHODS = (
     "{diloco.4x96.lr0.8_momentum0.6,"
     "swarm.4x96.top1_4,swarm.4x96.top1_16,swarm.4x96.top1_64,sparseloco.4x96.top1_64.lr1.6}"
 )
+SOAK = "soak.seed{1,2}"
 OUR_FILES = "edge.llama:spiking.{1,4}M.int{8,4}"
 GGUF_FILES = "edge.llama:aided.{1,4}M.Q{8,4}_0"
 
@@ -92,6 +93,12 @@ ROWS = {
     "Time without failures (s)": ("convergence_time:{ours,hivemind}.undisturbed.seconds", ".1f"),
     "Time with one peer killed per round (s)": ("convergence_time:{ours,hivemind}.killed.seconds", ".1f"),
     "Traffic without failures (MB)": ("convergence_time:{ours,hivemind}.undisturbed.bytes", "MB"),
+    "Updates that must count": (f"{SOAK}:must_count", ",.0f"),
+    "Lost updates": (f"{SOAK}:lost", ".0f"),
+    "Banned or rolled-back updates that count": (f"{SOAK}:wrongly_counted", ".0f"),
+    "Distinct digests, including an independent sum": (f"{SOAK}:digests", ".0f"),
+    "Growth of memory (MB)": (f"{SOAK}:growth.memory", ".1 MB"),
+    "Growth of open files": (f"{SOAK}:growth.open_files", ".0f"),
     "`spikemesh merge` (s)": (f"{MERGE}.ours.wall", ".2f"),
     "Speedup over crdt-merge, weight average": (f"{MERGE}.faster_than.crdt_merge", ".1f"),
     "Speedup over crdt-merge, `.crdt_merge`": (f"{MERGE}.faster_than.crdt_merge_crdt", ".1f"),

@@ -88,7 +88,7 @@ def report_self_check(report: Report, nodes: Sequence[Node], note: str) -> None:
 def find_poison(entries: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Find the update that multiplied the measured loss by the largest factor, and return its signer's first update."""
     worst = max(entries, key=lambda entry: entry["loss_nats"] / (entry["loss_nats"] - entry["loss_change_nats"]))
-    return next(entry for entry in entries if entry["signer"] == worst["signer"])
+    return next(entry for entry in entries if entry["worker"] == worst["worker"])
 
 
 def measure_poison(report: Report, runs: Runs) -> None:
@@ -102,7 +102,7 @@ def measure_poison(report: Report, runs: Runs) -> None:
         found = find_poison(run.command("admin log", "--measure", "--limit", 0))
         if found["name"] != poisoner.name:
             raise RuntimeError(f"the log points to an honest volunteer: {found}")
-        run.command("admin ban", found["signer"], "--yes")
+        run.command("admin ban", found["worker"], "--yes")
         outcome = run.command("admin rollback", found["id"], "--yes")
         run.volunteers.remove(poisoner)  # It keeps running, but it can no longer finish its rounds.
         run.wait_until(lambda: all(node.statistics().base_number >= outcome["base_number"] for node in run.honest))
