@@ -142,7 +142,7 @@ def test_rotating_neighbors_of_the_files_queries_and_keys_gives_our_attention_sc
     def split_heads(weight: torch.Tensor) -> torch.Tensor:
         return (x @ weight.T).view(len(x), 3, SHAPE.num_heads, -1).permute(1, 2, 0, 3)[:2].contiguous()
 
-    queries, keys = layer._rotate(split_heads(layer.qkv.weight), 0)
+    queries, keys = layer._rotate(split_heads(layer.qkv.weight))
     pairs = torch.view_as_complex(split_heads(torch.tensor(tensors["blk.0.attn_qkv.weight"])).unflatten(-1, (-1, 2)))
     their_queries, their_keys = torch.view_as_real(pairs * torch.exp(1j * layer.angles[: len(x)])).flatten(-2)
     torch.testing.assert_close(their_queries @ their_keys.mT, queries @ keys.mT)
