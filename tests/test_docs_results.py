@@ -81,7 +81,7 @@ ROWS = {
     "Transformer, three workers": ("attach.examples:transformer.loss.{alone,together}", ".3f"),
     "LoRA on distilgpt2, two workers": ("attach.examples:lora_trainer.loss.{alone,together}", ".3f"),
     "Loss with `attach` (bpb)": ("attach.diloco:attach.loss", "bpb"),
-    "Loss with DiLoCo (bpb)": ("attach.diloco:diloco.lr1_momentum0.3.loss", "bpb"),
+    "Loss with DiLoCo (bpb)": ("attach.diloco:diloco.lr0.8_momentum0.6.loss", "bpb"),
     "Loss above DiLoCo's (%)": ("attach.diloco:attach.cost", ".1%"),
     "Size of fp32 / mean size of an update": ("attach.diloco:attach.compression", ".1f"),
     "Top 1/4 (default)": ("wire:wire.top25", ".4f"),
