@@ -23,7 +23,7 @@ MAX_UPDATES_APART = 400
 NUM_ROLLED_BACK = 20
 MAX_ROLLBACK_TRIES = 20
 NUM_DOOMED = 2
-"""How many updates a node that is cut off publishes after the ban or the rollback that it has not heard of."""
+"""How many updates a node that is cut off publishes after the ban or the rollback that it has not received."""
 
 
 def inject(world: World, fault: Fault) -> None:
@@ -211,7 +211,7 @@ def ban(world: World, fault: Fault) -> None:
     )
     world.wait_for_updates(mallory, NUM_DOOMED)
     world.cut_off()
-    world.wait("mallory hears of the ban", lambda: mallory.statistics().role == "banned")
+    world.wait("mallory receives the ban", lambda: mallory.statistics().role == "banned")
     world.forbidden.update(mallory.list_attempts() - earlier)
 
 

@@ -53,7 +53,7 @@ TARGETS = {
     Kind.BAN: ("mallory",),
     Kind.ROLLBACK: ("sealer", "witness", "restless"),
 }
-"""The roles that a fault can hit. The target of a rollback is cut off, and so hears of it late."""
+"""The roles that a fault can hit. The target of a rollback is cut off, and so receives the rollback late."""
 
 
 @dataclass(frozen=True, kw_only=True)
