@@ -27,7 +27,8 @@ BASE_MODEL = "distilbert/distilgpt2"
 text = " ".join(" ".join(dict.fromkeys("\n\n".join(topics.values()).split("\n\n"))).split())
 tokens = AutoTokenizer.from_pretrained(BASE_MODEL)(text, verbose=False).input_ids
 sequences = [{"input_ids": row, "labels": row} for row in torch.tensor(tokens).unfold(0, 48, 48)]
-held_out, train = sequences[::50], [row for index, row in enumerate(sequences) if index % 50]
+held_out = sequences[::50]
+train = [row for index, row in enumerate(sequences) if index % 50]
 train = train[len(train) * args.shard[0] // args.shard[1] :][: len(train) // args.shard[1]]
 
 lora = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, target_modules=["c_attn", "c_fc"], fan_in_fan_out=True)

@@ -23,7 +23,8 @@ parser.add_argument("--steps", type=int, default=600)
 args = parser.parse_args()
 
 pixels, labels = load_digits(return_X_y=True)
-pixels, labels = torch.tensor(pixels / 16, dtype=torch.float32), torch.tensor(labels)
+pixels = torch.tensor(pixels / 16, dtype=torch.float32)
+labels = torch.tensor(labels)
 held_out = torch.arange(0, len(labels), 5)
 train = torch.tensor([i for i in range(len(labels)) if i % 5]).tensor_split(args.shard[1])[args.shard[0]]
 
@@ -34,11 +35,15 @@ class Network(nn.Module):
     def __init__(self, num_steps: int = 12) -> None:
         super().__init__()
         self.num_steps = num_steps
-        self.linear1, self.lif1 = nn.Linear(64, 128), snntorch.Leaky(beta=0.9, learn_beta=True)
-        self.linear2, self.lif2 = nn.Linear(128, 10), snntorch.Leaky(beta=0.5, reset_mechanism="none")
+        self.linear1 = nn.Linear(64, 128)
+        self.lif1 = snntorch.Leaky(beta=0.9, learn_beta=True)
+        self.linear2 = nn.Linear(128, 10)
+        self.lif2 = snntorch.Leaky(beta=0.5, reset_mechanism="none")
 
     def forward(self, pixels: torch.Tensor) -> torch.Tensor:
-        potential1, potential2, potentials = self.lif1.reset_mem(), self.lif2.reset_mem(), []
+        potential1 = self.lif1.reset_mem()
+        potential2 = self.lif2.reset_mem()
+        potentials = []
         for _ in range(self.num_steps):
             spikes, potential1 = self.lif1(self.linear1(pixels), potential1)
             _, potential2 = self.lif2(self.linear2(spikes), potential2)

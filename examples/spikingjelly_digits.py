@@ -24,7 +24,8 @@ parser.add_argument("--steps", type=int, default=600)
 args = parser.parse_args()
 
 pixels, labels = load_digits(return_X_y=True)
-images, labels = torch.tensor(pixels / 16, dtype=torch.float32).view(-1, 1, 8, 8), torch.tensor(labels)
+images = torch.tensor(pixels / 16, dtype=torch.float32).view(-1, 1, 8, 8)
+labels = torch.tensor(labels)
 held_out = torch.arange(0, len(labels), 5)
 train = torch.tensor([i for i in range(len(labels)) if i % 5]).tensor_split(args.shard[1])[args.shard[0]]
 

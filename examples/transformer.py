@@ -20,7 +20,8 @@ parser.add_argument("--shard", type=int, nargs=2, default=(0, 1), metavar=("I", 
 parser.add_argument("--steps", type=int, default=1000)
 args = parser.parse_args()
 
-SEQ_LEN, D_MODEL = 64, 64
+SEQ_LEN = 64
+D_MODEL = 64
 paragraphs = dict.fromkeys("\n\n".join(topics.values()).split("\n\n"))  # Some topics repeat others.
 text = torch.tensor([*"\n\n".join(paragraphs).encode()])
 sequences = text.unfold(0, SEQ_LEN + 1, SEQ_LEN)
@@ -31,7 +32,8 @@ train = sequences[torch.arange(len(sequences)) % 20 != 0].tensor_split(args.shar
 class Transformer(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.embedding, self.positions = nn.Embedding(256, D_MODEL), nn.Parameter(torch.zeros(SEQ_LEN, D_MODEL))
+        self.embedding = nn.Embedding(256, D_MODEL)
+        self.positions = nn.Parameter(torch.zeros(SEQ_LEN, D_MODEL))
         block = nn.TransformerEncoderLayer(D_MODEL, 4, 4 * D_MODEL, dropout=0.0, batch_first=True, norm_first=True)
         self.blocks = nn.TransformerEncoder(block, 2, nn.LayerNorm(D_MODEL), enable_nested_tensor=False)
         self.head = nn.Linear(D_MODEL, 256)

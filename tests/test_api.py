@@ -136,7 +136,8 @@ def test_updates_reach_a_slow_bucket_before_the_node_stops(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_finished: bool
 ) -> None:
     """A hosted notebook's disk may be wiped right after `wait` or `leave` has returned."""
-    bucket, put = tmp_path / "bucket", BucketClient.put
+    bucket = tmp_path / "bucket"
+    put = BucketClient.put
     admin = spikemesh.create(tmp_path / "admin", preset="tiny", rounds=2 if is_finished else 1000, buckets=[bucket])
     ticket = admin.ticket
 
@@ -174,7 +175,9 @@ def test_run_with_bucket_has_a_ticket_without_a_node(tmp_path: Path) -> None:
 def test_public_docstring_examples_run(tmp_path: Path) -> None:
     """Lazy exports appear in dir(), have docstrings, and their examples run. Each example builds on the last."""
     assert set(spikemesh.__all__) <= set(dir(spikemesh))
-    here, finder, runner = Path.cwd(), doctest.DocTestFinder(recurse=False), doctest.DocTestRunner()
+    here = Path.cwd()
+    finder = doctest.DocTestFinder(recurse=False)
+    runner = doctest.DocTestRunner()
     os.chdir(tmp_path)
     try:
         run_names = ("create", "open", "join", "Run", "generate", "export_hf", "watch", "SpikeFigure")

@@ -306,7 +306,8 @@ def test_only_the_documented_targets_are_missed() -> None:
 
 @pytest.mark.parametrize("stem", sorted(DOCUMENTS))
 def test_results_name_their_command_date_and_hardware(stem: str) -> None:
-    document, benchmark = DOCUMENTS[stem], stem.partition(".")[0]
+    document = DOCUMENTS[stem]
+    benchmark = stem.partition(".")[0]
     assert document["command"].startswith(f"python -m benchmarks {benchmark} ")
     assert document["date"] and document["hardware"]["cpu"]
     if benchmark in ("neuron_kernels", "accumulate"):
@@ -314,7 +315,8 @@ def test_results_name_their_command_date_and_hardware(stem: str) -> None:
 
 
 def test_merge_invariance_claims_match_the_results() -> None:
-    laws, prefix = "{order,repeat,copy,grouping}", "merge_checkpoints.avx2:laws"
+    laws = "{order,repeat,copy,grouping}"
+    prefix = "merge_checkpoints.avx2:laws"
     assert all(line["value"] == 0 for line in select(f"{prefix}.spikemesh.{laws}.different_files"))
     for tool in ("crdt_merge", "crdt_merge_crdt", "mergekit_linear", "mergekit_ties"):
         names = expand(f"{prefix}.{tool}.{laws}.different_values")

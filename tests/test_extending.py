@@ -88,7 +88,8 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Project:
         shutil.copy(ROOT / name, path)
     shutil.copy(native.__file__, path / "src" / "spikemesh" / "kernels")
     for name, language, text in read_edits():
-        file, is_diff = path / name, language == "diff"
+        file = path / name
+        is_diff = language == "diff"
         assert file.exists() == is_diff, f"{name} {'does not exist' if is_diff else 'already exists'}"
         file.write_text(apply_diff(file.read_text(), text) if is_diff else text)
     return Project(path)
@@ -113,7 +114,8 @@ def test_nodes_converge_through_the_sync_backend_alone(project: Project, tmp_pat
         node.backends.append(spool.SpoolBackend(node.context, tmp_path))
 
     async def scenario(cluster: Cluster) -> None:
-        first, second = await cluster.start(0, prepare=add_backend), await cluster.start(1, prepare=add_backend)
+        first = await cluster.start(0, prepare=add_backend)
+        second = await cluster.start(1, prepare=add_backend)
         for signer, node in enumerate((first, second)):
             await node.publish(*make_update(signer, 1))
         await cluster.wait_until(lambda: len(first.ledger.replica.records) == 2, timeout_s=60)

@@ -64,7 +64,8 @@ def test_notebook_is_valid_has_no_outputs_and_uses_only_the_public_api(path: Pat
 def test_training_notebook_learns_and_shows_its_figures(tmp_path: Path) -> None:
     notebook = make_client("train.ipynb", tmp_path, FOLDER="run", PRESET="tiny", ROUNDS=10).execute()
 
-    run, printed = spikemesh.open(tmp_path / "run"), get_printed(notebook)
+    run = spikemesh.open(tmp_path / "run")
+    printed = get_printed(notebook)
     first, *_, last = run.statistics().dataset.loss_history_nats
     assert last.loss_nats < first.loss_nats
     assert re.search(r"^done, .* 10 updates", printed, re.MULTILINE)
@@ -94,12 +95,14 @@ def run_and_signal(client: NotebookClient, number: signal.Signals, when: Callabl
 
 @pytest.mark.long
 def test_joining_notebook_loses_no_published_update(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    bucket, disk = tmp_path / "bucket", tmp_path / "disk"
+    bucket = tmp_path / "bucket"
+    disk = tmp_path / "disk"
     overrides = {"train.inner_steps": 16}
     admin = spikemesh.create(
         tmp_path / "admin", preset="tiny", rounds=NUM_ROUNDS, overrides=overrides, buckets=[bucket]
     )
-    monkeypatch.setenv("SPIKEMESH_TICKET", ticket := admin.invite("ada"))
+    ticket = admin.invite("ada")
+    monkeypatch.setenv("SPIKEMESH_TICKET", ticket)
     clients = [make_client("join.ipynb", tmp_path, FOLDER=str(disk), BUCKETS=[str(bucket)]) for _ in range(4)]
 
     def list_uploaded() -> set[str]:

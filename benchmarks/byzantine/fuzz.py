@@ -70,7 +70,8 @@ def start_report() -> Report:
 def measure_format(report: Report, name: str) -> int:
     """Fuzz one format, save its results in a file of their own, and return the exit code."""
     report.begin(name)
-    worker, arguments = ["-m", "tests.fuzz.worker", name], report.arguments
+    worker = ["-m", "tests.fuzz.worker", name]
+    arguments = report.arguments
     outcome = run_fuzzer(worker, CRASHES / name, num_inputs=arguments.inputs, seed=arguments.seed)
     if outcome.finding is not None:
         print(outcome.log[-8000:], file=sys.stderr)

@@ -161,7 +161,8 @@ def measure_learning_rate(report: Report, runs: Runs) -> None:
 
 
 def measure_histories(report: Report, _: Runs) -> None:
-    results, num_histories = [], report.arguments.histories
+    results = []
+    num_histories = report.arguments.histories
     for seed in range(num_histories):
         try:
             results.append(run_random_history(seed))
@@ -235,7 +236,8 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=16, help="rounds per volunteer")
     parser.add_argument("--histories", type=int, default=1000, help="the number of random histories")
     parser.add_argument("--updates", type=int, default=1_000_000, help="the length of the long run's history")
-    arguments, code = parser.parse_known_args()[0], 0
+    arguments = parser.parse_known_args()[0]
+    code = 0
     root = Path(tempfile.mkdtemp(prefix="membership-"))
     runs = Runs(root, arguments.preset, arguments.rounds)
     for part in arguments.part or PARTS:

@@ -25,7 +25,8 @@ def ensure_environment(folder: Path, *, packages: Sequence[str], no_deps: Sequen
     Returns:
         The environment's `bin` folder.
     """
-    bin_folder, marker = folder / "venv" / "bin", folder / "ready"
+    bin_folder = folder / "venv" / "bin"
+    marker = folder / "ready"
     pins = "\n".join((TORCH, *packages, *no_deps))
     if marker.exists() and marker.read_text() == pins:
         return bin_folder

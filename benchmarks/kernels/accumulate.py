@@ -102,18 +102,17 @@ class AccumulateStep:
 
 def make_copy(num_bytes: int) -> Work:
     """Return a function that copies memory, reading and writing `num_bytes` in total."""
-    source, target = np.ones(num_bytes // 2, np.uint8), np.zeros(num_bytes // 2, np.uint8)
+    source = np.ones(num_bytes // 2, np.uint8)
+    target = np.zeros(num_bytes // 2, np.uint8)
     return lambda: np.copyto(target, source)
 
 
 def measure_accumulate(report: Report, name: str, data: bytes) -> None:
     step = AccumulateStep(data, NUM_COORDINATES)
     copy_times, step_times, read_times = time_calls(make_copy(step.touched_bytes), step, step.read)
-    copy_s, read_s, fraction = (
-        statistics.median(copy_times),
-        statistics.median(read_times),
-        Spread.from_ratios(copy_times, step_times),
-    )
+    copy_s = statistics.median(copy_times)
+    read_s = statistics.median(read_times)
+    fraction = Spread.from_ratios(copy_times, step_times)
     note = f"np.copyto, {step.touched_bytes / 1e6:.3g} MB read and written in {copy_s * 1e3:.3g} ms"
     report.at_least(
         f"accumulate.{name}", fraction, "of memory copy speed", target=target_if_simd(report, TARGET), note=note
@@ -128,7 +127,8 @@ def measure_accumulate(report: Report, name: str, data: bytes) -> None:
 def measure_speedup(report: Report, name: str, data: bytes) -> None:
     step = AccumulateStep(data, NUM_COORDINATES)
     step_times, reference_times = time_calls(step, with_reference_kernels(step), repeats=9)
-    ratio, reference_s = Spread.from_ratios(reference_times, step_times), statistics.median(reference_times)
+    ratio = Spread.from_ratios(reference_times, step_times)
+    reference_s = statistics.median(reference_times)
     report.record(f"accumulate.{name}_speedup", ratio, "times", note=f"NumPy reference: {reference_s * 1e3:.3g} ms")
 
 

@@ -161,7 +161,8 @@ def measure_pair(workspace: Workspace, fork: Path, scenario: Scenario) -> Pair:
     )
     for number, loss in enumerate(parent_losses, 1):
         report.record(f"{name}.loss.parent{number}", loss, NATS, note=f"{scenario.num_steps} steps on its own files")
-    mean, note = sum(parent_losses) / 2, "the parents' mean loss"
+    mean = sum(parent_losses) / 2
+    note = "the parents' mean loss"
     if scenario is LATE:
         report.at_most(f"{name}.loss.merged", pair.merged_loss, NATS, target=mean, note=note)
     else:
@@ -186,7 +187,8 @@ def measure_base_methods(workspace: Workspace, pair: Pair) -> None:
 
 
 def report_updates(report: Report, pair: Pair) -> None:
-    name, start = pair.scenario.name, load_weights(pair.fork)
+    name = pair.scenario.name
+    start = load_weights(pair.fork)
     updates = [load_weights(parent) - start for parent in pair.parents]
     norms = [float(np.linalg.norm(update)) for update in updates]
     for number, norm in enumerate(norms, 1):
@@ -202,7 +204,8 @@ def report_updates(report: Report, pair: Pair) -> None:
 
 
 def report_barrier(workspace: Workspace, pair: Pair) -> None:
-    name, losses = pair.scenario.name, {0.5: pair.merged_loss}
+    name = pair.scenario.name
+    losses = {0.5: pair.merged_loss}
     for fraction in (0.25, 0.75):
         out = workspace.folder / f"{name}-{fraction}.safetensors"
         losses[fraction] = workspace.compute_loss(
@@ -236,7 +239,8 @@ def report_rates(workspace: Workspace, pair: Pair) -> None:
 def measure(report: Report, folder: Path) -> None:
     """Run both scenarios, with scratch files in `folder`."""
     os.environ.setdefault("SPIKEMESH_CACHE", str(folder / "cache"))
-    workspace, start_s = Workspace(folder, report), time.process_time()
+    workspace = Workspace(folder, report)
+    start_s = time.process_time()
     forks = train_checkpoints(workspace)
     measure_base_methods(workspace, measure_pair(workspace, forks[LATE.fork_step], LATE))
     measure_pair(workspace, forks[EARLY.fork_step], EARLY)

@@ -55,7 +55,8 @@ def main() -> int:
     parser.add_argument("--part", choices=PARTS, help="run only this part")
     parser.add_argument("--preset", default="1b", help="default: 1b")
     parser.add_argument("--minutes", type=float, default=45, help="how long the swarm trains")
-    only, code = parser.parse_known_args()[0].part, 0
+    only = parser.parse_known_args()[0].part
+    code = 0
     for part in (only,) if only else PARTS:
         report = Report(__file__, parser=argparse.ArgumentParser(parents=[parser], add_help=False))
         run_part(report, part)

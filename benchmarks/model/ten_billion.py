@@ -59,9 +59,11 @@ from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess
 from spikemesh.utils.files.capacity import check_space
 
 PARTS = "device", "1b", "init", "run", "model", "planner"
-NUM_ROUNDS, INNER_STEPS = 3, 4
+NUM_ROUNDS = 3
+INNER_STEPS = 4
 TRAIN = {"train.batch_size": 1, "train.seq_len": 256, "train.inner_steps": INNER_STEPS, "train.num_rounds": NUM_ROUNDS}
-HELD_OUT_BYTES, GENERATED_BYTES = 4000, 2000
+HELD_OUT_BYTES = 4000
+GENERATED_BYTES = 2000
 MIN_GAIN_BPB = 0.01
 """A smaller fall in the loss could be noise."""
 DISK_BYTES = 45e9
@@ -114,7 +116,8 @@ class Experiment:
         shutil.copytree(self.root / "initial", self.root / "volunteer", copy_function=_link_or_copy)
         volunteer = NodeProcess(RunFolder(self.root / "volunteer"), [*LOCAL, "--micro-batch", "1"])
         follower = NodeProcess(RunFolder(self.root / "follower"), [*LOCAL, "--no-train"])
-        with LocalSwarm(nodes := [volunteer, follower]), Monitor(nodes) as monitor:
+        nodes = [volunteer, follower]
+        with LocalSwarm(nodes), Monitor(nodes) as monitor:
             self._train(volunteer, follower)
             digests = {node.statistics().digest for node in nodes}
         self.report.at_most("digests", len(digests), "distinct", target=1, note="of the volunteer and the follower")
@@ -132,7 +135,8 @@ class Experiment:
 
     def _train(self, volunteer: NodeProcess, follower: NodeProcess) -> None:
         """Train one round, seal it, kill the volunteer, train the other rounds, and seal again."""
-        nodes, path = [volunteer, follower], volunteer.folder.path
+        nodes = [volunteer, follower]
+        path = volunteer.folder.path
 
         def wait(phase: str, note: str, condition: Callable[[], bool]) -> None:
             wait_until(nodes, condition)
@@ -166,7 +170,8 @@ class Experiment:
 
     def measure_file(self, weight_format: str) -> Path:
         """Export the follower's model, and measure `generate` with that file."""
-        name, self._lap_s = f"generate.{weight_format}", time.monotonic()
+        name = f"generate.{weight_format}"
+        self._lap_s = time.monotonic()
         path = export(self.root / "follower", weight_format)
         self._record_phase(f"export.{weight_format}", "`spikemesh export`")
         self._check(f"file.{weight_format}", path.stat().st_size, "bytes", "on disk")
@@ -181,7 +186,8 @@ class Experiment:
 
     def measure_loss(self, trained: Path) -> None:
         """Score the initial weights and the 4-bit file `trained` on held-out text, at the same time."""
-        text = write_held_out_text(path := self.root / "held_out.txt", Corpus.load(PROSE), HELD_OUT_BYTES)
+        path = self.root / "held_out.txt"
+        text = write_held_out_text(path, Corpus.load(PROSE), HELD_OUT_BYTES)
         self._lap_s = time.monotonic()
         with ThreadPoolExecutor(2) as threads:
             before, after = threads.map(lambda model: score(model, path), (self.root / "initial", trained))
@@ -199,7 +205,8 @@ class Experiment:
         self.report.at_most(name, value, unit, target=self.targets.get(name), note=note)
 
     def _record_phase(self, name: str, note: str) -> None:
-        start_s, self._lap_s = self._lap_s, time.monotonic()
+        start_s = self._lap_s
+        self._lap_s = time.monotonic()
         self.report.record(f"seconds.{name}", self._lap_s - start_s, "s", note=note)
 
 
@@ -235,7 +242,8 @@ def compare_with_planner(report: Report, preset: str, parts: Sequence[str]) -> N
 
 
 def run_part(report: Report, part: str, root: Path) -> None:
-    preset, experiment = report.arguments.preset or "10b", Experiment(report, root, TARGETS_10B)
+    preset = report.arguments.preset or "10b"
+    experiment = Experiment(report, root, TARGETS_10B)
     if part == "device":
         report_device_memory(report, preset, micro_batch=1, target_bytes=13e9)
     elif part == "1b":
@@ -263,7 +271,8 @@ def main() -> int:
     parser.add_argument("--part", choices=PARTS, nargs="+", default=PARTS, help="run only these parts")
     parser.add_argument("--preset", help="a preset to use instead of both 1b and 10b")
     parser.add_argument("--folder", type=Path, help="work in this folder, and keep it")
-    arguments, code = parser.parse_known_args()[0], 0
+    arguments = parser.parse_known_args()[0]
+    code = 0
     with contextlib.nullcontext(arguments.folder) if arguments.folder else tempfile.TemporaryDirectory() as folder:
         (root := Path(folder).absolute()).mkdir(parents=True, exist_ok=True)
         os.environ["SPIKEMESH_ADMIN_KEYS"] = str(root / "keys")  # A later `run` needs the key from `init`.

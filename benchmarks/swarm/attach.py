@@ -30,8 +30,10 @@ from benchmarks.swarm.support.attached_scripts import EXAMPLES, ROOT, count_adde
 from benchmarks.swarm.swarm_scaling import DILOCO_SETTINGS
 
 EXAMPLE_STEPS = {"snntorch_digits": 600, "spikingjelly_digits": 600, "transformer": 1000, "lora_trainer": 150}
-DILOCO_WORKERS, DILOCO_STEPS = 4, 1200
-OVERHEAD_ROUNDS, SYNC_EVERY = 3, 50
+DILOCO_WORKERS = 4
+DILOCO_STEPS = 1200
+OVERHEAD_ROUNDS = 3
+SYNC_EVERY = 50
 GPT2_SCRIPT = Path(attached_ranks.__file__).with_name("attached_gpt2.py")
 NATS = "nats per byte"
 
@@ -39,7 +41,8 @@ NATS = "nats per byte"
 def measure_examples(report: Report, root: Path) -> None:
     for name, script in EXAMPLES.items():
         report.begin(name)
-        steps, count = EXAMPLE_STEPS[name], 2 if name == "lora_trainer" else 3
+        steps = EXAMPLE_STEPS[name]
+        count = 2 if name == "lora_trainer" else 3
         together = run_workers(script, root / name, num_workers=count, num_steps=steps, kill_after_updates=2)
         (alone,) = run_workers(script, root / f"{name}-alone", num_workers=1, num_steps=steps, num_shards=count)
         note = f"{count} workers, {steps} steps each"
@@ -64,7 +67,8 @@ def measure_diloco(report: Report, root: Path) -> None:
 
 
 def _run_diloco(report: Report, outer_lr: float, momentum: float) -> float:
-    report.begin(name := f"diloco.lr{outer_lr:g}_momentum{momentum:g}")
+    name = f"diloco.lr{outer_lr:g}_momentum{momentum:g}"
+    report.begin(name)
     task = attached_transformer.make_task(DILOCO_STEPS)
 
     def train() -> dict[str, float]:

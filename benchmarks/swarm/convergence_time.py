@@ -47,7 +47,8 @@ class Swarm:
     """The running peers of one system."""
 
     def __init__(self, folder: Path, num_values: int) -> None:
-        self.folder, self.num_values = folder, num_values
+        self.folder = folder
+        self.num_values = num_values
         self.peers: list[Peer] = []
         self._num_started = 0
 
@@ -161,14 +162,17 @@ def run_round(swarm: Swarm, index: int, kill_after_s: float | None) -> Round:
     victim = swarm.peers[1 + index % (NUM_PEERS - 1)]
     timer = threading.Timer(kill_after_s, victim.kill) if kill_after_s is not None else None
     watchdog = threading.Timer(ROUND_TIMEOUT_S, swarm.kill_all)
-    bytes_before, start = read_loopback_bytes(), time.monotonic()
+    bytes_before = read_loopback_bytes()
+    start = time.monotonic()
     for thread in (watchdog, timer):
         if thread is not None:
             thread.start()
     try:
-        failed_attempts, is_equal = swarm.synchronize(index), bool(swarm.peers)
+        failed_attempts = swarm.synchronize(index)
+        is_equal = bool(swarm.peers)
     except TimeoutError:
-        failed_attempts, is_equal = MAX_ATTEMPTS, False
+        failed_attempts = MAX_ATTEMPTS
+        is_equal = False
     result = Round(time.monotonic() - start, read_loopback_bytes() - bytes_before, failed_attempts, is_equal)
     watchdog.cancel()
     if timer is not None:

@@ -42,9 +42,11 @@ WATCH_S = 60
 
 def write_updates(folder: RunFolder, num_members: int, num_updates: int) -> None:
     """Add sealed updates that the members sign in turn. Their weight is so small that the model hardly changes."""
-    genesis, invite = folder.read_genesis(), Identity.load(folder.invite_path)
+    genesis = folder.read_genesis()
+    invite = Identity.load(folder.invite_path)
     assert invite is not None
-    run_id, members = compute_run_id(genesis), [Identity.generate() for _ in range(num_members)]
+    run_id = compute_run_id(genesis)
+    members = [Identity.generate() for _ in range(num_members)]
     proofs = [sign_proof(run_id, member.id, invite.private_key) for member in members]
     delta = sample_delta(genesis.num_coordinates, genesis.fixed_point_exponent, 0, 0)
     records = []
@@ -72,7 +74,8 @@ def write_updates(folder: RunFolder, num_members: int, num_updates: int) -> None
 
 def fill_logs(folder: RunFolder) -> None:
     """Write the longest possible history, in which every peer changes its state every few samples."""
-    stats, writer = folder.read_statistics(), HistoryWriter(folder.path)
+    stats = folder.read_statistics()
+    writer = HistoryWriter(folder.path)
     assert stats is not None
     for index in range(MAX_SAMPLES - 1):
         states = [(index + number) // 10 % 3 for number in range(MAX_TRACKED)]
@@ -89,7 +92,8 @@ def read_cpu_s(pid: int) -> float:
 
 def load_page(browser: Browser, url: str, num_members: int) -> tuple[Page, float]:
     """Open the page with an empty cache, and return it with the seconds until it was painted."""
-    page, start_s = browser.new_page(), time.monotonic()
+    page = browser.new_page()
+    start_s = time.monotonic()
     page.goto(url)
     page.wait_for_function(f"() => state.member_list.members.length >= {num_members}")
     page.evaluate("new Promise(done => requestAnimationFrame(() => setTimeout(done)))")
@@ -108,7 +112,8 @@ def measure(report: Report, url: str, server_pid: int) -> None:
         report.record("load_seconds", Spread.from_values(load_s), "s", note=size)
         report.at_most("load_seconds.slowest", max(load_s), "s", target=2, note=f"of {NUM_LOADS} loads")
         page, _ = load_page(browser, url, report.arguments.members)
-        updates_before, cpu_before_s = page.evaluate("state.node.num_updates"), read_cpu_s(server_pid)
+        updates_before = page.evaluate("state.node.num_updates")
+        cpu_before_s = read_cpu_s(server_pid)
         page.wait_for_timeout(1000 * WATCH_S)
         fraction = (read_cpu_s(server_pid) - cpu_before_s) / WATCH_S
         num_new = page.evaluate("state.node.num_updates") - updates_before

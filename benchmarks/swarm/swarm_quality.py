@@ -50,8 +50,10 @@ def measure_seed(report: Report, folder: Path, seed: int) -> dict[str, Any]:
 
 def report_demo(report: Report, name: str, run: dict[str, Any]) -> None:
     """Report the results of one demo."""
-    volunteers, merged = run["workers"], run["loss_nats"]
-    nats, per_parameter = "nats per byte", "bytes per parameter"
+    volunteers = run["workers"]
+    merged = run["loss_nats"]
+    nats = "nats per byte"
+    per_parameter = "bytes per parameter"
     digests = {volunteer["digest"] for volunteer in volunteers}
     report.at_most(f"{name}.different_digests", len(digests), "digests", target=1, note=f"{len(volunteers)} volunteers")
     is_default = report.arguments.preset == DEFAULT_PRESET

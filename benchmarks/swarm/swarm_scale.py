@@ -71,7 +71,8 @@ async def measure(num_nodes: int, seed: int) -> ScaleResult:
         busy = asyncio.ensure_future(measure_busy_bytes(swarm))
         spreads_s = await asyncio.gather(*(time_spread(swarm, signer, swarm.members) for signer in signers))
         await swarm.settle()
-        busy_total, traffic = await busy, swarm.traffic
+        busy_total = await busy
+        traffic = swarm.traffic
         return ScaleResult(
             num_nodes=num_nodes,
             slowest_periods=max(spreads_s) / period_s,
@@ -95,7 +96,8 @@ async def populate_swarm(swarm: Swarm, num_nodes: int) -> None:
 
 def make_history(swarm: Swarm, signers: Iterable[int]) -> Replica:
     """Return a replica with one sealed update from each of `signers`."""
-    delta, ledger = make_delta(0), Ledger(MemoryStore(), GENESIS, RUN_ID, THETA0)
+    delta = make_delta(0)
+    ledger = Ledger(MemoryStore(), GENESIS, RUN_ID, THETA0)
     records = [make_update(index, 1, delta=delta)[0] for index in signers]
     for record in ledger.insert(records, {blake3(delta).digest(): delta}):
         swarm.history.acknowledge(record, delta)
@@ -116,9 +118,11 @@ async def start_from_history(swarm: Swarm, index: int, history: Replica) -> Node
 
 async def time_spread(swarm: Swarm, signer: int, receivers: Collection[int]) -> float:
     """Publish at a random time within a period. Return the virtual seconds until 99% of `receivers` have the record."""
-    period_s, required = swarm.gossip.period_s, math.ceil(REACH_FRACTION * len(receivers))
+    period_s = swarm.gossip.period_s
+    required = math.ceil(REACH_FRACTION * len(receivers))
     await swarm.clock.sleep(random.Random(signer).uniform(0.0, period_s))
-    record_id, start_s = await swarm.publish(signer), swarm.clock.monotonic_s()
+    record_id = await swarm.publish(signer)
+    start_s = swarm.clock.monotonic_s()
     while swarm.count_holders(record_id, receivers) < required:
         await swarm.clock.sleep(POLL_S)
         if swarm.clock.monotonic_s() - start_s > MAX_PERIODS * period_s:
@@ -133,7 +137,8 @@ async def measure_busy_bytes(swarm: Swarm) -> float:
 
 
 def report_size(report: Report, result: ScaleResult) -> None:
-    name, traffic_unit = f"nodes{result.num_nodes}", "bytes per node and period"
+    name = f"nodes{result.num_nodes}"
+    traffic_unit = "bytes per node and period"
     bound = 1.5 * math.log2(result.num_nodes)
     report.at_most(
         f"{name}.periods_to_99",

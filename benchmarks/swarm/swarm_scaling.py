@@ -30,7 +30,9 @@ from benchmarks.swarm.support.scaling_plots import plot_compression
 from benchmarks.swarm.support.scaling_runs import Method, Run, measure
 
 LONG_ROUNDS = 96
-DEFAULT, MEDIUM, SPARSE = Fraction(1, 4), Fraction(1, 16), Fraction(1, 64)
+DEFAULT = Fraction(1, 4)
+MEDIUM = Fraction(1, 16)
+SPARSE = Fraction(1, 64)
 DILOCO_SETTINGS = ((1.0, 0.3), (0.8, 0.6), (0.7, 0.9))
 """Pairs of an outer learning rate and a Nesterov momentum. The last is the paper's."""
 SPARSELOCO_RATES = (1.0, 1.6, 2.5, 4.0)

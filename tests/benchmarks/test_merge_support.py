@@ -91,7 +91,8 @@ def test_checkpoints_differ_in_masks_or_in_values_only(checkpoint_paths: dict[st
 
 
 def test_reader_agrees_with_safetensors(checkpoint_paths: dict[str, Path]):
-    ours, theirs = checkpoints.read(checkpoint_paths["a"]), load_file(checkpoint_paths["a"])
+    ours = checkpoints.read(checkpoint_paths["a"])
+    theirs = load_file(checkpoint_paths["a"])
     assert ours.keys() == theirs.keys()
     assert all(np.array_equal(ours[name], theirs[name]) for name in ours)
 

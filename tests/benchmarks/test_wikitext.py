@@ -87,7 +87,8 @@ def test_every_transformer_run_is_in_the_committed_cache(kind: Kind) -> None:
 @pytest.mark.parametrize("kind", TRANSFORMERS)
 def test_windows_score_each_byte_from_the_bytes_before_it(kind: Kind) -> None:
     """Compare with one forward pass per byte, which cannot see that byte or any later one."""
-    model, text = AidedTransformer(STARTS[kind]), b"\n" + TEXT[: 18 * STRIDE + 7]
+    model = AidedTransformer(STARTS[kind])
+    text = b"\n" + TEXT[: 18 * STRIDE + 7]
     losses = compute_window_losses(model, text[1:])
     for index, start in ((0, 0), (255, 0), (256, STRIDE), (2175, 15 * STRIDE), (2176, 16 * STRIDE), (2310, 2055)):
         earlier = torch.tensor([-1] * 5000 + [*text[:start]])[-len(model.initial_state(1).last_tokens) :, None]
@@ -102,7 +103,8 @@ def test_windows_score_each_byte_from_the_bytes_before_it(kind: Kind) -> None:
 def test_resumed_training_is_bit_identical(recipe: Recipe, tmp_path: Path) -> None:
     recipe = replace(recipe, size=80_000)
     text = np.frombuffer(TEXT, np.uint8)
-    original, resumed = Training(recipe, text), Training(recipe, text)
+    original = Training(recipe, text)
+    resumed = Training(recipe, text)
     for _ in range(INTERLEAVE_STEPS + 1):
         original.step()
     original.save(tmp_path / "checkpoint")

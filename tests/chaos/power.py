@@ -71,7 +71,8 @@ class Announcement(NamedTuple):
 
 class PowerCutSimulation:
     def __init__(self, root: Path, seed: int) -> None:
-        self.root, self.rng = root, random.Random(seed)
+        self.root = root
+        self.rng = random.Random(seed)
         self.members = [Member(RunFolder(root / f"v{number}"), set()) for number in range(NUM_VOLUNTEERS)]
         with in_virtual_time(self.rng):
             founder = create_fake_run(self.members[0].folder.path)

@@ -111,7 +111,8 @@ class Swarm:
     """Five volunteers, with a count of how their processes ended."""
 
     def __init__(self, root: Path, server: ForkServer) -> None:
-        self.server, self.rng = server, random.Random(SEED)
+        self.server = server
+        self.rng = random.Random(SEED)
         create_fake_run(root / "v0")
         self.members = [ControlledVolunteer(root / f"v{number}") for number in range(NUM_VOLUNTEERS)]
         self.launches: dict[str, Launch] = {}

@@ -21,7 +21,8 @@ class Format:
     def value(self, bits: int) -> Fraction:
         sign = -1 if bits >> (8 * self.num_bytes - 1) else 1
         bits &= (1 << (8 * self.num_bytes - 1)) - 1
-        exponent, rest = bits >> self.mantissa, bits & ((1 << self.mantissa) - 1)
+        exponent = bits >> self.mantissa
+        rest = bits & ((1 << self.mantissa) - 1)
         if exponent:
             rest |= 1 << self.mantissa
         return sign * rest * Fraction(2) ** (max(exponent, 1) - self.bias - self.mantissa)
@@ -33,7 +34,8 @@ class Format:
         """Round to nearest even and return the bits. Zero is always +0. Raise `OverflowError` if out of range."""
         if value == 0:
             return 0
-        size, exponent = abs(value), 1
+        size = abs(value)
+        exponent = 1
         while size >= Fraction(2) ** (exponent + 1 - self.bias):
             exponent += 1
         units = round(size / Fraction(2) ** (exponent - self.bias - self.mantissa))

@@ -39,7 +39,8 @@ def list_edge_case_bits(element: str, *, huge: bool) -> list[int]:
 
 @st.composite
 def raws(draw: st.DrawFn, element: str, shape: tuple[int, ...], *, huge: bool = True) -> Raw:
-    count, width = math.prod(shape), ALL_DTYPES[element].size_bytes
+    count = math.prod(shape)
+    width = ALL_DTYPES[element].size_bytes
     if element in FORMATS:
         edge_cases = st.sampled_from(list_edge_case_bits(element, huge=huge))
         anything = st.integers(0, (1 << (8 * width)) - 1).filter(FORMATS[element].is_finite)
@@ -91,7 +92,8 @@ def cases(draw: st.DrawFn, *, min_inputs: int = 1, max_inputs: int = 5, huge: bo
         chosen = draw(st.lists(st.integers(0, len(table) - 1), min_size=min_tensors, unique=True))
         tensors = {}
         for number in chosen:
-            name, (element, shape) = f"t.{number}", table[number]
+            name = f"t.{number}"
+            (element, shape) = table[number]
             if name in previous and draw(st.integers(0, 3)) == 0:
                 tensors[name] = negate(previous[name])
             else:

@@ -21,7 +21,8 @@ from spikemesh.errors import CheckpointError, InvalidData, StoreError, StoreFull
 from tests.checkpoint.files import Raw, Tensors, f32, i64, list_leftovers, read_safetensors, values, write_safetensors
 from tests.machine import small_disk
 
-NAN, INF = float("nan"), float("inf")
+NAN = float("nan")
+INF = float("inf")
 TWO_TILES_BYTES = CHUNK_BYTES + 8  # A tensor of this many bytes spans two tiles.
 
 
@@ -438,7 +439,9 @@ def test_falls_back_without_direct_io(folder: Path, monkeypatch: pytest.MonkeyPa
     plain = merge([a], out=folder / "1.safetensors").out.read_bytes()
     monkeypatch.setattr(writer, "PAGE_CACHE_FRACTION", 0.0)
     direct: set[int] = set()
-    real_open, real_pwrite, flag = os.open, os.pwrite, os.O_DIRECT
+    real_open = os.open
+    real_pwrite = os.pwrite
+    flag = os.O_DIRECT
 
     def opened(path: Any, flags: int, *rest: Any) -> int:
         fd = real_open(path, flags & ~flag, *rest)
@@ -465,7 +468,8 @@ def test_short_reads_and_writes_are_resumed(folder: Path, monkeypatch: pytest.Mo
     tensors = {"w": Raw("F32", (5000,), np.arange(5000, dtype="<f4").tobytes()), "v": f32(1, 2)}
     (a,) = write(folder, a=tensors)
     whole = merge([a], out=folder / "1.safetensors").out.read_bytes()
-    pwrite, preadv = os.pwrite, os.preadv
+    pwrite = os.pwrite
+    preadv = os.preadv
     monkeypatch.setattr(os, "pwrite", lambda fd, data, at: pwrite(fd, data[:1001], at))
     monkeypatch.setattr(os, "preadv", lambda fd, outs, at: preadv(fd, [outs[0][:999]], at))
     assert merge([a], out=folder / "2.safetensors").out.read_bytes() == whole

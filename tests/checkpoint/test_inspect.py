@@ -59,7 +59,8 @@ def test_non_finite_values_are_counted_but_not_in_range(folder: Path, element: s
 @pytest.mark.parametrize("element", sorted(name for name, element in ALL_DTYPES.items() if element.kind == "int"))
 def test_integer_ranges(folder: Path, element: str) -> None:
     dtype = np.dtype({"U": "<u", "I": "<i"}[element[0]] + str(ALL_DTYPES[element].size_bytes))
-    low, high = np.iinfo(dtype).min, np.iinfo(dtype).max
+    low = np.iinfo(dtype).min
+    high = np.iinfo(dtype).max
     raw = Raw(element, (4,), np.array([0, low, high, 1], dtype).tobytes())
     stats = inspect_tensors(write_safetensors(folder / "a.safetensors", {"n": raw}))["n"]
     assert (stats.smallest, stats.largest) == (float(low), float(high))

@@ -161,7 +161,8 @@ def round_after_each_input(method: Method, inputs: Any, *, weights: Any, dtype: 
     """Compute a running mean, rounding after each input."""
     running_mean = inputs[0]
     for number, next_input in enumerate(inputs[1:], 1):
-        result, running_mean = running_mean, np.empty_like(running_mean)
+        result = running_mean
+        running_mean = np.empty_like(running_mean)
         pair = [result, next_input]
         combine(Method.MEAN, pair, weights=[number, 1], dtype=dtype, out=running_mean, out_dtype=dtype)
     return combine(method, [running_mean], weights=[1], dtype=dtype, out=out, **rest)

@@ -24,7 +24,8 @@ from tests.checkpoint.files import (
     write_torch,
 )
 
-NAN, INF = math.nan, math.inf
+NAN = math.nan
+INF = math.inf
 
 
 def write(folder: Path, **inputs: Tensors) -> list[Path]:
@@ -439,7 +440,8 @@ def test_verify_and_replay_do_not_depend_on_the_tying_of_the_base(folder: Path) 
 
 
 def test_state_dicts_in_memory(folder: Path) -> None:
-    one, two = {"w": np.float32([1, 0]), "n": np.array(3)}, {"w": np.float32([3, 4]), "n": np.array(5)}
+    one = {"w": np.float32([1, 0]), "n": np.array(3)}
+    two = {"w": np.float32([3, 4]), "n": np.array(5)}
     report = merge([one, two], out=None)
     assert report.out is None and report.tensors is not None
     assert report.tensors["w"].tolist() == [2, 4] and report.tensors["n"] == 5

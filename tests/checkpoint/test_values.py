@@ -42,7 +42,8 @@ def compute_expected(case: Case) -> dict[str, list[Fraction]]:
     output = {}
     for name in {name for tensors in case.inputs for name in tensors}:
         sources = [(tensors[name], weight) for tensors, weight in list_sources(case) if name in tensors]
-        element, count = sources[0][0].element, len(reference.is_nonzero(sources[0][0].element, sources[0][0].data))
+        element = sources[0][0].element
+        count = len(reference.is_nonzero(sources[0][0].element, sources[0][0].data))
         if element not in reference.FORMATS:
             continue
         base = [Fraction(0)] * count
@@ -257,7 +258,10 @@ def repeat_values(numbers: Sequence[float], dtype: str, count: int) -> np.ndarra
 def test_merge_across_several_tiles(folder: Path, element: str, dtype: str, num_threads: int) -> None:
     """The base, the mask and the output have different element sizes, so their hash chunks end at other elements."""
     # The periods are not powers of two, so all chunks differ. Every dtype can represent these values.
-    a, b, base, mask = [1, 0, 2, 0.5, 3], [4, 8, 0, 0.5, 0, 6, 1], [0.5, 0, 2], [1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 1]
+    a = [1, 0, 2, 0.5, 3]
+    b = [4, 8, 0, 0.5, 0, 6, 1]
+    base = [0.5, 0, 2]
+    mask = [1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 1]
     width = ALL_DTYPES[element].size_bytes
     count = LONG // width
 
@@ -284,7 +288,8 @@ def test_merge_across_several_tiles(folder: Path, element: str, dtype: str, num_
     )
     x, y, z = (repeat_values(numbers, "<f8", count) for numbers in (a, b, base))
     active = repeat_values(mask, "<i8", count) != 0
-    p, q = (x != z) | active, (y != z) | active
+    p = (x != z) | active
+    q = (y != z) | active
     total = p.astype(int) + q
     mean = np.where(total > 0, (x * p + y * q) / np.maximum(total, 1), z)
     result = read_safetensors(report.out)["w"]

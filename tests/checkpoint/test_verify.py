@@ -108,7 +108,8 @@ def test_verify_reports_first_difference(folder: Path) -> None:
 
 
 def rewrite(out: Path, change: Callable[[dict[str, Raw], dict[str, str]], object]) -> None:
-    tensors, metadata = read_safetensors(out), read_metadata(out)
+    tensors = read_safetensors(out)
+    metadata = read_metadata(out)
     change(tensors, metadata)
     write_safetensors(out, tensors, metadata)
 

@@ -39,7 +39,8 @@ def split_delta_input(data: bytes) -> tuple[int, bytes]:
 
 def make_deltas() -> list[bytes]:
     """Return deltas with every position encoding, each after the index of its model size."""
-    rng, seeds = np.random.default_rng(0), []
+    rng = np.random.default_rng(0)
+    seeds = []
     for index, size in enumerate(MODEL_SIZES):
         for count in sorted({min(size, count) for count in (0, 1, 5, 30, 67, 150)}):
             indices = np.sort(rng.choice(size, count, replace=False))

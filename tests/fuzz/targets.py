@@ -184,7 +184,8 @@ def check_genesis(data: bytes) -> bool:
 
 def check_safetensors(data: bytes) -> bool:
     """Check that all users of the header parser get the same tensors, and that the safetensors library does too."""
-    copies, views = try_decode(codec.read_tensor_file, data), try_decode(codec.view_weights, data)
+    copies = try_decode(codec.read_tensor_file, data)
+    views = try_decode(codec.view_weights, data)
     is_valid = copies is not None or views is not None
     stored = try_decode(_read_checkpoint, data) if is_valid or is_sampled(data) else None
     if (metadata := try_decode(codec.read_metadata, data)) is not None:

@@ -55,7 +55,9 @@ def test_saved_crash_is_fixed(path: Path) -> None:
 
 @pytest.mark.parametrize("name", [name for name, target in TARGETS.items() if target.mutate])
 def test_mutator_yields_both_valid_and_invalid_inputs(name: str) -> None:
-    target, rng, results = TARGETS[name], Random(0), set()
+    target = TARGETS[name]
+    rng = Random(0)
+    results = set()
     seeds = target.make_seeds()
     for _ in range(100):
         data = None

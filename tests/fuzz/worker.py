@@ -52,9 +52,11 @@ def fuzz(target: Target, corpus: Path, options: list[str]) -> None:
     seeds = target.make_seeds()
     for index, seed in enumerate(seeds):
         (corpus / f"seed{index}").write_bytes(seed)
-    rng, tally = Random(0), corpus.with_name("valid").open("wb", buffering=0)
+    rng = Random(0)
+    tally = corpus.with_name("valid").open("wb", buffering=0)
 
-    recent, counter = deque(seeds, maxlen=64), count()
+    recent = deque(seeds, maxlen=64)
+    counter = count()
 
     def check(data: bytes) -> None:
         if next(counter) % 10_000 == 0:

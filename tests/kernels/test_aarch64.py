@@ -28,7 +28,8 @@ def test_arm_has_the_same_kernels() -> None:
 
 def test_arm_results_match_the_host() -> None:
     for kernel in native_driver().list_names("kernel"):
-        (work, host), (arm_work, arm) = native_driver().run(SET, kernel), aarch64_driver().run(SET, kernel)
+        (work, host) = native_driver().run(SET, kernel)
+        (arm_work, arm) = aarch64_driver().run(SET, kernel)
         assert work == arm_work and host.keys() == arm.keys() and host
         for name, values in host.items():
             _compare(f"{kernel}: {name}", values, arm[name], exact=not kernel.startswith(NOT_EXACT))

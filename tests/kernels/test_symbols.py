@@ -45,7 +45,8 @@ def shipped() -> dict[Path, str]:
 @pytest.fixture(scope="module")
 def unoptimized(shipped: dict[Path, str], tmp_path_factory: pytest.TempPathFactory) -> dict[Path, str]:
     """Recompile the objects with -O0, which emits every function that another compiler might not inline."""
-    folder, result = tmp_path_factory.mktemp("objects"), {}
+    folder = tmp_path_factory.mktemp("objects")
+    result = {}
     for index, (obj, words, directory) in enumerate(native_driver().compile_commands()):
         unoptimized_obj = folder / f"{index}-{obj.name}"
         subprocess.run([*words, "-O0", "-w", "-o", unoptimized_obj], cwd=directory, check=True)

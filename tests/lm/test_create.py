@@ -42,7 +42,8 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Any:
     """A run whose merged weights are far from the initial ones, and its exported model."""
     folder = RunFolder(tmp_path_factory.mktemp("runs") / "old")
     spikemesh.create(folder.path, preset="tiny", rounds=7, overrides={"train.batch_size": 3})
-    genesis, initial_weights = folder.read_genesis(), read_initial_weights(folder)
+    genesis = folder.read_genesis()
+    initial_weights = read_initial_weights(folder)
     add_update(folder, 1, make_noise(folder, 1.8, seed=1), weight=4096)
     theta = read_merged_weights(folder.path).theta
     assert np.abs(theta - initial_weights["theta0"]).mean() > 0.5
@@ -85,7 +86,8 @@ def test_init_from_run_copies_weights_and_configs(trained: Any, tmp_path: Path, 
     assert run("init", tmp_path / "command", "--from", trained.folder.path, "--rounds", 9)[0] == 0
     for name in ("library", "command"):
         new = RunFolder(tmp_path / name)
-        initial_weights, genesis = read_initial_weights(new), new.read_genesis()
+        initial_weights = read_initial_weights(new)
+        genesis = new.read_genesis()
         np.testing.assert_equal(initial_weights, {"theta0": trained.theta})
         assert genesis.model == trained.genesis.model and genesis.tensors == trained.genesis.tensors
         assert genesis.train == {**trained.genesis.train, "num_rounds": 9} and genesis.outer == trained.genesis.outer
@@ -143,7 +145,9 @@ def test_init_without_enough_memory_writes_nothing(tmp_path: Path, monkeypatch: 
 
 
 def test_init_from_run_keeps_the_dataset_and_options(tmp_path: Path, run: Run) -> None:  # noqa: F811
-    rows, prose, old = tmp_path / "rows.jsonl", tmp_path / "prose.txt", RunFolder(tmp_path / "old")
+    rows = tmp_path / "rows.jsonl"
+    prose = tmp_path / "prose.txt"
+    old = RunFolder(tmp_path / "old")
     rows.write_text("".join(f'{{"body": "row {number} of some prose"}}\n' for number in range(200)))
     prose.write_text("other prose " * 200)
     spikemesh.create(old.path, preset="tiny", data=rows, column="body")

@@ -24,7 +24,8 @@ ROOT = Path(__file__).parents[2]
 )
 def test_estimate_matches_the_built_model(name: str, overrides: dict[str, int], tmp_path: Path) -> None:
     preset = load_preset(name, overrides)
-    size, layout = estimate_size(preset), preset.model.layout
+    size = estimate_size(preset)
+    layout = preset.model.layout
     weights = ModelWeights.from_flat(preset.model, np.ones(layout.num_parameters, np.float32))
     dense = weights.to_dense()
     assert size.num_weights == sum(tensor.size for tensor in dense.values())

@@ -15,7 +15,8 @@ import time
 from collections import deque
 
 TUNSETIFF = 0x400454CA
-IFF_TUN, IFF_NO_PI = 0x0001, 0x1000
+IFF_TUN = 0x0001
+IFF_NO_PI = 0x1000
 MAX_PACKETS = 20_000
 """The queue limit. Further packets are dropped, as in a router's buffer."""
 
@@ -24,7 +25,8 @@ def main(name: str) -> None:
     line = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
     fcntl.ioctl(line, TUNSETIFF, struct.pack("16sH", name.encode(), IFF_TUN | IFF_NO_PI))
     waiting: deque[tuple[float, bytes]] = deque()
-    delay_s, control = 0.0, b""
+    delay_s = 0.0
+    control = b""
     print("ready", flush=True)  # noqa: T201
     while True:
         pause_s = max(0.0, waiting[0][0] - time.monotonic()) if waiting else None

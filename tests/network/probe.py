@@ -11,7 +11,8 @@ import socket
 import sys
 import time
 
-GAP_S, TIMEOUT_S = 0.002, 3.0
+GAP_S = 0.002
+TIMEOUT_S = 3.0
 
 
 def answer(port: int) -> None:

@@ -32,7 +32,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 VERSIONS = ("iroh-relay-v2", "iroh-relay-v1")
 SIGNATURE_CONTEXT = "iroh-relay handshake v1 challenge signature"
-KEY_BYTES, SIGNATURE_BYTES = 32, 64
+KEY_BYTES = 32
+SIGNATURE_BYTES = 64
 MAX_FRAME_BYTES = 1 << 20
 MAX_WAITING = 512
 """The number of frames queued per client. Further frames are dropped, as in a router."""
@@ -153,7 +154,8 @@ async def _authenticate(socket: web.WebSocketResponse) -> bytes | None:
     message = await socket.receive()
     if message.type != WSMsgType.BINARY or len(message.data) != 2 + KEY_BYTES + SIGNATURE_BYTES:
         return None
-    key, signature = message.data[1 : 1 + KEY_BYTES], message.data[-SIGNATURE_BYTES:]
+    key = message.data[1 : 1 + KEY_BYTES]
+    signature = message.data[-SIGNATURE_BYTES:]
     try:
         signed = blake3(challenge, derive_key_context=SIGNATURE_CONTEXT).digest()
         Ed25519PublicKey.from_public_bytes(key).verify(signature, signed)

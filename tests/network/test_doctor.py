@@ -25,7 +25,8 @@ def run_doctor(host: Host, ticket: str, folder: Path) -> tuple[int, dict[str, di
 
 
 def test_doctor_distinguishes_nat_partition_firewall_and_no_route(lab: Lab, tmp_path: Path) -> None:
-    outside, home = lab.host("outside"), lab.host("home", nat=True)
+    outside = lab.host("outside")
+    home = lab.host("home", nat=True)
     cut_off = lab.host("cut", nat=True)
     walled = lab.host("walled", nat=True)
     unrouted = lab.host("unrouted", nat=True)

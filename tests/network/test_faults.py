@@ -84,7 +84,8 @@ def test_swarm_converges_after_address_change(lab: Lab, tmp_path: Path) -> None:
 
 def test_nodes_behind_nat_reconnect_to_restarted_public_peer(lab: Lab, tmp_path: Path) -> None:
     """The NAT blocks incoming connections, so the two inside must reconnect when the outside peer restarts."""
-    outside, home = lab.host("outside"), lab.host("home", nat=True)
+    outside = lab.host("outside")
+    home = lab.host("home", nat=True)
     volunteers = make_workers(tmp_path, [outside, home, home])
     with LocalSwarm(list(volunteers)):
         start_and_connect(volunteers)

@@ -26,7 +26,9 @@ def probe(host: Host, address: str, count: int = 5) -> tuple[int, float, list[st
 
 
 def test_loss_delay_and_partitions_take_effect(lab: Lab) -> None:
-    middle, left, right = lab.host("middle"), lab.host("left", nat=True), lab.host("right")
+    middle = lab.host("middle")
+    left = lab.host("left", nat=True)
+    right = lab.host("right")
     for host in (middle, left, right):
         listen(host)
     assert probe(left, middle.public)[0] == probe(right, middle.public)[0] == 5
@@ -45,7 +47,9 @@ def test_loss_delay_and_partitions_take_effect(lab: Lab) -> None:
 
 
 def test_nat_allows_only_outbound_connections(lab: Lab) -> None:
-    middle, left, right = lab.host("middle"), lab.host("left", nat=True), lab.host("right", nat=True)
+    middle = lab.host("middle")
+    left = lab.host("left", nat=True)
+    right = lab.host("right", nat=True)
     for host in (middle, left, right):
         listen(host)
     assert left.local == right.local

@@ -47,7 +47,9 @@ NUM_ROUNDS = 2
 class Scenario:
     def __init__(self, folder: Path, lab: Lab) -> None:
         self.lab = lab
-        self.middle, self.left, self.right = lab.host("middle"), lab.host("left", nat=True), lab.host("right", nat=True)
+        self.middle = lab.host("middle")
+        self.left = lab.host("left", nat=True)
+        self.right = lab.host("right", nat=True)
         self.elsewhere = lab.host("elsewhere")
         self.hosts = [self.middle, self.left, self.left, self.right, self.right]
         create_long_run(folder)

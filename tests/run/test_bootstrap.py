@@ -65,7 +65,8 @@ class FakePeer:
 
     def __init__(self, number: int, others: tuple[PeerAddress, ...], sends: Callable[[int], bool]) -> None:
         self.transport = P2PTransport(secret_key=make_identity(number).secret, bind="127.0.0.1:0")
-        self.others, self.sends = others, sends
+        self.others = others
+        self.sends = sends
         self.sent: list[int] = []
 
     async def __call__(self, _peer: bytes, request: bytes) -> bytes:
@@ -109,7 +110,8 @@ def test_interrupted_download_resumes_from_another_peer(tmp_path: Path) -> None:
             with pytest.raises(PeerUnreachable, match=r"initial weights: none of 1 peers delivered.*Try again"):
                 await join(tmp_path, contact.transport.address)
             assert count_pieces(tmp_path) == len(contact.sent) == 3
-            contact.others, contact.sends = (other.transport.address,), lambda _: False
+            contact.others = (other.transport.address,)
+            contact.sends = lambda _: False
             await join(tmp_path, contact.transport.address)
             assert sorted(contact.sent + other.sent) == list(range(NUM_PARTS))
             assert count_pieces(tmp_path) == 0

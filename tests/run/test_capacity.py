@@ -83,7 +83,8 @@ def test_join_refuses_before_downloading(
     exit_code: int,
     message: str,
 ) -> None:
-    ticket, folder = run("ticket", founder.path)[1].strip(), founder.path.with_name("joiner")
+    ticket = run("ticket", founder.path)[1].strip()
+    folder = founder.path.with_name("joiner")
     set_free_bytes(monkeypatch, free_bytes)
     monkeypatch.setattr("spikemesh.run.capacity.available_memory_bytes", lambda: 1000)
     monkeypatch.setattr("spikemesh.run.startup.load_or_fetch_initial_weights", pytest.fail)

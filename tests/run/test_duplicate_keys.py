@@ -65,7 +65,8 @@ def run_with_two_nodes(path: Path, scenario: Callable[[RunFolder, RunFolder], Co
     """Run `scenario` with the folders of the founder and of another member, which have trained together."""
 
     async def main() -> None:
-        admin, member = create_fake_run(path / "admin"), RunFolder(path / "member")
+        admin = create_fake_run(path / "admin")
+        member = RunFolder(path / "member")
         async with running(admin), running(member, make_contact(admin)):
             await asyncio.sleep(3.0)
         await assert_all_updates_merge(admin, member)
@@ -79,7 +80,8 @@ def test_lost_database_keeps_the_key_and_all_updates(tmp_path: Path) -> None:
     """No peer is running, so the node uses its sequence numbers a second time."""
 
     async def scenario(admin: RunFolder, member: RunFolder) -> None:
-        key, old_ids = get_key(member), read_ids(member)
+        key = get_key(member)
+        old_ids = read_ids(member)
         initial_weights = member.read_genesis().init_hash.hex()
         for path in (*member.path.glob("node.sqlite*"), *member.path.glob("blobs/*/*")):
             if path.name != initial_weights:
@@ -113,7 +115,8 @@ def test_copied_folder_takes_a_new_key_and_continues(tmp_path: Path, copied: str
 
     async def scenario(admin: RunFolder, member: RunFolder) -> None:
         original, peer = (member, admin) if copied == "member" else (admin, member)
-        copy, old = RunFolder(shutil.copytree(original.path, tmp_path / "copy")), get_key(original)
+        copy = RunFolder(shutil.copytree(original.path, tmp_path / "copy"))
+        old = get_key(original)
         # The network in memory holds one node per key. The original runs first, but signs as if it ran after the copy.
         with mock.patch.object(VirtualClock, "time_s", return_value=VirtualClock().time_s() + 10 * SETTLE_S):
             async with running(peer, trains=False), running(original):

@@ -28,7 +28,8 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    create_run(path := tmp_path / "a node?#%")  # These characters are special in SQLite's URIs.
+    path = tmp_path / "a node?#%"  # These characters are special in SQLite's URIs.
+    create_run(path)
     return path
 
 
@@ -60,7 +61,8 @@ def test_every_state_matches_the_ledger(folder: Path, monkeypatch: pytest.Monkey
 
 
 def test_reading_a_node_that_publishes_and_prunes_and_is_then_killed(folder: Path, tmp_path: Path) -> None:
-    log, seen = tmp_path / "states", list[str]()
+    log = tmp_path / "states"
+    seen = list[str]()
     with log.open("w") as out:
         node = subprocess.Popen([sys.executable, "-m", "tests.run.pruning_node", folder], stdout=out, cwd=ROOT)
     try:
@@ -95,7 +97,8 @@ def test_seal_and_prune_in_the_middle_of_a_read(
         contribute(ledger)
         seal(ledger)
         contribute(ledger)
-        original, ledger.budget_bytes = getattr(module, name), 0
+        original = getattr(module, name)
+        ledger.budget_bytes = 0
 
         def interfere(*arguments: Any) -> Any:
             monkeypatch.setattr(module, name, original)
@@ -175,7 +178,8 @@ def test_only_copy_of_a_model_is_not_discarded_when_its_database_is_lost(tmp_pat
     run = spikemesh.create(tmp_path / "a", preset="tiny", rounds=1)
     with spikemesh.join(run, bind="127.0.0.1:0") as running:
         running.wait()
-    text, database = spikemesh.generate(run), tmp_path / "a" / "node.sqlite"
+    text = spikemesh.generate(run)
+    database = tmp_path / "a" / "node.sqlite"
     database.unlink()
     spikemesh.join(run).leave()
     assert spikemesh.generate(run) == text

@@ -58,7 +58,8 @@ def test_pause_policy_reports_each_reason(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         nonlocal now_s
-        clock, cpu_s = VirtualClock(), 0.0
+        clock = VirtualClock()
+        cpu_s = 0.0
         pauses = PausePolicy(tmp_path, "22-7", IdleDetector(clock, lambda: cpu_s), lambda: now_s)
         write_pause(tmp_path, Pause(now_s))
         assert pauses.get_reason() == Requested(now_s)
@@ -75,7 +76,9 @@ def test_pause_policy_reports_each_reason(tmp_path: Path) -> None:
 
 def test_machine_counts_as_idle_after_a_quiet_minute() -> None:
     async def scenario() -> None:
-        clock, cpu_s, observed = VirtualClock(), 0.0, list[tuple[float, bool]]()
+        clock = VirtualClock()
+        cpu_s = 0.0
+        observed = list[tuple[float, bool]]()
         idle = IdleDetector(clock, lambda: cpu_s)
         for second in range(200):
             observed.append((second, idle.is_busy()))
@@ -89,7 +92,8 @@ def test_machine_counts_as_idle_after_a_quiet_minute() -> None:
 
 def test_cpu_load_excludes_own_and_niced_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The fake files follow `proc_pid_stat(5)` and `proc_stat(5)`, with times in hundredths of a second."""
-    stat, tasks = tmp_path / "stat", tmp_path / "task"
+    stat = tmp_path / "stat"
+    tasks = tmp_path / "task"
     stat.write_text("cpu  1000 5000 300 9 9 20 30 7 0 0\ncpu0 1 1 1\n")
     for number, (name, user, system, nice) in enumerate([("py (x) 1", 100, 10, 0), ("torch", 4000, 40, 10)]):
         (tasks / str(number)).mkdir(parents=True)

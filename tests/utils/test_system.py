@@ -180,7 +180,8 @@ assert node.statistics().num_updates == 1
 
 def test_commands_work_without_linux_only_calls(tmp_path: Path) -> None:
     inputs = [write_safetensors(tmp_path / f"{n}.safetensors", {"w": f32(n, 0, 2)}) for n in (1, 3)]
-    merged, folder = tmp_path / "merged", tmp_path / "run"
+    merged = tmp_path / "merged"
+    folder = tmp_path / "run"
     commands = [
         ["merge", *inputs, "-o", merged],
         ["merge", *inputs, "-o", merged, "--force"],  # Replaces a folder without renameat2.

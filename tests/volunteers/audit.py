@@ -29,7 +29,8 @@ def read_replica(folder: RunFolder) -> Replica:
 
 def audit(members: Sequence[ControlledVolunteer]) -> Replica:
     """Check that all folders agree, lost nothing, and hold the exact sum of the deltas. Return the replica."""
-    replicas, blobs = [read_replica(member.folder) for member in members], {}
+    replicas = [read_replica(member.folder) for member in members]
+    blobs = {}
     for member in members:
         with Store.open(member.folder.path, create=False) as store:
             blobs.update({digest: store.blobs.get(digest) for digest in store.blobs.hashes()})

@@ -41,7 +41,10 @@ from spikemesh.utils.coordinates import TensorSpec
 from tests.support.sim.fixtures import THETA0
 from tests.swarm.node.cluster import NumpyTrainer
 
-GATE, WAITING, ACKNOWLEDGED, PERIODS = "gate", "waiting", "acknowledged", "periods"
+GATE = "gate"
+WAITING = "waiting"
+ACKNOWLEDGED = "acknowledged"
+PERIODS = "periods"
 POLL_S = 0.02
 NUM_ROUNDS = 1 << 20
 
@@ -91,7 +94,8 @@ class FakeTrainer(NumpyTrainer):
 
 def create_fake_run(path: Path, theta0: npt.NDArray[np.float32] = THETA0) -> RunFolder:
     """Create the founder's folder for a run with `FakeTrainer` volunteers, like `spikemesh init`."""
-    folder, admin = RunFolder(path), Identity.generate()
+    folder = RunFolder(path)
+    admin = Identity.generate()
     invite = admin.derive_invite(DEFAULT_INVITE)
     initial_weights = write_tensors({"theta0": theta0})
     with Store.open(path) as store:
@@ -150,7 +154,8 @@ def _add_hooks(make: VolunteerFactory) -> VolunteerFactory:
 
 
 def _count_periods(session: NodeSession) -> None:
-    gossip, choose = session.node.gossip, session.node.gossip._choose_partners
+    gossip = session.node.gossip
+    choose = session.node.gossip._choose_partners
     periods = os.open(session.folder.path / PERIODS, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
 
     def choose_and_count() -> Any:

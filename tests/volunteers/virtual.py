@@ -85,7 +85,8 @@ async def join(folder: RunFolder, contact: Contact | None, stop: asyncio.Event, 
     """Run a node until `stop` is set. Re-raise any error that ends it earlier."""
 
     async def run_until_stopped(work: Coroutine[None, None, None]) -> None:
-        working, stopped = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
+        working = asyncio.ensure_future(work)
+        stopped = asyncio.ensure_future(stop.wait())
         await asyncio.wait({working, stopped}, return_when=asyncio.FIRST_COMPLETED)
         stopped.cancel()
         working.cancel()

@@ -71,7 +71,8 @@ def measure_training(emit: Emit) -> None:
         original(self, change)
 
     def compute_update(original: Callable[..., Any], self: OuterOptimizer, *args: Any, **kwargs: Any) -> Any:
-        evaluate, losses = self._evaluate, []
+        evaluate = self._evaluate
+        losses = []
         self._evaluate = lambda: losses.append(evaluate()) or losses[-1]
         try:
             return original(self, *args, **kwargs)
@@ -105,9 +106,11 @@ def attack(emit: Emit, scales: Sequence[float], lr_factor: float = -1) -> None:
     scale_cycle = itertools.cycle(scales)
 
     def compute_update(original: Callable[..., Any], self: OuterOptimizer, *args: Any, **kwargs: Any) -> Any:
-        self._evaluate, self._check_scale = None, lambda *_: None
+        self._evaluate = None
+        self._check_scale = lambda *_: None
         update = original(self, *args, **kwargs)
-        emit("weight", weight := max(1, round(update.weight * next(scale_cycle))))
+        weight = max(1, round(update.weight * next(scale_cycle)))
+        emit("weight", weight)
         return dataclasses.replace(update, weight=weight, loss_change=CLAIMED_LOSS_CHANGE)
 
     scale_learning_rate(lr_factor)

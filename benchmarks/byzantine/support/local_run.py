@@ -23,7 +23,8 @@ from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 
 NUM_HONEST = 3
 HELD_OUT_BYTES = 256_000
-POLL_S, HANG_S = 0.25, 900.0
+POLL_S = 0.25
+HANG_S = 900.0
 LOCAL = "--bind", "127.0.0.1:0", "--threads", "1", "--device", "cpu", "--nice", "0"
 
 
@@ -62,7 +63,9 @@ class LocalRun:
 
     def __init__(self, root: Path, preset: str, num_rounds: int, *, is_public: bool = False) -> None:
         root.mkdir()
-        self.root, self.num_rounds, self._is_public = root, num_rounds, is_public
+        self.root = root
+        self.num_rounds = num_rounds
+        self._is_public = is_public
         self.admin = Node(root / "admin", "admin", "--no-train")
         self.volunteers: list[Node] = []
         self._swarm = LocalSwarm([self.admin])
@@ -133,7 +136,8 @@ class LocalRun:
         self.loss_nats = self._evaluate()
 
     def _has_converged(self) -> bool:
-        admin, volunteers = self.admin.statistics(), [node.statistics() for node in self.volunteers]
+        admin = self.admin.statistics()
+        volunteers = [node.statistics() for node in self.volunteers]
         return have_converged(volunteers) and admin.digest == volunteers[0].digest
 
     def _evaluate(self) -> float:

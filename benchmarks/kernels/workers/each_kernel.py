@@ -18,9 +18,13 @@ from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta, quantize,
 from spikemesh.swarm.crdt import Accumulator
 from tests.support.deltas import select_top_k
 
-LENGTH, BATCH, NEURONS = 128, 8, 1024
+LENGTH = 128
+BATCH = 8
+NEURONS = 1024
 DENSITY = 0.07
-COORDINATES, TOPK_FRACTION, FIXED_POINT_EXPONENT = 1 << 18, 0.25, -26
+COORDINATES = 1 << 18
+TOPK_FRACTION = 0.25
+FIXED_POINT_EXPONENT = -26
 CALLS = 5
 
 Kernels = dict[str, Callable[[], object]]
@@ -53,7 +57,8 @@ def prepare_deltas(rng: np.random.Generator) -> Kernels:
     indices = select_top_k(values, TOPK_FRACTION)
     selected = values[indices]
     delta = QuantizedDelta.from_values(selected, indices, COORDINATES, TOP_K, FIXED_POINT_EXPONENT)
-    data, accumulator = encode_delta(delta), Accumulator.zero(COORDINATES)
+    data = encode_delta(delta)
+    accumulator = Accumulator.zero(COORDINATES)
     return {
         "select": lambda: select_top_k(values, TOPK_FRACTION),
         "quantize": lambda: quantize(selected, delta.num_sent, TOP_K, FIXED_POINT_EXPONENT),
@@ -65,11 +70,9 @@ def prepare_deltas(rng: np.random.Generator) -> Kernels:
 def prepare_merge(rng: np.random.Generator) -> Kernels:
     """Prepare the merge of two float32 tensors with 93% zeros."""
     inputs = [(rng.standard_normal(COORDINATES, np.float32) * (rng.random(COORDINATES) < DENSITY)) for _ in range(2)]
-    parts, out, dtype = (
-        [tensor.view(np.uint8) for tensor in inputs],
-        np.empty(4 * COORDINATES, np.uint8),
-        ALL_DTYPES["F32"],
-    )
+    parts = [tensor.view(np.uint8) for tensor in inputs]
+    out = np.empty(4 * COORDINATES, np.uint8)
+    dtype = ALL_DTYPES["F32"]
     return {
         "combine": lambda: combine(Method.ACTIVE_MEAN, parts, dtype=dtype, out=out, out_dtype=dtype, weights=[1, 1])
     }

@@ -16,7 +16,9 @@ from torch import Tensor
 
 from benchmarks.kernels.workers.protocol import serve_steps
 
-STEPS, BATCH, NEURONS = 8, 4096, 512
+STEPS = 8
+BATCH = 4096
+NEURONS = 512
 BETA = 0.5
 
 Population = Callable[[Tensor], Tensor]
@@ -65,7 +67,8 @@ def make_snntorch() -> Population:
     neurons = snntorch.Leaky(beta=BETA, threshold=1.0, spike_grad=surrogate.atan(), reset_mechanism="zero")
 
     def run(x: Tensor) -> Tensor:
-        potential, spikes = neurons.init_leaky(), []
+        potential = neurons.init_leaky()
+        spikes = []
         for current in x.unbind():
             fired, potential = neurons(current, potential)
             spikes.append(fired)
@@ -82,7 +85,8 @@ def make_norse() -> Population:
     parameters = LIFBoxParameters(tau_mem_inv=1000 * threshold, v_th=threshold, method="super")
 
     def run(x: Tensor) -> Tensor:
-        state, spikes = LIFBoxFeedForwardState(v=torch.zeros(BATCH, NEURONS)), []
+        state = LIFBoxFeedForwardState(v=torch.zeros(BATCH, NEURONS))
+        spikes = []
         for current in x.unbind():
             fired, state = lif_box_feed_forward_step(current, state, parameters, dt=0.001)
             spikes.append(fired)

@@ -26,7 +26,8 @@ def measure_memory(report: ResumableReport, context: Context, *, scale: int = 1)
     note = f"inputs of {INPUT_BYTES // scale / 1e9:g} GB, in the page cache; median of {context.rounds}"
     for name, run in costs.items():
         report.record_costs(f"memory.{name}", run, note)
-    peak_of_2, peak_of_8 = costs["inputs_2"].peak_bytes, costs["inputs_8"].peak_bytes
+    peak_of_2 = costs["inputs_2"].peak_bytes
+    peak_of_8 = costs["inputs_8"].peak_bytes
     target = 1.25 * peak_of_2 + SLACK_BYTES
     note = f"1.25 times the peak with 2 inputs ({peak_of_2 / 1e6:.0f} MB), plus {SLACK_BYTES / 1e6:.0f} MB"
     report.at_most("memory.peak_with_8_inputs", peak_of_8, "bytes, private", target=target, note=note)

@@ -88,7 +88,9 @@ def _measure(report: ResumableReport, context: Context, inputs: list[Path], out:
 
 
 def _report_ratios(report: ResumableReport, costs: dict[str, Run], synced_s: dict[str, float]) -> None:
-    our_run, cat_and_cp, once = costs["ours"], costs["cat_and_cp"], costs["each_once"]
+    our_run = costs["ours"]
+    cat_and_cp = costs["cat_and_cp"]
+    once = costs["each_once"]
     command = "`cat A B > /dev/null; cp A C`"
     report.at_most(
         "shape.times_cat_and_cp", our_run.wall_s / cat_and_cp.wall_s, "ratio of wall times", target=1.25, note=command

@@ -17,10 +17,8 @@ from benchmarks.merge.support.meter import alternate, parse_output, warm_memory,
 def measure_in_process(report: ResumableReport, context: Context, *, scale: int = 1) -> None:
     context.competitors.install()
     with context.scratch_folder("in_process", 2_500_000_000 // scale) as folder:
-        entries, tiny_entries = (
-            checkpoints.list_square_layers(400_000_000 // scale),
-            checkpoints.list_square_layers(100_000, 2),
-        )
+        entries = checkpoints.list_square_layers(400_000_000 // scale)
+        tiny_entries = checkpoints.list_square_layers(100_000, 2)
         pair = [checkpoints.write(folder / f"{n}.safetensors", entries, value_seed=n, mask_seed=n) for n in (1, 2)]
         tiny = [
             checkpoints.write(folder / f"tiny-{n}.safetensors", tiny_entries, value_seed=n, mask_seed=n) for n in (1, 2)

@@ -34,8 +34,11 @@ class Tool:
     def __init__(
         self, name: str, merge: Merge, folder: Path, *, has_targets: bool = False, linear: bool = False
     ) -> None:
-        self.name, self.has_targets, self.linear = name, has_targets, linear
-        self._merge, self._folder = merge, folder
+        self.name = name
+        self.has_targets = has_targets
+        self.linear = linear
+        self._merge = merge
+        self._folder = folder
         self._merged: dict[tuple[Path, ...], Path] = {}
 
     def __call__(self, *inputs: Path) -> Path:
@@ -142,10 +145,8 @@ def _check_values(report: ResumableReport, tool: Tool, inputs: dict[str, Path]) 
 
 def _sample_tensors(mask_seed: int, value_seed: int | None = None) -> Tensors:
     """Sample the fp32 tensors of one checkpoint. `value_seed` defaults to `mask_seed`."""
-    mask_rng, rng = (
-        np.random.default_rng([1, mask_seed]),
-        np.random.default_rng([2, mask_seed if value_seed is None else value_seed]),
-    )
+    mask_rng = np.random.default_rng([1, mask_seed])
+    rng = np.random.default_rng([2, mask_seed if value_seed is None else value_seed])
     tensors = {}
     for name, exponents in (("plain", (0, 1)), ("wide", (-20, 20)), ("subnormal", (-135, -120))):
         samples = rng.standard_normal((SIDE, SIDE)) * np.exp2(rng.integers(*exponents, (SIDE, SIDE)))
@@ -158,7 +159,8 @@ def _sample_tensors(mask_seed: int, value_seed: int | None = None) -> Tensors:
 
 def _count_different(left: Path, right: Path) -> int:
     """Count the values that are not bit-identical in two files."""
-    a, b = checkpoints.read(left), checkpoints.read(right)
+    a = checkpoints.read(left)
+    b = checkpoints.read(right)
     if {n: (v.dtype, v.shape) for n, v in a.items()} != {n: (v.dtype, v.shape) for n, v in b.items()}:
         return sum(values.size for values in a.values())
     return sum(int(np.count_nonzero(a[n].view(f"u{a[n].itemsize}") != b[n].view(f"u{b[n].itemsize}"))) for n in a)

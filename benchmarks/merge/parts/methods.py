@@ -28,5 +28,6 @@ def measure_methods(report: ResumableReport, context: Context, *, scale: int = 1
             f"methods.{method}", run, f"4 inputs of 400 MB; median of {context.rounds} alternating runs"
         )
     for method in METHODS[1:]:
-        ratio, note = costs[method].wall_s / mean.wall_s, f"the active mean: {mean.wall_s:.3g} s"
+        ratio = costs[method].wall_s / mean.wall_s
+        note = f"the active mean: {mean.wall_s:.3g} s"
         report.at_most(f"methods.{method}.times_active_mean", ratio, "ratio of wall times", target=2, note=note)

@@ -53,12 +53,15 @@ def _measure(report: ResumableReport, context: Context, size: str, pair: list[Pa
     note = f"whole process; median of {context.rounds} alternating runs; files in the page cache"
     for name, run in costs.items():
         report.record_costs(f"side.{size}.{name}", run, note)
-    our_run, copy, floor = costs.pop("ours"), costs.pop("cp"), costs.pop("floor")
+    our_run = costs.pop("ours")
+    copy = costs.pop("cp")
+    floor = costs.pop("floor")
     report.record(
         f"side.{size}.times_floor", our_run.wall_s / floor.wall_s, "times", note="reading, hashing and writing"
     )
     report.record(f"side.{size}.times_cp", our_run.wall_s / copy.wall_s, "times", note="`cp` of one input")
     for name, run in costs.items():
         if not run.error:
-            ratio, note = run.wall_s / our_run.wall_s, f"{run.wall_s:.3g} s against our {our_run.wall_s:.3g} s"
+            ratio = run.wall_s / our_run.wall_s
+            note = f"{run.wall_s:.3g} s against our {our_run.wall_s:.3g} s"
             report.at_least(f"side.{size}.faster_than.{name}", ratio, "times", target=TARGETS[name], note=note)

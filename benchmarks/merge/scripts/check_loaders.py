@@ -193,7 +193,8 @@ def check(case: Path, out: Path) -> dict[str, Any]:
 
 
 def main() -> None:
-    action, root = sys.argv[1], Path(sys.argv[2])
+    action = sys.argv[1]
+    root = Path(sys.argv[2])
     if action == "make":
         make(root)
         return

@@ -13,10 +13,12 @@ CHUNK_BYTES = 1 << 20
 
 
 def main(out: str, *inputs: str) -> None:
-    sources, target = [os.open(path, os.O_RDONLY) for path in inputs], os.open(out, os.O_CREAT | os.O_WRONLY, 0o644)
+    sources = [os.open(path, os.O_RDONLY) for path in inputs]
+    target = os.open(out, os.O_CREAT | os.O_WRONLY, 0o644)
     size = os.fstat(sources[0]).st_size
     os.posix_fallocate(target, 0, size)
-    starts, write_lock = iter(range(0, size, CHUNK_BYTES)), threading.Lock()
+    starts = iter(range(0, size, CHUNK_BYTES))
+    write_lock = threading.Lock()
 
     def work() -> None:
         chunk = bytearray(CHUNK_BYTES)

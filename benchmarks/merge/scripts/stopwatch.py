@@ -9,7 +9,8 @@ class Stopwatch:
     """Records the time from its creation to the end of each named lap."""
 
     def __init__(self) -> None:
-        self._wall_s, self._cpu_s = time.perf_counter(), _read_cpu_s()
+        self._wall_s = time.perf_counter()
+        self._cpu_s = _read_cpu_s()
         self._laps: dict[str, dict[str, float]] = {}
 
     def lap(self, name: str) -> None:

@@ -53,7 +53,8 @@ class ResumableReport:
     """Wraps a `Report` and saves the results of each part, so that `--resume` can skip finished parts."""
 
     def __init__(self, report: Report, folder: Path) -> None:
-        self._report, self._folder = report, folder
+        self._report = report
+        self._folder = folder
         self._calls: list[tuple[str, list[Any], dict[str, Any]]] = []
 
     def at_most(self, *args: Any, **kwargs: Any) -> None:

@@ -60,7 +60,8 @@ class Experiment:
 
     def validate(self) -> dict[str, Any]:
         """Return the training curve and the validation loss."""
-        training, start_s = self._train(), time.process_time()
+        training = self._train()
+        start_s = time.process_time()
         curve = [nats_to_bits(part.mean()) for part in np.array_split(np.array(training.losses), CURVE_POINTS)]
         return {
             "bits_per_byte": round(score(training.model, self.corpus.read("valid")), 4),
@@ -74,7 +75,9 @@ class Experiment:
 
     def test(self) -> dict[str, Any]:
         """Return the test loss and the operations per byte."""
-        model, text, start_s = self._train().model, self.corpus.read("test"), time.process_time()
+        model = self._train().model
+        text = self.corpus.read("test")
+        start_s = time.process_time()
         result = {"bits_per_byte": round(score(model, text), 4), **measure_operations(model, text)}
         return result | {"score_cpu_s": round(time.process_time() - start_s)}
 

@@ -20,7 +20,9 @@ Kind = Literal["spiking", "aided", "plain"]
 BASE_SIZE = 250_000
 """The number of trainable parameters at which recipes are tuned."""
 
-BATCH_SIZE, SEQ_LEN, SPAN_SEQUENCES = 8, 256, 16
+BATCH_SIZE = 8
+SEQ_LEN = 256
+SPAN_SEQUENCES = 16
 """A span is as long as the copy head's window, so that training covers every distance that scoring uses."""
 
 NUM_TABLES = 3
@@ -92,7 +94,8 @@ class Recipe:
         narrowest = width_step * math.ceil((self.aids.ngram_dim + COLUMN_DIM) / width_step)
         widths = range(narrowest, round(800 * self.scale), width_step)
         width = min(widths, key=lambda width: abs(count(width, round_hidden(self.ff_ratio * width)) - self.size))
-        fixed, per_step = count(width, hidden_step), count(width, 2 * hidden_step) - count(width, hidden_step)
+        fixed = count(width, hidden_step)
+        per_step = count(width, 2 * hidden_step) - count(width, hidden_step)
         return width, round_hidden(hidden_step * (1 + (self.size - fixed) / per_step))
 
     def make_train_config(self, num_train_bytes: int) -> TrainConfig:

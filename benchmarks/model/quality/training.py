@@ -77,7 +77,9 @@ class Training:
                 saved_s = self.cpu_s
 
     def step(self) -> None:
-        config, step, start_s = self.config, len(self.losses), time.process_time()
+        config = self.config
+        step = len(self.losses)
+        start_s = time.process_time()
         shape = {"batch_size": config.batch_size, "seq_len": config.seq_len, "span_sequences": config.tbptt_sequences}
         tokens, resets = map(
             torch.from_numpy, sample_tbptt_batch(self._text, seed=self._recipe.seed, step=step, **shape)
@@ -118,7 +120,8 @@ class Training:
             for index, tensor in enumerate(self._iter_tensors()):
                 tensor.copy_(file.get_tensor(str(index)))
             progress: dict[str, Any] = json.loads(file.metadata()["progress"])
-        self.losses, self.cpu_s = progress["losses"], progress["cpu_s"]
+        self.losses = progress["losses"]
+        self.cpu_s = progress["cpu_s"]
         if isinstance(self._optimizer, AdamW):
             self._optimizer.num_steps = len(self.losses)
 

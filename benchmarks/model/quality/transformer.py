@@ -44,7 +44,8 @@ class AidedTransformer(nn.Module):
 
     def forward(self, tokens: Tensor, state: ModelState) -> tuple[Tensor, ModelState]:
         """Return the logits [B, L, 256] for `tokens` [B, L], and the state after them."""
-        context, length = torch.cat([state.last_tokens, tokens.T]), tokens.shape[1]
+        context = torch.cat([state.last_tokens, tokens.T])
+        length = tokens.shape[1]
         x = self.decoder.embedding(tokens)
         for spec, table in zip(self._specs, self.tables, strict=True):
             rows = F.embedding(spec.lookup_rows(context, length).T, table)
@@ -69,7 +70,8 @@ class AidedTransformer(nn.Module):
 
     def make_optimizer(self) -> torch.optim.AdamW:
         """Return AdamW, in which each group's `lr_mult` is its learning rate relative to the schedule's."""
-        recipe, embeddings = self.recipe, [self.decoder.embedding.weight, *self.tables]
+        recipe = self.recipe
+        embeddings = [self.decoder.embedding.weight, *self.tables]
         matrices = [layer.weight for layer in self.modules() if isinstance(layer, nn.Linear)]
         norms = [values for values in self.decoder.parameters() if values.ndim == 1]
         copy_head = [] if self.copy_head is None else [*self.copy_head.parameters()]

@@ -56,12 +56,15 @@ class _Layer(nn.Module):
 
     def __init__(self, shape: Shape) -> None:
         super().__init__()
-        width, hidden = shape.width, shape.hidden
+        width = shape.width
+        hidden = shape.hidden
         self.num_heads = shape.num_heads
-        self.attention_norm, self.mlp_norm = nn.RMSNorm(width), nn.RMSNorm(width)
+        self.attention_norm = nn.RMSNorm(width)
+        self.mlp_norm = nn.RMSNorm(width)
         self.qkv = nn.Linear(width, 3 * width, bias=False)
         self.out = nn.Linear(width, width, bias=False)
-        self.up, self.down = nn.Linear(width, 2 * hidden, bias=False), nn.Linear(hidden, width, bias=False)
+        self.up = nn.Linear(width, 2 * hidden, bias=False)
+        self.down = nn.Linear(hidden, width, bias=False)
         head_size = width // shape.num_heads
         frequencies = ROPE_BASE ** -(torch.arange(0, head_size, 2) / head_size)
         self.register_buffer("angles", torch.outer(torch.arange(MAX_TOKENS), frequencies), persistent=False)
@@ -79,5 +82,6 @@ class _Layer(nn.Module):
     def _rotate(self, x: Tensor) -> Tensor:
         angles = self.angles[: x.shape[2]]
         first, second = x.chunk(2, -1)
-        cos, sin = angles.cos(), angles.sin()
+        cos = angles.cos()
+        sin = angles.sin()
         return torch.cat([first * cos - second * sin, first * sin + second * cos], -1)

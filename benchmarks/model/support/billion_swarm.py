@@ -30,8 +30,10 @@ from spikemesh.utils.units import nats_to_bits
 SWARM_TRAIN = {"train.batch_size": 2, "train.inner_steps": 30}
 """Short rounds of small batches, because one CPU core reads under 1 MB in 45 minutes."""
 HELD_OUT_BYTES = 16_000
-KILL_AT, LATE_JOIN_AT = 0.4, 0.7
-"""When one volunteer is killed, and when the late peer joins, as fractions of the rounds."""
+KILL_AT = 0.4
+"""When one volunteer is killed, as a fraction of the rounds."""
+LATE_JOIN_AT = 0.7
+"""When the late peer joins, as a fraction of the rounds."""
 
 
 def estimate_rounds(root: Path, preset: str, duration_s: float) -> int:
@@ -66,8 +68,10 @@ def start_volunteers(root: Path, preset: str, num_rounds: int) -> list[NodeProce
 def measure_swarm(report: Report, root: Path, preset: str, duration_s: float) -> None:
     num_rounds = estimate_rounds(root, preset, duration_s)
     first, second = start_volunteers(root, preset, num_rounds)
-    late, start_s = NodeProcess(RunFolder(root / "late"), [*LOCAL, "--no-train"]), time.monotonic()
-    with LocalSwarm(nodes := [first, second, late]), Monitor(nodes) as monitor:
+    late = NodeProcess(RunFolder(root / "late"), [*LOCAL, "--no-train"])
+    start_s = time.monotonic()
+    nodes = [first, second, late]
+    with LocalSwarm(nodes), Monitor(nodes) as monitor:
         wait_until(nodes, lambda: count_rounds(second) >= KILL_AT * num_rounds)
         second.kill()
         second.start(str(second.folder.path))
@@ -88,20 +92,16 @@ def measure_swarm(report: Report, root: Path, preset: str, duration_s: float) ->
 
 def report_losses(report: Report, run: Path, num_bytes: int) -> None:
     """Score the run's model, a bigram model and `nano` on the same held-out text."""
-    corpus, path = Corpus.load(PROSE), run.with_name("held_out.txt")
+    corpus = Corpus.load(PROSE)
+    path = run.with_name("held_out.txt")
     text = write_held_out_text(path, corpus, HELD_OUT_BYTES)
     bigram = nats_to_bits(bigram_loss(Corpus(train=corpus.train, held_out=(Document("held_out", text),))))
     report.record("loss.bigram", bigram, "bits per byte", note="fitted on the whole training split")
     for kind in ("float", "int8", "int4"):
         loss = spikemesh.evaluate(export(run, kind), path).bits_per_byte
         report.at_most(f"loss.{kind}", loss, "bits per byte", target=bigram, note=f"{len(text):,} held-out bytes")
-    create_run(
-        nano := run.with_name("nano"),
-        "nano",
-        {"train.num_rounds": count_nano_rounds(num_bytes)},
-        "--data",
-        PROSE,
-    )
+    nano = run.with_name("nano")
+    create_run(nano, "nano", {"train.num_rounds": count_nano_rounds(num_bytes)}, "--data", PROSE)
     volunteer = NodeProcess(RunFolder(nano), [*LOCAL, "--data", str(PROSE)])
     with LocalSwarm([volunteer]):
         volunteer.start(str(nano))

@@ -26,7 +26,9 @@ from spikemesh.ui.demo.processes import NodeProcess
 
 COMMAND = sys.executable, "-m", "spikemesh"
 LOCAL = "--bind", "127.0.0.1:0", "--threads", "1", "--device", "cpu", "--nice", "0"
-POLL_S, SAMPLE_S, HANG_S = 0.25, 0.02, 3600.0
+POLL_S = 0.25
+SAMPLE_S = 0.02
+HANG_S = 3600.0
 SAMPLING_SHARE = 0.1
 """The largest share of a core that one kind of sample may take. Listing a large folder takes a while."""
 BLOCK_BYTES = 512
@@ -43,7 +45,8 @@ sys.exit(status != 0)
 
 def run_command(*arguments: object) -> tuple[float, int]:
     """Run a subcommand, and return its wall time in seconds and its peak private memory in bytes."""
-    start_s, peak_bytes = time.perf_counter(), 0
+    start_s = time.perf_counter()
+    peak_bytes = 0
     with subprocess.Popen([*COMMAND, *map(str, arguments)], stdout=subprocess.DEVNULL) as process:
         while process.poll() is None:
             peak_bytes = max(peak_bytes, read_private_bytes(process.pid))
@@ -74,7 +77,8 @@ def export(run: Path, weight_format: str) -> Path:
 
 
 def write_held_out_text(path: Path, corpus: Corpus, num_bytes: int) -> bytes:
-    path.write_bytes(text := bytes(np.asarray(corpus.held_out_text[:num_bytes])).decode(errors="ignore").encode())
+    text = bytes(np.asarray(corpus.held_out_text[:num_bytes])).decode(errors="ignore").encode()
+    path.write_bytes(text)
     return text
 
 
@@ -130,8 +134,12 @@ class Monitor:
     """
 
     def __init__(self, nodes: Sequence[NodeProcess]) -> None:
-        self.peak_memory, self.peak_disk, self.peak_total_disk = Counter[str](), Counter[str](), 0
-        self._nodes, self._is_done, self._threads = nodes, threading.Event(), ThreadPoolExecutor(2)
+        self.peak_memory = Counter[str]()
+        self.peak_disk = Counter[str]()
+        self.peak_total_disk = 0
+        self._nodes = nodes
+        self._is_done = threading.Event()
+        self._threads = ThreadPoolExecutor(2)
 
     def __enter__(self) -> Self:
         self._loops = [

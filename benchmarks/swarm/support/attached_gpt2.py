@@ -18,7 +18,8 @@ import spikemesh
 from spikemesh.utils.system import peak_rss_bytes
 
 BASE_MODEL = "distilbert/distilgpt2"
-BATCH_SIZE, SEQ_LEN = 2, 64
+BATCH_SIZE = 2
+SEQ_LEN = 64
 
 
 def main() -> None:
@@ -31,7 +32,8 @@ def main() -> None:
     sequences = tokens.unfold(0, SEQ_LEN, SEQ_LEN).tensor_split(args.shard[1])[args.shard[0]]
     model = AutoModelForCausalLM.from_pretrained(BASE_MODEL).train()
     optimizer = torch.optim.AdamW(model.parameters(), lr=5e-5, fused=True)
-    hook_starts_s, blocked_s = list[float](), list[float]()
+    hook_starts_s = list[float]()
+    blocked_s = list[float]()
     optimizer.register_step_post_hook(lambda *_: hook_starts_s.append(time.monotonic()))  # It runs before spikemesh's.
     with contextlib.nullcontext() if args.run == "none" else spikemesh.attach(model, optimizer, args.run):
         start_s = time.monotonic()

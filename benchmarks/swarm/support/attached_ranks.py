@@ -27,7 +27,8 @@ from spikemesh.diloco.outer import OuterOptimizer
 Mode = Literal["single", "ddp", "fsdp2"]
 
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-SYNC_EVERY, NUM_STEPS = 3, 10
+NUM_STEPS = 10
+SYNC_EVERY = 3
 """With rounds this short, the outer step is applied before the next step, so training is deterministic."""
 
 
@@ -67,7 +68,9 @@ def _train_rank(mode: Mode, folder: Path, rank: int) -> None:
         fully_shard(model[0])
         fully_shard(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-    weights, local_updates, compute_update = [], [], OuterOptimizer.compute_update
+    weights = []
+    local_updates = []
+    compute_update = OuterOptimizer.compute_update
 
     def record_update(outer: OuterOptimizer, *args: float) -> object:
         local_updates.append(torch.from_numpy(outer.live[:] - outer.merged[:]))

@@ -91,7 +91,8 @@ def run_workers(
             processes += [start(index, ticket, num_steps) for index in range(1, num_workers - 1)]
             processes += [start(num_workers - 1, ticket, num_steps, kill_after_updates=kill_after_updates)]
         if kill_after_updates is not None:
-            victim, marker = processes.pop(), folders[-1].with_suffix(".killed")
+            victim = processes.pop()
+            marker = folders[-1].with_suffix(".killed")
             _wait_for(lambda: victim.poll() is not None, processes, folders)
             assert victim.returncode == -signal.SIGKILL, folders[-1].with_suffix(".err").read_text()
             steps_left = num_steps - int(marker.read_text())
@@ -125,7 +126,9 @@ def _run_script(plan: WorkerPlan, argv: list[str]) -> None:
 
     from spikemesh.diloco.attached import swarm as module
 
-    folder, attach, close = Path(plan.folder), module.attach, module.Swarm.close
+    folder = Path(plan.folder)
+    attach = module.attach
+    close = module.Swarm.close
 
     def attach_as_planned(*args: Any, **kwargs: Any) -> module.Swarm:
         swarm = attach(*args, **kwargs | plan.options, folder=folder)
@@ -143,7 +146,9 @@ def _run_script(plan: WorkerPlan, argv: list[str]) -> None:
         close(swarm)
         folder.with_suffix(".digest").write_text(swarm.digest)
 
-    module.attach, module.Swarm.close, sys.argv = attach_as_planned, close_and_report, argv
+    module.attach = attach_as_planned
+    module.Swarm.close = close_and_report
+    sys.argv = argv
     runpy.run_path(argv[0], run_name="__main__")
 
 

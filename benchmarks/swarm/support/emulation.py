@@ -272,7 +272,8 @@ def run_swarm(volunteers: Sequence[Volunteer], config: TrainConfig, latency: flo
         config: Provides the number and length of the rounds.
         latency: The time that an update takes to reach the other volunteers.
     """
-    theta, sent_bytes = volunteers[0].worker.outer_optimizer.merged.copy(), 0
+    theta = volunteers[0].worker.outer_optimizer.merged.copy()
+    sent_bytes = 0
     unfinished = {str(index).encode(): volunteer for index, volunteer in enumerate(volunteers)}
     while unfinished:
         key, volunteer = min(unfinished.items(), key=lambda item: item[1].time + item[1].step_duration)
@@ -330,7 +331,8 @@ def run_sparseloco(workers: Sequence[Worker], config: TrainConfig, outer_lr: flo
     It gets our 4-bit codec and our ranking of changes, so that only the outer step differs.
     """
     outer = workers[0].outer_optimizer
-    theta, sent_bytes = outer.merged.copy(), 0
+    theta = outer.merged.copy()
+    sent_bytes = 0
     errors = [np.zeros_like(theta) for _ in workers]
     for local_updates in _iter_local_updates(workers, config, theta):
         for error, local_update in zip(errors, local_updates, strict=True):

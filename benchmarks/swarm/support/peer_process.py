@@ -74,7 +74,8 @@ def create_vector_run(folder: Path, num_values: int) -> None:
     with Store.open(folder) as store:
         store.blobs.put(initial_weights)
         identity = Identity.load_or_create(folder)
-    save_admin_key(admin := Identity.generate())
+    admin = Identity.generate()
+    save_admin_key(admin)
     invite = admin.derive_invite(DEFAULT_INVITE)
     RunFolder(folder).write_invite(invite)
     RunFolder(folder).write_genesis(

@@ -14,7 +14,9 @@ from spikemesh.utils.units import nats_to_bits
 
 Result = Mapping[str, Any]
 
-OURS, BASELINE, GRAY = "#c2410c", "#2a6fc9", "#666666"
+OURS = "#c2410c"
+BASELINE = "#2a6fc9"
+GRAY = "#666666"
 BASELINE_LABELS = {"diloco": "DiLoCo, fp32", "sparseloco": "SparseLoCo, top 1/64"}
 
 

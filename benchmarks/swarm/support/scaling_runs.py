@@ -122,7 +122,8 @@ def _load_corpus() -> Corpus:
 
 def _train(run: Run) -> dict[str, Any]:
     torch.set_num_threads(1)
-    start_s, corpus = time.monotonic(), _load_corpus()
+    start_s = time.monotonic()
+    corpus = _load_corpus()
     config, train_config, outer_config = load_preset(PRESET, run.overrides)
     sample = sample_batch(corpus.train_text, seed=7, step=1_000_000, batch_size=16, seq_len=train_config.seq_len)
     model = initialize(config, sample[:, :-1], seed=0)
@@ -139,7 +140,8 @@ def _train(run: Run) -> dict[str, Any]:
 def _emulate(run: Run, task: Task) -> tuple[Floats, int]:
     if run.method == "centralized":
         return emulation.run_centralized(task, run.volunteers), 0
-    workers, config = task.make_workers(run.volunteers), task.train_config
+    workers = task.make_workers(run.volunteers)
+    config = task.train_config
     if run.method == "diloco":
         last = emulation.run_diloco(workers, config, run.outer_lr, run.outer_momentum)
     elif run.method == "sparseloco":

@@ -52,10 +52,8 @@ def read_folder(folder: Path) -> dict[str, bytes]:
 
 
 def test_files_come_from_the_input_with_the_largest_weight(folder: Path) -> None:
-    c, d = (
-        write_model(folder / "C", make_aux_files("C"), value=1),
-        write_model(folder / "D", make_aux_files("D"), value=3),
-    )
+    c = write_model(folder / "C", make_aux_files("C"), value=1)
+    d = write_model(folder / "D", make_aux_files("D"), value=3)
     for number, (inputs, weights) in enumerate([((c, d), ("0.9", "0.1")), ((d, c), ("0.1", "0.9"))]):
         report = merge(inputs, out=folder / f"M{number}", weights=weights)
         assert {name: text for name, text in read_folder(report.out).items() if name in FILES} == {
@@ -121,7 +119,8 @@ def test_classifier_config_wins_over_pretraining_config(folder: Path) -> None:
 
 def test_all_files_that_loaders_read_are_copied(folder: Path) -> None:
     texts = {"config.json": "{}", **dict.fromkeys(EXTRA_FILES, "{}")}
-    a, b = write_model(folder / "A", texts), write_model(folder / "B", texts, value=3)
+    a = write_model(folder / "A", texts)
+    b = write_model(folder / "B", texts, value=3)
     report = merge([a, b], out=folder / "M")
     assert set(read_folder(report.out)) == {"model.safetensors", *texts}
     assert report.aux_files.skipped == {} and report.aux_files.differing == ()
@@ -205,7 +204,8 @@ def test_symlinks_are_followed_only_inside_the_folder(folder: Path) -> None:
 def test_hub_cache_symlinks_are_followed(folder: Path) -> None:
     """Symlinks into the model's `blobs` folder are followed, unless that folder is itself a symlink."""
     repository = folder / "models--of--somebody"
-    snapshot, blobs = repository / "snapshots" / "abc", repository / "blobs"
+    snapshot = repository / "snapshots" / "abc"
+    blobs = repository / "blobs"
     snapshot.mkdir(parents=True)
     blobs.mkdir()
     write_safetensors(blobs / "1", {"w": f32(1)})
@@ -259,7 +259,8 @@ def test_downloaded_model_is_found_by_hub_name(folder: Path, monkeypatch: pytest
     monkeypatch.setenv(variable, str(folder))
     monkeypatch.chdir(folder)
     subfolder = {"HF_HOME": "hub", "HF_HUB_CACHE": "", "XDG_CACHE_HOME": "huggingface/hub"}[variable]
-    commit, repository = "9" * 40, folder / subfolder / "models--some.body--a-model"
+    commit = "9" * 40
+    repository = folder / subfolder / "models--some.body--a-model"
     (repository / "snapshots").mkdir(parents=True)
     (repository / "refs").mkdir()
     (repository / "refs" / "main").write_text(commit)
@@ -342,10 +343,8 @@ NAMES = [
 @pytest.mark.parametrize(("weights", "stem", "index"), NAMES)
 def test_common_file_stem_is_kept(folder: Path, weights: str, stem: str, index: str) -> None:
     config = {"config.json": '{"r": 2}'}
-    a, b = (
-        write_model(folder / "A", config, value=1, weights=weights),
-        write_model(folder / "B", config, value=3, weights=weights),
-    )
+    a = write_model(folder / "A", config, value=1, weights=weights)
+    b = write_model(folder / "B", config, value=3, weights=weights)
     single = merge([a, b], out=folder / "M").out
     assert set(read_folder(single)) == {weights, "config.json"}
     assert values(read_safetensors(single / weights)["w"]) == [2, 2]
@@ -384,10 +383,8 @@ CONFIG += '\n "text": {"torch_dtype" : "float32"}}'
 
 @pytest.mark.parametrize(("dtype", "name"), [("f32", "float32"), ("f16", "float16")])
 def test_config_dtype_is_updated(folder: Path, dtype: str, name: str) -> None:
-    a, b = (
-        write_model(folder / "A", {"config.json": CONFIG}),
-        write_model(folder / "B", {"config.json": CONFIG}, value=3),
-    )
+    a = write_model(folder / "A", {"config.json": CONFIG})
+    b = write_model(folder / "B", {"config.json": CONFIG}, value=3)
     report = merge([a, b], out=folder / "M", dtype=dtype)
     expected = CONFIG.replace('"dtype": "bfloat16",', f'"dtype": "{name}",').replace(': "float32"', f': "{name}"')
     assert (report.out / "config.json").read_text() == expected
@@ -413,11 +410,9 @@ def test_tied_weights_stay_tied(folder: Path) -> None:
     def tied(out: Path) -> bool:
         return bool(json.loads((out / "config.json").read_text())["tie_word_embeddings"])
 
-    same, other, alone = (
-        write_lm(folder / "A", True, head=2),
-        write_lm(folder / "B", True, head=3),
-        write_lm(folder / "C", True),
-    )
+    same = write_lm(folder / "A", True, head=2)
+    other = write_lm(folder / "B", True, head=3)
+    alone = write_lm(folder / "C", True)
     assert tied(merge([same], out=folder / "1").out)
     assert not tied(merge([other], out=folder / "2").out)
     assert tied(merge([alone], out=folder / "3").out)
@@ -458,7 +453,8 @@ def test_excluding_the_head_ties_embeddings(folder: Path) -> None:
 
 def test_force_replaces_previous_output_and_its_aux_files(folder: Path) -> None:
     texts = {"config.json": "{}", **dict.fromkeys(EXTRA_FILES, "{}")}
-    a, b = write_model(folder / "A", texts), write_model(folder / "B", texts, value=3)
+    a = write_model(folder / "A", texts)
+    b = write_model(folder / "B", texts, value=3)
     out = merge([a], out=folder / "M", shard_bytes=4).out
     merge([a, b], out=out, force=True)
     assert set(read_folder(out)) == {"model.safetensors", *texts} and not list_leftovers(folder)

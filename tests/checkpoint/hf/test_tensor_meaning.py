@@ -143,7 +143,8 @@ def test_output_has_the_labels_of_the_fine_tuned_classifiers(folder: Path, label
 
 
 def test_base_with_reordered_classes_is_rejected(folder: Path) -> None:
-    base, tuned = write_classifier(folder / "base", "yes no", 0), write_classifier(folder / "a", "no yes", 1)
+    base = write_classifier(folder / "base", "yes no", 0)
+    tuned = write_classifier(folder / "a", "no yes", 1)
     with pytest.raises(CheckpointError, match=r"'no' in .*a, but 'yes' in .*base"):
         merge([tuned], base=base, method="sum", weights=[2], out=None)
 
@@ -161,7 +162,8 @@ def test_base_with_reordered_classes_is_rejected(folder: Path) -> None:
     ],
 )
 def test_different_settings_need_a_choice_of_config(folder: Path, one: Any, other: Any, message: str) -> None:
-    a, b = write_model(folder / "a", {"w": floats(1)}, **one), write_model(folder / "b", {"w": floats(3)}, **other)
+    a = write_model(folder / "a", {"w": floats(1)}, **one)
+    b = write_model(folder / "b", {"w": floats(3)}, **other)
     with pytest.raises(CheckpointError, match=f"{message}.*aux_from="):
         merge([a, b], out=folder / "out")
     with pytest.raises(CheckpointError, match=message):
@@ -197,7 +199,8 @@ def test_quantized_weights_merge_only_if_they_are_equal(name: str, scale: str, i
     "name", ["weight_v", "weight_orig", "parametrizations.weight.original1", "qweight", "base_layer.weight"]
 )
 def test_plain_and_reparametrized_weights_are_not_mixed(name: str) -> None:
-    plain, other = {"fc.weight": floats(1), "b": floats(1)}, {f"fc.{name}": floats(2), "b": floats(2)}
+    plain = {"fc.weight": floats(1), "b": floats(1)}
+    other = {f"fc.{name}": floats(2), "b": floats(2)}
     with pytest.raises(CheckpointError, match=f"state dict 1 stores 'fc.weight' .* state dict 2 .* 'fc.{name}'"):
         merge([plain, other], out=None)
     with pytest.raises(CheckpointError, match=r"base stores 'fc\.weight'"):

@@ -30,7 +30,8 @@ def merge_first_values(inputs: list[dict[str, Any]], **options: Any) -> dict[str
 @pytest.mark.parametrize("ema", ["ema.", "ema.module."])
 def test_wrapped_model_is_matched_next_to_unwrapped_optimizer_state(model: str, ema: str) -> None:
     moments = [f"optimizer.state.0.{name}" for name in ("exp_avg", "exp_avg_sq", "step")]
-    plain, wrapped = ["model.w", "ema.w", *moments], [model + "w", ema + "w", *moments]
+    plain = ["model.w", "ema.w", *moments]
+    wrapped = [model + "w", ema + "w", *moments]
     expected = dict.fromkeys(plain, 2.0) | {"model.head": 3.0}
     assert merge_first_values([make_state_dict(1, *plain), make_state_dict(3, *wrapped, model + "head")]) == expected
     changed = merge_first_values(
@@ -63,7 +64,8 @@ def test_a_tied_weight_is_merged_under_all_its_names() -> None:
 
 
 def test_lookalikes_of_tied_wrapped_or_pruned_weights_are_unchanged() -> None:
-    student, teacher = "student.embedding.weight", "teacher.embedding.weight"
+    student = "student.embedding.weight"
+    teacher = "teacher.embedding.weight"
     assert (
         merge_first_values(
             [make_state_dict(2, student), make_state_dict(4, student)], base=make_state_dict(1, student, teacher)
@@ -104,7 +106,8 @@ def make_pruned_layer(seed: int) -> torch.nn.Linear:
 
 @pytest.mark.parametrize("method", ["active-mean", "mean", "sum"])
 def test_pruned_layers_merge_like_their_effective_weights(folder: Path, method: str) -> None:
-    layers, paths = [make_pruned_layer(1), make_pruned_layer(2)], [folder / "a.pt", folder / "b.pt"]
+    layers = [make_pruned_layer(1), make_pruned_layer(2)]
+    paths = [folder / "a.pt", folder / "b.pt"]
     for layer, path in zip(layers, paths, strict=True):
         torch.save(layer.state_dict(), path)
     expected = merge([{"weight": layer.weight} for layer in layers], out=None, method=method).tensors

@@ -87,7 +87,8 @@ def test_every_truncation_is_rejected(kind: str, folder: Path) -> None:
 @pytest.mark.parametrize("flip", [0xFF, 0x01])
 def test_bit_flips_never_crash_the_reader(kind: str, flip: int, folder: Path) -> None:
     """Each flip is rejected or gives a different valid checkpoint. Only `verify` can detect the latter."""
-    valid, step = VALID[kind], 1 if kind == "safetensors" else 3
+    valid = VALID[kind]
+    step = 1 if kind == "safetensors" else 3
     results = set()
     for position in range(0, len(valid), step):
         data = bytearray(valid)
@@ -97,7 +98,8 @@ def test_bit_flips_never_crash_the_reader(kind: str, flip: int, folder: Path) ->
 
 
 def test_random_header_mutations_never_crash_the_reader(folder: Path) -> None:
-    valid, rng = VALID["safetensors"], random.Random(0)
+    valid = VALID["safetensors"]
+    rng = random.Random(0)
     for _ in range(500):
         data = bytearray(valid)
         for _ in range(rng.randint(1, 3)):

@@ -45,7 +45,8 @@ def make_loop(name: str, **options: float) -> Loop:
     [*((name, {}) for name in OPTIMIZERS), ("Adam", {"lr": 1e-6}), ("Adam", {"lr": 1.0}), ("SGD", {"lr": 1e-6})],
 )
 def test_partial_round_reaches_the_merged_weights(tmp_path: Path, name: str, options: dict[str, float]) -> None:
-    plain, attached = make_loop(name, **options), make_loop(name, **options)
+    plain = make_loop(name, **options)
+    attached = make_loop(name, **options)
     start = plain.weights
     plain.train(10)
     with attached.attach(tmp_path, sync_every=50) as swarm:
@@ -59,7 +60,8 @@ def test_partial_round_reaches_the_merged_weights(tmp_path: Path, name: str, opt
 
 def test_unused_rows_of_a_sparse_embedding_stay_as_they_are(tmp_path: Path) -> None:
     model = nn.Embedding(100, 4, sparse=True)
-    start, optimizer = model.weight.detach().clone(), torch.optim.SparseAdam(model.parameters())
+    start = model.weight.detach().clone()
+    optimizer = torch.optim.SparseAdam(model.parameters())
     with Loop(model, optimizer).attach(tmp_path):
         for _ in range(7):
             model(torch.tensor([0, 1])).square().sum().backward()
@@ -77,7 +79,8 @@ def test_only_steps_that_are_taken_count(tmp_path: Path) -> None:
 
     model = make_model()
     torch.optim.SGD(model.parameters())  # From now on, the base class also runs the hooks.
-    loop, scaler = Loop(model, Derived(model.parameters(), lr=0.1)), torch.amp.GradScaler("cpu")
+    loop = Loop(model, Derived(model.parameters(), lr=0.1))
+    scaler = torch.amp.GradScaler("cpu")
     with loop.attach(tmp_path) as swarm:
         for index in range(8):
             for _ in range(2):
@@ -131,7 +134,8 @@ def test_several_optimizers_take_one_step_together(tmp_path: Path) -> None:
 
 
 def test_resuming_restores_weights_buffers_and_step_but_not_the_optimizer(tmp_path: Path) -> None:
-    first, second = Loop(make_model(batch_norm=True)), Loop(make_model(seed=5, batch_norm=True))
+    first = Loop(make_model(batch_norm=True))
+    second = Loop(make_model(seed=5, batch_norm=True))
     with first.attach(tmp_path) as before:
         first.train(4)
     with second.attach(tmp_path) as after:
@@ -143,11 +147,13 @@ def test_resuming_restores_weights_buffers_and_step_but_not_the_optimizer(tmp_pa
 
 @pytest.mark.parametrize("part", ["", "2"])
 def test_loaded_weights_last_until_the_next_step(tmp_path: Path, caplog: pytest.LogCaptureFixture, part: str) -> None:
-    loop, other = Loop(), make_model(seed=5).get_submodule(part)
+    loop = Loop()
+    other = make_model(seed=5).get_submodule(part)
     with loop.attach(tmp_path, sync_every=50):
         caplog.clear()
         loop.train(2)
-        trained, snapshot = loop.weights, copy.deepcopy(loop.model)
+        trained = loop.weights
+        snapshot = copy.deepcopy(loop.model)
         torch.save(loop.model, io.BytesIO())
         loop.model.load_state_dict(make_model(seed=6).state_dict())
         loop.model.load_state_dict(snapshot.state_dict())  # Swapping weights in and out is not worth a warning.
@@ -164,7 +170,8 @@ def test_loaded_weights_last_until_the_next_step(tmp_path: Path, caplog: pytest.
 
 def test_rollback_clears_the_optimizer_but_not_the_schedule(tmp_path: Path) -> None:
     loop = Loop()
-    start, scheduler = loop.weights, torch.optim.lr_scheduler.ExponentialLR(loop.optimizer, 0.9)
+    start = loop.weights
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(loop.optimizer, 0.9)
     with loop.attach(tmp_path) as swarm:
         for _ in range(7):
             loop.train()
@@ -200,7 +207,9 @@ def test_self_check_withholds_a_bad_round(
 
 
 def test_folder_always_yields_finite_buffers(tmp_path: Path, run: Run) -> None:  # noqa: F811
-    folder, out, loop = tmp_path / "run", tmp_path / "out.safetensors", Loop(make_model(batch_norm=True))
+    folder = tmp_path / "run"
+    out = tmp_path / "out.safetensors"
+    loop = Loop(make_model(batch_norm=True))
     loop.attach(folder).close()
     assert "the model has 0 updates" in run("export", folder, "-o", out)[1]
     with loop.attach(folder):
@@ -253,7 +262,8 @@ def test_evaluation_does_not_affect_training(tmp_path: Path) -> None:
             loop.train(10)
         return loop.weights, swarm.run
 
-    (expected, _), (actual, handle) = train("plain", evaluate=False), train("evaluated", evaluate=True)
+    (expected, _) = train("plain", evaluate=False)
+    (actual, handle) = train("evaluated", evaluate=True)
     assert torch.equal(actual, expected)
     assert all(entry.loss_change_nats for entry in handle.log())
 
@@ -307,7 +317,8 @@ def test_full_disk_keeps_the_training_and_is_raised_on_exit(
     def fail(*_: object) -> None:
         raise StoreFull("the disk is full")
 
-    plain, loop = Loop(), Loop()
+    plain = Loop()
+    loop = Loop()
     plain.train(10)
     monkeypatch.setattr(Ledger, "insert", fail)
     with pytest.raises(StoreFull), loop.attach(tmp_path):

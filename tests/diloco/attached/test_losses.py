@@ -19,7 +19,9 @@ from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
 
 CENTERS = 0.8 * torch.randn(4, 8, generator=torch.Generator().manual_seed(0))
 """The classes overlap, so the loss of one batch is noisy."""
-FIRST_HALF, SECOND_HALF, MIXED = [0, 1], [2, 3], [0, 1, 2, 3]
+FIRST_HALF = [0, 1]
+SECOND_HALF = [2, 3]
+MIXED = [0, 1, 2, 3]
 
 
 class Classifier(Loop):
@@ -109,7 +111,8 @@ def test_workers_that_take_turns_are_warned(
     is_split: bool,
 ) -> None:
     """The first worker finds out after a restart, although BatchNorm's statistics have changed."""
-    folder, buckets = tmp_path / "mine", [tmp_path / "bucket"]
+    folder = tmp_path / "mine"
+    buckets = [tmp_path / "bucket"]
     mine = Classifier("me", FIRST_HALF if is_split else MIXED, batch_norm=True)
     with mine.attach(folder, buckets=buckets) as swarm:
         mine.train(50)
@@ -130,7 +133,8 @@ def test_final_weights_are_measured_although_no_check_is_due(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(regressions.RegressionDetector, "is_check_due", False)
-    mine, ada = Classifier("me", FIRST_HALF), Classifier("ada", SECOND_HALF)
+    mine = Classifier("me", FIRST_HALF)
+    ada = Classifier("ada", SECOND_HALF)
     with mine.attach(tmp_path / "mine") as swarm:
         mine.train(50)
     with mine.attach(tmp_path / "mine", exit_timeout_s=0) as swarm:

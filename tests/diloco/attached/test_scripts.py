@@ -139,7 +139,8 @@ def test_error_in_evaluate_is_raised_and_loses_no_step(
     tmp_path: Path, call: int, error: type[BaseException], sync_every: int
 ) -> None:
     """Calls 1 and 2 start the session, and 3 and 4 check the first update. With long rounds, they happen in `close`."""
-    loop, plain = Loop(), Loop()
+    loop = Loop()
+    plain = Loop()
     start = loop.weights
     evaluate = fail_from_call(call, error, loop)
     with (

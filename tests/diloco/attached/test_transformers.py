@@ -74,7 +74,9 @@ def test_interrupted_cell_runs_again(tmp_path: Path, *, keeps_model: bool) -> No
     [{}, {"use_dora": True, "modules_to_save": ["ln_f"], "bias": "lora_only"}, {"target_modules": ["wpe", "c_fc"]}],
 )
 def test_lora_run_exports_an_adapter(tmp_path: Path, run: Run, options: dict[str, Any]) -> None:  # noqa: F811
-    model, folder, out = make_lora(**options), tmp_path / "run", tmp_path / "adapter"
+    model = make_lora(**options)
+    folder = tmp_path / "run"
+    out = tmp_path / "adapter"
     train(model, folder)
     assert spikemesh.open(folder).statistics().num_parameters == model.get_nb_trainable_parameters()[0]
     assert not (folder / "local" / "frozen.safetensors").exists()

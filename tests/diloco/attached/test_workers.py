@@ -92,7 +92,8 @@ def record_downloads(monkeypatch: pytest.MonkeyPatch) -> dict[bytes, bytes]:
 
     async def request_and_record(self: P2PTransport, peer: PeerAddress, message: bytes, **options: Any) -> bytes:
         data = await request(self, peer, message, **options)
-        if isinstance(reply := decode_message(data), BlobPart):
+        reply = decode_message(data)
+        if isinstance(reply, BlobPart):
             blobs[decode_message(message).hash] = reply.data
         return data
 
@@ -176,7 +177,8 @@ def test_base_model_may_be_loaded_in_half_precision(tmp_path: Path) -> None:
 
 
 def test_node_that_never_trained_exports_the_whole_model(tmp_path: Path, run: Run) -> None:  # noqa: F811
-    loop, out = Loop(make_full_model()), tmp_path / "model.safetensors"
+    loop = Loop(make_full_model())
+    out = tmp_path / "model.safetensors"
     with loop.attach(tmp_path / "worker") as swarm:
         loop.train(4)
         relay = spikemesh.join(swarm.invite(), tmp_path / "relay", **LOOPBACK)
@@ -191,11 +193,13 @@ def test_node_that_never_trained_exports_the_whole_model(tmp_path: Path, run: Ru
 
 
 def test_commands_use_the_unit_of_the_loss_or_say_what_they_need(tmp_path: Path, run: Run) -> None:  # noqa: F811
-    loop, folder = Loop(), tmp_path / "run"
+    loop = Loop()
+    folder = tmp_path / "run"
     with loop.attach(folder, evaluate=lambda: 0.75) as swarm:
         swarm.log(loss=0.25)
         loop.train(4)
-    status, log = run("status", folder)[1], run("admin", "log", folder)[1]
+    status = run("status", folder)[1]
+    log = run("admin", "log", folder)[1]
     assert "round 2, loss 0.25" in status and "held-out loss 0.75" in status and "bpb" not in status + log
     assert run("admin", "rollback", folder, swarm.run.log()[1].id[:10], "--yes")[0] == 0
     for command in (
@@ -227,7 +231,8 @@ def test_run_that_cannot_be_joined_is_explained(tmp_path: Path) -> None:
 
 
 def test_banned_worker_keeps_its_own_weights(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    loop, plain = Loop(), Loop()
+    loop = Loop()
+    plain = Loop()
     with (
         Loop().attach(tmp_path / "admin") as swarm,
         loop.attach(swarm.invite("eve"), folder=tmp_path / "eve", exit_timeout_s=0) as other,
@@ -260,7 +265,9 @@ def test_worker_that_is_banned_in_its_last_round_keeps_its_own_weights(
 
 
 def test_workers_exchange_through_a_bucket_without_meeting(tmp_path: Path) -> None:
-    first, second, buckets = Loop(), Loop(make_model(seed=1)), [tmp_path / "bucket"]
+    first = Loop()
+    second = Loop(make_model(seed=1))
+    buckets = [tmp_path / "bucket"]
     with first.attach(tmp_path / "first", buckets=buckets) as swarm:
         first.train(4)
     with second.attach(swarm.invite(), folder=tmp_path / "second", buckets=buckets):

@@ -52,7 +52,8 @@ def make_noise(seed: int, scale: float = 0.05) -> np.ndarray:
 
 
 def to_dense(update: RoundResult) -> np.ndarray:
-    delta, sent = decode_delta(update.delta, num_coordinates=SIZE), np.zeros(SIZE, np.float32)
+    delta = decode_delta(update.delta, num_coordinates=SIZE)
+    sent = np.zeros(SIZE, np.float32)
     sent[delta.indices] = delta.dequantize(-26)
     return sent
 
@@ -84,7 +85,8 @@ def test_unsent_changes_and_momentum_stay_in_the_model(topk_fraction: float, num
         move(optimizer, make_noise(seed + number))
         local_update = get_live(optimizer) - optimizer.merged
         update = optimizer.compute_update(num_workers)
-        sent, momentum = to_dense(update), compute_momentum(topk_fraction, num_workers, number)
+        sent = to_dense(update)
+        momentum = compute_momentum(topk_fraction, num_workers, number)
         expected = UNSENT_DECAY * (local_update - sent) + momentum * sent
         np.testing.assert_allclose(get_live(optimizer) - optimizer.merged, expected, atol=1e-6)
         assert update.num_sent == topk_fraction * SIZE
@@ -100,7 +102,8 @@ def test_workers_reach_the_minimum_of_a_quadratic(topk_fraction: float, num_work
     These workers are identical, so their updates overlap fully. Sixteen of them in lockstep at top 1/16 would oscillate
     (decision 041).
     """
-    workers, minimum = [make_optimizer(topk_fraction) for _ in range(num_workers)], make_noise(0, 0.3)
+    workers = [make_optimizer(topk_fraction) for _ in range(num_workers)]
+    minimum = make_noise(0, 0.3)
     rates = np.geomspace(0.02, 0.6, SIZE)
     for _ in range(100):
         for finishing in [workers] if lockstep else [[worker] for worker in workers]:
@@ -126,7 +129,8 @@ def test_oversized_change_is_sent_over_several_rounds() -> None:
 
 def test_top_k_is_relative_to_the_learning_rate() -> None:
     change = make_noise(3)[: SIZE // 2]
-    scaled, unscaled = make_optimizer(lr_factors=(2.0, 0.25)), make_optimizer()
+    scaled = make_optimizer(lr_factors=(2.0, 0.25))
+    unscaled = make_optimizer()
     frozen = make_optimizer(lr_factors=(1.0, 0.0))
     for optimizer, factor in ((scaled, 1 / 8), (unscaled, 1 / 8), (frozen, 0)):
         move(optimizer, np.concatenate([change, change * factor]))
@@ -143,7 +147,8 @@ def test_scale_check_counts_only_the_current_round(restarts: bool) -> None:
         run_round([optimizer], lambda _: 0.01)
     assert np.mean(get_live(optimizer) - optimizer.merged) > 5 * optimizer.max_change
     if restarts:
-        state, optimizer = optimizer.state(), make_optimizer(1 / 64, max_change=0.011, merged=optimizer.merged)
+        state = optimizer.state()
+        optimizer = make_optimizer(1 / 64, max_change=0.011, merged=optimizer.merged)
         optimizer.load_state(read_tensor_file(write_tensors(state)))
     run_round([optimizer], lambda _: 0.01)
     with pytest.raises(UpdateWithheld, match="learning rate explains at most"):
@@ -159,7 +164,8 @@ def test_loss_check_compares_merged_weights_with_and_without_the_update() -> Non
 
 
 def test_reset_makes_a_worker_like_a_new_one() -> None:
-    used, new = make_optimizer(), make_optimizer()
+    used = make_optimizer()
+    new = make_optimizer()
     for seed in range(5):
         move(used, make_noise(seed))
         used.num_tokens += 1
@@ -183,7 +189,8 @@ def test_merged_weights_are_loaded_temporarily_even_if_the_block_fails() -> None
 @pytest.mark.parametrize("topk_fraction", [1 / 64, 1.0])
 def test_tiles_select_like_one_global_top_k(monkeypatch: pytest.MonkeyPatch, topk_fraction: float) -> None:
     """The tensors meet inside a tile, and the changes grow along the vector, so a quota per tile would fail."""
-    size, results = 3 * CHUNK_COORDINATES + 10, []
+    size = 3 * CHUNK_COORDINATES + 10
+    results = []
     change = np.random.default_rng(0).standard_normal(size) * np.linspace(0.01, 0.02, size)
     for tile_size in (size, CHUNK_COORDINATES):
         monkeypatch.setattr(vector, "TILE_COORDINATES", tile_size)
@@ -230,5 +237,6 @@ def test_memory_does_not_grow_with_the_model(monkeypatch: pytest.MonkeyPatch, tm
         finally:
             tracemalloc.stop()
 
-    small, large = 4 * CHUNK_COORDINATES, 36 * CHUNK_COORDINATES
+    small = 4 * CHUNK_COORDINATES
+    large = 36 * CHUNK_COORDINATES
     assert measure_peak_bytes(large) - measure_peak_bytes(small) < 0.1 * (large - small)

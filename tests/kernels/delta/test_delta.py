@@ -188,7 +188,8 @@ class Chunks:
 
     def _sections(self) -> bytes:
         """Build each chunk's section from its positions, with zeros for the codes and scales."""
-        sections, start = b"", 0
+        sections = b""
+        start = 0
         for count, size in zip(self.num_sent, self.num_bytes, strict=True):
             sections += bytes(-(-count // 2)) + self.data[start : start + size] + bytes(-(-count // GROUP_VALUES))
             start += size
@@ -272,7 +273,9 @@ def test_decoding_arbitrary_bytes_matches_reference(name: str, size: int, form: 
 
 def _mutate(rng: np.random.Generator, chunks: Chunks) -> Chunks:
     """Change the form or count, flip or swap bits, or add or remove bytes."""
-    forms, counts, data = list(chunks.forms), list(chunks.num_sent), bytearray(chunks.data)
+    forms = list(chunks.forms)
+    counts = list(chunks.num_sent)
+    data = bytearray(chunks.data)
     bits = np.unpackbits(np.frombuffer(bytes(data), np.uint8), bitorder="little")
     match rng.integers(6):
         case 0:
@@ -350,7 +353,8 @@ class PackedCase:
         sizes = compute_chunk_sizes(num_coordinates)
         counts = np.bincount(indices // CHUNK, minlength=len(sizes)).astype(np.int64)
         before = [rng.integers(-(1 << 60), 1 << 60, size) for size in sizes[counts > 0]]
-        num_bytes, sections = rng.integers(0, 7, len(sizes)), [np.empty(0, np.uint8)]
+        num_bytes = rng.integers(0, 7, len(sizes))
+        sections = [np.empty(0, np.uint8)]
         for count, size, groups in zip(counts, num_bytes, num_groups(counts), strict=True):
             sections.append(rng.integers(0, 256, -(-count // 2) + size, np.uint8))
             sections.append(rng.integers(0, MAX_SCALE + 1, groups, np.uint8))
@@ -427,7 +431,8 @@ def test_accumulate_rejects_invalid_positions_and_scales(name: str, kind: str) -
     valid = PackedCase.random(size, _make_indices(kind, size, 3), 4)
     assert run_accumulate(name, valid) is not None
     for change in ("beyond", "beyond all", "twice", "back", "scale"):
-        positions, sections = valid.positions.copy(), valid.sections.copy()
+        positions = valid.positions.copy()
+        sections = valid.sections.copy()
         if change == "beyond":
             positions[-1] = size
         elif change == "beyond all":
@@ -470,7 +475,8 @@ def test_bindings_reject_mismatched_arrays() -> None:
     changes = [(1, 0), (1, CHUNK + 1), (1, 1 << 40), (2, u8(2)), (3, i64(0)), (4, i64(2))]
     _assert_rejected(native.encode_positions, [one, 40, u8(1), i64(1), i64(1), u8(5)], changes)
     assert native.encode_positions(one, 40, u8(1), i64(1), i64(1), u8(0)) == -1
-    count, form = np.array([5]), np.array([4], np.uint8)
+    count = np.array([5])
+    form = np.array([4], np.uint8)
     changes = [(0, np.array([18], np.uint8)), (1, np.array([41])), (1, np.array([-1])), (1, np.array([4]))]
     changes += [(2, np.array([-1])), (2, np.array([4])), (3, u8(6)), (4, 4), (4, CHUNK + 1), (5, u16(4)), (5, u16(6))]
     section = np.frombuffer(bytes.fromhex("f0870a b22c24 1d"), np.uint8)

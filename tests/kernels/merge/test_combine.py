@@ -161,7 +161,8 @@ def make_related_tensors(rng: np.random.Generator, dtype: DType, count: int) -> 
 def test_hard_values_on_the_fast_path(case: MergeCase, method: Method, equal_weights: bool) -> None:
     """Repeat each value to fill a vector, so that no neighbor forces it off the fast path."""
     weights = (1,) * len(case.inputs) if equal_weights else case.weights
-    case, size = replace(case, method=method, weights=weights, divisor=1, mask=None), case.dtype.size_bytes
+    case = replace(case, method=method, weights=weights, divisor=1, mask=None)
+    size = case.dtype.size_bytes
     for index in range(0, min(case.num_coordinates, 4) * size, size):
         inputs = tuple(data[index : index + size] for data in case.inputs)
         check(repeat_case(replace(case, inputs=inputs, base=case.base and case.base[index : index + size]), 16))
@@ -183,7 +184,8 @@ def test_reported_indices_are_relative_to_the_tile(implementation: str) -> None:
     first, second, base = np.ones((3, size), np.float32)
     first[offset + 700 :: 11] = np.nan
     second[offset + 1300 :: 13] = -np.inf
-    first[900], second[901:903] = 3e38, 3.2e38
+    first[900] = 3e38
+    second[901:903] = 3.2e38
     base[offset + 3] = np.inf
     case = MergeCase(
         method=Method.SUM,
@@ -231,7 +233,8 @@ def find_near_tie(rng: random.Random) -> tuple[int, int, int, int]:
     is too small for a double to resolve.
     """
     while True:
-        value, quarters = rng.randrange(1 << 23, 1 << 24), rng.randrange(1 << 24, 1 << 25) | 1
+        value = rng.randrange(1 << 23, 1 << 24)
+        quarters = rng.randrange(1 << 24, 1 << 25) | 1
         side = rng.choice([1, -1])
         if gcd(4 * value, quarters) != 1:
             continue
@@ -280,7 +283,8 @@ def test_catastrophic_cancellation() -> None:
     """The high and low halves of the sum have similar magnitudes and nearly cancel."""
     rng = random.Random(1)
     for _ in range(60):
-        weight, filler = rng.randrange(1, 9), rng.randrange(1, 1 << 24)
+        weight = rng.randrange(1, 9)
+        filler = rng.randrange(1, 1 << 24)
         ones = [1 + rng.randrange(1 << 23) * 2.0**-23 for _ in range(64)]
         others = [-(x + rng.randrange(1, 9) * 2.0**-23) for x in ones]
         case = make_case(
@@ -476,7 +480,8 @@ def test_rejects_integer_dtypes() -> None:
 def make_golden_case(method: Method, dtype: DType, out_dtype: DType) -> MergeCase:
     """Build a case without overflow. It uses only integer arithmetic, so it is identical on every machine."""
     layout = oracle.LAYOUTS[dtype.name]
-    size, width = 1003, dtype.size_bytes
+    size = 1003
+    width = dtype.size_bytes
 
     def data(slot: int) -> bytes:
         result = []

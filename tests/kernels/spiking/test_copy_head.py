@@ -53,9 +53,11 @@ def test_kernels_match_the_torch_module(
     expected.backward(grad)
 
     distances = torch.arange(1, span + 1)
-    weight, decay = torch.exp(module.match_logit), torch.sigmoid(module.decay_logit) ** distances
+    weight = torch.exp(module.match_logit)
+    decay = torch.sigmoid(module.decay_logit) ** distances
     parameters = [np.pad(weight.detach().float().numpy(), (1, 0)), decay.detach().float().numpy()]
-    prior, gain = torch.exp(module.prior).item(), COPY_GAIN_SCALE * module.gain.item()
+    prior = torch.exp(module.prior).item()
+    gain = COPY_GAIN_SCALE * module.gain.item()
     guarded = GuardedArrays()
     logits = guarded.allocate((length, batch, 256))
     with using(name):
@@ -73,7 +75,9 @@ def test_kernels_match_the_torch_module(
 
 
 def test_rejects_mismatched_arrays() -> None:
-    tokens, weight, decay = np.zeros((5, 2), np.int64), np.ones(4, np.float32), np.ones(9, np.float32)
+    tokens = np.zeros((5, 2), np.int64)
+    weight = np.ones(4, np.float32)
+    decay = np.ones(9, np.float32)
     logits = np.zeros((5, 2, 256), np.float32)
     copy_head_forward(tokens, weight, decay, 1.0, 1.0, logits=logits)
     inner_padding = tokens.copy()

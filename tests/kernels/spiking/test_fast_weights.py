@@ -43,15 +43,18 @@ sizes = {
 def test_kernels_match_numpy_and_torch(
     name: str, length: int, batch: int, heads: int, prefix_length: int, seed: int
 ) -> None:
-    x, initial = _currents(length, batch, heads, seed), _zero_state(batch, heads)
+    x = _currents(length, batch, heads, seed)
+    initial = _zero_state(batch, heads)
     if prefix_length:
         _, initial = fast_weights(_currents(prefix_length, batch, heads, seed + 1), initial)
     guarded = GuardedArrays()
-    y, state = guarded.allocate((length, batch, heads * HEAD_DIM)), guarded.allocate((batch, heads, HEAD_STATE_SIZE))
+    y = guarded.allocate((length, batch, heads * HEAD_DIM))
+    state = guarded.allocate((batch, heads, HEAD_STATE_SIZE))
     state[:] = initial.numpy()
     random = torch.Generator().manual_seed(seed + 2)
     grad_y, grad_state = (torch.randn(array.shape, generator=random) for array in (y, state))
-    grad_initial, grad_x = guarded.allocate(state.shape), guarded.allocate((length, batch, heads * HEAD_INPUTS))
+    grad_initial = guarded.allocate(state.shape)
+    grad_x = guarded.allocate((length, batch, heads * HEAD_INPUTS))
     grad_initial[:] = grad_state.numpy()
     with using(name):
         fast_weights_forward(x.numpy(), state, y=y)
@@ -64,7 +67,8 @@ def test_kernels_match_numpy_and_torch(
         assert expected.tobytes() == outputs.tobytes()
     assert stepped.tobytes() == state.tobytes()
 
-    torch_x, torch_initial = x.double().requires_grad_(), initial.double().requires_grad_()
+    torch_x = x.double().requires_grad_()
+    torch_initial = initial.double().requires_grad_()
     torch_y, torch_state = fast_weights(torch_x, torch_initial)
     np.testing.assert_allclose(y, torch_y.detach().numpy(), atol=1e-4)
     np.testing.assert_allclose(state, torch_state.detach().numpy(), atol=1e-4)
@@ -83,13 +87,15 @@ def test_gradients_do_not_depend_on_where_a_sequence_is_split(
     length: int, batch: int, heads: int, prefix_length: int, seed: int
 ) -> None:
     prefix_length += 1
-    x, random = _currents(prefix_length + length, batch, heads, seed), torch.Generator().manual_seed(seed + 2)
+    x = _currents(prefix_length + length, batch, heads, seed)
+    random = torch.Generator().manual_seed(seed + 2)
     grad = torch.randn(prefix_length + length, batch, heads * HEAD_DIM, generator=random)
     gradients = []
     whole = [prefix_length + length]
     for parts, dtype in (([prefix_length, length], torch.float32), (whole, torch.float32), (whole, torch.float64)):
         x_arg = x.to(dtype, copy=True).requires_grad_()
-        state, outputs = _zero_state(batch, heads).to(dtype), []
+        state = _zero_state(batch, heads).to(dtype)
+        outputs = []
         for part in x_arg.split(parts):
             y, state = fast_weights(part, state)
             outputs.append(y)
@@ -103,8 +109,10 @@ def test_gradients_do_not_depend_on_where_a_sequence_is_split(
 def test_retrieves_the_value_that_followed_a_key() -> None:
     """In a sequence that alternates between two bytes, each byte retrieves the value of the other."""
     random = np.random.default_rng(0)
-    keys, values = random.standard_normal((2, NUM_KEYS), np.float32), random.standard_normal((2, HEAD_DIM), np.float32)
-    state, text = np.zeros((1, HEAD_STATE_SIZE), np.float32), [0, 1] * 20
+    keys = random.standard_normal((2, NUM_KEYS), np.float32)
+    values = random.standard_normal((2, HEAD_DIM), np.float32)
+    state = np.zeros((1, HEAD_STATE_SIZE), np.float32)
+    text = [0, 1] * 20
     for byte in text:
         # Each byte's value is written under the keys of the previous byte.
         x_t = np.concatenate([keys[byte], values[byte], [np.float32(-1)]])
@@ -117,7 +125,8 @@ def _zero_state(batch: int, heads: int) -> Tensor:
 
 
 def test_rejects_mismatched_arrays() -> None:
-    x, y = np.zeros((5, 2, HEAD_INPUTS), np.float32), np.zeros((5, 2, HEAD_DIM), np.float32)
+    x = np.zeros((5, 2, HEAD_INPUTS), np.float32)
+    y = np.zeros((5, 2, HEAD_DIM), np.float32)
     state = np.zeros((2, 1, HEAD_STATE_SIZE), np.float32)
     fast_weights_forward(x, state, y=y)
     for x_arg, state_arg, out in (

@@ -31,7 +31,8 @@ def test_rejects_output_of_wrong_dtype() -> None:
         native.lif_forward(**given, y=np.zeros(4), v=one.copy())
 
 
-TIME_MAJOR, FEATURE_MAJOR = (0, 1, 2), (2, 0, 1)
+TIME_MAJOR = (0, 1, 2)
+FEATURE_MAJOR = (2, 0, 1)
 SURROGATE_SLOPE = 1.3
 
 
@@ -61,7 +62,9 @@ SIZES = st.one_of(st.integers(0, 5), st.sampled_from([8, 15, 16, 17, 32, 33, 64,
 
 @st.composite
 def cases(draw: st.DrawFn) -> Case:
-    length, batch, neurons = draw(st.integers(1, 8)), draw(SIZES), draw(SIZES)
+    length = draw(st.integers(1, 8))
+    batch = draw(SIZES)
+    neurons = draw(SIZES)
     random = torch.Generator().manual_seed(draw(st.integers(0, 2**32)))
 
     def quarters(*shape: int, low: int, high: int) -> Tensor:
@@ -94,7 +97,8 @@ def run_kernel(case: Case, *, omit_state: bool = False) -> list[Floats]:
 
     With `omit_state`, None is passed for v0 and for the gradients of the potentials.
     """
-    (length, batch, neurons), guarded = case.x.shape, GuardedArrays()
+    (length, batch, neurons) = case.x.shape
+    guarded = GuardedArrays()
     potentials = (1, 0) if case.axes == FEATURE_MAJOR else (0, 1)
     y, grad_x = (guarded.allocate((length, batch, neurons), case.axes) for _ in range(2))
     v = guarded.allocate((batch, neurons), potentials)
@@ -146,7 +150,8 @@ def test_empty_sequence_leaves_state_unchanged() -> None:
 def test_omitted_state_arrays_act_as_zeros(name: str, case: Case) -> None:
     case = replace(case, v0=torch.zeros_like(case.v0), grad_v=torch.zeros_like(case.grad_v))
     with using(name):
-        full, reduced = run_kernel(case), run_kernel(case, omit_state=True)
+        full = run_kernel(case)
+        reduced = run_kernel(case, omit_state=True)
     del full[3]  # the gradient of v0
     assert all(np.array_equal(one, other) for one, other in zip(full, reduced, strict=True))
 
@@ -155,7 +160,9 @@ def make_large_case(axes: tuple[int, ...], num_threads: int) -> Case:
     """Build a case that is large enough to be split across threads and whose arithmetic is inexact."""
     random = torch.Generator().manual_seed(3)
     x, grad_y = (torch.randn(40, 48, 65, generator=random, dtype=torch.float64) for _ in range(2))
-    v0, leak, threshold = torch.zeros(48, 65).double(), torch.full((65,), 0.7).double(), torch.ones(65).double()
+    v0 = torch.zeros(48, 65).double()
+    leak = torch.full((65,), 0.7).double()
+    threshold = torch.ones(65).double()
     return Case(x, v0, leak, threshold, grad_y, torch.zeros(48, 65).double(), axes, num_threads, max_event=127)
 
 
@@ -177,7 +184,9 @@ def test_both_layouts_agree() -> None:
 
 
 def test_rejects_mismatched_arrays() -> None:
-    x, v, n = np.zeros((4, 3, 5), np.float32), np.zeros((3, 5), np.float32), np.ones(5, np.float32)
+    x = np.zeros((4, 3, 5), np.float32)
+    v = np.zeros((3, 5), np.float32)
+    n = np.ones(5, np.float32)
     lif_forward(x, v, n, n, y=x.copy(), v=v.copy())
     feature_major = np.zeros((5, 4, 3), np.float32).transpose(1, 2, 0)
     for invalid in (

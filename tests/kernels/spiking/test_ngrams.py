@@ -44,5 +44,6 @@ def test_word_row_depends_on_every_letter() -> None:
 
 @pytest.mark.parametrize("order", [2, 3])
 def test_ngram_row_depends_only_on_the_last_bytes(order: int) -> None:
-    one, other = compute_rows(order, b"abcxyz"), compute_rows(order, b"qrsxyz")
+    one = compute_rows(order, b"abcxyz")
+    other = compute_rows(order, b"qrsxyz")
     assert one[-1] == other[-1] and one[-4] != other[-4]

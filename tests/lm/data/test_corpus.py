@@ -322,7 +322,8 @@ def test_lazy_text_matches_in_memory_text(tmp_path: Path) -> None:
     path = tmp_path / "a.txt"
     path.write_bytes(TEXT)
     sources = [TEXT[:7], FileSlice(path, 7, 5000), TEXT[5007:5008], FileSlice(path, 5008, len(TEXT) - 5008)]
-    lazy_text, array = ConcatenatedText(sources), np.frombuffer(TEXT, np.uint8)
+    lazy_text = ConcatenatedText(sources)
+    array = np.frombuffer(TEXT, np.uint8)
     assert len(lazy_text) == len(array) and np.array_equal(np.asarray(lazy_text), array)
     for part in (slice(0, 7), slice(5, 5010), slice(5007, 5008), slice(len(TEXT) - 3, None), slice(9, 9)):
         assert np.array_equal(np.asarray(lazy_text[part]), array[part])

@@ -58,7 +58,8 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.long
 def test_example_runs_and_logits_match_without_spikemesh(tmp_path: Path) -> None:
-    export_model(ours := make_model(FULL_CONFIG), tmp_path)
+    ours = make_model(FULL_CONFIG)
+    export_model(ours, tmp_path)
     save_file({"tokens": TOKENS}, tmp_path / "inputs")
     code = "from safetensors.torch import load_file, save_file\n"
     code += "save_file({'logits': model(load_file('inputs')['tokens']).logits}, 'outputs')"
@@ -97,7 +98,9 @@ def test_exports_that_compute_differently_are_not_merged(changes: dict[str, Any]
 
 def test_card_of_a_run(run: Run, text: Path, tmp_path: Path) -> None:
     handle = create_tiny_run(tmp_path / "run", text, name='x": <b>`')
-    folder, out, data = RunFolder(handle.path), tmp_path / "out", tmp_path / "held-out.txt"
+    folder = RunFolder(handle.path)
+    out = tmp_path / "out"
+    data = tmp_path / "held-out.txt"
     for author, name in enumerate(HOSTILE_NAMES, 1):
         add_update(folder, author, make_noise(folder, 1e-2, author), name=name, num_tokens=1000 * author)
     data.write_bytes(SOURCE[:2000])
@@ -130,7 +133,8 @@ def test_force_replaces_only_an_export(
 ) -> None:
     if not can_swap:
         monkeypatch.setattr("spikemesh.utils.files.atomic.swap_paths", lambda *_: False)
-    spikemesh.export_hf(source, out := tmp_path / "out")
+    out = tmp_path / "out"
+    spikemesh.export_hf(source, out)
     files = read_files(tmp_path)
     (out / "README.md").write_text("edited")
     with pytest.raises(CheckpointError, match="force=True"):
@@ -177,7 +181,9 @@ def test_bad_options_write_nothing(
 
 
 def test_attached_model_is_refused(run: Run, tmp_path: Path) -> None:
-    model, folder, out = torch.nn.Linear(4, 4), tmp_path / "run", tmp_path / "out"
+    model = torch.nn.Linear(4, 4)
+    folder = tmp_path / "run"
+    out = tmp_path / "out"
     options = {"bind": "127.0.0.1:0"}
     with spikemesh.attach(model, torch.optim.AdamW(model.parameters()), folder, options=options):
         pass

@@ -102,7 +102,8 @@ def test_padding_changes_neither_logits_nor_loss(model: Any, tokenizer: Any, sid
 
 
 def test_cache_continues_a_text_and_can_be_reused(model: Any) -> None:
-    cache, expected = model(TOKENS[:, :20]).cache, model(TOKENS[:, :30]).logits[:, 20:]
+    cache = model(TOKENS[:, :20]).cache
+    expected = model(TOKENS[:, :30]).logits[:, 20:]
     for _ in range(2):
         assert torch.equal(model(TOKENS[:, 20:30], cache=cache).logits, expected)
     inputs = {"input_ids": TOKENS[:, :30], "attention_mask": torch.ones(8, 30), "max_new_tokens": 4, "do_sample": False}
@@ -155,7 +156,8 @@ def test_search_gives_the_same_text_without_a_cache(model: Any, tokenizer: Any, 
 
 def test_pipeline_with_batches_and_an_empty_prompt(folder: Path) -> None:
     generator = pipeline("text-generation", str(folder), trust_remote_code=True)
-    prompts, options = ["a\nb", "import é"], {"max_new_tokens": 5, "do_sample": False}
+    prompts = ["a\nb", "import é"]
+    options = {"max_new_tokens": 5, "do_sample": False}
     results = generator(prompts, batch_size=2, **options)
     assert results == [generator(prompt, **options) for prompt in prompts]
     assert all(result[0]["generated_text"].startswith(prompt) for prompt, result in zip(prompts, results, strict=True))
@@ -179,7 +181,8 @@ def test_start_token_is_a_newline(model: Any, tokenizer: Any) -> None:
 
 def test_save_pretrained_round_trip(tokenizer: Any, tmp_path: Path) -> None:
     model = load_model(export_model(make_model(FULL_CONFIG), tmp_path))
-    model.save_pretrained(saved := tmp_path / "saved")
+    saved = tmp_path / "saved"
+    model.save_pretrained(saved)
     tokenizer.save_pretrained(saved)
     assert {"modeling_spikemesh.py", "ngrams.py"} <= {path.name for path in saved.iterdir()}
     assert torch.equal(load_model(saved)(TOKENS[:, :16]).logits, model(TOKENS[:, :16]).logits)

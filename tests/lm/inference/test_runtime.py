@@ -145,7 +145,8 @@ def trained(request: pytest.FixtureRequest) -> SpikingLM:
     config = make_config(**VARIANTS[request.param])
     model = initialize(config, TEXT[: 16 * 65].reshape(16, 65)[:, :-1].astype(np.int64), seed=0)
     train_config = TrainConfig(num_rounds=40, inner_steps=1, batch_size=8, seq_len=48)
-    optimizer, rng = AdamW(model, train_config), np.random.default_rng(0)
+    optimizer = AdamW(model, train_config)
+    rng = np.random.default_rng(0)
     for step in range(train_config.num_steps):
         starts = rng.integers(0, len(TEXT) - 50, train_config.batch_size)
         sequences = TEXT[starts[:, None] + np.arange(train_config.seq_len + 1)].astype(np.int64)

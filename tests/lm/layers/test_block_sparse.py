@@ -28,7 +28,8 @@ def test_output_and_gradients_equal_those_of_the_dense_matrix(
     layer = BlockSparseLinear(groups * inputs, groups * outputs, groups, seed=seed).double()
     x = torch.randn(*([3, 2] if feature_major else leading_shape), groups * inputs, dtype=torch.float64)
     x = (to_feature_major(x) if feature_major else x).requires_grad_()
-    actual, expected = layer(x), F.linear(x, layer.to_matrix())
+    actual = layer(x)
+    expected = F.linear(x, layer.to_matrix())
     torch.testing.assert_close(actual, expected)
     grad = torch.randn_like(expected)
     torch.testing.assert_close(*(torch.autograd.grad(y, (x, layer.weight), grad) for y in (actual, expected)))
@@ -50,7 +51,8 @@ def test_shuffle_is_golden_and_depends_on_seed_and_name() -> None:
 
 @pytest.mark.parametrize("assign", [False, True])
 def test_state_dict_restores_a_layer_built_on_meta_with_another_seed(assign: bool) -> None:
-    source, x = torch.nn.Sequential(BlockSparseLinear(16, 8, 4, seed=1)), torch.randn(5, 16)
+    source = torch.nn.Sequential(BlockSparseLinear(16, 8, 4, seed=1))
+    x = torch.randn(5, 16)
     with torch.device("meta"):
         target = torch.nn.Sequential(BlockSparseLinear(16, 8, 4, seed=2))
     (target if assign else target.to_empty(device="cpu")).load_state_dict(source.state_dict(), assign=assign)
@@ -58,7 +60,8 @@ def test_state_dict_restores_a_layer_built_on_meta_with_another_seed(assign: boo
 
 
 def test_autocast_keeps_float32_weights_and_gradients() -> None:
-    layer, x = BlockSparseLinear(16, 8, 4), torch.randn(5, 16, requires_grad=True)
+    layer = BlockSparseLinear(16, 8, 4)
+    x = torch.randn(5, 16, requires_grad=True)
     with torch.autocast("cpu", torch.bfloat16):
         y = layer(x)
     y.sum().backward()

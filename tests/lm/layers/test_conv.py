@@ -9,7 +9,9 @@ from torch import Tensor
 from spikemesh.lm.layers.conv import CausalConv
 from spikemesh.lm.layers.memory_format import to_feature_major
 
-LENGTH, BATCH, CHANNELS = 11, 3, 5
+LENGTH = 11
+BATCH = 3
+CHANNELS = 5
 
 
 def draw(*shape: int) -> Tensor:

@@ -11,7 +11,8 @@ from torch import Tensor
 from spikemesh.lm.layers import copy_head
 from spikemesh.lm.layers.copy_head import COPY_GAIN_SCALE, NUM_BYTES, CopyHead
 
-MAX_MATCH, BATCH = 3, 3
+MAX_MATCH = 3
+BATCH = 3
 
 
 def make_head() -> CopyHead:
@@ -30,7 +31,8 @@ def make_tokens(length: int) -> Tensor:
 
 def naive_copy_head(head: CopyHead, tokens: Tensor, num_steps: int) -> Tensor:
     """Evaluate the equations in the docstring of `layers.copy_head`, one position at a time."""
-    decay, rows = torch.sigmoid(head.decay_logit), []
+    decay = torch.sigmoid(head.decay_logit)
+    rows = []
     for end in range(len(tokens) - num_steps, len(tokens)):
         for text in tokens.T.tolist():
             parts = [torch.zeros(()).double()] * NUM_BYTES
@@ -65,7 +67,8 @@ def test_output_and_gradients_match_naive_loop(monkeypatch: pytest.MonkeyPatch, 
 
 
 def test_left_padding_has_no_effect() -> None:
-    head, tokens = make_head(), make_tokens(20)
+    head = make_head()
+    tokens = make_tokens(20)
     padded = torch.cat([torch.full((50, BATCH), -1), tokens])
     torch.testing.assert_close(head(padded, 20), head(tokens, 20))
 

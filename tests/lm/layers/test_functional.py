@@ -53,7 +53,8 @@ def make_inputs(seed: int) -> list[Tensor]:
 @pytest.mark.parametrize("max_event", [1, 7, 15, 127])
 @pytest.mark.parametrize("seed", range(2))
 def test_lif_and_gradients_match_autograd_on_naive_loop(seed: int, max_event: int) -> None:
-    actual, naive = make_inputs(seed), [t.detach().clone().requires_grad_() for t in make_inputs(seed)]
+    actual = make_inputs(seed)
+    naive = [t.detach().clone().requires_grad_() for t in make_inputs(seed)]
     results = lif(*actual, SLOPE, max_event=max_event), naive_lif(*naive, max_event=max_event)
     weights = torch.rand(results[0][0].shape, generator=torch.Generator().manual_seed(9), dtype=torch.float64)
     for (s, v), inputs in zip(results, (actual, naive), strict=True):
@@ -170,7 +171,8 @@ def test_lif_matches_repeated_lif_step(max_event: int) -> None:
 
 
 def test_potential_resets_after_spike_and_decays_otherwise() -> None:
-    one, beta = torch.ones(1), torch.tensor([0.5])
+    one = torch.ones(1)
+    beta = torch.tensor([0.5])
     x = torch.tensor([[[0.75]], [[0.75]], [[0.5]]])
     spikes, v = lif(x, torch.zeros(1, 1), beta, one)
     assert spikes.flatten().tolist() == [0.0, 1.0, 0.0]  # 0.75; 0.375 + 0.75 = 1.125 fires; 0 + 0.5

@@ -31,7 +31,8 @@ def pair_drift(pre: torch.Tensor, post: torch.Tensor) -> float:
 
 
 def test_drift_matches_sum_over_all_spike_pairs() -> None:
-    pre, post = make_spike_trains(1, 4), make_spike_trains(2, 3)
+    pre = make_spike_trains(1, 4)
+    post = make_spike_trains(2, 3)
     drift = stdp_drift(pre, post, WINDOW)
     for i in range(3):
         for j in range(4):
@@ -40,8 +41,10 @@ def test_drift_matches_sum_over_all_spike_pairs() -> None:
 
 
 def test_causal_pairs_potentiate_and_the_reverse_depresses() -> None:
-    pre, post = torch.zeros(4, 1, 1), torch.zeros(4, 1, 1)
-    pre[1], post[2] = 1.0, 1.0
+    pre = torch.zeros(4, 1, 1)
+    post = torch.zeros(4, 1, 1)
+    pre[1] = 1.0
+    post[2] = 1.0
     assert stdp_drift(pre, post, WINDOW).item() > 0
     assert stdp_drift(post, pre, WINDOW).item() < 0
     assert stdp_drift(pre, pre, WINDOW).item() > 0, "simultaneous spikes count as causal"

@@ -16,7 +16,8 @@ from spikemesh.lm.layers.fast_weights import HEAD_INPUTS, fast_weights, initial_
 from spikemesh.lm.layers.functional import lif
 from spikemesh.lm.layers.norm import rms_norm
 
-BATCH, NEURONS = 2, HEAD_INPUTS
+BATCH = 2
+NEURONS = HEAD_INPUTS
 Layer = Callable[[Tensor], Tensor]
 
 
@@ -47,7 +48,8 @@ class OperationLog(TorchDispatchMode):
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.count, self.dtypes = 0, set[torch.dtype]()
+        self.count = 0
+        self.dtypes = set[torch.dtype]()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **kwargs or {})
@@ -80,7 +82,8 @@ def test_launches_per_step_without_synchronization_or_float64(layer: Layer, max_
     [(run_lif, 4), (rms_norm, 2), (run_fast_weights, 3), (run_copy_head, 0)],
 )
 def test_backward_pass_saves_little(layer: Layer, max_bytes_per_current: int) -> None:
-    x, sizes = make_meta_currents(100), []
+    x = make_meta_currents(100)
+    sizes = []
 
     def record(tensor: Tensor) -> Tensor:
         sizes.append(tensor.nbytes)

@@ -52,7 +52,8 @@ def test_saved_model_loads_trains_and_saves_onto_its_own_file(config: ModelConfi
     assert path.name == "model.safetensors"
     sizes = [tensor.numel() for name, tensor in load_file(path).items() if name != INDEX_NAME]
     assert sum(sizes) == config.layout.num_parameters + 1
-    loaded, mapped = SpikingLM.from_pretrained(path.parent), read_model_file(path)
+    loaded = SpikingLM.from_pretrained(path.parent)
+    mapped = read_model_file(path)
     assert torch.equal(loaded(TOKENS)[0], model(TOKENS)[0])
     loaded(TOKENS)[0].square().mean().backward()
     torch.optim.SGD(loaded.parameters(), 0.1).step()
@@ -148,7 +149,8 @@ def test_damaged_files_are_rejected_before_any_shuffle_is_sampled(
     data = path.read_bytes()
     monkeypatch.setattr("spikemesh.lm.layers.connectivity.hashlib", None)
     for damage in DAMAGE:
-        tensors, metadata = read_tensor_file(data), read_metadata(data)
+        tensors = read_tensor_file(data)
+        metadata = read_metadata(data)
         damage(tensors, metadata)
         path.write_bytes(write_tensors(tensors, metadata))
         with pytest.raises(InvalidData, match="does not contain a usable model"):
@@ -162,7 +164,8 @@ def pack_file(header: object, body: bytes, padding: int = 0) -> bytes:
 
 
 def test_headers_are_validated_and_misaligned_tensors_copied() -> None:
-    entry, body = {"dtype": "F32", "shape": [2], "data_offsets": [0, 8]}, np.float32([1, 2]).tobytes()
+    entry = {"dtype": "F32", "shape": [2], "data_offsets": [0, 8]}
+    body = np.float32([1, 2]).tobytes()
     array = view_weights(pack_file({"a": entry}, body, padding=1))["a"]
     assert array.flags.aligned and array.tolist() == [1, 2]
     changes = [{"shape": [-1]}, {"shape": [3]}, {"shape": [1 << 70]}, {"dtype": "X"}, {"data_offsets": [-8, 8]}]

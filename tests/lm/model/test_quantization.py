@@ -27,7 +27,9 @@ from tests.lm.model.conftest import CONFIGS, FULL_CONFIG
 def test_tensors_have_the_stored_shapes_and_round_trip(
     config: ModelConfig, weight_format: WeightFormat, tolerance: float
 ) -> None:
-    layout, rng, arrays = config.layout, np.random.default_rng(0), {}
+    layout = config.layout
+    rng = np.random.default_rng(0)
+    arrays = {}
     for name, shape in layout.compact_shapes.items():
         values = rng.standard_normal(shape, np.float32)
         tensor = quantize_tensor(layout, name, values, weight_format)

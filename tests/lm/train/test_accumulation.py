@@ -56,7 +56,8 @@ def make_batch(text: Bytes, start: int = 0) -> torch.Tensor:
 def test_gradient_and_carried_state_do_not_depend_on_the_plan(
     make_trainer: MakeTrainer, text: Bytes, micro_batch: int, checkpointing: bool
 ) -> None:
-    model, resets = make_trainer().model, torch.zeros(5, 16, dtype=torch.bool)
+    model = make_trainer().model
+    resets = torch.zeros(5, 16, dtype=torch.bool)
     resets[1, 0] = resets[3, 7] = True
     with torch.no_grad():
         batch = Batch(make_batch(text), resets, model(make_batch(text, 900))[1])
@@ -70,7 +71,8 @@ def test_gradient_and_carried_state_do_not_depend_on_the_plan(
 def test_bf16_on_a_cpu_still_uses_the_compiled_neurons(
     make_trainer: MakeTrainer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    calls, forward = [], compiled.lif_forward
+    calls = []
+    forward = compiled.lif_forward
     monkeypatch.setattr(compiled, "lif_forward", lambda *args, **kwargs: calls.append(forward(*args, **kwargs)))
     trainer = make_trainer(plan=DevicePlan(precision="bf16", micro_batch=4))
     trainer.train(1, 0.5)
@@ -92,11 +94,10 @@ def test_running_out_of_memory_halves_the_micro_batch_and_loses_no_work(
     make_trainer: MakeTrainer, train_config: TrainConfig, error: Exception
 ) -> None:
     """The failure hits a step that continues from carried neuron state."""
-    train_config, plans = train_config.replace(tbptt_sequences=8), []
-    failing, expected = (
-        make_trainer(train_config=train_config, on_shrink=plans.append),
-        make_trainer(train_config=train_config),
-    )
+    train_config = train_config.replace(tbptt_sequences=8)
+    plans = []
+    failing = make_trainer(train_config=train_config, on_shrink=plans.append)
+    expected = make_trainer(train_config=train_config)
     for trainer in (failing, expected):
         trainer.train(INTERLEAVE_STEPS, 0.5)
     fail_in_backward(failing.model, lambda: failing.plan.micro_batch > 1, error)
@@ -137,7 +138,9 @@ def test_other_errors_are_not_retried(make_trainer: MakeTrainer) -> None:
 
 
 def test_fp16_overflow_repeats_the_batch_at_a_lower_scale(make_trainer: MakeTrainer, text: Bytes) -> None:
-    model, batch, gradients = make_trainer().model, Batch(make_batch(text)), []
+    model = make_trainer().model
+    batch = Batch(make_batch(text))
+    gradients = []
     for scale in (2.0**10, 2.0**34):
         accumulator = GradientAccumulator(DevicePlan(precision="fp16", micro_batch=5))
         accumulator.loss_scale = scale
@@ -157,7 +160,8 @@ def test_loss_scale_grows_after_enough_good_steps(make_trainer: MakeTrainer, mon
 
 
 def test_non_finite_gradients_never_reach_the_weights(make_trainer: MakeTrainer) -> None:
-    trainer, calls = make_trainer(), itertools.count()
+    trainer = make_trainer()
+    calls = itertools.count()
     trainer.model.embedding.bytes.register_hook(lambda grad: grad if next(calls) == 1 else grad * torch.nan)
     trainer.train(2, 0.5)
     before = get_weights(trainer)

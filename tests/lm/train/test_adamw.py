@@ -52,7 +52,9 @@ class SlicesOnly:
     """A vector that, like one in a file, can be read only in slices."""
 
     def __init__(self, values: np.ndarray) -> None:
-        self.dtype, self.shape, self._values = values.dtype, values.shape, values
+        self.dtype = values.dtype
+        self.shape = values.shape
+        self._values = values
 
     def __getitem__(self, span: slice) -> np.ndarray:
         assert isinstance(span, slice) and len(self.shape) == 1
@@ -60,7 +62,8 @@ class SlicesOnly:
 
 
 def test_8_bit_steps_are_close_for_matrices_and_exact_for_the_rest() -> None:
-    compact, full = Learner(8), Learner(32)
+    compact = Learner(8)
+    full = Learner(32)
     expected, actual = (learner.train(range(1, 9)) - learner.draw(0) for learner in (full, compact))
     inexact = set()
     for name, span in full.weights.spans.items():
@@ -80,7 +83,8 @@ def test_tiles_do_not_change_the_result(monkeypatch: pytest.MonkeyPatch) -> None
 
 @pytest.mark.parametrize("moment_bits", [32, 8])
 def test_state_has_the_estimated_size_and_resumes_bit_for_bit(moment_bits: int) -> None:
-    first, resumed = Learner(moment_bits), Learner(moment_bits)
+    first = Learner(moment_bits)
+    resumed = Learner(moment_bits)
     first.optimizer.in_swarm = True
     resumed.weights.copy_(first.train([1, 2]))
     state: dict[str, Any] = first.save()
@@ -91,7 +95,8 @@ def test_state_has_the_estimated_size_and_resumes_bit_for_bit(moment_bits: int) 
 
 
 def test_reset_clears_8_bit_moments() -> None:
-    used, fresh = Learner(8), Learner(8)
+    used = Learner(8)
+    fresh = Learner(8)
     fresh.weights.copy_(used.train([1, 2]))
     used.optimizer.reset()
     assert np.array_equal(used.train([3]), fresh.train([3]))

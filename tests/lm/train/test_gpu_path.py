@@ -66,11 +66,13 @@ def test_recomputing_the_gate_gives_the_gradient_of_the_cpu_path(text: Bytes, mo
 @pytest.mark.usefixtures("without_kernels")
 def test_fp16_training_follows_fp32(text: Bytes) -> None:
     model = make_model(CONFIG, text)
-    initial, losses = {name: values.clone() for name, values in model.state_dict().items()}, {}
+    initial = {name: values.clone() for name, values in model.state_dict().items()}
+    losses = {}
     for precision in ("fp32", "fp16"):
         model.load_state_dict(initial)
         accumulator = GradientAccumulator(DevicePlan(precision=precision, micro_batch=4))
-        runner, optimizer = TBPTTRunner(text, TRAIN_CONFIG, seed=0, accumulator=accumulator), AdamW(model, TRAIN_CONFIG)
+        runner = TBPTTRunner(text, TRAIN_CONFIG, seed=0, accumulator=accumulator)
+        optimizer = AdamW(model, TRAIN_CONFIG)
         losses[precision] = [runner.train_step(model, optimizer, step, 0.01).loss for step in range(12)]
     assert losses["fp16"] == pytest.approx(losses["fp32"], abs=0.1) and losses["fp16"][-1] < losses["fp16"][0] - 1
 

@@ -26,14 +26,16 @@ MakeTrainer = Callable[..., Trainer]
 
 
 def apply_update(theta: np.ndarray, update: RoundResult) -> np.ndarray:
-    delta, merged = decode_delta(update.delta, num_coordinates=len(theta)), theta.copy()
+    delta = decode_delta(update.delta, num_coordinates=len(theta))
+    merged = theta.copy()
     merged[delta.indices] += delta.dequantize(-26) * np.float32(update.weight / WEIGHT_ONE)
     return merged
 
 
 def train_round(trainer: Trainer, number: int) -> RoundResult | None:
     """Train a round as a volunteer does. Return its update, or None if it was withheld."""
-    config, base = trainer.train_config, trainer.outer_optimizer.merged.copy()
+    config = trainer.train_config
+    base = trainer.outer_optimizer.merged.copy()
     trainer.train(config.inner_steps, number / config.num_rounds)
     try:
         update = finish_round(trainer, num_workers=1)
@@ -121,7 +123,8 @@ def test_moderate_rise_of_the_loss_is_not_withheld(
 
 def test_round_that_spans_a_restart_is_not_withheld(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
     """The limit must cover the steps before the restart, here all of them."""
-    first, second = make_trainer(), make_trainer()
+    first = make_trainer()
+    second = make_trainer()
     first.train(train_config.inner_steps, 0.3)
     second.load_state(round_trip_state(first))
     assert finish_round(second, 1) == finish_round(first, 1)
@@ -154,7 +157,8 @@ def test_gradient_ascent_is_withheld_only_with_an_evaluator(
 
 def test_update_reports_the_change_of_loss_that_merging_it_causes(make_trainer: MakeTrainer, text: Bytes) -> None:
     trainer = make_trainer(held_out=text)
-    before, base = trainer.evaluate(), trainer.outer_optimizer.merged.copy()
+    before = trainer.evaluate()
+    base = trainer.outer_optimizer.merged.copy()
     trainer.train(3, 0.3)
     update = finish_round(trainer, num_workers=2)
     trainer.outer_optimizer.rebase(apply_update(base, update))

@@ -37,10 +37,12 @@ def split_documents(text: Bytes, *sizes: int) -> ConcatenatedText:
 
 def compute_logits(model: SpikingLM, batches: list[TBPTTBatch]) -> Tensor:
     """Run consecutive batches with carried state, and concatenate their logits."""
-    state, parts = None, []
+    state = None
+    parts = []
     with torch.no_grad():
         for batch in batches:
-            tokens, resets = torch.from_numpy(batch.tokens[:, :-1]), torch.from_numpy(batch.resets)
+            tokens = torch.from_numpy(batch.tokens[:, :-1])
+            resets = torch.from_numpy(batch.resets)
             logits, state = forward_with_resets(model, tokens, resets, state)
             parts.append(logits)
     return torch.cat(parts, 1)
@@ -60,7 +62,8 @@ def test_carried_state_equals_one_long_sequence(model: SpikingLM, text: Bytes) -
 
 def test_state_does_not_leak_between_documents(model: SpikingLM, text: Bytes) -> None:
     """This includes a document that starts mid-sequence in only one row."""
-    one, sizes = text[:603], (130, 300)
+    one = text[:603]
+    sizes = (130, 300)
     other = np.concatenate([one[:130][::-1], one[130:]])
     batches = [cut_into_batches(split_documents(part, *sizes), [0, 302], 300, 50) for part in (one, other)]
     before, after = (compute_logits(model, batch) for batch in batches)
@@ -109,9 +112,11 @@ def test_short_text_gives_shorter_spans(text: Bytes) -> None:
 
 
 def test_training_without_tbptt_matches_train_step(make_trainer: Callable[..., Trainer], text: Bytes) -> None:
-    trainer, plain = make_trainer(seed=5), make_trainer()
+    trainer = make_trainer(seed=5)
+    plain = make_trainer()
     losses = trainer.train(3, 0.1)
-    train_config, optimizer = plain.train_config, AdamW(plain.model, plain.train_config)
+    train_config = plain.train_config
+    optimizer = AdamW(plain.model, plain.train_config)
     for step, statistics in enumerate(losses):
         batch = sample_batch(text, seed=5, step=step, batch_size=train_config.batch_size, seq_len=train_config.seq_len)
         assert (
@@ -127,7 +132,8 @@ def test_restart_continues_from_initial_neuron_state(
 
     def compute_losses(*steps: int) -> list[float]:
         model = make_trainer().model
-        runner, optimizer = TBPTTRunner(text, train_config, seed=1), AdamW(model, train_config)
+        runner = TBPTTRunner(text, train_config, seed=1)
+        optimizer = AdamW(model, train_config)
         return [runner.train_step(model, optimizer, step, 0.0).loss for step in steps]
 
     _, continued_loss, _ = compute_losses(0, INTERLEAVE_STEPS, 1)

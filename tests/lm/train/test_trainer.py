@@ -54,7 +54,8 @@ def test_rebase_preserves_local_update(make_trainer: MakeTrainer) -> None:
 
 
 def test_merged_weights_apply_to_the_next_step(make_trainer: MakeTrainer) -> None:
-    trainer, isolated = make_trainer(), make_trainer()
+    trainer = make_trainer()
+    isolated = make_trainer()
     merged = trainer.outer_optimizer.merged + make_remote_update(trainer, 2)
     losses = trainer.train(1, 0.1)
     trainer.outer_optimizer.rebase(merged)
@@ -69,10 +70,8 @@ def test_merged_weights_apply_to_the_next_step(make_trainer: MakeTrainer) -> Non
 def test_compute_update_sends_top_k(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
     trainer = make_trainer()
     trainer.train(3, 0.1)
-    base, local_update = (
-        trainer.outer_optimizer.merged.copy(),
-        get_live_weights(trainer) - trainer.outer_optimizer.merged,
-    )
+    base = trainer.outer_optimizer.merged.copy()
+    local_update = get_live_weights(trainer) - trainer.outer_optimizer.merged
     update = finish_round(trainer, num_workers=4)
     assert (update.num_tokens, update.weight) == (3 * 4 * 32, compute_update_weight(0.25, 4))
     delta = decode_delta(update.delta, num_coordinates=len(base))
@@ -130,12 +129,15 @@ def test_resume_is_bit_exact(make_trainer: MakeTrainer) -> None:
     assert updates[0] == updates[1]
     for trainer in (first, resumed):
         trainer.train(1, 0.6)
-    ours, theirs = round_trip_state(first), round_trip_state(resumed)
+    ours = round_trip_state(first)
+    theirs = round_trip_state(resumed)
     assert {k: v.tobytes() for k, v in ours.items()} == {k: v.tobytes() for k, v in theirs.items()}
 
 
 def test_evaluate_measures_the_merged_weights_without_side_effects(make_trainer: MakeTrainer, text: Bytes) -> None:
-    evaluating, other, merged = make_trainer(held_out=text), make_trainer(), make_trainer()
+    evaluating = make_trainer(held_out=text)
+    other = make_trainer()
+    merged = make_trainer()
     sequences = take_eval_sequences(text, num_bytes=4 * 32, seq_len=32)
     assert other.evaluate() is None
     for _ in range(2):

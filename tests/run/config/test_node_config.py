@@ -50,7 +50,8 @@ OPTIONS = st.fixed_dictionaries(
 @settings(max_examples=20)  # Few examples, because each one is synced to disk.
 @given(options=OPTIONS)
 def test_config_round_trip(tmp_path_factory: pytest.TempPathFactory, options: dict[str, Any]) -> None:
-    folder, config = tmp_path_factory.mktemp("node"), NodeConfig().with_options(options)
+    folder = tmp_path_factory.mktemp("node")
+    config = NodeConfig().with_options(options)
     write_node_config(folder, config)
     assert read_node_config(folder) == config
     assert {name: msgspec.to_builtins(config)[name] for name in options} == {
@@ -119,7 +120,9 @@ def test_restarted_node_trains_on_its_saved_dataset(
     text: Path,  # noqa: F811
 ) -> None:
     """The dataset grows, changes, disappears and is replaced between starts."""
-    data, node, events = tmp_path / "txt", tmp_path / "node", list[str]()
+    data = tmp_path / "txt"
+    node = tmp_path / "node"
+    events = list[str]()
     shutil.copytree(text, data)
     spikemesh.create(node, preset="tiny", data=data, rounds=2)
 

@@ -47,7 +47,8 @@ def make_statistics(*, spike_rate: float = 0.2, **changes: object) -> Any:
 
 
 def test_alerts_fire_once_and_again_on_recurrence() -> None:
-    healthy, monitor = make_statistics(), AlertMonitor(MISSING_FOLDER)
+    healthy = make_statistics()
+    monitor = AlertMonitor(MISSING_FOLDER)
     unhealthy = make_statistics(spike_rate=0.001, retracted_updates=("ab" * 32,), free_bytes=10)
     emitted = [[*monitor.poll(stats)] for stats in (healthy, unhealthy, unhealthy)]
     alerts = [HealthAlert(warning=DiskNearlyFull(10)), HealthAlert(warning=NeuronsSilent(0.001))]
@@ -56,7 +57,8 @@ def test_alerts_fire_once_and_again_on_recurrence() -> None:
 
 
 def test_moderation_is_reported_once() -> None:
-    monitor, moderated = AlertMonitor(MISSING_FOLDER), make_statistics(num_records=125, role="banned")
+    monitor = AlertMonitor(MISSING_FOLDER)
+    moderated = make_statistics(num_records=125, role="banned")
     emitted = [[*monitor.poll(stats)] for stats in (make_statistics(num_records=122), moderated, moderated)]
     assert emitted == [[], [UpdatesRemoved(num_removed=5), HealthAlert(warning=NoLongerMember("banned"))], []]
 
@@ -91,7 +93,10 @@ def test_relay_outage_and_recovery_are_reported_once(is_public: bool) -> None:
     """Unreachable public relays are no outage until the node is cut off, because a run may be offline on purpose."""
 
     async def scenario() -> None:
-        clock, emitted, is_reachable, is_cut_off = VirtualClock(), list[str](), False, False
+        clock = VirtualClock()
+        emitted = list[str]()
+        is_reachable = False
+        is_cut_off = False
 
         async def wait_for_relay(*, timeout_s: float) -> bool:
             return is_reachable

@@ -63,7 +63,8 @@ def test_peer_statistics_show_reachability_and_lag(tmp_path: Path) -> None:
 
 def test_dataset_coverage_matches_the_sampled_batches() -> None:
     """The estimate matches the bytes actually sampled, across two starts and after the dataset grows."""
-    text, is_sampled = np.zeros(200_000, np.uint8), np.zeros(200_000, bool)
+    text = np.zeros(200_000, np.uint8)
+    is_sampled = np.zeros(200_000, bool)
     stats = DatasetStatistics(path="/x", data_shard="0/1", num_bytes=len(text))
     for steps in (range(50), range(50, 150)):
         for step in steps:

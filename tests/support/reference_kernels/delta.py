@@ -112,7 +112,8 @@ def _max_level(levels: Levels) -> np.float32:
 
 def _quantize_groups(groups: Floats, covering_scales: Integers, levels: Levels, nearest: Bytes) -> tuple[Bytes, Bytes]:
     """Quantize `groups` [G, 64]. `covering_scales` [G] are the smallest scales that clip no value."""
-    floats, units = levels.astype(np.float32), SCALE_UNITS.astype(np.float32)
+    floats = levels.astype(np.float32)
+    units = SCALE_UNITS.astype(np.float32)
     best_codes = np.empty(groups.shape, np.uint8)
     best_scales = np.zeros(len(groups), np.uint8)
     best_error = np.full(len(groups), np.inf, np.float32)
@@ -123,7 +124,8 @@ def _quantize_groups(groups: Floats, covering_scales: Integers, levels: Levels, 
         codes = nearest[cells]
         error = _sum_of_squares(floats[codes] * unit - groups)
         better = error < best_error
-        best_codes[better], best_scales[better] = codes[better], scales[better].astype(np.uint8)
+        best_codes[better] = codes[better]
+        best_scales[better] = scales[better].astype(np.uint8)
         best_error[better] = error[better]
     return best_codes, best_scales
 
@@ -224,7 +226,8 @@ def accumulate(
         False if a position or scale is out of range or the positions are not strictly ascending. The contents of
         `after` are then undefined.
     """
-    offset, accumulators = 0, zip(before, after, strict=True)
+    offset = 0
+    accumulators = zip(before, after, strict=True)
     for count, size, (codes, _, scales) in zip(
         num_sent.tolist(),
         compute_chunk_sizes(num_coordinates).tolist(),

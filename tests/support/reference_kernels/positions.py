@@ -59,7 +59,9 @@ def encode_positions(
     for chunk, size in enumerate(compute_chunk_sizes(num_coordinates)):
         local = indices[bounds[chunk] : bounds[chunk + 1]] - chunk * CHUNK_COORDINATES
         form, data = encode_chunk(local, int(size))
-        forms[chunk], num_sent[chunk], num_bytes[chunk] = form, len(local), len(data)
+        forms[chunk] = form
+        num_sent[chunk] = len(local)
+        num_bytes[chunk] = len(data)
         positions[offset : offset + len(data)] = data
         offset += len(data)
     return offset

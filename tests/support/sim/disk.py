@@ -73,7 +73,8 @@ class MemoryStore:
     folder = None
 
     def __init__(self) -> None:
-        self.blobs, self.pieces = MemoryBlobs(), MemoryBlobs()
+        self.blobs = MemoryBlobs()
+        self.pieces = MemoryBlobs()
         self.history_keys = MemoryKeyTable()
         self._values: dict[str, bytes] = {}
         self._records: dict[bytes, None] = {}

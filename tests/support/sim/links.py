@@ -69,7 +69,9 @@ class Links:
 
     def heal(self) -> None:
         """Remove all partitions, mutes and extra delays. The random faults in `conditions` remain."""
-        self.partitions, self.muted, self.extra_delay_s = {}, set(), {}
+        self.partitions = {}
+        self.muted = set()
+        self.extra_delay_s = {}
 
 
 Observer = Callable[[bytes, bytes, bytes, bool], None]
@@ -87,7 +89,9 @@ class Network:
     """
 
     def __init__(self, *, links: Links, rng: random.Random, observer: Observer) -> None:
-        self.links, self.observer, self._rng = links, observer, rng
+        self.links = links
+        self.observer = observer
+        self._rng = rng
         self.transports: dict[bytes, SimulatedTransport] = {}
 
     def deliver(self, sender: bytes, receiver: bytes, arrive: Callable[[], None]) -> None:
@@ -102,7 +106,8 @@ class SimulatedTransport:
     """One node's connection to a `Network`. After `close`, a new transport may reuse the node's id."""
 
     def __init__(self, network: Network, *, id: bytes) -> None:
-        self._network, self._address = network, PeerAddress(id=id)
+        self._network = network
+        self._address = PeerAddress(id=id)
         self._handler: Handler | None = None
         self._pending: dict[asyncio.Future[bytes], None] = {}
         self._handlers: dict[asyncio.Task[bytes], None] = {}

@@ -85,13 +85,15 @@ async def only_peer_leaves(swarm: Swarm, num_nodes: int) -> None:
 @scenario(num_nodes=6)
 async def all_peers_leave_during_join(swarm: Swarm, num_nodes: int) -> None:
     """All peers crash while a new node is joining. The join must still finish."""
-    existing, longest_s = [*range(num_nodes - 1)], 0.0
+    existing = [*range(num_nodes - 1)]
+    longest_s = 0.0
     await start_swarm(swarm, len(existing))
     for _ in range(3):
         await asyncio.gather(*map(swarm.publish, existing))
     await swarm.settle()
     for attempt in range(8):
-        joiner, start_s = num_nodes + attempt, swarm.clock.monotonic_s()
+        joiner = num_nodes + attempt
+        start_s = swarm.clock.monotonic_s()
         joining = asyncio.ensure_future(swarm.start(joiner, *existing))
         await swarm.clock.sleep(0.05 + 0.15 * attempt)
         for index in existing:
@@ -109,7 +111,9 @@ async def flapping_peer(swarm: Swarm, num_nodes: int) -> None:
     """One peer crashes and restarts every second or two. The other nodes must not slow down."""
     await start_swarm(swarm, num_nodes)
     await swarm.settle()
-    stable, flapping, longest_s = [*range(num_nodes - 1)], num_nodes - 1, 0.0
+    stable = [*range(num_nodes - 1)]
+    flapping = num_nodes - 1
+    longest_s = 0.0
     for turn in range(20):
         await swarm.crash(flapping)
         await swarm.publish(stable[turn % len(stable)])
@@ -137,7 +141,8 @@ async def week_offline(swarm: Swarm, num_nodes: int) -> None:
     """One node goes offline for a week with an unsent update, while the others keep training."""
     await start_swarm(swarm, num_nodes)
     await swarm.settle(within_s=20 * HOUR_S)
-    offline_node, others = num_nodes - 1, [*range(num_nodes - 1)]
+    offline_node = num_nodes - 1
+    others = [*range(num_nodes - 1)]
     swarm.links.partition(swarm.ids([offline_node]))
     swarm.links.muted.update(swarm.ids([offline_node]))
     await swarm.publish(offline_node)
@@ -194,7 +199,8 @@ async def slow_blob_owner_dies(swarm: Swarm, num_nodes: int) -> None:
     """A slow node crashes while others download its deltas. No node may be blocked, and no delta may be lost."""
     await start_swarm(swarm, num_nodes)
     await swarm.settle()
-    owner, others = 0, [*range(1, num_nodes)]
+    owner = 0
+    others = [*range(1, num_nodes)]
     swarm.links.extra_delay_s[swarm.ids([owner])[0]] = 4.0
     for _ in range(8):
         await swarm.publish(owner)
@@ -219,7 +225,8 @@ async def one_way_links(swarm: Swarm, num_nodes: int) -> None:
     """A third of the nodes can receive but cannot send. The other nodes must not be blocked."""
     await start_swarm(swarm, num_nodes)
     await swarm.settle()
-    muted, healthy = [*range(num_nodes // 3)], [*range(num_nodes // 3, num_nodes)]
+    muted = [*range(num_nodes // 3)]
+    healthy = [*range(num_nodes // 3, num_nodes)]
     swarm.links.muted.update(swarm.ids(muted))
     for _ in range(5):
         await asyncio.gather(swarm.publish(muted[0]), swarm.publish(healthy[0]))
@@ -236,7 +243,8 @@ async def one_way_links(swarm: Swarm, num_nodes: int) -> None:
 )
 async def chaos(swarm: Swarm, num_nodes: int) -> None:
     """Messages are lost (30%), duplicated (30%) and reordered, the network splits twice, and 10% of nodes crash."""
-    all_nodes, period_s = [*range(num_nodes)], swarm.gossip.period_s
+    all_nodes = [*range(num_nodes)]
+    period_s = swarm.gossip.period_s
     starting = [asyncio.ensure_future(start_swarm(swarm, num_nodes, num_publishers=0))]
     await swarm.clock.sleep(2 * period_s)
     for num_sides in (2, 3):

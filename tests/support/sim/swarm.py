@@ -72,13 +72,16 @@ class Swarm:
         gossip: GossipConfig | None = None,
         measure_traffic: bool = False,
     ) -> None:
-        self.clock, self.history, self.rng = VirtualClock(), History(), random.Random(seed)
+        self.clock = VirtualClock()
+        self.history = History()
+        self.rng = random.Random(seed)
         self.links = Links(conditions or NetworkConditions())
         self.gossip = gossip or GossipConfig()
         self.members: dict[int, Member] = {}
         self.traffic = TrafficMeter()
         self._running: dict[int, AsyncExitStack] = {}
-        self._seed, self._measure_traffic = seed, measure_traffic
+        self._seed = seed
+        self._measure_traffic = measure_traffic
         self._network = Network(links=self.links, rng=random.Random(f"links {seed}"), observer=self._observe)
 
     async def __aenter__(self) -> Swarm:
@@ -138,7 +141,8 @@ class Swarm:
         await transport.start(node.handler)
         stack.push_async_callback(transport.close)
         stack.push_async_callback(_cancel_and_wait, asyncio.ensure_future(node.run()))
-        member.node, self._running[member.index] = node, stack
+        member.node = node
+        self._running[member.index] = stack
         return node
 
     def make_transport(self, index: int) -> SimulatedTransport:
@@ -154,7 +158,8 @@ class Swarm:
         if member.node is None:
             raise ValueError(f"node {index} is already offline")
         self._record("crash", index)
-        before, member.contacts = member.node.ledger.replica, member.node.peers.addresses()
+        before = member.node.ledger.replica
+        member.contacts = member.node.peers.addresses()
         member.node = None
         await self._running.pop(index).aclose()
         reopened = Ledger(member.store, GENESIS, RUN_ID, THETA0, member.budget_bytes).replica
@@ -163,9 +168,11 @@ class Swarm:
 
     async def publish(self, index: int) -> bytes:
         """Publish a random update from this node, acknowledge it if it counts, and return its record id."""
-        node, member = self.node(index), self.members[index]
+        node = self.node(index)
+        member = self.members[index]
         member.last_seq += 1
-        rollback_id, clock = node.ledger.manifest.body.rollback_id, node.ledger.records.next_clock
+        rollback_id = node.ledger.manifest.body.rollback_id
+        clock = node.ledger.records.next_clock
         record, delta = make_update(index, member.last_seq, invite=member.invite, rollback_id=rollback_id, clock=clock)
         if await node.publish(record, delta):
             self.history.acknowledge(record, delta)

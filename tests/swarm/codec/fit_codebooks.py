@@ -26,7 +26,8 @@ TOPK_FRACTION = 0.25
 def draw_samples(kind: str, num_values: int, seed: int = 0) -> npt.NDArray[np.float32]:
     """Draw values by transforming uniform samples, which NumPy keeps reproducible across versions."""
     rng = np.random.Generator(np.random.PCG64(seed))
-    first, second = rng.random(num_values), rng.random(num_values)
+    first = rng.random(num_values)
+    second = rng.random(num_values)
     radius = np.sqrt(-2 * np.log1p(-first))
     if kind == "gaussian":
         values = radius * np.cos(2 * np.pi * second)

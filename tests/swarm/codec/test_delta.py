@@ -147,7 +147,8 @@ def test_fixed_point_values_and_dequantize_agree() -> None:
         fixed_point = to_fixed_point(delta)
         assert fixed_point.values.dtype == np.int32 and np.array_equal(fixed_point.indices, delta.indices)
         assert np.array_equal(fixed_point.values * 2.0**-26, delta.dequantize(-26).astype(np.float64))
-    level, unit = TOP_K.levels[15], 13 << 3
+    level = TOP_K.levels[15]
+    unit = 13 << 3
     assert to_fixed_point(DELTA).values[1] == level * unit
 
 

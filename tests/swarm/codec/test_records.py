@@ -115,7 +115,8 @@ def test_signed_bytes_follow_the_specification() -> None:
     )
 )
 def test_record_round_trip(fields: dict[str, object]) -> None:
-    record = sign_record(body := replace(BODY, **fields), KEY)
+    body = replace(BODY, **fields)
+    record = sign_record(body, KEY)
     assert decode_record(record.wire, run_id=RUN_ID) == record and record.body == body
 
 
@@ -195,7 +196,8 @@ def test_genesis_round_trip(data: st.DataObject) -> None:
     configs = st.dictionaries(st.text(st.characters(codec="utf-8"), min_size=1, max_size=20), scalars | st.just("é"))
     tensors = []
     for name in names:
-        rows, columns = data.draw(st.integers(1, 500)), data.draw(st.integers(1, 500))
+        rows = data.draw(st.integers(1, 500))
+        columns = data.draw(st.integers(1, 500))
         num_synapses = data.draw(st.integers(1, rows * columns) | st.none())
         tensors.append(
             TensorSpec(

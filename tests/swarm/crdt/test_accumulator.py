@@ -16,7 +16,8 @@ from tests.swarm.codec.examples import random_delta
 from tests.swarm.crdt.builders import MAX_VALUE, make_delta
 
 SIZE = CHUNK_COORDINATES + 64
-INT64_MAX, INT64_MIN = (1 << 63) - 1, -(1 << 63)
+INT64_MAX = (1 << 63) - 1
+INT64_MIN = -(1 << 63)
 
 # Most indices are at the ends of the chunks, so that deltas overlap.
 INDICES = st.sampled_from([0, CHUNK_COORDINATES - 1, CHUNK_COORDINATES, SIZE - 1]) | st.integers(0, SIZE - 1)
@@ -45,7 +46,8 @@ def test_any_order_and_grouping_gives_the_sum_of_python_integers(
     for delta, weight in terms:
         for index, value in zip(delta.indices.tolist(), delta.values.tolist(), strict=True):
             expected[index] = wrap(int(expected[index]) + weight * value)
-    shuffled, split = data.draw(st.permutations(terms)), data.draw(st.integers(0, len(terms)))
+    shuffled = data.draw(st.permutations(terms))
+    split = data.draw(st.integers(0, len(terms)))
     assert start.accumulate(shuffled[:split]).accumulate(shuffled[split:]) == from_values(expected)
 
 
@@ -61,13 +63,12 @@ def test_subtraction_leaves_no_trace(
 @pytest.mark.parametrize("density", [0.01, 1.0])
 @pytest.mark.parametrize("implementation", ALL)
 def test_encoded_deltas_wrap_around_in_every_implementation(implementation: str, density: float) -> None:
-    size, rng = 3000, np.random.default_rng(0)
+    size = 3000
+    rng = np.random.default_rng(0)
     initial = rng.choice(np.array([INT64_MIN, INT64_MAX], np.int64), size)
     with using(implementation):
-        delta, start = (
-            read_delta(encode_delta(random_delta(rng, size, density)), num_coordinates=size),
-            from_values(initial),
-        )
+        delta = read_delta(encode_delta(random_delta(rng, size, density)), num_coordinates=size)
+        start = from_values(initial)
         values = Accumulator.zero(size).accumulate([(delta, 1)]).chunks[0].values.tolist()
         exact = [old + WEIGHT_ONE * value for old, value in zip(initial.tolist(), values, strict=True)]
         assert min(exact) < INT64_MIN and max(exact) > INT64_MAX

@@ -181,7 +181,8 @@ def test_different_rollbacks_have_different_ids() -> None:
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 11)), max_size=8))
 def test_removals_are_the_fewest_ranges_that_keep_each_first_reason(steps: list[tuple[bool, int]]) -> None:
     updates = [make_record(ADA, seq) for seq in range(1, 13)]
-    records, reasons = apply(START, *updates, Seal()), dict[int, str]()
+    records = apply(START, *updates, Seal())
+    reasons = dict[int, str]()
     for is_rollback, position in steps:
         if position not in reasons:
             target = updates[position].id

@@ -31,7 +31,8 @@ from spikemesh.swarm.crdt.record_set import ID_DIGITS
 from spikemesh.swarm.crdt.sync import MAX_LISTED_IDS, MAX_RANGES, MAX_RECORDS
 from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, START, Seal, apply, make_record
 
-BODY, ZERO = make_record(ADA).body, Accumulator.zero(1)
+BODY = make_record(ADA).body
+ZERO = Accumulator.zero(1)
 MAX_MESSAGES = ID_DIGITS + 3
 """Each message descends one digit. Id lists, wanted ids and records follow."""
 

@@ -22,7 +22,8 @@ from spikemesh.swarm.transport.p2p import P2PTransport
 from tests.support.sim.fixtures import GENESIS, RUN_ID, make_identity, make_update
 from tests.swarm.hostile.attacks import agree_with
 
-PAUSE_S, RETRY_S = 10.0, 0.2
+PAUSE_S = 10.0
+RETRY_S = 0.2
 LONG_BYTES = 16 << 20
 EMPTY_MESSAGE = SyncMessage(
     roster_digest=Roster.initial(GENESIS, RUN_ID).digest,
@@ -57,10 +58,13 @@ class Attacker:
     def __init__(
         self, number: int, run_id: bytes, invite: Identity | None = None, transport: Transport | None = None
     ) -> None:
-        self._number, self._run_id, self._invite = number, run_id, invite
+        self._number = number
+        self._run_id = run_id
+        self._invite = invite
         self.identity = make_identity(number)
         self.transport = transport or P2PTransport(secret_key=self.identity.secret, bind="127.0.0.1:0")
-        self.blobs, self.requested = dict[bytes, bytes](), set[tuple[bytes, bytes]]()
+        self.blobs = dict[bytes, bytes]()
+        self.requested = set[tuple[bytes, bytes]]()
 
     async def __aenter__(self) -> Attacker:
         await self.transport.start(self._answer)

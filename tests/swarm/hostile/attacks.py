@@ -65,7 +65,8 @@ def agree_with(message: SyncMessage) -> SyncMessage:
 
 def forge_addresses(attacker: Node) -> None:
     """Make a node answer greetings with wrong addresses for real peers, plus many nonexistent peers."""
-    serve, made_up = attacker.handler, count()
+    serve = attacker.handler
+    made_up = count()
 
     async def answer(peer_id: bytes, request: bytes) -> bytes:
         reply = await serve(peer_id, request)

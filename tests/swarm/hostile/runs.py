@@ -69,7 +69,8 @@ class Run:
     """The honest nodes of a run. Node 0 is the founder and the admin. With a bucket, no node knows another."""
 
     def __init__(self, cluster: Cluster, backend: Backend) -> None:
-        self.cluster, self.bucket = cluster, MemoryBucket() if backend == "bucket" else None
+        self.cluster = cluster
+        self.bucket = MemoryBucket() if backend == "bucket" else None
         self.nodes: dict[int, Node] = {}
         self.deltas: dict[bytes, bytes] = {}
         """Every delta that `sign` has seen, by hash."""
@@ -86,7 +87,8 @@ class Run:
 
         def add_bucket(node: Node) -> None:
             if self.bucket is not None:
-                client, rng = BucketClient(self.bucket, run_inline), random.Random(number)
+                client = BucketClient(self.bucket, run_inline)
+                rng = random.Random(number)
                 node.add_bucket(BucketBackend(context=node.context, client=client, rng=rng, config=BUCKET))
 
         validation = Validation(evaluate=lambda theta: self.evaluate(theta), compute_weight=lambda n: WEIGHT_ONE // n)
@@ -150,7 +152,8 @@ def run_scenario(scenario: Callable[[Run], Awaitable[None]], backend: Backend, *
     """Run `scenario` in virtual time, and check that no node has crashed."""
 
     async def main(cluster: Cluster) -> None:
-        await scenario(run := Run(cluster, backend))
+        run = Run(cluster, backend)
+        await scenario(run)
         for number in run.nodes:
             if cluster.running[number].done():
                 cluster.running[number].result()
@@ -169,7 +172,9 @@ class Attacker:
     """
 
     def __init__(self, run: Run, invite: Identity | None) -> None:
-        self._run, self.invite, self.withheld = run, invite, set[bytes]()
+        self._run = run
+        self.invite = invite
+        self.withheld = set[bytes]()
         self._transports: dict[int, MemoryTransport] = {}
         self._indices: dict[bytes, int] = {}
         self._manifests: dict[int, SignedManifest] = {}
@@ -243,7 +248,8 @@ class Attacker:
         if (transport := self._transports.get(key)) is None:
             transport = self._transports[key] = MemoryTransport(self._run.cluster.network, id=peer_id(FIRST_KEY + key))
             await transport.start(lambda _peer_id, request: self._answer(key, decode_message(request)))
-        address, run_id = PeerInfo(id=transport.address.id), self._run.cluster.run_id
+        address = PeerInfo(id=transport.address.id)
+        run_id = self._run.cluster.run_id
         hello = Hello(run_id=run_id, address=address, is_training=True, proof=self._make_proof(key))
         for request in (message,) if node.peers.get(address.id) else (hello, message):
             data = encode_message(request)

@@ -70,7 +70,8 @@ def test_banned_keys_cannot_displace_the_honest_sources_of_their_ban(monkeypatch
     monkeypatch.setattr(transfer, "MAX_OTHER_SOURCES", 0)  # With enough keys, the random peers are the attacker's too.
 
     async def scenario(run: Run) -> None:
-        attacker, victim = await start_with_member(run, MAX_SOURCES), run.nodes[1]
+        attacker = await start_with_member(run, MAX_SOURCES)
+        victim = run.nodes[1]
         assert run.admin.admin is not None
         run.cluster.network.link = lambda sender, receiver, rng: 0.2 if sender == run.admin.id else 0.001
         ban = (await run.admin.admin.apply(BanInvite("attacker", retract=True))).after.manifest

@@ -26,11 +26,13 @@ def test_repeating_a_question_does_not_prolong_a_comparison(fields: dict[str, An
         node = await cluster.start(1)
         for record, delta in UPDATES:
             await node.publish(record, delta)
-        attacker, requests = await cluster.start(ATTACKER, node), list[SyncMessage]()
+        attacker = await cluster.start(ATTACKER, node)
+        requests = list[SyncMessage]()
         serve = attacker.handler
 
         async def answer(peer_id: bytes, request: bytes) -> bytes:
-            if not isinstance(message := decode_message(request), SyncMessage):
+            message = decode_message(request)
+            if not isinstance(message, SyncMessage):
                 return await serve(peer_id, request)
             requests.append(message)
             return encode_message(replace(agree_with(message), set_digest=bytes(32), **fields))

@@ -61,7 +61,8 @@ class Guest:
     """A real volunteer on a node without an invite. By default, it trains one round for each of `deltas`."""
 
     def __init__(self, run: Run, folder: Path, deltas: Sequence[bytes], num_rounds: int | None = None) -> None:
-        self._run, self.trainer = run, ScriptedTrainer(deltas)
+        self._run = run
+        self.trainer = ScriptedTrainer(deltas)
         run.deltas |= {blake3(delta).digest(): delta for delta in deltas}
         self.worker = make_virtual_volunteer(
             run.nodes[GUEST],
@@ -114,7 +115,8 @@ def measure_loss(run: Run) -> float:
 
 def test_helpful_updates_count_and_credit_the_guest(backend: Backend, tmp_path: Path) -> None:
     async def scenario(run: Run) -> None:
-        loss_before, guest = measure_loss(run), Guest(run, tmp_path, [make_step(-0.05, seed) for seed in (901, 902)])
+        loss_before = measure_loss(run)
+        guest = Guest(run, tmp_path, [make_step(-0.05, seed) for seed in (901, 902)])
         await guest.train()
         updates = run.list_guest_updates()
         assert [(body.signer, body.worker, body.seq) for body in updates] == [
@@ -223,7 +225,8 @@ def test_guest_cannot_spend_the_gains_of_other_guests(backend: Backend) -> None:
 
 def test_delta_counts_once_under_any_key_even_after_a_retraction_and_a_restart(backend: Backend) -> None:
     async def scenario(run: Run) -> None:
-        attacker, members_delta = Attacker(run, None), next(iter(run.deltas.values()))
+        attacker = Attacker(run, None)
+        members_delta = next(iter(run.deltas.values()))
         copies = [attacker.sign(key, delta=HELPFUL) for key in range(3)]
         await attacker.wait_for_verdicts([*copies, attacker.sign(3, delta=members_delta)])
         assert [body.delta_hash for body in run.list_guest_updates()] == [blake3(HELPFUL).digest()]
@@ -266,7 +269,8 @@ def test_flood_is_bounded_and_does_not_delay_a_guest_that_has_helped(backend: Ba
     """After the guest's first update, fresh keys keep the queue full with submissions whose deltas are withheld."""
 
     async def scenario(run: Run) -> None:
-        attacker, validator = Attacker(run, None), run.admin.context.validator
+        attacker = Attacker(run, None)
+        validator = run.admin.context.validator
         assert validator is not None
         records = [attacker.sign(key) for key in range(MAX_QUEUED + 8)]
         attacker.withheld |= {record.body.delta_hash for record in records}

@@ -26,7 +26,8 @@ def test_forged_addresses_do_not_separate_honest_nodes(tmp_path: Path, cut: bool
 
     async def scenario(cluster: Cluster) -> None:
         nonlocal cut
-        is_cut, cut = cut, False
+        is_cut = cut
+        cut = False
         first = await cluster.start(1)
         second = await cluster.start(2, first)
         await cluster.start(ATTACKER, first, second, prepare=forge_addresses)

@@ -130,7 +130,8 @@ def test_records_with_wrong_blobs_crash_no_volunteer(tmp_path: Path) -> None:
     """A member's records claim the initial weights as a delta, or a real delta with a wrong length."""
 
     async def scenario(swarm: HonestSwarm) -> None:
-        genesis, delta = swarm.members[0].folder.read_genesis(), make_delta(0)
+        genesis = swarm.members[0].folder.read_genesis()
+        delta = make_delta(0)
         async with swarm.make_attacker() as attacker:
             await swarm.push_to_all(attacker, [attacker.sign(1, delta).wire])
             await swarm.train_and_converge(num_others=1)
@@ -174,11 +175,9 @@ def test_sybils_cannot_lock_out_or_starve_volunteers(tmp_path: Path) -> None:
         first = swarm.addresses[0]
         numbers = range(ATTACKER, ATTACKER + NUM_STALLING + NUM_CONNECTIONS + NUM_WITHHOLDING)
         keys = [swarm.make_attacker(number) for number in numbers]
-        stalling, holding, withholding = (
-            keys[:NUM_STALLING],
-            keys[NUM_STALLING:-NUM_WITHHOLDING],
-            keys[-NUM_WITHHOLDING:],
-        )
+        stalling = keys[:NUM_STALLING]
+        holding = keys[NUM_STALLING:-NUM_WITHHOLDING]
+        withholding = keys[-NUM_WITHHOLDING:]
 
         def count_requested(member: ControlledVolunteer) -> int:
             status = member.statistics()

@@ -31,8 +31,10 @@ def get_corrections(events: list[Event]) -> list[bool]:
 @pytest.mark.parametrize("is_member", [True, False])
 def test_false_digests_cause_at_most_one_recomputation_per_pause_and_no_download(is_member: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
-        sealer, member = await start_pair(cluster, events := list[Event]())
-        before, num_fetched = get_digests(member), member.admission.num_deltas_fetched
+        events = list[Event]()
+        sealer, member = await start_pair(cluster, events)
+        before = get_digests(member)
+        num_fetched = member.admission.num_deltas_fetched
         attacker = await cluster.start(ATTACKER, sealer, member, invite=INVITE if is_member else None)
         attacker.ledger.replica = forge_replica(attacker.ledger.replica)
         attacker.catch_up.report_mismatch = lambda: None  # type: ignore[method-assign]
@@ -46,7 +48,8 @@ def test_false_digests_cause_at_most_one_recomputation_per_pause_and_no_download
 
 def test_accumulator_corrupted_in_memory_is_corrected() -> None:
     async def scenario(cluster: Cluster) -> None:
-        sealer, member = await start_pair(cluster, events := list[Event]())
+        events = list[Event]()
+        sealer, member = await start_pair(cluster, events)
         member.ledger.replica = forge_replica(member.ledger.replica)
         await sealer.publish(*make_update(0, 3))  # A real fault also changes the digest only at the next update.
         before = get_digests(sealer)

@@ -45,7 +45,8 @@ def test_record_is_admitted_only_if_its_blob_is_a_matching_delta(tmp_path: Path)
         blobs = [INITIAL_WEIGHTS, *(delta for _, delta in deltas)]
         lengths = {1, *map(len, blobs)}
         numbers = count(1)
-        records, num_valid = [], 0
+        records = []
+        num_valid = 0
         for blob, length in product(blobs, lengths):
             records.append(forge_update(blob, next(numbers), length))
             num_valid += len(blob) == length and blob is not INITIAL_WEIGHTS
@@ -64,7 +65,8 @@ def test_corrupted_records_are_rejected(tmp_path: Path) -> None:
     """Truncate and extend a valid record, and flip a bit in every part of it."""
 
     async def scenario(cluster: Cluster) -> None:
-        node, (record, delta) = await cluster.start(1), make_update(ATTACKER, 1)
+        node = await cluster.start(1)
+        (record, delta) = make_update(ATTACKER, 1)
         node.ledger.store.blobs.put_verified(record.body.delta_hash, delta)
         wire = record.wire
         flipped = [wire[:n] + bytes([wire[n] ^ 1]) + wire[n + 1 :] for n in range(len(wire))]
@@ -80,7 +82,8 @@ def test_records_with_borrowed_authority_do_not_count() -> None:
     """A member poses as the validator of a guest, an outsider copies a member's proof, and another run is replayed."""
 
     async def scenario(cluster: Cluster) -> None:
-        node, (valid, delta) = await cluster.start(1), make_update(2, 1)
+        node = await cluster.start(1)
+        (valid, delta) = make_update(2, 1)
         stolen = msgspec.structs.replace(valid.body, signer=peer_id(ATTACKER))
         records = [
             make_update(2, 1, guest=Guest(peer_id(ATTACKER), 0))[0],

@@ -97,7 +97,8 @@ def test_each_class_of_peers_has_a_third_of_the_slots_reserved(counts: bool) -> 
 
 def test_freed_slot_skips_canceled_waiters() -> None:
     async def scenario() -> None:
-        slots, order = FairSlots(3), list[int]()
+        slots = FairSlots(3)
+        order = list[int]()
         blocked = asyncio.Event()
 
         async def hold(number: int) -> None:

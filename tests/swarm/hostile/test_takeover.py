@@ -34,7 +34,8 @@ class Attack:
     """A run with honest members that have trained, and an attacker who has the given role."""
 
     def __init__(self, run: Run, role: str) -> None:
-        self.run, self.role = run, role
+        self.run = run
+        self.role = role
         invites = {"outsider": Identity(bytes(32)), "guest": None}
         self.attacker = Attacker(run, invites.get(role, ATTACKER_INVITE))
 
@@ -109,7 +110,8 @@ def test_a1_a2_forged_snapshot_is_never_adopted(
     """The attacker publishes tiny updates, withholds a delta and offers snapshots, also to a node that is empty."""
 
     async def scenario(attack: Attack) -> None:
-        run, attacker = attack.run, attack.attacker
+        run = attack.run
+        attacker = attack.attacker
         await attack.start(num_members, num_rounds)
         await attack.send([attacker.sign(0, seq) for seq in range(2, 2 + num_updates)])
         await run.seal()
@@ -134,9 +136,12 @@ def test_a3_different_updates_for_two_halves_do_not_split_the_run(backend: Backe
     """Both updates have the same signer and sequence number, and each half of the run receives only one."""
 
     async def scenario(attack: Attack) -> None:
-        run, attacker, network = attack.run, attack.attacker, attack.run.cluster.network
+        run = attack.run
+        attacker = attack.attacker
+        network = attack.run.cluster.network
         await attack.start(4)
-        nodes, link = [*run.nodes.values()], network.link
+        nodes = [*run.nodes.values()]
+        link = network.link
         halves = {node.id: number // 2 for number, node in enumerate(nodes)}
         network.link = lambda a, b, rng: None if {halves.get(a), halves.get(b)} == {0, 1} else link(a, b, rng)
         records = [attacker.sign(0, 1 << 20) for _ in range(2)]
@@ -160,7 +165,8 @@ def test_a4_junk_does_not_make_an_update_permanent(backend: Backend, role: str) 
     """The junk is larger than the disk budget. Afterward, the admin can still retract every update."""
 
     async def scenario(attack: Attack) -> None:
-        run, attacker = attack.run, attack.attacker
+        run = attack.run
+        attacker = attack.attacker
         await attack.start(budget_bytes=0)
         await attack.send([first := attacker.sign(1)])
         await run.seal()

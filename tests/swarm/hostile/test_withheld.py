@@ -50,7 +50,8 @@ def test_overdue_downloads_release_their_slots(tmp_path: Path) -> None:
 
     async def scenario(cluster: Cluster) -> None:
         first, second = await start_contributors(cluster, 1, 2)
-        numbers, admissions = range(ATTACKER, ATTACKER + 1 + MAX_FETCHES // MAX_FETCHES_PER_SENDER), []
+        numbers = range(ATTACKER, ATTACKER + 1 + MAX_FETCHES // MAX_FETCHES_PER_SENDER)
+        admissions = []
         attackers = [await cluster.start(number, first) for number in numbers]
         for number, attacker in zip(numbers, attackers, strict=True):
             await attacker.publish(*make_update(number, 1))
@@ -73,7 +74,8 @@ def test_overdue_downloads_release_their_slots(tmp_path: Path) -> None:
 
 def test_oldest_overdue_download_is_canceled_at_the_limit(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
-        overdue, fetches = OverdueFetches(max_bytes=2), [cluster.clock.sleep(wait_s) for wait_s in (5, 1, 1)]
+        overdue = OverdueFetches(max_bytes=2)
+        fetches = [cluster.clock.sleep(wait_s) for wait_s in (5, 1, 1)]
         waits = [overdue.wait_for(asyncio.ensure_future(fetch), num_bytes=1) for fetch in fetches]
         canceled, *arrived = await asyncio.gather(*waits, return_exceptions=True)
         assert isinstance(canceled, PeerUnreachable)

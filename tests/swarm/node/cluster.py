@@ -43,7 +43,9 @@ class Cluster:
     def __init__(
         self, folder: Path | None, link: Link | None = None, seed: int = 0, genesis: Genesis = GENESIS
     ) -> None:
-        self.folder, self.genesis, self.run_id = folder, genesis, compute_run_id(genesis)
+        self.folder = folder
+        self.genesis = genesis
+        self.run_id = compute_run_id(genesis)
         self.clock = VirtualClock()
         rng = random.Random(seed)
         self.network = MemoryNetwork(rng=rng) if link is None else MemoryNetwork(link=link, rng=rng)
@@ -158,7 +160,8 @@ class NumpyTrainer:
         return self.loss
 
     def rebase(self, theta: Vector) -> None:
-        self.live, self.base = theta[:] + (self.live - self.base), theta[:]
+        self.live = theta[:] + (self.live - self.base)
+        self.base = theta[:]
         self.rebased_on.append(theta[:])
 
     def reset(self, theta: Vector) -> None:
@@ -195,7 +198,8 @@ class NumpyTrainer:
         delta = QuantizedDelta.from_values(
             update[indices], indices, NUM_COORDINATES, TOP_K, GENESIS.fixed_point_exponent
         )
-        self.live, self.round_steps = self.base.copy(), 0
+        self.live = self.base.copy()
+        self.round_steps = 0
         return RoundResult(
             delta=encode_delta(delta), weight=max(1, 4096 // num_workers), num_tokens=8, num_sent=len(indices)
         )

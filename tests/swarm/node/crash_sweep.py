@@ -35,7 +35,8 @@ from tests.swarm.node.cluster import NumpyTrainer, make_virtual_volunteer
 from tests.swarm.store.samples import count_checkpoint_calls
 from tests.swarm.transport.memory import MemoryNetwork, MemoryTransport
 
-NUM_SEALED, NUM_ROUNDS = 12, 2
+NUM_SEALED = 12
+NUM_ROUNDS = 2
 FAULTS = {"kill": 0, "torn": -1, "EIO": errno.EIO, "ENOSPC": errno.ENOSPC}
 
 
@@ -82,7 +83,8 @@ async def make_upstream() -> Upstream:
 
 async def run_session(folder: Path, seed: int, log_fd: int, announced: Sequence[Announcement] = ()) -> None:
     """Do all steps that an earlier session has not done, and log each announcement to the descriptor `log_fd`."""
-    clock, identity = VirtualClock(), make_identity(1)
+    clock = VirtualClock()
+    identity = make_identity(1)
     with Store.open(folder) as store:
         ledger = Ledger(store, GENESIS, RUN_ID, THETA0)
         check(ledger, announced)
@@ -180,7 +182,8 @@ def sweep(root: Path, fault: int) -> tuple[int, int]:
     LIBRARY.faults_arm(0, 0, 0)
     with count_checkpoint_calls(LIBRARY) as checkpoint_calls:
         run_without_fault(root / "no-fault")
-    num_calls, num_ended = int(LIBRARY.faults_calls()), 0
+    num_calls = int(LIBRARY.faults_calls())
+    num_ended = 0
     for call_index in range(1, num_calls + 1):
         folder = root / "node"
         shutil.rmtree(folder, ignore_errors=True)
@@ -196,5 +199,6 @@ def sweep(root: Path, fault: int) -> tuple[int, int]:
 
 
 if __name__ == "__main__":
-    LIBRARY, UPSTREAM = ctypes.CDLL(None), run_in_virtual_time(make_upstream())
+    LIBRARY = ctypes.CDLL(None)
+    UPSTREAM = run_in_virtual_time(make_upstream())
     print(*sweep(Path(sys.argv[2]), FAULTS[sys.argv[1]]))  # noqa: T201

@@ -45,7 +45,8 @@ each_backend = pytest.mark.parametrize("backend", ["gossip", "bucket"])
 
 
 def add_bucket(node: Node, objects: ObjectStore, seed: int) -> None:
-    client, rng = BucketClient(objects, run_inline), random.Random(seed)
+    client = BucketClient(objects, run_inline)
+    rng = random.Random(seed)
     node.add_bucket(BucketBackend(client=client, context=node.context, rng=rng, config=BUCKET_CONFIG))
 
 
@@ -55,7 +56,8 @@ class MemoryBucket:
     url = "in memory"
 
     def __init__(self, serves: Callable[[bytes], bool]) -> None:
-        self.objects, self._serves = dict[str, bytes](), serves
+        self.objects = dict[str, bytes]()
+        self._serves = serves
 
     def list_page(self, folder: str, *, after: str = "", limit: int = 1000) -> list[tuple[str, int]]:
         paths = ((path.rpartition("/"), len(data)) for path, data in self.objects.items())
@@ -91,11 +93,13 @@ class Mesh(Cluster):
     def __init__(self, backend: str, folder: Path | None, genesis: Genesis) -> None:
         super().__init__(folder, self._link, genesis=genesis)
         self._isolated = set[bytes]()
-        self.backend, self.bucket = backend, MemoryBucket(self._serves)
+        self.backend = backend
+        self.bucket = MemoryBucket(self._serves)
         self.nodes: dict[int, Node] = {}
         self.downloads = Counter[bytes]()
         self.is_withheld: Callable[[bytes], bool] = lambda digest: False
-        self._events, self._last_seqs = defaultdict[int, list[Event]](list), Counter[int]()
+        self._events = defaultdict[int, list[Event]](list)
+        self._last_seqs = Counter[int]()
         self._deltas: dict[bytes, bytes] = {}
 
     async def join(self, number: int, *, is_connected: bool = True, **options: Any) -> Node:
@@ -139,7 +143,8 @@ class Mesh(Cluster):
 
     async def publish(self, number: int, count: int = 1, **fields: Any) -> list[Record]:
         """Publish `count` random updates from a node at once."""
-        node, published = self.nodes[number], []
+        node = self.nodes[number]
+        published = []
         for _ in range(count):
             self._last_seqs[number] += 1
             records = node.ledger.records
@@ -195,7 +200,8 @@ class Mesh(Cluster):
             return has_all and all(get_digests(first) == get_digests(other) for other in others)
 
         await self.wait_until(is_settled, timeout_s=timeout_s)
-        replica, size = next(iter(self.nodes.values())).ledger.replica, self.genesis.num_coordinates
+        replica = next(iter(self.nodes.values())).ledger.replica
+        size = self.genesis.num_coordinates
         expected = np.zeros(size, np.int64)
         for (digest, weight), count in Counter(
             (b.delta_hash, b.weight) for b in get_visible(replica.records).values()
@@ -214,7 +220,8 @@ class Mesh(Cluster):
         return True
 
     def _observe(self, node: Node) -> None:
-        serve, publish = node.handler, node.publish
+        serve = node.handler
+        publish = node.publish
 
         async def serve_unless_withheld(peer_id: bytes, request: bytes) -> bytes:
             message = decode_message(request)

@@ -35,7 +35,9 @@ class FaultyBucket:
     """
 
     def __init__(self, inner: Bucket, rng: random.Random, rate: float = 0.0) -> None:
-        self.inner, self.rng, self.rate = inner, rng, rate
+        self.inner = inner
+        self.rng = rng
+        self.rate = rate
         self.url = inner.url
         self.log: list[tuple[str, str]] = []
         self.bytes_read = 0
@@ -306,7 +308,8 @@ def test_nodes_that_are_never_online_together_converge(prunes_bucket: bool) -> N
     """Every node has the smallest budget. The bucket's owner may delete the deltas that a snapshot covers."""
 
     async def scenario(mesh: Mesh) -> None:
-        num_visible, ids = 0, []
+        num_visible = 0
+        ids = []
 
         async def visit(number: int) -> Node:
             node = await mesh.join(number, budget_bytes=0)

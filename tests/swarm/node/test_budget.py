@@ -31,7 +31,8 @@ def count_delta_bytes(ledger: Ledger) -> int:
 
 
 def check_archive(ledger: Ledger) -> None:
-    blobs, sealed = ledger.store.blobs, [*get_visible(ledger.manifest).values()]
+    blobs = ledger.store.blobs
+    sealed = [*get_visible(ledger.manifest).values()]
     assert count_delta_bytes(ledger) <= ledger.budget_bytes
     assert all(blobs.has(record.body.delta_hash) for record in ledger.records.tail.values())
     is_stored = [blobs.has(body.delta_hash) for body in reversed(sealed)]
@@ -81,13 +82,15 @@ def test_startup_deletes_orphan_blobs_but_keeps_the_initial_weights(tmp_path: Pa
 @pytest.mark.parametrize("command", ["retract", "rollback"])
 def test_moderation_reaches_exactly_as_far_as_the_archive(command: str) -> None:
     async def scenario(mesh: Mesh) -> None:
-        admin, _ = await mesh.join(0, budget_bytes=0), await mesh.join(1)
+        admin = await mesh.join(0, budget_bytes=0)
+        _ = await mesh.join(1)
         for _ in range(4):
             await mesh.publish(0, 20)
             await mesh.seal()
         await mesh.publish(0, 2)
         await mesh.settle(82)
-        ledger, ids = admin.ledger, [*get_visible(admin.ledger.manifest)]
+        ledger = admin.ledger
+        ids = [*get_visible(admin.ledger.manifest)]
         reach = ledger.archive.num_reversible
         assert 0 < reach < len(ids)
 
@@ -118,7 +121,8 @@ def test_members_train_without_a_sealer_until_the_budget_is_full(tmp_path: Path,
     num_rounds = 40
 
     async def scenario(mesh: Mesh) -> None:
-        volunteers, tasks = {}, {}
+        volunteers = {}
+        tasks = {}
 
         async def train(number: int) -> None:
             await mesh.join(number, budget_bytes=0)

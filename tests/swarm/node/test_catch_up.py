@@ -41,7 +41,8 @@ async def seal(mesh: Mesh) -> None:
 
 async def start_wide_run(mesh: Mesh) -> Node:
     """Seal enough updates that a bucket gets a snapshot."""
-    admin, delta = await mesh.join(0), make_wide_delta(1, stride=2)
+    admin = await mesh.join(0)
+    delta = make_wide_delta(1, stride=2)
     await mesh.publish(0, 1 + 4 * 8 * WIDTH // len(delta), delta=delta)
     await seal(mesh)
     return admin

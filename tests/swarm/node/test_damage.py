@@ -34,7 +34,8 @@ def damage_file(mesh: Mesh, number: int, digest: bytes) -> None:
 
 
 def damage_memory(node: Node) -> None:
-    replica, error = node.ledger.replica, Delta(NUM_COORDINATES, np.array([7]), np.array([1], np.int32))
+    replica = node.ledger.replica
+    error = Delta(NUM_COORDINATES, np.array([7]), np.array([1], np.int32))
     node.ledger.replica = Replica(replica.records, replica.accumulator.accumulate([(error, 1)]))
 
 

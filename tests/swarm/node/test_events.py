@@ -25,7 +25,8 @@ class FakeClock:
 
 
 def make_bus() -> tuple[EventBus, FakeClock, list[Event]]:
-    clock, delivered = FakeClock(), list[Event]()
+    clock = FakeClock()
+    delivered = list[Event]()
     return EventBus(clock, delivered.append), clock, delivered  # type: ignore[arg-type]
 
 

@@ -120,7 +120,8 @@ def test_diverged_set_is_bounded_by_the_peer_table(tmp_path: Path) -> None:
 
 def test_offered_manifests_and_their_sources_are_bounded() -> None:
     async def scenario(cluster: Cluster) -> None:
-        admin, node = await cluster.start(0), await cluster.start(1)
+        admin = await cluster.start(0)
+        node = await cluster.start(1)
         manifests = []
         for seq in range(1, 2 * MAX_CANDIDATES + 1):
             await admin.publish(*make_update(0, seq))

@@ -83,7 +83,8 @@ def test_sum_is_exact_through_snapshots_deltas_retraction_and_restart(tmp_path: 
 
 def test_ledger_memory_does_not_grow_with_the_model(tmp_path: Path) -> None:
     def measure_peak_bytes(size: int) -> int:
-        genesis, theta0 = make_genesis(size), np.zeros(size, np.float32)
+        genesis = make_genesis(size)
+        theta0 = np.zeros(size, np.float32)
         record, delta = make_update(0, 1, delta=make_delta(size, 0), run_id=(run_id := compute_run_id(genesis)))
         with Store.open(tmp_path / str(size)) as store:
             tracemalloc.start()
@@ -98,7 +99,8 @@ def test_ledger_memory_does_not_grow_with_the_model(tmp_path: Path) -> None:
             finally:
                 tracemalloc.stop()
 
-    small, large = 12 * CHUNK_COORDINATES, 60 * CHUNK_COORDINATES
+    small = 12 * CHUNK_COORDINATES
+    large = 60 * CHUNK_COORDINATES
     assert measure_peak_bytes(large) - measure_peak_bytes(small) < 0.1 * (large - small)
 
 
@@ -109,8 +111,11 @@ def test_updates_that_arrive_during_a_merge_share_the_next_pass(
     monkeypatch.setattr(admission, "MAX_DOWNLOADED_BYTES", 1 if is_backed_up else 1 << 20)
 
     async def scenario(mesh: Mesh) -> None:
-        source, node = await mesh.join(0), await mesh.join(1, is_connected=False)
-        records, batch_sizes, insert = await mesh.publish(0, 3), [], node.ledger.insert
+        source = await mesh.join(0)
+        node = await mesh.join(1, is_connected=False)
+        records = await mesh.publish(0, 3)
+        batch_sizes = []
+        insert = node.ledger.insert
         node.ledger.insert = lambda new, deltas: batch_sizes.append(len(new)) or insert(new, deltas)
         for record in records:  # These need no download.
             node.ledger.store.blobs.put_verified(
@@ -145,7 +150,8 @@ def test_damaged_scratch_file_is_detected(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("span", [slice(None), slice(3, 3), slice(CHUNK_COORDINATES - 1, SIZE - 2), slice(-4, None)])
 def test_any_slice_of_the_weights_equals_the_formula(tmp_path: Path, span: slice) -> None:
-    values, theta0 = np.arange(SIZE, dtype=np.int32), np.random.default_rng(0).standard_normal(SIZE, np.float32)
+    values = np.arange(SIZE, dtype=np.int32)
+    theta0 = np.random.default_rng(0).standard_normal(SIZE, np.float32)
     total = make_pooled_zero(tmp_path).accumulate([(Delta(SIZE, np.arange(SIZE), values), WEIGHT_ONE)])
     assert np.array_equal(WeightsView(total, theta0, -26)[span], (theta0 + values / 2**26).astype(np.float32)[span])
 

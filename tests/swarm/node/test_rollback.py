@@ -29,7 +29,8 @@ def test_rollback_discards_the_unfinished_round_and_the_optimizer_state(
     tmp_path: Path, backend: str, restart: str
 ) -> None:
     async def scenario(mesh: Mesh) -> None:
-        admin, _ = await mesh.join(0), await mesh.join(1)
+        admin = await mesh.join(0)
+        _ = await mesh.join(1)
         is_held = True
         volunteer, trainer = mesh.make_worker(1, tmp_path, 5, lambda: "by a test" * (is_held and trainer.step == 11))
         task = asyncio.ensure_future(volunteer.run())
@@ -55,7 +56,8 @@ def test_rollback_discards_the_unfinished_round_and_the_optimizer_state(
             assert trainer.round_steps == (2 if restart == "before the rollback arrives" else 0)
             await mesh.connect(1)
             await mesh.settle(1)
-        is_held, num_steps = False, trainer.step
+        is_held = False
+        num_steps = trainer.step
         await mesh.wait_until(lambda: volunteer.statistics().state == "training", timeout_s=ROUND_S)
         await mesh.clock.sleep(0.1)
         assert (trainer.round_steps, volunteer.statistics().round) == (0, 1)
@@ -72,7 +74,8 @@ def test_rollback_discards_the_unfinished_round_and_the_optimizer_state(
 @each_backend
 def test_finished_volunteer_resumes_after_a_rollback(tmp_path: Path, backend: str) -> None:
     async def scenario(mesh: Mesh) -> None:
-        admin, _ = await mesh.join(0), await mesh.join(1)
+        admin = await mesh.join(0)
+        _ = await mesh.join(1)
         volunteer, trainer = mesh.make_worker(1, tmp_path, 3)
         await volunteer.run()
         waiting = asyncio.ensure_future(volunteer.wait_for_rollback())
@@ -100,7 +103,8 @@ def test_finished_volunteer_resumes_after_a_rollback(tmp_path: Path, backend: st
 @each_backend
 def test_updates_from_before_a_rollback_do_not_count_when_they_arrive_later(tmp_path: Path, backend: str) -> None:
     async def scenario(mesh: Mesh) -> None:
-        admin, _ = await mesh.join(0), await mesh.join(1)
+        admin = await mesh.join(0)
+        _ = await mesh.join(1)
         _, poison = await mesh.publish(0, 2)
         await mesh.settle(2)
         await mesh.stop(1)

@@ -54,7 +54,8 @@ class SlowTransport:
 def test_deltas_download_over_a_slow_link(num_at_once: int) -> None:
     async def scenario() -> None:
         transport: Any = SlowTransport()
-        running, downlink = asyncio.create_task(transport.run()), Downlink()
+        running = asyncio.create_task(transport.run())
+        downlink = Downlink()
         for _ in range(2):  # The second pass uses the speed measured in the first.
             digests = [*BLOBS][:num_at_once]
             fetches = [fetch_blob(transport, PEERS[:5], digest, DELTA_BYTES, downlink=downlink) for digest in digests]

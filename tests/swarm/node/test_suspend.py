@@ -35,7 +35,8 @@ class SuspendableTime:
     CLOCK_BOOTTIME = CLOCK_MONOTONIC = 0
 
     def __init__(self, *, timers_run: bool) -> None:
-        self._timers_run, self._slept_s = timers_run, 0.0
+        self._timers_run = timers_run
+        self._slept_s = 0.0
 
     def suspend(self, duration_s: float) -> None:
         if self._timers_run:

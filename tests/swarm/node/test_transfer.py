@@ -39,7 +39,8 @@ class Server:
     """A peer that serves `data` for any hash. The `part` hook can modify each part or raise."""
 
     def __init__(self, data: bytes | None = BLOB, part: Callable[[GetBlob, bytes], bytes] = lambda _, d: d) -> None:
-        self.data, self.part = data, part
+        self.data = data
+        self.part = part
         self.sent: list[int] = []
 
     async def __call__(self, _peer: bytes, request: bytes) -> bytes:
@@ -122,7 +123,8 @@ def test_interrupted_download_resumes(tmp_path: Path, on_disk: bool) -> None:
     async def scenario(client: MemoryTransport, peers: list[PeerAddress]) -> bytes:
         return await fetch_blob(client, peers, DIGEST, len(BLOB), get_cache())
 
-    broken, later = Server(part=fail_midway), Server()
+    broken = Server(part=fail_midway)
+    later = Server()
     with pytest.raises(PeerUnreachable, match="none of 1 peers delivered"):
         run_with_servers([broken], scenario)
     assert run_with_servers([later], scenario) == BLOB
@@ -132,9 +134,8 @@ def test_interrupted_download_resumes(tmp_path: Path, on_disk: bool) -> None:
     # After success, the memory cache is emptied. The disk cache keeps its parts until `clear` is called.
     assert first == (BLOB[:PART_BYTES] if on_disk else None)
     if on_disk:
-        run_in_virtual_time(
-            DiskPartCache(parts := BlobStore(tmp_path / "parts", tmp_path / "corrupt"), run_inline, len(BLOB)).clear()
-        )
+        parts = BlobStore(tmp_path / "parts", tmp_path / "corrupt")
+        run_in_virtual_time(DiskPartCache(parts, run_inline, len(BLOB)).clear())
         assert not parts.total_bytes
 
 

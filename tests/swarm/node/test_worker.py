@@ -212,7 +212,9 @@ def test_restart_resumes_after_the_last_published_round(tmp_path: Path, lost: st
 def test_folder_holds_two_optimizer_states_during_a_save_and_one_at_rest(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         worker, trainer = make_worker(cluster, await cluster.start(1), 1, num_rounds=3)
-        folder, get_state, before_saves = tmp_path / "node-1" / "optimizer", trainer.state, []
+        folder = tmp_path / "node-1" / "optimizer"
+        get_state = trainer.state
+        before_saves = []
         folder.mkdir()
         (folder / "7-1.safetensors").write_bytes(b"saved before a rollback")
 
@@ -366,7 +368,9 @@ def test_worker_skips_only_rounds_that_another_has_really_published(
 
 
 def test_completed_rounds_are_the_median_of_reachable_authors(tmp_path: Path) -> None:
-    gone, present, attacker = 1, (2, 3), 4
+    gone = 1
+    present = (2, 3)
+    attacker = 4
     ended = {gone: 40, 2: 8, 3: 9, attacker: MAX_ROUNDS}
     records = RecordSet.initial(GENESIS, RUN_ID).insert(
         make_update(signer, seq)[0] for signer, last in ended.items() for seq in (1, last)
@@ -448,7 +452,8 @@ def test_canceled_offload_waits_for_its_work() -> None:
 @each_backend
 def test_withheld_update_changes_no_model_and_resets_the_optimizer(tmp_path: Path, backend: str) -> None:
     async def scenario(mesh: Mesh) -> None:
-        admin, _ = await mesh.join(0), await mesh.join(1)
+        admin = await mesh.join(0)
+        _ = await mesh.join(1)
         volunteer, trainer = mesh.make_worker(1, tmp_path, 3)
         compute_update = trainer.compute_update
 
@@ -476,7 +481,8 @@ def test_copied_key_is_detected_and_both_copies_count(tmp_path: Path, backend: s
     """With an open invite the node asks for a new key. Without one, a new key would be no member, so it only warns."""
 
     async def scenario(mesh: Mesh) -> None:
-        admin, _ = await mesh.join(0), await mesh.join(1)
+        admin = await mesh.join(0)
+        _ = await mesh.join(1)
         await mesh.publish(1)
         if not has_open_invite:
             await mesh.join(2)
@@ -514,7 +520,9 @@ def test_worker_forgets_its_old_updates_without_taking_them_for_a_copy(
 @each_backend
 def test_restored_backup_continues_after_its_last_published_round(tmp_path: Path, backend: str) -> None:
     async def scenario(mesh: Mesh) -> None:
-        admin, folder, backup = await mesh.join(0), tmp_path / "node-1", tmp_path / "backup"
+        admin = await mesh.join(0)
+        folder = tmp_path / "node-1"
+        backup = tmp_path / "backup"
         for num_rounds in (2, 4, 6):
             await mesh.join(1)
             await mesh.make_worker(1, tmp_path, num_rounds)[0].run()
@@ -556,7 +564,8 @@ def test_restored_backup_keeps_its_key_when_its_later_updates_arrive(tmp_path: P
 @each_backend
 def test_banned_volunteer_pauses_and_reports_why(tmp_path: Path, backend: str) -> None:
     async def scenario(mesh: Mesh) -> None:
-        _, node = await mesh.join(0), await mesh.join(1)
+        _ = await mesh.join(0)
+        node = await mesh.join(1)
         volunteer, _ = mesh.make_worker(1, tmp_path, 100)
         task = asyncio.ensure_future(volunteer.run())
         await mesh.settle(2)

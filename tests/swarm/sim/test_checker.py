@@ -17,7 +17,8 @@ from tests.support.sim.history import History, InvariantViolation
 
 
 def make_history(*numbers: int) -> tuple[History, list[Record]]:
-    history, records = History(), []
+    history = History()
+    records = []
     for number in numbers:
         record, delta = make_update(number, 1)
         history.acknowledge(record, delta)

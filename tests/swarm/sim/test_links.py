@@ -19,7 +19,8 @@ from tests.support.sim.disk import MemoryStore
 from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_update
 from tests.support.sim.links import Network, SimulatedTransport
 
-A, B = bytes([1]) * 32, bytes([2]) * 32
+A = bytes([1]) * 32
+B = bytes([2]) * 32
 
 
 def send_requests(links: Links, num_requests: int, timeout_s: float = 1.0) -> tuple[int, int]:
@@ -31,7 +32,8 @@ def send_requests(links: Links, num_requests: int, timeout_s: float = 1.0) -> tu
         return request
 
     async def scenario() -> int:
-        network, answered = Network(links=links, rng=random.Random(1), observer=lambda *_: None), 0
+        network = Network(links=links, rng=random.Random(1), observer=lambda *_: None)
+        answered = 0
         a, b = (SimulatedTransport(network, id=peer) for peer in (A, B))
         await a.start(handler)
         await b.start(handler)

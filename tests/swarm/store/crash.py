@@ -25,7 +25,8 @@ from spikemesh.swarm.store import Store
 from spikemesh.utils.files import write_file_atomic
 from tests.swarm.store.samples import count_checkpoint_calls, make_bytes, make_record, read_contents
 
-KILL, TORN = 0, -1
+KILL = 0
+TORN = -1
 BLOB = blake3(b"blob").digest(3000)
 
 
@@ -176,7 +177,8 @@ def _write_marker(what: str, which: str) -> None:
 
 if __name__ == "__main__":
     FAULTS = ctypes.CDLL(None)
-    mode, root = sys.argv[1], Path(sys.argv[2])
+    mode = sys.argv[1]
+    root = Path(sys.argv[2])
     TRACES = mode == "trace"
     if mode == "trace":
         _trace(root)

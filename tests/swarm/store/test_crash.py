@@ -58,7 +58,8 @@ def test_writes_are_synced_before_acknowledgment(faults: Path, folder: Path) -> 
     unsynced: set[str] = set()
     num_acknowledged = num_runs = 0
     for call in parse_calls(run_crash(faults, "trace", folder)):
-        path, parent = call.path, str(Path(call.path).parent)
+        path = call.path
+        parent = str(Path(call.path).parent)
         if call.name == "new":
             unsynced.clear()
             num_runs += 1

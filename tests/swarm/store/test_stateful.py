@@ -77,7 +77,8 @@ class StoreMachine(RuleBasedStateMachine):
     @rule(new=records, values=st.dictionaries(keys, blobs))
     def replace_records(self, new: list[bytes], values: dict[str, bytes]) -> None:
         self.store.replace_records(new, values)
-        self.records, self.values = [*dict.fromkeys(new)], self.values | values
+        self.records = [*dict.fromkeys(new)]
+        self.values = self.values | values
 
     @rule(key=keys, value=blobs)
     def set_value(self, key: str, value: bytes) -> None:

@@ -47,14 +47,16 @@ class File:
 
     def content(self, rng: random.Random | None = None) -> bytes:
         """Return the bytes that a program would read or, with `rng`, the bytes that survive a power cut."""
-        data, probability = bytearray(self.synced), 1.0 if rng is None else rng.choice(SURVIVAL_PROBABILITIES)
+        data = bytearray(self.synced)
+        probability = 1.0 if rng is None else rng.choice(SURVIVAL_PROBABILITIES)
         for call in self.unsynced:
             if call.name == "truncate":
                 if _survives(rng, probability):
                     del data[call.at :]
                     data.extend(bytes(call.at - len(data)))
                 continue
-            start, end = call.at, call.at + len(call.data)
+            start = call.at
+            end = call.at + len(call.data)
             while start < end:
                 stop = min(end, (start // SECTOR_BYTES + 1) * SECTOR_BYTES)
                 if _survives(rng, probability):
@@ -64,7 +66,8 @@ class File:
         return bytes(data)
 
     def sync(self) -> None:
-        self.synced, self.unsynced = self.content(), []
+        self.synced = self.content()
+        self.unsynced = []
 
     def after_a_power_cut(self, rng: random.Random) -> File:
         return File(self.content(rng))
@@ -131,10 +134,12 @@ class Folder:
         self.unsynced.setdefault(name, []).append(entry)
 
     def sync(self) -> None:
-        self.synced, self.unsynced = dict(self.entries), {}
+        self.synced = dict(self.entries)
+        self.unsynced = {}
 
     def after_a_power_cut(self, rng: random.Random) -> Folder:
-        survivors, probability = dict(self.synced), rng.choice(SURVIVAL_PROBABILITIES)
+        survivors = dict(self.synced)
+        probability = rng.choice(SURVIVAL_PROBABILITIES)
         for name, changes in self.unsynced.items():
             for entry in changes:
                 if not _survives(rng, probability):

@@ -60,7 +60,8 @@ async def echo(_peer: bytes, request: bytes) -> bytes:
 async def main() -> None:
     measure_lowering_mb_per_s(8 * MEGABYTE)
     report("passing bytes to iroh, patched", measure_lowering_mb_per_s(8 * MEGABYTE), "MB/s")
-    patched_write, iroh_ffi._UniffiRustBufferBuilder.write = iroh_ffi._UniffiRustBufferBuilder.write, slow_write
+    patched_write = iroh_ffi._UniffiRustBufferBuilder.write
+    iroh_ffi._UniffiRustBufferBuilder.write = slow_write
     report("passing bytes to iroh, unpatched", measure_lowering_mb_per_s(MEGABYTE), "MB/s")
     iroh_ffi._UniffiRustBufferBuilder.write = patched_write
 

@@ -51,7 +51,8 @@ def test_put_get_list_and_delete(url: str) -> None:
 
 
 def test_large_object_is_written_in_parts_and_read_in_ranges(url: str) -> None:
-    bucket, data = Bucket(url), random.Random(0).randbytes(UPLOAD_PART_BYTES + 1000)
+    bucket = Bucket(url)
+    data = random.Random(0).randbytes(UPLOAD_PART_BYTES + 1000)
     bucket.put("blobs/a", memoryview(data))
     assert bucket.read_range("blobs/a", 0, UPLOAD_PART_BYTES) == data[:UPLOAD_PART_BYTES]
     assert bucket.read_range("blobs/a", UPLOAD_PART_BYTES, 2000) == data[UPLOAD_PART_BYTES:]
@@ -90,7 +91,8 @@ def test_get_rejects_pipes_and_folders(tmp_path: Path) -> None:
 
 def test_symlinks_are_not_followed(tmp_path: Path) -> None:
     """Another user of the shared folder has replaced a subfolder and an object with symbolic links."""
-    own, shared = tmp_path / "own", tmp_path / "shared"
+    own = tmp_path / "own"
+    shared = tmp_path / "shared"
     own.mkdir()
     (own / "mine").write_bytes(b"precious")
     shared.mkdir()

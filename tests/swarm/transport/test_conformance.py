@@ -28,7 +28,8 @@ def test_handler_receives_requester_id(world, run):
         async def handler(peer, request):
             return peer + request
 
-        a, b = await world.start_node(), await world.start_node(handler)
+        a = await world.start_node()
+        b = await world.start_node(handler)
         reply = await a.request(b.address, b"hello", timeout_s=HANG_S, max_reply_bytes=100)
         assert reply == a.address.id + b"hello"
 
@@ -37,7 +38,8 @@ def test_handler_receives_requester_id(world, run):
 
 def test_empty_messages(world, run):
     async def scenario(world):
-        a, b = await world.start_node(), await world.start_node()
+        a = await world.start_node()
+        b = await world.start_node()
         assert await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0) == b""
 
     run(world, scenario)
@@ -45,7 +47,8 @@ def test_empty_messages(world, run):
 
 def test_ten_megabytes_both_ways(world, run):
     async def scenario(world):
-        a, b = await world.start_node(), await world.start_node()
+        a = await world.start_node()
+        b = await world.start_node()
         message = world.rng.randbytes(BIG_BYTES)
         assert await a.request(b.address, message, timeout_s=HANG_S, max_reply_bytes=BIG_BYTES) == message
 
@@ -79,7 +82,8 @@ def test_requests_to_several_peers_run_concurrently(world, run):
 
 def test_concurrent_requests_get_matching_replies(world, run):
     async def scenario(world):
-        a, b = await world.start_node(), await world.start_node()
+        a = await world.start_node()
+        b = await world.start_node()
         messages = [world.rng.randbytes(n) for n in range(300)]
         requests = [a.request(b.address, message, timeout_s=HANG_S, max_reply_bytes=300) for message in messages]
         assert await asyncio.gather(*requests) == messages
@@ -89,7 +93,8 @@ def test_concurrent_requests_get_matching_replies(world, run):
 
 def test_both_sides_dial_at_once(world, run):
     async def scenario(world):
-        a, b = await world.start_node(), await world.start_node()
+        a = await world.start_node()
+        b = await world.start_node()
         requests = [
             x.request(y.address, x.address.id, timeout_s=HANG_S, max_reply_bytes=32) for x, y in [(a, b), (b, a)] * 10
         ]
@@ -100,7 +105,8 @@ def test_both_sides_dial_at_once(world, run):
 
 def test_oversized_reply_is_rejected_and_next_request_succeeds(world, run):
     async def scenario(world):
-        a, b = await world.start_node(), await world.start_node()
+        a = await world.start_node()
+        b = await world.start_node()
         with pytest.raises(PeerUnreachable, match="a reply of 1000 bytes, but the limit is 999"):
             await a.request(b.address, bytes(1000), timeout_s=HANG_S, max_reply_bytes=999)
         assert await a.request(b.address, bytes(1000), timeout_s=HANG_S, max_reply_bytes=1000) == bytes(1000)
@@ -117,7 +123,8 @@ def test_oversized_request_never_reaches_handler(world, run, excess_bytes):
             request_sizes.append(len(request))
             return b"ok"
 
-        a, b = await world.start_node(), await world.start_node(handler, limits=Limits(max_request_bytes=1000))
+        a = await world.start_node()
+        b = await world.start_node(handler, limits=Limits(max_request_bytes=1000))
         with pytest.raises(PeerUnreachable, match="accepts at most 1000 bytes"):
             await a.request(b.address, bytes(1000 + excess_bytes), timeout_s=HANG_S, max_reply_bytes=9)
         assert await a.request(b.address, bytes(1000), timeout_s=HANG_S, max_reply_bytes=9) == b"ok"
@@ -133,7 +140,8 @@ def test_handler_error_is_not_leaked_to_peer(world, run, caplog):
                 raise RuntimeError("secret path /home/someone")
             return request
 
-        a, b = await world.start_node(), await world.start_node(handler)
+        a = await world.start_node()
+        b = await world.start_node(handler)
         with pytest.raises(PeerUnreachable, match="failed to handle the request") as raised:
             await a.request(b.address, b"bad", timeout_s=HANG_S, max_reply_bytes=9)
         assert "secret" not in str(raised.value)
@@ -145,7 +153,8 @@ def test_handler_error_is_not_leaked_to_peer(world, run, caplog):
 
 def test_request_to_silent_peer_times_out_on_time(world, run, eventually):
     async def scenario(world):
-        a, b = await world.start_node(), await world.start_node(never_reply)
+        a = await world.start_node()
+        b = await world.start_node(never_reply)
         start_s = now_s()
         for _ in range(10):  # Retry, because a stall of a third of the timeout makes the connection look dead.
             with pytest.raises(PeerUnreachable) as raised:
@@ -161,7 +170,8 @@ def test_request_to_silent_peer_times_out_on_time(world, run, eventually):
 
 def test_unknown_peer(world, run):
     async def scenario(world):
-        a, gone = await world.start_node(), await world.start_node()
+        a = await world.start_node()
+        gone = await world.start_node()
         address = gone.address
         await gone.close()
         for peer in (address, PeerAddress(id=bytes([2] * 32), addresses=("127.0.0.1:9",)), PeerAddress(id=address.id)):
@@ -223,7 +233,9 @@ def test_request_fails_if_peer_is_killed_while_handling_it(world, run):
 
 def test_close_fails_pending_requests_on_both_sides(world, run, eventually):
     async def scenario(world):
-        a, b, c = await world.start_node(), await world.start_node(never_reply), await world.start_node()
+        a = await world.start_node()
+        b = await world.start_node(never_reply)
+        c = await world.start_node()
         requests = [
             asyncio.ensure_future(x.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=9)) for x in (a, c)
         ]
@@ -255,7 +267,8 @@ def test_canceled_request_leaks_no_tasks(world, run, eventually):
                 cancelled += 1
                 raise
 
-        a, b = await world.start_node(), await world.start_node(handler)
+        a = await world.start_node()
+        b = await world.start_node(handler)
         first = asyncio.ensure_future(a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=9))
         await eventually(lambda: b.statistics().num_requests_open == 1)  # The connection is established.
         first.cancel()
@@ -292,7 +305,8 @@ def test_concurrency_is_limited_per_peer_and_in_total(world, run, eventually):
 
         limits = Limits(max_requests=4, max_requests_per_peer=2)  # One slot is reserved for contributors.
         b = await world.start_node(handler, limits=limits)
-        a, c = await world.start_node(), await world.start_node()
+        a = await world.start_node()
+        c = await world.start_node()
         requests = [
             asyncio.ensure_future(a.request(b.address, b"a", timeout_s=HANG_S, max_reply_bytes=9)) for _ in range(6)
         ]
@@ -310,7 +324,8 @@ def test_concurrency_is_limited_per_peer_and_in_total(world, run, eventually):
 
 def test_hanging_handler_times_out(world, run):
     async def scenario(world):
-        a, b = await world.start_node(), await world.start_node(never_reply, limits=Limits(handler_timeout_s=0.1))
+        a = await world.start_node()
+        b = await world.start_node(never_reply, limits=Limits(handler_timeout_s=0.1))
         with pytest.raises(PeerUnreachable, match="failed to handle"):
             await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=9)
 
@@ -323,7 +338,8 @@ def test_counters_are_monotonic(world, run):
             pairs = [(f.name, getattr(value, f.name)) for f in fields(value)]
             return {n: v for n, v in pairs if isinstance(v, int) and n not in ("num_connections", "num_requests_open")}
 
-        a, b = await world.start_node(), await world.start_node()
+        a = await world.start_node()
+        b = await world.start_node()
         before = [x.statistics() for x in (a, b)]
         for n in range(5):
             await a.request(b.address, bytes(1000 * n), timeout_s=HANG_S, max_reply_bytes=10_000)

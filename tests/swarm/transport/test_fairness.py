@@ -39,7 +39,8 @@ def test_unread_replies_do_not_lock_out_a_newcomer(p2p_world, run, eventually, l
     """Case N4. The newcomer counts as a member, if at all, only once its greeting has been handled."""
 
     async def scenario(world):
-        members, requests = set(), []
+        members = set()
+        requests = []
 
         async def handler(peer, request):
             requests.append(request)

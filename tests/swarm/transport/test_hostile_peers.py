@@ -35,7 +35,8 @@ def test_stalled_peers_time_out(p2p_world, run, eventually):
 
     async def scenario(world):
         limits = Limits(idle_timeout_s=1.0, receive_timeout_s=0.5, max_requests=1)
-        a, b = await world.start_node(), await world.start_node(limits=limits)
+        a = await world.start_node()
+        b = await world.start_node(limits=limits)
         raw = await bind_raw_endpoint()
         try:
             connection = await connect_raw(raw, b.address)
@@ -154,7 +155,8 @@ def test_unknown_peers_cannot_lock_out_members(p2p_world, run, eventually):
         limits = Limits(max_connections=6, max_requests=3)
         b = await world.start_node(limits=limits, is_member=lambda peer: peer == a.address.id)
         await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
-        raws, handles = [await bind_raw_endpoint() for _ in range(12)], []
+        raws = [await bind_raw_endpoint() for _ in range(12)]
+        handles = []
         try:
             for raw in raws:
                 handles.append(await connect_raw(raw, b.address))

@@ -66,7 +66,8 @@ def test_request_on_dead_connection_is_retried_on_new_one(p2p_world, run, spawn,
 def test_connection_from_restarted_peer_is_reused(p2p_world, run):
     async def scenario(world):
         key = world.make_key()
-        a, b = await world.start_node(), await world.start_node(key=key)
+        a = await world.start_node()
+        b = await world.start_node(key=key)
         await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
         await b.close()
         again = await world.start_node(key=key)
@@ -82,7 +83,8 @@ def test_requests_alternate_between_nodes_with_same_key(p2p_world, run):
     """Two copies of a folder run with the same key, and each may hold data that the other lacks."""
 
     async def scenario(world):
-        key, requests = world.make_key(), []
+        key = world.make_key()
+        requests = []
 
         def named(name):
             async def answer(_peer, _request):
@@ -151,7 +153,8 @@ def test_slow_handler_is_not_mistaken_for_dead_peer(p2p_world, run, eventually):
             await asyncio.sleep(1.5 if request else 0)
             return b"done"
 
-        a, b = await world.start_node(), await world.start_node(slow)
+        a = await world.start_node()
+        b = await world.start_node(slow)
         await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=9)
         requests = [
             asyncio.ensure_future(a.request(b.address, b"slow", timeout_s=HANG_S, max_reply_bytes=9)) for _ in range(8)
@@ -170,7 +173,8 @@ def test_slow_handler_is_not_mistaken_for_dead_peer(p2p_world, run, eventually):
 
 def test_one_connection_serves_both_directions(p2p_world, run):
     async def scenario(world):
-        a, b = await world.start_node(), await world.start_node()
+        a = await world.start_node()
+        b = await world.start_node()
         for _ in range(3):
             await a.request(b.address, b"x", timeout_s=HANG_S, max_reply_bytes=9)
             await b.request(a.address, b"x", timeout_s=HANG_S, max_reply_bytes=9)
@@ -181,7 +185,8 @@ def test_one_connection_serves_both_directions(p2p_world, run):
 
 def test_idle_connections_are_closed_and_opened_again(p2p_world, run, eventually):
     async def scenario(world):
-        a, b = await world.start_node(limits=Limits(idle_timeout_s=1.0)), await world.start_node()
+        a = await world.start_node(limits=Limits(idle_timeout_s=1.0))
+        b = await world.start_node()
         await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
         await eventually(lambda: a.statistics().num_connections == b.statistics().num_connections == 0)
         await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
@@ -192,7 +197,8 @@ def test_idle_connections_are_closed_and_opened_again(p2p_world, run, eventually
 
 def test_wire_bytes_cover_messages_handshakes_and_closed_connections(p2p_world, run, eventually):
     async def scenario(world):
-        a, b = await world.start_node(limits=Limits(idle_timeout_s=1.0)), await world.start_node()
+        a = await world.start_node(limits=Limits(idle_timeout_s=1.0))
+        b = await world.start_node()
         assert a.statistics().wire_sent_bytes == 0
         await a.request(b.address, bytes(1_000_000), timeout_s=HANG_S, max_reply_bytes=1_000_000)
         await eventually(lambda: a.statistics().num_connections == 0)
@@ -248,7 +254,8 @@ def test_advertised_address_is_reachable(p2p_world, run, bind):
 
 def test_advertised_addresses_are_capped_and_prefer_public():
     """Peers would reject a `Hello` message with more addresses."""
-    local, public = [f"172.{n}.0.1:7" for n in range(16, 32)], ["192.0.2.2:7", "8.8.8.8:7"]
+    local = [f"172.{n}.0.1:7" for n in range(16, 32)]
+    public = ["192.0.2.2:7", "8.8.8.8:7"]
     transport = P2PTransport(secret_key=bytes(32))
     transport._endpoint = Mock()
     transport._endpoint.bound_sockets.return_value = ["0.0.0.0:7"]
@@ -274,7 +281,8 @@ def test_works_outside_main_thread(p2p_world, run):
     failures = []
 
     async def scenario(world):
-        a, b = await world.start_node(), await world.start_node()
+        a = await world.start_node()
+        b = await world.start_node()
         await a.request(b.address, b"x", timeout_s=HANG_S, max_reply_bytes=9)
 
     def body():

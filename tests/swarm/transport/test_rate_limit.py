@@ -48,7 +48,8 @@ async def send(uplink, stream, body, peer=b"member", kind=FrameKind.REPLY):
 
 def test_limit_holds_in_every_time_window():
     async def scenario():
-        uplink, stream = make_uplink(1), RecordingStream()
+        uplink = make_uplink(1)
+        stream = RecordingStream()
         await asyncio.sleep(100)  # Idle time must not accumulate as credit.
         await asyncio.gather(*(send(uplink, stream, bytes(n)) for n in (0, 10, 300_000, 40_000, 1_000_000)))
         assert sum(size for _, size in stream.pieces) == 5 * HEADER.size + 1_340_010
@@ -66,11 +67,9 @@ def test_large_messages_are_serialized_and_small_ones_interleave():
     """If large messages shared the bandwidth, all of them could time out."""
 
     async def scenario():
-        uplink, streams, short = (
-            make_uplink(MIN_MBIT),
-            [RecordingStream() for _ in range(3)],
-            RecordingStream(),
-        )
+        uplink = make_uplink(MIN_MBIT)
+        streams = [RecordingStream() for _ in range(3)]
+        short = RecordingStream()
         sending = [asyncio.ensure_future(send(uplink, stream, LONG)) for stream in streams]
         await asyncio.sleep(5)
         await send(uplink, short, b"x" * 1000)
@@ -87,7 +86,8 @@ def test_large_messages_are_serialized_and_small_ones_interleave():
 def test_non_members_get_their_share_of_the_rate_and_no_more(num_bytes):
     async def scenario():
         uplink = make_uplink(1)
-        member, others = RecordingStream(), RecordingStream()
+        member = RecordingStream()
+        others = RecordingStream()
         flood = [asyncio.ensure_future(send(uplink, others, bytes(num_bytes), bytes([n]))) for n in range(100)]
         await send(uplink, member, LONG)
         share = len(others.data) / (len(others.data) + len(member.data))
@@ -102,7 +102,8 @@ def test_non_members_get_their_share_of_the_rate_and_no_more(num_bytes):
 @pytest.mark.parametrize("peer", [b"member", b"follower"])
 def test_peer_that_does_not_read_loses_its_turn(kind, peer):
     async def scenario():
-        uplink, stream = make_uplink(1), RecordingStream()
+        uplink = make_uplink(1)
+        stream = RecordingStream()
         stalled = asyncio.ensure_future(send(uplink, UnreadStream(), LONG, b"attacker", kind))
         await asyncio.sleep(0)
         await send(uplink, stream, LONG, peer)
@@ -148,7 +149,8 @@ def test_rate_limited_peers_stay_connected(p2p_world, run):
     """The pauses between the pieces of a message must not make the connection look dead."""
 
     async def scenario(world):
-        a, b = await world.start_node(limiter=RateLimiter(2e6)), await world.start_node(limiter=RateLimiter(2e6))
+        a = await world.start_node(limiter=RateLimiter(2e6))
+        b = await world.start_node(limiter=RateLimiter(2e6))
         message = world.rng.randbytes(1 << 20)
         for _ in range(2):
             reply = await a.request(b.address, message, timeout_s=HANG_S, max_reply_bytes=len(message))

@@ -92,7 +92,8 @@ def test_other_node_at_peers_address_does_not_hide_peer(p2p_world, run):
 
 
 def test_sweeps_are_rare_and_only_for_known_peers():
-    known, invented = b"k" * 32, b"i" * 32
+    known = b"k" * 32
+    invented = b"i" * 32
     dialer = Dialer(["a", "b", "c"], lambda peer_id: peer_id == known, HANG_S)
     assert dialer.choose_relays(PeerAddress(id=invented, relay_url="b"), 0) == ["b"]
     assert dialer.choose_relays(PeerAddress(id=invented, relay_url="forged"), 0) == []
@@ -116,7 +117,8 @@ def test_only_own_relay_is_contacted(p2p_world, run):
     """A peer can advertise any URL, so following it would let the peer make this node connect anywhere."""
 
     async def scenario(world):
-        own, other = Relay(), Relay()
+        own = Relay()
+        other = Relay()
         async with own.listening("127.0.0.1", 0) as own_url, other.listening("127.0.0.1", 0) as other_url:
             b = await world.start_node(relay_urls=[other_url])
             a = await world.start_node(relay_urls=[own_url], contacts={b.address.id})

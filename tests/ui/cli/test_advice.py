@@ -124,7 +124,8 @@ def test_hugging_face_model_leads_to_transformers(run: Run, tmp_path: Path, weig
 
 
 def test_column_is_recommended_only_where_it_works(run: Run, tmp_path: Path) -> None:
-    model, table = SpikingLM(ModelConfig(d_model=32, d_ff=8)).save_pretrained(tmp_path), tmp_path / "rows.jsonl"
+    model = SpikingLM(ModelConfig(d_model=32, d_ff=8)).save_pretrained(tmp_path)
+    table = tmp_path / "rows.jsonl"
     table.write_text("".join(f'{{"body": "row {number} of the table"}}\n' for number in range(99)))
     evaluate = ("eval", model, "--data", table)
     assert "--column" in run(*evaluate)[2] and run(*evaluate, "--column", "body")[0] == 0

@@ -122,7 +122,8 @@ def is_invalid(kind: Any, text: str) -> bool:
         value = (int if kind.name.startswith("int") else float)(text)
     except ValueError:
         return True
-    low, high = getattr(kind, "min", None), getattr(kind, "max", None)
+    low = getattr(kind, "min", None)
+    high = getattr(kind, "max", None)
     return not math.isfinite(value) or (low is not None and value < low) or (high is not None and value > high)
 
 
@@ -206,7 +207,8 @@ class Workdir:
     """A working directory that is reset whenever a command changes it."""
 
     def __init__(self, fixture_files: Path, folder: Path) -> None:
-        self._fixture_files, self.folder = fixture_files, folder
+        self._fixture_files = fixture_files
+        self.folder = folder
         self.update_id = next(iter(read_records(fixture_files / "run"))).id.hex()
         self.reset()
 

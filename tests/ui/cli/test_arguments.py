@@ -146,7 +146,8 @@ def test_ascii_terminal_without_color(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("arguments", [("status", "nowhere"), ("--version",)])
 def test_invalid_kernels_variable_is_usage_error(arguments: tuple[str, ...]) -> None:
-    command, environment = [*SPIKEMESH, *arguments], {**os.environ, "SPIKEMESH_KERNELS": "abacus"}
+    command = [*SPIKEMESH, *arguments]
+    environment = {**os.environ, "SPIKEMESH_KERNELS": "abacus"}
     result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=HANG_S)
     assert result.returncode == 2 and result.stderr.startswith("spikemesh: SPIKEMESH_KERNELS must be one of")
 
@@ -297,7 +298,8 @@ def test_missing_folder_is_not_reported_as_disk_failure(tmp_path: Path) -> None:
 
 
 def test_help_groups_subcommands_and_options(run: Run) -> None:
-    top_level, join = run("--help")[1], run("join", "--help")[1]
+    top_level = run("--help")[1]
+    join = run("join", "--help")[1]
     assert "Train together:\n  demo " in top_level and "Merge checkpoints:\n  merge " in top_level
     assert "join [OPTIONS] RUN\n" in join
     assert "Arguments:\n  RUN " in join and "Network:\n  --bind " in join and "Options:\n  --help " in join

@@ -112,7 +112,8 @@ def test_bench_fails_if_the_device_computes_a_wrong_gradient(
 def test_join_refuses_a_model_that_does_not_fit_before_downloading_it(
     preset: str, tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bucket, joiner = str(tmp_path / "bucket"), tmp_path / "joiner"
+    bucket = str(tmp_path / "bucket")
+    joiner = tmp_path / "joiner"
     assert run("init", str(tmp_path / "founder"), "--preset", preset, "--bucket", bucket)[0] == 0
     ticket = run("ticket", str(tmp_path / "founder"))[1].strip()
     monkeypatch.setattr("spikemesh.lm.train.device.available_memory_bytes", lambda: 100_000)

@@ -34,7 +34,8 @@ def read_instructions() -> dict[str, str]:
 
 
 def test_containerfile_installs_wheel_for_non_root_user() -> None:
-    instructions, project = read_instructions(), tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    instructions = read_instructions()
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     *sources, _ = instructions["COPY"].split()
     assert sources == ["constraints.txt", f"dist/{project['name']}-*.whl"] and (ROOT / "constraints.txt").is_file()
     assert (

@@ -272,7 +272,8 @@ def test_unreachable_peers_are_only_a_note_after_joining(doctor: Callable[..., R
 
 
 def test_reachable_bucket_is_sufficient(doctor: Callable[..., Report], run: Run, tmp_path: Path) -> None:
-    folder, bucket = tmp_path / "first", tmp_path / "bucket"
+    folder = tmp_path / "first"
+    bucket = tmp_path / "bucket"
     assert run("init", folder, "--preset", "tiny", "--bucket", bucket)[0] == 0
     code, findings = doctor(folder, "--bind", "127.0.0.1:0")
     assert (

@@ -47,19 +47,23 @@ def write_rows(path: Path, rows: list[str]) -> Path:
 
 
 def test_loss_equals_that_of_the_torch_model(model: Path, tmp_path: Path) -> None:
-    texts, module, total_nats = [TEXT[:600], TEXT[5000:5300]], load_model_file(model), 0.0
+    texts = [TEXT[:600], TEXT[5000:5300]]
+    module = load_model_file(model)
+    total_nats = 0.0
     for number, text in enumerate(texts):
         (tmp_path / f"{number}.txt").write_bytes(text)
         tokens = np.frombuffer(b"\n" + text, np.uint8).astype(np.int64)[None]
         total_nats += evaluate_loss(module, tokens) * len(text)
-    result, num_words = spikemesh.evaluate(model, tmp_path), sum(len(text.split()) for text in texts)
+    result = spikemesh.evaluate(model, tmp_path)
+    num_words = sum(len(text.split()) for text in texts)
     assert (result.num_bytes, result.num_words, result.num_documents) == (900, num_words, 2)
     assert result.bits_per_byte == pytest.approx(nats_to_bits(total_nats / 900), rel=1e-5)
     assert math.log(result.word_perplexity) == pytest.approx(total_nats / num_words, rel=1e-5)
 
 
 def test_changing_any_byte_changes_the_loss(model: Path, tmp_path: Path) -> None:
-    losses, positions = set[float](), [0, 1, 127, 128, 129, 500, 940, 960, 999]
+    losses = set[float]()
+    positions = [0, 1, 127, 128, 129, 500, 940, 960, 999]
     for position in (*positions, None):
         text = bytearray(TEXT[:1000])
         if position is not None:

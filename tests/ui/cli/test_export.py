@@ -26,7 +26,8 @@ def source(parents: list[Path], tmp_path: Path) -> Path:
 
 
 def test_safetensors(run: Run, source: Path, tmp_path: Path) -> None:
-    compact, out = tmp_path / "compact.safetensors", tmp_path / "out.safetensors"
+    compact = tmp_path / "compact.safetensors"
+    out = tmp_path / "out.safetensors"
     code, output, _ = run("export", source, "--out", compact)
     assert code == 0 and f"{CONFIG.layout.num_weights:,} weights ({CONFIG.layout.num_parameters:,} trainable" in output
     assert output.splitlines()[1].rpartition(", ")[0] in run("inspect", compact)[1]
@@ -40,7 +41,8 @@ def test_safetensors(run: Run, source: Path, tmp_path: Path) -> None:
 
 
 def test_dense_export_round_trips(run: Run, parents: list[Path], tmp_path: Path) -> None:
-    dense, compact = tmp_path / "dense.safetensors", tmp_path / "compact.safetensors"
+    dense = tmp_path / "dense.safetensors"
+    compact = tmp_path / "compact.safetensors"
     assert run("export", parents[0], "-o", dense, "--dense")[0] == 0
     tensors = read_tensor_file(dense.read_bytes())
     assert {name: values.shape for name, values in tensors.items()} == CONFIG.layout.tensor_shapes
@@ -52,7 +54,8 @@ def test_dense_export_round_trips(run: Run, parents: list[Path], tmp_path: Path)
 
 
 def test_quantized_file_is_not_quantized_again(run: Run, source: Path, tmp_path: Path) -> None:
-    out, other = tmp_path / "int4.safetensors", tmp_path / "other.safetensors"
+    out = tmp_path / "int4.safetensors"
+    other = tmp_path / "other.safetensors"
     assert run("export", source, "-o", out, "--quantize", "int4")[0] == 0
     expected = run("generate", source, "--length", "30", "--quantize", "int4")
     assert run("generate", out, "--length", "30") == expected

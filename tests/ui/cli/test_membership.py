@@ -90,7 +90,8 @@ def test_init_fails_if_it_cannot_save_the_admin_key(tmp_path: Path, keys: Path, 
 
 
 def test_public_run_needs_text_to_validate_on(tmp_path: Path, keys: Path, text: Path, run: Run) -> None:
-    folder, held_out = tmp_path / "run", tmp_path / "held out.py"
+    folder = tmp_path / "run"
+    held_out = tmp_path / "held out.py"
     command = ("init", folder, "--preset", "tiny", "--data", text, "--public", "--eval-data", held_out)
     assert run(*command)[0] == 8 and not folder.exists() and not keys.exists()
     shutil.copy(text / "csv.py", held_out)
@@ -201,7 +202,8 @@ def short_join(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("short_join")
 @pytest.mark.parametrize("options", [(), ("--verbose",), ("--json-lines",)], ids=str)
 def test_piped_output_and_logs_contain_no_secret(tmp_path: Path, run: Run, options: tuple[str, ...]) -> None:
-    admin, member = create_fake_run(tmp_path / "admin"), tmp_path / "member"
+    admin = create_fake_run(tmp_path / "admin")
+    member = tmp_path / "member"
     add_update(admin, 1, make_delta(0))
     with spikemesh.join(admin.path, train=False, **LOOPBACK) as node:
         ticket = node.invite("alice")

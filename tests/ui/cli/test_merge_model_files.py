@@ -40,7 +40,8 @@ def save(seed: int, config: ModelConfig = CONFIG, weight_format: Any = "float") 
 
 
 def expand(path: Path) -> Path:
-    write_model_file(out := Path(f"dense-{path}"), read_model_file(path), dense=True)
+    out = Path(f"dense-{path}")
+    write_model_file(out, read_model_file(path), dense=True)
     return out
 
 
@@ -87,8 +88,11 @@ def test_merge_with_another_layout_has_no_index() -> None:
 
 @pytest.mark.parametrize("changes", [{"shuffle_seed": 1}, {"density": 0.5}, {"density": 1.0}])
 def test_different_blocks_are_merged_by_dense_indices(run: Run, changes: dict[str, Any]) -> None:
-    a, b, c = save(0), save(1, weight_format="int4"), save(2, CONFIG.replace(**changes), "int8")
-    merged, expected = merge("merged", a, b, c), merge("expected", *map(expand, (a, b, c)))
+    a = save(0)
+    b = save(1, weight_format="int4")
+    c = save(2, CONFIG.replace(**changes), "int8")
+    merged = merge("merged", a, b, c)
+    expected = merge("expected", *map(expand, (a, b, c)))
     assert read_bits(merged) == read_bits(expected) == read_bits(merge("mixed", expand(a), b, c))
     assert merge("grouped", c, merge("ba", b, a)).read_bytes() == merged.read_bytes()
     assert merge("regrouped", merge("cb", c, b), a).read_bytes() == merged.read_bytes()
@@ -135,7 +139,9 @@ def test_different_architectures_are_rejected(changes: dict[str, Any]) -> None:
 
 
 def test_different_blocks_are_reported() -> None:
-    a, b, c = save(0), save(1), save(2, CONFIG.replace(shuffle_seed=1))
+    a = save(0)
+    b = save(1)
+    c = save(2, CONFIG.replace(shuffle_seed=1))
     assert spikemesh.merge([a, b], out=None).warnings == ()
     for other in (c, expand(c)):
         (warning,) = spikemesh.merge([a, other], out=None).warnings

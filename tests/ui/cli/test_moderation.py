@@ -104,7 +104,8 @@ def test_log_lists_updates_and_marks_unverified_losses(poisoned: PoisonedRun, ru
 
 
 def test_measured_log_exposes_the_lying_update(poisoned: PoisonedRun, run: Run) -> None:
-    before, entries = poisoned.read_state(), run_json(run, "admin", "log", poisoned.path, "--measure")
+    before = poisoned.read_state()
+    entries = run_json(run, "admin", "log", poisoned.path, "--measure")
     changes = [entry["loss_change_nats"] for entry in entries]
     assert {entry["loss_source"] for entry in entries} == {"this node"}
     assert changes[3] == max(changes) > 1 and changes[0] < 0 and abs(changes[2]) < 0.05
@@ -175,7 +176,8 @@ def test_banning_a_key_keeps_its_work_and_the_invites_other_users(poisoned: Pois
 
 
 def test_banning_an_invite_can_retract_its_work(poisoned: PoisonedRun) -> None:
-    handle, before = spikemesh.open(poisoned.path), poisoned.read_state()
+    handle = spikemesh.open(poisoned.path)
+    before = poisoned.read_state()
     preview = handle.ban(invite="alice", retract=True, dry_run=True)
     assert not preview.is_signed and poisoned.read_state() == before
     outcome = handle.ban(invite="alice", retract=True)
@@ -204,7 +206,8 @@ def test_retraction_is_exact(poisoned: PoisonedRun, run: Run) -> None:
 
 
 def test_rollback_previews_the_loss_and_restores_the_earlier_state(poisoned: PoisonedRun, run: Run) -> None:
-    handle, before = spikemesh.open(poisoned.path), poisoned.read_state()
+    handle = spikemesh.open(poisoned.path)
+    before = poisoned.read_state()
     preview = run_json(run, "admin", "rollback", poisoned.path, poisoned.poison, "--dry-run", "--yes")
     assert poisoned.read_state() == before and not preview["is_signed"]
     code, out, _ = run("admin", "rollback", poisoned.path, poisoned.poison[:4], "--yes")
@@ -313,7 +316,8 @@ def test_ambiguous_prefix_is_refused(tmp_path: Path) -> None:
 
 def test_only_the_admin_can_moderate(poisoned: PoisonedRun, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(ADMIN_KEYS_VARIABLE, str(poisoned.path.parent / "no keys"))
-    before, key_path = poisoned.read_state(), spikemesh.open(poisoned.path).admin_key_path
+    before = poisoned.read_state()
+    key_path = spikemesh.open(poisoned.path).admin_key_path
     for name, *words in (
         ("invite", "carol"),
         ("ban", KEYS[BOB]),
@@ -348,7 +352,8 @@ def test_rollback_reaches_exactly_as_far_as_status_shows(tmp_path: Path, run: Ru
     set_options(tmp_path, {**LOOPBACK, "keep-gb": 0.0})
     ids = [add_update(folder, BOB, make_noise(folder, 0.01, seed)).id.hex() for seed in range(48)]
     assert "the model has 48 updates" in run("admin", "sync", tmp_path)[1]
-    status, before = run_json(run, "status", tmp_path), read_merged_weights(tmp_path)
+    status = run_json(run, "status", tmp_path)
+    before = read_merged_weights(tmp_path)
     reach = status["num_reversible"]
     assert 16 <= reach < 48 and status["unsealed_bytes"] == 0 < status["budget_bytes"]
     output = " ".join(run("status", tmp_path)[1].split())
@@ -376,7 +381,8 @@ def test_sync_seals_once(poisoned: PoisonedRun, run: Run) -> None:
 def test_sync_fails_if_its_bucket_is_unreachable_and_warns_if_it_is_empty(
     stopped: PoisonedRun, run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    folder, bucket = RunFolder(stopped.path), tmp_path / "bucket"
+    folder = RunFolder(stopped.path)
+    bucket = tmp_path / "bucket"
     folder.write_config(folder.read_config().with_options({"bucket": [str(bucket)]}))
     assert run("admin", "sync", stopped.path)[0] == 0 and "check that it is mounted" in caplog.text
     shutil.rmtree(bucket / folder.read_run_id().hex())

@@ -93,7 +93,8 @@ def test_honest_workers_withhold_nothing(finished_run: Path) -> None:
 
 
 def test_status_and_generate_print_text_and_json(finished_run: Path, tmp_path: Path, run: Run) -> None:
-    folder, file = finished_run / "node-1", tmp_path / "model.safetensors"
+    folder = finished_run / "node-1"
+    file = tmp_path / "model.safetensors"
     status = json.loads(run("status", folder, "--json")[1])
     assert status["worker"]["state"] == "done" and len(status["digest"]) == 64
     assert status["digest"] in run("status", folder)[1]

@@ -34,7 +34,8 @@ def test_from_init_to_merging_and_generating(
         assert code == 0, (arguments, err)
         return out
 
-    folders, models = [tmp_path / name for name in ("one", "two")], []
+    folders = [tmp_path / name for name in ("one", "two")]
+    models = []
     for seed, folder in enumerate(folders):
         settings = (*(f"--set={override}" for override in overrides), "--rounds", "2", "--seed", str(seed))
         run_ok("init", folder, "--preset", "tiny", "--data", text, *settings)
@@ -50,7 +51,8 @@ def test_from_init_to_merging_and_generating(
     assert str(image) in run_ok("generate", "--watch", models[1], "--length", "3", "-o", image)
     assert run("generate", "--watch", models[1], "-o", image)[0] == 11 and image.read_text().endswith("</svg>\n")
 
-    exported, merged = models[0], tmp_path / "merged.safetensors"
+    exported = models[0]
+    merged = tmp_path / "merged.safetensors"
     assert f"spikemesh export {folders[0]}" in run("merge", *folders, "-o", merged)[2]
     run_ok("merge", exported, models[1], "-o", merged)
     run_ok("verify", merged)

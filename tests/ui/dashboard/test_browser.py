@@ -29,7 +29,8 @@ from tests.ui.dashboard.conftest import HOSTILE_NAME, NUM_ROUNDS
 from tests.ui.demo.statistics import make_statistics, make_troubled_sealing
 from tests.volunteers.processes import ControlledVolunteer, start_all, train_more_rounds, wait_until_equal
 
-BLUE, ORANGE = re.compile("--blue"), re.compile("--orange")
+BLUE = re.compile("--blue")
+ORANGE = re.compile("--orange")
 
 
 def get_fact(page: Page, label: str) -> Locator:
@@ -154,7 +155,8 @@ def start_dashboard(folder: Path, bind: str) -> Iterator[str]:
 @pytest.mark.long
 def test_page_follows_a_partition_a_kill_and_restarts(page: Page, lab: Lab, text: Path, tmp_path: Path) -> None:
     run = spikemesh.create(tmp_path / "ada", data=text, preset="tiny", rounds=10_000)
-    names, hosts = ("ada", "grace", HOSTILE_NAME), [lab.host(name) for name in ("one", "two", "three")]
+    names = ("ada", "grace", HOSTILE_NAME)
+    hosts = [lab.host(name) for name in ("one", "two", "three")]
     ada, grace, _ = volunteers = [
         ControlledVolunteer(
             tmp_path / folder,
@@ -164,7 +166,8 @@ def test_page_follows_a_partition_a_kill_and_restarts(page: Page, lab: Lab, text
         )
         for folder, name, host in zip(("ada", "grace", "mallory"), names, hosts, strict=True)
     ]
-    note, summary = page.locator("#agreement-note"), page.locator("#summary")
+    note = page.locator("#agreement-note")
+    summary = page.locator("#summary")
 
     def expect_agreement() -> None:
         wait_until_equal(volunteers)
@@ -174,7 +177,8 @@ def test_page_follows_a_partition_a_kill_and_restarts(page: Page, lab: Lab, text
             expect(get_spans(page, name).last).to_have_attribute("style", BLUE)
 
     with LocalSwarm(list(volunteers)), contextlib.ExitStack() as server:
-        page.goto(url := server.enter_context(start_dashboard(run.path, "127.0.0.1:0")))
+        url = server.enter_context(start_dashboard(run.path, "127.0.0.1:0"))
+        page.goto(url)
         page.evaluate("window.isFirstLoad = true")
         expect(summary).to_have_text("This node has not started yet.")
         for volunteer in volunteers:

@@ -33,9 +33,11 @@ SAMPLE = Sample(index=0, time_s=0, num_starts=1, digest="", num_tokens=0, sent_b
 @given(st.lists(st.integers(1, 2000), min_size=1, max_size=6))
 def test_thinning_is_bounded_even_and_independent_of_when_it_ran(batch_sizes: list[int]) -> None:
     everything = [replace(SAMPLE, index=index) for index in range(sum(batch_sizes))]
-    kept, count = list[Sample](), 0
+    kept = list[Sample]()
+    count = 0
     for size in batch_sizes:
-        kept, count = thin_samples([*kept, *everything[count : count + size]]), count + size
+        kept = thin_samples([*kept, *everything[count : count + size]])
+        count = count + size
     older = kept[:-NUM_RECENT]
     assert kept == thin_samples(everything) and kept[0].index == 0 and kept[-NUM_RECENT:] == everything[-NUM_RECENT:]
     assert min(count - NUM_RECENT, NUM_OLDER // 2) <= len(older) <= NUM_OLDER
@@ -43,7 +45,8 @@ def test_thinning_is_bounded_even_and_independent_of_when_it_ran(batch_sizes: li
 
 
 def test_history_stays_bounded_and_recovers_from_half_a_line(finished_run: Path, tmp_path: Path) -> None:
-    stats, writer = spikemesh.open(finished_run).statistics(), HistoryWriter(tmp_path)
+    stats = spikemesh.open(finished_run).statistics()
+    writer = HistoryWriter(tmp_path)
     for _ in range(2 * history.MAX_SAMPLES):
         writer.append(stats)
     path = tmp_path / history.FILE_NAME
@@ -88,7 +91,8 @@ def test_busy_swarm_is_in_sync_until_it_splits_or_a_peer_falls_behind() -> None:
         nodes: list[Node] = []
         for number in range(1, 6):
             nodes.append(await cluster.start(number, *nodes))
-        tracker, seq = AgreementTracker(nodes[0]), 0
+        tracker = AgreementTracker(nodes[0])
+        seq = 0
         numbers = {node.id.hex()[:10]: number for number, node in enumerate(nodes, 1)}
 
         async def train(seconds: int, num_workers: int = 4) -> list[set[int]]:

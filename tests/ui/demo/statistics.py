@@ -5,7 +5,8 @@ from __future__ import annotations
 from spikemesh.swarm.node import NodeStatistics, WorkerStatistics
 from spikemesh.swarm.node.statistics import AuditFinding, SealerContact, SealingStatistics
 
-EQUAL, OTHER = "3f9a5b" + "0" * 58, "d41e60" + "0" * 58
+EQUAL = "3f9a5b" + "0" * 58
+OTHER = "d41e60" + "0" * 58
 
 
 def make_statistics(digest: str = EQUAL, *, progress: float = 0.5, loss: float | None = 1.9) -> NodeStatistics:

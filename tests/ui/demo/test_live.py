@@ -28,7 +28,8 @@ def test_table_fits_80_columns_and_colors_digests() -> None:
 
 
 def test_log_has_periodic_lines_and_events() -> None:
-    file, now_s = io.StringIO(), 0
+    file = io.StringIO()
+    now_s = 0
     display = SwarmDisplay(Console(file=file, width=20), None, lambda: now_s)
     for _ in range(15):
         display.update(ROWS)

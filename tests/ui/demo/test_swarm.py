@@ -20,14 +20,17 @@ class FakeRun:
     """A run that advances by one percent whenever the founder is polled, unless the founder is paused."""
 
     def __init__(self) -> None:
-        self.percent, self.late_digest = 0, EQUAL
+        self.percent = 0
+        self.late_digest = EQUAL
         self.interrupt_at: int | None = None
         self.history: list[tuple[int, str, str]] = []
 
 
 class FakeWorker:
     def __init__(self, run: FakeRun, path: Path) -> None:
-        self._run, self.folder, self.name = run, RunFolder(path), path.name
+        self._run = run
+        self.folder = RunFolder(path)
+        self.name = path.name
         self.pid: int | None = None
         path.mkdir(exist_ok=True)
 

@@ -15,6 +15,7 @@ from spikemesh.ui.display.formatting import format_compact
 @example(999_600)
 def test_a_large_count_has_three_significant_digits(count: int) -> None:
     text = format_compact(count)
-    number, suffix = text[:-1], text[-1]
+    number = text[:-1]
+    suffix = text[-1]
     assert len(number.replace(".", "")) == 3
     assert float(number) * 1000 ** " kMGT".index(suffix) == pytest.approx(count, rel=0.005)

@@ -16,7 +16,8 @@ TEXT = b"a\tb\n<b> & \xc3\xab\x1b[2J ab"
 
 
 def make_trace(sizes: Mapping[str, int], *, recalls: bool, max_event: int = 127) -> SpikeTrace:
-    rng, length = np.random.default_rng(len(sizes)), len(TEXT)
+    rng = np.random.default_rng(len(sizes))
+    length = len(TEXT)
     spikes = {}
     for name, size in sizes.items():
         fires = rng.random((length, size)) < 0.3

@@ -80,7 +80,8 @@ def attacks() -> Iterator[tuple[str, bytes]]:
 
 
 def _header_attacks() -> Iterator[tuple[str, bytes]]:
-    text, rest = VALID[8:BODY_OFFSET], VALID[BODY_OFFSET:]
+    text = VALID[8:BODY_OFFSET]
+    rest = VALID[BODY_OFFSET:]
     header = json.loads(text)
     for length in (0, 1, len(text) - 8, len(text) + 8, 512, 513, 1 << 32, 1 << 63, (1 << 64) - 1):
         yield f"header of {length} bytes", length.to_bytes(8, "little") + text + rest

@@ -7,7 +7,8 @@ from typing import Any
 
 import msgspec
 
-HASH, PEER_ID = bytes(32), b"\x01" * 32
+HASH = bytes(32)
+PEER_ID = b"\x01" * 32
 PEER = {"id": PEER_ID, "addresses": ["127.0.0.1:4000"], "relay_url": None}
 BASE = [0, 0, HASH]
 SYNC = {"roster_digest": HASH, "rank": [BASE, 0, HASH], "set_digest": HASH, "accumulator_digest": HASH}

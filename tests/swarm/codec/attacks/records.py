@@ -47,7 +47,8 @@ def attacks() -> Iterator[tuple[str, bytes]]:
 
 
 def _list_invalid_values() -> dict[str, tuple[Any, ...]]:
-    not_ids, not_counters = (b"", bytes(31), bytes(33), None, "x" * 32, 5), (-1, (1 << 48) + 1, 1.0, True, None, "3")
+    not_ids = (b"", bytes(31), bytes(33), None, "x" * 32, 5)
+    not_counters = (-1, (1 << 48) + 1, 1.0, True, None, "3")
     return {
         "run_id": (*not_ids, OTHER_ID),
         "signer": (*not_ids, OTHER_ID),
@@ -74,7 +75,8 @@ def _list_invalid_values() -> dict[str, tuple[Any, ...]]:
 
 
 def _encoding_attacks() -> Iterator[tuple[str, bytes]]:
-    valid, body = UPDATE.wire, UPDATE.wire[64:]
+    valid = UPDATE.wire
+    body = UPDATE.wire[64:]
     yield "nothing", b""
     yield "only a signature", valid[:64]
     yield "signature of another message", KEY.sign(body) + body
