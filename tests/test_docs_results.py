@@ -29,7 +29,7 @@ LARGE_MERGE = "merge_checkpoints.avx2:shape"
 COMPRESSION = "swarm_scaling.compression:nano"
 METHODS = (
     "{diloco.4x96.lr0.8_momentum0.6,"
-    "swarm.4x96.top1_4,swarm.4x96.top1_16,swarm.4x96.top1_64,sparseloco.4x96.top1_64.lr1.6}"
+    "swarm.4x96.top1_4,swarm.4x96.top1_16,swarm.4x96.top1_64,sparseloco.4x96.top1_64.lr2.5}"
 )
 SOAK = "soak.seed{1,2}"
 OUR_FILES = "edge.llama:spiking.{1,4}M.int{8,4}"
@@ -215,6 +215,7 @@ MISSED_TARGETS = (
     "edge.llama:spiking.4M.int{8,4}.speedup",
     "wikitext:ratio.1M.loss",
     "ten_billion.1b:file.int4",
+    "swarm_scaling.{targets,processes}:top1_64.cost",
     "swarm_quality:seed0.wall_seconds",
     "merge_checkpoints.avx2:side.400MB.faster_than.crdt_merge",
     "merge_checkpoints.avx2:side.3GB.faster_than.{crdt_merge,crdt_merge_crdt,mergekit_linear}",
@@ -287,10 +288,10 @@ def test_claim_matches_the_results(phrase: str) -> None:
 
 
 def test_fuzzing_summary_matches_the_results() -> None:
-    fuzz = "fuzz.{delta,record,manifest,page,message,ticket,genesis,safetensors}"
+    fuzz = "fuzz.{delta,record,manifest,page,message,ticket,genesis,safetensors,decision,roster}"
     (num_inputs,) = set(format_values(f"{fuzz}:inputs", ",.0f"))
     num_findings = sum(line["value"] for line in select(f"{fuzz}:findings"))
-    assert f"eight decoders {num_inputs} coverage-guided" in PAGE
+    assert f"ten decoders {num_inputs} coverage-guided" in PAGE
     assert f"had {num_findings:.0f} findings" in PAGE
 
 

@@ -1,6 +1,6 @@
 """Fuzz the decoders of untrusted bytes, with a million coverage-guided inputs per format.
 
-Run it with `make fuzz`, which installs atheris. It takes about ten minutes on one core, and needs Linux.
+Run it with `make fuzz`, which installs atheris. It takes about fifteen minutes on one core, and needs Linux.
 
 A finding is an undocumented exception, a crash, a hang, an allocation of over 256 MB, or a failed round trip. Fuzzing
 of a format stops at its first finding, and the input is saved in tests/fuzz/crashes, where the tests replay it.
