@@ -217,9 +217,7 @@ MISSED_TARGETS = (
     "ten_billion.1b:file.int4",
     "swarm_scaling.{targets,processes}:top1_64.cost",
     "swarm_quality:seed0.wall_seconds",
-    "merge_checkpoints.avx2:side.400MB.faster_than.crdt_merge",
-    "merge_checkpoints.avx2:side.3GB.faster_than.{crdt_merge,crdt_merge_crdt,mergekit_linear}",
-    "merge_checkpoints.avx2:in_process.times_mergekit_unwritten.wall",
+    "merge_checkpoints.avx2:side.3GB.faster_than.{crdt_merge,mergekit_linear}",
 )
 
 
