@@ -216,7 +216,7 @@ MISSED_TARGETS = (
     "wikitext:ratio.1M.loss",
     "ten_billion.1b:file.int4",
     "swarm_scaling.{targets,processes}:top1_64.cost",
-    "swarm_quality:seed0.wall_seconds",
+    "swarm_quality:seed1.wall_seconds",
     "merge_checkpoints.avx2:side.3GB.faster_than.{crdt_merge,mergekit_linear}",
 )
 
