@@ -63,7 +63,7 @@ docs-serve: develop
 test: develop
 	$(BIN)/pytest -m 'not long' -n $$(($(WORKERS) + 1)) --dist worksteal $(ARGS)
 
-# The slow tests: hundreds of process kills, a simulation of a thousand nodes, and the whole demo.
+# The slow tests, such as hundreds of process kills, a simulation of a thousand nodes, and the whole demo.
 test-long: develop
 	$(BIN)/pytest -m long -n $(WORKERS) --dist worksteal $(ARGS)
 

@@ -42,6 +42,12 @@ if "PYTEST_XDIST_WORKER" in os.environ:
     os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 
+def pytest_collection() -> None:
+    """Pause garbage collection, which finds next to nothing during imports and makes them a quarter slower."""
+    gc.disable()
+
+
 def pytest_collection_finish() -> None:
     """Exclude torch and the collected tests, which live until exit, from garbage collection."""
     gc.freeze()
+    gc.enable()

@@ -95,6 +95,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Project:
     return Project(path)
 
 
+@pytest.mark.long
 def test_examples_pass_lint_and_import_rules(project: Project) -> None:
     files = [name for name, _, _ in read_edits() if name.endswith(".py")]
     ruff = shutil.which("ruff", path=str(Path(sys.executable).parent)) or "ruff"

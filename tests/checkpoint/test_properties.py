@@ -221,6 +221,7 @@ AFFECTED_CASES: dict[str, st.SearchStrategy[Case]] = {
 """For each bug, the cases in which it can have an effect. Otherwise, finding one would depend on luck."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("mutant", "check"), MUTANTS, ids=lambda part: part.__name__)
 def test_properties_detect_mutant_kernels(
     mutant: Callable[..., Any], check: Callable[[Case], None], monkeypatch: pytest.MonkeyPatch

@@ -6,9 +6,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.hang import HANG_S
 
 
+@pytest.mark.long
 def test_workers_on_a_simulated_device() -> None:
     cases = Path(__file__).with_name("simulated_cases.py")
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", cases]

@@ -58,6 +58,7 @@ def wait_converged(volunteers: Sequence[ControlledVolunteer], num_periods: int |
     return wait_until_equal(volunteers, num_periods)
 
 
+@pytest.mark.long
 def test_gossip_routes_around_one_way_link(lab: Lab, tmp_path: Path) -> None:
     """Packets from the second host to the third are dropped, but the first host can reach both."""
     hosts = [lab.host("one"), lab.host("two"), lab.host("three")]
@@ -70,6 +71,7 @@ def test_gossip_routes_around_one_way_link(lab: Lab, tmp_path: Path) -> None:
         wait_converged(volunteers)
 
 
+@pytest.mark.long
 def test_swarm_converges_after_address_change(lab: Lab, tmp_path: Path) -> None:
     """The node that moved must reconnect to the volunteers that have public addresses."""
     hosts = [lab.host("mover"), lab.host("public"), lab.host("home", nat=True)]

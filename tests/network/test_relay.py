@@ -70,6 +70,7 @@ def test_relay_is_passed_on_by_ticket(relay: RelayProcess, crew: list[Controlled
     wait_converged(crew)
 
 
+@pytest.mark.long
 def test_swarm_converges_after_relay_restart(
     relay: RelayProcess, crew: list[ControlledVolunteer], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -115,6 +116,7 @@ def wait_for_homes(crew: list[ControlledVolunteer], relays: list[RelayProcess]) 
     wait_for(lambda: read_homes() == [relay.url for relay in relays], crew)
 
 
+@pytest.mark.long
 def test_homes_connect_without_options_and_after_moving(lab: Lab, tmp_path: Path) -> None:
     """Neither NAT lets a packet in, and the two nodes never have the same home relay."""
     homes = [lab.host("left", nat=True), lab.host("right", nat=True)]

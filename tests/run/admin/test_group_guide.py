@@ -62,6 +62,7 @@ class Guide:
         return out
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("short_join")
 def test_the_guide_works(tmp_path: Path, text: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

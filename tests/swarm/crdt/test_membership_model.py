@@ -42,6 +42,7 @@ def test_random_histories_have_every_fault_and_break_no_invariant(seeds: range) 
     assert faults.keys() == FAULTS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutation", MUTATIONS)
 def test_breaking_a_rule_makes_some_history_fail(mutation: str) -> None:
     assert find_violation(mutation) is not None

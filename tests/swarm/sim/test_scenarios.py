@@ -7,6 +7,7 @@ import pytest
 from tests.support.sim import SCENARIOS, simulate
 
 SINGLE_FAULT_SCENARIOS = [name for name in SCENARIOS if name != "chaos"]
+SHORT_SCENARIOS = [name for name in SINGLE_FAULT_SCENARIOS if name != "week-offline"]
 WEEK_S = 7 * 24 * 3600
 
 
@@ -23,11 +24,11 @@ def test_every_reported_failure_has_a_scenario() -> None:
     }
 
 
-@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.long)])
-@pytest.mark.parametrize("name", SINGLE_FAULT_SCENARIOS)
-def test_scenario_passes(name: str, seed: int) -> None:
+@pytest.mark.parametrize(("seed", "max_nodes"), [(1, 16), pytest.param(2, 60, marks=pytest.mark.long)])
+@pytest.mark.parametrize("name", [*SHORT_SCENARIOS, pytest.param("week-offline", marks=pytest.mark.long)])
+def test_scenario_passes(name: str, seed: int, max_nodes: int) -> None:
     """The scenario itself checks that all nodes converge and that no acknowledged record is lost."""
-    outcome = simulate(name, num_nodes=min(60, SCENARIOS[name].num_nodes), seed=seed)
+    outcome = simulate(name, num_nodes=min(max_nodes, SCENARIOS[name].num_nodes), seed=seed)
     assert outcome.num_acknowledged > 0
     assert outcome.virtual_s > (WEEK_S if name == "week-offline" else 0)
 

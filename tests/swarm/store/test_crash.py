@@ -22,6 +22,7 @@ from tests.swarm.store.trace import parse_calls
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
+LONG_ERRORS = [pytest.param(mode, marks=pytest.mark.long) for mode in ("ENOSPC", "EIO+", "EDQUOT+", "EFBIG+")]
 
 
 @pytest.fixture(scope="module")
@@ -41,12 +42,12 @@ def run_crash(faults: Path, mode: str, folder: Path) -> bytes:
     return result.stdout
 
 
-@pytest.mark.parametrize("mode", ["kill", "torn"])
+@pytest.mark.parametrize("mode", ["kill", pytest.param("torn", marks=pytest.mark.long)])
 def test_kill_at_any_call_loses_no_acknowledged_write(faults: Path, mode: str, folder: Path) -> None:
     assert int(run_crash(faults, mode, folder)) > 100
 
 
-@pytest.mark.parametrize("mode", ["EIO", "ENOSPC", "EIO+", "ENOSPC+", "EDQUOT+", "EFBIG+"])
+@pytest.mark.parametrize("mode", ["EIO", "ENOSPC+", *LONG_ERRORS])
 def test_error_at_any_call_changes_nothing_and_retry_succeeds(faults: Path, mode: str, folder: Path) -> None:
     num_calls, num_failed = map(int, run_crash(faults, mode, folder).split())
     assert num_calls > 100

@@ -24,6 +24,7 @@ pytest.importorskip("triton")
 
 CPU = torch.device("cpu")
 GPU = torch.device("cuda", 0)
+LONG_DTYPES = [pytest.param(dtype, marks=pytest.mark.long) for dtype in (torch.float32, torch.bfloat16)]
 
 
 def compare(*cases: Case) -> str | None:
@@ -37,7 +38,7 @@ def make_failing_case(error: Exception) -> Case:
     return Case("a kernel", fail, fail, [])
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16], ids=str)
+@pytest.mark.parametrize("dtype", [torch.float16, *LONG_DTYPES], ids=str)
 def test_correct_kernels_pass(dtype: torch.dtype) -> None:
     assert find_problem(lambda: [*iter_cases(dtype), *functional.list_lif_cases(dtype)], CPU, dtype) is None
 
