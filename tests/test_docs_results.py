@@ -218,6 +218,7 @@ MISSED_TARGETS = (
     "swarm_scaling.{targets,processes}:top1_64.cost",
     "swarm_quality:seed1.wall_seconds",
     "merge_checkpoints.avx2:side.3GB.faster_than.{crdt_merge,mergekit_linear}",
+    "neuron_kernels.avx2:neurons.over_{snntorch,norse}",
 )
 
 

@@ -112,11 +112,11 @@ def measure(report: Report, url: str, server_pid: int) -> None:
         report.record("load_seconds", Spread.from_values(load_s), "s", note=size)
         report.at_most("load_seconds.slowest", max(load_s), "s", target=2, note=f"of {NUM_LOADS} loads")
         page, _ = load_page(browser, url, report.arguments.members)
-        updates_before = page.evaluate("state.node.num_updates")
+        updates_before = page.evaluate("state.node.numbers.num_updates")
         cpu_before_s = read_cpu_s(server_pid)
         page.wait_for_timeout(1000 * WATCH_S)
         fraction = (read_cpu_s(server_pid) - cpu_before_s) / WATCH_S
-        num_new = page.evaluate("state.node.num_updates") - updates_before
+        num_new = page.evaluate("state.node.numbers.num_updates") - updates_before
         report.at_most("server_cpu", fraction, "fraction", target=0.03, note=f"of one core; one open page; {size}")
         report.at_least("new_updates_shown", num_new, "updates", target=1, note=f"in these {WATCH_S} s")
 
