@@ -167,6 +167,7 @@ def test_merging_inference_and_help_need_no_other_packages(inputs: list[Path], t
     assert len(ends) == len(commands) and all(line.endswith("ended with 0") for line in ends), (ends, result.stderr)
 
 
+@pytest.mark.long
 def test_base_install_merges_like_a_full_install(bare: Path, inputs: list[Path], tmp_path: Path) -> None:
     assert all(run(bare / "python", "-c", f"import {package}").returncode for package in ("torch", "iroh"))
     merged = {}
@@ -179,6 +180,7 @@ def test_base_install_merges_like_a_full_install(bare: Path, inputs: list[Path],
     assert merged["bare"] == merged["whole"]
 
 
+@pytest.mark.long
 def test_missing_extra_is_reported_with_the_install_command(bare: Path, tmp_path: Path) -> None:
     advice = "In the spikemesh source folder, run: pip install"
     both = f'this needs iroh, fsspec, cryptography and torch, which are not installed. {advice} ".[node,train]"\n'

@@ -63,6 +63,7 @@ def trial(tmp_path_factory: pytest.TempPathFactory) -> TrialResults:
     return TrialResults(folder, run_trial(folder, "--commit")[0])
 
 
+@pytest.mark.long
 def test_each_set_has_its_own_results_file(trial: TrialResults) -> None:
     by_set = trial.by_set
     assert all(set(lines) == {"torch", "numpy", "ratio"} for lines in by_set.values())
@@ -74,6 +75,7 @@ def test_each_set_has_its_own_results_file(trial: TrialResults) -> None:
         assert lines["ratio"]["target"] == (None if name == "generic" else 2.0)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not X86, reason="this CPU has only one instruction set")
 def test_torch_and_numpy_are_limited(trial: TrialResults) -> None:
     by_set = trial.by_set

@@ -1,4 +1,4 @@
-"""Kill training volunteers up to 200 times, while their disks fill up or turn read-only and their clocks jump.
+"""Kill training volunteers 200 times, while their disks fill up or turn read-only and their clocks jump.
 
 A kill happens at a random disk call, in the middle of a write, or shortly after a call. The founder seals every
 few updates, so kills also interrupt the signing and the adoption of manifests. At the end, all volunteers restart
@@ -34,6 +34,7 @@ from tests.volunteers.processes import ControlledVolunteer
 ROOT = Path(__file__).parent.parent.parent
 SEED = 5
 NUM_VOLUNTEERS = 5
+NUM_KILLS = 200
 
 LAST_CALL = 500
 """The latest disk call at which a fault occurs. It is late enough for most processes to publish first."""
@@ -183,9 +184,9 @@ class Swarm:
         return self.ends, [member.statistics() for member in self.members]
 
 
-@pytest.mark.parametrize("num_kills", [20, pytest.param(200, marks=pytest.mark.long)])
+@pytest.mark.long
 def test_repeated_kills_lose_and_duplicate_nothing(
-    server: ForkServer, tmp_path: Path, capsys: pytest.CaptureFixture[str], num_kills: int
+    server: ForkServer, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     start_s = time.monotonic()
     swarm = Swarm(tmp_path, server)
@@ -196,7 +197,7 @@ def test_repeated_kills_lose_and_duplicate_nothing(
         swarm.start(member, with_fault=True)
     swarm.kill_repeatedly(others, FIRST_KILLS)
     server.signal(first.name, signal.SIGKILL)
-    swarm.kill_repeatedly(swarm.members, num_kills)
+    swarm.kill_repeatedly(swarm.members, NUM_KILLS)
     took_s = restart_and_converge(swarm)
     replica = audit(swarm.members)
     num_sealed = replica.records.manifest.body.num_updates
@@ -207,10 +208,10 @@ def test_repeated_kills_lose_and_duplicate_nothing(
             f"{num_sealed} sealed, equal {took_s:.1f} s after the last start; "
             f"{time.monotonic() - start_s:.0f} s in all"
         )
-    assert swarm.ends["killed at a call"] > num_kills / 4 < swarm.ends["killed at a moment"]
+    assert swarm.ends["killed at a call"] > NUM_KILLS / 4 < swarm.ends["killed at a moment"]
     assert swarm.ends["disk full"] and swarm.ends["disk read-only"]
-    assert replica.records.num_visible > num_kills
-    assert num_sealed > num_kills / 2
+    assert replica.records.num_visible > NUM_KILLS
+    assert num_sealed > NUM_KILLS / 2
     assert not [*tmp_path.glob("*/identity-*.key")], "a node falsely detected a duplicate key"
 
 

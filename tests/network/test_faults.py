@@ -154,6 +154,7 @@ def test_join_reports_unresponsive_contact(stack: ExitStack, tmp_path: Path) -> 
         assert "did not" in stderr or "cannot connect to" in stderr
 
 
+@pytest.mark.long
 def test_node_with_unresponsive_peers_trains_alone(stack: ExitStack, tmp_path: Path) -> None:
     """The nodes keep training, and a new volunteer can still join them."""
     volunteers = []

@@ -85,6 +85,7 @@ def test_swarm_converges_after_relay_restart(
         print(f"\n{took_s:.1f} s to equal digests after a relay came back")  # noqa: T201
 
 
+@pytest.mark.long
 def test_doctor_probes_through_relay(
     lab: Lab, relay: RelayProcess, crew: list[ControlledVolunteer], tmp_path: Path
 ) -> None:

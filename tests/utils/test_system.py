@@ -97,12 +97,14 @@ def faults_per_step(where: str, *, keep: bool) -> float:
     return statistics.median(results[where][2:])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("where", ["main", "thread"])
 def test_training_steps_reuse_memory(where: str) -> None:
     """A few faults are allowed, because a busy system may reclaim idle pages."""
     assert faults_per_step(where, keep=True) < TENSOR_PAGES / 2
 
 
+@pytest.mark.long
 def test_steps_page_fault_without_keep_freed_memory() -> None:
     """This is the control for the previous test. If it fails, the setting is no longer needed."""
     assert faults_per_step("thread", keep=False) > 2 * TENSOR_PAGES
@@ -114,6 +116,7 @@ def require_huge_pages() -> None:
         skip_unsupported("does not have transparent huge pages in madvise mode")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("keep", [True, False])
 def test_large_tensors_use_huge_pages(keep: bool) -> None:
     require_huge_pages()
@@ -148,6 +151,7 @@ def test_huge_pages_are_requested_only_within_the_buffer(address: int, num_bytes
     assert requested == ([(whole[0], len(whole) * page)] if whole else [])
 
 
+@pytest.mark.long
 def test_spikes_use_huge_pages_without_allocator_settings() -> None:
     """Library users do not call `keep_freed_memory`, so each step allocates its large arrays again."""
     require_huge_pages()

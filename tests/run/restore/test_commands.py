@@ -70,6 +70,7 @@ def join_member(founder: Path, folder: Path) -> spikemesh.Run:
     return member
 
 
+@pytest.mark.long
 def test_a_member_starts_a_new_run_after_a_stolen_key_has_erased_the_model(
     template: PoisonedRun, tmp_path: Path, run: Run
 ) -> None:

@@ -14,10 +14,10 @@ from tests.machine import faults_library
 from tests.swarm.store.conftest import folder  # noqa: F401  A RAM disk keeps the sweep fast.
 
 ROOT = Path(__file__).parents[3]
-LONG_FAULTS = [pytest.param(fault, marks=pytest.mark.long) for fault in ("torn", "EIO", "ENOSPC")]
 
 
-@pytest.mark.parametrize("fault", ["kill", *LONG_FAULTS])
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["kill", "torn", "EIO", "ENOSPC"])
 def test_fault_at_any_disk_call_leaves_a_consistent_history(
     tmp_path: Path,
     folder: Path,  # noqa: F811

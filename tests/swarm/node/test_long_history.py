@@ -20,6 +20,8 @@ from tests.swarm.node.bucket_run import ACCEPT_ALL
 from tests.swarm.node.long_history import make_pairs, seal_pairs
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
 
+pytestmark = pytest.mark.long
+
 PUBLIC_GENESIS = replace(GENESIS, guest_slots=1)
 RUN_ID = compute_run_id(PUBLIC_GENESIS)
 FEW_PAGES = 8

@@ -6,6 +6,8 @@ import random
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import pytest
+
 from spikemesh.swarm.crdt import Accumulator, Decision, Manifest, Record
 from spikemesh.swarm.crdt.moderation import BanKey, Retract
 from spikemesh.swarm.node import Ledger
@@ -62,6 +64,7 @@ def deliver(ledger: Ledger, batch: Sequence[Record | Seal | Decision]) -> None:
             ledger.adopt(item.manifest)
 
 
+@pytest.mark.long
 def test_a_thousand_orders_give_one_digest() -> None:
     items = [*RECORDS, *make_news()]
     digests = set()

@@ -107,6 +107,7 @@ def test_output_and_skipped_files(run: Run, model: Path, tmp_path: Path) -> None
     assert 0 < abs(exact["bits_per_byte"] - rounded["bits_per_byte"]) < 0.5
 
 
+@pytest.mark.long
 def test_memory_does_not_grow_with_the_data(model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for module, name in ((documents, "BLOCK_BYTES"), (extraction, "READ_BYTES")):
         monkeypatch.setattr(module, name, 256)
