@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import json
 import os
 import subprocess
@@ -27,6 +28,7 @@ from tests.lm.model.conftest import FULL_CONFIG
 pytest.importorskip("triton")
 
 ROOT = Path(__file__).parents[4]
+KERNELS = ROOT / "src/spikemesh/lm/layers/fused/kernels"
 
 
 @pytest.mark.parametrize("shape", [Shape(1, 1, 3), Shape(2, 3, 5), Shape(9, 8, 64), Shape(4, 2, 131)], ids=str)
@@ -131,6 +133,28 @@ def test_copy_head_declares_its_traffic_when_everything_matches(traffic: list[Tr
     factors = [torch.ones(size, requires_grad=True) for size in (4, 150, 1, 1)]
     fused_copy_head(torch.zeros(200, 2, dtype=torch.int64), 5, *factors).sum().backward()
     assert [entry.moved for entry in traffic] == [entry.declared for entry in traffic] != []
+
+
+def find_aliased_loop_variables(function: ast.FunctionDef) -> set[str]:
+    """Return the variables that a loop assigns, and that start as another name for an existing value."""
+    loops = [node for node in ast.walk(function) if isinstance(node, ast.For | ast.While)]
+    in_loops = {node for loop in loops for node in ast.walk(loop)}
+    updated = {node.id for node in in_loops if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+    aliases = set()
+    for node in ast.walk(function):
+        if not isinstance(node, ast.Assign) or node in in_loops:
+            continue
+        if isinstance(node.value, ast.Name) or len(node.targets) > 1:
+            aliases.update(target.id for target in node.targets if isinstance(target, ast.Name))
+    return aliases & updated
+
+
+@pytest.mark.parametrize("path", sorted(KERNELS.glob("*.py")), ids=lambda path: path.stem)
+def test_each_loop_variable_starts_with_a_value_of_its_own(path: Path) -> None:
+    """Triton compiles `b = a` in a loop to nothing if both start as one value. Its interpreter does not show that."""
+    for node in ast.parse(path.read_text()).body:
+        if isinstance(node, ast.FunctionDef):
+            assert not find_aliased_loop_variables(node), node.name
 
 
 @pytest.mark.long

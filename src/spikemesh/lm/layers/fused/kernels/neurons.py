@@ -145,19 +145,20 @@ def backward(
     decay = tl.load(beta + neuron, mask=mask, other=0.0)
     theta = tl.load(threshold + neuron, mask=mask, other=0.0)
     grad_v = tl.load(grad_last_v + lane, mask=mask, other=0.0)
-    zeros = tl.zeros((block_size,), tl.float32)
-    sum_beta = zeros
-    sum_threshold = zeros
-    grad1 = zeros  # the gradient of the potential before the reset, one token later
+    # Each variable that the loop updates needs its own `tl.zeros`. Triton finds these variables by comparing values
+    # before and after one iteration, so `grad2 = grad1` would look like no change if both started as the same value.
+    sum_beta = tl.zeros((block_size,), tl.float32)
+    sum_threshold = tl.zeros((block_size,), tl.float32)
+    grad1 = tl.zeros((block_size,), tl.float32)  # the gradient of the potential before the reset, one token later
     if taps is not None:
         tap0, tap1, tap2, tap3 = _load_taps(taps, neuron, mask)
         grad_x1, grad_x2, grad_x3 = _load_past(grad_last_past + lane, num_lanes, mask)
-        grad2 = zeros
-        grad3 = zeros
-        sum_tap0 = zeros
-        sum_tap1 = zeros
-        sum_tap2 = zeros
-        sum_tap3 = zeros
+        grad2 = tl.zeros((block_size,), tl.float32)
+        grad3 = tl.zeros((block_size,), tl.float32)
+        sum_tap0 = tl.zeros((block_size,), tl.float32)
+        sum_tap1 = tl.zeros((block_size,), tl.float32)
+        sum_tap2 = tl.zeros((block_size,), tl.float32)
+        sum_tap3 = tl.zeros((block_size,), tl.float32)
     end = row + num_steps * tl.cast(step_stride, tl.int64)
     offsets = neuron * neuron_stride + end
     shuffled_offsets = tl.load(destination + neuron, mask=mask, other=0) * neuron_stride + end
