@@ -6,6 +6,7 @@ import asyncio
 import doctest
 import multiprocessing
 import os
+import shutil
 import threading
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ import pytest
 import spikemesh
 from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.lm import train
-from spikemesh.lm.train import Trainer
+from spikemesh.lm.train import Trainer, tbptt
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import decode_ticket
@@ -110,6 +111,32 @@ def test_wait_raises_the_error_that_stopped_the_node(tmp_path: Path, monkeypatch
     run.leave()
     with pytest.raises(spikemesh.errors.TicketError, match="no node is running"):
         assert run.ticket
+
+
+def test_workers_with_the_default_options_read_different_batches(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That includes the first worker of a run that continues another, and a worker whose folder was wiped."""
+    batches: list[bytes] = []
+    sample_batch = tbptt.sample_batch
+
+    def record_batch(*args: Any, **kwargs: Any) -> Any:
+        batch = sample_batch(*args, **kwargs)
+        batches.append(batch.tobytes())
+        return batch
+
+    monkeypatch.setattr(tbptt, "sample_batch", record_batch)
+    overrides = {"train.inner_steps": 1, "train.tbptt_sequences": 1}
+    created = spikemesh.create(tmp_path / "first", preset="tiny", rounds=1, data=DATA, overrides=overrides)
+    with spikemesh.join(created, **OPTIONS) as first:
+        first.wait()
+        for _ in range(2):
+            with spikemesh.join(first.ticket, tmp_path / "second", data=DATA, **OPTIONS) as second:
+                second.wait()
+            shutil.rmtree(tmp_path / "second")
+    with spikemesh.join(spikemesh.create(tmp_path / "next", init_from=tmp_path / "first"), **OPTIONS) as continued:
+        continued.wait()
+    assert len(set(batches)) == len(batches) == 4
 
 
 def test_finished_worker_keeps_measuring_the_merged_model(tmp_path: Path) -> None:

@@ -171,7 +171,8 @@ def join(
         column: The column of a table that holds the text or the chat turns. The default is `"text"`.
         data_shard: A pair `(i, n)` or a string `"i/n"`, to train on shard `i` of `n` equal parts of the dataset. `i`
             counts from 0, like a torch rank. The default is the whole dataset.
-        seed: The random seed for the order of the training data. The default is 0.
+        seed: The random seed for the order of the training data. By default, it follows from the run and the node's
+            key, so that workers with the same dataset read different batches.
         train: True (the default) uses the built-in training loop. With False, the node only stores and forwards the
             updates of others. To use your own model or training loop, see `attach`.
         threads: The number of CPU threads for training. The default, 0, lets torch decide.

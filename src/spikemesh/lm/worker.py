@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterator
 from concurrent.futures import Executor, Future
 from dataclasses import dataclass, replace
 from functools import partial
@@ -25,7 +24,7 @@ from spikemesh.run.config.parsing import check_separate_folders, parse_data_shar
 from spikemesh.run.dataset import DatasetFingerprint
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.idle import IdleDetector
-from spikemesh.run.monitor.events import DeviceChosen, DuplicateDataShard, RanOutOfMemory
+from spikemesh.run.monitor.events import DeviceChosen, RanOutOfMemory
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.crdt import Genesis
@@ -237,10 +236,7 @@ def build_trainer(session: NodeSession, training: TrainingSetup) -> Trainer:
     events = session.node.events
     events.emit(describe_dataset(corpus))
     events.emit(describe_shard(config, len(text), corpus, training.fingerprint))
-    fingerprint = make_fingerprint(config.data, corpus)
-    session.folder.write_fingerprint(fingerprint)
-    for folder in _find_duplicate_shards(session, fingerprint, config.data_shard):
-        events.emit(DuplicateDataShard(folder=str(folder)))
+    session.folder.write_fingerprint(make_fingerprint(config.data, corpus))
     genesis = session.node.ledger.genesis
     model_config = read_model_config(genesis)
     train_config = TrainConfig.from_dict(genesis.train)
@@ -255,7 +251,7 @@ def build_trainer(session: NodeSession, training: TrainingSetup) -> Trainer:
         OuterConfig.from_dict(genesis.outer),
         session.initial_weights[INITIAL_WEIGHTS_KEY],
         text,
-        seed=config.seed,
+        seed=session.derive_data_seed() if config.seed is None else config.seed,
         held_out=corpus.held_out_text,
         fixed_point_exponent=genesis.fixed_point_exponent,
         plan=plan,
@@ -263,19 +259,6 @@ def build_trainer(session: NodeSession, training: TrainingSetup) -> Trainer:
         scratch_folder=session.folder.path,
         on_shrink=lambda plan: events.emit(RanOutOfMemory(plan=str(plan))),
     )
-
-
-def _find_duplicate_shards(session: NodeSession, fingerprint: DatasetFingerprint, data_shard: str) -> Iterator[Path]:
-    """Yield the sibling folders in which a running node trains on the same data shard of the same run."""
-    here = session.folder.path.absolute()
-    run_id = session.node.ledger.run_id.hex()
-    for path in here.parent.glob("*/dataset.json"):
-        other = RunFolder(path.parent)
-        if path.parent == here or not other.is_running or not fingerprint.has_same_content(other.read_fingerprint()):
-            continue
-        stats = other.read_statistics()
-        if stats and stats.dataset and (stats.run_id, stats.dataset.data_shard) == (run_id, data_shard):
-            yield other.path
 
 
 def _resume_dataset_statistics(

@@ -15,7 +15,3 @@ class DatasetFingerprint(msgspec.Struct, frozen=True):
     num_bytes: int
     prefix_hashes: Mapping[str, tuple[int, str]]
     """Maps the name of each sampled document to (number of leading bytes that were hashed, their hash)."""
-
-    def has_same_content(self, other: DatasetFingerprint | None) -> bool:
-        """Return whether both fingerprints are equal apart from their paths."""
-        return other is not None and (self.num_bytes, self.prefix_hashes) == (other.num_bytes, other.prefix_hashes)

@@ -7,6 +7,7 @@ import shutil
 from dataclasses import dataclass
 
 import msgspec
+from blake3 import blake3
 
 from spikemesh.run.bootstrap import Tensors
 from spikemesh.run.config.node_config import NodeConfig
@@ -59,6 +60,17 @@ class NodeSession:
     def exit_in_s(self) -> float | None:
         """The seconds until the time limit, or None if there is no limit."""
         return None if self.deadline_s is None else max(0.0, self.deadline_s - self.node.clock.boottime_s())
+
+    def derive_data_seed(self, step: int = 0) -> int:
+        """Return a seed for the order of the training data, which differs between runs and between workers.
+
+        It has 30 bits, so that adding a rank or a pass number to it cannot overflow int32.
+
+        Args:
+            step: The step at which a loop resumes, if that loop would otherwise start again at its first batch.
+        """
+        digest = blake3(self.node.ledger.run_id + self.node.id + step.to_bytes(8)).digest(4)
+        return int.from_bytes(digest) >> 2
 
     async def wait_for_repair(self) -> None:
         """Wait while the node has no model. Raise `StoreCorrupt` if it knows nobody who could have the lost files."""

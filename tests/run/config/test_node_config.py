@@ -26,7 +26,6 @@ from spikemesh.run.config.node_config import (
 )
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare_join
-from spikemesh.run.monitor.events import DuplicateDataShard
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
 from tests.volunteers.join import create_fake_run
 
@@ -150,23 +149,6 @@ def test_restarted_node_trains_on_its_saved_dataset(
     assert before == [path.stat().st_mtime_ns for path in sorted(node.iterdir())]
     assert join(data=data).endswith("shard 1/2")
     assert "of 13.0 kB" in join()
-
-
-def test_duplicate_data_shard_is_reported(
-    tmp_path: Path,
-    text: Path,  # noqa: F811
-) -> None:
-    shutil.copytree(text, tmp_path / "copy")
-    events = list[Any]()
-    created_run = spikemesh.create(tmp_path / "one", preset="tiny", data=text, rounds=1)
-    with spikemesh.join(created_run, data=text, threads=1, bind=BIND) as one:
-        one.wait()
-        for data_shard, duplicates in (((0, 1), [str(tmp_path / "one")]), ((0, 2), [])):
-            events.clear()
-            options: dict[str, Any] = {"data": tmp_path / "copy", "data_shard": data_shard, "threads": 1, "bind": BIND}
-            with spikemesh.join(one.ticket, tmp_path / "two", on_event=events.append, **options) as two:
-                two.wait()
-            assert [event.folder for event in events if isinstance(event, DuplicateDataShard)] == duplicates
 
 
 def test_no_train_option_persists(tmp_path: Path) -> None:

@@ -14,7 +14,6 @@ from collections.abc import Callable
 from enum import Enum, auto
 from pathlib import Path
 
-from blake3 import blake3
 from torch import Tensor
 
 from spikemesh.advice import Interface, Task, format_task
@@ -88,7 +87,7 @@ class AttachedNode:
             self.ticket = read_ticket(self.folder)
             self._wait_for_workers()
             undo.pop_all()
-        self.data_seed = _derive_data_seed(self._session.node.id, self.learner.step)
+        self.data_seed = self._session.derive_data_seed(self.learner.step)
 
     def _start_training(self, model: AttachedModel) -> None:
         """Wait until the node has caught up with the run, and load the merged weights into the model."""
@@ -292,9 +291,3 @@ class AttachedNode:
         self._thread.request_stop()
         self._losses.close()
         self._thread.wait_until_ended()
-
-
-def _derive_data_seed(node_id: bytes, step: int) -> int:
-    """Return a seed of 30 bits, so that adding an epoch or a rank to it cannot overflow int32."""
-    digest = blake3(node_id + step.to_bytes(8)).digest(4)
-    return int.from_bytes(digest) >> 2

@@ -49,6 +49,8 @@ MAX_KEEP_GB = 1e6
 MAX_NICENESS = 19
 """The highest nice value that the operating system allows."""
 
+Seed = Annotated[int, Meta(ge=0)]
+
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     """The options that control how a node takes part in a run. An empty string means "not set"."""
@@ -57,7 +59,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     column: Annotated[str, Meta(description="column of a table that holds the text")] = "text"
     data_shard: Annotated[str, Meta(description="part of the dataset to train on: 0/4 is the first quarter")] = "0/1"
     eval_data: Annotated[str, Meta(description="private text for judging updates; default: the held-out data")] = ""
-    seed: Annotated[int, Meta(description="random seed for the order of the training data", ge=0)] = 0
+    seed: Annotated[Seed | None, Meta(description="seed for the batch order; default: from the node's key")] = None
     train: Annotated[bool, Meta(description="false: only store and forward the updates of others")] = True
     threads: Annotated[int, Meta(description="CPU threads for training; 0 lets torch decide", ge=0)] = 0
     device: Annotated[str, Meta(description="auto, cpu, cuda or mps", pattern="^(auto|cpu|cuda|mps)$")] = "auto"
@@ -211,7 +213,7 @@ def to_toml(config: NodeConfig) -> str:
     """Render the contents of `config.toml`, with a comment per option and with default values commented out."""
     lines = [HEADER, f"version = {VERSION}\n"]
     for name, value in msgspec.to_builtins(config).items():
-        entry = tomli_w.dumps({name: value}).rstrip()
+        entry = f"{name} =" if value is None else tomli_w.dumps({name: value}).rstrip()
         prefix = "# " if value == _DEFAULTS[name] else ""
         description = get_args(_FIELDS[name].type)[1].description
         lines.append(f"{prefix + entry:<28}  # {description}\n")

@@ -208,19 +208,6 @@ class TrainingStarted(Event, frozen=True):
         return message
 
 
-class DuplicateDataShard(Event, frozen=True):
-    """Another node on this machine trains on the same dataset and shard as this node."""
-
-    is_important: ClassVar[bool] = True
-    folder: str
-
-    def describe(self) -> str:
-        return f"the node in {self.folder} trains on the same data as this node"
-
-    def get_remedies(self) -> Sequence[Remedy]:
-        return [Remedy("give each node its own shard, such as 0/2 and 1/2", data_shard=...)]
-
-
 class UnreliableLocks(Event, frozen=True):
     """The folder's file system may hide locks from other machines, so two nodes could use the folder at once."""
 

@@ -123,7 +123,12 @@ def join(
         ),
     ] = None,
     eval_data: Annotated[Path | None, _option(DATA, EVAL_DATA_HELP)] = None,
-    seed: Annotated[int | None, _option(DATA, "Seed for the batch order. Default: 0.", min=0, max=MAX_SEED)] = None,
+    seed: Annotated[
+        int | None,
+        _option(
+            DATA, "Seed for the batch order. Default: derived from the run and the node's key.", min=0, max=MAX_SEED
+        ),
+    ] = None,
     precision: Annotated[Precision | None, _option(COMPUTE, f"{PRECISION_HELP} Default: auto.")] = None,
     micro_batch: Annotated[int | None, _option(COMPUTE, f"{MICRO_BATCH_HELP} Default: 0.", min=0, max=1 << 16)] = None,
     threads: Annotated[
