@@ -167,7 +167,8 @@ def join(
     Args:
         run: A ticket, or a run that you created or joined before (its `Run` or its folder).
         folder: The folder for the node when `run` is a ticket. The default is `runs/` plus the start of the run's ID.
-        data: A text file or a folder of text to train on. The default is the source code of Python's standard library.
+        data: A text file or a folder of text to train on. It may be omitted if the folder has a saved one, or if the
+            run was created without data, and so trains on the source code of Python's standard library.
         column: The column of a table that holds the text or the chat turns. The default is `"text"`.
         data_shard: A pair `(i, n)` or a string `"i/n"`, to train on shard `i` of `n` equal parts of the dataset. `i`
             counts from 0, like a torch rank. The default is the whole dataset.

@@ -104,7 +104,7 @@ def test_init_from_file_takes_train_config_from_preset(trained: Any, tmp_path: P
 
 def test_init_from_file_uses_the_closest_preset(trained: Any, tmp_path: Path, run: Run) -> None:  # noqa: F811
     code, out, _ = run("init", tmp_path / "new", "--from", trained.file)
-    assert code == 0 and "closest preset, tiny" in out and "will train on Python's standard library" in out
+    assert code == 0 and "closest preset, tiny" in out and "--data PATH" in out
     assert RunFolder(tmp_path / "new").read_genesis().train == load_preset("tiny").train.to_dict()
     for name in PRESET_NAMES:
         assert find_closest_preset(load_preset(name, {"model.shuffle_seed": 5}).model) == name

@@ -21,6 +21,7 @@ from spikemesh.diloco.outer import OuterConfig
 from spikemesh.errors import DataError
 from spikemesh.lm.data import Corpus, take_spaced_sequences
 from spikemesh.lm.data.corpus import DEFAULT_COLUMN
+from spikemesh.lm.dataset import STANDARD_LIBRARY
 from spikemesh.lm.evaluator import make_eval_options
 from spikemesh.lm.loading import read_model, read_model_config
 from spikemesh.lm.model import ModelConfig, ModelWeights
@@ -119,7 +120,13 @@ def create_requested_run(
     if corpus is not None:
         on_dataset(corpus)
     create_run_from_model(
-        folder, model, name=request.name, node_options=options | network, public=request.public, progress=progress
+        folder,
+        model,
+        name=request.name,
+        dataset=_inherit_dataset(source) if corpus is None else "",
+        node_options=options | network,
+        public=request.public,
+        progress=progress,
     )
     return Inheritance(options, model.preset)
 
@@ -136,8 +143,9 @@ def _create_from_scratch(
     layout = load_preset(preset, request.overrides).model.layout
     check_initial_weights_fit(folder.path, layout.num_parameters)
     options = {**make_eval_options(request.eval_data, column), **make_dataset_options(request.data, column), **network}
-    corpus = Corpus.load(request.data, column=column, progress=progress)
+    corpus = None
     if request.data is not None:
+        corpus = Corpus.load(request.data, column=column, progress=progress)
         on_dataset(corpus)
     create_run(
         folder,
@@ -168,7 +176,8 @@ def create_run(
 
     Args:
         folder: The folder of the founder's node.
-        data: The dataset to calibrate on, or its path. None uses the source code of Python's standard library.
+        data: The dataset to calibrate on, or its path. None makes the source code of Python's standard library the
+            run's dataset, on which workers train unless they bring their own.
         name: The run's human-readable name.
         preset: The name of a built-in preset, or the path of a TOML file.
         seed: The random seed of the initial weights.
@@ -193,6 +202,7 @@ def create_run(
     sample = take_spaced_sequences(corpus.train_text, num_sequences=CALIBRATION_SEQUENCES, seq_len=seq_len)
     store_weights = partial(store_initial_weights, config=config, sample=sample, seed=seed, progress=progress)
     description = _describe_model(config, train_config, outer_config)
+    description["dataset"] = STANDARD_LIBRARY if data is None else ""
     write_run_folder(folder, name, description, store_weights, node_options, public=public)
 
 
@@ -293,6 +303,12 @@ def _inherit_options(
         ) from error
 
 
+def _inherit_dataset(source: Path) -> str:
+    """Return the dataset that the run in `source` names for all workers. A model file names none."""
+    folder = RunFolder(get_run_folder(source))
+    return folder.read_genesis().dataset if folder.has_genesis else ""
+
+
 def _format_values(values: Mapping[str, object]) -> str:
     return ", ".join(f"{name}={json.dumps(value)}" for name, value in values.items())
 
@@ -307,15 +323,17 @@ def create_run_from_model(
     model: PretrainedModel,
     *,
     name: str,
+    dataset: str = "",
     node_options: Mapping[str, object] = {},
     public: bool = False,
     progress: Progress = SILENT,
 ) -> None:
-    """Create a run in `folder` that starts from the weights of `model`. See `create_run`."""
+    """Create a run in `folder` that starts from the weights of `model`. See `create_run` and `Genesis.dataset`."""
     folder.require_new()
     _check_capacity(folder, Preset(model.weights.config, model.train_config, model.outer_config), node_options)
     store_weights = partial(_store_pretrained_weights, weights=model.weights, progress=progress)
     description = _describe_model(model.weights.config, model.train_config, model.outer_config)
+    description["dataset"] = dataset
     write_run_folder(folder, name, description, store_weights, node_options, public=public)
 
 

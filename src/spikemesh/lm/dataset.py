@@ -26,6 +26,9 @@ MAX_SAMPLED_DOCUMENTS = 256
 
 PREFIX_BYTES = 4096
 
+STANDARD_LIBRARY = "python-stdlib"
+"""`Genesis.dataset` of a run that was created without a dataset, and so trains on Python's standard library."""
+
 
 def make_fingerprint(data: str, corpus: Corpus) -> DatasetFingerprint:
     """Compute the fingerprint of `corpus`, which was loaded from the path `data`."""

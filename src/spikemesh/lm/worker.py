@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from spikemesh.advice import Remedy, end_sentence
 from spikemesh.diloco.hook import Job, StepHook, run_now
 from spikemesh.errors import DataError, require_extras
-from spikemesh.lm.dataset import describe_dataset, describe_shard, is_same_dataset, make_fingerprint
+from spikemesh.lm.dataset import STANDARD_LIBRARY, describe_dataset, describe_shard, is_same_dataset, make_fingerprint
 from spikemesh.lm.loading import read_model_config
 from spikemesh.lm.train.memory import estimate_state_bytes
 from spikemesh.run.config.node_config import NodeConfig, decode_path
@@ -82,7 +82,15 @@ class TrainingSetup:
     """The node builds its own evaluator for a spiking model, so that it works without training too."""
 
     def accept_run(self, genesis: Genesis) -> TrainingSetup | None:
-        return None if genesis.is_attached else plan_device(self, genesis)
+        if genesis.is_attached:
+            return None
+        if self.data is None and genesis.dataset != STANDARD_LIBRARY:
+            raise DataError(
+                f"the run {genesis.name!r} does not include a dataset, so each worker brings its own.",
+                Remedy("ask the run's admin which text suits it, and pass that", data=...),
+                Remedy("only store and forward the updates of others", train=False),
+            )
+        return plan_device(self, genesis)
 
     async def make_worker(self, session: NodeSession) -> Worker:
         return await make_worker(session, self)

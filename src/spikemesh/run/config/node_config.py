@@ -55,7 +55,7 @@ Seed = Annotated[int, Meta(ge=0)]
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     """The options that control how a node takes part in a run. An empty string means "not set"."""
 
-    data: Annotated[str, Meta(description="dataset to train on; default: Python's standard library")] = ""
+    data: Annotated[str, Meta(description="dataset to train on; default: the run's, if it has one")] = ""
     column: Annotated[str, Meta(description="column of a table that holds the text")] = "text"
     data_shard: Annotated[str, Meta(description="part of the dataset to train on: 0/4 is the first quarter")] = "0/1"
     eval_data: Annotated[str, Meta(description="private text for judging updates; default: the held-out data")] = ""

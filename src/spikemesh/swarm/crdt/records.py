@@ -44,7 +44,7 @@ class LocalTensor(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The immutable description of a run. The hash of its canonical encoding is the run id.
 
-    `model`, `train` and `outer` are settings for the training code. They do not affect merging.
+    `dataset`, `model`, `train` and `outer` are settings for the training code. They do not affect merging.
 
     Attributes:
         format: The run's format version.
@@ -55,6 +55,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         guest_slots: In a public run, the number of workers that all guests together count as. 0 in a private run.
         is_attached: Whether the users' own code defines the model, through `spikemesh.attach`. spikemesh then has its
             weights, but cannot run it.
+        dataset: Names the data that a worker trains on unless it brings its own. If empty, each worker must bring some.
         model: The model configuration.
         train: The configuration of local training.
         outer: The configuration of the outer optimizer.
@@ -77,6 +78,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     default_invite: bytes
     guest_slots: int = 0
     is_attached: bool = False
+    dataset: str = ""
     model: dict[str, Scalar]
     train: dict[str, Scalar]
     outer: dict[str, Scalar]

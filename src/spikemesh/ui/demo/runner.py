@@ -125,7 +125,8 @@ def _create_run(founder: RunFolder, state: DemoState, corpus: Corpus, preset: st
     with show_progress() as progress:
         if not founder.has_genesis:
             progress.begin("creating the initial weights", 0)
-            create_run(founder, data=corpus, name="demo", preset=preset, seed=state.seed, progress=progress)
+            data = corpus if state.data else None
+            create_run(founder, data=data, name="demo", preset=preset, seed=state.seed, progress=progress)
         progress.begin("measuring a training step", 0)
         step_s = measure_step_s(load_initial_model(founder), config)
     workload = Workload(

@@ -166,8 +166,8 @@ def _print_dataset(corpus: Corpus) -> None:
 
 
 def _print_inheritance(run: RunFolder, request: RunRequest, inherited: Inheritance) -> None:
-    dataset = inherited.options.get("data", "Python's standard library, unless you pass --data to `spikemesh join`")
-    print(escape_name(f"the node will train on {dataset}"))
+    if "data" in inherited.options:
+        print(escape_name(f"the node will train on {inherited.options['data']}"))
     others = [option for option in inherited.options if option not in ("data", "column", "keep-gb")]
     if others:
         print(f"its other options are {', '.join(others)} (see `spikemesh config {quote_path(run.path)}`)")
@@ -190,10 +190,13 @@ def _print_summary(run: RunFolder, request: RunRequest) -> None:
     if genesis.is_attached:
         print(f"to train it, attach to the new folder: spikemesh.attach(model, optimizer, {str(run.path)!r})")
         return
+    saved = run.read_config()
+    if genesis.dataset:
+        print("the run has no --data, so its workers train on the source code of Python's standard library")
     if request.public:
-        saved = run.read_config()
         text = saved.eval_data or f"the held-out part of {saved.data or 'the standard library'}"
         print(f"the run is public. Your node will validate guests' updates on {escape_name(text)} (see --eval-data)")
-    print(f"start the run's first node with: spikemesh join {quote_path(run.path)}")
+    data_option = "" if saved.data or genesis.dataset else " --data PATH"
+    print(f"start the run's first node with: spikemesh join {quote_path(run.path)}{data_option}")
     if request.buckets:
         print(describe_ticket(run))

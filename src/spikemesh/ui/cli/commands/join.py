@@ -22,7 +22,7 @@ from spikemesh.ui.cli.options import (
     BUCKET_HELP,
     COLUMN_HELP,
     DASHBOARD_BIND_HELP,
-    DATA_HELP,
+    DATA_FORMATS_HELP,
     DEVICE_HELP,
     EVAL_DATA_HELP,
     MICRO_BATCH_HELP,
@@ -103,7 +103,10 @@ def join(
             "`spikemesh ticket`. To start a node that already exists, give its folder.",
         ),
     ],
-    data: Annotated[Path | None, _option(COMMON, f"Dataset to train on. {DATA_HELP}")] = None,
+    data: Annotated[
+        Path | None,
+        _option(COMMON, f"Dataset to train on. {DATA_FORMATS_HELP} Required if the run was created with --data."),
+    ] = None,
     folder: Annotated[
         Path | None, _option(COMMON, "Folder for a node that joins by ticket. Default: runs/RUN_ID.", file_okay=False)
     ] = None,
@@ -125,9 +128,7 @@ def join(
     eval_data: Annotated[Path | None, _option(DATA, EVAL_DATA_HELP)] = None,
     seed: Annotated[
         int | None,
-        _option(
-            DATA, "Seed for the batch order. Default: derived from the run and the node's key.", min=0, max=MAX_SEED
-        ),
+        _option(DATA, "Seed for the batch order. Default: derived from the node's key.", min=0, max=MAX_SEED),
     ] = None,
     precision: Annotated[Precision | None, _option(COMPUTE, f"{PRECISION_HELP} Default: auto.")] = None,
     micro_batch: Annotated[int | None, _option(COMPUTE, f"{MICRO_BATCH_HELP} Default: 0.", min=0, max=1 << 16)] = None,
