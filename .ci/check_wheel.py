@@ -29,7 +29,8 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.swarm.codec import DENSE, QuantizedDelta, encode_delta, sign_proof, sign_record
 from spikemesh.swarm.crdt import WEIGHT_ONE, Update
-from spikemesh.swarm.node import Identity, Ledger
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.store import Store
 from spikemesh.ui.dashboard.page import render_page
 

@@ -14,6 +14,6 @@ done
 
 paths=0
 for argument; do [[ -e ${argument%%::*} ]] && paths=1; done
-((paths)) || set -- tests/swarm/transport tests/network tests/chaos tests/swarm/node tests/ui/cli tests/swarm/store tests/checkpoint \
+((paths)) || set -- tests/swarm/transport tests/network tests/chaos tests/swarm/{node,ledger,sync,roles} tests/diloco/rounds tests/ui/cli tests/swarm/store tests/checkpoint \
   tests/swarm/hostile/test_processes.py "$@"
 taskset -c 0 "${BIN:-.venv/bin}/pytest" "$@"

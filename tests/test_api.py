@@ -20,7 +20,7 @@ from spikemesh.lm.train import Trainer, tbptt
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import decode_ticket
-from spikemesh.swarm.node import BucketClient
+from spikemesh.swarm.sync.bucket.client import BucketClient
 from tests import hang
 
 OPTIONS: dict[str, Any] = {"bind": "127.0.0.1:0", "threads": 1}

@@ -10,6 +10,7 @@ import ast
 import pkgutil
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -45,7 +46,10 @@ UTILITIES = frozenset({"advice", "errors", "utils.progress", "utils.system", "ut
 """Small modules that need only the standard library. Every layer may import them, but `crdt` only the first two."""
 
 UTILS = "utils.config utils.coordinates utils.files utils.hardware"
-SWARM = "swarm.crdt swarm.codec swarm.store swarm.transport swarm.node"
+NODE = "swarm.clock swarm.events swarm.identity swarm.ledger swarm.sync swarm.roles swarm.node"
+SWARM = f"swarm.crdt swarm.codec swarm.store swarm.transport {NODE}"
+BELOW_LEDGER = "utils.coordinates utils.files swarm.crdt swarm.codec swarm.store"
+BELOW_SYNC = f"{BELOW_LEDGER} swarm.transport swarm.clock swarm.events swarm.identity swarm.ledger"
 LM = "lm lm.layers lm.model lm.inference lm.data lm.train lm.presets lm.pretrained"
 
 LAYERS: Mapping[str, Layer] = {
@@ -72,11 +76,17 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "swarm.store": _layer("the store does not interpret what it stores", "utils.coordinates utils.files", "blake3"),
     "swarm.transport": _layer("the transport does not interpret what it carries", "", "iroh fsspec"),
-    "swarm.node": _layer(
-        "a node runs without torch and knows nothing about the model",
-        "utils.coordinates utils.files swarm.crdt swarm.codec swarm.store swarm.transport",
-        "numpy msgspec blake3 cryptography",
+    "swarm.clock": _layer("a clock needs only the operating system"),
+    "swarm.events": _layer("events are plain data", "swarm.clock", "msgspec"),
+    "swarm.identity": _layer("a key pair is only a file", "utils.files swarm.crdt swarm.codec", "blake3 cryptography"),
+    "swarm.ledger": _layer("the ledger never uses the network", BELOW_LEDGER, "numpy msgspec blake3"),
+    "swarm.sync": _layer(
+        "a node runs without torch and knows nothing about the model", BELOW_SYNC, "numpy msgspec blake3"
     ),
+    "swarm.roles": _layer(
+        "a role only adds to what every node does", f"{BELOW_SYNC} swarm.sync", "numpy msgspec blake3"
+    ),
+    "swarm.node": _layer("the node only puts its parts together", f"{BELOW_SYNC} swarm.sync swarm.roles"),
     "run": _layer(
         "a run receives its model as functions and plain data, and displays nothing",
         f"{UTILS} {SWARM} kernels checkpoint",
@@ -89,9 +99,12 @@ LAYERS: Mapping[str, Layer] = {
         "numpy torch msgspec",
     ),
     "diloco.ranks": _layer("the processes of one worker only exchange tensors", "", "numpy torch msgspec"),
+    "diloco.rounds": _layer(
+        "the node's side of training needs no torch", f"{UTILS} {SWARM} run diloco.outer", "msgspec blake3"
+    ),
     "diloco": _layer(
         "an attached model needs none of our own models",
-        f"{UTILS} swarm.crdt swarm.codec swarm.node run diloco.outer diloco.ranks",
+        f"{UTILS} swarm.crdt swarm.codec {NODE} run diloco.outer diloco.ranks diloco.rounds",
         "numpy torch msgspec blake3 transformers",
     ),
     "lm.layers": _layer("neurons and layers do not depend on any model", "kernels", "numpy torch triton"),
@@ -112,7 +125,7 @@ LAYERS: Mapping[str, Layer] = {
     "lm.presets": _layer("a preset only holds configs", f"{UTILS} diloco.outer lm.model lm.train", "msgspec"),
     "lm": _layer(
         "the modules of lm connect the model to runs and checkpoints, and display nothing",
-        f"{UTILS} {SWARM} kernels checkpoint run diloco diloco.outer diloco.ranks {LM}",
+        f"{UTILS} {SWARM} kernels checkpoint run diloco diloco.outer diloco.ranks diloco.rounds {LM}",
         "numpy msgspec blake3",
         "torch",
     ),
@@ -122,23 +135,23 @@ LAYERS: Mapping[str, Layer] = {
         "numpy torch transformers",
     ),
     "snn": _layer("snn only gives the layers their public name", "lm.layers"),
-    "api": _layer("the Python API only connects runs to the model", "utils.files swarm.node run lm lm.presets"),
+    "api": _layer("the Python API only connects runs to the model", f"utils.files {NODE} run lm lm.presets"),
     "ui.display": _layer(
-        "display only formats results", "utils.files swarm.node run lm lm.inference", "msgspec matplotlib rich"
+        "display only formats results", f"utils.files {NODE} run lm lm.inference", "msgspec matplotlib rich"
     ),
     "ui.dashboard": _layer(
         "the dashboard only displays a node's files",
-        "utils.files swarm.node run lm ui.display",
+        f"utils.files {NODE} run lm ui.display",
         "msgspec starlette uvicorn prometheus_client",
     ),
     "ui.demo": _layer(
         "the demo orchestrates runs and parses no arguments",
-        f"{UTILS} swarm.codec swarm.store swarm.node run {LM} ui.display ui.dashboard",
+        f"{UTILS} swarm.codec swarm.store {NODE} run {LM} ui.display ui.dashboard",
         "torch numpy msgspec rich",
     ),
     "ui.cli": _layer(
         "a subcommand only parses and prints",
-        f"{UTILS} {SWARM} kernels checkpoint run diloco.ranks {LM} lm.export ui.display ui.dashboard ui.demo",
+        f"{UTILS} {SWARM} kernels checkpoint run diloco.ranks diloco.rounds {LM} lm.export ui.display ui.dashboard ui.demo",
         "torch numpy msgspec typer rich",
     ),
     "__init__": _layer(
@@ -168,8 +181,12 @@ PURE_STDLIB = frozenset(
 )
 """The standard modules that `crdt` may use. None of them exposes files, sockets, clocks, threads or randomness."""
 
-ASYNC_LAYERS = frozenset({"swarm.node", "swarm.transport", "run", "diloco", "lm", "ui.dashboard", "ui.demo", "ui.cli"})
+ASYNC_LAYERS = frozenset(
+    {"swarm.clock", "swarm.sync", "swarm.roles", "swarm.node", "swarm.transport", "run", "diloco", "diloco.rounds"}
+    | {"lm", "ui.dashboard", "ui.demo", "ui.cli"}
+)
 
+SIMULATED_LAYERS = frozenset({*NODE.split(), "diloco.rounds"})
 INJECTED = "a node receives its clock and rng as arguments, so that simulations are reproducible"
 UNSAFE = frozenset(["pickle", "cPickle", "_pickle", "dill", "cloudpickle", "joblib", "shelve", "marshal"])
 
@@ -289,7 +306,7 @@ def _may_import(layer: str, module: str) -> bool:
 def _stdlib_violations(item: Import, layer: str, path: str) -> Iterator[tuple[int, str]]:
     if layer == "swarm.crdt" and item.top not in PURE_STDLIB:
         yield item.line, f"crdt imports {item.module}: the CRDT uses no file, socket, clock, thread or randomness"
-    elif layer == "swarm.node" and item.top in ("time", "datetime", "secrets") and path != "swarm/node/clock.py":
+    elif layer in SIMULATED_LAYERS and item.top in ("time", "datetime", "secrets") and path != "swarm/clock.py":
         yield item.line, f"node imports {item.module}: {INJECTED}"
     elif item.top == "asyncio" and layer not in ASYNC_LAYERS:
         yield item.line, f"{layer} imports asyncio: only node, transport and their callers are async"
@@ -303,7 +320,7 @@ def _call_violations(tree: ast.Module, layer: str, path: str) -> Iterator[tuple[
             name = f"{aliases.get(head, head)}.{rest}".rstrip(".")
             if name in FORBIDDEN_CALLS and (path, name) not in GUARDED_CALLS:
                 yield node.lineno, f"uses {name}: {FORBIDDEN_CALLS[name]}"
-            if layer == "swarm.node" and name.startswith("random.") and name != "random.Random":
+            if layer in SIMULATED_LAYERS and name.startswith("random.") and name != "random.Random":
                 yield node.lineno, f"node uses {name}: {INJECTED}"
             if layer == "swarm.crdt" and name.startswith("numpy.random"):
                 yield node.lineno, "crdt uses numpy.random: the CRDT has no randomness"
@@ -348,6 +365,12 @@ def test_source_files_are_found() -> None:
 def test_imports_follow_the_rules(path: str) -> None:
     found = find_violations((PACKAGE / path).read_text(encoding="utf-8"), path)
     assert not found, "\n".join(found)
+
+
+def test_no_folder_has_more_than_20_source_files() -> None:
+    suffixes = (".py", ".c", ".h", ".cpp", ".hpp")
+    sizes = Counter(path.parent for path in PACKAGE.rglob("*") if path.suffix in suffixes)
+    assert not [folder for folder, size in sizes.items() if size > 20]
 
 
 def test_layers_have_no_import_cycle() -> None:
@@ -402,7 +425,7 @@ def _defining_file(module: str) -> Iterator[str]:
 
 def test_files_have_no_import_cycle() -> None:
     graph = build_import_graph()
-    assert len(graph["swarm/node/node.py"]) > 5
+    assert len(graph["swarm/node.py"]) > 5
     assert not find_cycles(graph)
 
 
@@ -441,25 +464,25 @@ VIOLATIONS = [
     ("lm/layers/x.py", "from spikemesh.lm.train import Trainer", "neurons and layers"),
     ("lm/train/x.py", "from spikemesh.swarm.transport import Transport", "without a network"),
     ("lm/train/x.py", "from spikemesh.swarm.node import Node", "without a network"),
-    ("swarm/node/x.py", "def f():\n    import torch", "a node runs without torch"),
-    ("swarm/node/x.py", "from spikemesh.lm.train import Trainer", "a node runs without torch"),
+    ("swarm/sync/x.py", "def f():\n    import torch", "a node runs without torch"),
+    ("swarm/sync/x.py", "from spikemesh.lm.train import Trainer", "a node runs without torch"),
     (
-        "swarm/node/x.py",
+        "swarm/sync/x.py",
         "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    import spikemesh.lm.layers",
         "without torch",
     ),
-    ("swarm/node/x.py", "import importlib\nimportlib.import_module('spikemesh.lm.train')", "a node runs without torch"),
-    ("swarm/node/x.py", "from importlib import import_module\nimport_module('torch')", "a node runs without torch"),
-    ("swarm/node/x.py", "import time", "receives its clock"),
-    ("swarm/node/x.py", "import random\nrandom.shuffle([])", "receives its clock and rng"),
-    ("swarm/node/x.py", "from random import choice\nchoice([])", "receives its clock and rng"),
+    ("swarm/sync/x.py", "import importlib\nimportlib.import_module('spikemesh.lm.train')", "a node runs without torch"),
+    ("swarm/sync/x.py", "from importlib import import_module\nimport_module('torch')", "a node runs without torch"),
+    ("swarm/sync/x.py", "import time", "receives its clock"),
+    ("swarm/sync/x.py", "import random\nrandom.shuffle([])", "receives its clock and rng"),
+    ("swarm/sync/x.py", "from random import choice\nchoice([])", "receives its clock and rng"),
     ("checkpoint/x.py", "import torch", "torch inside a function"),
     ("checkpoint/x.py", "import torch\ndef f():\n    pass", "only to read a .pt file"),
     ("diloco/outer/x.py", "from spikemesh.lm.model import SpikingLM", "does not depend on any model"),
     ("swarm/crdt/x.py", "from spikemesh.utils import system", "the CRDT is pure"),
     ("ui/demo/x.py", "import typer", "parses no arguments"),
     ("lm/train/x.py", "import spikemesh.ui.cli", "without a network"),
-    ("swarm/node/x.py", "from spikemesh.ui.cli import main", "knows nothing about the model"),
+    ("swarm/sync/x.py", "from spikemesh.ui.cli import main", "knows nothing about the model"),
     ("errors.py", "import spikemesh.swarm.crdt", "no other subpackage"),
     ("__init__.py", "from spikemesh.swarm.crdt import Record", "must be cheap"),
     ("__init__.py", "from .lm.train import Trainer", "must be cheap"),
@@ -501,12 +524,12 @@ ALLOWED = [
     ("swarm/crdt/x.py", "from spikemesh.errors import InvalidData\nfrom spikemesh.utils import coordinates"),
     ("checkpoint/x.py", "def f():\n    import torch"),
     ("checkpoint/io/torch_file.py", "def f():\n    import torch\n    torch.load('x', weights_only=True)"),
-    ("swarm/node/x.py", "import asyncio\nimport random\nfrom spikemesh import __version__\nfrom .. import transport"),
+    ("swarm/sync/x.py", "import asyncio\nimport random\nfrom spikemesh import __version__\nfrom .. import transport"),
     ("ui/cli/x.py", "import asyncio, torch, rich\nfrom ...lm import data\nfrom spikemesh.ui.cli.run import f"),
     ("__main__.py", "from spikemesh.ui.cli import main"),
     ("lm/train/x.py", "import torch\ntorch.nn.Module.load_state_dict"),
-    ("swarm/node/clock.py", "import time\ntime.monotonic()"),
-    ("swarm/node/x.py", "import random\ndef f(rng: random.Random): rng.random()"),
+    ("swarm/clock.py", "import time\ntime.monotonic()"),
+    ("swarm/sync/x.py", "import random\ndef f(rng: random.Random): rng.random()"),
 ]
 
 
@@ -517,7 +540,7 @@ def test_checker_accepts_valid_code(path: str, source: str) -> None:
 
 # A syntax tree cannot show indirect imports, so these tests check what a fresh process loads.
 
-TORCH_FREE = ["kernels", "checkpoint", *SWARM.split(), "swarm.node.node", "run.join", "run.admin.commands", "api"]
+TORCH_FREE = ["kernels", "checkpoint", *SWARM.split(), "diloco.rounds.worker", "run.join", "run.admin.commands", "api"]
 
 
 def test_no_torch_below_training() -> None:

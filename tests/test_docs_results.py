@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from spikemesh.swarm.node import GossipConfig
+from spikemesh.swarm.sync.gossip import GossipConfig
 
 ROOT = Path(__file__).parent.parent
 PAGE = (ROOT / "docs" / "benchmarks" / "index.md").read_text()

@@ -106,7 +106,7 @@ def test_examples_pass_lint_and_import_rules(project: Project) -> None:
 
 
 def test_nodes_converge_through_the_sync_backend_alone(project: Project, tmp_path: Path) -> None:
-    spec = importlib.util.spec_from_file_location("spool", project.path / "src/spikemesh/swarm/node/backends/spool.py")
+    spec = importlib.util.spec_from_file_location("spool", project.path / "src/spikemesh/swarm/sync/spool.py")
     assert spec is not None and spec.loader is not None
     spool = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(spool)

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import spikemesh
-from spikemesh.swarm.node import GossipConfig
+from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.utils.units import nats_to_bits
 
 ROOT = Path(__file__).parent.parent

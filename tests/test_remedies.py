@@ -22,7 +22,7 @@ from spikemesh.advice import Interface, Remedy, Task, describe_remedies, format_
 from spikemesh.errors import CheckpointError
 from spikemesh.run.admin import execution
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.swarm.node.admin import make_beyond_archive_error
+from spikemesh.swarm.roles.admin import make_beyond_archive_error
 from tests.checkpoint.files import f32, write_safetensors
 from tests.test_docs_examples import get_commands, get_flags
 from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
@@ -38,7 +38,7 @@ OPTION_USERS = {
 }
 """The function and the subcommand whose options the remedies in each part name. Other parts name those of `join`."""
 
-SINGLE_OPTION_USERS = {("swarm/node/admin.py", "force"): (spikemesh.Run.rollback, "admin rollback")}
+SINGLE_OPTION_USERS = {("swarm/roles/admin.py", "force"): (spikemesh.Run.rollback, "admin rollback")}
 """The same for single options, in modules whose other remedies are for `join`."""
 
 

@@ -30,8 +30,9 @@ from spikemesh.run.monitor.events import LOG_NAME, MAX_LOG_BYTES, encode_event
 from spikemesh.run.monitor.history import MAX_SAMPLES, HistoryWriter, PeerSample
 from spikemesh.swarm.codec import compute_run_id, sign_proof, sign_record, view_weights
 from spikemesh.swarm.crdt import Update
-from spikemesh.swarm.node import Identity, Ledger
-from spikemesh.swarm.node.events import PeerConnected
+from spikemesh.swarm.events import PeerConnected
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.store import Store
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess
 from tests.support.sealing import seal_tail

@@ -24,7 +24,8 @@ from blake3 import blake3
 
 from benchmarks.common.report import RESULTS, Report
 from spikemesh.swarm.crdt import Replica
-from spikemesh.swarm.node import Ledger, Node
+from spikemesh.swarm.ledger.ledger import Ledger
+from spikemesh.swarm.node import Node
 from spikemesh.swarm.transport import PeerAddress
 from tests.support.sealing import seal_tail
 from tests.support.sim import Swarm, run_in_virtual_time

@@ -23,7 +23,7 @@ from spikemesh.run.node_thread import NodeThread
 from spikemesh.utils.files.hub import check_dataset_exists
 
 if TYPE_CHECKING:
-    from spikemesh.swarm.node import Event
+    from spikemesh.swarm.events import Event
 
 
 def create(

@@ -31,7 +31,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.crdt import Rank, Record, RecordSet
 from spikemesh.swarm.crdt.manifest import LOWEST_RANK
-from spikemesh.swarm.node import Identity
+from spikemesh.swarm.identity import Identity
 from tests.swarm.store.trace import Folder, parse_calls
 from tests.volunteers.audit import audit, read_replica
 from tests.volunteers.join import create_fake_run, seal_often

@@ -23,7 +23,7 @@ import msgspec
 import pytest
 
 from spikemesh.run.folder import RunFolder
-from spikemesh.swarm.node import NodeStatistics
+from spikemesh.run.monitor.statistics import NodeStatistics
 from tests.chaos.fork_server import MOMENT, Launch, Signal
 from tests.hang import HANG_S, wait_until
 from tests.machine import faults_library, make_read_only, small_disk

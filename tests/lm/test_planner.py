@@ -15,8 +15,8 @@ from spikemesh.lm.planner import PROTOCOL_OVERHEAD, RunPlan, Scenario, plan_run
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train.speed import T4, guess_costs
 from spikemesh.swarm.codec import max_delta_bytes
-from spikemesh.swarm.node.ledger import MIN_BUDGET_DELTAS
-from spikemesh.swarm.node.sealer import SEAL_DELTAS
+from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
+from spikemesh.swarm.roles.sealer import SEAL_DELTAS
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
 
 

@@ -12,7 +12,7 @@ import pytest
 import spikemesh
 from spikemesh.lm.presets import PRESET_NAMES, load_preset
 from spikemesh.run.folder import RunFolder
-from spikemesh.swarm.node import Identity
+from spikemesh.swarm.identity import Identity
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
 
 

@@ -9,8 +9,8 @@ import asyncio
 import sys
 
 from spikemesh.swarm.codec import Hello, PeerInfo, Welcome, decode_ticket, encode_ticket
-from spikemesh.swarm.node import to_peer_address
-from spikemesh.swarm.node.rpc import call_peer
+from spikemesh.swarm.sync.peers import to_peer_address
+from spikemesh.swarm.sync.rpc import call_peer
 from spikemesh.swarm.transport import Limits
 from spikemesh.swarm.transport.p2p import P2PTransport
 

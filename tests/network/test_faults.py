@@ -13,7 +13,8 @@ import pytest
 
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import decode_ticket, encode_ticket
-from spikemesh.swarm.node import Identity, to_peer_address
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.sync.peers import to_peer_address
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.ui.demo.processes import LocalSwarm
 from tests.hang import HANG_S

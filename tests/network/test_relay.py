@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from spikemesh.swarm.codec import decode_ticket
-from spikemesh.swarm.node import to_peer_address
+from spikemesh.swarm.sync.peers import to_peer_address
 from spikemesh.ui.demo.processes import LocalSwarm
 from tests.network.lab import Host, Lab, run
 from tests.network.test_doctor import run_doctor

@@ -23,7 +23,7 @@ import pytest
 import spikemesh
 from spikemesh.lm.create import create_run
 from spikemesh.run.folder import RunFolder
-from spikemesh.swarm.node.backends.gossip import GossipConfig
+from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.ui.demo.processes import LocalSwarm
 from tests.network.lab import PUBLIC_PORT, Host, Lab, both_ways
 from tests.network.test_faults import HEAL_PERIODS

@@ -19,7 +19,8 @@ from spikemesh.run.keys import ADMIN_KEYS_VARIABLE, require_admin_key
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Record
-from spikemesh.swarm.node import Identity, Ledger
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.store import Store
 from tests.hang import HANG_S
 from tests.support.sim.fixtures import make_update

@@ -18,7 +18,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, write_tensors
 from spikemesh.swarm.crdt import Record
 from spikemesh.swarm.crdt.moderation import Action
-from spikemesh.swarm.node import Ledger
+from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
 from tests.support.sealing import apply_action, seal_tail

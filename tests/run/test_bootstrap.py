@@ -35,8 +35,8 @@ from spikemesh.swarm.codec import (
     write_tensors,
 )
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.node import to_peer_info
 from spikemesh.swarm.store import Store
+from spikemesh.swarm.sync.peers import to_peer_info
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.swarm.transport.p2p import P2PTransport
 from spikemesh.utils.coordinates import TensorSpec

@@ -13,6 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import StoreCorrupt, first_expected_error
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.attached_model import Progress, write_progress
@@ -28,8 +29,8 @@ from spikemesh.swarm.codec import iter_tensor_file_parts
 from spikemesh.swarm.codec.checksum import append_checksum
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.moderation import AddInvite
-from spikemesh.swarm.node import Event, Identity, Worker
-from spikemesh.swarm.node.events import FileDamaged
+from spikemesh.swarm.events import Event, FileDamaged
+from spikemesh.swarm.identity import Identity
 from spikemesh.ui.cli.render.node import print_events
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import TEMP_SUFFIX, temp_path

@@ -18,7 +18,7 @@ import pytest
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records
-from spikemesh.swarm.node import Identity
+from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
 from tests.support.sim import VirtualClock
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process

@@ -17,7 +17,7 @@ from spikemesh.errors import StoreCorrupt, StoreError
 from spikemesh.run import merged_weights
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.swarm.crdt.moderation import Retract
-from spikemesh.swarm.node import chunks
+from spikemesh.swarm.ledger import chunks
 from spikemesh.swarm.store import get_blob_path, view
 from spikemesh.swarm.store.database import OPEN_DATABASES
 from tests.hang import HANG_S, wait_until

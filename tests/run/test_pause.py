@@ -14,8 +14,7 @@ from spikemesh.run import idle as idle_module
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.idle import QUIET_S, SAMPLE_PERIOD_S, IdleDetector, check_idle_supported, read_other_cpu_s
 from spikemesh.run.monitor.alerts import AlertMonitor, TrainingPaused, TrainingResumed
-from spikemesh.run.pause import Pause, PausePolicy, describe_pause, read_pause, write_pause
-from spikemesh.swarm.node.pauses import (
+from spikemesh.run.monitor.pause_reasons import (
     AwaitingVerdict,
     BudgetFull,
     MachineBusy,
@@ -24,6 +23,7 @@ from spikemesh.swarm.node.pauses import (
     PauseReason,
     Requested,
 )
+from spikemesh.run.pause import Pause, PausePolicy, describe_pause, read_pause, write_pause
 from spikemesh.utils.files.lock import folder_lock
 from tests import hang
 from tests.run.config.test_parsing import HOUR_S, MIDNIGHT_S, utc  # noqa: F401  this machine's time zone

@@ -14,12 +14,12 @@ import msgspec
 import numpy as np
 
 from spikemesh.diloco.hook import StepHook
+from spikemesh.diloco.outer.result import RoundResult
+from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
 from spikemesh.lm import worker as training_side
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta, pages
-from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.swarm.crdt import Record, Update
-from spikemesh.swarm.node import TrainingPlan, Worker
 from spikemesh.ui.cli import main
 from spikemesh.utils.coordinates import Vector
 from tests.support.deltas import select_top_k

@@ -16,7 +16,7 @@ from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.run.restore.points import list_points
 from spikemesh.swarm.crdt import Accumulator
 from spikemesh.swarm.crdt.buffers import NO_BUFFERS, compute_model_digest
-from spikemesh.swarm.node.statistics import PinReason
+from spikemesh.swarm.ledger.pin_reason import PinReason
 from tests.soak.faults import inject
 from tests.soak.node import NUM_COORDINATES
 from tests.soak.processes import SoakNode

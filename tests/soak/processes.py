@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from spikemesh.swarm.node import NodeStatistics
+from spikemesh.run.monitor.statistics import NodeStatistics
 from tests.network.lab import Host
 from tests.soak.node import Attempt, get_journal_path
 from tests.soak.verdict import Sample

@@ -10,8 +10,10 @@ from pathlib import Path
 import numpy as np
 from msgspec.structs import replace
 
+from spikemesh.swarm.clock import SystemClock
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta
-from spikemesh.swarm.node import Ledger, Node, SystemClock
+from spikemesh.swarm.ledger.ledger import Ledger
+from spikemesh.swarm.node import Node
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import TensorSpec, Vector
 from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, make_identity, make_update

@@ -5,8 +5,9 @@ from __future__ import annotations
 from spikemesh.swarm.codec import sign_decision
 from spikemesh.swarm.crdt import Manifest, RecordSet, Update
 from spikemesh.swarm.crdt.moderation import Action, decide, seal
-from spikemesh.swarm.node import Identity, Ledger
-from spikemesh.swarm.node.sealer import sign_draft
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.ledger import Ledger
+from spikemesh.swarm.roles.sealer import sign_draft
 
 
 def get_visible(state: RecordSet | Manifest) -> dict[bytes, Update]:

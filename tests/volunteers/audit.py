@@ -10,7 +10,8 @@ from blake3 import blake3
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import compute_run_id
 from spikemesh.swarm.crdt import Accumulator, Replica, Update
-from spikemesh.swarm.node import Identity, Ledger
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.store import Store
 from tests.support.deltas import Delta, decode_delta, to_fixed_point
 from tests.support.sealing import get_visible

@@ -26,6 +26,8 @@ import numpy.typing as npt
 from blake3 import blake3
 
 from spikemesh.diloco.hook import StepHook
+from spikemesh.diloco.rounds.regressions import Evaluate
+from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
 from spikemesh.lm import worker as training_side
 from spikemesh.lm.worker import TrainingSetup
 from spikemesh.run.folder import RunFolder
@@ -33,8 +35,8 @@ from spikemesh.run.keys import save_admin_key
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import write_tensors
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis, Record
-from spikemesh.swarm.node import Identity, TrainingPlan, Worker, sealer
-from spikemesh.swarm.node.regressions import Evaluate
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.roles import sealer
 from spikemesh.swarm.store import Store
 from spikemesh.ui.cli import main
 from spikemesh.utils.coordinates import TensorSpec

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from spikemesh.run.folder import RunFolder
-from spikemesh.swarm.node import NodeStatistics
+from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.ui.demo.processes import NodeProcess
 from tests import hang
 from tests.volunteers.join import ACKNOWLEDGED, GATE, PERIODS, WAITING

@@ -14,6 +14,7 @@ from unittest import mock
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.lm.worker import TrainingSetup
 from spikemesh.run.bootstrap import Contact
@@ -21,7 +22,7 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import JoinPlan, run_node
 from spikemesh.run.session import NodeSession
-from spikemesh.swarm.node import Identity, Worker
+from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim.clock import VirtualClock, VirtualTimeLoop
 from tests.swarm.node.cluster import NumpyTrainer, make_virtual_volunteer

@@ -46,7 +46,7 @@ def measure_cpu_time(emit: Emit, owner: object, name: str, key: str) -> None:
 
 
 def measure_validation(emit: Emit) -> None:
-    from spikemesh.swarm.node.guests import GuestValidator
+    from spikemesh.swarm.roles.guest_validator import GuestValidator
 
     measure_cpu_time(emit, GuestValidator, "_measure", "validation_s")
 
@@ -54,7 +54,7 @@ def measure_validation(emit: Emit) -> None:
 def measure_training(emit: Emit) -> None:
     """Record each round's CPU time, and how close each update comes to the limits of the self-check."""
     from spikemesh.diloco.outer.optimizer import OuterOptimizer
-    from spikemesh.swarm.node import Worker
+    from spikemesh.diloco.rounds.worker import Worker
 
     round_starts_s: list[float] = []
 

@@ -17,8 +17,8 @@ import numpy as np
 from spikemesh.lm.data import Corpus
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
+from spikemesh.run.monitor.statistics import WorkerStatistics
 from spikemesh.run.pause import Pause, write_pause
-from spikemesh.swarm.node import WorkerStatistics
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 
 NUM_HONEST = 3

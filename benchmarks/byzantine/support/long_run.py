@@ -26,6 +26,7 @@ from msgspec.structs import replace
 
 from benchmarks.common.report import Report
 from benchmarks.model.support.processes import create_run, read_private_bytes
+from spikemesh.diloco.rounds.participation import count_activity
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import (
     TOP_K,
@@ -40,11 +41,12 @@ from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
 from spikemesh.swarm.crdt import WEIGHT_ONE, BlobRef, Genesis, Manifest, Record, Update
 from spikemesh.swarm.crdt.history import PAGE_RECORDS, pack_records
-from spikemesh.swarm.node import BUDGET_BYTES, Identity, Ledger, Node
-from spikemesh.swarm.node.participation import count_activity
-from spikemesh.swarm.node.repair import Repair
-from spikemesh.swarm.node.sealer import Sealer
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.ledger import BUDGET_BYTES, Ledger
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.roles.sealer import Sealer
 from spikemesh.swarm.store import Store, get_blob_path
+from spikemesh.swarm.sync.repair import Repair
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess
 
 NUM_WORKERS = 200

@@ -24,12 +24,14 @@ import torch
 
 from benchmarks.common.report import Report
 from spikemesh.diloco.hook import StepHook
+from spikemesh.diloco.rounds import manager as rounds
+from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.lm.train import Trainer
 from spikemesh.lm.train import trainer as trainer_module
 from spikemesh.lm.train.step import StepResult
 from spikemesh.lm.worker import run_loop
-from spikemesh.swarm.node import Node, TrainingPlan, Worker, rounds
+from spikemesh.swarm.node import Node
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files.scratch import get_temp_folder
 from tests.support.lone_node import open_lone_node, receive_foreign_update

@@ -23,15 +23,15 @@ from torch import Tensor, nn
 
 from benchmarks.model.support.baselines import Shape, Transformer
 from spikemesh.diloco.outer import OuterConfig, OuterOptimizer, ParameterVector
+from spikemesh.diloco.outer.result import Participation, RoundResult
 from spikemesh.diloco.outer.step import compress
+from spikemesh.diloco.rounds.participation import Activity, estimate_participation, skip_to_swarm
 from spikemesh.lm.data import Corpus, Text, sample_batch, take_eval_sequences
 from spikemesh.lm.model import SpikingLM
 from spikemesh.lm.train import TrainConfig, Trainer, held_out_loss
 from spikemesh.lm.train.device import DevicePlan
 from spikemesh.lm.train.evaluation import EVAL_BYTES
 from spikemesh.swarm.codec import WEIGHT_ONE, encode_delta
-from spikemesh.swarm.codec.round_result import Participation, RoundResult
-from spikemesh.swarm.node.participation import Activity, estimate_participation, skip_to_swarm
 from tests.support.deltas import decode_delta, select_top_k
 
 Floats = npt.NDArray[np.float32]

@@ -18,7 +18,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import save_admin_key
 from spikemesh.swarm.codec import write_tensors
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis
-from spikemesh.swarm.node import Identity
+from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import TensorSpec
 

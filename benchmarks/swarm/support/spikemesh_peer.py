@@ -24,7 +24,8 @@ from spikemesh.run.session import NodeSession
 from spikemesh.run.startup import connect_to_run, open_node
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, decode_ticket, encode_delta, sign_record
 from spikemesh.swarm.crdt import Update
-from spikemesh.swarm.node import Identity, to_peer_address
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.sync.peers import to_peer_address
 from tests.support.deltas import select_top_k
 
 TOPK_FRACTION = 0.25

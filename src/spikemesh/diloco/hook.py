@@ -19,10 +19,10 @@ from spikemesh.errors import UpdateWithheld
 
 if TYPE_CHECKING:
     from spikemesh.diloco.outer import OuterOptimizer
+    from spikemesh.diloco.outer.result import Participation, RoundResult
+    from spikemesh.diloco.rounds.worker import StepReport, Worker
     from spikemesh.swarm.codec import Tensors
-    from spikemesh.swarm.codec.round_result import Participation, RoundResult
     from spikemesh.swarm.crdt import RecordSet
-    from spikemesh.swarm.node import StepReport, Worker
     from spikemesh.utils.coordinates import Vector
 
 MAX_LAG = 0.25

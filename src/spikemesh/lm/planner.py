@@ -25,7 +25,7 @@ from spikemesh.lm.train import TrainConfig
 from spikemesh.lm.train.speed import T4, add_costs, fits_t4, guess_costs
 from spikemesh.run.capacity import MAX_HOST_BYTES, VALUE_BYTES, Footprint
 from spikemesh.swarm.codec import max_delta_bytes
-from spikemesh.swarm.node.sealer import SEAL_DELTAS, SEAL_RECORDS
+from spikemesh.swarm.roles.sealer import SEAL_DELTAS, SEAL_RECORDS
 
 PROTOCOL_OVERHEAD = 0.1
 """Packet headers, records and repeated downloads, as a fraction of the payload."""

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from spikemesh.advice import Remedy, end_sentence
 from spikemesh.diloco.hook import Job, StepHook, run_now
+from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
 from spikemesh.errors import DataError, require_extras
 from spikemesh.lm.dataset import STANDARD_LIBRARY, describe_dataset, describe_shard, is_same_dataset, make_fingerprint
 from spikemesh.lm.loading import read_model_config
@@ -25,10 +26,11 @@ from spikemesh.run.dataset import DatasetFingerprint
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.idle import IdleDetector
 from spikemesh.run.monitor.events import DeviceChosen, RanOutOfMemory
+from spikemesh.run.monitor.statistics import DatasetStatistics
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
+from spikemesh.swarm.clock import SystemClock, make_low_priority_thread
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.node import DatasetStatistics, SystemClock, TrainingPlan, Worker, make_low_priority_thread
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
 from spikemesh.utils.progress import SILENT, Progress
 

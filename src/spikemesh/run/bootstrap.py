@@ -19,15 +19,17 @@ from spikemesh.advice import Remedy, Task, end_sentence
 from spikemesh.errors import BlobMissing, InvalidData, PeerRefused, PeerUnreachable, StoreCorrupt, TransportError
 from spikemesh.run.folder import RunFolder, advise_download
 from spikemesh.run.monitor.events import DownloadingInitialWeights
+from spikemesh.swarm.clock import run_in_thread
 from spikemesh.swarm.codec import Hello, TensorFileLayout, check_tensors, open_vectors, sign_proof
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.node import BucketClient, EventBus, Identity, to_peer_address, to_peer_info
-from spikemesh.swarm.node.clock import run_in_thread
-from spikemesh.swarm.node.events import FileDamaged
-from spikemesh.swarm.node.multipart import DiskPartCache
-from spikemesh.swarm.node.rpc import fetch_genesis, greet
-from spikemesh.swarm.node.transfer import fetch_blob
+from spikemesh.swarm.events import EventBus, FileDamaged
+from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store, get_blob_path
+from spikemesh.swarm.sync.bucket.client import BucketClient
+from spikemesh.swarm.sync.downloader import fetch_blob
+from spikemesh.swarm.sync.multipart import DiskPartCache
+from spikemesh.swarm.sync.peers import to_peer_address, to_peer_info
+from spikemesh.swarm.sync.rpc import fetch_genesis, greet
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.utils.coordinates import Vector, get_initial_shapes
 from spikemesh.utils.files.scratch import Blob

@@ -28,7 +28,7 @@ from spikemesh.run.restore.file import compute_max_sum_bytes
 from spikemesh.run.restore.points import FOLDER_NAME, Budget
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta, max_delta_bytes
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.node.ledger import MIN_BUDGET_DELTAS
+from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
 from spikemesh.utils.coordinates import CHUNK_COORDINATES
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system import available_memory_bytes

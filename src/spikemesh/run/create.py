@@ -19,7 +19,7 @@ from spikemesh.run.restore.points import get_run_folder
 from spikemesh.run.startup import open_bucket
 from spikemesh.swarm.codec import compute_run_id, write_tensors
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis
-from spikemesh.swarm.node import Identity
+from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
 from spikemesh.utils.files import write_file_atomic

@@ -1,6 +1,6 @@
 """Find and repair damage to the files of a node's folder that are outside the store.
 
-`swarm.node.repair` does the same for the store. docs/design/store.md lists what happens to each kind of file.
+`swarm.sync.repair` does the same for the store. docs/design/store.md lists what happens to each kind of file.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from spikemesh.run.folder import DATASET, GENESIS, INVITE, NODE_ID, PEERS, PORT,
 from spikemesh.run.spares import FOLDER_NAME as SPARE_FOLDER_NAME
 from spikemesh.run.spares import get_spare_path, read_original, read_spare, write_with_spare
 from spikemesh.swarm.codec.checksum import verify_file
-from spikemesh.swarm.node.events import FileDamaged
+from spikemesh.swarm.events import FileDamaged
 from spikemesh.swarm.store.store import CORRUPT_FOLDER_NAME
 from spikemesh.utils.files.atomic import move_into, remove_temp_files
 from spikemesh.utils.files.os_errors import os_errors

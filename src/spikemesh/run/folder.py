@@ -54,14 +54,14 @@ from spikemesh.errors import (
 from spikemesh.run.config.node_config import NodeConfig, read_node_config, write_node_config
 from spikemesh.run.config.parsing import suggest_run_folder
 from spikemesh.run.dataset import DatasetFingerprint
+from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.monitor.status import FILE_NAME as STATUS
 from spikemesh.run.monitor.status import read_statistics, write_statistics
 from spikemesh.run.pause import Pause, read_pause, write_pause
 from spikemesh.run.spares import read_spare, read_with_spare, write_with_spare
 from spikemesh.swarm.codec import compute_run_id, decode_genesis, encode_genesis
 from spikemesh.swarm.crdt import Genesis, Proof
-from spikemesh.swarm.node import NodeStatistics
-from spikemesh.swarm.node.identity import Identity
+from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.utils.files.lock import is_locked
 from spikemesh.utils.files.os_errors import check_can_make_folder, os_errors

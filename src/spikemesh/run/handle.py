@@ -11,10 +11,10 @@ from spikemesh.errors import StoreBusy, require_extras
 from spikemesh.run.admin.api import Moderation
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.model_functions import ModelFunctions
+from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.node_thread import NodeThread, find_node
 from spikemesh.run.pause import Pause
 from spikemesh.run.restore.points import RestorePoint, list_points, release_pins
-from spikemesh.swarm.node import NodeStatistics
 
 
 class Run(Moderation):

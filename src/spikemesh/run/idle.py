@@ -15,7 +15,7 @@ from pathlib import Path
 
 from spikemesh.advice import Remedy
 from spikemesh.errors import InvalidOption
-from spikemesh.swarm.node import Clock
+from spikemesh.swarm.clock import Clock
 
 SAMPLE_PERIOD_S = 10.0
 """The interval over which the load is averaged."""

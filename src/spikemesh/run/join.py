@@ -34,11 +34,14 @@ from spikemesh.run.monitor.events import (
 from spikemesh.run.monitor.recorder import Recorder
 from spikemesh.run.session import NodeSession
 from spikemesh.run.startup import connect_to_run, open_node
+from spikemesh.run.training import Worker
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.moderation import AddSealer
-from spikemesh.swarm.node import Identity, Listener, Node, Worker, to_peer_address
-from spikemesh.swarm.node.events import ImportantFailure
+from spikemesh.swarm.events import ImportantFailure, Listener
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.sync.peers import to_peer_address
 from spikemesh.utils.files.hub import check_dataset_exists
 from spikemesh.utils.files.os_errors import check_can_make_folder
 

@@ -19,7 +19,7 @@ from spikemesh.run.merged_weights import read_records
 from spikemesh.swarm.codec import decode_ticket, encode_ticket, is_portable_url
 from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS, Contact
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.node.identity import KEY_FILE_NAME, NAME_DIGITS, Identity
+from spikemesh.swarm.identity import KEY_FILE_NAME, NAME_DIGITS, Identity
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.lock import folder_lock

@@ -33,9 +33,9 @@ from spikemesh.swarm.codec import (
 from spikemesh.swarm.codec.pages import LazyPageIndex
 from spikemesh.swarm.crdt import Accumulator, Buffers, Genesis, Record, RecordSet, Update
 from spikemesh.swarm.crdt.buffers import NO_BUFFERS, BufferFold, compute_model_digest
-from spikemesh.swarm.node.chunks import ChunkPool
-from spikemesh.swarm.node.saved import SavedLedger
-from spikemesh.swarm.node.storage import RUN_KEY
+from spikemesh.swarm.ledger.chunks import ChunkPool
+from spikemesh.swarm.ledger.database_state import SavedLedger
+from spikemesh.swarm.ledger.store_protocol import RUN_KEY
 from spikemesh.swarm.store import get_blob_path, open_store_view
 from spikemesh.swarm.store.blobs import read_verified
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes, iter_tiles

@@ -21,7 +21,7 @@ from spikemesh.run.monitor.events import NeedsTrainingScript, NodeStarted, NotAd
 
 if TYPE_CHECKING:
     from spikemesh.run.join import JoinPlan
-    from spikemesh.swarm.node import Event
+    from spikemesh.swarm.events import Event
 
 PROGRESS_PERIOD_S = 0.5
 

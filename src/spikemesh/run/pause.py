@@ -17,8 +17,8 @@ from msgspec import Meta
 
 from spikemesh.advice import Remedy, Task
 from spikemesh.run.config.parsing import MAX_DURATION_S, find_next_start, format_timestamp, parse_hours
-from spikemesh.swarm.node import pauses
-from spikemesh.swarm.node.pauses import PauseReason
+from spikemesh.run.monitor import pause_reasons as pauses
+from spikemesh.run.monitor.pause_reasons import PauseReason
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
 

@@ -14,14 +14,16 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.alerts import AlertMonitor
+from spikemesh.run.monitor.collect import LifetimeTotals, collect_statistics
 from spikemesh.run.monitor.events import NodeStopped
 from spikemesh.run.monitor.relay import RelayMonitor
 from spikemesh.run.monitor.sealing import SealingMonitor
-from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics
+from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.restore.keeper import RestoreKeeper
 from spikemesh.run.restore.points import list_points
-from spikemesh.swarm.node import Node, NodeStatistics, Worker
-from spikemesh.swarm.node.repair import make_damage_error
+from spikemesh.run.training import Worker
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.sync.repair import make_damage_error
 
 STATUS_PERIOD_S = 0.5
 

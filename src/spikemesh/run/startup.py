@@ -28,6 +28,7 @@ from spikemesh.run.damage import restore_files, save_spares
 from spikemesh.run.folder import FolderCleanup, RunFolder, explain_foreign_records
 from spikemesh.run.keys import load_admin_key, load_identity, write_ticket
 from spikemesh.run.model_functions import Evaluator, ModelFunctions
+from spikemesh.run.monitor.collect import LifetimeTotals
 from spikemesh.run.monitor.events import (
     EventLog,
     LimitsActive,
@@ -38,29 +39,23 @@ from spikemesh.run.monitor.events import (
 )
 from spikemesh.run.monitor.relay import RelayMonitor, RelaysDiffer, UsingPublicRelays, is_cut_off
 from spikemesh.run.monitor.sealing import SealingMonitor
-from spikemesh.run.monitor.statistics import LifetimeTotals
+from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.restore.keeper import RestoreKeeper
 from spikemesh.run.restore.sharing import SharedPoints
 from spikemesh.run.session import NodeSession
+from spikemesh.swarm.clock import SystemClock
 from spikemesh.swarm.codec import compute_run_id, is_portable_url
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.node import (
-    BucketBackend,
-    BucketClient,
-    BucketConfig,
-    EventBus,
-    Identity,
-    Ledger,
-    Listener,
-    Node,
-    NodeStatistics,
-    SystemClock,
-    Validation,
-)
-from spikemesh.swarm.node.events import FileDamaged
-from spikemesh.swarm.node.service import DeferredHandler
+from spikemesh.swarm.events import EventBus, FileDamaged, Listener
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.ledger import Ledger
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.roles.guest_validator import Validation
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.store.database import FILE_NAME as DATABASE_NAME
+from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
+from spikemesh.swarm.sync.bucket.client import BucketClient
+from spikemesh.swarm.sync.service import DeferredHandler
 from spikemesh.swarm.transport import RateLimiter
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, Vector
 from spikemesh.utils.files.lock import find_unsafe_filesystem

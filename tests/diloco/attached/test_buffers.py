@@ -19,12 +19,12 @@ from transformers import DistilBertConfig, DistilBertForSequenceClassification, 
 from spikemesh.diloco.attached import description
 from spikemesh.diloco.attached.arrays import has_same_bits
 from spikemesh.diloco.attached.buffers import SharedBuffers
+from spikemesh.diloco.rounds.manager import RoundManager
 from spikemesh.errors import DuplicateKey, ModelMismatch
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records, read_stored_delta
 from spikemesh.run.restore.points import list_points
 from spikemesh.swarm.codec import decode_buffers
-from spikemesh.swarm.node.rounds import RoundManager
 from tests.diloco.attached.support import Loop, make_model
 from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
 

@@ -19,7 +19,7 @@ from torch import nn
 import spikemesh
 from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.errors import StoreBusy, StoreFull, TicketError
-from spikemesh.swarm.node.ledger import Ledger
+from spikemesh.swarm.ledger.ledger import Ledger
 from tests import hang
 from tests.diloco.attached.support import INPUTS, Loop, get_relative_error, make_model
 from tests.hang import HANG_S

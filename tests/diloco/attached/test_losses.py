@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 import spikemesh
-from spikemesh.swarm.node import regressions
+from spikemesh.diloco.rounds import regressions
 from tests import hang
 from tests.diloco.attached.support import LOOPBACK, Loop
 from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture

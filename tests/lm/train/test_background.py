@@ -19,6 +19,8 @@ import pytest
 import torch
 
 from spikemesh.diloco.outer import OuterConfig, ParameterVector
+from spikemesh.diloco.rounds import manager as rounds
+from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.model.weights import Floats
@@ -26,9 +28,8 @@ from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, Trainer
 from spikemesh.lm.train.device_weights import DeviceWeights
 from spikemesh.lm.train.step import StepResult
 from spikemesh.lm.worker import run_loop
+from spikemesh.run.monitor.pause_reasons import PauseReason, Requested
 from spikemesh.swarm.crdt.moderation import Rollback
-from spikemesh.swarm.node import TrainingPlan, Worker, rounds
-from spikemesh.swarm.node.pauses import PauseReason, Requested
 from tests import hang
 from tests.support.lone_node import open_lone_node, receive_foreign_update
 

@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from spikemesh.diloco.outer import ParameterVector
+from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.errors import UpdateWithheld
 from spikemesh.lm.data import sample_batch
 from spikemesh.lm.data.documents import Bytes
@@ -18,7 +19,6 @@ from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import TrainConfig, Trainer
 from spikemesh.lm.train.adamw import AdamW
 from spikemesh.swarm.codec import WEIGHT_ONE
-from spikemesh.swarm.codec.round_result import RoundResult
 from tests.lm.train.test_trainer import finish_round, get_live_weights, make_remote_update, round_trip_state
 from tests.support.deltas import decode_delta
 

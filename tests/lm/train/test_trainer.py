@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from spikemesh.diloco.outer import ParameterVector
+from spikemesh.diloco.outer.result import Participation, RoundResult
 from spikemesh.diloco.outer.step import compute_update_weight
 from spikemesh.errors import InvalidData
 from spikemesh.lm.data import take_eval_sequences
@@ -16,7 +17,6 @@ from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.train import TrainConfig, Trainer, evaluate_loss
 from spikemesh.lm.train.adamw import HEAD_NAME
 from spikemesh.swarm.codec import read_tensor_file, write_tensors
-from spikemesh.swarm.codec.round_result import Participation, RoundResult
 from tests.support.deltas import decode_delta
 
 MakeTrainer = Callable[..., Trainer]

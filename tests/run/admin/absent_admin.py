@@ -18,7 +18,7 @@ import spikemesh
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.merged_weights import read_merged_weights, read_records
-from spikemesh.swarm.node import Identity
+from spikemesh.swarm.identity import Identity
 from spikemesh.ui.demo.processes import LocalSwarm
 from tests.run.moderated import BOB, add_update, set_options
 from tests.support.sim.fixtures import make_delta, peer_id

@@ -26,7 +26,7 @@ from spikemesh.run.restore.sharing import get_download_name
 from spikemesh.swarm.codec import sign_decision
 from spikemesh.swarm.crdt import BlobRef, Manifest, RecordSet, SignedManifest
 from spikemesh.swarm.crdt.moderation import RemoveSealer, Retract, decide
-from spikemesh.swarm.node.admin import Change
+from spikemesh.swarm.roles.admin import Change
 from spikemesh.swarm.transport import PeerAddress
 from tests.run.admin.group import get_digest, get_key, start_group, wait_for_same_records
 from tests.run.moderated import BOB, DESKTOP, LAPTOP, LOOPBACK, add_update, open_stopped_ledger, set_options

@@ -19,7 +19,8 @@ from spikemesh.run.monitor.alerts import (
 )
 from spikemesh.run.monitor.health import DiskNearlyFull, NeuronsSilent, NoLongerMember
 from spikemesh.run.monitor.relay import PERIOD_S, RelayMonitor
-from spikemesh.swarm.node import EventBus, WorkerStatistics
+from spikemesh.run.monitor.statistics import WorkerStatistics
+from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.transport.relays import Relays
 from spikemesh.ui.cli.render.node import CLEAR_LINE, StatusLine
 from tests.support.sim import VirtualClock, run_in_virtual_time

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from spikemesh.run.monitor.events import EventLog, NoPeersReachable, TrainingFinished, encode_event
-from spikemesh.swarm.node.events import PeerDiverged
+from spikemesh.swarm.events import PeerDiverged
 
 
 def test_event_log_rotates_and_keeps_newest_events(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from spikemesh.run.monitor import health
-from spikemesh.swarm.node.pauses import OutsideHours, PauseReason, Requested
+from spikemesh.run.monitor.pause_reasons import OutsideHours, PauseReason, Requested
 from tests.ui.demo.statistics import make_statistics
 
 

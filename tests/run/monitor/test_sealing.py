@@ -14,13 +14,16 @@ from msgspec.structs import replace
 from spikemesh.advice import Interface
 from spikemesh.run.monitor import health, sealing
 from spikemesh.run.monitor.alerts import AlertMonitor, HealthAlert, SealerRoleChanged
+from spikemesh.run.monitor.collect import LifetimeTotals, collect_statistics
 from spikemesh.run.monitor.sealing import SealingMonitor
-from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics
+from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealingStatistics
 from spikemesh.swarm.codec import sign_decision
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, RemoveSealer, Retract, decide, seal
-from spikemesh.swarm.node import Event, EventBus, GossipConfig, Node, NodeStatistics, sealer
-from spikemesh.swarm.node.sealer import sign_draft
-from spikemesh.swarm.node.statistics import AuditFinding, SealingStatistics
+from spikemesh.swarm.events import Event, EventBus
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.roles import sealer
+from spikemesh.swarm.roles.sealer import sign_draft
+from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.ui.display.health import describe_health
 from tests.run.monitor.test_alerts import make_statistics
 from tests.support.sealing import seal_tail

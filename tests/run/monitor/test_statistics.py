@@ -8,10 +8,9 @@ import numpy as np
 import pytest
 
 from spikemesh.lm.data import sample_batch
-from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics
+from spikemesh.run.monitor.collect import LifetimeTotals, collect_statistics
+from spikemesh.run.monitor.statistics import MAX_LOSSES, DatasetStatistics, LossPoint
 from spikemesh.swarm.crdt.moderation import Retract, Rollback
-from spikemesh.swarm.node import DatasetStatistics
-from spikemesh.swarm.node.statistics import MAX_LOSSES, LossPoint
 from tests.support.sim.fixtures import make_update
 from tests.swarm.node.cluster import Cluster, run_in_cluster
 

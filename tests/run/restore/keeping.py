@@ -10,11 +10,13 @@ from typing import Any
 
 from spikemesh.run.restore.keeper import RestoreKeeper
 from spikemesh.run.restore.points import DAY_S, RestorePoint, find_pin, list_points
+from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.crdt import BlobRef, Manifest, Record, RecordSet
 from spikemesh.swarm.crdt.moderation import seal
-from spikemesh.swarm.node import Event, Identity, Ledger
-from spikemesh.swarm.node.clock import run_inline
-from spikemesh.swarm.node.sealer import sign_draft
+from spikemesh.swarm.events import Event
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.ledger import Ledger
+from spikemesh.swarm.roles.sealer import sign_draft
 from tests.support.sim.fixtures import ADMIN_KEY, make_update
 
 BUDGET_BYTES = 10**9

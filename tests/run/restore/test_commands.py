@@ -24,7 +24,8 @@ from spikemesh.run.keys import require_admin_key
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.run.startup import connect_to_run, open_node
 from spikemesh.swarm.crdt import Manifest
-from spikemesh.swarm.node import Identity, Ledger
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.ledger import Ledger
 from tests.hang import HANG_S, wait_until
 from tests.run.moderated import LOOPBACK, PoisonedRun
 from tests.run.restore.keeping import make_disguised_erasure, make_wrong_sum

@@ -13,9 +13,9 @@ from spikemesh.run.restore.points import DAY_S, release_pins
 from spikemesh.swarm.codec import sign_decision
 from spikemesh.swarm.crdt import BlobRef, RecordSet
 from spikemesh.swarm.crdt.moderation import AddInvite, Draft, Retract, Rollback, decide, decide_restore
-from spikemesh.swarm.node import Ledger
-from spikemesh.swarm.node.sealer import sign_draft
-from spikemesh.swarm.node.statistics import PinReason
+from spikemesh.swarm.ledger.ledger import Ledger
+from spikemesh.swarm.ledger.pin_reason import PinReason
+from spikemesh.swarm.roles.sealer import sign_draft
 from tests.run.pruning_node import contribute, seal
 from tests.run.restore.keeping import Keeping, make_disguised_erasure, make_wrong_sum
 from tests.support.sealing import apply_action, get_visible

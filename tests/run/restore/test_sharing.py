@@ -23,8 +23,8 @@ from spikemesh.swarm.crdt import Proof
 from spikemesh.swarm.crdt.history import pack_records
 from spikemesh.swarm.crdt.moderation import AddInvite
 from spikemesh.swarm.crdt.moderation import seal as draft_seal
-from spikemesh.swarm.node import Ledger
-from spikemesh.swarm.node.rpc import call_peer
+from spikemesh.swarm.ledger.ledger import Ledger
+from spikemesh.swarm.sync.rpc import call_peer
 from tests.run.pruning_node import contribute, seal
 from tests.run.restore.keeping import Keeping, sign_erased
 from tests.support.sealing import apply_action

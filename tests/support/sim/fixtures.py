@@ -13,7 +13,7 @@ from blake3 import blake3
 
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, sign_proof, sign_record
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis, Proof, Record, Update
-from spikemesh.swarm.node import Identity
+from spikemesh.swarm.identity import Identity
 from spikemesh.utils.coordinates import TensorSpec
 from tests.support.deltas import select_top_k
 

@@ -15,8 +15,8 @@ from spikemesh.swarm.codec.chunks import encode_chunk
 from spikemesh.swarm.codec.manifests import DOMAIN
 from spikemesh.swarm.crdt import BlobRef, History, ManifestBody, Record, Replica, SignedManifest
 from spikemesh.swarm.crdt.history import pack_records
-from spikemesh.swarm.node import Identity
-from spikemesh.swarm.node.backends.bucket.layout import Folder, name_by_hash, name_by_rank
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.sync.bucket.layout import Folder, name_by_hash, name_by_rank
 from tests.support.sim.disk import MemoryBucket
 
 Sum = npt.NDArray[np.int64]

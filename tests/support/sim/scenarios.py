@@ -18,7 +18,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from spikemesh.swarm.crdt import SyncMessage, make_push
-from spikemesh.swarm.node import GossipConfig, call_peer
+from spikemesh.swarm.sync.gossip import GossipConfig
+from spikemesh.swarm.sync.rpc import call_peer
 from tests.support.sim.history import InvariantViolation
 from tests.support.sim.links import NetworkConditions
 from tests.support.sim.swarm import Swarm

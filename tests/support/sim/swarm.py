@@ -16,9 +16,12 @@ from typing import Any
 
 from blake3 import blake3
 
+from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.codec import decode_message
-from spikemesh.swarm.node import BUDGET_BYTES, GossipConfig, Identity, Ledger, Node
-from spikemesh.swarm.node.clock import run_inline
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.ledger import BUDGET_BYTES, Ledger
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim.clock import VirtualClock
 from tests.support.sim.disk import MemoryStore

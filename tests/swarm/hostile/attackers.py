@@ -14,7 +14,9 @@ from spikemesh.errors import PeerRefused, PeerUnreachable
 from spikemesh.swarm.codec import BlobPart, GetBlob, Hello, Refusal, Welcome, decode_message, encode_message
 from spikemesh.swarm.crdt import Record, Roster, SyncMessage
 from spikemesh.swarm.crdt.manifest import LOWEST_RANK
-from spikemesh.swarm.node import Identity, call_peer, to_peer_info
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.sync.peers import to_peer_info
+from spikemesh.swarm.sync.rpc import call_peer
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.swarm.transport.base import HEADER, FrameKind
 from spikemesh.swarm.transport.binding import IROH_ERRORS

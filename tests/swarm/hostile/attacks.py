@@ -11,7 +11,8 @@ from blake3 import blake3
 from spikemesh.swarm.codec import GetBlob, Hello, Message, PeerInfo, Welcome, decode_message, encode_message
 from spikemesh.swarm.codec.messages import MAX_PEERS
 from spikemesh.swarm.crdt import Accumulator, ArrayChunk, Record, Replica, SyncMessage, make_push
-from spikemesh.swarm.node import Identity, Node
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.node import Node
 from tests.support.sim.fixtures import INVITE, RUN_ID, make_identity, make_update
 from tests.swarm.node.cluster import Cluster
 from tests.swarm.transport.memory import MemoryTransport

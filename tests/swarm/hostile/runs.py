@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 from msgspec.structs import replace
 
+from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.codec import (
     TOP_K,
     BlobPart,
@@ -28,9 +29,12 @@ from spikemesh.swarm.codec import (
 )
 from spikemesh.swarm.crdt import WEIGHT_ONE, Proof, Record, SignedManifest, SyncMessage, Update, make_push
 from spikemesh.swarm.crdt.moderation import Action
-from spikemesh.swarm.node import BucketBackend, BucketClient, BucketConfig, Identity, Node, Validation
-from spikemesh.swarm.node.backends.bucket.layout import Folder
-from spikemesh.swarm.node.clock import run_inline
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.roles.guest_validator import Validation
+from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
+from spikemesh.swarm.sync.bucket.client import BucketClient
+from spikemesh.swarm.sync.bucket.layout import Folder
 from tests.support.deltas import decode_delta, to_fixed_point
 from tests.support.sealing import get_visible
 from tests.support.sim.disk import MemoryBucket

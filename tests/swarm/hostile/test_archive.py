@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from spikemesh.swarm.codec.round_result import RoundResult
+from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.swarm.crdt.moderation import Rollback
 from tests.support.sim.fixtures import make_delta, make_update
 from tests.swarm.node.cluster import NumpyTrainer

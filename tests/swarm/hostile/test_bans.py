@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from spikemesh.swarm.crdt.moderation import AddInvite, BanInvite, BanKey
-from spikemesh.swarm.node import transfer
-from spikemesh.swarm.node.catch_up import MAX_SOURCES
+from spikemesh.swarm.sync import downloader as transfer
+from spikemesh.swarm.sync.catch_up import MAX_SOURCES
 from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import ADMIN_KEY, peer_id
 from tests.support.sim.forgery import Forgery

@@ -16,9 +16,9 @@ from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
 from spikemesh.swarm.crdt import DecisionBody, SyncMessage, make_push
 from spikemesh.swarm.crdt.audit import SealedAfterBan, audit
 from spikemesh.swarm.crdt.moderation import BanKey
-from spikemesh.swarm.node import Identity
-from spikemesh.swarm.node.backends.bucket.decisions import MAX_UNUSABLE_READS
-from spikemesh.swarm.node.backends.bucket.layout import Folder, name_by_hash
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.sync.bucket.decisions import MAX_UNUSABLE_READS
+from spikemesh.swarm.sync.bucket.layout import Folder, name_by_hash
 from tests.support.sim.fixtures import ADMIN_KEY, INVITE, RUN_ID, make_identity, make_update, peer_id
 from tests.swarm.hostile.attacks import ATTACKER, agree_with, assert_still_syncing
 from tests.swarm.hostile.runs import BACKENDS, FIRST_KEY, Attacker, Backend, Run, run_scenario

@@ -31,14 +31,14 @@ def make_sync(**fields: Any) -> SyncMessage:
 
 EXPENSIVE_CALLS = {
     "large message": (
-        "spikemesh.swarm.node.rpc.decode_message",
+        "spikemesh.swarm.sync.rpc.decode_message",
         make_sync(records=(bytes(MAX_RECORD_BYTES),) * MAX_RECORDS),
     ),
     "record": (
-        "spikemesh.swarm.node.admission.decode_record",
+        "spikemesh.swarm.sync.admission.decode_record",
         make_sync(records=(make_update(ATTACKER, 1)[0].wire,)),
     ),
-    "manifest": ("spikemesh.swarm.node.catch_up.decode_manifest", make_sync(manifest=b"forged")),
+    "manifest": ("spikemesh.swarm.sync.catch_up.decode_manifest", make_sync(manifest=b"forged")),
     "decision": ("spikemesh.swarm.codec.decisions.decode_decision", make_sync(decisions=(b"forged",))),
     "blob": (READ_BLOB, GetBlob(hash=BLOB_HASH, offset=0, length=len(BLOB))),
     "part hashes": (READ_BLOB, GetPartHashes(hash=BLOB_HASH)),

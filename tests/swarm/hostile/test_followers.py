@@ -22,9 +22,9 @@ from spikemesh.swarm.codec import (
 )
 from spikemesh.swarm.crdt import BaseRef, Rank, SyncMessage
 from spikemesh.swarm.crdt.moderation import BanKey
-from spikemesh.swarm.node import Node, peers
-from spikemesh.swarm.node.node import NON_MEMBER_TIMEOUT_S
-from spikemesh.swarm.node.service import MAX_NON_MEMBER_THREADS
+from spikemesh.swarm.node import NON_MEMBER_TIMEOUT_S, Node
+from spikemesh.swarm.sync import peers
+from spikemesh.swarm.sync.service import MAX_NON_MEMBER_THREADS
 from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim.fixtures import make_update, peer_id
 from tests.swarm.hostile.attacks import ATTACKER, connect_sybils, delay_replies, forge_addresses

@@ -13,14 +13,15 @@ from pathlib import Path
 import pytest
 from blake3 import blake3
 
+from spikemesh.diloco.outer.result import RoundResult
+from spikemesh.diloco.rounds.submission import QUIET_WAIT_S
+from spikemesh.run.monitor.pause_reasons import AwaitingVerdict, NotMember
 from spikemesh.swarm.codec.records import MAX_ROUNDS
-from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.swarm.crdt import WEIGHT_ONE
 from spikemesh.swarm.crdt.moderation import BanKey, Retract, Rollback
-from spikemesh.swarm.node import BucketConfig, repair
-from spikemesh.swarm.node.guests import MAX_QUEUED, TOLERANCE_NATS
-from spikemesh.swarm.node.pauses import AwaitingVerdict, NotMember
-from spikemesh.swarm.node.submission import QUIET_WAIT_S
+from spikemesh.swarm.roles.guest_validator import MAX_QUEUED, TOLERANCE_NATS
+from spikemesh.swarm.sync import repair
+from spikemesh.swarm.sync.bucket.backend import BucketConfig
 from tests.support.sealing import get_visible
 from tests.support.sim.disk import MemoryBlobs
 from tests.support.sim.fixtures import peer_id

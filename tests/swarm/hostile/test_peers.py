@@ -7,7 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.swarm.node import EventBus, RoundManager, SystemClock, peers
+from spikemesh.diloco.rounds.manager import RoundManager
+from spikemesh.swarm.clock import SystemClock
+from spikemesh.swarm.events import EventBus
+from spikemesh.swarm.sync import peers
 from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim.fixtures import make_identity, make_update
 from tests.swarm.hostile.attacks import ATTACKER, assert_still_syncing, connect_sybils, forge_addresses

@@ -24,10 +24,11 @@ from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.crdt import Manifest, Replica, Roster
 from spikemesh.swarm.crdt.records import MAX_COUNTER
 from spikemesh.swarm.crdt.sync import MAX_RECORDS
-from spikemesh.swarm.node import Identity, to_peer_address
-from spikemesh.swarm.node.events import PERIOD_S
-from spikemesh.swarm.node.transfer import fetch_blob
+from spikemesh.swarm.events import PERIOD_S
+from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
+from spikemesh.swarm.sync.downloader import fetch_blob
+from spikemesh.swarm.sync.peers import to_peer_address
 from spikemesh.swarm.transport import Limits, PeerAddress
 from spikemesh.ui.demo.processes import LocalSwarm
 from tests.support.sim.fixtures import make_delta, peer_id

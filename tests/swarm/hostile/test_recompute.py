@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from spikemesh.swarm.node import Event, EventBus, Node
-from spikemesh.swarm.node.catch_up import RECOMPUTE_PAUSE_S
-from spikemesh.swarm.node.events import Recomputed
+from spikemesh.swarm.events import Event, EventBus, Recomputed
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.sync.catch_up import RECOMPUTE_PAUSE_S
 from tests.support.sim.fixtures import INVITE, make_update
 from tests.swarm.hostile.attacks import ATTACKER, forge_replica
 from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster

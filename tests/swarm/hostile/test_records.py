@@ -13,11 +13,14 @@ from blake3 import blake3
 
 from spikemesh.errors import InvalidData, PeerRefused
 from spikemesh.run.bootstrap import load_or_fetch_initial_weights
+from spikemesh.swarm.clock import SystemClock
 from spikemesh.swarm.codec import GenesisReply, GetGenesis, Refusal, TensorFileLayout, encode_message, sign_record
 from spikemesh.swarm.crdt import Guest
-from spikemesh.swarm.node import EventBus, Node, SystemClock, call_peer
-from spikemesh.swarm.node.peers import THROTTLE_S
+from spikemesh.swarm.events import EventBus
+from spikemesh.swarm.node import Node
 from spikemesh.swarm.store import Store
+from spikemesh.swarm.sync.peers import THROTTLE_S
+from spikemesh.swarm.sync.rpc import call_peer
 from spikemesh.utils.coordinates import get_initial_shapes
 from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import GENESIS, RUN_ID, make_identity, make_update, peer_id

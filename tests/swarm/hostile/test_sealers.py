@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from spikemesh.swarm.crdt import Guest, Replica
 from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer
-from spikemesh.swarm.node.backends.bucket.manifests import MAX_MANIFEST_READS
+from spikemesh.swarm.sync.bucket.manifests import MAX_MANIFEST_READS
 from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import INVITE, make_identity, peer_id
 from tests.support.sim.forgery import Forgery, forge_manifest, read_sum

@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.swarm.node import GossipConfig, Identity, Node
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.transport import FairSlots
 from tests.support.sim.fixtures import INVITE, RUN_ID, make_identity, make_update
 from tests.swarm.hostile.attackers import Attacker, in_background

@@ -13,11 +13,13 @@ import pytest
 from blake3 import blake3
 from msgspec.structs import replace
 
+from spikemesh.diloco.rounds.manager import RoundManager
 from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
 from spikemesh.swarm.crdt import Record, SignedManifest
 from spikemesh.swarm.crdt.moderation import AddInvite, BanKey, Retract
-from spikemesh.swarm.node import Identity, Node, RoundManager
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.node import Node
 from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import ADMIN_KEY, make_identity
 from tests.support.sim.forgery import Forgery, forge_manifest, read_sum

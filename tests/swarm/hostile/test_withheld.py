@@ -11,9 +11,9 @@ from blake3 import blake3
 from spikemesh.errors import PeerUnreachable
 from spikemesh.swarm.crdt import SyncMessage
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.node.admission import MAX_FETCHES, MAX_FETCHES_PER_SENDER
-from spikemesh.swarm.node.multipart import GRACE_S
-from spikemesh.swarm.node.transfer import OverdueFetches
+from spikemesh.swarm.sync.admission import MAX_FETCHES, MAX_FETCHES_PER_SENDER
+from spikemesh.swarm.sync.downloader import OverdueFetches
+from spikemesh.swarm.sync.multipart import GRACE_S
 from tests.support.sim.fixtures import make_update
 from tests.swarm.hostile.attacks import ATTACKER, delay_replies, forge_update
 from tests.swarm.node.cluster import Cluster, run_in_cluster

@@ -15,14 +15,17 @@ import numpy.typing as npt
 
 from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.outer import OuterOptimizer
+from spikemesh.diloco.outer.result import Participation, RoundResult
+from spikemesh.diloco.rounds.manager import never_pause
+from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
+from spikemesh.run.monitor.pause_reasons import PauseReason
+from spikemesh.swarm.clock import Offload, run_inline
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta
-from spikemesh.swarm.codec.round_result import Participation, RoundResult
 from spikemesh.swarm.crdt import Genesis, RecordSet
-from spikemesh.swarm.node import BUDGET_BYTES, Identity, Ledger, Node, TrainingPlan, Worker
-from spikemesh.swarm.node.clock import Offload, run_inline
-from spikemesh.swarm.node.pauses import PauseReason
-from spikemesh.swarm.node.rounds import never_pause
-from spikemesh.swarm.node.storage import NodeStorage
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.ledger import BUDGET_BYTES, Ledger
+from spikemesh.swarm.ledger.store_protocol import NodeStorage
+from spikemesh.swarm.node import Node
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import Vector
 from tests.support.deltas import select_top_k

@@ -21,12 +21,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from spikemesh.errors import StoreError
+from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.codec import read_delta
 from spikemesh.swarm.crdt import Accumulator, Record, SignedManifest
 from spikemesh.swarm.crdt.moderation import AddSealer, Retract
-from spikemesh.swarm.node import Ledger, Node
-from spikemesh.swarm.node.clock import run_inline
-from spikemesh.swarm.node.recovery import list_copies
+from spikemesh.swarm.ledger.ledger import Ledger
+from spikemesh.swarm.ledger.recovery import list_copies
+from spikemesh.swarm.node import Node
 from spikemesh.swarm.store import Store
 from tests.support.sealing import get_removed, get_visible
 from tests.support.sim import Swarm, VirtualClock, run_in_virtual_time

@@ -12,23 +12,18 @@ from typing import Any, TypeVar
 import numpy as np
 import pytest
 
+from spikemesh.diloco.rounds.manager import never_pause
+from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import InvalidData
+from spikemesh.run.monitor.pause_reasons import PauseReason
+from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.codec import GetBlob, Refusal, decode_message, encode_message
 from spikemesh.swarm.crdt import Genesis, Record
 from spikemesh.swarm.crdt.moderation import Action
-from spikemesh.swarm.node import (
-    BucketBackend,
-    BucketClient,
-    BucketConfig,
-    Event,
-    EventBus,
-    Node,
-    Worker,
-)
-from spikemesh.swarm.node.backends.bucket.client import ObjectStore
-from spikemesh.swarm.node.clock import run_inline
-from spikemesh.swarm.node.pauses import PauseReason
-from spikemesh.swarm.node.rounds import never_pause
+from spikemesh.swarm.events import Event, EventBus
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
+from spikemesh.swarm.sync.bucket.client import BucketClient, ObjectStore
 from tests.support.deltas import decode_delta, to_fixed_point
 from tests.support.sealing import get_visible
 from tests.support.sim import run_in_virtual_time

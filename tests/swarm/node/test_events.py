@@ -6,11 +6,12 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.swarm.node import Event, EventBus
-from spikemesh.swarm.node.events import (
+from spikemesh.swarm.events import (
     MAX_EVENTS_PER_TYPE,
     MAX_TRACKED_PAIRS,
     PERIOD_S,
+    Event,
+    EventBus,
     PeerConnected,
     PeerDiverged,
     RecordRejected,

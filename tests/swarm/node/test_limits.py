@@ -10,11 +10,13 @@ from msgspec.structs import replace
 
 from spikemesh.swarm.codec import Hello, PeerInfo, Refusal, decode_message, encode_message
 from spikemesh.swarm.crdt import make_push
-from spikemesh.swarm.node import Node, admission, transfer
-from spikemesh.swarm.node.backends.gossip import MAX_ADMISSIONS, MAX_INBOX
-from spikemesh.swarm.node.catch_up import MAX_CANDIDATES, MAX_SOURCES
-from spikemesh.swarm.node.peers import MAX_PEERS
-from spikemesh.swarm.node.transfer import MAX_OTHER_SOURCES
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.sync import admission
+from spikemesh.swarm.sync import downloader as transfer
+from spikemesh.swarm.sync.catch_up import MAX_CANDIDATES, MAX_SOURCES
+from spikemesh.swarm.sync.downloader import MAX_OTHER_SOURCES
+from spikemesh.swarm.sync.gossip import MAX_ADMISSIONS, MAX_INBOX
+from spikemesh.swarm.sync.peers import MAX_PEERS
 from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim.fixtures import RUN_ID, make_identity, make_proof, make_update
 from tests.swarm.hostile.attacks import delay_replies

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 import pytest
 
 from spikemesh.swarm.crdt import Record, Replica
-from spikemesh.swarm.node import Ledger
-from spikemesh.swarm.node.storage import RUN_KEY
+from spikemesh.swarm.ledger.ledger import Ledger
+from spikemesh.swarm.ledger.store_protocol import RUN_KEY
 from tests.support.sealing import get_visible
 from tests.support.sim import Swarm, run_in_virtual_time, scenarios, simulate
 from tests.support.sim.disk import MemoryStore

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from spikemesh.swarm.node import GossipConfig, peers
+from spikemesh.swarm.sync import peers
+from spikemesh.swarm.sync.gossip import GossipConfig
 from tests.support.sim import NetworkConditions, Swarm, run_in_virtual_time, scenarios
 from tests.support.sim.fixtures import make_update
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from spikemesh.errors import BlobMissing, PeerUnreachable
-from spikemesh.swarm.node import Ledger
+from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.transport import PeerAddress
 from tests.support.sealing import get_visible

@@ -10,7 +10,7 @@ import pytest
 
 from spikemesh.swarm.crdt import Accumulator, Decision, Manifest, Record
 from spikemesh.swarm.crdt.moderation import BanKey, Retract
-from spikemesh.swarm.node import Ledger
+from spikemesh.swarm.ledger.ledger import Ledger
 from tests.support.sealing import apply_action, seal_tail
 from tests.support.sim.disk import MemoryStore
 from tests.support.sim.fixtures import (

@@ -15,7 +15,7 @@ import pytest
 
 from spikemesh.errors import PeerUnreachable, TransportError
 from spikemesh.swarm.codec import encode_ticket
-from spikemesh.swarm.node import to_peer_info
+from spikemesh.swarm.sync.peers import to_peer_info
 from spikemesh.swarm.transport import Limits
 from spikemesh.swarm.transport.p2p import P2PTransport
 from tests.hang import HANG_S

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from spikemesh.swarm.node import BucketClient
-from spikemesh.swarm.node.clock import run_inline
+from spikemesh.swarm.clock import run_inline
+from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.transport.base import HEADER, FrameKind
 from spikemesh.swarm.transport.rate_limit import BURST_S, MIN_MBIT, STEP_BYTES, RateLimiter, check_max_mbit
 from spikemesh.swarm.transport.uplink import NON_MEMBER_SHARE, STALL_S, Uplink

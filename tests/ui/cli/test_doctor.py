@@ -21,7 +21,7 @@ from iroh.iroh_ffi import EndpointBuilder, RelayMode
 
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import encode_ticket
-from spikemesh.swarm.node import Identity
+from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.ui.cli.commands.doctor import machine, network
@@ -311,7 +311,7 @@ def test_peer_in_same_or_different_run(doctor: Callable[..., Report], tmp_path: 
 
 def _decode_peer(ticket: str) -> PeerAddress:
     from spikemesh.swarm.codec import decode_ticket
-    from spikemesh.swarm.node import to_peer_address
+    from spikemesh.swarm.sync.peers import to_peer_address
 
     return to_peer_address(decode_ticket(ticket).peers[0])
 

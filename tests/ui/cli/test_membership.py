@@ -21,7 +21,8 @@ from spikemesh.run.join import JoinPlan, run_node
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE, get_admin_key_path
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.codec import decode_ticket
-from spikemesh.swarm.node import Identity, Listener
+from spikemesh.swarm.events import Listener
+from spikemesh.swarm.identity import Identity
 from tests.hang import HANG_S, POLL_S, wait_until
 from tests.run.moderated import LOOPBACK, add_update, assert_no_secrets, create_tiny_run, join_elsewhere, set_options
 from tests.support.sim.fixtures import make_delta

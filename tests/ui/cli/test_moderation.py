@@ -20,7 +20,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE, require_admin_key
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.codec import decode_ticket
-from spikemesh.swarm.node import Identity
+from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.transport import PeerAddress
 from tests.hang import HANG_S, wait_until
 from tests.run.moderated import BOB, DESKTOP, LAPTOP, LOOPBACK, PoisonedRun, add_update, make_noise, set_options

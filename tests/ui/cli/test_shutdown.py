@@ -16,7 +16,7 @@ import pytest
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.swarm.codec import encode_ticket
-from spikemesh.swarm.node import Identity
+from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.ui.cli import shutdown

@@ -14,8 +14,15 @@ import pytest
 
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.health import diagnose
-from spikemesh.swarm.node import DatasetStatistics, NodeStatistics, PeerStatistics
-from spikemesh.swarm.node.statistics import BucketStatistics, LossPoint, Regression, WorkerShare
+from spikemesh.run.monitor.statistics import (
+    BucketStatistics,
+    DatasetStatistics,
+    LossPoint,
+    NodeStatistics,
+    PeerStatistics,
+    Regression,
+    WorkerShare,
+)
 from spikemesh.ui.cli.commands.status import describe_state
 from spikemesh.utils.files.lock import folder_lock
 from tests.hang import HANG_S

@@ -19,7 +19,7 @@ from spikemesh import join
 from spikemesh.errors import StoreBusy
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records
-from spikemesh.swarm.node import Identity
+from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from tests import hang

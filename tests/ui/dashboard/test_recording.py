@@ -18,9 +18,10 @@ from spikemesh.run.monitor import history
 from spikemesh.run.monitor.agreement import GRACE_S, AgreementTracker
 from spikemesh.run.monitor.health import diagnose
 from spikemesh.run.monitor.history import NUM_OLDER, NUM_RECENT, HistoryWriter, Sample, read_history, thin_samples
-from spikemesh.swarm.node import Event, Node
-from spikemesh.swarm.node.pauses import Requested
-from spikemesh.swarm.node.statistics import BucketStatistics, Regression
+from spikemesh.run.monitor.pause_reasons import Requested
+from spikemesh.run.monitor.statistics import BucketStatistics, Regression
+from spikemesh.swarm.events import Event
+from spikemesh.swarm.node import Node
 from spikemesh.ui.display.health import describe_health
 from spikemesh.utils.files import lock
 from tests.hang import HANG_S

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
-from spikemesh.swarm.node import NodeStatistics, WorkerStatistics
-from spikemesh.swarm.node.statistics import AuditFinding, SealerContact, SealingStatistics
+from spikemesh.run.monitor.statistics import (
+    AuditFinding,
+    NodeStatistics,
+    SealerContact,
+    SealingStatistics,
+    WorkerStatistics,
+)
 
 EQUAL = "3f9a5b" + "0" * 58
 OTHER = "d41e60" + "0" * 58

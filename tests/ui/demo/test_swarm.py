@@ -8,8 +8,8 @@ import pytest
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.pause import read_pause
-from spikemesh.swarm.node import NodeStatistics
 from spikemesh.ui.demo import swarm
 from spikemesh.ui.demo.state import DemoState
 from spikemesh.ui.demo.swarm import FOUNDER, KILLED, LATE, NAMES, train_swarm

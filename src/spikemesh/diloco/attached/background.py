@@ -7,7 +7,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 from spikemesh.diloco.hook import Job
 from spikemesh.diloco.loop_calls import make_loop_error
-from spikemesh.swarm.node import Worker
+from spikemesh.diloco.rounds.worker import Worker
 
 STOP_POLL_S = 0.05
 

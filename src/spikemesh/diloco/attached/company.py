@@ -14,10 +14,10 @@ from dataclasses import replace
 
 from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.diloco.outer.disagreement import Arrivals, Disagreement
+from spikemesh.diloco.outer.result import Participation, RoundResult
 from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import WEIGHT_ONE
-from spikemesh.swarm.codec.round_result import Participation, RoundResult
 from spikemesh.swarm.crdt import RecordSet
 
 logger = logging.getLogger("spikemesh")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 
 from spikemesh.run.monitor import alerts, events
-from spikemesh.swarm.node import Event
-from spikemesh.swarm.node import events as node_events
+from spikemesh.swarm import events as node_events
+from spikemesh.swarm.events import Event
 
 logger = logging.getLogger("spikemesh")
 

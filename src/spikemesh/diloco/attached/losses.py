@@ -11,11 +11,11 @@ import msgspec
 
 from spikemesh.advice import Interface, add_advice
 from spikemesh.diloco.loop_calls import LoopCalls
+from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import StoreError
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.health import LossRisen
 from spikemesh.run.monitor.loss_advice import explain_loss
-from spikemesh.swarm.node import Worker
 from spikemesh.utils.coordinates import Vector
 
 logger = logging.getLogger("spikemesh")

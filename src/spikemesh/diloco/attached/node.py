@@ -22,14 +22,13 @@ from spikemesh.diloco.attached.learner import AttachedLearner
 from spikemesh.diloco.attached.losses import LossRequests, report_final_loss
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.round_length import RoundLength
-from spikemesh.diloco.attached.start import Settings, create_or_resume, join
+from spikemesh.diloco.attached.start import Settings, check_arguments, create_or_resume, is_ticket, join, read_ticket
 from spikemesh.diloco.attached.step_log import StepLog
-from spikemesh.diloco.attached.tickets import check_arguments, is_ticket, read_ticket
 from spikemesh.diloco.attached.training import AttachedTraining, Service
 from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.loop_calls import make_loop_error
+from spikemesh.diloco.rounds.worker import StepReport
 from spikemesh.errors import TicketError
-from spikemesh.swarm.node import StepReport
 
 logger = logging.getLogger("spikemesh")
 

@@ -18,8 +18,7 @@ from spikemesh import errors
 from spikemesh.diloco.attached.hooks import Hooks, is_attached
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.node import AttachedNode, Ending
-from spikemesh.diloco.attached.start import Settings
-from spikemesh.diloco.attached.tickets import iter_folders
+from spikemesh.diloco.attached.start import Settings, iter_folders
 from spikemesh.diloco.model_functions import ATTACHED_MODEL
 from spikemesh.run.config.parsing import normalize_bucket_urls
 from spikemesh.run.handle import Run

@@ -11,12 +11,12 @@ from spikemesh.diloco.attached.losses import LossRequests
 from spikemesh.diloco.attached.round_length import RoundLength
 from spikemesh.diloco.outer.disagreement import DRIFT_BYTES
 from spikemesh.diloco.outer.step import Floats
+from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
 from spikemesh.run.attached_model import ModelDescription
+from spikemesh.run.monitor.pause_reasons import PauseReason
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.node import TrainingPlan, Worker
-from spikemesh.swarm.node.pauses import PauseReason
 
 
 class Service(NamedTuple):

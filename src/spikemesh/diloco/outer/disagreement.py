@@ -21,8 +21,8 @@ from typing import NamedTuple
 import numpy as np
 
 from spikemesh.diloco.outer.optimizer import Floats, OuterOptimizer
+from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.swarm.codec import WEIGHT_ONE, PackedDelta, open_delta
-from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, Vector, count_chunks, iter_tiles
 from spikemesh.utils.files.scratch import Scratch
 

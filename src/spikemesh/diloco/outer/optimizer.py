@@ -24,6 +24,7 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.diloco.outer.config import OuterConfig
+from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.diloco.outer.step import (
     MAX_SENT_VALUE,
     compress,
@@ -42,7 +43,6 @@ from spikemesh.swarm.codec import (
     encode_tiles,
     open_delta,
 )
-from spikemesh.swarm.codec.round_result import RoundResult
 from spikemesh.utils.coordinates import Vector, is_finite, iter_tiles
 from spikemesh.utils.files.scratch import Scratch
 

@@ -28,6 +28,7 @@ from spikemesh.diloco.mirror import Mirror
 from spikemesh.diloco.outer.config import OuterConfig
 from spikemesh.diloco.outer.layout import ParameterVector
 from spikemesh.diloco.outer.optimizer import LrMultiplier, OuterOptimizer, State, check_state
+from spikemesh.diloco.outer.result import Participation, RoundResult
 from spikemesh.diloco.ranks import Ranks
 from spikemesh.lm.data.corpus import take_eval_sequences
 from spikemesh.lm.data.documents import Text
@@ -42,7 +43,6 @@ from spikemesh.lm.train.evaluation import evaluate_loss
 from spikemesh.lm.train.memory import tune_allocator
 from spikemesh.lm.train.tbptt import TBPTTRunner
 from spikemesh.swarm.codec import LazyTensor
-from spikemesh.swarm.codec.round_result import Participation, RoundResult
 from spikemesh.utils.coordinates import Vector
 
 MIN_FLOOR_TOPK = 0.25

@@ -41,9 +41,8 @@ from spikemesh.swarm.crdt.moderation import (
     Retract,
     Rollback,
 )
-from spikemesh.swarm.node import Event
-from spikemesh.swarm.node.events import BucketObjectDamaged, BucketWasEmpty, FileDamaged, ImportantFailure
-from spikemesh.swarm.node.statistics import PinReason
+from spikemesh.swarm.events import BucketObjectDamaged, BucketWasEmpty, Event, FileDamaged, ImportantFailure
+from spikemesh.swarm.ledger.pin_reason import PinReason
 
 Confirm = Callable[[Outcome], bool]
 """Receives the preview of a command, and returns whether to carry the command out."""

@@ -29,12 +29,11 @@ from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS
 from spikemesh.swarm.crdt import Accumulator, RecordSet, Replica
 from spikemesh.swarm.crdt.buffers import BufferFold
 from spikemesh.swarm.crdt.moderation import Action
-from spikemesh.swarm.node import Node, to_peer_info
-from spikemesh.swarm.node.admin import Admin, Change
-from spikemesh.swarm.node.node import EXCHANGE_TIMEOUT_S, MIN_MERGED_PER_S, PATIENT_GRACE_S
-from spikemesh.swarm.node.peers import Peer
-from spikemesh.swarm.node.pins import SumCheck
-from spikemesh.swarm.node.sealer import refuse_if_damaged
+from spikemesh.swarm.ledger.pins import SumCheck
+from spikemesh.swarm.node import EXCHANGE_TIMEOUT_S, MIN_MERGED_PER_S, PATIENT_GRACE_S, Node
+from spikemesh.swarm.roles.admin import Admin, Change
+from spikemesh.swarm.roles.sealer import refuse_if_damaged
+from spikemesh.swarm.sync.peers import Peer, to_peer_info
 from spikemesh.utils.coordinates import CHUNK_COORDINATES
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import discard, make_folder

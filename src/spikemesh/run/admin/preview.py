@@ -20,9 +20,9 @@ from spikemesh.run.restore.points import FOLDER_NAME, RestorePoint, list_points
 from spikemesh.run.restore.sharing import DOWNLOAD_PREFIX
 from spikemesh.swarm.crdt import Rank, RecordSet, Roster
 from spikemesh.swarm.crdt.moderation import Action, BanInvite, BanKey, decide
-from spikemesh.swarm.node.admin import check_base, make_beyond_archive_error, make_draft
-from spikemesh.swarm.node.pins import WrongSum
-from spikemesh.swarm.node.statistics import PinReason
+from spikemesh.swarm.ledger.pin_reason import PinReason
+from spikemesh.swarm.ledger.pins import WrongSum
+from spikemesh.swarm.roles.admin import check_base, make_beyond_archive_error, make_draft
 from spikemesh.swarm.store import get_blob_path
 
 

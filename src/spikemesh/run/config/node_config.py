@@ -31,8 +31,8 @@ from spikemesh.run.config.parsing import (
 )
 from spikemesh.run.idle import check_idle_supported
 from spikemesh.run.spares import get_spare_path, read_original, read_spare, write_with_spare
+from spikemesh.swarm.clock import NICENESS
 from spikemesh.swarm.codec import Ticket
-from spikemesh.swarm.node.clock import NICENESS
 from spikemesh.swarm.transport.rate_limit import check_max_mbit
 from spikemesh.utils.files.hub import is_hub_dataset
 

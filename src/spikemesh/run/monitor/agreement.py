@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from spikemesh.run.monitor.history import PeerSample
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.node.peers import Peer
+from spikemesh.swarm.sync.peers import Peer
 from spikemesh.utils.units import ID_DIGITS
 
 GRACE_S = 10.0

@@ -12,10 +12,11 @@ from typing import ClassVar
 from spikemesh.advice import Remedy, Task
 from spikemesh.run.monitor import health
 from spikemesh.run.monitor.explanations import explain
+from spikemesh.run.monitor.pause_reasons import PauseReason
+from spikemesh.run.monitor.statistics import NodeStatistics, WorkerStatistics
 from spikemesh.run.pause import describe_pause, get_pause_remedies
-from spikemesh.swarm.node import Event, NodeStatistics
-from spikemesh.swarm.node.pauses import PauseReason
-from spikemesh.swarm.node.statistics import Role, WorkerStatistics
+from spikemesh.swarm.events import Event
+from spikemesh.swarm.roles import Role
 from spikemesh.utils.units import format_bytes, format_count, format_duration, format_loss, format_loss_value
 
 POLLS_PER_PROGRESS_UPDATE = 120

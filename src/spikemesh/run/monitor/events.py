@@ -1,6 +1,6 @@
 """Lifecycle events of a node, from startup to shutdown, and the log file that stores all events.
 
-These events go to the same listeners as the network events of `spikemesh.swarm.node.events`. `str(event)` is the log
+These events go to the same listeners as the network events of `spikemesh.swarm.events`. `str(event)` is the log
 line, and events with `is_important` are shown to the user by default.
 """
 
@@ -15,7 +15,7 @@ import msgspec
 
 from spikemesh.advice import Interface, Remedy, Task
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.swarm.node import Event
+from spikemesh.swarm.events import Event
 from spikemesh.utils.units import format_bytes, format_duration
 
 SMALL_DATASET_BYTES = 100_000

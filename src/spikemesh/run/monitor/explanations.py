@@ -8,7 +8,7 @@ from typing import assert_never
 from spikemesh.advice import Explanation, Remedy, Task
 from spikemesh.run.monitor import health
 from spikemesh.run.monitor.loss_advice import explain_loss
-from spikemesh.swarm.node.statistics import AuditFinding
+from spikemesh.run.monitor.statistics import AuditFinding
 from spikemesh.utils.units import ID_DIGITS, format_bytes, format_duration
 
 

@@ -10,8 +10,9 @@ from collections.abc import Iterator
 
 import msgspec
 
-from spikemesh.swarm.node.pauses import PauseReason
-from spikemesh.swarm.node.statistics import AuditFinding, NodeStatistics, Regression, Role, WorkerStatistics
+from spikemesh.run.monitor.pause_reasons import PauseReason
+from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, Regression, WorkerStatistics
+from spikemesh.swarm.roles import Role
 
 STALE_AFTER_S = 60.0
 """The age at which statistics are stale. A running node saves them twice per second, except while it starts."""

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 import msgspec
 
-from spikemesh.swarm.node.statistics import NodeStatistics
+from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.units import ID_DIGITS
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from spikemesh.advice import Explanation, Remedy, Task
 from spikemesh.run.monitor.health import LossRisen
-from spikemesh.swarm.node.statistics import Regression
+from spikemesh.run.monitor.statistics import Regression
 from spikemesh.utils.units import format_count, format_loss
 
 OWN_CAUSES = "overfitting, too high a learning rate, or training data that differs from the held-out data"

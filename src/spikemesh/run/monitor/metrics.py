@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from spikemesh.run.monitor import health
-from spikemesh.swarm.node.statistics import NodeStatistics
+from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.units import nats_to_bits
 

@@ -22,10 +22,11 @@ from spikemesh.run.monitor.agreement import AgreementTracker
 from spikemesh.run.monitor.history import HistoryWriter
 from spikemesh.run.monitor.members import MemberList, read_json
 from spikemesh.run.monitor.metrics import TensorBoardWriter
+from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.swarm.crdt import RecordSet, Replica
-from spikemesh.swarm.node import Node, NodeStatistics
-from spikemesh.swarm.node.events import Failure, ImportantFailure
-from spikemesh.swarm.node.guests import MAX_REFUSED_GUESTS
+from spikemesh.swarm.events import Failure, ImportantFailure
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.roles.guest_validator import MAX_REFUSED_GUESTS
 from spikemesh.utils.files import write_file_atomic
 
 HISTORY_PERIOD_S = 1.0

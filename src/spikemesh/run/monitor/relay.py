@@ -10,7 +10,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, ClassVar, Protocol
 
 from spikemesh.advice import Remedy
-from spikemesh.swarm.node import Clock, Event, EventBus, Node
+from spikemesh.swarm.clock import Clock
+from spikemesh.swarm.events import Event, EventBus
+from spikemesh.swarm.node import Node
 
 if TYPE_CHECKING:
     from spikemesh.swarm.transport.relays import Relays

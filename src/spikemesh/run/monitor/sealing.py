@@ -13,11 +13,11 @@ from typing import NamedTuple
 import msgspec
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
+from spikemesh.run.monitor.statistics import AuditFinding, SealerContact, SealingStatistics
 from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.crdt.audit import audit
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.node.sealer import compute_turn_s, is_seal_due
-from spikemesh.swarm.node.statistics import AuditFinding, SealerContact, SealingStatistics
+from spikemesh.swarm.roles.sealer import compute_turn_s, is_seal_due
 
 PERIOD_S = 30.0
 QUIET_S = 180.0

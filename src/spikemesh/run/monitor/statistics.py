@@ -1,143 +1,286 @@
-"""Collect the statistics of a running node, including totals that carry over from earlier starts.
-
-`NodeStatistics` documents the individual fields.
-"""
+"""The statistics that a node reports. `spikemesh status`, the progress display and the dashboard read them."""
 
 from __future__ import annotations
 
-import contextlib
-import heapq
-import time
-from collections.abc import Iterable, Mapping
-from itertools import islice
+import math
+from collections.abc import Iterable
+from typing import Literal
 
 import msgspec
 
-from spikemesh.errors import BlobMissing, StoreCorrupt
-from spikemesh.swarm.crdt import Manifest, RecordSet
-from spikemesh.swarm.node import DatasetStatistics, Ledger, Node, NodeStatistics, PeerStatistics, Worker
-from spikemesh.swarm.node.peers import Peer
-from spikemesh.swarm.node.statistics import Role, WorkerShare
+from spikemesh.run.monitor.pause_reasons import PauseReason
+from spikemesh.swarm.roles import Role
 from spikemesh.swarm.transport import Route
-from spikemesh.utils.system import peak_rss_bytes
 
-MAX_LISTED = 16
-"""The maximum number of peers, and of workers, that are listed individually."""
-
-MAX_PROBLEMS = 64
-"""The maximum length of each list of problems, such as excluded updates. Peers can cause unlimited problems."""
+MAX_LOSSES = 64
 
 
-class LifetimeTotals(msgspec.Struct, frozen=True):
-    """The fields of `NodeStatistics` that carry over from the node's earlier starts."""
+class LossPoint(msgspec.Struct, frozen=True, array_like=True):
+    """The merged model's held-out loss, in nats per byte, after `num_updates` updates."""
 
-    num_starts: int = 0
-    sent_bytes: int = 0
-    received_bytes: int = 0
-    num_deltas_fetched: int = 0
-    started_from_snapshot: bool = False
+    num_updates: int
+    loss_nats: float
+
+
+class Regression(msgspec.Struct, frozen=True, kw_only=True):
+    """The merged model is clearly worse on this node's held-out data than at its best. Counts start at that best."""
+
+    best_loss_nats: float
+    loss_nats: float
+    num_own_updates: int = 0
+    num_other_updates: int = 0
+    num_others: int = 0
+    """The number of other workers that have published updates."""
+    names: tuple[str, ...] = ()
+    """The self-reported names of the few with the most updates, in that order."""
+    num_lone_updates: int = 0
+    """How many of the newest updates in a row are by the first of these, if it has trained on alone. Otherwise 0."""
+    is_seen_by_all: bool = False
+    """Whether the loss changes that workers report for their own updates add up to at least half of the rise."""
+    num_removed: int = 0
+    """How many updates the admin had removed from the run. The comparison is void once that changes."""
+
+
+class DatasetStatistics(msgspec.Struct, frozen=True, kw_only=True):
+    """The part of the dataset that a node trains on, and how much of that part the node has seen over all sessions."""
+
+    path: str
+    """The dataset's path, or "" for the default dataset (Python's standard library)."""
+    data_shard: str
+    """Which part of the dataset this node trains on, as "index/count"."""
+    num_bytes: int
+    num_steps: int = 0
+    num_tokens: int = 0
+    coverage: float = 0.0
+    """Expected fraction of the bytes that were sampled at least once, assuming uniform sampling."""
+    loss_history_nats: tuple[LossPoint, ...] = ()
+    """The merged model's held-out losses, oldest first and spread evenly over the run."""
+
+    def add_progress(self, num_steps: int, num_tokens: int, losses: Iterable[LossPoint]) -> DatasetStatistics:
+        """Return a copy that includes additional steps, tokens and losses."""
+        return msgspec.structs.replace(
+            self,
+            num_steps=self.num_steps + num_steps,
+            num_tokens=self.num_tokens + num_tokens,
+            coverage=1 - (1 - self.coverage) * math.exp(-num_tokens / self.num_bytes),
+            loss_history_nats=downsample_losses((*self.loss_history_nats, *losses)),
+        )
+
+    def resize(self, num_bytes: int) -> DatasetStatistics:
+        """Return a copy for a dataset that now has `num_bytes`. For example, doubling the size halves `coverage`."""
+        coverage = min(1.0, self.coverage * self.num_bytes / num_bytes)
+        return msgspec.structs.replace(self, num_bytes=num_bytes, coverage=coverage)
+
+
+def downsample_losses(losses: tuple[LossPoint, ...]) -> tuple[LossPoint, ...]:
+    """Thin `losses` to at most `MAX_LOSSES` points, by repeatedly dropping a point where they are densest."""
+    positions = [point.num_updates for point in losses]
+    points = list(losses)
+    while len(points) > MAX_LOSSES:
+        closest = min(range(1, len(points) - 1), key=lambda i: positions[i + 1] - positions[i - 1])
+        del points[closest], positions[closest]
+    return tuple(points)
+
+
+class PeerStatistics(msgspec.Struct, frozen=True, kw_only=True):
+    """A peer that this node has been in contact with. Its name and version are self-reported."""
+
+    id: str
+    name: str
+    version: str
+    is_reachable: bool
+    since_last_seen_s: float
+    """Seconds since the peer's last message."""
+    num_records_behind: int | None
+    """How many of this node's records the peer lacked when last seen, or None if this node cannot tell."""
+    route: Route | None = None
+    """Whether the connection to the peer is "direct" or "relayed". None if there is no connection now."""
+
+
+class WorkerShare(msgspec.Struct, frozen=True, kw_only=True):
+    """A worker and the number of its updates that are in the merged model."""
+
+    id: str
+    num_updates: int
+
+
+class WorkerStatistics(msgspec.Struct, frozen=True, kw_only=True):
+    """The training status of a node. Losses are in nats per byte, or in the user's unit for an attached model."""
+
+    state: str
+    """One of "starting", "training", "paused" or "done"."""
+    round: int
+    num_rounds: int | None
+    """None if the user's loop decides when to stop."""
+    num_tokens: int
+    tokens_per_s: float
+    progress: float
+    """Completed fraction of the run, from 0 to 1."""
+    pause_reason: PauseReason | None = None
+    """Why training is paused. It is None in the other states."""
+    step: int = 0
+    loss_nats: float | None = None
+    """Moving average of the training loss on this node's data shard."""
+    merged_loss_nats: float | None = None
+    """The merged model's held-out loss at the start of this round, or its latest after the last round."""
+    eta_s: float | None = None
+    """Estimated time until the last round ends, based on the recent rounds."""
+    spike_rate: float | None = None
+    """Mean number of spikes per neuron and token in the latest training step."""
+    regression: Regression | None = None
+    """Set while `merged_loss_nats` is clearly worse than its best."""
+    num_unpublished: int = 0
+    """Number of this node's updates since it started that failed the self-check or that a sealer refused."""
+    unpublished_reason: str = ""
+    """Why the latest of these updates was not published."""
+    has_recent_unpublished: bool = False
+    """Whether one of them is from the last two rounds. The very last update of a guest may still await its verdict."""
+    is_loss_finite: bool = True
+    """Whether the latest step had a finite loss. `loss_nats` leaves out other steps."""
+
+
+class BucketStatistics(msgspec.Struct, frozen=True, kw_only=True):
+    """Records exchanged with one bucket since startup. `error` is None if the last sync with the bucket succeeded."""
+
+    url: str
+    num_uploaded: int
+    num_downloaded: int
+    error: str | None
+
+
+class SealerContact(msgspec.Struct, frozen=True, kw_only=True):
+    """What this node knows about one sealer. Its name is self-reported."""
+
+    id: str
+    name: str
+    is_reachable: bool | None
+    """Whether the last direct contact succeeded. None if there was none, which is normal in a large swarm."""
+    silent_s: float | None
+    """Seconds since its last message, manifest or update arrived. None if none has since this node started."""
+
+
+class AuditFinding(msgspec.Struct, frozen=True, kw_only=True):
+    """A finding of `spikemesh.swarm.crdt.audit`, in a form that can be read without importing NumPy."""
+
+    finding: Literal["base_pending", "removal_lost", "sealer_not_removed", "sealed_after_ban"]
+    kind: str = ""
+    key: str = ""
+    update: str = ""
+
+
+class SealingStatistics(msgspec.Struct, frozen=True, kw_only=True):
+    """How the run's sealers are doing, as far as this node has seen since it started."""
+
+    contacts: tuple[SealerContact, ...] = ()
+    """One entry for each sealer, in the order in which they act."""
+    has_other_members: bool = False
+    """Whether this node knows of a member that is not a sealer."""
+    validates_guests: bool = False
+    """Whether the run is public, and this node can judge updates if it is a sealer."""
+    silent_s: float = 0.0
+    """Seconds since the last sign of life of any sealer."""
+    num_unanswered: int = 0
+    """How often this node has since tried in vain to greet a sealer."""
+    due_s: float = 0.0
+    """For how long the tail has been large enough to be sealed."""
+    turns_s: float = 0.0
+    """The time after which each sealer has had its turn to seal."""
+    is_catching_up: bool = False
+    """Whether this node is downloading a newer manifest."""
+    budget_left_s: float | None = None
+    """The estimated time until the disk budget is full, if nobody seals. None if the tail has not grown."""
+    findings: tuple[AuditFinding, ...] = ()
+    base_pending_s: float = 0.0
+    """For how long this node has known of a higher base than that of its manifest."""
+    wrong_sum_signer: str = ""
+    """The key that has signed a wrong sum, if this node has found one."""
+
+
+class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a node at one moment.
+
+    `sent_bytes` and `received_bytes` include protocol overhead, and the traffic from before the node last restarted.
+    """
+
+    time_s: float
+    """When the statistics were taken, as Unix time."""
+    id: str
+    run_id: str
+    name: str = ""
+    """The node's display name."""
+    run_name: str = ""
+    """The run's display name."""
+    is_attached: bool = False
+    """Whether the run trains its users' own model through `spikemesh.attach`."""
+    digest: str
+    """Digest of the accumulator and the buffers. Nodes with equal digests have identical merged models."""
+    set_digest: str
+    """Digest (hash) of all of this node's records."""
+    num_parameters: int
+    num_records: int
+    num_updates: int
+    num_own_updates: int
+    num_tokens: int = 0
+    """Number of tokens that the workers of all updates report having trained on."""
+    num_workers: int
+    num_peers: int
+    num_relayed: int = 0
+    """The number of reachable peers whose connection goes through a relay."""
+    peers: tuple[PeerStatistics, ...] = ()
+    """The reachable peers, followed by those seen most recently."""
+    workers: tuple[WorkerShare, ...] = ()
+    """The workers with the most updates."""
+    num_diverged: int
+    """Number of peers that have the same records as this node but a different accumulator."""
+    num_rejected: int
+    """Number of invalid records and deltas that this node received."""
+    num_deltas_fetched: int
+    sent_bytes: int
+    received_bytes: int
+    stored_bytes: int
+    free_bytes: int | None = None
+    """Free space on the disk that holds the node's folder."""
+    peak_rss_bytes: int
+    num_starts: int
+    """Number of times that this node has been started."""
+    started_from_snapshot: bool
+    role: Role = "follower"
+    invite: str = ""
+    """The name of this node's invite, if its roster lists one."""
+    num_decisions: int = 0
+    """The number of decisions that the admin has signed."""
+    base_number: int = 0
+    """The number of the base that this node's manifest extends."""
+    num_sealed: int = 0
+    """The length of the history."""
+    sealers: tuple[str, ...] = ()
+    """The keys of the nodes that seal updates and validate guests, in the order in which they act."""
+    sealing: SealingStatistics = SealingStatistics()
+    budget_bytes: int = 0
+    """The disk budget for deltas."""
+    unsealed_bytes: int = 0
+    """The size of the deltas that cannot be deleted until they are sealed."""
+    num_reversible: int = 0
+    """How many of the newest updates still have their deltas here. A rollback from here reaches this far."""
+    reversible_since_s: float | None = None
+    """When the oldest of these updates was signed, as Unix time."""
+    restore_point_numbers: tuple[int, ...] = ()
+    """The numbers of the restore points in the node's folder."""
+    damaged_restore_points: tuple[int, ...] = ()
+    """The numbers of those that were damaged when the node last read them."""
+    signers_missing_deltas: tuple[str, ...] = ()
+    """The signers of updates that are not applied yet, because their deltas are unavailable."""
+    retracted_updates: tuple[str, ...] = ()
+    """This node's newest updates that the admin has retracted, each as its record id in hex."""
+    lost_files: tuple[str, ...] = ()
+    """The paths of the first few blobs that are missing or damaged, and that the node has not replaced yet."""
+    buckets: tuple[BucketStatistics, ...] = ()
+    worker: WorkerStatistics | None = None
     dataset: DatasetStatistics | None = None
-    role: Role | None = None
-    """The role with which the node last stopped."""
-
-    @classmethod
-    def from_statistics(cls, last: NodeStatistics | None) -> LifetimeTotals:
-        return cls() if last is None else cls(*(getattr(last, name) for name in cls.__struct_fields__))
-
-
-def collect_statistics(node: Node, totals: LifetimeTotals, worker: Worker | None) -> NodeStatistics:
-    """Return the node's current statistics, with `totals` from its earlier starts added."""
-    replica = node.ledger.replica
-    traffic = node.transport.statistics()
-    manifest = replica.records.manifest
-    roster = replica.records.roster
-    proof = node.context.proof
-    invite = None if proof is None else roster.invites.get(proof.invite)
-    return NodeStatistics(
-        time_s=time.time(),
-        id=node.id.hex(),
-        run_id=node.ledger.run_id.hex(),
-        name=node.name,
-        run_name=node.ledger.genesis.name,
-        is_attached=node.ledger.genesis.is_attached,
-        digest=replica.digest.hex(),
-        set_digest=replica.records.digest.hex(),
-        num_parameters=node.ledger.num_coordinates,
-        num_records=len(replica.records),
-        num_updates=replica.records.num_visible,
-        num_own_updates=replica.records.counts.get(node.id, 0),
-        num_tokens=_count_tokens(replica.records),
-        num_workers=len(replica.records.counts),
-        num_peers=node.peers.num_reachable(),
-        num_relayed=sum(traffic.routes.get(peer.address.id) == "relayed" for peer in node.peers.reachable()),
-        peers=tuple(_describe_peer(node, peer, traffic.routes) for peer in node.peers.list_recent(MAX_LISTED)),
-        workers=_rank_workers(replica.records.counts),
-        num_diverged=len(node.gossip.diverged),
-        num_rejected=node.admission.num_rejected,
-        num_deltas_fetched=totals.num_deltas_fetched + node.admission.num_deltas_fetched,
-        sent_bytes=totals.sent_bytes + traffic.wire_sent_bytes,
-        received_bytes=totals.received_bytes + traffic.wire_received_bytes,
-        stored_bytes=node.ledger.store.blobs.total_bytes,
-        peak_rss_bytes=peak_rss_bytes(),
-        num_starts=totals.num_starts + 1,
-        started_from_snapshot=totals.started_from_snapshot or node.catch_up.started_from_snapshot,
-        role=node.role,
-        invite="" if invite is None else invite.name,
-        num_decisions=len(roster.signed),
-        base_number=manifest.body.base.number,
-        num_sealed=manifest.body.num_updates,
-        sealers=tuple(key.hex() for key in replica.records.sealers_in_turn),
-        budget_bytes=node.ledger.budget_bytes,
-        unsealed_bytes=replica.records.tail_bytes,
-        num_reversible=node.ledger.archive.num_reversible + len(replica.records.unsealed),
-        reversible_since_s=_find_reversible_since_s(node.ledger),
-        signers_missing_deltas=_format_ids(node.admission.missing_deltas.values()),
-        retracted_updates=_find_retracted(manifest, node.id),
-        lost_files=node.repair.lost_files,
-        buckets=tuple(bucket.statistics() for bucket in node.buckets),
-        worker=worker.statistics() if worker is not None else None,
-        dataset=(worker and worker.dataset) or totals.dataset,
-    )
-
-
-def _describe_peer(node: Node, peer: Peer, routes: Mapping[bytes, Route]) -> PeerStatistics:
-    return PeerStatistics(
-        id=peer.address.id.hex(),
-        name=peer.name,
-        version=peer.version,
-        is_reachable=peer.is_reachable,
-        since_last_seen_s=node.clock.monotonic_s() - peer.last_seen_s,
-        num_records_behind=node.ledger.past.count_gained(peer.set_digest, len(node.ledger.records)),
-        route=routes.get(peer.address.id) if peer.is_reachable else None,
-    )
-
-
-def _rank_workers(num_visible: Mapping[bytes, int]) -> tuple[WorkerShare, ...]:
-    top_workers = heapq.nlargest(MAX_LISTED, num_visible.items(), key=lambda item: (item[1], item[0]))
-    return tuple(WorkerShare(id=worker.hex(), num_updates=number) for worker, number in top_workers)
-
-
-def _find_retracted(manifest: Manifest, key: bytes) -> tuple[str, ...]:
-    tally = manifest.tallies.workers.get(key)
-    return () if tally is None else tuple(record_id.hex() for record_id in tally.retracted)
-
-
-def _count_tokens(records: RecordSet) -> int:
-    num_sealed = sum(tally.num_tokens for tally in records.manifest.tallies.workers.values())
-    return num_sealed + sum(record.body.num_tokens for record in records.unsealed.values())
-
-
-def _find_reversible_since_s(ledger: Ledger) -> float | None:
-    """Return when the oldest update that a rollback can reach was signed."""
-    records = ledger.records
-    oldest = next(iter(records.unsealed.values()), None)
-    position = ledger.archive.complete_from
-    if ledger.archive.num_reversible and position < len(records.manifest.history):
-        with contextlib.suppress(BlobMissing, StoreCorrupt):
-            oldest = records.manifest.history[position]
-    return None if oldest is None else oldest.body.time_s
-
-
-def _format_ids(workers: Iterable[bytes]) -> tuple[str, ...]:
-    """Return the distinct worker IDs in hex, up to `MAX_PROBLEMS` of them."""
-    return tuple(worker.hex() for worker in islice(dict.fromkeys(workers), MAX_PROBLEMS))
+    exit_in_s: float | None = None
+    """Seconds until the node exits, if it has a time limit."""
+    max_mbit: float = 0.0
+    """The upload limit in Mbit/s, or 0 for no limit."""
+    unreachable_relay: str = ""
+    """The name of this node's relays if it needs them and cannot reach any, or else ""."""
+    uses_public_relays: bool = False

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from spikemesh.swarm.node.statistics import NodeStatistics
+from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
 

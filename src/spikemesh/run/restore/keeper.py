@@ -11,6 +11,7 @@ from typing import ClassVar
 
 from spikemesh.advice import Remedy, Task
 from spikemesh.errors import StoreCorrupt, StoreError, TicketError, get_problem
+from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.restore.file import compute_max_sum_bytes, verify_point, write_point
 from spikemesh.run.restore.points import (
     DAY_S,
@@ -22,11 +23,10 @@ from spikemesh.run.restore.points import (
     list_points,
 )
 from spikemesh.swarm.crdt import Replica
-from spikemesh.swarm.node import Event
-from spikemesh.swarm.node.backends.base import NodeContext
-from spikemesh.swarm.node.events import ImportantFailure
-from spikemesh.swarm.node.pins import Review
-from spikemesh.swarm.node.statistics import NodeStatistics, PinReason
+from spikemesh.swarm.events import Event, ImportantFailure
+from spikemesh.swarm.ledger.pin_reason import PinReason
+from spikemesh.swarm.ledger.pins import Review
+from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.utils.files.atomic import remove_temp_files
 from spikemesh.utils.files.capacity import check_space
 from spikemesh.utils.files.os_errors import os_errors

@@ -22,7 +22,7 @@ from pathlib import Path
 import msgspec
 
 from spikemesh.errors import StoreCorrupt, TicketError
-from spikemesh.swarm.node.statistics import PinReason
+from spikemesh.swarm.ledger.pin_reason import PinReason
 from spikemesh.utils.files.atomic import fsync_path
 from spikemesh.utils.files.os_errors import os_errors
 

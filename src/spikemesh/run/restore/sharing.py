@@ -24,10 +24,10 @@ from spikemesh.swarm.codec import PART_BYTES, decode_decision, decode_manifest, 
 from spikemesh.swarm.codec.messages import MAX_POINTS, GetPoints, PointInfo, Points
 from spikemesh.swarm.crdt import Genesis, RecordSet
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.node.multipart import MIN_DISK_BYTES_PER_S
-from spikemesh.swarm.node.peers import Peer
-from spikemesh.swarm.node.rpc import REQUEST_TIMEOUT_S, call_peer
-from spikemesh.swarm.node.transfer import fetch_blob
+from spikemesh.swarm.sync.downloader import fetch_blob
+from spikemesh.swarm.sync.multipart import MIN_DISK_BYTES_PER_S
+from spikemesh.swarm.sync.peers import Peer
+from spikemesh.swarm.sync.rpc import REQUEST_TIMEOUT_S, call_peer
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import discard, make_folder
 from spikemesh.utils.files.os_errors import os_errors

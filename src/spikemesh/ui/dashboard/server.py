@@ -29,7 +29,7 @@ from spikemesh import __version__
 from spikemesh.errors import SpikemeshError
 from spikemesh.run.config.parsing import check_bind
 from spikemesh.run.monitor.metrics import list_metrics
-from spikemesh.swarm.node.statistics import NodeStatistics
+from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.ui.dashboard.page import render_page
 from spikemesh.ui.dashboard.state import State, StateReader, find_changes
 from spikemesh.utils.files.lock import is_locked

@@ -22,8 +22,8 @@ from spikemesh.run.monitor.health import Health, Notice, diagnose, find_warnings
 from spikemesh.run.monitor.history import Sample, decode_lines, read_history
 from spikemesh.run.monitor.members import MemberList, read_json
 from spikemesh.run.monitor.model_sample import ModelSample
+from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.monitor.status import FILE_NAME as STATUS_NAME
-from spikemesh.swarm.node.statistics import NodeStatistics
 from spikemesh.ui.display.formatting import sanitize_line, sanitize_text
 from spikemesh.ui.display.health import HealthText, describe_contact, describe_health
 from spikemesh.utils.files.lock import is_locked

@@ -13,7 +13,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from spikemesh.swarm.node import NodeStatistics
+from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.ui.display.formatting import NO_VALUE, format_bpb, format_compact, format_log_time
 from spikemesh.ui.display.progress import LINE_PERIOD_S
 

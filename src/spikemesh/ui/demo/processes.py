@@ -11,7 +11,7 @@ from pathlib import Path
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.run.folder import RunFolder
-from spikemesh.swarm.node import NodeStatistics
+from spikemesh.run.monitor.statistics import NodeStatistics
 
 START_TIMEOUT_S = 300.0
 STOP_TIMEOUT_S = 30.0

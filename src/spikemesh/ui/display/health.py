@@ -12,8 +12,8 @@ from spikemesh.advice import Interface, describe_remedies, end_sentence
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.monitor import health
 from spikemesh.run.monitor.explanations import explain
+from spikemesh.run.monitor.statistics import SealerContact
 from spikemesh.run.pause import describe_pause, get_pause_remedies
-from spikemesh.swarm.node.statistics import SealerContact
 from spikemesh.utils.units import format_count, format_duration
 
 

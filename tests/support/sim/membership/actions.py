@@ -17,7 +17,7 @@ from spikemesh.swarm.crdt.moderation import (
     Retract,
     Rollback,
 )
-from spikemesh.swarm.node import Identity
+from spikemesh.swarm.identity import Identity
 from tests.support.sim.fixtures import ADMIN_KEY, INVITE, make_delta, peer_id
 from tests.support.sim.membership.oracle import View
 from tests.support.sim.membership.rogue import Rogue

@@ -15,8 +15,9 @@ import numpy as np
 from spikemesh.swarm.crdt import Guest, Record
 from spikemesh.swarm.crdt.audit import BasePending, RemovalLost, SealerNotRemoved, audit
 from spikemesh.swarm.crdt.moderation import MAX_SAMPLED
-from spikemesh.swarm.node import Identity, Node
-from spikemesh.swarm.node.statistics import PinReason
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.pin_reason import PinReason
+from spikemesh.swarm.node import Node
 from tests.support.sim.fixtures import ADMIN_KEY, peer_id
 from tests.support.sim.membership.oracle import Oracle, View
 from tests.support.sim.membership.world import Switch, World

@@ -10,7 +10,9 @@ from msgspec.structs import replace
 from spikemesh.errors import PeerUnreachable
 from spikemesh.swarm.codec import BlobPart, GetBlob, Hello, Message, Refusal, Welcome, decode_message, encode_message
 from spikemesh.swarm.crdt import Guest, ManifestBody, Record, SyncMessage
-from spikemesh.swarm.node import Node, call_peer, to_peer_info
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.sync.peers import to_peer_info
+from spikemesh.swarm.sync.rpc import call_peer
 from tests.support.sim.fixtures import RUN_ID, make_identity, make_proof, peer_id
 from tests.support.sim.forgery import Forgery, Sum, forge_manifest
 from tests.support.sim.membership.oracle import View

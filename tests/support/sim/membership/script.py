@@ -10,7 +10,7 @@ from unittest import mock
 
 from spikemesh.swarm.crdt.history import PAGE_RECORDS
 from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer
-from spikemesh.swarm.node import GossipConfig
+from spikemesh.swarm.sync.gossip import GossipConfig
 from tests.support.sim.clock import run_in_virtual_time
 from tests.support.sim.fixtures import INVITE, peer_id
 from tests.support.sim.history import InvariantViolation

@@ -7,7 +7,7 @@ from collections import Counter
 from blake3 import blake3
 
 from spikemesh.swarm.codec.decisions import encode_roster
-from spikemesh.swarm.node import Ledger
+from spikemesh.swarm.ledger.ledger import Ledger
 from tests.support.sim.membership.oracle import View
 from tests.support.sim.scenarios import expect
 

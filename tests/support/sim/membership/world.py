@@ -12,12 +12,15 @@ from itertools import count
 from typing import Any, Literal, NamedTuple
 
 from spikemesh.errors import BlobMissing, ModerationError, TransportError
+from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.crdt import History, Manifest, Record, RecordSet, Replica
 from spikemesh.swarm.crdt.moderation import Action
-from spikemesh.swarm.node import BucketBackend, BucketClient, BucketConfig, Identity, Node
-from spikemesh.swarm.node.clock import run_inline
-from spikemesh.swarm.node.pins import Review
-from spikemesh.swarm.node.sealer import SEAL_DELTAS
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.pins import Review
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.roles.sealer import SEAL_DELTAS
+from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
+from spikemesh.swarm.sync.bucket.client import BucketClient
 from tests.support.sim.disk import MemoryBlobs, MemoryBucket, MemoryStore
 from tests.support.sim.fixtures import make_delta, make_update
 from tests.support.sim.history import InvariantViolation

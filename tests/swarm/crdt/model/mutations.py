@@ -21,7 +21,7 @@ from spikemesh.swarm.crdt import (
     audit,
     roster,
 )
-from spikemesh.swarm.node import admin
+from spikemesh.swarm.roles import admin
 
 _find_flaw = Roster.find_flaw
 _admits = Roster.admits

@@ -9,7 +9,7 @@ import msgspec
 
 from spikemesh.errors import ModerationError
 from spikemesh.swarm.crdt import BlobRef, Decision, Manifest, Record, RecordSet, Replica, Update, iter_terms
-from spikemesh.swarm.node.pins import SumCheck, review_change
+from spikemesh.swarm.ledger.pins import SumCheck, review_change
 from tests.swarm.crdt.builders import GENESIS, RUN_ID, make_manifest
 
 TAIL_BUDGET = 12

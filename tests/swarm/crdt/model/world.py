@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from spikemesh.errors import ModerationError
 from spikemesh.swarm.crdt import Decision, Guest, History, Manifest, Record, make_push, respond
 from spikemesh.swarm.crdt.moderation import Action, Rollback, seal
-from spikemesh.swarm.node import admin
+from spikemesh.swarm.roles import admin
 from tests.swarm.crdt.builders import GENESIS, finish_decision, make_record
 from tests.swarm.crdt.model.invariants import Change, check_change, require
 from tests.swarm.crdt.model.node import Folder, read_sum, sign

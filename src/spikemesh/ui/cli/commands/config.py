@@ -89,7 +89,7 @@ def _replace_key(folder: Path) -> None:
     require_extras("node")
     from spikemesh.run.keys import renew_identity
     from spikemesh.run.merged_weights import read_records
-    from spikemesh.swarm.node import Identity
+    from spikemesh.swarm.identity import Identity
 
     run = RunFolder.open_existing(folder)
     sealers = read_records(folder).roster.sealers

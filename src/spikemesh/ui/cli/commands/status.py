@@ -16,9 +16,9 @@ from spikemesh.advice import Interface, add_advice
 from spikemesh.errors import TicketError
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.monitor import health
+from spikemesh.run.monitor.statistics import DatasetStatistics, NodeStatistics, PeerStatistics, WorkerStatistics
 from spikemesh.run.monitor.status import read_statistics
 from spikemesh.run.pause import describe_pause, get_pause_remedies, read_pause
-from spikemesh.swarm.node.statistics import DatasetStatistics, NodeStatistics, PeerStatistics, WorkerStatistics
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
 from spikemesh.ui.cli.render.restore_points import build_restore_rows, list_restore_points
 from spikemesh.ui.cli.render.text import escape_name, format_names, print_json

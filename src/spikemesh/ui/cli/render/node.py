@@ -15,7 +15,7 @@ from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.alerts import ProgressUpdate
 from spikemesh.run.monitor.events import NodeStarted, NodeStopped, encode_event
-from spikemesh.swarm.node import Event, Listener
+from spikemesh.swarm.events import Event, Listener
 from spikemesh.ui.cli.render.text import escape_name
 
 CLEAR_LINE = "\r\x1b[K"

@@ -11,7 +11,7 @@ import msgspec
 from spikemesh.errors import StoreError
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.restore.points import RestorePoint, find_pin, list_points
-from spikemesh.swarm.node.statistics import PinReason
+from spikemesh.swarm.ledger.pin_reason import PinReason
 from spikemesh.ui.display.health import format_age
 from spikemesh.utils.units import format_count
 

@@ -164,7 +164,7 @@ def _resolve_target(run: str | None, folder: Path | None, options: Mapping[str, 
 
 def _resolve_ticket(text: str, folder: Path | None, options: Mapping[str, object]) -> tuple[RunFolder, Contacts]:
     from spikemesh.swarm.codec import decode_ticket
-    from spikemesh.swarm.node import to_peer_address
+    from spikemesh.swarm.sync.peers import to_peer_address
     from spikemesh.ui.cli.commands.doctor.network import Contacts
 
     ticket = decode_ticket(str(check_ticket_prefix(text)))

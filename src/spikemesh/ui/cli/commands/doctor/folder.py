@@ -70,8 +70,8 @@ def check_store(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Check the initial weights, the records and the merged model."""
     from spikemesh.run.merged_weights import read_initial_tensors, read_records
     from spikemesh.run.startup import load_ledger
-    from spikemesh.swarm.node.repair import make_damage_error, name_lost_blobs
     from spikemesh.swarm.store import Store
+    from spikemesh.swarm.sync.repair import make_damage_error, name_lost_blobs
 
     read_records(run.path)  # This only reads, and names a missing or empty database.
     try:
@@ -105,8 +105,8 @@ def check_restore_points(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
 def check_training_state(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Check the saved optimizer state, and the files of an attached worker."""
+    from spikemesh.diloco.rounds.saved_state import open_state
     from spikemesh.run.attached_model import read_local_file, read_progress
-    from spikemesh.swarm.node.saved_state import open_state
 
     if run.is_running:
         return

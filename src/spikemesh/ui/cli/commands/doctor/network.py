@@ -25,7 +25,7 @@ from spikemesh.errors import (
     missing_packages,
 )
 from spikemesh.swarm.codec import GenesisReply, GetGenesis
-from spikemesh.swarm.node.rpc import call_peer
+from spikemesh.swarm.sync.rpc import call_peer
 from spikemesh.swarm.transport import PeerAddress, Route, Transport
 from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok, problem
 

@@ -1,0 +1,10 @@
+"""The node's side of training: count rounds, hand out merged weights, and publish updates. This needs no torch.
+
+Start with `worker.Worker`, which serves one training loop with the other modules:
+    manager: Counts the rounds, and signs and publishes their updates.
+    participation: Estimates how many workers train, and how far they are ahead.
+    saved_state: The files that hold the training state.
+    submission: Submits a guest's update to the sealers.
+    throughput: Measures the speed of training.
+    regressions: Notices that the merged model has become worse.
+"""

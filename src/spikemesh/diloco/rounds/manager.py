@@ -1,0 +1,376 @@
+"""Manage a node's training rounds: count them, hand out the latest merged weights, and publish updates.
+
+After a round, a member publishes a record that refers to its delta. A guest instead submits the record to a sealer,
+and waits for the verdict.
+
+The coroutines here run in the node's event loop. The training loop awaits them one at a time through `Worker.call`,
+and calls the other methods directly. `theta` is the flat float32 vector of trainable parameters.
+
+The optimizer state is saved before each update is published. After a crash, training therefore resumes from the
+last published round. A clean shutdown also saves the state, so training then resumes in the middle of the round.
+
+After a rollback, the unfinished round and the optimizer state are discarded, because they were computed from weights
+that the admin has rejected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import NamedTuple
+from weakref import ref
+
+from blake3 import blake3
+
+from spikemesh.diloco.outer.result import Participation, RoundResult
+from spikemesh.diloco.rounds.participation import (
+    Activity,
+    count_activity,
+    estimate_participation,
+    skip_to_swarm,
+)
+from spikemesh.diloco.rounds.saved_state import SavedStates, open_state
+from spikemesh.diloco.rounds.submission import submit_until_decided
+from spikemesh.errors import BlobMissing, DuplicateKey, InvalidData, StoreCorrupt
+from spikemesh.run.monitor.pause_reasons import BudgetFull, PauseReason, find_role_pause
+from spikemesh.swarm.codec import Tensors, sign_record
+from spikemesh.swarm.codec.records import MAX_ROUNDS
+from spikemesh.swarm.codec.tensors import are_finite
+from spikemesh.swarm.crdt import Record, RecordSet, Replica, Update
+from spikemesh.swarm.events import FileDamaged, KeyInUse, OwnUpdateRefused, OwnUpdateWithheld, RolledBack
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.roles.member_rounds import estimate_completed_rounds
+from spikemesh.utils.coordinates import Vector
+from spikemesh.utils.files.atomic import make_folder
+from spikemesh.utils.files.os_errors import os_errors
+
+PAUSE_POLL_S = 1.0
+"""Time between two checks of whether paused training may resume."""
+
+COPY_CHECK_UPDATES = 1024
+"""After each round, a node looks among this many newest updates for one by a copy of itself."""
+
+REBASE_COORDINATES_PER_S = 5_000_000
+"""Within a round, new merged weights are picked up at most once per second for every this many parameters.
+
+A rebase reads the accumulator twice. In a large swarm, doing so after every update would leave no time for training.
+"""
+
+
+class MergedWeights(NamedTuple):
+    """The merged weights, and whether the run was rolled back since training last took them."""
+
+    theta: Vector
+    is_rolled_back: bool
+
+
+class Unpublished(NamedTuple):
+    """How many updates were withheld or refused, and the reason and the round (from 1) of the last one."""
+
+    num_updates: int = 0
+    reason: str = ""
+    round: int = -1
+
+
+def never_pause() -> PauseReason | None:
+    """Return no pause reason, which means that training continues."""
+    return None
+
+
+class RoundManager:
+    """The node's side of a worker's rounds.
+
+    Args:
+        num_rounds: Total number of rounds in the run. A node skips those that it has missed, or has fallen behind in.
+        folder: The node's folder. The optimizer state is saved in its `optimizer` subfolder.
+        get_pause_reason: Returns the reason while training should pause, and None otherwise.
+    """
+
+    def __init__(
+        self,
+        *,
+        node: Node,
+        num_rounds: int,
+        folder: Path,
+        get_pause_reason: Callable[[], PauseReason | None] = never_pause,
+    ) -> None:
+        self._node = node
+        self._ledger = node.ledger
+        self.num_rounds = num_rounds
+        self._folder = folder / "optimizer"
+        self._get_user_pause_reason = get_pause_reason
+        self.is_started = False
+        self.is_stopping = False
+        self.pause_reason: PauseReason | None = None
+        """Why training is paused, or None if it is not."""
+        self.records = node.ledger.records
+        """The records whose deltas make up the weights that training last took."""
+        self.num_completed = 0
+        """Number of completed rounds, including those that the run had completed when this node joined."""
+        self.unpublished = Unpublished()
+        self._last_replica: Callable[[], Replica | None] = lambda: None
+        """The node's state when training last took it. The reference is weak, so old states are freed."""
+        self._next_rebase_s = 0.0
+        self._waiting: asyncio.Future[None] | None = None
+        self._start_time_s = int(node.clock.time_s())
+        self._seq = 0  # The sequence number of this node's last update.
+        self._published: dict[bytes, int] = {}  # The sequence numbers of the newest records of this process, by id.
+        self._round_starts: tuple[Activity, Activity] = ({}, {})
+        """The activity at the start of the previous round and of the current round."""
+        self._is_guest = False  # The node's role when the last round ended.
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether all rounds are complete. A rollback can make this False again."""
+        return self.num_completed >= self.num_rounds and not self.is_rolled_back
+
+    @property
+    def is_rolled_back(self) -> bool:
+        """Whether the run was rolled back since training last took the merged weights."""
+        return self._ledger.manifest.body.rollback_id != self.records.manifest.body.rollback_id
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether training must pause, stop, or start again after a rollback."""
+        return self.is_stopping or self.is_rolled_back or bool(self.get_pause_reason())
+
+    @property
+    def may_publish(self) -> bool:
+        """Whether a complete round may end now. A pause by the user does not hold its update back."""
+        return not (self.is_stopping or self.is_rolled_back or self._get_run_pause_reason())
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether training is finished, paused or waiting for another node, instead of waiting for local work."""
+        return self.is_finished or self._ledger.submission is not None or bool(self.get_pause_reason())
+
+    @property
+    def has_new_weights(self) -> bool:
+        """Whether the merged weights have changed since training last took them."""
+        return self._ledger.replica is not self._last_replica()
+
+    @property
+    def is_rebase_due(self) -> bool:
+        """Whether training should take new merged weights in the middle of a round."""
+        return self.has_new_weights and self._node.clock.monotonic_s() >= self._next_rebase_s
+
+    @property
+    def progress(self) -> float:
+        """Completed fraction of the run, from 0 to 1."""
+        return self.num_completed / self.num_rounds
+
+    def get_pause_reason(self) -> PauseReason | None:
+        """Return why training cannot continue now, or None if it can."""
+        return self._get_run_pause_reason() or self._get_user_pause_reason()
+
+    def _get_run_pause_reason(self) -> PauseReason | None:
+        return find_role_pause(self._node.role) or (BudgetFull() if self._ledger.is_full else None)
+
+    def start(self) -> Vector:
+        """Find this node's position in the run, and return the merged weights."""
+        with os_errors("creating", self._folder):
+            make_folder(self._folder)
+        theta = self._materialize(self._ledger.replica)
+        self._read_position()
+        self._keep_up()
+        # The newest state may belong to an update that the run does not have, because it was refused or dropped.
+        submission = self._ledger.submission
+        first_seq = max(self._seq, 0 if submission is None else submission.body.seq)
+        self._seq = self._states.find_first(first_seq)
+        self.is_started = True
+        return theta
+
+    def restore_state(self, load_state: Callable[[Mapping[str, Vector]], None]) -> bool:
+        """Pass the previous session's optimizer state, if any, to `load_state`. Return False if it is damaged."""
+        path = self._states.get_path(self._seq)
+        damage = FileDamaged(peer=str(path), effect="Training continues with a fresh optimizer state")
+        if not path.exists():
+            latest = self.records.get_latest(self._node.id)
+            if latest is not None and latest.rollback_id == self.records.manifest.body.rollback_id:
+                self._node.events.emit(damage)
+            return True
+        try:
+            with open_state(path) as state:
+                load_state(state)
+        except InvalidData:
+            self._node.events.emit(damage)
+            return False
+        return True
+
+    def _read_position(self) -> None:
+        """Continue after this node's last update, or at the run's round if there is none."""
+        records = self.records
+        own_id = self._node.id
+        latest = records.get_latest(own_id)
+        if latest is not None and latest.guest is None:
+            num_completed = latest.round
+        else:
+            num_completed = max(self._estimate_swarm_rounds(), records.counts.get(own_id, 0))
+        self.num_completed = min(num_completed, self.num_rounds)
+        self._seq = _find_max_seq(records, own_id)
+        activity = count_activity(records)
+        self._round_starts = (activity, activity)
+
+    def _estimate_swarm_rounds(self) -> int:
+        reachable_ids = {peer.address.id for peer in list(self._node.peers.reachable())}
+        return min(estimate_completed_rounds(self.records, reachable_ids, ignored=self._node.id), self.num_rounds)
+
+    def _keep_up(self) -> None:
+        if self.num_rounds == MAX_ROUNDS:  # A run without an end has no schedule to keep up with.
+            return
+        # A round number costs nothing to claim, so some member must also have published that many updates.
+        counts = [count for key, count in self.records.counts.items() if key != self._node.id]
+        swarm_completed = min(self._estimate_swarm_rounds(), max(counts, default=0))
+        self.num_completed = skip_to_swarm(self.num_completed, swarm_completed)
+
+    def take_weights(self) -> MergedWeights:
+        """Return the latest merged weights. After a rollback, also return to the round that the run has kept."""
+        replica = self._ledger.replica
+        is_rolled_back = replica.records.manifest.body.rollback_id != self.records.manifest.body.rollback_id
+        theta = self._materialize(replica)
+        if is_rolled_back:
+            self._read_position()
+            self._node.events.emit(RolledBack(round=self.num_completed))
+        self._keep_up()
+        return MergedWeights(theta, is_rolled_back)
+
+    def _materialize(self, replica: Replica) -> Vector:
+        self._last_replica = ref(replica)
+        self.records = replica.records
+        self._next_rebase_s = self._node.clock.monotonic_s() + self._ledger.num_coordinates // REBASE_COORDINATES_PER_S
+        return self._ledger.materialize(replica.accumulator)
+
+    def stop(self) -> None:
+        """From the node's event loop, ask training to stop. This ends `wait_until_ready` at once."""
+        self.is_stopping = True
+        if self._waiting is not None:
+            self._waiting.cancel()
+
+    async def wait_until_ready(self) -> None:
+        """Wait for the verdict on a guest's last update, and while training is paused."""
+        if self.is_stopping:
+            return
+        self._waiting = asyncio.ensure_future(self._wait_until_ready())
+        await asyncio.wait({self._waiting})
+        if not self._waiting.cancelled():
+            self._waiting.result()
+
+    async def _wait_until_ready(self) -> None:
+        if self._ledger.submission is not None:
+            await self._wait_for_verdict(self._ledger.submission)
+        while not self.is_finished and (reason := self.get_pause_reason()):
+            self.pause_reason = reason
+            await self._node.clock.sleep(PAUSE_POLL_S)
+        self.pause_reason = None
+
+    async def measure_participation(self) -> Participation:
+        """End the round, and estimate who took part in it. Call `publish` or `withhold` next."""
+        node = self._node
+        self._is_guest = node.role == "guest"
+        latest = self.records.get_latest(node.id)
+        own = node.id if latest is None or latest.guest is None else latest.guest.slot
+        activity = await node.offload(count_activity, self._ledger.records)
+        num_training_peers = sum(peer.is_training for peer in node.find_members())
+        starts = self._round_starts
+        self._round_starts = (starts[1], activity)
+        return estimate_participation(starts, activity, own, num_training_peers, is_guest=self._is_guest)
+
+    async def publish(self, result: RoundResult) -> None:
+        """Sign the round's update, and publish or submit it. Call `save_next_state` first."""
+        node = self._node
+        record = sign_record(self._make_update(result), node.context.identity.private_key)
+        if self._is_guest:
+            await node.admission.change(self._ledger.set_submission, record, result.delta)
+        elif await node.publish(record, result.delta):
+            self._published[record.id] = record.body.seq
+            if len(self._published) > COPY_CHECK_UPDATES:
+                del self._published[next(iter(self._published))]
+        self._seq = record.body.seq
+        await node.offload(self._states.delete_others, self._seq)
+        self.num_completed += 1
+
+    async def withhold(self, reason: str) -> None:
+        """Count a round whose update has failed the self-check."""
+        self.num_completed += 1
+        self._count_unpublished(f"withheld, because {reason}", self.num_completed)
+        self._node.events.emit(OwnUpdateWithheld(reason=reason))
+
+    def _count_unpublished(self, reason: str, round: int) -> None:
+        self.unpublished = Unpublished(self.unpublished.num_updates + 1, reason, round)
+
+    def _make_update(self, result: RoundResult) -> Update:
+        return Update(
+            run_id=self._ledger.run_id,
+            signer=self._node.id,
+            proof=self._node.context.proof,
+            rollback_id=self.records.manifest.body.rollback_id,
+            weight=result.weight,
+            delta_hash=blake3(result.delta).digest(),
+            delta_bytes=len(result.delta),
+            seq=self._seq + 1,
+            round=self.num_completed + 1,
+            clock=self.records.next_clock,
+            num_tokens=result.num_tokens,
+            time_s=int(self._node.clock.time_s()),
+            name=self._node.name,
+            loss_change=result.loss_change,
+            disagrees=result.disagrees,
+        )
+
+    async def _wait_for_verdict(self, record: Record) -> None:
+        def report_pause(reason: PauseReason) -> None:
+            self.pause_reason = reason
+
+        refusal = await submit_until_decided(self._node, record, report_pause)
+        if refusal is not None:
+            self._count_unpublished(f"refused: {refusal}", record.body.round)
+            self._node.events.emit(OwnUpdateRefused(reason=refusal))
+        await self._node.admission.change(self._ledger.set_submission, None)
+
+    async def check_for_copy(self) -> None:
+        """Raise `DuplicateKey` if another process has published with this key since this process began to.
+
+        Both nodes' updates count. But peers identify a node by its key, so they could reach only one of the two. An
+        update that was signed before this process started is no sign of a copy: the folder may be a restored backup.
+        """
+        await self._node.offload(self._check_for_copy)
+
+    def _check_for_copy(self) -> None:
+        first_seq = min(self._published.values(), default=math.inf)
+
+        def is_from_copy(record: Record) -> bool:
+            body = record.body
+            is_own_key = body.signer == self._node.id and body.guest is None
+            is_new = body.seq >= first_seq and body.time_s > self._start_time_s
+            return is_own_key and is_new and record.id not in self._published
+
+        newest = list[Record]()
+        with contextlib.suppress(BlobMissing, StoreCorrupt):
+            newest.extend(self._ledger.records.iter_newest(COPY_CHECK_UPDATES))
+        if any(map(is_from_copy, newest)):
+            if self._node.can_replace_key:
+                raise DuplicateKey(f"another node also publishes updates with the key {self._node.id.hex()[:10]}")
+            self._node.events.emit(KeyInUse())
+
+    def save_progress(self, state: Tensors) -> None:
+        """Save the unfinished round. If it has diverged, keep the state of the last published round instead."""
+        if are_finite(state):
+            self._states.save(self._seq, state, keep=self._seq)
+
+    def save_next_state(self, state: Tensors) -> None:
+        """Save the state that belongs to the next update. The last one stays, in case the next is never published."""
+        self._states.save(self._seq + 1, state, keep=self._seq)
+
+    @property
+    def _states(self) -> SavedStates:
+        return SavedStates(self._folder, self.records.manifest.body.rollback_id)
+
+
+def _find_max_seq(records: RecordSet, key: bytes) -> int:
+    """Return the highest sequence number that `key` has used, even in an update that was removed."""
+    tally = records.manifest.tallies.workers.get(key)
+    numbers = [record.body.seq for record in records.tail.values() if record.body.worker == key]
+    return max([0 if tally is None else tally.max_seq, *numbers])

@@ -1,0 +1,241 @@
+"""Compare the merged model's loss on this worker's held-out data with its best, and note who has trained since.
+
+The loss of the run's initial weights is measured once per start. It identifies the held-out data, so that a saved best
+loss is never compared with a loss on other data. It also gives the scale of a loss whose unit is unknown.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections import Counter
+from collections.abc import Callable
+from itertools import takewhile
+from pathlib import Path
+from typing import Protocol
+
+import msgspec
+
+from spikemesh.errors import InvalidData, StoreError
+from spikemesh.run.monitor.statistics import LossPoint, Regression, downsample_losses
+from spikemesh.swarm.codec.checksum import append_checksum, strip_checksum
+from spikemesh.swarm.crdt import RecordSet, Update
+from spikemesh.swarm.events import JoinedWithOtherData
+from spikemesh.swarm.node import Node
+from spikemesh.utils.coordinates import Vector
+from spikemesh.utils.files import write_file_atomic
+
+FILE_NAME = "best_loss"
+
+MARGIN = 0.1
+"""A loss is clearly worse if it is higher by this fraction. The outer step can overshoot by a few percent.
+
+An attached model's loss may approach zero, so its margin is a fraction of the initial weights' loss, if that is larger.
+"""
+
+MIN_MARGIN_NATS = 0.1
+"""A smaller rise of a spiking model's loss, in nats per byte, never counts (see docs/findings.md)."""
+
+MIN_ATTACHED_MARGIN = 0.02
+"""The same for an attached model. A loss near zero can triple by chance."""
+
+SAME_DATA_TOLERANCE = 1e-5
+"""The relative difference between two measurements of the initial weights that rounding can explain."""
+
+MIN_LONE_UPDATES = 3
+"""Fewer updates in a row do not show that a worker has trained alone."""
+
+MAX_READ_UPDATES = 1024
+MAX_NAMES = 3
+
+MIN_CHECK_PERIOD_S = 1.0
+MAX_CHECK_TIME_FRACTION = 0.05
+"""A worker that has finished spends at most this fraction of its time on measuring the merged model."""
+
+
+class Evaluate(Protocol):
+    def __call__(self, theta: Vector | None = None, /) -> float | None:
+        """Return the held-out loss of `theta`, by default of the merged weights that training last took, or None."""
+
+
+class _BestLoss(msgspec.Struct, frozen=True, kw_only=True):
+    """The lowest loss so far, and the state of the run that had it. `counts` is `RecordSet.counts`."""
+
+    loss: float
+    initial_loss: float
+    rollback_id: int
+    num_removed: int
+    counts: dict[bytes, int]
+
+
+class RegressionDetector:
+    """Measures the merged model for one worker. Use it in the threads of the training loop, one call at a time.
+
+    Attributes:
+        losses: This session's measurements, oldest first.
+        regression: Set while the latest loss is clearly worse than the best.
+    """
+
+    def __init__(self, node: Node, folder: Path) -> None:
+        self._node = node
+        self._path = folder / FILE_NAME
+        self._best: _BestLoss | None = None
+        self._initial_loss = math.nan
+        self._measured_state: tuple[int, int, int] | None = None
+        self._next_check_s = -math.inf
+        self.losses: tuple[LossPoint, ...] = ()
+        self.regression: Regression | None = None
+
+    @property
+    def is_check_due(self) -> bool:
+        """Whether the merged model has changed since it was measured, and the last `check` is long enough ago."""
+        has_changed = _get_state(self._node.ledger.records) != self._measured_state
+        return has_changed and self._node.clock.monotonic_s() >= self._next_check_s
+
+    def check(self, evaluate: Callable[[Vector], float | None]) -> None:
+        """After training, measure the node's current model, unless it has been measured already."""
+        ledger = self._node.ledger
+        replica = ledger.replica
+        if _get_state(replica.records) == self._measured_state:
+            return
+        start_s = self._node.clock.monotonic_s()
+        self._record(evaluate(ledger.materialize(replica.accumulator)), replica.records, evaluate)
+        duration_s = self._node.clock.monotonic_s() - start_s
+        self._next_check_s = start_s + max(MIN_CHECK_PERIOD_S, duration_s / MAX_CHECK_TIME_FRACTION)
+
+    def start_round(self, evaluate: Evaluate, records: RecordSet) -> None:
+        """Measure the merged weights that training has taken, which are those of `records`."""
+        loss = evaluate()
+        is_first_on_this_data = self._record(loss, records, evaluate)
+        if loss is not None and is_first_on_this_data:
+            self._warn_of_overwriting(loss, records)
+
+    def _record(self, loss: float | None, records: RecordSet, evaluate: Callable[[Vector], float | None]) -> bool:
+        """Compare `loss` with the best. Return whether it is this worker's first loss on this data."""
+        self._measured_state = _get_state(records)
+        if loss is None or not math.isfinite(loss):
+            return False
+        if not self.losses:
+            initial_loss = evaluate(self._node.ledger.theta0)
+            if initial_loss is None:
+                return False
+            self._initial_loss = initial_loss
+            self._best = self._load_best()
+        self.losses = downsample_losses((*self.losses, LossPoint(records.num_visible, loss)))
+
+        best = self._best
+        if best is None or loss < best.loss or not _is_comparable(records, best):
+            self._save_best(loss, records)
+            self.regression = None
+        elif self._is_clearly_worse(loss, best.loss):
+            self.regression = _explain_rise(loss, records, best, self._node.id)
+        else:
+            self.regression = None
+        return best is None
+
+    def _is_clearly_worse(self, loss: float, reference: float) -> bool:
+        if not self._node.ledger.genesis.is_attached:
+            return loss > reference + max(MARGIN * reference, MIN_MARGIN_NATS)
+        scale = abs(reference)
+        if math.isfinite(self._initial_loss):
+            scale = max(scale, abs(self._initial_loss))
+        return loss > reference + max(MARGIN * scale, MIN_ATTACHED_MARGIN)
+
+    def _warn_of_overwriting(self, loss: float, records: RecordSet) -> None:
+        node = self._node
+        initial_loss = self._initial_loss
+        if not self._is_clearly_worse(loss, initial_loss):
+            return
+        have_others_trained = records.num_visible > records.counts.get(node.id, 0)
+        if have_others_trained and not any(peer.is_training for peer in node.find_members()):
+            event = JoinedWithOtherData(
+                loss_nats=loss, initial_loss_nats=initial_loss, is_attached=node.ledger.genesis.is_attached
+            )
+            node.events.emit(event)
+
+    def _load_best(self) -> _BestLoss | None:
+        """Return the best loss of earlier sessions, unless it is missing, damaged or was measured on other data."""
+        try:
+            best = msgspec.msgpack.decode(strip_checksum(self._path.read_bytes()), type=_BestLoss)
+        except (OSError, InvalidData, msgspec.DecodeError):
+            return None
+        is_same_data = math.isclose(best.initial_loss, self._initial_loss, rel_tol=SAME_DATA_TOLERANCE)
+        return best if is_same_data else None
+
+    def _save_best(self, loss: float, records: RecordSet) -> None:
+        self._best = _BestLoss(
+            loss=loss,
+            initial_loss=self._initial_loss,
+            rollback_id=records.manifest.body.rollback_id,
+            num_removed=_count_removed(records),
+            counts=dict(records.counts),
+        )
+        with contextlib.suppress(StoreError):  # The file is only needed for a warning.
+            write_file_atomic(self._path, append_checksum([msgspec.msgpack.encode(self._best)]))
+
+
+def _get_state(records: RecordSet) -> tuple[int, int, int]:
+    """Return numbers that change with the merged weights. Unlike the set's digest, they do not change with a seal."""
+    return records.manifest.body.rollback_id, len(records), records.num_visible
+
+
+def _count_removed(records: RecordSet) -> int:
+    return len(records) - records.num_visible
+
+
+def _count_gained(records: RecordSet, best: _BestLoss) -> Counter[bytes]:
+    """Count each worker's updates since the best loss."""
+    return Counter(records.counts) - Counter(best.counts)
+
+
+def _is_comparable(records: RecordSet, best: _BestLoss) -> bool:
+    """Return whether new updates, and nothing else, have changed the model since its best loss."""
+    is_rolled_back = records.manifest.body.rollback_id != best.rollback_id
+    is_retracted = _count_removed(records) != best.num_removed
+    return not (is_rolled_back or is_retracted) and bool(_count_gained(records, best))
+
+
+def _explain_rise(loss: float, records: RecordSet, best: _BestLoss, own_id: bytes) -> Regression:
+    gained = _count_gained(records, best)
+    updates = _read_newest(records, gained)
+    # Each worker measures its updates on its own held-out data. With different data, they look helpful to it.
+    reported_rise = sum(update.loss_change or 0.0 for update in updates)
+
+    num_own_updates = gained.pop(own_id, 0)
+    others = [key for key, _ in gained.most_common(MAX_NAMES)]
+    num_lone_updates = 0
+    if others:
+        in_a_row = len([*takewhile(lambda update: update.worker == others[0], updates)])
+        if in_a_row >= max(MIN_LONE_UPDATES, gained.total() / 2):
+            num_lone_updates = in_a_row
+
+    return Regression(
+        best_loss_nats=best.loss,
+        loss_nats=loss,
+        num_own_updates=num_own_updates,
+        num_other_updates=gained.total(),
+        num_others=len(gained),
+        names=tuple(_find_name(records, key) for key in others),
+        num_lone_updates=num_lone_updates,
+        is_seen_by_all=reported_rise >= (loss - best.loss) / 2,
+        num_removed=best.num_removed,
+    )
+
+
+def _read_newest(records: RecordSet, counts: Counter[bytes]) -> list[Update]:
+    """Return the last `counts[key]` updates of each key, newest first, as far as they are recent and readable."""
+    remaining = counts.copy()
+    updates = []
+    with contextlib.suppress(StoreError):  # After a race, the pages of `records` may be gone.
+        for record in records.iter_newest(MAX_READ_UPDATES):
+            if remaining[record.body.worker]:
+                remaining[record.body.worker] -= 1
+                updates.append(record.body)
+    return updates
+
+
+def _find_name(records: RecordSet, key: bytes) -> str:
+    """Return a worker's name, without characters that could control a terminal or mark a command in advice."""
+    latest = records.get_latest(key)
+    name = "" if latest is None else latest.name
+    return "".join(char for char in name if char.isprintable() and char != "`") or key.hex()[:10]

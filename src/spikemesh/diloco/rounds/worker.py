@@ -1,0 +1,209 @@
+"""The service that a node offers to a training loop, and the statistics of that loop.
+
+The loop runs in a thread of its own, and uses this service through `spikemesh.diloco.hook.StepHook`. The node never
+touches the model. It hands out merged weights, and receives updates, saved states and metrics.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from spikemesh.diloco.rounds.manager import RoundManager, never_pause
+from spikemesh.diloco.rounds.regressions import MIN_CHECK_PERIOD_S, Evaluate, RegressionDetector
+from spikemesh.diloco.rounds.throughput import ThroughputMeter
+from spikemesh.errors import DuplicateKey
+from spikemesh.run.monitor.pause_reasons import PauseReason
+from spikemesh.run.monitor.statistics import DatasetStatistics, WorkerStatistics
+from spikemesh.swarm.codec.records import MAX_ROUNDS
+from spikemesh.swarm.node import Node
+
+Result = TypeVar("Result")
+
+
+class StepReport(Protocol):
+    """The metrics of one inner step."""
+
+    @property
+    def loss(self) -> float | None: ...
+    @property
+    def num_tokens(self) -> int: ...
+    @property
+    def spike_rate(self) -> float | None: ...
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingPlan:
+    """The length of a run: its number of rounds (None for no fixed end), and the number of inner steps per round."""
+
+    num_rounds: int | None
+    inner_steps: int
+
+
+@dataclass
+class _StepTotals:
+    """The metrics of this session's steps. `loss` is a moving average."""
+
+    num_steps: int = 0
+    num_tokens: int = 0
+    loss: float | None = None
+    is_loss_finite: bool = True
+    spike_rate: float | None = None
+
+    def add(self, report: StepReport) -> None:
+        self.num_steps += 1
+        self.num_tokens += report.num_tokens
+        self.spike_rate = report.spike_rate
+        if report.loss is None:
+            return
+        self.is_loss_finite = math.isfinite(report.loss)
+        if self.is_loss_finite:  # The trainer discards such a step, and one NaN would stay in the average.
+            self.loss = report.loss if self.loss is None else 0.9 * self.loss + 0.1 * report.loss
+
+
+class _RoundStart(NamedTuple):
+    """The moment at which training started a round or continued it."""
+
+    rollback_id: int = -1
+    round: int = 0
+    num_steps: int = 0
+    num_tokens: int = 0
+    time_s: float = 0.0
+
+
+class Worker:
+    """Serves one training loop.
+
+    Args:
+        loop: Runs the training loop with this worker. It returns once `rounds` is finished or stopping.
+        folder: The node's folder, where the optimizer state is saved.
+        dataset: The dataset statistics from the node's previous sessions.
+        get_pause_reason: Returns the reason while training should pause, and None otherwise.
+        check_loss: Runs `RegressionDetector.check` in the loop's thread, after the loop has returned.
+    """
+
+    def __init__(
+        self,
+        *,
+        node: Node,
+        loop: Callable[[Worker], Awaitable[None]],
+        plan: TrainingPlan,
+        folder: Path,
+        dataset: DatasetStatistics | None = None,
+        get_pause_reason: Callable[[], PauseReason | None] = never_pause,
+        check_loss: Callable[[RegressionDetector], Awaitable[None]] | None = None,
+    ) -> None:
+        self._node = node
+        self._loop = loop
+        self.plan = plan
+        num_rounds = plan.num_rounds or MAX_ROUNDS
+        self.rounds = RoundManager(node=node, num_rounds=num_rounds, folder=folder, get_pause_reason=get_pause_reason)
+        self._state = "starting"
+        self._totals = _StepTotals()
+        self._round_start = _RoundStart()
+        self._throughput = ThroughputMeter()
+        self.detector = RegressionDetector(node, folder)
+        self._check_loss = check_loss
+        self._dataset = dataset
+
+    # --- In the node's event loop
+
+    async def run(self) -> None:
+        """Serve the loop until the run is complete. Call this again after `wait_for_rollback`.
+
+        If canceled, ask the loop to stop, and serve it until it has published its update or saved its state.
+        """
+        self._event_loop = asyncio.get_running_loop()
+        training = asyncio.ensure_future(self._loop(self))
+        try:
+            await asyncio.shield(training)
+        except asyncio.CancelledError:
+            self.rounds.stop()
+            with contextlib.suppress(DuplicateKey):  # It would restart the node.
+                await training
+            raise
+        await self._check_loss_if_due()
+        self._state = "done"
+
+    async def wait_for_rollback(self) -> None:
+        """Wait until the admin rolls the run back, which may leave rounds to train again.
+
+        Other workers may still be training, so keep measuring the merged model meanwhile.
+        """
+        while not self.rounds.is_rolled_back:
+            await self._check_loss_if_due()
+            await self._node.clock.sleep(MIN_CHECK_PERIOD_S)
+
+    async def _check_loss_if_due(self) -> None:
+        if self._check_loss is not None and self.detector.is_check_due and not self.rounds.is_interrupted:
+            await self._check_loss(self.detector)
+
+    def statistics(self) -> WorkerStatistics:
+        rounds = self.rounds
+        totals = self._totals
+        losses = self.detector.losses
+        remaining_steps = (rounds.num_rounds - rounds.num_completed) * self.plan.inner_steps
+        return WorkerStatistics(
+            state="paused" if rounds.pause_reason else self._state,
+            pause_reason=rounds.pause_reason,
+            round=rounds.num_completed,
+            num_rounds=self.plan.num_rounds,
+            step=totals.num_steps,
+            num_tokens=totals.num_tokens,
+            tokens_per_s=self._throughput.tokens_per_s,
+            loss_nats=totals.loss,
+            merged_loss_nats=losses[-1].loss_nats if losses else None,
+            eta_s=self._throughput.estimate_remaining_s(remaining_steps) if self.plan.num_rounds else None,
+            spike_rate=totals.spike_rate,
+            progress=rounds.progress,
+            regression=self.detector.regression,
+            num_unpublished=rounds.unpublished.num_updates,
+            unpublished_reason=rounds.unpublished.reason,
+            has_recent_unpublished=rounds.unpublished.round >= max(1, rounds.num_completed - 1),
+            is_loss_finite=totals.is_loss_finite,
+        )
+
+    @property
+    def dataset(self) -> DatasetStatistics | None:
+        """The constructor's `dataset` statistics plus this session's progress, or None if `dataset` was None."""
+        totals = self._totals
+        return self._dataset and self._dataset.add_progress(totals.num_steps, totals.num_tokens, self.detector.losses)
+
+    # --- In the loop's threads
+
+    async def call(self, request: Coroutine[Any, Any, Result]) -> Result:
+        """Run a coroutine of `rounds` in the node's event loop, and return its result."""
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(request, self._event_loop))
+
+    def start_round(self, evaluate: Evaluate) -> None:
+        """Note that training starts a round or continues it. Once per round, record the merged model's loss."""
+        self._state = "training"
+        records = self.rounds.records
+        rollback_id = records.manifest.body.rollback_id
+        is_new_round = (
+            rollback_id != self._round_start.rollback_id or self.rounds.num_completed != self._round_start.round
+        )
+        if is_new_round:
+            self.detector.start_round(evaluate, records)
+        self._round_start = _RoundStart(
+            rollback_id=rollback_id,
+            round=self.rounds.num_completed,
+            num_steps=self._totals.num_steps,
+            num_tokens=self._totals.num_tokens,
+            time_s=self._node.clock.monotonic_s(),
+        )
+
+    def record_step(self, report: StepReport) -> None:
+        self._totals.add(report)
+
+    def end_round(self) -> None:
+        """Record the speed of training since `start_round`."""
+        start = self._round_start
+        num_steps = self._totals.num_steps - start.num_steps
+        num_tokens = self._totals.num_tokens - start.num_tokens
+        self._throughput.record_round(num_steps, num_tokens, self._node.clock.monotonic_s() - start.time_s)

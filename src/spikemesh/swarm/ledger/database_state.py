@@ -1,0 +1,85 @@
+"""The part of a ledger that its database holds. Both the node and readers in other processes load it from here."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import NamedTuple, Protocol
+
+import msgspec
+
+from spikemesh.errors import BlobMissing, StoreCorrupt
+from spikemesh.swarm.codec import decode_manifest, decode_stored_manifest, decode_stored_record
+from spikemesh.swarm.codec.decisions import decode_stored_roster
+from spikemesh.swarm.codec.pages import PageIndex
+from spikemesh.swarm.crdt import Genesis, Manifest, RecordSet
+from spikemesh.swarm.crdt.tallies import Tallies
+from spikemesh.swarm.ledger.pins import SumCheck
+from spikemesh.swarm.ledger.store_protocol import MANIFEST_KEY, ROSTER_KEY
+
+TALLIES_KEY = "tallies"
+SUM_CHECK_KEY = "sum check"
+
+
+class Database(Protocol):
+    """A store, or a view of one."""
+
+    def get_value(self, key: str) -> bytes | None: ...
+    def records(self) -> list[bytes]: ...
+
+
+class SavedLedger(NamedTuple):
+    """The encoded state of a ledger. A database that was rebuilt from the blobs has no `tallies` or `sum_check`."""
+
+    roster: bytes
+    manifest: bytes
+    tail: list[bytes]
+    tallies: bytes
+    sum_check: bytes
+
+    @classmethod
+    def read(cls, database: Database) -> SavedLedger:
+        return cls(
+            roster=database.get_value(ROSTER_KEY) or b"",
+            manifest=database.get_value(MANIFEST_KEY) or b"",
+            tail=database.records(),
+            tallies=database.get_value(TALLIES_KEY) or b"",
+            sum_check=database.get_value(SUM_CHECK_KEY) or b"",
+        )
+
+    def decode_manifest(self, genesis: Genesis, run_id: bytes, index: PageIndex) -> Manifest:
+        """Return the manifest with its history and its tallies."""
+        manifest = decode_stored_manifest(self.manifest, genesis, run_id, index)
+        if not self.tallies:
+            return manifest
+        return dataclasses.replace(manifest, known_tallies=msgspec.msgpack.decode(self.tallies, type=Tallies))
+
+    def decode_records(self, genesis: Genesis, run_id: bytes, manifest: Manifest) -> RecordSet:
+        """Return the record set. The tail was saved with the manifest, so it is not looked up in the history."""
+        records = (decode_stored_record(wire, run_id=run_id) for wire in self.tail)
+        roster = decode_stored_roster(self.roster, genesis, run_id)
+        return RecordSet(roster, manifest, {record.id: record for record in records})
+
+    def recover_records(self, genesis: Genesis, run_id: bytes, index: PageIndex) -> RecordSet:
+        """Return the record set for a node that starts. If a page is lost, its manifest has an empty history."""
+        try:
+            manifest = self.decode_manifest(genesis, run_id, index)
+            _ = manifest.tallies  # After the loss of the database, this reads all pages.
+        except (BlobMissing, StoreCorrupt):
+            manifest = Manifest(decode_manifest(self.manifest, genesis, run_id=run_id))
+        records = self.decode_records(genesis, run_id, manifest)
+        # A rebuilt database may also have records that a crash left behind.
+        return RecordSet(records.roster, manifest).insert(records.tail.values())
+
+    def decode_sum_check(self, manifest: Manifest) -> SumCheck:
+        if not self.sum_check:
+            return SumCheck(num_unchecked=manifest.body.num_updates)
+        return msgspec.msgpack.decode(self.sum_check, type=SumCheck)
+
+
+def encode_tallies(manifest: Manifest) -> bytes:
+    return msgspec.msgpack.encode(manifest.tallies)
+
+
+def encode_totals(manifest: Manifest, sum_check: SumCheck) -> dict[str, bytes]:
+    """Return the database's values that spare the next start from reading the history."""
+    return {TALLIES_KEY: encode_tallies(manifest), SUM_CHECK_KEY: msgspec.msgpack.encode(sum_check)}

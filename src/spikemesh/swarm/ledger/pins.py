@@ -1,0 +1,115 @@
+"""Check the sum of each new manifest, and decide whether the change is one that this node could not undo.
+
+A node adopts even a wrong sum, because refusing would split it from newcomers for good. It first pins its old model as
+a restore point, and remembers the signer. See docs/design/restore-points.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import takewhile
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
+from spikemesh.swarm.crdt import Accumulator, Rank, Record, RecordSet, Replica, iter_terms
+from spikemesh.swarm.crdt.replica import DeltaLoader
+from spikemesh.swarm.ledger.pin_reason import PinReason
+
+MAX_IN_FLIGHT_SHARE = 0.01
+"""A ban or a rollback also drops the updates that were still on their way. So few of them are not worth the pin."""
+
+
+class WrongSum(msgspec.Struct, frozen=True):
+    """The signer and the rank of a manifest whose sum did not follow from this node's previous model.
+
+    If the node has skipped manifests, the signer may have built on the mistake of another sealer.
+    """
+
+    signer: bytes
+    rank: Rank
+
+
+class SumCheck(msgspec.Struct, frozen=True, kw_only=True):
+    """What a node knows about the sealed accumulator.
+
+    Attributes:
+        wrong: The first wrong sum since the admin last returned to a restore point.
+        num_unchecked: The length of the history when the node last adopted a sum that it could not recompute.
+    """
+
+    wrong: WrongSum | None = None
+    num_unchecked: int = 0
+
+
+class Review(NamedTuple):
+    """Why the old model must be kept, or None if the change is routine, and what the node knows afterward."""
+
+    pin_reason: PinReason | None
+    sum_check: SumCheck
+
+
+def review_change(
+    old: Replica, new: Replica, check: SumCheck, has_blob: Callable[[bytes], bool], load_delta: DeltaLoader
+) -> Review:
+    """Compare the model of `new` with what the deltas of this node make of that of `old`."""
+    manifest = new.records.manifest
+    expected = _recompute(old, new.records, has_blob, load_delta)
+    is_different = expected is not None and expected != new.accumulator
+    is_restored = _is_restored(old.records, new.records)
+    if is_restored:
+        check = replace(check, wrong=None)
+    if is_different and not is_restored:
+        wrong = check.wrong or WrongSum(manifest.body.signer, manifest.rank)
+        return Review(PinReason.WRONG_SUM, replace(check, wrong=wrong))
+    if expected is None or is_different:  # No signature covers the sum in a restore point.
+        check = replace(check, num_unchecked=manifest.body.num_updates)
+    if is_different or _discards_updates(old.records, new.records, has_blob):
+        return Review(PinReason.DISCARDED_UPDATES, check)
+    return Review(PinReason.CAUGHT_UP if expected is None else None, check)
+
+
+def _recompute(
+    old: Replica, new: RecordSet, has_blob: Callable[[bytes], bool], load_delta: DeltaLoader
+) -> Accumulator | None:
+    """Return the sum that `new` must have, or None if this node lacks one of the deltas that lead there."""
+    if not all(has_blob(update.delta_hash) for update, _ in iter_terms(old.records, new)):
+        return None
+    terms = ((load_delta(update), weight) for update, weight in iter_terms(old.records, new))
+    try:
+        return old.accumulator.accumulate(terms)
+    except (BlobMissing, StoreCorrupt, InvalidData):
+        return None
+
+
+def _is_restored(old: RecordSet, new: RecordSet) -> bool:
+    """Return whether the admin has returned to a restore point between the two sets."""
+    roster = new.roster
+    known = set(roster.iter_lineage(old.manifest.body.base))
+    added = takewhile(lambda ref: ref not in known, roster.iter_lineage(new.manifest.body.base))
+    return any(roster.bases[ref].kind == "restore" for ref in added)
+
+
+def _discards_updates(old: RecordSet, new: RecordSet, has_blob: Callable[[bytes], bool]) -> bool:
+    """Return whether updates leave the model that this node could not add again, or most updates have left it."""
+    # Removed updates count here too, so that many small removals add up. Their deltas will soon leave the archive.
+    has_lost_most = 2 * new.num_visible < max(old.num_visible, len(new))
+    num_irreversible = 0
+    for record in old.iter_gained(new):
+        if has_lost_most:
+            return True
+        if _is_reversible(record, new, has_blob):
+            continue
+        if record.id not in old.unsealed:
+            return True
+        num_irreversible += 1
+    return num_irreversible > MAX_IN_FLIGHT_SHARE * old.num_visible
+
+
+def _is_reversible(record: Record, new: RecordSet, has_blob: Callable[[bytes], bool]) -> bool:
+    """The archive keeps a delta only while an update in the record set has it."""
+    delta_hash = record.body.delta_hash
+    is_listed = record.id in new or new.find_by_delta(delta_hash) is not None
+    return is_listed and has_blob(delta_hash)

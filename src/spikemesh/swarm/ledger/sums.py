@@ -1,0 +1,129 @@
+"""Compute sums from the deltas and chunks in a node's store, and store the chunks of new ones."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping, Sequence
+
+from blake3 import blake3
+
+from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
+from spikemesh.swarm.codec import PackedDelta, decode_buffers, open_delta, read_delta
+from spikemesh.swarm.codec.chunks import encode_chunk
+from spikemesh.swarm.crdt import Accumulator, BlobRef, Genesis, Manifest, Record, RecordSet, Replica, Update, iter_terms
+from spikemesh.swarm.ledger.buffers import StoredBuffers
+from spikemesh.swarm.ledger.chunks import ChunkPool
+from spikemesh.swarm.ledger.store_protocol import NodeStorage
+from spikemesh.utils.files.scratch import Blob
+
+
+class StoredSums:
+    """The arithmetic of a ledger. It has no state besides the store and a pool for chunks, and is thread-safe."""
+
+    def __init__(self, store: NodeStorage, genesis: Genesis) -> None:
+        self._store = store
+        self._num_coordinates = genesis.num_coordinates
+        self._buffer_specs = genesis.buffers
+        self.buffers = StoredBuffers(store.blobs, genesis)
+        self._pool = ChunkPool(store.folder)
+
+    def read_blob(self, digest: bytes) -> Blob | None:
+        """Return a stored blob, or None if it is missing or corrupt."""
+        with contextlib.suppress(BlobMissing, StoreCorrupt):
+            return self._store.blobs.get(digest)
+        return None
+
+    def load_delta(self, update: Update) -> PackedDelta:
+        """Read and parse an update's delta. Raise `BlobMissing` or `StoreCorrupt` if that fails."""
+        return self._read_delta(self._store.blobs.get(update.delta_hash))
+
+    def _read_delta(self, blob: Blob) -> PackedDelta:
+        return read_delta(blob, num_coordinates=self._num_coordinates, max_buffer_bytes=self.buffers.max_bytes)
+
+    def check_delta(self, update: Update, blob: Blob) -> PackedDelta:
+        """Parse `blob`. Raise `InvalidData` unless it matches the update and is a valid delta for this run."""
+        if len(blob) != update.delta_bytes or blake3(blob).digest() != update.delta_hash:
+            raise InvalidData(f"the blob ({len(blob)} bytes) is not the record's delta ({update.delta_bytes} bytes)")
+        delta = self._read_delta(blob)
+        if delta.buffers and update.guest is not None:
+            raise InvalidData("a guest's update must not carry buffers")
+        decode_buffers(delta.buffers, self._buffer_specs)
+        return delta
+
+    def find_missing_chunks(self, manifest: Manifest) -> dict[bytes, int]:
+        """Return the size in bytes of each chunk of the manifest's sealed accumulator that is not stored, by hash."""
+        has = self._store.blobs.has
+        return {
+            chunk.hash: chunk.num_bytes for chunk in manifest.body.chunks if chunk.num_bytes and not has(chunk.hash)
+        }
+
+    def open_sealed(self, manifest: Manifest) -> Accumulator:
+        """Open the manifest's sealed accumulator. Reading a chunk that is not stored raises `BlobMissing`."""
+        return self._pool.open_sealed(self._num_coordinates, manifest.body.chunks, self._store.blobs.get)
+
+    def open_partial(self, manifest: Manifest) -> Accumulator:
+        """Like `open_sealed`, but a chunk that is not stored is zero, and so gets a wrong hash."""
+        chunks = manifest.body.chunks
+        return self._pool.open_sealed(self._num_coordinates, chunks, lambda digest: self.read_blob(digest) or b"")
+
+    def store_chunks(self, accumulator: Accumulator, manifest: Manifest | None = None) -> tuple[BlobRef, ...]:
+        """Store and return the compressed chunks of `accumulator`. With `manifest`, store only those that it lists."""
+        refs = list[BlobRef]()
+        for index, chunk in enumerate(accumulator.chunks):
+            data = encode_chunk(chunk.values)
+            ref = BlobRef.describe(data)
+            refs.append(ref)
+            if data and (manifest is None or manifest.body.chunks[index] == ref):
+                self._store.blobs.put_verified(ref.hash, data)
+        return tuple(refs)
+
+    def store_sealed_sum(self, current: Replica, manifest: Manifest) -> tuple[BlobRef, ...]:
+        """Compute the sum of the updates that `manifest` seals. Store and return its chunks.
+
+        Raises:
+            BlobMissing: A delta that must be added or subtracted is not stored.
+        """
+        roster = current.records.roster
+        target = RecordSet(roster, manifest)
+
+        def store_sum(start: Accumulator, summed: RecordSet) -> tuple[BlobRef, ...]:
+            terms = ((self.load_delta(update), weight) for update, weight in iter_terms(summed, target))
+            return self.store_chunks(start.accumulate(terms))
+
+        try:
+            # Starting from the blobs keeps a bit that has flipped in memory from being signed.
+            sealed = current.records.manifest
+            return store_sum(self.open_sealed(sealed), RecordSet(roster, sealed))
+        except (BlobMissing, StoreCorrupt):
+            return store_sum(current.accumulator, current.records)
+
+    def extend_replica(self, replica: Replica, records: Sequence[Record], deltas: Mapping[bytes, Blob]) -> Replica:
+        """Return `replica` with these records. `deltas` holds their validated deltas by hash."""
+
+        def load(update: Update) -> PackedDelta:
+            blob = deltas[update.delta_hash]
+            return open_delta(blob, num_coordinates=self._num_coordinates, max_buffer_bytes=self.buffers.max_bytes)
+
+        return replica.insert(records, load, self.buffers.loader)
+
+    def build_replica(self, records: RecordSet, known: Accumulator | None = None) -> Replica:
+        """Add the tail to the stored sealed accumulator, dropping each record whose delta is unusable.
+
+        If the result equals `known`, as it does after a seal, that is used instead of a new copy.
+        """
+        unusable = set[bytes]()
+
+        def load_tail() -> Iterator[tuple[PackedDelta, int]]:
+            for record in records.unsealed.values():
+                try:
+                    delta = self.load_delta(record.body)
+                except (BlobMissing, StoreCorrupt, InvalidData):
+                    unusable.add(record.body.delta_hash)
+                    continue
+                yield delta, record.body.weight
+
+        total = self.open_sealed(records.manifest).accumulate(load_tail())
+        total = known if known is not None and total == known else self._pool.detach(total)
+        tail = {record.id: record for record in records.tail.values() if record.body.delta_hash not in unusable}
+        usable = RecordSet(records.roster, records.manifest, tail)
+        return Replica(usable, total, self.buffers.fold_tail(usable))

@@ -1,0 +1,377 @@
+"""The `Node` class, which keeps one machine's copy of a run in sync with other nodes.
+
+A node does not train. `Worker` serves a training loop with it. The ledger, transport, clock and random generator are
+passed in, so the same code runs in the simulator. A node consists of these parts:
+
+- Sync backends exchange data with buckets and, by gossip, with random peers.
+- `Admission` validates incoming records and writes them to the ledger.
+- `CatchUp` adopts newer manifests.
+- `Repair` replaces damaged blobs.
+- `Service` answers requests from peers.
+- On a sealer, `Sealer` signs manifests, and `GuestValidator` validates the updates of guests.
+- With the admin key, `Admin` signs decisions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import random
+from collections.abc import AsyncIterator, Mapping, Sequence
+
+from spikemesh import __version__
+from spikemesh.swarm.clock import Clock, Offload, run_in_thread
+from spikemesh.swarm.codec import Hello, Verdict, is_valid_proof, sign_proof
+from spikemesh.swarm.crdt import Proof, Record, RecordSet
+from spikemesh.swarm.events import AccumulatorUpdated, EventBus
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.ledger import Ledger
+from spikemesh.swarm.roles import Role
+from spikemesh.swarm.roles.admin import Admin
+from spikemesh.swarm.roles.guest_validator import GuestValidator, Validation
+from spikemesh.swarm.roles.sealer import Sealer
+from spikemesh.swarm.sync.admission import Admission
+from spikemesh.swarm.sync.backend import NodeContext, SyncBackend
+from spikemesh.swarm.sync.bucket.backend import BucketBackend
+from spikemesh.swarm.sync.catch_up import CatchUp
+from spikemesh.swarm.sync.downloader import Downloader
+from spikemesh.swarm.sync.gossip import GossipBackend, GossipConfig
+from spikemesh.swarm.sync.peers import MAX_PEERS, Peer, PeerTable, to_peer_info
+from spikemesh.swarm.sync.repair import Repair
+from spikemesh.swarm.sync.service import Service
+from spikemesh.swarm.transport import PeerAddress, Transport
+from spikemesh.utils.files.scratch import Blob
+
+MAX_GREETED = 16
+"""Maximum number of contacts (known peer addresses) to greet at startup. Gossip reaches the others later."""
+
+GREET_GRACE_S = 0.5
+"""At startup, how long to wait for the remaining contacts after a member has responded."""
+
+PATIENT_GRACE_S = 5.0
+"""The same before an admin's command, while a sealer or a contact behind a relay has not responded."""
+
+EXCHANGE_TIMEOUT_S = 30.0
+"""Longest time that a starting node exchanges records with its contacts. Gossip delivers any remaining records."""
+
+NON_MEMBER_TIMEOUT_S = 3.0
+"""The same for non-members, if the node has reached a member or has the admin key. They must not delay a ban."""
+
+MIN_MERGED_PER_S = 5_000_000
+"""The fewest parameters per second at which a peer is expected to merge an update."""
+
+GONE_FAILURES = 4
+"""A finished peer has left after this many failed requests in a row. Fewer may have been sent before it restarted."""
+
+MAX_CATCH_UP_PASSES = 8
+"""How often a starting node asks its contacts again, because a sealer signed another manifest during the download."""
+
+
+class Node:
+    """One participant in a run.
+
+    To start it, make the transport send incoming requests to the node's `handler` attribute. Then await `run` and
+    `bootstrap` concurrently.
+
+    Args:
+        invite: The key pair of the invite that makes this node a member.
+        admin_key: The run's admin key, if this machine has it.
+        validation: Lets a sealer validate guests in a public run.
+        name: The display name that peers see.
+        is_training: Whether peers should expect updates from this node.
+        offload: Runs blocking work outside the event loop.
+    """
+
+    def __init__(
+        self,
+        *,
+        identity: Identity,
+        ledger: Ledger,
+        transport: Transport,
+        clock: Clock,
+        rng: random.Random,
+        invite: Identity | None = None,
+        admin_key: Identity | None = None,
+        validation: Validation | None = None,
+        name: str = "",
+        is_training: bool = True,
+        events: EventBus | None = None,
+        gossip: GossipConfig | None = None,
+        offload: Offload = run_in_thread,
+    ) -> None:
+        self.ledger = ledger
+        self.transport = transport
+        self.clock = clock
+        self.offload = offload
+        self.id = identity.id
+        self.name = name
+        self.is_training = is_training
+        self.events = events or EventBus(clock)
+        self.peers = PeerTable(self.id, clock, rng, self.events, self._is_member)
+        downloader = Downloader(transport, self.peers, offload, ledger.store.folder)
+        self.admission = Admission(
+            ledger=ledger,
+            downloader=downloader,
+            peers=self.peers,
+            offload=offload,
+            events=self.events,
+            on_insert=self._announce_records,
+        )
+        self.admission.switch_listeners.append(self._announce_switch)
+        self.catch_up = CatchUp(ledger, self.admission, downloader, self.peers, clock, self.events, offload)
+        self.context = NodeContext(
+            identity=identity,
+            proof=None if invite is None else sign_proof(ledger.run_id, self.id, invite.private_key),
+            ledger=ledger,
+            admission=self.admission,
+            downloader=downloader,
+            catch_up=self.catch_up,
+            clock=clock,
+            events=self.events,
+            offload=offload,
+            has_admin_key=admin_key is not None,
+        )
+        self.repair = Repair(self.context, self.peers)
+        self.sealer = Sealer(self.context)
+        self.admin = None if admin_key is None else Admin(self.context, admin_key)
+        if validation is not None and ledger.genesis.guest_slots:
+            self.context.validator = GuestValidator(self.context, validation)
+        self.gossip = GossipBackend(
+            context=self.context,
+            config=gossip or GossipConfig(),
+            make_hello=self._make_hello,
+            peers=self.peers,
+            transport=transport,
+            rng=rng,
+        )
+        self.backends: list[SyncBackend] = [self.gossip]
+        """The sync backends. Add any others before calling `run`."""
+        self.buckets: list[BucketBackend] = []
+        self.handler = Service(self.context, self.gossip, self.peers)
+
+    @property
+    def role(self) -> Role:
+        """What this node may do under the decisions that it knows."""
+        roster = self.ledger.roster
+        proof = self.context.proof
+        if self.id in roster.banned:
+            return "banned"
+        if self.context.is_member:
+            return "sealer" if self.context.is_sealer else "member"
+        if proof is not None and proof.invite not in roster.invites:
+            return "invited"
+        if self.ledger.genesis.guest_slots:
+            return "guest"
+        return "follower" if proof is None else "revoked"
+
+    @property
+    def can_replace_key(self) -> bool:
+        """Whether this node could keep its role with a new key."""
+        if self.context.is_sealer:
+            return self.admin is not None
+        proof = self.context.proof
+        return proof is not None and self.ledger.roster.is_open(proof.invite)
+
+    def find_members(self) -> list[Peer]:
+        """Return the reachable peers that are members, the most recently seen first."""
+        peers = sorted(self.peers.reachable(), key=lambda peer: -peer.last_seen_s)
+        roster = self.ledger.roster
+        return [peer for peer in peers if roster.is_member(peer.address.id, peer.proof)]
+
+    def _is_member(self, key: bytes, proof: Proof | None) -> bool:
+        """Return whether a key has shown its membership, with the proof in its greeting or in an update."""
+        return self.ledger.roster.is_member(key, proof) or self.ledger.records.is_member(key)
+
+    async def run(self) -> None:
+        """Sync with other nodes until canceled. Local disk errors propagate, but errors caused by peers do not."""
+        async with asyncio.TaskGroup() as group:
+            for part in (*self.backends, self.catch_up, self.repair, self.sealer, self.context.validator):
+                if part is not None:
+                    group.create_task(part.run())
+
+    def add_bucket(self, bucket: BucketBackend) -> None:
+        """Add a bucket backend. Call this before `bootstrap` and `run`."""
+        self.backends.append(bucket)
+        self.buckets.append(bucket)
+        self.context.downloader.buckets.append(bucket)
+
+    async def publish(self, record: Record, delta: Blob) -> bool:
+        """Store a record that this node signed and its delta, and send them to peers.
+
+        Returns:
+            False if the record does not count, because this node is no member or the run was rolled back.
+        """
+        return bool(await self.admission.insert([record], {record.body.delta_hash: delta}))
+
+    async def submit(self, record: Record) -> Verdict | None:
+        """Submit this guest's update, whose delta must be stored. Return None if no sealer is reachable."""
+        for backend in self.backends:
+            verdict = await backend.submit(record)
+            if verdict is not None:
+                return verdict
+        return None
+
+    def has_delivered(self) -> bool:
+        """Return whether another member or a bucket is known to have this node's decisions and manifest."""
+        records = self.ledger.records
+        return any(backend.has_delivered(records) for backend in self.backends)
+
+    async def bootstrap(
+        self,
+        contacts: tuple[PeerAddress, ...],
+        proofs: Mapping[bytes, Proof] | None = None,
+        *,
+        is_patient: bool = False,
+    ) -> int:
+        """Introduce this node to the peers in `contacts`, and catch up with the peers and buckets that respond.
+
+        Args:
+            contacts: The peers' own addresses, the most important first.
+            proofs: The proofs that these peers have shown before, by key.
+            is_patient: Whether to wait longer for contacts, because the node will stop before gossip reaches them.
+
+        Returns:
+            The number of contacts and buckets that responded.
+        """
+        for address in contacts:
+            proof = None if proofs is None else proofs.get(address.id)
+            is_valid = proof is not None and is_valid_proof(proof, self.ledger.run_id, address.id)
+            # A contact that does not respond now is retried later.
+            self.peers.add(address, proof if is_valid else None)
+        reachable = await self._greet(contacts[:MAX_GREETED], is_patient=is_patient)
+        await self.sync_with(reachable)
+        num_buckets = 0
+        for bucket in self.buckets:
+            if await bucket.sync():
+                num_buckets += 1
+        self.context.has_started.set()
+        return len(reachable) + num_buckets
+
+    async def sync_with(self, addresses: Sequence[PeerAddress]) -> None:
+        """Adopt the newest manifest of these peers, and then exchange records with them."""
+        for _ in range(MAX_CATCH_UP_PASSES):
+            known = (self.peers.get(address.id) for address in addresses)
+            peers = [peer for peer in known if peer is not None]
+            rank = self.ledger.records.rank
+            members = [peer for peer in peers if self.peers.is_member(peer.address.id)]
+            others = [peer for peer in peers if peer not in members]
+            async with _give_up_after(EXCHANGE_TIMEOUT_S):
+                await asyncio.gather(*map(self.gossip.exchange, members))
+            # The others may be members too, under a decision that this node lacks.
+            depends_on_others = not members and self.admin is None
+            async with _give_up_after(EXCHANGE_TIMEOUT_S if depends_on_others else NON_MEMBER_TIMEOUT_S):
+                await asyncio.gather(*map(self.gossip.exchange, others))
+                await self.admission.wait_for_pending()  # An exchange skips the records that another one is fetching.
+            # Anyone can claim a rank, so a claim counts only if a sealer has signed such a manifest.
+            highest = max(self.catch_up.highest_offered, self.ledger.records.rank)
+            if not any(peer.rank is not None and rank < peer.rank <= highest for peer in peers):
+                return
+            await self.catch_up.wait_until_idle()
+
+    async def wait_until_fetched(self) -> None:
+        """Give a peer a limited time to download and merge what only this node has. Call this before exiting."""
+        timeout_s = EXCHANGE_TIMEOUT_S + self.ledger.num_coordinates // MIN_MERGED_PER_S
+        async with _give_up_after(timeout_s):
+            while not any(bucket.error is None for bucket in self.buckets):
+                members = self.find_members()
+                if not members or any(peer.set_digest == self.ledger.records.digest for peer in members):
+                    return
+                await self.gossip.exchange(members[0])
+                await self.clock.sleep(GREET_GRACE_S)
+
+    async def finish_training(self, *, wait_for_others: bool) -> None:
+        """Announce that this node will publish no more updates, and wait until its updates have been delivered.
+
+        With `wait_for_others`, also wait until the other members have finished and have the same records as this node.
+        A member that has crashed may be restarted, and so is waited for too. The caller must therefore set a timeout.
+        """
+        # Peers must see this node's final records before they see that it has finished, or they could leave too early.
+        exchanges = [self.gossip.exchange(peer) for peer in self.find_members()]
+        polls = [bucket.sync() for bucket in self.buckets]
+        await asyncio.gather(*exchanges, *polls)
+        self.is_training = False
+        members = self._list_known_members() if wait_for_others else self.find_members()
+        await asyncio.gather(*(self.gossip.greet(peer.address) for peer in members))
+        if wait_for_others:
+            await self._wait_for_unfinished_members()
+        await self.wait_until_fetched()
+        if wait_for_others:  # Stay for the next poll of a peer that has not seen this node's final state yet.
+            await self.clock.sleep(3 * GREET_GRACE_S)
+
+    async def _wait_for_unfinished_members(self) -> None:
+        while others := self._find_unfinished_members() + self.peers.list_untried():
+            await asyncio.gather(*(self.gossip.greet(peer.address) for peer in others))
+            await asyncio.gather(*map(self.gossip.exchange, others))
+            await self.clock.sleep(GREET_GRACE_S)
+
+    def _list_known_members(self) -> list[Peer]:
+        return [peer for peer in self.peers.list_recent(MAX_PEERS) if self.peers.is_member(peer.address.id)]
+
+    def _find_unfinished_members(self) -> list[Peer]:
+        return [
+            peer
+            for peer in self._list_known_members()
+            if peer.is_training or (peer.set_digest != self.ledger.records.digest and peer.failures < GONE_FAILURES)
+        ]
+
+    async def _greet(self, contacts: tuple[PeerAddress, ...], *, is_patient: bool) -> list[PeerAddress]:
+        """Return the contacts that respond.
+
+        Some are usually offline, so this waits only briefly after the first reply. A non-member's reply does not start
+        that wait while a member may still respond, or one fast follower could hide all members.
+        """
+        tasks = {asyncio.ensure_future(self.gossip.greet(address)): address for address in contacts}
+        pending = set(tasks)
+        sealers = self.ledger.roster.sealers
+        awaited = {task for task, address in tasks.items() if address.id in sealers or address.relay_url is not None}
+        first_reply_s = math.inf
+        try:
+            while pending:
+                grace_s = PATIENT_GRACE_S if is_patient and pending & awaited else GREET_GRACE_S
+                remaining_s = first_reply_s + grace_s - self.clock.monotonic_s()
+                if remaining_s <= 0:
+                    break
+                timeout_s = None if remaining_s == math.inf else remaining_s
+                _, pending = await asyncio.wait(pending, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+                responded = {task for task in tasks.keys() - pending if task.result()}
+                members = {task for task, address in tasks.items() if self.peers.is_member(address.id)}
+                has_enough = responded & members if pending & members else responded
+                if first_reply_s == math.inf and has_enough:
+                    first_reply_s = self.clock.monotonic_s()
+        finally:
+            for task in pending:
+                task.cancel()
+        return [address for task, address in tasks.items() if task not in pending and task.result()]
+
+    def _make_hello(self) -> Hello:
+        return Hello(
+            run_id=self.ledger.run_id,
+            address=to_peer_info(self.transport.address),
+            name=self.name,
+            software=__version__,
+            is_training=self.is_training,
+            proof=self.context.proof,
+        )
+
+    def _announce_records(self, records: Sequence[Record]) -> None:
+        self._report_digest()
+        for backend in self.backends:
+            backend.announce(records)
+
+    def _announce_switch(self, _old: RecordSet, _new: RecordSet) -> None:
+        self._report_digest()
+        for backend in self.backends:
+            backend.announce_switch()
+
+    def _report_digest(self) -> None:
+        replica = self.ledger.replica
+        digest = replica.digest.hex()
+        self.events.emit(AccumulatorUpdated(num_updates=replica.records.num_visible, digest=digest))
+
+
+@contextlib.asynccontextmanager
+async def _give_up_after(timeout_s: float) -> AsyncIterator[None]:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            yield

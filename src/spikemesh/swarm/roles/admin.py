@@ -1,0 +1,116 @@
+"""The admin's side of a node: sign a decision for each command. See docs/design/membership.md.
+
+Any node that has the admin key can do this, whether or not it is a sealer. It never does so on its own initiative.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from spikemesh.advice import Remedy, Task
+from spikemesh.errors import BlobMissing, InvalidData, ModerationError, StoreCorrupt
+from spikemesh.swarm.codec import sign_decision, sign_proof
+from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, count_roster_bytes
+from spikemesh.swarm.crdt import BlobRef, Proof, RecordSet, Replica
+from spikemesh.swarm.crdt.moderation import Action, AddInvite, Draft, decide, decide_restore
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.pins import SumCheck
+from spikemesh.swarm.roles.sealer import refuse_if_damaged, sign_draft
+from spikemesh.swarm.sync.backend import NodeContext
+
+
+class Change(NamedTuple):
+    """The record sets just before and just after a decision."""
+
+    before: RecordSet
+    after: RecordSet
+
+
+class Admin:
+    """Signs decisions with `key`, which must be the run's admin key."""
+
+    def __init__(self, context: NodeContext, key: Identity) -> None:
+        self._context = context
+        self._ledger = context.ledger
+        self._key = key
+
+    def sign_proof(self) -> Proof:
+        """Return the proof that this node has the admin key. It admits nobody, because that key is no invite."""
+        return sign_proof(self._ledger.run_id, self._context.identity.id, self._key.private_key)
+
+    async def apply(self, action: Action | None, earlier: Replica | None = None, *, force: bool = False) -> Change:
+        """Sign a decision, store it, and announce it to peers and buckets.
+
+        Args:
+            action: What to do. It may be None only together with `earlier`.
+            earlier: The content of a restore point to return to.
+            force: Whether to sign a base although this node knows of a higher one that it has not adopted.
+
+        Raises:
+            ModerationError: The action is invalid, needs deltas that this node has deleted, or would build on a wrong
+                sum or on outdated state. Nothing is changed.
+        """
+        return await self._context.admission.change(self._apply, action, earlier, force)
+
+    def _apply(self, action: Action | None, earlier: Replica | None, force: bool) -> Change:
+        ledger = self._ledger
+        refuse_if_damaged(ledger)
+        before = ledger.records
+        if isinstance(action, AddInvite) and count_roster_bytes(before.roster) > MAX_ROSTER_BYTES // 2:
+            raise ModerationError("this run has so many invites that the remaining space is kept for bans.")
+        try:
+            draft = make_draft(before, action, None if earlier is None else earlier.records)
+            decision = sign_decision(draft.decision.body, ledger.genesis, self._key.private_key)
+            if decision.body.base is None:
+                ledger.add_decisions([decision])
+            else:
+                check_base(before, ledger.sum_check, None if earlier is None else earlier.records, force=force)
+                chunks = self._store_sum(draft, earlier)
+                restored = None if earlier is None else earlier.buffers
+                ledger.adopt(sign_draft(ledger, draft.records.manifest, chunks, self._key, restored), [decision])
+        except (BlobMissing, StoreCorrupt) as error:
+            raise make_beyond_archive_error() from error
+        except InvalidData as error:
+            raise ModerationError(f"cannot sign the decision: {error}") from error
+        return Change(before, ledger.records)
+
+    def _store_sum(self, draft: Draft, earlier: Replica | None) -> tuple[BlobRef, ...]:
+        if earlier is None:
+            return self._ledger.seal(draft.records.manifest)
+        return self._ledger.sums.store_chunks(earlier.accumulator)
+
+
+def make_draft(records: RecordSet, action: Action | None, earlier: RecordSet | None) -> Draft:
+    """Return what `Admin.apply` would sign."""
+    if earlier is not None:
+        return decide_restore(records, earlier, action)
+    if action is None:
+        raise ValueError("expected an action or a restore point")
+    return decide(records, action)
+
+
+def check_base(records: RecordSet, sum_check: SumCheck, earlier: RecordSet | None, *, force: bool) -> None:
+    """Raise `ModerationError` if a new base would build on a wrong sum or, without `force`, on outdated state."""
+    wrong = sum_check.wrong
+    if wrong is not None and (earlier is None or earlier.manifest.rank >= wrong.rank):
+        raise ModerationError(
+            f"this would build on the wrong sum that {wrong.signer.hex()[:10]} has signed.",
+            Remedy("remove that sealer", Task.REMOVE_SEALER),
+            Remedy("roll back to a restore point from before it, which you can list", Task.RESTORE_POINTS),
+        )
+    if not force and records.roster.highest_base > records.manifest.body.base:
+        raise ModerationError(
+            "the admin key has removed updates or a sealer on another machine, and this node has not caught up with "
+            "that yet. Continuing from here would undo it, and could discard all training since.",
+            Remedy("catch up first", Task.SYNC),
+            Remedy("if no node has that state any more, continue anyway", force=True),
+        )
+
+
+def make_beyond_archive_error() -> ModerationError:
+    """Return the error for removing updates whose deltas this node has deleted."""
+    return ModerationError(
+        "this node no longer has the deltas of all updates that would have to be subtracted, so nothing was changed.",
+        Remedy("roll back to one of the restore points, which you can list", Task.RESTORE_POINTS),
+        Remedy("raise the node's disk budget to reach further in the future", keep_gb=...),
+    )

@@ -1,0 +1,294 @@
+"""Validate the updates that guests submit to a sealer in a public run.
+
+The node measures the held-out loss with and without a guest's weighted delta. It publishes an accepted delta as its own
+update, which credits the guest. See docs/design/membership.md, and Gauntlet (Lidin et al. 2025, arXiv 2505.21684).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+from msgspec.structs import replace
+
+from spikemesh.errors import BlobMissing, DataError, InvalidData, StoreCorrupt, TransportError
+from spikemesh.swarm.codec import PackedDelta, Verdict, decode_record, sign_record
+from spikemesh.swarm.crdt import Accumulator, Guest, Record, RecordSet, Update
+from spikemesh.swarm.events import GuestUpdateJudged, ImportantFailure
+from spikemesh.swarm.roles.member_rounds import estimate_completed_rounds
+from spikemesh.swarm.sync.backend import NodeContext
+from spikemesh.swarm.sync.downloader import Source
+from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S
+from spikemesh.swarm.transport import FairSlots
+
+TOLERANCE_NATS = 0.02
+"""The most by which one sealer lets guests' updates raise the held-out loss, net of the gains since that rise began."""
+
+MAX_QUEUED = 48
+"""Number of submissions that wait for validation. A third is reserved for guests that have lowered the loss before."""
+
+MAX_DOWNLOADS = 6
+MAX_VERDICTS = 4096
+MAX_REFUSED_GUESTS = 256
+ACTIVE_UPDATES = 32
+"""A member or a slot counts as active if it has one of the newest `ACTIVE_UPDATES` updates, or more in a large run."""
+
+RECENT_UPDATES = 1024
+"""Slots and the tolerance depend only on this many newest updates, so that no verdict reads the whole history."""
+
+BROKEN_PAUSE_S = 600.0
+"""A sealer that cannot measure the loss leaves the guests to other sealers for this long."""
+
+PENDING = Verdict(state="pending")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Validation:
+    """What a node needs to validate guests.
+
+    Attributes:
+        evaluate: Returns the held-out loss of a flat float32 parameter vector, in nats. It runs in a background thread.
+        compute_weight: Returns the weight of a member's update, given the number of active workers.
+    """
+
+    evaluate: Callable[[npt.NDArray[np.float32]], float]
+    compute_weight: Callable[[int], int]
+
+
+class GuestValidator:
+    """Queues submissions and validates them one at a time."""
+
+    def __init__(self, context: NodeContext, validation: Validation) -> None:
+        self._context = context
+        self._ledger = context.ledger
+        self._validation = validation
+        self._queue: asyncio.Queue[tuple[Record, Source, bool]] = asyncio.Queue()
+        self._queued_guests: set[bytes] = set()
+        self._queue_slots = FairSlots(MAX_QUEUED)
+        self._download_slots = FairSlots(MAX_DOWNLOADS)
+        self._lock = asyncio.Lock()
+        self._verdicts: OrderedDict[bytes, Verdict] = OrderedDict()
+        self._helpful_guests = _find_helpful_guests(self._ledger.records)
+        self._last_loss = (b"", 0.0)  # The digest and the loss of the accumulator that was evaluated last.
+        self._broken_until_s = -math.inf
+        self.num_refused = Counter[bytes]()
+        """The refusals of each guest since this node started. Keys are free, so only the most refused are kept."""
+
+    @property
+    def is_active(self) -> bool:
+        """Whether this node is a sealer, and has a model and data to judge by."""
+        is_broken = self._context.clock.monotonic_s() < self._broken_until_s
+        return self._context.is_sealer and not self._ledger.is_damaged and not is_broken
+
+    @property
+    def num_queued(self) -> int:
+        """The number of submissions that are waiting for a verdict."""
+        return len(self._queued_guests)
+
+    def submit(self, wire: bytes, source: Source) -> Verdict:
+        """Return the verdict on an encoded record. If there is none yet, queue the record if there is room."""
+        try:
+            record = decode_record(wire, run_id=self._ledger.run_id)
+        except InvalidData as error:
+            return _refuse(str(error))
+        verdict = self._verdicts.get(record.id)
+        if verdict is not None:
+            return verdict
+        guest = record.body.signer
+        is_helpful = guest in self._helpful_guests
+        if guest in self._queued_guests:
+            return PENDING
+        if not self._queue_slots.is_available(has_priority=is_helpful):
+            return Verdict(state="pending", reason="the sealer has too many updates to validate")
+        self._queue_slots.acquire_nowait(has_priority=is_helpful)
+        self._queued_guests.add(guest)
+        self._queue.put_nowait((record, source, is_helpful))
+        return PENDING
+
+    async def wait_until_idle(self) -> None:
+        """Wait until all queued submissions have been processed."""
+        await self._queue.join()
+
+    async def run(self) -> None:
+        """Validate submissions until canceled. A guest that withholds its delta does not block the others."""
+        async with asyncio.TaskGroup() as group:
+            while True:
+                record, source, is_helpful = await self._queue.get()
+                group.create_task(self._process(record, source, is_helpful))
+
+    async def _process(self, record: Record, source: Source, is_helpful: bool) -> None:
+        body = record.body
+        try:
+            async with self._download_slots.slot(has_priority=is_helpful):
+                verdict = self._check(body)
+                if verdict is None:
+                    verdict = await self._download_and_judge(body, source)
+            self._remember(record, verdict)
+            self._context.events.emit(
+                GuestUpdateJudged(peer=body.signer.hex(), state=verdict.state, reason=verdict.reason)
+            )
+        except (TransportError, TimeoutError):
+            pass  # There is no verdict, because someone else may have replayed the record. The guest will ask again.
+        except (DataError, InvalidData, BlobMissing, StoreCorrupt) as error:
+            self._broken_until_s = self._context.clock.monotonic_s() + BROKEN_PAUSE_S
+            self._context.events.emit(ImportantFailure(summary="cannot validate guests' updates", reason=str(error)))
+        finally:
+            self._queued_guests.discard(body.signer)
+            self._queue_slots.release(has_priority=is_helpful)
+            self._queue.task_done()
+
+    def _remember(self, record: Record, verdict: Verdict) -> None:
+        self._verdicts[record.id] = verdict
+        if len(self._verdicts) > MAX_VERDICTS:
+            self._verdicts.popitem(last=False)
+        if verdict.state == "refused":
+            self.num_refused[record.body.signer] += 1
+            self.num_refused = Counter(dict(self.num_refused.most_common(MAX_REFUSED_GUESTS)))
+
+    def _check(self, body: Update) -> Verdict | None:
+        """Return the verdict if it does not depend on the delta."""
+        records = self._ledger.records
+        known = records.find_by_delta(body.delta_hash)
+        if known is not None:
+            is_own = known.worker == body.signer and known.seq == body.seq
+            return Verdict(state="accepted") if is_own else _refuse("the run already has this delta")
+        if records.roster.is_member(body.signer, body.proof):  # Someone has replayed an update that is on its way.
+            return _refuse("a member publishes its updates instead of submitting them")
+        if body.signer in records.roster.banned:
+            return _refuse("the admin has banned this node")
+        if body.rollback_id != records.manifest.body.rollback_id:
+            return _refuse("the run was rolled back after this round began")
+        if body.delta_bytes > self._ledger.max_delta_bytes:
+            return _refuse(f"the delta has {body.delta_bytes} bytes, but the limit is {self._ledger.max_delta_bytes}")
+        return None
+
+    async def _download_and_judge(self, body: Update, source: Source) -> Verdict:
+        context = self._context
+        async with asyncio.timeout(REQUEST_TIMEOUT_S + body.delta_bytes / MIN_BYTES_PER_S):
+            blob = await context.downloader.download(body.delta_hash, body.delta_bytes, [source], ask_others=False)
+        try:
+            delta = await context.offload(self._ledger.sums.check_delta, body, blob)
+        except InvalidData as error:
+            return _refuse(str(error))
+        if delta.buffers:  # The held-out loss would not show what they do.
+            return _refuse("a guest's update must not carry buffers")
+        async with self._lock:
+            await context.admission.wait_for(lambda: not self._ledger.is_full)
+            verdict = self._check(body)
+            if verdict is not None:
+                return verdict
+            update = await context.offload(self._measure, body, delta)
+            reason = await context.offload(find_refusal_reason, self._ledger.records, update)
+            if reason:
+                return _refuse(reason)
+            record = sign_record(update, context.identity.private_key)
+            if not await context.admission.insert([record], {body.delta_hash: blob}):
+                return _refuse("the run was moderated while this update was being validated")
+            self._helpful_guests = await context.offload(_find_helpful_guests, self._ledger.records)
+        return Verdict(state="accepted")
+
+    def _measure(self, body: Update, delta: PackedDelta) -> Update:
+        """Return the update that this node would publish for a submission. It is not known to be acceptable yet."""
+        ledger = self._ledger
+        replica = ledger.replica
+        records = replica.records
+        before = replica.accumulator
+        bodies = _list_recent(records)
+        slot = choose_slot(bodies, body.signer, ledger.genesis.guest_slots)
+        member_weight = self._validation.compute_weight(_count_active(bodies, slot))
+        weight = min(body.weight, member_weight)
+        after = before.accumulate([(delta, weight)])
+        loss_change = self._measure_loss_change(before, after)
+        return replace(
+            body,
+            signer=self._context.identity.id,
+            proof=None,
+            guest=Guest(body.signer, slot),
+            weight=weight,
+            round=max(1, estimate_completed_rounds(records, ())),
+            clock=records.next_clock,
+            time_s=int(self._context.clock.time_s()),
+            loss_change=loss_change,
+        )
+
+    def _measure_loss_change(self, before: Accumulator, after: Accumulator) -> float:
+        """Return the held-out loss of `after` minus that of `before`, which is often the one evaluated last."""
+        evaluate = self._validation.evaluate
+        last_digest, loss_before = self._last_loss
+        if last_digest != before.digest:
+            loss_before = evaluate(self._ledger.materialize(before)[:])
+        loss_after = evaluate(self._ledger.materialize(after)[:])
+        self._last_loss = (after.digest, loss_after)
+        return loss_after - loss_before
+
+
+def choose_slot(bodies: Sequence[Update], guest: bytes, num_slots: int) -> int:
+    """Return the slot that `guest` was the last to use, or else the least recently used. `bodies` are in log order."""
+    last_users: dict[int, bytes | None] = dict.fromkeys(range(num_slots))
+    for body in bodies:
+        used = body.guest
+        if used is not None and used.slot < num_slots:
+            del last_users[used.slot]  # Inserting it again moves it to the end.
+            last_users[used.slot] = used.key
+    least_recent = next(iter(last_users))
+    return next((slot for slot, user in last_users.items() if user == guest), least_recent)
+
+
+def find_refusal_reason(records: RecordSet, update: Update) -> str:
+    """Return why a guest's measured update is too harmful to accept, or "" if it is acceptable."""
+    change = update.loss_change
+    if change is None or not math.isfinite(change):
+        return "the held-out loss with this update is not finite"
+    if change <= 0:
+        return ""
+    own_total = _total_guest_changes(records).get(update.worker, 0.0)
+    recent_rise = 0.0
+    for body in _list_recent(records):
+        if body.guest is not None and body.signer == update.signer:
+            recent_rise = max(0.0, recent_rise + (body.loss_change or 0.0))  # Earlier gains do not pay for later harm.
+    effect = f"it raises the held-out loss by {change:.2g} nats"
+    if own_total + change > 0:
+        return f"{effect}, which is more than this node's earlier updates have gained"
+    if recent_rise + change > TOLERANCE_NATS:
+        return f"{effect}, and guests' updates may together raise it by at most {TOLERANCE_NATS:g}"
+    return ""
+
+
+def _count_active(bodies: Sequence[Update], slot: int) -> int:
+    """Count the members and slots that have published recently, including `slot`."""
+    active: set[bytes | int] = {slot}
+    for age, body in enumerate(reversed(bodies)):
+        if age >= max(ACTIVE_UPDATES, 2 * len(active)):
+            break
+        active.add(body.signer if body.guest is None else body.guest.slot)
+    return len(active)
+
+
+def _find_helpful_guests(records: RecordSet) -> set[bytes]:
+    """Return the guests whose updates have, in total, lowered the loss by more than the tolerance."""
+    return {guest for guest, total in _total_guest_changes(records).items() if total < -TOLERANCE_NATS}
+
+
+def _total_guest_changes(records: RecordSet) -> dict[bytes, float]:
+    """Return how much the visible updates of each guest have changed the loss, in nats."""
+    totals = {key: tally.guest_loss_change for key, tally in records.manifest.tallies.workers.items()}
+    for record in records.unsealed.values():
+        body = record.body
+        if body.guest is not None:
+            totals[body.worker] = totals.get(body.worker, 0.0) + (body.loss_change or 0.0)
+    return totals
+
+
+def _list_recent(records: RecordSet) -> list[Update]:
+    """Return the newest visible updates, in log order."""
+    newest_first = [record.body for record in records.iter_newest(RECENT_UPDATES)]
+    return newest_first[::-1]
+
+
+def _refuse(reason: str) -> Verdict:
+    return Verdict(state="refused", reason=reason)

@@ -1,0 +1,148 @@
+"""Seal the tail before it fills anyone's disk, if the admin has named this node as a sealer.
+
+Sealers do not coordinate. They take turns by waiting for different times, and if two seal at once anyway, the higher
+manifest wins. See docs/design/membership.md.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from spikemesh.errors import BlobMissing, ModerationError, StoreCorrupt
+from spikemesh.swarm.codec import sign_manifest
+from spikemesh.swarm.crdt import BlobRef, Buffers, Manifest, RecordSet
+from spikemesh.swarm.crdt.moderation import seal
+from spikemesh.swarm.events import ImportantFailure
+from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS, Ledger
+from spikemesh.swarm.sync.backend import NodeContext
+from spikemesh.swarm.sync.repair import make_damage_error
+
+SEAL_DELTAS = MIN_BUDGET_DELTAS // 2
+"""The tail is sealed once it is larger than this many deltas of the maximum size."""
+
+SEAL_RECORDS = 1024
+"""The tail is also sealed once it has this many records, however small their deltas are."""
+
+POLL_S = 1.0
+MIN_INTERVAL_S = 10.0
+"""Shortest time between two seals of one node. Each one makes every node rewrite its sealed accumulator."""
+
+TURN_S = 20.0
+TURN_COORDINATES_PER_S = 5_000_000
+"""A sealer waits `TURN_S` for each one before it, and another second for every this many parameters."""
+
+BACKLOG_RECORDS = 16
+MAX_WAIT_S = 600.0
+"""Sealing waits while `BACKLOG_RECORDS` records or a higher manifest are being downloaded, but at most this long.
+
+After an absence, a node receives updates in no particular order. Sealing them together puts them in the order in which
+they build on each other, which a rollback relies on.
+"""
+
+
+class Sealer:
+    """Signs manifests with the node's own key. It does nothing while the node is not a sealer."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._ledger = context.ledger
+
+    async def seal(self) -> bool:
+        """Seal the tail now, and announce the manifest. Return False if this node is no sealer or has nothing to seal.
+
+        Raises:
+            ModerationError: The node's own files are damaged. Nothing is changed.
+        """
+        return await self._context.admission.change(self._seal)
+
+    def _seal(self) -> bool:
+        ledger = self._ledger
+        refuse_if_damaged(ledger)
+        records = ledger.records
+        if not self._context.is_sealer or not (records.tail or _has_void_manifest(records)):
+            return False
+        identity = self._context.identity
+        draft = seal(records, identity.id)
+        try:
+            return ledger.adopt(sign_draft(ledger, draft, ledger.seal(draft), identity))
+        except (BlobMissing, StoreCorrupt) as error:
+            raise ModerationError(error.problem) from error
+
+    async def run(self) -> None:
+        """Seal the tail whenever it has grown large and no other sealer has done so in time. Run until canceled."""
+        context = self._context
+        await context.has_started.wait()  # A restored backup must first learn of the newer manifests.
+        while True:
+            await context.admission.wait_for(self._is_due)
+            manifest = self._ledger.manifest
+            await self._wait_for_turn(manifest)
+            await self._wait_for_downloads(manifest)
+            if self._ledger.manifest is not manifest or not self._is_due():
+                continue
+            try:
+                await self.seal()
+            except ModerationError as error:
+                context.events.emit(ImportantFailure(summary="could not seal the newest updates", reason=str(error)))
+            await context.clock.sleep(MIN_INTERVAL_S)
+
+    def _is_due(self) -> bool:
+        return self._context.is_sealer and (is_seal_due(self._ledger) or _has_void_manifest(self._ledger.records))
+
+    async def _wait_for_turn(self, manifest: Manifest) -> None:
+        """Give the sealers before this one time to seal. Return early once one has replaced `manifest`."""
+        sealers = self._ledger.records.sealers_in_turn
+        own_id = self._context.identity.id
+        turn = sealers.index(own_id) if own_id in sealers else 0
+        remaining_s = turn * compute_turn_s(self._ledger)
+        while remaining_s > 0 and self._ledger.manifest is manifest:
+            await self._context.clock.sleep(POLL_S)
+            remaining_s -= POLL_S
+
+    async def _wait_for_downloads(self, manifest: Manifest) -> None:
+        """Wait until little is being downloaded at two polls in a row."""
+        context = self._context
+        waited_s = 0.0
+        num_quiet_polls = 0
+        while num_quiet_polls < 2 and waited_s < MAX_WAIT_S and self._ledger.manifest is manifest:
+            if self._ledger.is_full and not context.catch_up.is_busy:  # No further record would fit.
+                return
+            await context.clock.sleep(POLL_S)
+            waited_s += POLL_S
+            is_quiet = context.admission.num_waiting < BACKLOG_RECORDS and not context.catch_up.is_busy
+            num_quiet_polls = num_quiet_polls + 1 if is_quiet else 0
+
+
+def is_seal_due(ledger: Ledger) -> bool:
+    """Return whether the tail is large enough to be sealed."""
+    records = ledger.records
+    return records.tail_bytes > SEAL_DELTAS * ledger.max_delta_bytes or len(records.tail) >= SEAL_RECORDS
+
+
+def compute_turn_s(ledger: Ledger) -> float:
+    """Return how long a sealer may take to sign a manifest and announce it, before the next one steps in."""
+    return TURN_S + ledger.num_coordinates // TURN_COORDINATES_PER_S
+
+
+def _has_void_manifest(records: RecordSet) -> bool:
+    """No newcomer would adopt such a manifest, so it must be replaced even if the tail is empty."""
+    return records.roster.is_void(records.manifest.body)
+
+
+def sign_draft(
+    ledger: Ledger, draft: Manifest, chunks: tuple[BlobRef, ...], key: Identity, restored: Buffers | None = None
+) -> Manifest:
+    """Store the buffers of a manifest's draft, and sign it together with them and the chunks of its sum.
+
+    Args:
+        restored: The buffers of the restore point that the draft returns to, if any.
+    """
+    body = replace(draft.body, chunks=chunks, buffers=ledger.seal_buffers(draft, restored))
+    return Manifest(sign_manifest(body, ledger.genesis, key.private_key), draft.history)
+
+
+def refuse_if_damaged(ledger: Ledger) -> None:
+    """Raise `ModerationError` if the ledger is damaged. A manifest from its empty replica would erase the run."""
+    if ledger.is_damaged:
+        error = make_damage_error(ledger)
+        raise ModerationError(error.problem, *error.remedies)

@@ -1,0 +1,237 @@
+"""An async client for a run's bucket, which verifies what it reads."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from enum import Enum
+from functools import partial
+from pathlib import Path
+from typing import Protocol, TypeVar
+
+from blake3 import blake3
+
+from spikemesh.advice import Remedy
+from spikemesh.errors import InvalidData, TransportError
+from spikemesh.swarm.clock import Offload
+from spikemesh.swarm.codec import decode_genesis, encode_genesis
+from spikemesh.swarm.codec.records import MAX_GENESIS_BYTES
+from spikemesh.swarm.crdt import BlobRef, Genesis
+from spikemesh.swarm.sync.bucket.layout import GENESIS, Folder, name_by_hash
+from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S
+from spikemesh.swarm.transport import RateLimiter
+from spikemesh.utils.files.scratch import MAX_HEAP_BYTES, Blob, Scratch
+
+Result = TypeVar("Result")
+
+PAGE_NAMES = 1000
+MAX_PAGES = 256
+"""A listing stops after `MAX_PAGES` pages, so that a folder full of junk cannot keep a poll from ending."""
+
+RANGE_BYTES = 16 << 20
+"""A larger blob is downloaded with several requests."""
+
+_HASH = re.compile(r"[0-9a-f]{64}")
+
+
+class Condition(Enum):
+    """The result of verifying an object. Each value completes the sentence "The object is ..."."""
+
+    INTACT = "intact"
+    MISSING = "missing"
+    DAMAGED = "damaged"
+
+
+class ObjectUnusable(TransportError):
+    """The bucket responds, but the object at `url` is missing or damaged, as `reason` says."""
+
+    def __init__(self, url: str, reason: str) -> None:
+        super().__init__(f"{url} is {reason}", Remedy("try again once a member that has a copy has been online"))
+        self.url = url
+        self.reason = reason
+
+
+class ObjectStore(Protocol):
+    """The blocking object storage API that `transport.bucket.Bucket` implements.
+
+    `list_page` returns `(name, size in bytes)` for up to `limit` entries of `folder`, in name order. To get the next
+    page, pass the last name as `after`. `get` returns None if the object does not exist.
+    """
+
+    url: str
+
+    def list_page(self, folder: str, *, after: str = "", limit: int = 1000) -> list[tuple[str, int]]: ...
+    def get(self, name: str, *, max_bytes: int) -> bytes | None: ...
+    def read_range(self, name: str, offset: int, length: int) -> bytes: ...
+    def put(self, name: str, data: Blob) -> None: ...
+    def delete(self, name: str) -> None: ...
+
+
+class BucketClient:
+    """Runs each `ObjectStore` call in a background thread with a timeout, so a hanging store cannot block the node.
+
+    Large downloads are buffered in `scratch_folder` (see `Scratch`).
+    """
+
+    def __init__(
+        self,
+        objects: ObjectStore,
+        offload: Offload,
+        rate_limiter: RateLimiter | None = None,
+        scratch_folder: Path | None = None,
+    ) -> None:
+        self._scratch_folder = scratch_folder
+        self._objects = objects
+        self.url = objects.url
+        self._offload = offload
+        self._rate_limiter = rate_limiter or RateLimiter()
+
+    def __str__(self) -> str:
+        return str(self._objects)
+
+    def locate(self, name: str) -> str:
+        """Return the URL or path of an object, for messages."""
+        return f"{self.url}/{name}"
+
+    async def iter_folder(self, folder: str) -> AsyncIterator[tuple[str, int]]:
+        """Yield `(name, size in bytes)` for the entries of `folder`, in name order."""
+        after = ""
+        for _ in range(MAX_PAGES):
+            page = await self._call(0, partial(self._objects.list_page, folder, after=after, limit=PAGE_NAMES))
+            for entry in page:
+                yield entry
+            if len(page) < PAGE_NAMES:
+                return
+            after, _ = page[-1]
+
+    async def list_hashes(self, folder: str) -> dict[bytes, int]:
+        """Return the size of each object in `folder` whose name is a hash, by that hash."""
+        return {bytes.fromhex(name): size async for name, size in self.iter_folder(folder) if _HASH.fullmatch(name)}
+
+    async def get(self, name: str, max_bytes: int) -> bytes | None:
+        return await self._call(max_bytes, lambda: self._objects.get(name, max_bytes=max_bytes))
+
+    async def read_range(self, name: str, offset: int, length: int) -> bytes:
+        """Return up to `length` bytes of an object, or none if it is missing or is not a readable file."""
+        try:
+            return await self._call(length, partial(self._objects.read_range, name, offset, length))
+        except InvalidData:
+            return b""
+
+    async def put(self, name: str, data: Blob) -> None:
+        await self._rate_limiter.acquire_in_steps(len(data))
+        await self._call(len(data), lambda: self._objects.put(name, data))
+
+    async def delete(self, name: str) -> None:
+        await self._call(0, lambda: self._objects.delete(name))
+
+    async def _call(self, num_bytes: int, work: Callable[[], Result]) -> Result:
+        limit_s = 3 * REQUEST_TIMEOUT_S + num_bytes / MIN_BYTES_PER_S
+        try:
+            async with asyncio.timeout(limit_s):
+                return await self._offload(work)
+        except TimeoutError:
+            raise TransportError(f"{self} did not respond within {limit_s:.0f} s") from None
+
+    async def request(self, digest: bytes) -> None:
+        """Ask the members to upload the object with this hash again."""
+        with contextlib.suppress(TransportError):  # This node may have only read access.
+            await self.put(name_by_hash(Folder.WANTED, digest), b"?")
+
+    async def has_length(self, name: str, num_bytes: int) -> bool:
+        """Return whether an object has this positive length, by reading only its end."""
+        return len(await self.read_range(name, num_bytes - 1, 2)) == 1
+
+    async def verify(self, name: str, ref: BlobRef) -> Condition:
+        """Compare an object with the hash and size that it should have, without keeping its content."""
+        hasher = blake3()
+        for offset in range(0, ref.num_bytes, RANGE_BYTES):
+            remaining_bytes = ref.num_bytes - offset
+            # The last read asks for one more byte, which reveals an object that is too long.
+            length = RANGE_BYTES if remaining_bytes > RANGE_BYTES else remaining_bytes + 1
+            data = await self.read_range(name, offset, length)
+            if offset == 0 and not data:
+                return Condition.MISSING
+            if len(data) != min(length, remaining_bytes):
+                return Condition.DAMAGED
+            await self._offload(hasher.update, data)
+        return Condition.INTACT if hasher.digest() == ref.hash else Condition.DAMAGED
+
+    async def get_verified(self, name: str, digest: bytes, max_bytes: int) -> bytes | None:
+        """Return an object with this hash, or None if it is missing. Raise `ObjectUnusable` if it is damaged."""
+        try:
+            data = await self.get(name, max_bytes)
+        except InvalidData as error:
+            raise ObjectUnusable(self.locate(name), f"damaged ({error})") from error
+        if data is not None:
+            await self._check_hash(name, data, digest)
+        return data
+
+    async def _check_hash(self, name: str, data: Blob, digest: bytes) -> None:
+        if await self._offload(lambda: blake3(data).digest()) != digest:
+            raise ObjectUnusable(self.locate(name), Condition.DAMAGED.value)
+
+    async def fetch_blob(self, digest: bytes, num_bytes: int) -> Blob:
+        """Download a blob from `blobs/`. If it is missing or damaged, request it and raise `ObjectUnusable`."""
+        try:
+            return await self.download(name_by_hash(Folder.BLOBS, digest), BlobRef(digest, num_bytes))
+        except ObjectUnusable:
+            await self.request(digest)
+            raise
+
+    async def download(self, name: str, ref: BlobRef) -> Blob:
+        """Download an object of any size. Raise `ObjectUnusable` if it is missing or does not match `ref`."""
+        if ref.num_bytes <= MAX_HEAP_BYTES:
+            data: Blob | None = await self.get_verified(name, ref.hash, ref.num_bytes)
+        else:
+            data = await self._download_in_ranges(name, ref)
+        if data is None:
+            raise ObjectUnusable(self.locate(name), Condition.MISSING.value)
+        if len(data) != ref.num_bytes:
+            raise TransportError(f"{self.locate(name)} has {len(data)} bytes instead of {ref.num_bytes}")
+        return data
+
+    async def _download_in_ranges(self, name: str, ref: BlobRef) -> Blob | None:
+        buffer = Scratch(ref.num_bytes, self._scratch_folder)
+        for offset in range(0, ref.num_bytes, RANGE_BYTES):
+            length = min(RANGE_BYTES, ref.num_bytes - offset)
+            data = await self.read_range(name, offset, length)
+            if offset == 0 and not data:
+                return None
+            if len(data) != length:
+                raise ObjectUnusable(self.locate(name), Condition.DAMAGED.value)
+            await self._offload(buffer.write, offset, data)
+        blob = buffer.view(0, ref.num_bytes)
+        await self._check_hash(name, blob, ref.hash)
+        return blob
+
+    async def fetch_genesis(self, run_id: bytes) -> Genesis:
+        """Download the genesis whose hash is `run_id`. If it is damaged, request it and raise `ObjectUnusable`."""
+        try:
+            data = await self.get_verified(GENESIS, run_id, MAX_GENESIS_BYTES)
+        except ObjectUnusable:
+            await self.request(run_id)
+            raise
+        if data is None:  # The URL may be wrong, so nothing is written there.
+            raise TransportError(
+                f"run {run_id.hex()[:8]} was not found in {self}, because {self.locate(GENESIS)} is missing: check the "
+                "URL and ticket"
+            )
+        return decode_genesis(data)
+
+    async def initialize_run(
+        self, genesis: Genesis, load_initial_weights: Callable[[], Awaitable[Blob | None]]
+    ) -> bool:
+        """Upload the initial weights and then the genesis, unless there is a genesis. Return whether it did so."""
+        if await self.read_range(GENESIS, 0, 1):
+            return False
+        weights_name = name_by_hash(Folder.BLOBS, genesis.init_hash)
+        if not await self.has_length(weights_name, genesis.init_bytes):
+            weights = await load_initial_weights()
+            if weights is None:
+                return False
+            await self.put(weights_name, weights)
+        await self.put(GENESIS, encode_genesis(genesis))
+        return True

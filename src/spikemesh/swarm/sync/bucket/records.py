@@ -1,0 +1,167 @@
+"""Exchange the records of the tail through the folder `updates/` of a bucket."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Sequence
+
+from spikemesh.errors import TransportError
+from spikemesh.swarm.codec import MAX_RECORD_BYTES, decode_stored_record
+from spikemesh.swarm.crdt import Manifest, Record, RecordSet
+from spikemesh.swarm.events import BucketObjectDamaged
+from spikemesh.swarm.sync.backend import NodeContext
+from spikemesh.swarm.sync.bucket.backoff import SHORT_WAIT_POLLS, Backoff
+from spikemesh.swarm.sync.bucket.blobs import BucketBlobs
+from spikemesh.swarm.sync.bucket.client import BucketClient, ObjectUnusable
+from spikemesh.swarm.sync.bucket.layout import Folder, name_by_hash
+from spikemesh.swarm.sync.downloader import BlobSource
+
+MAX_DOWNLOADS_PER_POLL = 1024
+"""Maximum number of records to download per poll. The next poll continues with the rest."""
+
+MAX_REQUESTS_PER_POLL = 16
+"""Maximum number of damaged records to report and request per poll, because they may all be junk."""
+
+MAX_CONCURRENT_READS = 4
+
+
+class RecordFolder:
+    """Knows which records and deltas the bucket has, and uploads and deletes records."""
+
+    def __init__(self, context: NodeContext, client: BucketClient, blobs: BucketBlobs) -> None:
+        self._context = context
+        self._client = client
+        self._blobs = blobs
+        self._lock = asyncio.Lock()
+        """Held while listing or uploading, so that a listing never misses an upload."""
+        self._listed: set[bytes] = set()
+        """The ids of the records in the folder."""
+        self._delivered: set[bytes] = set()
+        """The ids of the records that have been in the folder, and whose deltas are therefore in the bucket."""
+        self._absent_at_last_poll: set[bytes] = set()
+        self._deletion_backoff = Backoff()
+        self.num_uploaded = 0
+
+    async def refresh(self) -> list[bytes]:
+        """List the folder, once per poll. Return the ids of the records that this node lacks."""
+        self._deletion_backoff.start_poll()
+        async with self._lock:
+            sizes = await self._client.list_hashes(Folder.UPDATES)
+            records = self._context.ledger.records
+            # An object of another size is a partial upload, which this node will replace.
+            partial = {key for key, record in records.tail.items() if sizes.get(key) != len(record.wire)}
+            self._listed = sizes.keys() - partial
+        return [key for key in sizes if key not in records]
+
+    def is_listed(self, record_id: bytes) -> bool:
+        return record_id in self._listed
+
+    def has_delta(self, record_id: bytes) -> bool:
+        """Return whether the bucket is known to have received this record's delta."""
+        return record_id in self._listed or record_id in self._delivered
+
+    def remember_deltas(self, records: RecordSet, *, has_manifest: bool) -> None:
+        """Keep `has_delta` true for deleted records, until the bucket has the manifest of `records` that seals them."""
+        self._delivered |= {key for key in self._listed if key in records}
+        if has_manifest:
+            self._delivered &= records.tail.keys()
+
+    async def upload_own(self) -> None:
+        """Upload the records that this node has signed and the bucket lacks."""
+        own_id = self._context.identity.id
+        await self._upload_absent(lambda record: record.body.signer == own_id)
+
+    async def upload_others(self, *, at_once: bool) -> None:
+        """Upload the records that were also absent at the last poll, or with `at_once` all that are absent."""
+        await self._upload_absent(lambda record: at_once or record.id in self._absent_at_last_poll)
+        self._absent_at_last_poll = self._context.ledger.records.tail.keys() - self._listed
+
+    async def _upload_absent(self, should_upload: Callable[[Record], bool]) -> None:
+        async with self._lock:
+            for record in self._context.ledger.records.tail.values():
+                if record.id in self._listed or not should_upload(record):
+                    continue
+                if await self._blobs.upload(record.body.delta_hash):
+                    await self._client.put(name_by_hash(Folder.UPDATES, record.id), record.wire)
+                    self._listed.add(record.id)
+                    self.num_uploaded += 1
+
+    def find_deletable(self, manifest: Manifest) -> list[bytes]:
+        """Return the ids in the folder that the history of `manifest` contains, or none if deleting has just failed."""
+        if not self._deletion_backoff.is_due(Folder.UPDATES):
+            return []
+        return sorted(key for key in self._listed if manifest.history.find_id(key))
+
+    async def delete(self, record_ids: Sequence[bytes]) -> None:
+        try:
+            for record_id in record_ids:
+                await self._client.delete(name_by_hash(Folder.UPDATES, record_id))
+        except TransportError:  # If deleting is forbidden, listings only get longer.
+            self._deletion_backoff.postpone(Folder.UPDATES)
+
+
+class RecordDownloader:
+    """Downloads records and passes them to `Admission`. It reads an unusable record ever more rarely."""
+
+    def __init__(self, context: NodeContext, client: BucketClient, blobs: BucketBlobs, rng: random.Random) -> None:
+        self._context = context
+        self._client = client
+        self._blobs = blobs
+        self._rng = rng
+        self._backoff = Backoff()
+        self.num_downloaded = 0
+
+    def retry_all(self) -> None:
+        """Read the skipped records again at the next poll."""
+        self._backoff.make_all_due()
+
+    async def download(self, record_ids: Sequence[bytes], source: BlobSource) -> None:
+        """Download some of these records, once per poll. Their deltas come from `source`."""
+        ledger = self._context.ledger
+        self._backoff.start_poll()
+        due = [key for key in record_ids if self._backoff.is_due(key)]
+        if ledger.is_full or not due:
+            return
+        self._rng.shuffle(due)
+        due.sort(key=self._backoff.count_attempts)  # Unread objects come first.
+        chosen = due[:MAX_DOWNLOADS_PER_POLL]
+        wires = await self._read_all(chosen)
+        await self._context.admission.admit(wires.values(), source)
+        missing_deltas = self._context.admission.missing_deltas
+        for key in chosen:
+            if key in ledger.records:
+                self.num_downloaded += 1
+            elif key in missing_deltas:  # A member has signed it, and its delta has been requested.
+                self._backoff.postpone(key, SHORT_WAIT_POLLS)
+            else:
+                self._backoff.postpone(key)
+        waiting = (wire for key, wire in wires.items() if key in missing_deltas)
+        records = (decode_stored_record(wire, run_id=ledger.run_id) for wire in waiting)
+        self._blobs.report_failures(record.body.delta_hash for record in records)
+
+    async def _read_all(self, record_ids: Sequence[bytes]) -> dict[bytes, bytes]:
+        """Read these records, a few at a time. Return the intact ones by id, and request the damaged ones.
+
+        A damaged record must not reach `Admission`, which would blame its signer.
+        """
+        wires: dict[bytes, bytes] = {}
+        damaged: dict[bytes, ObjectUnusable] = {}
+
+        async def read(record_id: bytes) -> None:
+            name = name_by_hash(Folder.UPDATES, record_id)
+            try:
+                wire = await self._client.get_verified(name, record_id, MAX_RECORD_BYTES)
+            except ObjectUnusable as error:
+                if len(damaged) < MAX_REQUESTS_PER_POLL:
+                    damaged[record_id] = error
+                return
+            if wire is not None:  # Otherwise, it has been sealed since the listing.
+                wires[record_id] = wire
+
+        for start in range(0, len(record_ids), MAX_CONCURRENT_READS):
+            await asyncio.gather(*map(read, record_ids[start : start + MAX_CONCURRENT_READS]))
+        for record_id, error in damaged.items():
+            self._context.events.emit(BucketObjectDamaged(peer=error.url, reason=error.reason))
+            await self._client.request(record_id)
+        return wires

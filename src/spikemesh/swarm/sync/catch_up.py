@@ -1,0 +1,379 @@
+"""Adopt higher manifests, whether this node is one manifest behind or has just joined.
+
+To adopt a manifest, a node needs the *pages* of its history and the chunks of its sealed accumulator. The manifest
+holds the hashes of both, so no source has to be trusted. The node gets the chunks in one of two ways, and prefers the
+one that downloads less:
+
+- It adds the newly sealed deltas to the chunks of an older manifest, and subtracts the removed ones.
+- It downloads the chunks, which is called loading a snapshot.
+
+The older manifest may itself be only partly downloaded. A download therefore survives both a restart and a newer
+manifest. See docs/design/membership.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
+from itertools import islice
+from typing import NamedTuple, TypeVar
+
+from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportError
+from spikemesh.swarm.clock import Clock, Offload
+from spikemesh.swarm.codec import PackedDelta, decode_manifest
+from spikemesh.swarm.crdt import BlobRef, Manifest, Rank, SignedManifest, Term, iter_terms
+from spikemesh.swarm.crdt.accumulator import TERMS_PER_PASS
+from spikemesh.swarm.events import DownloadingSnapshot, EventBus, ImportantFailure, Recomputed
+from spikemesh.swarm.ledger.ledger import Ledger
+from spikemesh.swarm.sync.admission import Admission
+from spikemesh.swarm.sync.downloader import Downloader, Source, describe_source
+from spikemesh.swarm.sync.peers import PeerTable
+from spikemesh.swarm.transport import PeerAddress
+
+Item = TypeVar("Item")
+
+MAX_DOWNLOADS = 4
+"""Number of blobs that are downloaded concurrently."""
+
+MAX_CANDIDATES = 4
+"""Number of manifests that wait to be adopted. The highest one is not enough, because its data may be withheld."""
+
+MAX_SOURCES = 4
+"""Number of peers and buckets that are remembered as having a manifest."""
+
+RETRY_S = 1.0
+RECOMPUTE_PAUSE_S = 3600.0
+"""Shortest time between two recomputations, so that a peer cannot keep this node busy with false digests."""
+
+
+class _Candidate(NamedTuple):
+    """A manifest that waits to be adopted, and the sources that have it. Trusted sources come first."""
+
+    signed: SignedManifest
+    sources: list[Source]
+
+
+class CatchUp:
+    """Adopts the manifests that peers and buckets offer, and repairs the accumulator if a peer disagrees with it."""
+
+    def __init__(
+        self,
+        ledger: Ledger,
+        admission: Admission,
+        downloader: Downloader,
+        peers: PeerTable,
+        clock: Clock,
+        events: EventBus,
+        offload: Offload,
+    ) -> None:
+        self._ledger = ledger
+        self._admission = admission
+        self._downloader = downloader
+        self._peers = peers
+        self._clock = clock
+        self._events = events
+        self._offload = offload
+        self._candidates: dict[bytes, _Candidate] = {}
+        self._has_candidates = asyncio.Event()
+        self._is_idle = asyncio.Event()
+        self._has_mismatch = asyncio.Event()
+        self._is_idle.set()
+        self._lock = asyncio.Lock()
+        self._untrusted_download: asyncio.Future[Manifest] | None = None
+        self.highest_offered = ledger.records.rank
+        """The highest rank of a verified manifest. A peer that claims a higher one has not shown it."""
+        self.started_from_snapshot = False
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a higher manifest that a member or a bucket has offered is being downloaded."""
+        return self._has_trusted_candidate() or (self._lock.locked() and self._untrusted_download is None)
+
+    async def verify(self, wire: bytes) -> SignedManifest:
+        """Decode an untrusted manifest. Raise `InvalidData` unless a sealer has signed it, on a known base."""
+        ledger = self._ledger
+        signed = await self._offload(lambda: decode_manifest(wire, ledger.genesis, run_id=ledger.run_id))
+        flaw = ledger.roster.find_flaw(signed.body)
+        if flaw is not None:
+            raise InvalidData(f"the manifest is invalid, because {flaw}")
+        return signed
+
+    def offer(self, signed: SignedManifest, source: Source) -> None:
+        """Schedule the adoption of a verified manifest that `source` has, if it outranks this node's manifest."""
+        self.highest_offered = max(self.highest_offered, signed.rank)
+        if not self._ledger.can_adopt(signed):
+            return
+        if self._is_trusted(source):
+            self._interrupt_untrusted_download()
+        candidate = self._candidates.setdefault(signed.id, _Candidate(signed, []))
+        newest_first = dict.fromkeys((source, *candidate.sources))
+        trusted_first = sorted(newest_first, key=self._is_trusted, reverse=True)
+        candidate.sources[:] = trusted_first[:MAX_SOURCES]  # In place, so that a running adoption sees the change.
+        for dropped in self._rank_candidates()[MAX_CANDIDATES:]:
+            del self._candidates[dropped.signed.id]
+        self._is_idle.clear()
+        self._has_candidates.set()
+
+    def report_mismatch(self) -> None:
+        """Schedule a recomputation, because a peer has the same records as this node but a different accumulator."""
+        self._has_mismatch.set()
+
+    async def wait_until_idle(self) -> None:
+        """Wait until the manifests offered so far have been adopted, or until all offered ones have failed."""
+        await self._is_idle.wait()
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._adopt_forever())
+            group.create_task(self._recompute_forever())
+
+    async def _adopt_forever(self) -> None:
+        while True:
+            await self._has_candidates.wait()
+            self._has_candidates.clear()
+            has_failed = False
+            for signed, sources in self._rank_candidates():
+                was_trusted = self._is_trusted(sources[0])
+                if not was_trusted and self._has_trusted_candidate():
+                    has_failed = True
+                    break
+                is_adopted = await self.adopt(signed, sources)
+                has_failed = has_failed or not is_adopted
+                if is_adopted or was_trusted or not self._is_trusted(sources[0]):
+                    self._candidates.pop(signed.id, None)  # A peer that still has it will offer it again.
+            # A slow node may always have a newer manifest waiting, and non-members can always offer theirs again.
+            if has_failed and self._has_trusted_candidate():
+                self._has_candidates.set()
+            else:
+                self._is_idle.set()
+            if has_failed:
+                await self._clock.sleep(RETRY_S)
+
+    async def _recompute_forever(self) -> None:
+        while True:
+            await self._has_mismatch.wait()
+            was_corrected = await self._admission.change(self._ledger.recompute)
+            self._events.emit(Recomputed(was_corrected=was_corrected))
+            self._has_mismatch.clear()
+            await self._clock.sleep(RECOMPUTE_PAUSE_S)
+
+    def _rank_candidates(self) -> list[_Candidate]:
+        """Sort by rank, but put the manifests that only non-members offer last, so that they cannot delay a ban."""
+
+        def compute_priority(candidate: _Candidate) -> tuple[bool, Rank]:
+            is_trusted = self._is_trusted(candidate.sources[0])
+            return is_trusted, candidate.signed.rank
+
+        return sorted(self._candidates.values(), key=compute_priority, reverse=True)
+
+    def _has_trusted_candidate(self) -> bool:
+        return any(self._is_trusted(sources[0]) for _, sources in self._candidates.values())
+
+    def _interrupt_untrusted_download(self) -> None:
+        """Stop a download from non-members, who could send their data as slowly as they like. Its chunks are kept."""
+        if self._untrusted_download is not None:
+            self._untrusted_download.cancel()
+            self._untrusted_download = None
+
+    def _is_trusted(self, source: Source) -> bool:
+        """Return whether `source` is a bucket or a member."""
+        return not isinstance(source, PeerAddress) or self._peers.is_member(source.id)
+
+    async def adopt(self, signed: SignedManifest, sources: Sequence[Source]) -> bool:
+        """Adopt a verified manifest, unless the current one ranks higher. Return False if data is unavailable."""
+        is_trusted = self._is_trusted(sources[0])
+        if is_trusted and self._ledger.can_adopt(signed):
+            self._interrupt_untrusted_download()
+        async with self._lock:
+            try:
+                if self._ledger.can_adopt(signed):
+                    manifest = await self._download_interruptibly(signed, sources, is_trusted=is_trusted)
+                    if manifest is None:
+                        return False
+                    await self._admission.change(self._ledger.adopt, manifest)
+            except (TransportError, InvalidData, BlobMissing, StoreCorrupt) as error:
+                summary = "could not catch up with the newest manifest yet"
+                self._events.emit(
+                    ImportantFailure(peer=describe_source(sources[0]), summary=summary, reason=str(error))
+                )
+                # This deletes nothing, unless another manifest has overtaken this one during the download.
+                await self._admission.change(self._ledger.collect_garbage, signed.blobs)
+                return False
+        return True
+
+    async def _download_interruptibly(
+        self, signed: SignedManifest, sources: Sequence[Source], *, is_trusted: bool
+    ) -> Manifest | None:
+        """Store everything that a manifest needs. Return None if a trusted source's offer has interrupted that."""
+        if is_trusted:
+            return await self._download(signed, sources)
+        download = asyncio.ensure_future(self._download(signed, sources))
+        self._untrusted_download = download
+        try:
+            await asyncio.wait([download])
+        finally:
+            self._interrupt_untrusted_download()
+            await asyncio.gather(download, return_exceptions=True)
+        return None if download.cancelled() else download.result()
+
+    async def _download(self, signed: SignedManifest, sources: Sequence[Source]) -> Manifest:
+        manifest = await self._fetch_history(signed, sources)
+        await self._fetch_buffers(signed, sources)
+        await self._get_chunks(manifest, sources)
+        return manifest
+
+    async def _fetch_history(self, signed: SignedManifest, sources: Sequence[Source]) -> Manifest:
+        """Store and index the pages that the current manifest does not have."""
+        ledger = self._ledger
+        await self._admission.change(ledger.expect, signed)
+        known = ledger.manifest.signed.blobs
+        last_page = signed.body.pages[-1:]  # It is read again even if it is known, so it must be intact.
+        pages = [page for page in signed.body.pages if page.hash not in known or page in last_page]
+        await _for_each(pages, lambda page: self._fetch_unless_stored(page, sources))
+        manifest = Manifest(signed, await self._offload(ledger.index.open_history, signed.body))
+        if not await self._offload(ledger.roster.starts_with_base, manifest):
+            raise InvalidData("the manifest's history does not start with that of its base")
+        return manifest
+
+    async def _fetch_buffers(self, signed: SignedManifest, sources: Sequence[Source]) -> None:
+        """Store and validate the manifest's buffers. A node that had the same tail as the sealer has them already."""
+        ledger = self._ledger
+        ref = signed.body.buffers
+        if ref is None:
+            return
+        own = ledger.replica.buffers
+        if own.ref == ref:
+            await self._offload(ledger.sums.buffers.store, own)
+        else:
+            await self._fetch_unless_stored(ref, sources)
+        await self._offload(ledger.sums.buffers.read_sealed, signed.body)
+
+    async def _fetch_unless_stored(self, ref: BlobRef, sources: Sequence[Source]) -> None:
+        if await self._offload(self._ledger.sums.read_blob, ref.hash) is None:
+            data = await self._downloader.download(ref.hash, ref.num_bytes, sources)
+            await self._offload(self._ledger.store.blobs.put_verified, ref.hash, data)
+
+    async def _get_chunks(self, manifest: Manifest, sources: Sequence[Source]) -> None:
+        """Store every chunk of the manifest's sealed accumulator."""
+        ledger = self._ledger
+        interrupted = ledger.staging.manifest
+        current = ledger.manifest
+        if interrupted is not None:
+            with contextlib.suppress(BlobMissing, StoreCorrupt):  # Nothing repairs the pages of `interrupted`.
+                await self._resume(interrupted, manifest, sources)
+        await self._admission.change(ledger.staging.stage, manifest)
+        has_tried_deltas = await self._offload(self._are_deltas_cheaper, current, manifest)
+        if has_tried_deltas:
+            await self._try_deltas(current, manifest, sources)
+        missing = await self._offload(ledger.sums.find_missing_chunks, manifest)
+        if not missing:
+            return
+        await self._admission.change(ledger.collect_garbage)  # Drop the chunks of the interrupted download.
+        try:
+            await self._download_chunks(missing, sources)
+        except TransportError:
+            # A bucket has the chunks of only some manifests. Peers have them all, so with peers a failure means that
+            # there is a newer manifest, or that the network is down.
+            is_bucket = not isinstance(sources[0], PeerAddress)
+            if has_tried_deltas or not is_bucket:
+                raise
+            if not await self._try_deltas(current, manifest, sources):
+                raise
+
+    async def _resume(self, interrupted: Manifest, manifest: Manifest, sources: Sequence[Source]) -> None:
+        """Compute chunks of `manifest` from those that an interrupted download has stored, if that downloads less."""
+        if not await self._offload(self._are_deltas_cheaper, interrupted, manifest):
+            return
+        if await self._try_deltas(interrupted, manifest, sources):
+            return
+        # Staging `manifest` gives up the chunks downloaded so far. A pruned delta justifies that, but an outage does
+        # not. In an outage this download raises an error, because every source of a manifest has its pages.
+        page = manifest.body.pages[-1]
+        await self._downloader.download(page.hash, page.num_bytes, sources)
+
+    def _are_deltas_cheaper(self, start: Manifest, manifest: Manifest) -> bool:
+        """Return whether the deltas from `start` to `manifest` are a smaller download than the chunks they yield."""
+        ledger = self._ledger
+        needed = ledger.sums.find_missing_chunks(manifest)
+        lacking = ledger.sums.find_missing_chunks(start)
+        pairs = zip(manifest.body.chunks, start.body.chunks, strict=True)
+        chunk_bytes = sum(needed.get(new.hash, 0) for new, old in pairs if old.hash not in lacking)
+        delta_bytes = 0
+        for update, _ in iter_terms(start, manifest):
+            if delta_bytes >= chunk_bytes:  # A newcomer would otherwise read the whole history.
+                return False
+            if not ledger.store.blobs.has(update.delta_hash):
+                delta_bytes += update.delta_bytes
+        return delta_bytes < chunk_bytes
+
+    async def _try_deltas(self, start: Manifest, manifest: Manifest, sources: Sequence[Source]) -> bool:
+        """Compute the chunks of `manifest` from those of `start`. Return False if a delta is unavailable."""
+        ledger = self._ledger
+        terms = iter_terms(start, manifest)
+        batch = list[tuple[PackedDelta, int]]()
+        total = await self._offload(ledger.sums.open_partial, start)
+
+        async def load(term: Term) -> None:
+            body, weight = term
+            stored = await self._offload(ledger.sums.read_blob, body.delta_hash)
+            blob = stored or await self._downloader.download(body.delta_hash, body.delta_bytes, sources)
+            delta = await self._offload(ledger.sums.check_delta, body, blob)
+            batch.append((delta, weight))
+            if stored is None:
+                self._admission.num_deltas_fetched += 1
+                await self._admission.change(ledger.stage_delta, body, blob)
+
+        try:
+            while next_terms := await self._offload(_take, terms, TERMS_PER_PASS):
+                await _for_each(next_terms, load)
+                total = await self._offload(total.accumulate, batch)
+                batch.clear()
+        except (TransportError, InvalidData):
+            return False
+        await self._offload(ledger.sums.store_chunks, total, manifest)
+        return True
+
+    async def _download_chunks(self, sizes: dict[bytes, int], sources: Sequence[Source]) -> None:
+        self._events.emit(DownloadingSnapshot(peer=describe_source(sources[0]), num_bytes=sum(sizes.values())))
+
+        async def fetch(numbered: tuple[int, bytes]) -> None:
+            number, digest = numbered
+            # The sources take turns, to share the load. A non-member gets a turn only if no trusted source is known.
+            trusted = [source for source in sources if self._is_trusted(source)]
+            takers = trusted or sources
+            first = takers[number % len(takers)]
+            rotated = [first, *(source for source in sources if source != first)]
+            download = partial(self._downloader.download, digest, sizes[digest], rotated)
+            try:
+                data = await download()
+            except TransportError:  # One failed request must not cost the whole snapshot.
+                await self._clock.sleep(RETRY_S)
+                data = await download()
+            await self._offload(self._ledger.store.blobs.put_verified, digest, data)
+
+        await _for_each([*enumerate(sizes)], fetch)
+        self.started_from_snapshot = True
+
+
+def _take(items: Iterator[Item], count: int) -> list[Item]:
+    return list(islice(items, count))
+
+
+async def _for_each(items: Sequence[Item], process: Callable[[Item], Awaitable[None]]) -> None:
+    """Process `items`, `MAX_DOWNLOADS` at a time. The first error cancels the rest and is re-raised."""
+    remaining = iter(items)
+
+    async def work() -> None:
+        for item in remaining:
+            await process(item)
+
+    # In Python 3.11, a `TaskGroup` would swallow a cancellation that arrives while it handles an error.
+    tasks = [asyncio.ensure_future(work()) for _ in items[:MAX_DOWNLOADS]]
+    try:
+        await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,0 +1,172 @@
+"""Notice damaged blobs, and replace them.
+
+Whoever reads a damaged blob moves it out of the store, and a slow *scrub* reads those that nobody else does. A damaged
+blob is therefore noticed in the same way as a deleted one: the ledger needs it, and the store does not list it. It is
+then rebuilt from what this node has, or else downloaded by its hash. See docs/design/store.md.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Collection, Iterable
+from pathlib import Path
+
+from spikemesh.advice import Remedy, Task
+from spikemesh.errors import BlobMissing, StoreCorrupt, TransportError
+from spikemesh.swarm.events import FileDamaged, ImportantFailure
+from spikemesh.swarm.ledger.ledger import Ledger
+from spikemesh.swarm.store import get_blob_path
+from spikemesh.swarm.store.index import FILE_NAME as INDEX_NAME
+from spikemesh.swarm.sync.backend import NodeContext
+from spikemesh.swarm.sync.downloader import Source
+from spikemesh.swarm.sync.peers import PeerTable
+
+PERIOD_S = 60.0
+DAMAGED_PERIOD_S = 5.0
+"""The time between two checks while the node has no model."""
+
+SCRUB_BYTES = 64 << 20
+"""Each check reads this much, or one larger blob."""
+
+SCRUB_PERIOD_S = 24 * 3600.0
+"""Shortest time between two reads of the same blob by the scrub."""
+
+NUM_CHECKED_PAGES = 4
+NUM_COUNTED_DELTAS = 16_384
+"""Each check compares this many pages with the index, and looks for this many more deltas of the archive."""
+
+MAX_PEERS_ASKED = 4
+MAX_NAMED_FILES = 16
+
+
+class Repair:
+    """Checks the node's blobs periodically."""
+
+    def __init__(self, context: NodeContext, peers: PeerTable) -> None:
+        self._context = context
+        self._ledger = context.ledger
+        self._peers = peers
+        self._unscrubbed = list[bytes]()
+        self._next_scrub_s = -math.inf
+        self._next_page = 0
+        self._num_reported_rebuilds = 0
+        self._lost: Collection[bytes] = ()
+        self._report(self._ledger.lost_at_start)
+
+    @property
+    def lost_files(self) -> tuple[str, ...]:
+        """The paths of the first few blobs that are still lost."""
+        return name_lost_blobs(self._ledger, self._lost)
+
+    async def run(self) -> None:
+        context = self._context
+        await context.has_started.wait()
+        if not self._ledger.lost_at_start:
+            await context.clock.sleep(PERIOD_S)
+        while True:
+            period_s = DAMAGED_PERIOD_S if self._ledger.is_damaged else PERIOD_S
+            await self.check()
+            await context.clock.sleep(period_s)
+
+    async def check(self) -> None:
+        """Scrub a few blobs, and try once to replace all that are lost."""
+        context = self._context
+        await self._start_scrub()
+        await context.offload(self._scrub)
+        await context.offload(self._check_index)
+        self._report_rebuilt_index()
+        await context.admission.change(self._ledger.archive.count_further_back, NUM_COUNTED_DELTAS)
+        lost = await context.admission.change(self._ledger.repair)
+        self._report(lost)
+        sources: list[Source] = [*self._peers.sample(MAX_PEERS_ASKED, exclude=b""), *context.downloader.buckets]
+        if not sources:
+            return
+        if self._ledger.is_damaged:  # To adopt its own manifest, the node fetches what it lacks in the usual way.
+            if not await context.catch_up.adopt(self._ledger.stored_records.manifest.signed, sources):
+                self._report_outdated_peers()
+            return
+        for digest, num_bytes in lost.items():
+            await self._download(digest, num_bytes, sources)
+
+    def _report_outdated_peers(self) -> None:
+        rank = self._ledger.stored_records.rank
+        for peer in self._peers.reachable():
+            if peer.rank is not None and peer.rank < rank:
+                key = peer.address.id.hex()
+                reason = f"peer {key[:10]} has an older manifest than this node. Start a node that is up to date"
+                event = ImportantFailure(peer=key, summary="a peer is too old to repair this node", reason=reason)
+                self._context.events.emit(event)
+
+    async def _start_scrub(self) -> None:
+        """Once a day, delete what crashes have left behind, and start to read all other blobs."""
+        context = self._context
+        now_s = context.clock.monotonic_s()
+        if self._unscrubbed or now_s < self._next_scrub_s:
+            return
+        self._next_scrub_s = now_s + SCRUB_PERIOD_S
+        if not self._ledger.is_damaged:
+            strays = await context.offload(self._ledger.find_strays)
+            await context.admission.change(self._ledger.collect_garbage, strays)
+        self._unscrubbed = await context.offload(list, self._ledger.store.blobs.hashes())
+
+    def _check_index(self) -> None:
+        """Compare the index with the next few pages."""
+        pages = self._ledger.manifest.history.pages
+        for _ in pages[:NUM_CHECKED_PAGES]:
+            self._next_page = (self._next_page + 1) % len(pages)
+            with contextlib.suppress(BlobMissing, StoreCorrupt):  # A lost page is reported like any other blob.
+                self._ledger.index.verify_page(pages[self._next_page])
+
+    def _report_rebuilt_index(self) -> None:
+        num_rebuilds = self._ledger.index.num_rebuilds
+        folder = self._ledger.store.folder or Path()
+        if num_rebuilds > self._num_reported_rebuilds:
+            self._context.events.emit(FileDamaged(peer=str(folder / INDEX_NAME), effect="It has been rebuilt"))
+        self._num_reported_rebuilds = num_rebuilds
+
+    def _scrub(self) -> None:
+        num_bytes = 0
+        while self._unscrubbed and num_bytes < SCRUB_BYTES:
+            blob = self._ledger.sums.read_blob(self._unscrubbed.pop())
+            num_bytes += len(blob or b"")
+
+    async def _download(self, digest: bytes, num_bytes: int, sources: list[Source]) -> None:
+        context = self._context
+        blobs = self._ledger.store.blobs
+        if blobs.has(digest):
+            return
+        with contextlib.suppress(TransportError):
+            blob = await context.downloader.download(digest, num_bytes, sources, ask_others=False)
+            await context.admission.change(self._ledger.restore_blob, digest, blob)
+
+    def _report(self, lost: Collection[bytes]) -> None:
+        for digest in lost:
+            if digest not in self._lost:
+                is_rebuilt = self._ledger.store.blobs.has(digest)
+                effect = "It has been rebuilt" if is_rebuilt else "It will be downloaded if a peer or a bucket has it"
+                self._context.events.emit(FileDamaged(peer=name_blob(self._ledger, digest), effect=effect))
+        self._lost = {digest for digest in lost if not self._ledger.store.blobs.has(digest)}
+
+
+def name_lost_blobs(ledger: Ledger, digests: Iterable[bytes]) -> tuple[str, ...]:
+    """Return the paths of the first few of these blobs that are not stored."""
+    lost = sorted(digest for digest in digests if not ledger.store.blobs.has(digest))
+    return tuple(name_blob(ledger, digest) for digest in lost[:MAX_NAMED_FILES])
+
+
+def make_damage_error(ledger: Ledger) -> StoreCorrupt:
+    """Return the error for a ledger that `is_damaged`."""
+    paths = name_lost_blobs(ledger, ledger.lost_at_start)
+    return StoreCorrupt(
+        f"this node has no model, because these files are missing or damaged: {', '.join(paths)}. Nothing was deleted.",
+        Remedy("download them from a running node that is up to date", Task.JOIN, path=ledger.store.folder),
+        Remedy("restore them from a backup"),
+        Remedy("if no other node has them, start a new run from a restore point", Task.CONTINUE_RUN, path="POINT"),
+    )
+
+
+def name_blob(ledger: Ledger, digest: bytes) -> str:
+    """Return a blob's path, for messages."""
+    folder = ledger.store.folder
+    return digest.hex() if folder is None else str(get_blob_path(folder / "blobs", digest))

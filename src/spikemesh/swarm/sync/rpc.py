@@ -1,0 +1,87 @@
+"""Request-reply calls to a peer: encode the request, send it, decode the reply, and check the reply's type."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from spikemesh.errors import InvalidData, PeerRefused
+from spikemesh.swarm.clock import Offload, run_inline
+from spikemesh.swarm.codec import (
+    MAX_PART_BYTES,
+    GenesisReply,
+    GetGenesis,
+    Hello,
+    Message,
+    Refusal,
+    Welcome,
+    compute_run_id,
+    decode_genesis,
+    decode_message,
+    encode_message,
+)
+from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.transport import PeerAddress, Transport
+
+Reply = TypeVar("Reply")
+
+MAX_QUOTED_CHARS = 160
+"""Maximum number of characters of a peer's refusal that are quoted in an error message."""
+
+REQUEST_TIMEOUT_S = 10.0
+MIN_BYTES_PER_S = 64 * 1024
+"""Speed of the slowest supported link (0.5 Mbit/s).
+
+A request's timeout is `REQUEST_TIMEOUT_S` plus the time that its data takes at this speed. Large transfers thus get
+enough time, while a small request to an unresponsive peer still times out quickly.
+"""
+MAX_REPLY_BYTES = MAX_PART_BYTES + 64 * 1024
+MAX_INLINE_DECODE_BYTES = 64 * 1024
+
+
+async def read_message(data: bytes, offload: Offload) -> Message:
+    """Decode a message. A large one is decoded outside the event loop."""
+    if len(data) > MAX_INLINE_DECODE_BYTES:
+        return await offload(decode_message, data)
+    return decode_message(data)
+
+
+async def call_peer(
+    transport: Transport,
+    peer: PeerAddress,
+    message: Message,
+    expected: type[Reply],
+    timeout_s: float = REQUEST_TIMEOUT_S,
+    offload: Offload = run_inline,
+) -> Reply:
+    """Send `message` to a peer and return its reply, which must be of type `expected`.
+
+    Raises:
+        PeerUnreachable: No reply arrived within `timeout_s`.
+        PeerRefused: The peer refused the request.
+        InvalidData: The reply is malformed or has another type.
+    """
+    data = await transport.request(peer, encode_message(message), timeout_s=timeout_s, max_reply_bytes=MAX_REPLY_BYTES)
+    reply = await read_message(data, offload)
+    if isinstance(reply, Refusal):
+        text = f"peer {peer} refused: {reply.text[:MAX_QUOTED_CHARS]!r}"
+        raise PeerRefused(text, reply.reason)
+    if not isinstance(reply, expected):
+        raise InvalidData(f"peer {peer} replied with {type(reply).__name__}, expected {expected.__name__}")
+    return reply
+
+
+async def greet(transport: Transport, peer: PeerAddress, hello: Hello, timeout_s: float = REQUEST_TIMEOUT_S) -> Welcome:
+    """Introduce this node to a peer. The reply lists some of the other peers in the run."""
+    return await call_peer(transport, peer, hello, Welcome, timeout_s)
+
+
+async def fetch_genesis(transport: Transport, peer: PeerAddress, expected_run_id: bytes) -> Genesis:
+    """Download a run's genesis.
+
+    The peer need not be trusted. The run id is the hash of the genesis, so a forged genesis is detected.
+    """
+    reply = await call_peer(transport, peer, GetGenesis(run_id=expected_run_id), GenesisReply)
+    genesis = decode_genesis(reply.data)
+    if compute_run_id(genesis) != expected_run_id:
+        raise InvalidData(f"the genesis from peer {peer} does not belong to run {expected_run_id.hex()[:8]}")
+    return genesis

@@ -1,0 +1,242 @@
+"""The server side of a node. It answers each request from a peer with one reply, even if the request is invalid.
+
+`codec.messages` describes the requests. `transfer` describes how a large blob is served in parts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AbstractAsyncContextManager, nullcontext
+from typing import Protocol
+from weakref import WeakValueDictionary
+
+from blake3 import blake3
+
+from spikemesh.errors import BlobMissing, InvalidData
+from spikemesh.swarm.codec import (
+    MAX_PART_BYTES,
+    PART_BYTES,
+    BlobPart,
+    GenesisReply,
+    GetBlob,
+    GetGenesis,
+    GetPartHashes,
+    Hello,
+    Message,
+    PartHashes,
+    Refusal,
+    Submission,
+    Welcome,
+    encode_genesis,
+    encode_message,
+    is_valid_proof,
+)
+from spikemesh.swarm.codec.messages import GetPoints, PointInfo, Points
+from spikemesh.swarm.crdt import SyncMessage
+from spikemesh.swarm.ledger.store_protocol import BlobStorage
+from spikemesh.swarm.sync.backend import NodeContext
+from spikemesh.swarm.sync.gossip import GossipBackend
+from spikemesh.swarm.sync.peers import PeerTable, to_peer_info
+from spikemesh.swarm.sync.rpc import MAX_INLINE_DECODE_BYTES, read_message
+from spikemesh.swarm.transport import Handler, MemberCheck, PeerAddress
+
+NUM_WELCOME_PEERS = 8
+"""Number of random peers that are listed in the reply to a `Hello`.
+
+A `Hello` is the message with which a peer introduces itself. Nodes send it often, so a small sample is enough for them
+to discover each other. The sample is random, because a fixed list would make all nodes connect to the same few peers.
+"""
+
+NUM_WELCOME_SEALERS = 4
+
+MAX_CACHED_PART_HASHES = 1 << 18
+"""The cached part lists cover 256 GiB of blobs, so that nobody can have the same blobs hashed again and again."""
+
+MAX_NON_MEMBER_THREADS = 2
+"""Non-members get only this many of the threads that also serve members and update the ledger."""
+
+
+class PointSource(Protocol):
+    """A node's restore points. Those that `describe` has listed can be read like blobs."""
+
+    def describe(self) -> tuple[PointInfo, ...]: ...
+    def has(self, digest: bytes) -> bool: ...
+    def size(self, digest: bytes) -> int: ...
+    def read_range(self, digest: bytes, offset: int, length: int) -> bytes: ...
+
+
+class DeferredHandler:
+    """A request handler for a transport that starts before its node. It refuses requests until `bind` is called."""
+
+    def __init__(self) -> None:
+        self._handler: Handler | None = None
+        self._is_member: MemberCheck | None = None
+
+    def bind(self, handler: Handler, is_member: MemberCheck) -> None:
+        """Forward all further requests to `handler`, and all further calls of `is_member` to the given function."""
+        self._handler = handler
+        self._is_member = is_member
+
+    def is_member(self, peer_id: bytes) -> bool:
+        return self._is_member is not None and self._is_member(peer_id)
+
+    async def __call__(self, peer_id: bytes, request: bytes) -> bytes:
+        if self._handler is None:
+            return encode_message(Refusal(reason="starting", text="this node is still starting; try again"))
+        return await self._handler(peer_id, request)
+
+
+class Service:
+    """The request handler of a running node. Set `points` to offer restore points."""
+
+    def __init__(self, context: NodeContext, gossip: GossipBackend, peers: PeerTable) -> None:
+        self._context = context
+        self._ledger = context.ledger
+        self._offload = context.offload
+        self._gossip = gossip
+        self._peers = peers
+        self._non_member_threads = asyncio.Semaphore(MAX_NON_MEMBER_THREADS)
+        self._part_lists: dict[bytes, PartHashes] = {}
+        self._num_cached_hashes = 0
+        self._hashing_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
+        self._points_lock = asyncio.Lock()
+        self.points: PointSource | None = None
+
+    async def __call__(self, peer_id: bytes, request: bytes) -> bytes:
+        """Decode a peer's request and return the encoded reply."""
+        try:
+            is_small = len(request) <= MAX_INLINE_DECODE_BYTES
+            async with nullcontext() if is_small else self._limit_threads(peer_id):
+                message = await read_message(request, self._offload)
+            reply = await self._answer(peer_id, message)
+        except InvalidData as error:
+            reply = Refusal(reason="invalid", text=str(error))
+        return encode_message(reply)
+
+    def _limit_threads(self, peer_id: bytes) -> AbstractAsyncContextManager[None]:
+        return nullcontext() if self._peers.is_member(peer_id) else self._non_member_threads
+
+    async def _answer(self, peer_id: bytes, message: Message) -> Message:
+        match message:
+            case SyncMessage():
+                return await self._gossip.handle_sync(peer_id, message)
+            case GetBlob():
+                async with self._limit_threads(peer_id):
+                    return await self._offload(self._read_part, message)
+            case GetPartHashes():
+                async with self._limit_threads(peer_id):
+                    return await self._list_parts(message.hash)
+            case Hello():
+                return self._welcome(peer_id, message)
+            case GetGenesis() if message.run_id != self._ledger.run_id:
+                return self._refuse_other_run()
+            case GetGenesis():
+                return GenesisReply(data=encode_genesis(self._ledger.genesis))
+            case Submission():
+                return self._submit(peer_id, message)
+            case GetPoints():
+                return await self._list_points(peer_id, message)
+            case _:
+                return Refusal(reason="kind", text=f"a {type(message).__name__} is not a request")
+
+    def _submit(self, peer_id: bytes, submission: Submission) -> Message:
+        validator = self._context.validator
+        peer = self._peers.get(peer_id)
+        if validator is None or not validator.is_active:
+            return Refusal(reason="not sealer", text="this node does not validate the updates of guests")
+        if peer is None:
+            return Refusal(reason="unknown peer", text="send a Hello message first")
+        return validator.submit(submission.record, peer.address)
+
+    def _refuse_other_run(self) -> Refusal:
+        return Refusal(reason="run", text=f"this node belongs to run {self._ledger.run_id.hex()[:8]}")
+
+    def _welcome(self, peer_id: bytes, hello: Hello) -> Message:
+        if hello.run_id != self._ledger.run_id:
+            return self._refuse_other_run()
+        if hello.address.id != peer_id:
+            return Refusal(reason="identity", text="the key in the Hello message differs from the connection's key")
+        neighbors = self._peers.sample(NUM_WELCOME_PEERS, exclude=peer_id)
+        neighbors += self._list_sealers(exclude={peer_id, *(address.id for address in neighbors)})
+        self._peers.record_greeting(peer_id, hello, hello.run_id)
+        own = self._gossip.make_hello()
+        return Welcome(
+            peers=tuple(map(to_peer_info, neighbors)),
+            address=own.address,
+            name=own.name,
+            software=own.software,
+            is_training=own.is_training,
+            proof=own.proof,
+        )
+
+    def _list_sealers(self, exclude: set[bytes]) -> list[PeerAddress]:
+        """Guests must be able to find a sealer, and every node wants to know whether one is online."""
+        keys = self._ledger.records.sealers_in_turn[:NUM_WELCOME_SEALERS]
+        peers = (self._peers.get(key) for key in keys if key not in exclude)
+        return [peer.own_address for peer in peers if peer is not None and peer.own_address is not None]
+
+    async def _list_points(self, peer_id: bytes, request: GetPoints) -> Message:
+        ledger = self._ledger
+        proof = request.admin_proof
+        claims_admin = proof is not None and proof.invite == ledger.genesis.admin
+        is_admin = proof is not None and claims_admin and is_valid_proof(proof, ledger.run_id, peer_id)
+        if not (is_admin or self._peers.is_member(peer_id)):
+            return Refusal(reason="not member", text="only members and the admin may list restore points")
+        async with self._points_lock:
+            points = () if self.points is None else await self._offload(self.points.describe)
+        wrong = ledger.sum_check.wrong
+        return Points(points=points, wrong_sum_signer=None if wrong is None else wrong.signer)
+
+    def _find_holder(self, digest: bytes) -> BlobStorage | PointSource:
+        if self.points is not None and self.points.has(digest):
+            return self.points
+        return self._ledger.store.blobs
+
+    def _read_part(self, request: GetBlob) -> Message:
+        length = min(request.length, MAX_PART_BYTES)
+        try:
+            blobs = self._find_holder(request.hash)
+            return BlobPart(
+                data=blobs.read_range(request.hash, request.offset, length), total_bytes=blobs.size(request.hash)
+            )
+        except BlobMissing:
+            return _refuse_missing(request.hash)
+
+    async def _list_parts(self, digest: bytes) -> Message:
+        """Return the hashes of a blob's parts. A large blob is hashed only once, however many peers ask."""
+        async with self._hashing_locks.setdefault(digest, asyncio.Lock()):
+            part_list = self._part_lists.get(digest)
+            if part_list is not None:
+                return part_list
+            try:
+                part_list = await self._offload(self._hash_parts, digest)
+            except BlobMissing:
+                return _refuse_missing(digest)
+            if len(part_list.hashes) > 1:
+                self._cache_part_list(digest, part_list)
+            return part_list
+
+    def _cache_part_list(self, digest: bytes, part_list: PartHashes) -> None:
+        self._part_lists[digest] = part_list
+        self._num_cached_hashes += len(part_list.hashes)
+        while self._num_cached_hashes > MAX_CACHED_PART_HASHES:
+            oldest = self._part_lists.pop(next(iter(self._part_lists)))
+            self._num_cached_hashes -= len(oldest.hashes)
+
+    def _hash_parts(self, digest: bytes) -> PartHashes:
+        blobs = self._find_holder(digest)
+        num_bytes = blobs.size(digest)
+        hashes = []
+        whole = blake3()
+        for offset in range(0, num_bytes, PART_BYTES):
+            part = blobs.read_range(digest, offset, PART_BYTES)
+            hashes.append(blake3(part).digest())
+            whole.update(part)
+        if whole.digest() != digest:  # A list of damaged parts would stay in the cache after the blob is repaired.
+            self._ledger.sums.read_blob(digest)  # This sets the file aside, so that `Repair` replaces it.
+            raise BlobMissing
+        return PartHashes(total_bytes=num_bytes, hashes=tuple(hashes))
+
+
+def _refuse_missing(digest: bytes) -> Refusal:
+    return Refusal(reason="missing", text=f"this node does not have blob {digest.hex()[:8]}")

@@ -1,0 +1,184 @@
+"""Test when the merged model counts as clearly worse than its best, and whom that is put down to."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from spikemesh.diloco.rounds.regressions import FILE_NAME, MAX_CHECK_TIME_FRACTION, RegressionDetector
+from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
+from spikemesh.run.monitor.health import LossRisen
+from spikemesh.run.monitor.loss_advice import explain_loss
+from spikemesh.run.monitor.pause_reasons import PauseReason, Requested
+from spikemesh.swarm.crdt import Record
+from spikemesh.swarm.crdt.moderation import Retract, Rollback
+from spikemesh.swarm.node import Node
+from tests.support.sim.fixtures import GENESIS, THETA0, make_update
+from tests.swarm.node.cluster import Cluster, run_in_cluster
+
+NAMES = ["me", "ada", "bob", "cy", "di", "\x1b[2J`rm`"]
+ME, ADA, BOB, CY, DI, HOSTILE = range(len(NAMES))
+
+
+class Watched:
+    """A node whose model has the losses that the test dictates."""
+
+    def __init__(self, node: Node, folder: Path) -> None:
+        self.node = node
+        self.folder = folder
+        self.detector = RegressionDetector(node, folder)
+        self.initial_loss = 5.0
+
+    def add(self, *workers: int, **fields: Any) -> list[Record]:
+        """Merge one update by each of `workers`."""
+        ledger = self.node.ledger
+        added = []
+        for worker in workers:
+            number = len(ledger.records) + 1
+            defaults = {"clock": number, "rollback_id": ledger.manifest.body.rollback_id, "run_id": ledger.run_id}
+            record, delta = make_update(worker, number, name=NAMES[worker], **defaults | fields)
+            added += ledger.insert([record], {record.body.delta_hash: delta})
+        assert len(added) == len(workers)
+        return added
+
+    def measure(self, loss: float) -> str:
+        """Return the warning, if there is one."""
+        self.detector.check(lambda theta: self.initial_loss if theta is THETA0 else loss)
+        regression = self.detector.regression
+        return "" if regression is None else explain_loss(LossRisen(regression, is_attached=True)).problem
+
+
+def watch(folder: Path, scenario: Callable[[Watched], Awaitable[None]], *, is_attached: bool = False) -> None:
+    async def start(cluster: Cluster) -> None:
+        await scenario(Watched(await cluster.start(ME), folder))
+
+    run_in_cluster(None, start, genesis=msgspec.structs.replace(GENESIS, is_attached=is_attached))
+
+
+@pytest.mark.parametrize(
+    ("is_attached", "initial_loss", "losses", "is_worse"),
+    [
+        (False, 5.5, [3.93, 4.1], False),
+        (False, 5.5, [0.5, 0.58], False),
+        (False, 5.5, [2.0, 2.08, 2.16, 2.24], True),  # No single rise is large.
+        (False, 5.5, [2.0, 3.0, 2.05], False),
+        (True, 2.3, [0.3, 0.15, 0.35], False),
+        (True, 2.3, [0.001, 0.05], False),
+        (True, 0.004, [0.001, 0.01], False),
+        (True, 2.3, [0.15, 0.5], True),
+        (True, 2300.0, [150.0, 350.0], False),
+        (True, -0.1, [-0.9, -0.85], False),
+        (True, -0.1, [-0.9, -0.5], True),
+        (True, float("inf"), [1.0, 2.0], True),
+        (True, 2.3, [0.1, float("nan"), 2.0], True),
+    ],
+)
+def test_only_a_clear_rise_above_the_best_counts(
+    tmp_path: Path, initial_loss: float, losses: list[float], *, is_attached: bool, is_worse: bool
+) -> None:
+    async def scenario(watched: Watched) -> None:
+        watched.initial_loss = initial_loss
+        for loss in losses:
+            watched.add(ADA)
+            warning = watched.measure(loss)
+        assert bool(warning) == is_worse
+
+    watch(tmp_path, scenario, is_attached=is_attached)
+
+
+@pytest.mark.parametrize(
+    ("workers", "fields", "cause"),
+    [
+        ([ME, BOB, ADA] + [ADA] * 4, {}, "ada trained on alone for 5 updates, probably on different data"),
+        ([BOB] * 4, {"clock": 0}, "bob trained on alone for 4 updates"),  # They arrive late, and sort first.
+        ([ADA, BOB, ADA, BOB, ADA], {"loss_change": -0.1}, "ada and bob trained for 5 updates, probably on different"),
+        ([ADA, BOB, CY] * 2 + [DI, ME], {}, "this worker trained for 1 update, and ada, bob, cy and 1 other trained"),
+        ([ME] * 4, {}, "only this worker trained, for 4 updates. The likely cause is overfitting"),
+        ([ADA] * 4, {"loss_change": 0.2}, "measured a rise too, so the likely cause is overfitting"),
+        ([HOSTILE], {}, "its best, [2Jrm trained for 1 update"),
+    ],
+)
+def test_cause_follows_from_the_updates_since_the_best(
+    tmp_path: Path, workers: list[int], fields: dict[str, Any], cause: str
+) -> None:
+    async def scenario(watched: Watched) -> None:
+        watched.add(ADA, DI, DI, DI, ME, loss_change=-9.0)
+        watched.measure(2.0)
+        watched.add(*workers, **fields)
+        assert cause in watched.measure(3.0)
+
+    watch(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("change", ["nothing", "data", "damage", "retraction", "rollback"])
+def test_best_loss_survives_a_restart_unless_it_is_void(tmp_path: Path, change: str) -> None:
+    async def scenario(watched: Watched) -> None:
+        first, second = watched.add(ME, ME)
+        watched.measure(2.0)
+        watched.detector = RegressionDetector(watched.node, tmp_path)
+        admin = watched.node.admin
+        assert admin is not None
+        if change == "data":
+            watched.initial_loss += 0.01
+        elif change == "damage":
+            (tmp_path / FILE_NAME).write_bytes((tmp_path / FILE_NAME).read_bytes().replace(b"\x40\x00", b"\x3f\x00"))
+        elif change != "nothing":
+            await admin.apply(Retract((first.id,)) if change == "retraction" else Rollback(second.id))
+        watched.add(ADA)
+        assert bool(watched.measure(3.0)) == (change == "nothing")
+        watched.add(ADA)
+        assert watched.measure(4.0)
+
+    watch(tmp_path, scenario)
+
+
+def test_finished_worker_measures_each_change_within_its_time_budget(tmp_path: Path) -> None:
+    async def scenario(watched: Watched) -> None:
+        node = watched.node
+        times_s: list[float] = []
+        pause: list[PauseReason | None] = [None]
+        duration_s = 0.5
+
+        def evaluate(theta: object) -> float:
+            if theta is not THETA0:
+                times_s.append(node.clock.monotonic_s())
+            return 1.0
+
+        async def check_loss(detector: RegressionDetector) -> None:
+            now_s = node.clock.monotonic_s()
+            with pytest.MonkeyPatch.context() as patch:  # Virtual time stands still during a call.
+                before = len(times_s)
+                patch.setattr(node.clock, "monotonic_s", lambda: now_s + duration_s * (len(times_s) - before))
+                detector.check(evaluate)
+
+        worker = Worker(
+            node=node,
+            loop=lambda _: asyncio.sleep(0),
+            plan=TrainingPlan(num_rounds=1, inner_steps=1),
+            folder=tmp_path,
+            get_pause_reason=lambda: pause[0],
+            check_loss=check_loss,
+        )
+        await worker.run()
+        waiting = asyncio.ensure_future(worker.wait_for_rollback())
+        await asyncio.sleep(100)
+        assert len(times_s) == 1, "the model has not changed"
+        for _ in range(100):
+            watched.add(ADA)
+            await asyncio.sleep(1)
+        await asyncio.sleep(100)
+        assert len(times_s) <= 2 + 100 * MAX_CHECK_TIME_FRACTION / duration_s
+        assert worker.detector.losses[-1].num_updates == 100
+
+        pause[0] = Requested(0)
+        watched.add(ADA)
+        await asyncio.sleep(100)
+        assert worker.detector.losses[-1].num_updates == 100
+        waiting.cancel()
+
+    watch(tmp_path, scenario)

@@ -1,0 +1,238 @@
+"""The run's buffers on real nodes: admission, sealing, races, late joiners, removals and damage."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import msgspec
+import pytest
+import safetensors.numpy
+from msgspec.structs import replace
+
+from spikemesh.errors import InvalidData, ModerationError
+from spikemesh.swarm.codec import sign_manifest
+from spikemesh.swarm.crdt import WEIGHT_ONE, BlobRef, Buffers, Genesis, Guest, Manifest, Record
+from spikemesh.swarm.crdt.history import pack_records
+from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer, Retract, Rollback, seal
+from spikemesh.swarm.events import ImportantFailure
+from spikemesh.swarm.ledger.ledger import Ledger
+from spikemesh.swarm.roles.sealer import sign_draft
+from spikemesh.swarm.store import get_blob_path
+from tests.support.buffers import BUFFER_GENESIS, make_buffers, make_delta_with
+from tests.support.sim.disk import MemoryStore
+from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_identity, make_update, peer_id
+from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
+from tests.swarm.sync.bucket_run import ACCEPT_ALL
+
+POISON = 1e30
+
+
+async def publish(mesh: Mesh, number: int, weight: int = WEIGHT_ONE // 2, **values: float) -> Record:
+    seed = 1000 * number + len(mesh.nodes[number].ledger.records)
+    delta = make_delta_with(make_buffers(**values).encode(), seed)
+    (record,) = await mesh.publish(number, delta=delta, weight=weight)
+    return record
+
+
+async def settle(mesh: Mesh, num_visible: int) -> Buffers:
+    """Wait until all nodes have the same model, which a restart would not change. Return its buffers."""
+    ledgers = [node.ledger for node in mesh.nodes.values()]
+
+    def have_same_records() -> bool:
+        return all(ledger.records == ledgers[0].records for ledger in ledgers)
+
+    await mesh.wait_until(lambda: have_same_records() and ledgers[0].records.num_visible == num_visible, timeout_s=120)
+    assert len({ledger.replica.digest for ledger in ledgers}) == 1
+    assert all(ledger.sums.build_replica(ledger.records) == ledger.replica for ledger in ledgers)
+    return ledgers[0].replica.buffers
+
+
+@each_backend
+def test_buffers_survive_sealing_and_pruning(backend: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        admin = await mesh.join(0, budget_bytes=0)
+        await mesh.join(1, budget_bytes=0)
+        first = await publish(mesh, 1, mask=True, var=8)
+        await settle(mesh, 1)
+        await publish(mesh, 0, var=4)
+        assert await settle(mesh, 2) == make_buffers(mask=True, var=6)
+        digest = admin.ledger.replica.digest
+        await mesh.seal()
+        await settle(mesh, 2)
+        assert admin.ledger.replica.digest == digest != admin.ledger.replica.accumulator.digest
+        if backend == "gossip":
+            assert not mesh.downloads[admin.ledger.manifest.body.buffers.hash], "node 1 has computed them itself"
+        await mesh.leave(1)
+        for count in range(60):
+            await publish(mesh, 0, count=count)
+            if count % 10 == 9:
+                await mesh.seal()
+        assert not admin.ledger.store.blobs.has(first.body.delta_hash)
+        await publish(mesh, 0, var=2)
+        await mesh.join(1, budget_bytes=0)
+        await mesh.join(2)
+        assert await settle(mesh, 63) == make_buffers(count=59, mask=True, var=4)
+
+        retracted = await publish(mesh, 0, count=-1)
+        await mesh.seal()
+        await mesh.decide(Retract((retracted.id,)))
+        assert await settle(mesh, 63) == make_buffers(count=59, mask=True, var=4), "the others are not computed anew"
+
+    run_in_mesh(backend, scenario, genesis=BUFFER_GENESIS)
+
+
+@each_backend
+@pytest.mark.parametrize("seed", range(3))
+def test_concurrent_updates_and_racing_sealers_converge(backend: str, seed: int) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        rng = random.Random(seed)
+        await mesh.join(0)
+        await mesh.decide(AddSealer(peer_id(1)))
+        await mesh.join(1)
+        await mesh.join(2)
+        await settle(mesh, 0)
+        await mesh.stop(1)
+        await mesh.join(1, is_connected=False)
+        for count in range(18):
+            number = count % 3
+            await publish(mesh, number, rng.randint(1, WEIGHT_ONE), var=rng.uniform(1, 2), count=count)
+            if number < 2 and rng.random() < 0.4:
+                await mesh.seal(number)
+            await mesh.clock.sleep(rng.choice([0, 0, 3]))
+        await mesh.connect(1)
+        variances = (await settle(mesh, 18)).arrays["var"]
+        assert 1 < variances[0] < 2
+
+    run_in_mesh(backend, scenario, genesis=BUFFER_GENESIS)
+
+
+@each_backend
+@pytest.mark.parametrize("removal", ["retract from the tail", "retract", "roll back", "restore"])
+def test_removal_leaves_no_trace(backend: str, removal: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        admin = await mesh.join(0)
+        await mesh.join(1)
+        await publish(mesh, 0, var=8)
+        await settle(mesh, 1)
+        earlier = admin.ledger.replica
+        poison = await publish(mesh, 1, var=POISON, mask=True)
+        await settle(mesh, 2)
+        await publish(mesh, 0, var=4)
+        if removal != "retract from the tail":
+            await mesh.seal()
+        assert (await settle(mesh, 3)).arrays["var"][0] > POISON / 5
+        if removal == "restore":
+            await admin.admin.apply(None, earlier)
+        else:
+            await mesh.decide(Rollback(poison.id) if removal == "roll back" else Retract((poison.id,)))
+        await mesh.join(2)
+        num_visible, variance = (2, 6) if "retract" in removal else (1, 8)
+        assert await settle(mesh, num_visible) == make_buffers(var=variance)
+
+    run_in_mesh(backend, scenario, genesis=BUFFER_GENESIS)
+
+
+def test_sealer_cannot_sign_nan_and_its_removal_undoes_other_values() -> None:
+    async def scenario(mesh: Mesh) -> None:
+        admin = await mesh.join(0)
+        await mesh.decide(AddSealer(peer_id(1)))
+        rogue = await mesh.join(1)
+        await publish(mesh, 0, var=8)
+        await settle(mesh, 1)
+        ledger = rogue.ledger
+        draft = seal(ledger.records, rogue.id)
+        chunks = ledger.seal(draft)
+        invalid = sign_draft(ledger, draft, chunks, make_identity(1), make_buffers(var=float("nan")))
+        ledger.store.blobs.put_verified(draft.body.pages[0].hash, pack_records(draft.history))
+        assert not await admin.context.catch_up.adopt(invalid.signed, [rogue.transport.address])
+        assert "NaN" in mesh.find_events(0, ImportantFailure)[-1].reason
+
+        forged = sign_draft(ledger, draft, chunks, make_identity(1), make_buffers(var=POISON, mask=True))
+        assert await rogue.admission.change(ledger.adopt, forged)
+        assert await settle(mesh, 1) == make_buffers(var=POISON, mask=True)
+        await mesh.decide(RemoveSealer(rogue.id))
+        assert await settle(mesh, 1) == make_buffers(var=8)
+
+    run_in_mesh("gossip", scenario, genesis=BUFFER_GENESIS)
+
+
+def test_guest_cannot_set_buffers() -> None:
+    async def scenario(mesh: Mesh) -> None:
+        sealer = await mesh.join(0, validation=ACCEPT_ALL)
+        guest = await mesh.join(1, invite=None)
+        for seq, buffers in enumerate((make_buffers(var=POISON), make_buffers()), 1):
+            record, delta = make_update(
+                1, seq, delta=make_delta_with(buffers.encode()), invite=None, run_id=mesh.run_id
+            )
+            guest.ledger.set_submission(record, delta)
+            await guest.submit(record)
+            await sealer.context.validator.wait_until_idle()
+            assert (await guest.submit(record)).state == ("refused" if buffers.arrays else "accepted")
+        assert not (await settle(mesh, 1)).arrays
+
+    run_in_mesh("gossip", scenario, genesis=replace(BUFFER_GENESIS, guest_slots=1))
+
+
+@each_backend
+def test_lost_buffers_are_rebuilt_or_downloaded(backend: str, tmp_path: Path) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        admin = await mesh.join(0)
+        await publish(mesh, 0, var=8)
+        await publish(mesh, 0, var=4)
+        await mesh.seal()
+        digest = admin.ledger.manifest.body.buffers.hash
+        await mesh.leave(0)
+        get_blob_path(tmp_path / "node-0" / "blobs", digest).write_bytes(b"damaged")
+        assert not (await mesh.join(0)).ledger.is_damaged, "it still has all deltas"
+
+        if backend == "bucket":
+            del mesh.bucket.objects[f"blobs/{digest.hex()}"]
+        await mesh.join(1)
+        await settle(mesh, 2)
+        await mesh.leave(1)
+        for lost in (digest, admin.ledger.manifest.history[0].body.delta_hash):
+            get_blob_path(tmp_path / "node-1" / "blobs", lost).unlink(missing_ok=True)
+        await mesh.join(1)
+        assert await settle(mesh, 2) == make_buffers(var=6)
+
+    run_in_mesh(backend, scenario, tmp_path, BUFFER_GENESIS)
+
+
+VALID = make_buffers(count=1, var=[2, -float("inf")]).encode()
+INVALID = {
+    "NaN": make_buffers(var=[1, float("nan")]).encode(),
+    "unknown name": msgspec.msgpack.encode({"other": bytes(8)}),
+    "too short": msgspec.msgpack.encode({"var": bytes(4)}),
+    "too long": msgspec.msgpack.encode({"var": bytes(12)}),
+    "far too long": msgspec.msgpack.encode({"var": bytes(1000)}),
+    "no boolean": msgspec.msgpack.encode({"mask": b"\0\2"}),
+    "not sorted": msgspec.msgpack.encode({"var": bytes(8), "count": bytes(8)}),
+    "repeated": b"\x82" + 2 * msgspec.msgpack.encode({"var": bytes(8)})[1:],
+    "empty map": msgspec.msgpack.encode({}),
+    "trailing byte": VALID + b"\0",
+    "huge map": b"\xdf\xff\xff\xff\xff",
+}
+
+
+def check_delta(buffers: bytes, genesis: Genesis = BUFFER_GENESIS, **fields: object) -> bytes:
+    record, delta = make_update(1, 1, delta=make_delta_with(buffers), **fields)
+    Ledger(MemoryStore(), genesis, RUN_ID, THETA0).sums.check_delta(record.body, delta)
+    return delta
+
+
+@pytest.mark.parametrize("name", INVALID)
+def test_invalid_buffers_are_not_admitted(name: str) -> None:
+    with pytest.raises(InvalidData):
+        check_delta(INVALID[name])
+
+
+def test_valid_buffers_need_a_member_and_a_run_that_has_them() -> None:
+    assert safetensors.numpy.load(check_delta(VALID))["buffers"].tobytes() == VALID
+    with pytest.raises(InvalidData, match="guest"):
+        check_delta(VALID, guest=Guest(peer_id(2), 0))
+    with pytest.raises(InvalidData):
+        check_delta(VALID, GENESIS)
+    body = replace(Manifest.initial(GENESIS, RUN_ID).body, signer=peer_id(0), buffers=BlobRef.describe(VALID))
+    with pytest.raises(ModerationError, match="size of the buffers"):
+        sign_manifest(body, GENESIS, make_identity(0).private_key)

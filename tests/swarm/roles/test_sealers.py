@@ -1,0 +1,227 @@
+"""Sealers seal in causal order and take turns. A race between them loses no update without a pin."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from spikemesh.errors import DataError
+from spikemesh.swarm.codec import compute_run_id
+from spikemesh.swarm.crdt import Record
+from spikemesh.swarm.crdt.moderation import AddSealer, Rollback
+from spikemesh.swarm.ledger.pin_reason import PinReason
+from spikemesh.swarm.ledger.pins import Review
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.roles.guest_validator import Validation
+from spikemesh.swarm.roles.sealer import MIN_INTERVAL_S, TURN_S
+from tests.support.sealing import get_visible
+from tests.support.sim.fixtures import GENESIS, make_update, peer_id
+from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
+from tests.swarm.sync.bucket_run import ACCEPT_ALL
+
+LARGE_TAIL = 30
+"""Enough updates to make a sealer seal them."""
+
+PUBLIC_GENESIS = replace(GENESIS, guest_slots=1)
+GUEST = 9
+
+
+def watch_manifests(nodes: Sequence[Node]) -> dict[bytes, bytes]:
+    """Return a map that collects the signer of each manifest that one of the nodes adopts, by the manifest's id."""
+    signers = {}
+    for node in nodes:
+        node.admission.switch_listeners.append(
+            lambda _, new: signers.update({new.manifest.signed.id: new.manifest.body.signer})
+        )
+    return signers
+
+
+def watch_reviews(node: Node) -> list[Review]:
+    reviews = list[Review]()
+    node.ledger.before_change = lambda _, review: reviews.append(review)
+    return reviews
+
+
+async def start_sealers(mesh: Mesh, count: int, **options: object) -> list[Node]:
+    """Start the nodes from 0 up to `count` as sealers."""
+    nodes = [await mesh.join(number, **options) for number in range(count)]
+    for node in nodes[1:]:
+        await mesh.decide(AddSealer(node.id))
+    await mesh.settle()
+    return nodes
+
+
+@each_backend
+def test_updates_from_the_sealers_absence_are_sealed_in_causal_order(backend: str) -> None:
+    """Two members take turns, so each update builds on the previous one. The sealer gets them in any order."""
+
+    async def scenario(mesh: Mesh) -> None:
+        await mesh.join(1)
+        await mesh.join(2)
+        ids = []
+        for turn in range(10):
+            ids += [record.id for record in await mesh.publish(1 + turn % 2, 10)]
+            await mesh.settle(len(ids))
+        sealer = await mesh.join(0)
+        assert [*sealer.ledger.records.tail] != ids
+        await mesh.wait_until(lambda: not sealer.ledger.records.tail, timeout_s=60)
+        assert [record.id for record in sealer.ledger.manifest.history] == ids
+        await mesh.decide(Rollback(ids[45]))
+        await mesh.settle(45)
+        assert [*get_visible(sealer.ledger.records)] == ids[:45]
+
+    run_in_mesh(backend, scenario)
+
+
+def test_automatic_manifests_are_rate_limited() -> None:
+    async def scenario(mesh: Mesh) -> None:
+        manifests = watch_manifests([await mesh.join(0)])
+        await mesh.publish(0, 3)
+        await mesh.clock.sleep(10 * MIN_INTERVAL_S)
+        assert not manifests
+        for _ in range(10):
+            await mesh.publish(0, LARGE_TAIL)
+            await mesh.clock.sleep(MIN_INTERVAL_S / 4)
+        assert 2 <= len(manifests) <= 3
+
+    run_in_mesh("gossip", scenario)
+
+
+def test_admin_key_alone_makes_no_node_seal() -> None:
+    async def scenario(mesh: Mesh) -> None:
+        node = await mesh.join(5, has_admin_key=True)
+        await mesh.publish(5, LARGE_TAIL)
+        await mesh.clock.sleep(5 * TURN_S)
+        assert node.role == "member"
+        assert len(node.ledger.records.tail) == LARGE_TAIL
+        await mesh.decide(AddSealer(node.id), 5)
+        await mesh.wait_until(lambda: not node.ledger.records.tail, timeout_s=2 * TURN_S)
+
+    run_in_mesh("gossip", scenario)
+
+
+@each_backend
+def test_one_sealer_seals_until_it_leaves_and_then_the_next_steps_in(backend: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        sealers = await start_sealers(mesh, 3)
+        member = await mesh.join(3)
+        manifests = watch_manifests(sealers)
+
+        async def find_signers() -> list[bytes]:
+            """Fill the tail twice, and return the signers of all new manifests, including any that lose a race."""
+            manifests.clear()
+            for _ in range(2):
+                await mesh.publish(3, LARGE_TAIL)
+                await mesh.clock.sleep(3 * TURN_S)
+                assert not member.ledger.records.tail
+            return list(manifests.values())
+
+        first, second, _ = member.ledger.records.sealers_in_turn
+        assert await find_signers() == [first, first]
+        number = [node.id for node in sealers].index(first)
+        await mesh.stop(number)
+        assert await find_signers() == [second, second]
+        await mesh.join(number)
+        assert await find_signers() == [second, second]
+        await mesh.settle(6 * LARGE_TAIL)
+
+    run_in_mesh(backend, scenario)
+
+
+@each_backend
+@pytest.mark.parametrize("num_seals", [1, 4], ids=["within the archive", "beyond the archive"])
+def test_updates_of_the_loser_of_a_race_return_or_are_pinned(backend: str, num_seals: int) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        winner, _ = await start_sealers(mesh, 2)
+        await mesh.stop(1)
+        loser = await mesh.join(1, is_connected=False, budget_bytes=0)
+        reviews = watch_reviews(loser)
+        own = list[Record]()
+        for _ in range(num_seals):
+            own += await mesh.publish(1, 20)
+            await mesh.seal(1)
+        await mesh.publish(0, 100)
+        await mesh.seal(0)
+        num_stored = loser.ledger.archive.num_reversible
+        assert (num_stored == len(own)) == (num_seals == 1)
+
+        await mesh.clock.sleep(3.0)
+        await mesh.connect(1)
+        await mesh.settle()
+        returned = [record for record in own if winner.ledger.records.is_visible(record.id)]
+        pin_reasons = {review.pin_reason for review in reviews}
+        assert (PinReason.DISCARDED_UPDATES in pin_reasons) == (returned != own)
+        assert returned == own[-num_stored:]
+        assert loser.ledger.sum_check.wrong is None
+
+    run_in_mesh(backend, scenario)
+
+
+def fail_to_evaluate(weights: object) -> float:
+    raise DataError("the dataset is missing")
+
+
+@each_backend
+@pytest.mark.parametrize("trouble", ["offline", "no validation", "no data"])
+def test_guest_is_served_by_the_second_sealer(tmp_path: Path, backend: str, trouble: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        broken = Validation(evaluate=fail_to_evaluate, compute_weight=ACCEPT_ALL.compute_weight)
+        first = await mesh.join(0, validation=None if trouble == "no validation" else broken)
+        second = await mesh.join(1, validation=ACCEPT_ALL)
+        await mesh.decide(AddSealer(second.id))
+        await mesh.publish(0)
+        await mesh.seal(0)
+        await mesh.join(GUEST, invite=None)
+        await mesh.settle(1)
+        assert second.ledger.records.sealers_in_turn[0] == first.id
+        if trouble == "offline":
+            await mesh.stop(0)
+
+        worker, _ = mesh.make_worker(GUEST, tmp_path, 2)
+        await asyncio.wait_for(worker.run(), 300)
+        await mesh.wait_until_equal(*mesh.nodes.values())
+        accepted = [record.body for record in second.ledger.records.tail.values()]
+        assert [(body.signer, body.worker) for body in accepted] == [(second.id, peer_id(GUEST))] * 2
+
+    run_in_mesh(backend, scenario, genesis=PUBLIC_GENESIS)
+
+
+@each_backend
+@pytest.mark.parametrize("is_sealed_apart", [False, True], ids=["in the tail", "sealed by both"])
+def test_delta_that_two_sealers_accept_counts_once(backend: str, is_sealed_apart: bool) -> None:
+    record, delta = make_update(GUEST, 1, invite=None, run_id=compute_run_id(PUBLIC_GENESIS))
+
+    class Guest:
+        async def fetch_blob(self, digest: bytes, num_bytes: int) -> bytes:
+            return delta
+
+    async def scenario(mesh: Mesh) -> None:
+        await start_sealers(mesh, 2, validation=ACCEPT_ALL)
+        await mesh.stop(1)
+        await mesh.join(1, is_connected=False, validation=ACCEPT_ALL)
+        reviews = [watch_reviews(node) for node in mesh.nodes.values()]
+        for node in mesh.nodes.values():
+            validator = node.context.validator
+            validator.submit(record.wire, Guest())
+            await validator.wait_until_idle()
+            assert node.ledger.records.num_visible == 1
+            if is_sealed_apart:
+                await node.sealer.seal()
+        once = mesh.nodes[0].ledger.replica.accumulator
+
+        await mesh.connect(1)
+        await mesh.wait_until_equal(*mesh.nodes.values())
+        assert mesh.nodes[1].ledger.replica.accumulator == once
+        await mesh.nodes[1].sealer.seal()
+        await mesh.wait_until_equal(*mesh.nodes.values())
+        ledger = mesh.nodes[0].ledger
+        assert ledger.replica.accumulator == once
+        assert len(ledger.manifest.history) == 1
+        assert not ledger.records.tail
+        assert not any(review.pin_reason for of_node in reviews for review in of_node)
+
+    run_in_mesh(backend, scenario, genesis=PUBLIC_GENESIS)

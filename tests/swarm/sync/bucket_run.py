@@ -1,0 +1,185 @@
+"""A public run in a bucket on disk that has an object of every kind, and ways to damage them."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+from blake3 import blake3
+from msgspec.structs import replace
+
+from spikemesh.errors import TransportError
+from spikemesh.swarm.clock import run_inline
+from spikemesh.swarm.codec import Verdict
+from spikemesh.swarm.crdt import Manifest, Record
+from spikemesh.swarm.crdt.moderation import BanKey
+from spikemesh.swarm.events import Event
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.roles.guest_validator import Validation
+from spikemesh.swarm.sync.bucket.client import BucketClient
+from spikemesh.swarm.sync.bucket.layout import format_rank
+from spikemesh.swarm.transport.bucket import Bucket
+from tests.support.sim.fixtures import GENESIS, make_update, peer_id
+from tests.swarm.node.cluster import get_digests
+from tests.swarm.node.mesh import Mesh, run_in_mesh
+from tests.swarm.sync.test_bucket import FaultyBucket
+
+ADMIN = 0
+MEMBER = 1
+NEWCOMER = 2
+GUEST = 3
+
+WEIGHTS = random.Random(0).randbytes(2000)
+PUBLIC_GENESIS = replace(GENESIS, init_hash=blake3(WEIGHTS).digest(), init_bytes=len(WEIGHTS), guest_slots=1)
+ACCEPT_ALL = Validation(evaluate=lambda weights: 1.0, compute_weight=lambda num_workers: 1024)
+
+
+def flip(path: Path) -> None:
+    data = bytearray(path.read_bytes())
+    data[len(data) // 2] ^= 1
+    path.write_bytes(data)
+
+
+def truncate(path: Path) -> None:
+    data = path.read_bytes()
+    path.write_bytes(data[: len(data) // 2])
+
+
+def delete(path: Path) -> None:
+    path.unlink()
+
+
+def name_blob(digest: bytes) -> str:
+    return f"blobs/{digest.hex()}"
+
+
+def name_manifest(manifest: Manifest, folder: str = "manifests") -> str:
+    return f"{folder}/{format_rank(manifest.rank)}"
+
+
+class BucketRun:
+    """Nodes that share only the bucket in `folder`.
+
+    Attributes:
+        kinds: The names of the objects that the run has written, by their kind.
+        digests: What every node should reach.
+    """
+
+    def __init__(self, mesh: Mesh, folder: Path) -> None:
+        self.mesh = mesh
+        self.folder = folder
+        self.bucket = FaultyBucket(Bucket(str(folder)), random.Random(0))
+        mesh.bucket = self.bucket  # type: ignore[assignment]
+        self.kinds: dict[str, list[str]] = {"genesis": ["genesis"]}
+        self.kinds["initial weights"] = [name_blob(PUBLIC_GENESIS.init_hash)]
+        self.digests = (b"", b"")
+
+    async def start(self, number: int, **options: Any) -> Node:
+        """Start a node that has the initial weights."""
+        node = await self.mesh.join(number, is_connected=False, validation=ACCEPT_ALL, **options)
+        node.ledger.store.blobs.put_verified(PUBLIC_GENESIS.init_hash, WEIGHTS)
+        await self.mesh.clock.sleep(0.0)  # Otherwise, both `Node.run` and `connect` would start the bucket's tasks.
+        await self.mesh.connect(number)
+        return node
+
+    async def join(self, number: int) -> Node:
+        """Start a node as `spikemesh join` does. Raise `TransportError` if the bucket lacks what that needs."""
+        client = BucketClient(self.bucket, run_inline)
+        genesis = await client.fetch_genesis(self.mesh.run_id)
+        await client.fetch_blob(genesis.init_hash, genesis.init_bytes)
+        return await self.start(number)
+
+    async def train(self) -> None:
+        """Leave a decision, a snapshot, a later manifest and a tail in the bucket. Only `MEMBER` stays online."""
+        admin = await self.start(ADMIN)
+        await self.mesh.decide(BanKey(peer_id(7)))
+        (decision,) = admin.ledger.roster.signed
+        covered = await self.mesh.publish(ADMIN, 50)
+        snapshot = await self._seal(admin)
+        sealed = await self.mesh.publish(ADMIN, 2)
+        newest = await self._seal(admin)
+        tail = await self.mesh.publish(ADMIN, 2)
+        await self.mesh.leave(ADMIN)
+        self.digests = get_digests(admin)
+        self.kinds |= {
+            "decision": [f"decisions/{blake3(decision.wire).hexdigest()}"],
+            "manifest": [name_manifest(newest)],
+            "page": [name_blob(page.hash) for page in newest.body.pages],
+            "snapshot": [name_manifest(snapshot, "snapshots")],
+            "snapshot's page": [name_blob(page.hash) for page in snapshot.body.pages],
+            "chunk": [name_blob(chunk.hash) for chunk in snapshot.body.chunks],
+            "sealed delta": [name_blob(record.body.delta_hash) for record in sealed],
+            "record": [f"updates/{record.id.hex()}" for record in tail],
+            "tail delta": [name_blob(record.body.delta_hash) for record in tail],
+            "older manifest": [name_manifest(snapshot)],
+            "covered delta": [name_blob(record.body.delta_hash) for record in covered],
+        }
+        # The owner may delete what the snapshot covers. Without these deltas, a newcomer depends on the snapshot.
+        for name in self.kinds["covered delta"][1:]:
+            delete(self.folder / name)
+        await self.join(MEMBER)
+        assert self.has_converged(MEMBER)
+
+    async def _seal(self, admin: Node) -> Manifest:
+        await admin.sealer.seal()
+        await admin.buckets[0].sync()
+        return admin.ledger.manifest
+
+    async def submit(self) -> Record:
+        """Start `GUEST`, and let it upload an update."""
+        guest = await self.start(GUEST, invite=None)
+        record, delta = make_update(GUEST, 1, invite=None, run_id=self.mesh.run_id)
+        guest.ledger.set_submission(record, delta)
+        await guest.buckets[0].submit(record)
+        self.kinds |= {
+            "submission": [f"submissions/updates/{record.id.hex()}"],
+            "submitted delta": [f"submissions/deltas/{record.body.delta_hash.hex()}"],
+            "verdict": [f"verdicts/{record.id.hex()}"],
+        }
+        return record
+
+    async def wait_for_verdict(self, record: Record, max_checks: int = 200) -> Verdict | None:
+        for _ in range(max_checks):
+            await self.mesh.clock.sleep(1.0)
+            verdict = await self.mesh.nodes[GUEST].buckets[0].submit(record)
+            if verdict is not None and verdict.state != "pending":
+                return verdict
+        return None
+
+    async def poll(self, num_polls: int, until: Callable[[], bool] = lambda: False) -> bool:
+        """Let each node poll once per second. Stop early and return True once `until` holds."""
+        for _ in range(num_polls):
+            if until():
+                return True
+            for node in self.mesh.nodes.values():
+                await node.buckets[0].sync()
+            await self.mesh.clock.sleep(1.0)
+        return until()
+
+    async def try_to_join(self) -> str:
+        """Let `NEWCOMER` join. Return the error, or the events that it shows by default."""
+        try:
+            await self.join(NEWCOMER)
+        except TransportError as error:
+            return str(error)
+        return "\n".join(str(event) for event in self.mesh.find_events(NEWCOMER, Event) if event.is_important)
+
+    def has_converged(self, number: int) -> bool:
+        return number in self.mesh.nodes and get_digests(self.mesh.nodes[number]) == self.digests
+
+    def read_objects(self) -> dict[str, bytes]:
+        files = (path for path in self.folder.rglob("*") if path.is_file())
+        return {str(path.relative_to(self.folder)): path.read_bytes() for path in files}
+
+    def list_calls(self, call: str) -> list[str]:
+        """Return the names on which any node has made this call."""
+        return [name for logged, name in self.bucket.log if logged == call]
+
+
+def run_in_bucket(folder: Path, scenario: Callable[[BucketRun], Awaitable[None]]) -> None:
+    async def main(mesh: Mesh) -> None:
+        await scenario(BucketRun(mesh, folder))
+
+    run_in_mesh("bucket", main, genesis=PUBLIC_GENESIS)
