@@ -151,7 +151,8 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "ui.cli": _layer(
         "a subcommand only parses and prints",
-        f"{UTILS} {SWARM} kernels checkpoint run diloco.ranks diloco.rounds {LM} lm.export ui.display ui.dashboard ui.demo",
+        f"{UTILS} {SWARM} kernels checkpoint run diloco.ranks diloco.rounds {LM} lm.export "
+        "ui.display ui.dashboard ui.demo",
         "torch numpy msgspec typer rich",
     ),
     "__init__": _layer(
