@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from blake3 import blake3
 
-from spikemesh.run.damage import FILES_WITH_SPARES
+from spikemesh.run.damage import FILES_WITH_BACKUPS
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.swarm.codec.decisions import encode_roster
@@ -58,8 +58,8 @@ KINDS = {
     "node.sqlite": Kind(marker=b"rollback_id"),
     "node.sqlite-wal": TRANSIENT,
     "identity.key": Kind(alone=Outcome.ERROR, with_peer=Outcome.ERROR),
-    **{name: Kind() for name in FILES_WITH_SPARES},
-    **{f"spare/{name}": Kind() for name in FILES_WITH_SPARES},
+    **{name: Kind() for name in FILES_WITH_BACKUPS},
+    **{f"backup/{name}": Kind() for name in FILES_WITH_BACKUPS},
     "config.toml": Kind(marker=b"9.0"),  # The budget becomes 8.0, which is valid.
     "optimizer/*.safetensors": Kind(),
     "local/progress": Kind(named=CHANGES),

@@ -17,6 +17,7 @@ from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import StoreCorrupt, first_expected_error
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.attached_model import Progress, write_progress
+from spikemesh.run.backups import get_backup_path
 from spikemesh.run.dataset import DatasetFingerprint
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import JoinPlan, prepare_join, run_node
@@ -24,7 +25,6 @@ from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.node_thread import NodeThread
 from spikemesh.run.pause import Pause
 from spikemesh.run.session import NodeSession
-from spikemesh.run.spares import get_spare_path
 from spikemesh.swarm.codec import iter_tensor_file_parts
 from spikemesh.swarm.codec.checksum import append_checksum
 from spikemesh.swarm.crdt import Genesis
@@ -177,7 +177,7 @@ def test_intact_folder_reports_no_damage(image: Image, tmp_path: Path) -> None:
 
 def test_unfinished_files_of_a_killed_node_are_deleted(image: Image, tmp_path: Path) -> None:
     folder = RunFolder(shutil.copytree(image.path, tmp_path / "node"))
-    for path in (folder.status_path, folder.frozen_path, get_spare_path(folder.invite_path)):
+    for path in (folder.status_path, folder.frozen_path, get_backup_path(folder.invite_path)):
         temp_path(path).touch()
     assert run_and_get_error(folder.path, FakeTraining(1), image.digest) is None
     assert not [*folder.path.rglob(f"*{TEMP_SUFFIX}")]
@@ -208,7 +208,7 @@ def test_damaged_file(
     if outcome is not Outcome.ERROR and damage in kind.named:
         named = [event.peer for event in training.events if isinstance(event, FileDamaged)]
         assert named == [str(folder.path / victim)]
-    if outcome is Outcome.INTACT and damage in kind.named and victim.parts[0] in ("blobs", "spare"):
+    if outcome is Outcome.INTACT and damage in kind.named and victim.parts[0] in ("blobs", "backup"):
         is_optional = name == "archived delta"
         assert is_optional or (folder.path / victim).is_file()
     kept = [path for path, other in image.kinds.items() if path != victim and not KINDS[other].is_transient]

@@ -109,7 +109,7 @@ def test_doctor_and_join_name_a_truncated_key(
     monkeypatch.setenv("SPIKEMESH_ADMIN_KEYS", str(folder.parent))
     path = spikemesh.open(folder).admin_key_path if name == "admin key" else folder / name
     path.write_bytes(b"short")
-    (folder / "spare" / "invite.key").unlink()
+    (folder / "backup" / "invite.key").unlink()
     code, complaints = doctor()
     assert code == 6 and str(path) in complaints
     with pytest.raises(StoreCorrupt, match=path.name):
@@ -151,7 +151,7 @@ def test_changed_genesis_is_named_and_can_be_restored(
     run: Run,  # noqa: F811
 ) -> None:
     path = folder / "genesis.msgpack"
-    (folder / "spare" / path.name).unlink()
+    (folder / "backup" / path.name).unlink()
     path.write_bytes(path.read_bytes().replace(b"original", b"origimal"))
     for code, *_, message in (doctor(), run("generate", folder), run("join", folder, "--no-train")):
         assert code == 6 and f"{path} does not match" in message
@@ -225,7 +225,7 @@ def test_doctor_takes_the_bucket_that_a_ticket_leaves_out(text: Path, tmp_path: 
     assert run(*command, "--bucket", tmp_path / "shared")[0] == 0
 
 
-def test_attached_run_continues_with_its_buffers_and_its_spare_config(tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_attached_run_continues_with_its_buffers_and_its_backup_config(tmp_path: Path, run: Run) -> None:  # noqa: F811
     old = RunFolder(tmp_path / "old")
     new = RunFolder(tmp_path / "new")
     model = torch.nn.Sequential(torch.nn.Linear(4, 4).requires_grad_(False), torch.nn.BatchNorm1d(4))

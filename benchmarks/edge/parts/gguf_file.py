@@ -14,7 +14,7 @@ from torch import Tensor
 from benchmarks.model.support.baselines import ROPE_BASE, VOCAB, Shape, Transformer
 
 OUTER_MATRICES = ("token_embd.weight", "output.weight")
-"""These keep 8 bits in a 4-bit file, as ours do. llama.cpp's own quantizer also spares the output layer."""
+"""These keep 8 bits in a 4-bit file, as ours do. llama.cpp's own quantizer also exempts the output layer."""
 
 
 class _Source(NamedTuple):

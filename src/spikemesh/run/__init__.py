@@ -23,7 +23,7 @@ Membership:
 
 A node's files and state:
     folder: Reads and writes the files in a node's folder.
-    spares, damage: Keep second copies of its small files, and repair damage from them.
+    backups, damage: Keep second copies of its small files, and repair damage from them.
     restore: Older merged models that no message can delete.
     config: The node's saved options.
     dataset: The fingerprint by which a node recognizes its dataset after a restart.

@@ -13,25 +13,25 @@ import msgspec
 
 from spikemesh.errors import InvalidData
 from spikemesh.run import pause
+from spikemesh.run.backups import FOLDER_NAME as BACKUP_FOLDER_NAME
+from spikemesh.run.backups import get_backup_path, read_backup, read_original, write_with_backup
 from spikemesh.run.config.node_config import FILE_NAME as CONFIG
 from spikemesh.run.config.node_config import find_config_damage
 from spikemesh.run.folder import DATASET, GENESIS, INVITE, NODE_ID, PEERS, PORT, RunFolder
-from spikemesh.run.spares import FOLDER_NAME as SPARE_FOLDER_NAME
-from spikemesh.run.spares import get_spare_path, read_original, read_spare, write_with_spare
 from spikemesh.swarm.codec.checksum import verify_file
 from spikemesh.swarm.events import FileDamaged
 from spikemesh.swarm.store.store import CORRUPT_FOLDER_NAME
 from spikemesh.utils.files.atomic import move_into, remove_temp_files
 from spikemesh.utils.files.os_errors import os_errors
 
-FILES_WITH_SPARES = (GENESIS, CONFIG, NODE_ID, INVITE, DATASET, PEERS, PORT)
+FILES_WITH_BACKUPS = (GENESIS, CONFIG, NODE_ID, INVITE, DATASET, PEERS, PORT)
 RESTORED = "It is restored from its other copy"
 
 
 def find_damaged_files(folder: RunFolder) -> Iterator[FileDamaged]:
     """Yield an event for each damaged file, without changing anything."""
-    for name in FILES_WITH_SPARES:
-        yield from _compare_with_spare(folder.path / name)
+    for name in FILES_WITH_BACKUPS:
+        yield from _compare_with_backup(folder.path / name)
     for path in (folder.progress_path, folder.frozen_path):
         try:
             if path.exists():
@@ -47,22 +47,22 @@ def find_damaged_files(folder: RunFolder) -> Iterator[FileDamaged]:
         yield FileDamaged(peer=str(path), effect="Training is no longer paused")
 
 
-def _compare_with_spare(path: Path) -> Iterator[FileDamaged]:
-    spare = read_spare(path)
-    if spare is None:
+def _compare_with_backup(path: Path) -> Iterator[FileDamaged]:
+    backup = read_backup(path)
+    if backup is None:
         if path.is_file():
-            yield FileDamaged(peer=str(get_spare_path(path)), effect=RESTORED)
+            yield FileDamaged(peer=str(get_backup_path(path)), effect=RESTORED)
     elif path.name == CONFIG:
         reason = find_config_damage(path.parent)
         if reason is not None:
             yield FileDamaged(peer=str(path), effect=f"{RESTORED}, because of this: {reason}")
-    elif read_original(path) != spare:
+    elif read_original(path) != backup:
         yield FileDamaged(peer=str(path), effect=RESTORED)
 
 
 def restore_files(folder: RunFolder) -> list[FileDamaged]:
-    """Set each damaged file aside, and restore it if it has a spare. The caller must hold the folder's lock."""
-    for subfolder in (folder.frozen_path.parent, folder.path / SPARE_FOLDER_NAME):
+    """Set each damaged file aside, and restore it if it has a backup. The caller must hold the folder's lock."""
+    for subfolder in (folder.frozen_path.parent, folder.path / BACKUP_FOLDER_NAME):
         with contextlib.suppress(OSError):
             remove_temp_files(subfolder)  # A kill may have left one that is as large as the model.
     damaged = list(find_damaged_files(folder))
@@ -71,16 +71,16 @@ def restore_files(folder: RunFolder) -> list[FileDamaged]:
         if path.exists():
             with os_errors("moving", path):
                 move_into(folder.path / CORRUPT_FOLDER_NAME, path)
-        spare = read_spare(path)
-        if spare is not None:
-            write_with_spare(path, spare)
+        backup = read_backup(path)
+        if backup is not None:
+            write_with_backup(path, backup)
     return damaged
 
 
-def save_spares(folder: RunFolder) -> None:
-    """Write the spares that are missing. Call this only after the node has loaded the files without an error."""
-    for name in FILES_WITH_SPARES:
+def save_backups(folder: RunFolder) -> None:
+    """Write the backups that are missing. Call this only after the node has loaded the files without an error."""
+    for name in FILES_WITH_BACKUPS:
         path = folder.path / name
         data = read_original(path)
-        if data is not None and read_spare(path) is None:
-            write_with_spare(path, data)
+        if data is not None and read_backup(path) is None:
+            write_with_backup(path, data)

@@ -16,7 +16,7 @@ best_loss           The merged model's lowest loss on this worker's held-out dat
 dataset.json        Hashes that identify the dataset that the node last trained on (its *fingerprint*).
 peers.json          The last known addresses of other nodes, members first, and their proofs.
 port                The port that the node last listened on.
-spare/              Second copies of the small files above, except for the secret keys of the node (see `spares`).
+backup/             Second copies of the small files above, except for the secret keys of the node (see `backups`).
 corrupt/            Damaged files. Nothing reads or deletes them.
 pause.json          Exists while the user has paused training.
 ticket              The secret string with which others join the run through this node. Exists while the node runs.
@@ -51,6 +51,7 @@ from spikemesh.errors import (
     get_problem,
     get_remedies,
 )
+from spikemesh.run.backups import read_backup, read_with_backup, write_with_backup
 from spikemesh.run.config.node_config import NodeConfig, read_node_config, write_node_config
 from spikemesh.run.config.parsing import suggest_run_folder
 from spikemesh.run.dataset import DatasetFingerprint
@@ -58,7 +59,6 @@ from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.monitor.status import FILE_NAME as STATUS
 from spikemesh.run.monitor.status import read_statistics, write_statistics
 from spikemesh.run.pause import Pause, read_pause, write_pause
-from spikemesh.run.spares import read_spare, read_with_spare, write_with_spare
 from spikemesh.swarm.codec import compute_run_id, decode_genesis, encode_genesis
 from spikemesh.swarm.crdt import Genesis, Proof
 from spikemesh.swarm.identity import Identity
@@ -178,7 +178,7 @@ class RunFolder:
 
     @property
     def has_genesis(self) -> bool:
-        return self.genesis_path.is_file() or read_spare(self.genesis_path) is not None
+        return self.genesis_path.is_file() or read_backup(self.genesis_path) is not None
 
     @property
     def is_running(self) -> bool:
@@ -188,7 +188,7 @@ class RunFolder:
     def read_genesis(self) -> Genesis:
         """Read the genesis. Raise `TicketError` for an unsupported format and `StoreCorrupt` for damage."""
         with os_errors("reading", self.genesis_path):
-            data = read_spare(self.genesis_path) or self.genesis_path.read_bytes()
+            data = read_backup(self.genesis_path) or self.genesis_path.read_bytes()
         try:
             return decode_genesis(data)
         except UnsupportedFormat as error:
@@ -197,30 +197,30 @@ class RunFolder:
             raise StoreCorrupt(f"{self.genesis_path} is damaged ({error}). Delete it. {RESTORE_GENESIS}") from error
 
     def write_genesis(self, genesis: Genesis) -> None:
-        write_with_spare(self.genesis_path, encode_genesis(genesis))
+        write_with_backup(self.genesis_path, encode_genesis(genesis))
 
     def read_run_id(self) -> bytes:
         return compute_run_id(self.read_genesis())
 
     def read_node_id(self) -> bytes | None:
         """Return the public key that the node last started with, or None if it has never started."""
-        return read_with_spare(self.path / NODE_ID)
+        return read_with_backup(self.path / NODE_ID)
 
     def write_node_id(self, node_id: bytes) -> None:
-        write_with_spare(self.path / NODE_ID, node_id)
+        write_with_backup(self.path / NODE_ID, node_id)
 
     def read_invite(self) -> Identity | None:
         """Return the node's invite, if it has one. Raise `StoreCorrupt` if both copies are damaged."""
-        secret = read_spare(self.invite_path)
+        secret = read_backup(self.invite_path)
         return Identity.load(self.invite_path) if secret is None else Identity(secret)
 
     def write_invite(self, invite: Identity) -> None:
-        write_with_spare(self.invite_path, invite.secret)
+        write_with_backup(self.invite_path, invite.secret)
 
     def read_peers(self) -> tuple[PeerAddress, ...]:
         """Return the last known peer addresses. They are not essential, so a damaged file counts as empty."""
         with contextlib.suppress(StoreError, msgspec.DecodeError, ValueError):
-            stored = msgspec.json.decode(read_with_spare(self.path / PEERS) or b"", type=list[_StoredPeer])
+            stored = msgspec.json.decode(read_with_backup(self.path / PEERS) or b"", type=list[_StoredPeer])
             return tuple(
                 PeerAddress(id=bytes.fromhex(peer.id), addresses=peer.addresses, relay_url=peer.relay_url)
                 for peer in stored
@@ -230,14 +230,14 @@ class RunFolder:
     def read_peer_proofs(self) -> dict[bytes, Proof]:
         """Return the proofs of membership that the peers of `read_peers` have shown, by key."""
         with contextlib.suppress(StoreError, msgspec.DecodeError, ValueError):
-            stored = msgspec.json.decode(read_with_spare(self.path / PEERS) or b"", type=list[_StoredPeer])
+            stored = msgspec.json.decode(read_with_backup(self.path / PEERS) or b"", type=list[_StoredPeer])
             return {bytes.fromhex(peer.id): peer.proof for peer in stored if peer.proof is not None}
         return {}
 
     def write_peers(self, peers: tuple[PeerAddress, ...], proofs: Mapping[bytes, Proof] | None = None) -> None:
         proofs = proofs or {}
         stored = [_StoredPeer(peer.id.hex(), peer.addresses, peer.relay_url, proofs.get(peer.id)) for peer in peers]
-        write_with_spare(self.path / PEERS, msgspec.json.encode(stored))
+        write_with_backup(self.path / PEERS, msgspec.json.encode(stored))
 
     def read_config(self) -> NodeConfig:
         """Return the node's saved options. Raise `StoreError` if `config.toml` is invalid."""
@@ -256,22 +256,22 @@ class RunFolder:
     def read_fingerprint(self) -> DatasetFingerprint | None:
         """Return the fingerprint of the last dataset, or None if it is missing or damaged."""
         with contextlib.suppress(StoreError, msgspec.DecodeError, UnicodeDecodeError):
-            return msgspec.json.decode(read_with_spare(self.path / DATASET) or b"", type=DatasetFingerprint)
+            return msgspec.json.decode(read_with_backup(self.path / DATASET) or b"", type=DatasetFingerprint)
         return None
 
     def write_fingerprint(self, fingerprint: DatasetFingerprint) -> None:
-        write_with_spare(self.path / DATASET, msgspec.json.encode(fingerprint))
+        write_with_backup(self.path / DATASET, msgspec.json.encode(fingerprint))
 
     def read_port(self) -> int:
         """Return the node's last port, or 0 if unknown. If the node listens on that port again, peers can reconnect."""
         with contextlib.suppress(StoreError, ValueError):
-            last = int(read_with_spare(self.path / PORT) or b"")
+            last = int(read_with_backup(self.path / PORT) or b"")
             return last if 0 < last < 1 << 16 else 0
         return 0
 
     def write_port(self, address: PeerAddress) -> None:
         port = address.addresses[0].rpartition(":")[2]
-        write_with_spare(self.path / PORT, port.encode())
+        write_with_backup(self.path / PORT, port.encode())
 
     def read_statistics(self) -> NodeStatistics | None:
         """Return the node's latest statistics, or None if it has never run."""

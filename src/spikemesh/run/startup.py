@@ -24,7 +24,7 @@ from spikemesh.errors import DataError, PeerUnreachable, StoreError
 from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis, load_or_fetch_initial_weights
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_duration
-from spikemesh.run.damage import restore_files, save_spares
+from spikemesh.run.damage import restore_files, save_backups
 from spikemesh.run.folder import FolderCleanup, RunFolder, explain_foreign_records
 from spikemesh.run.keys import load_admin_key, load_identity, write_ticket
 from spikemesh.run.model_functions import Evaluator, ModelFunctions
@@ -161,7 +161,7 @@ async def open_node(
                 events=events,
             )
             folder.write_node_id(identity.id)
-            save_spares(folder)
+            save_backups(folder)
             _add_buckets(node, config.bucket, buckets)
             node.handler.points = SharedPoints(folder.path)
             deferred_handler.bind(node.handler, node.peers.is_member)

@@ -123,7 +123,7 @@ BASE_DECISION = sign_decision(
         closures=(Closure(b"\x04" * 32, kept=(AUTHOR,)),),
         banned=(b"\x01" * 32,),
         sealers=(b"\x06" * 32,),
-        spared=(b"\x07" * 32,),
+        exempt=(b"\x07" * 32,),
         base=Base(
             number=1,
             parent=BaseRef(0, 0, RUN_ID),

@@ -10,7 +10,7 @@ from spikemesh.errors import ModerationError
 from spikemesh.swarm.codec import sign_decision, sign_manifest
 from spikemesh.swarm.crdt import Invite, RecordSet, Removal
 from spikemesh.swarm.crdt.moderation import (
-    MAX_SPARED,
+    MAX_EXEMPT,
     Action,
     AddInvite,
     AddSealer,
@@ -135,14 +135,14 @@ def test_ban_of_a_guest_does_not_affect_the_sealer_that_signed_for_it() -> None:
     assert records.roster.is_open(DEFAULT)
 
 
-def test_ban_spares_only_the_oldest_updates_that_the_admin_has_seen() -> None:
-    flood = [make_record(ADA, seq, clock=seq) for seq in range(1, MAX_SPARED + 2)]
+def test_ban_exempts_only_the_oldest_updates_that_the_admin_has_seen() -> None:
+    flood = [make_record(ADA, seq, clock=seq) for seq in range(1, MAX_EXEMPT + 2)]
     records = apply(START.insert(flood), BanKey(ADA), *flood)
-    assert list(records.unsealed.values()) == flood[:MAX_SPARED]
+    assert list(records.unsealed.values()) == flood[:MAX_EXEMPT]
     assert apply(records, Rollback(flood[1].id)).num_visible == 1
 
 
-def test_ban_from_old_state_neither_spares_nor_keeps_what_an_earlier_ban_has_excluded() -> None:
+def test_ban_from_old_state_neither_exempts_nor_keeps_what_an_earlier_ban_has_excluded() -> None:
     late = make_record(ADA, 3)
     records = apply(RUN, BanInvite("default"))
     stale = apply(RUN, late, BanKey(ADA))

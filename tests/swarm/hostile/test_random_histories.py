@@ -23,7 +23,7 @@ SITUATIONS = {
 
 BROKEN_RULES: dict[str, tuple[str, Callable[..., Any]]] = {
     "anyone may publish": ("crdt.roster.Roster.is_member", lambda *_: True),
-    "a ban spares nothing": ("crdt.roster.Roster.spares", lambda *_: False),
+    "a ban exempts nothing": ("crdt.roster.Roster.exempts", lambda *_: False),
     "anyone may seal": ("crdt.roster.Roster.find_flaw", lambda *_: None),
     "a removed sealer may seal": ("crdt.roster.Roster.is_void", lambda *_: False),
     "a removed update may return": ("crdt.manifest.Manifest.leaves_room_for", lambda *_: True),

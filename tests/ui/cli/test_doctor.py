@@ -162,7 +162,7 @@ def test_corrupt_folders(doctor: Callable[..., Report], node: RunFolder, tmp_pat
     for name, finding, damage in (("genesis.msgpack", "run", b"x"), ("node.sqlite", "folder", b"y" * 5000)):
         broken = tmp_path / name
         shutil.copytree(node.path, broken)
-        shutil.rmtree(broken / "spare")
+        shutil.rmtree(broken / "backup")
         (broken / name).write_bytes(damage)
         code, findings = doctor(broken, "--bind", "127.0.0.1:0")
         assert code == 6 and findings[finding]["state"] == "error" and "damaged" in findings[finding]["message"]

@@ -200,7 +200,7 @@ def test_corrupt_store_is_reported(
 ) -> None:
     folder = tmp_path / "node"
     shutil.copytree(finished_run / "node-1", folder)
-    shutil.rmtree(folder / "spare")  # The node can then neither restore a file nor ask a peer for it.
+    shutil.rmtree(folder / "backup")  # The node can then neither restore a file nor ask a peer for it.
     (folder / "peers.json").unlink()
     damage(folder)
     before = {path: path.read_bytes() for path in folder.rglob("*.safetensors")}

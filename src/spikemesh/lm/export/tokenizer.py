@@ -15,8 +15,8 @@ def build_tokenizer() -> dict[str, Any]:
     """Return the contents of `tokenizer.json`: a byte-level BPE model without merges."""
     specials = {byte: f"<|{role}|>" for role, byte in SPECIAL_IDS.items()}
     # The `ByteLevel` step spells a visible Latin-1 byte as itself, and the others as characters from U+0100 on.
-    spare = map(chr, count(0x100))
-    spellings = [char if char.isprintable() and char != " " else next(spare) for char in map(chr, range(VOCAB_SIZE))]
+    unused = map(chr, count(0x100))
+    spellings = [char if char.isprintable() and char != " " else next(unused) for char in map(chr, range(VOCAB_SIZE))]
     vocabulary = {specials.get(byte, spelling): byte for byte, spelling in enumerate(spellings)}
     byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": False, "use_regex": False}
     flags = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized"), False)

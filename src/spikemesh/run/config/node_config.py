@@ -19,6 +19,7 @@ from msgspec import Meta, field
 
 from spikemesh.advice import end_sentence
 from spikemesh.errors import InvalidOption, StoreError, get_problem, get_remedies
+from spikemesh.run.backups import get_backup_path, read_backup, read_original, write_with_backup
 from spikemesh.run.config.parsing import (
     check_bind,
     check_name,
@@ -30,7 +31,6 @@ from spikemesh.run.config.parsing import (
     parse_hours,
 )
 from spikemesh.run.idle import check_idle_supported
-from spikemesh.run.spares import get_spare_path, read_original, read_spare, write_with_spare
 from spikemesh.swarm.clock import NICENESS
 from spikemesh.swarm.codec import Ticket
 from spikemesh.swarm.transport.rate_limit import check_max_mbit
@@ -221,15 +221,15 @@ def to_toml(config: NodeConfig) -> str:
 
 
 def read_node_config(folder: Path) -> NodeConfig:
-    """Read `config.toml` from a node's folder, or its spare if it is damaged. A new folder has the default options.
+    """Read `config.toml` from a node's folder, or its backup if it is damaged. A new folder has the default options.
 
     Raises:
-        StoreError: If the file is invalid and has no spare. The message names the offending line or option.
+        StoreError: If the file is invalid and has no backup. The message names the offending line or option.
     """
     path = folder / FILE_NAME
-    data = read_spare(path) if find_config_damage(folder) else read_original(path)
-    if data is None and get_spare_path(path).exists():
-        raise StoreError(f"{path} is missing, and its spare is damaged. Create the file. It may be empty.")
+    data = read_backup(path) if find_config_damage(folder) else read_original(path)
+    if data is None and get_backup_path(path).exists():
+        raise StoreError(f"{path} is missing, and its backup is damaged. Create the file. It may be empty.")
     try:
         return _parse_config(data or b"")
     except ValueError as error:
@@ -238,21 +238,21 @@ def read_node_config(folder: Path) -> NodeConfig:
 
 
 def find_config_damage(folder: Path) -> str | None:
-    """Return why the spare of `config.toml` must be used instead of the file, or None.
+    """Return why the backup of `config.toml` must be used instead of the file, or None.
 
     Users edit the file, and a flipped digit looks like an edit. An edit therefore counts, unless it would delete data
     or send traffic elsewhere. Such options change only through `write_node_config`.
     """
     path = folder / FILE_NAME
-    spare = read_spare(path)
+    backup = read_backup(path)
     data = read_original(path)
-    if spare is None or data == spare:
+    if backup is None or data == backup:
         return None
-    if data is None or spare.startswith(data):
+    if data is None or backup.startswith(data):
         return "it is missing or cut short"
     try:
         new = msgspec.to_builtins(_parse_config(data))
-        old = msgspec.to_builtins(_parse_config(spare))
+        old = msgspec.to_builtins(_parse_config(backup))
     except ValueError as error:
         return get_problem(error)
     for name, value in new.items():
@@ -274,9 +274,9 @@ def _parse_config(data: bytes) -> NodeConfig:
 
 
 def write_node_config(folder: Path, config: NodeConfig) -> None:
-    """Write `config.toml` and its spare. If the file already has these values, the user's comments are kept."""
+    """Write `config.toml` and its backup. If the file already has these values, the user's comments are kept."""
     path = folder / FILE_NAME
     data = read_original(path)
     if data is None or find_config_damage(folder) or read_node_config(folder) != config:
         data = to_toml(config).encode()
-    write_with_spare(path, data)
+    write_with_backup(path, data)

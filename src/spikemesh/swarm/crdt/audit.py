@@ -84,7 +84,7 @@ def _find_late_updates(records: RecordSet) -> Iterator[SealedAfterBan]:
         is_welcome = key not in roster.banned if update.guest is not None else roster.is_member(key, update.proof)
         if is_welcome or not tally.num_updates:
             continue
-        unaware = (ban for ban in bans if tally.last_position >= ban.num_updates and tally.last_id not in ban.spared)
+        unaware = (ban for ban in bans if tally.last_position >= ban.num_updates and tally.last_id not in ban.exempt)
         is_sealer = key in roster.named_sealers  # It may have published under an invite that was closed already.
         if any(key in ban.banned if is_sealer else ban.excludes(update) for ban in unaware):
             yield SealedAfterBan(key.hex(), tally.last_id.hex())

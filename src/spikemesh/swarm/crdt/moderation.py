@@ -22,8 +22,8 @@ from spikemesh.swarm.crdt.record_set import RecordSet
 from spikemesh.swarm.crdt.roster import Base, BaseKind, Closure, Decision, DecisionBody, Invite
 from spikemesh.swarm.crdt.tallies import RemovalReason
 
-MAX_SPARED = 256
-"""A ban spares at most this many unsealed updates, the oldest, so that a flood of them cannot inflate the roster."""
+MAX_EXEMPT = 256
+"""A ban exempts at most this many unsealed updates, the oldest, so that a flood of them cannot inflate the roster."""
 
 MAX_SAMPLED = 16
 
@@ -86,7 +86,7 @@ class Draft(NamedTuple):
 
 
 class _Effects(NamedTuple):
-    """What an action does to keys. `body` does not have a base or spared updates yet."""
+    """What an action does to keys. `body` does not have a base or exempt updates yet."""
 
     body: DecisionBody
     removed_sealers: frozenset[bytes] = frozenset()
@@ -118,7 +118,7 @@ def decide(records: RecordSet, action: Action) -> Draft:
         positions = _find_work(sealed, effects.retracted_workers)
     if positions or effects.removed_sealers:
         return _draft_base(records, effects, _remove(sealed, positions, "retracted"), "retraction")
-    decision = Decision.draft(_spare(records, effects.body, effects))
+    decision = Decision.draft(_add_exemptions(records, effects.body, effects))
     return Draft(decision, records.with_decisions([decision]))
 
 
@@ -220,14 +220,14 @@ def _ban_invite(records: RecordSet, body: DecisionBody, action: BanInvite) -> _E
     return _Effects(body, keys & _list_removable_sealers(records), keys if action.retract else frozenset())
 
 
-def _spare(records: RecordSet, body: DecisionBody, effects: _Effects) -> DecisionBody:
+def _add_exemptions(records: RecordSet, body: DecisionBody, effects: _Effects) -> DecisionBody:
     """Return `body` with the unsealed updates that it would otherwise exclude, unless it retracts them."""
-    spared = (
+    exempt = (
         record.id
         for record in records.unsealed.values()
         if body.excludes(record.body) and record.body.worker not in effects.retracted_workers
     )
-    return replace(body, spared=tuple(islice(spared, MAX_SPARED)))
+    return replace(body, exempt=tuple(islice(exempt, MAX_EXEMPT)))
 
 
 # --- Bases
@@ -252,7 +252,7 @@ def _draft_base(records: RecordSet, effects: _Effects, manifest: Manifest, kind:
         digest = blake3(encode(base)).digest(6)
         base = replace(base, rollback_id=int.from_bytes(digest, "big"))
     body = replace(effects.body, num_updates=len(manifest.history), base=base)
-    decision = Decision.draft(_spare(records, body, effects))
+    decision = Decision.draft(_add_exemptions(records, body, effects))
     first = replace(manifest.body, base=decision.base_ref, rollback_id=base.rollback_id)
     return Draft(decision, RecordSet(roster.insert([decision]), _make_manifest(first, manifest.history)))
 

@@ -74,7 +74,7 @@ class DecisionBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         closures: The invites that it closes.
         banned: The keys that it bans.
         sealers: The keys that it names as sealers.
-        spared: The ids of unsealed updates that go on counting, although this decision excludes their signers. The
+        exempt: The ids of unsealed updates that go on counting, although this decision excludes their signers. The
             admin has seen them, and may need one of them as the target of a rollback.
         base: The new base, if the decision removes updates or a sealer.
     """
@@ -86,7 +86,7 @@ class DecisionBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     closures: tuple[Closure, ...] = ()
     banned: tuple[bytes, ...] = ()
     sealers: tuple[bytes, ...] = ()
-    spared: tuple[bytes, ...] = ()
+    exempt: tuple[bytes, ...] = ()
     base: Base | None = None
 
     def excludes(self, update: Update) -> bool:
@@ -180,13 +180,13 @@ class Roster:
             is_admitted = self.is_member(body.signer, body.proof)
         else:
             is_admitted = body.signer in self.sealers and body.guest.key not in self.banned
-        return is_admitted or self.spares(record.id, body)
+        return is_admitted or self.exempts(record.id, body)
 
-    def spares(self, record_id: bytes, update: Update) -> bool:
-        """Return whether all decisions that exclude an update spare it. One from old state must not let it back in."""
-        if record_id not in self._spared_by_any:
+    def exempts(self, record_id: bytes, update: Update) -> bool:
+        """Return whether all decisions that exclude an update exempt it. One from old state must not let it back in."""
+        if record_id not in self._exempt_by_any:
             return False
-        return all(record_id in body.spared for body in self.iter_bodies() if body.excludes(update))
+        return all(record_id in body.exempt for body in self.iter_bodies() if body.excludes(update))
 
     @cached_property
     def invites(self) -> Mapping[bytes, Invite]:
@@ -213,8 +213,8 @@ class Roster:
         return self.sealers.union(*self.closed.values()) - self.banned
 
     @cached_property
-    def _spared_by_any(self) -> frozenset[bytes]:
-        return frozenset(record_id for body in self.iter_bodies() for record_id in body.spared)
+    def _exempt_by_any(self) -> frozenset[bytes]:
+        return frozenset(record_id for body in self.iter_bodies() for record_id in body.exempt)
 
     # --- Sealers and bases
 

@@ -1,4 +1,4 @@
-"""Running totals of a history, which spare a node from reading it at startup, in each round and for each seal.
+"""Running totals of a history, so that a node need not read it at startup, in each round and for each seal.
 
 Each new manifest changes them by its difference from the last one. They never decide which updates count.
 """

@@ -81,5 +81,5 @@ def encode_tallies(manifest: Manifest) -> bytes:
 
 
 def encode_totals(manifest: Manifest, sum_check: SumCheck) -> dict[str, bytes]:
-    """Return the database's values that spare the next start from reading the history."""
+    """Return the database's values that let the next start skip reading the history."""
     return {TALLIES_KEY: encode_tallies(manifest), SUM_CHECK_KEY: msgspec.msgpack.encode(sum_check)}

@@ -9,17 +9,17 @@ from spikemesh.errors import SpikemeshError, StoreFull
 from spikemesh.utils.system import available_memory_bytes
 from spikemesh.utils.units import format_bytes
 
-SPARE_BYTES = 16 << 20
+MARGIN_BYTES = 16 << 20
 """The disk space that must remain free after writing. A smaller output needs only its own size as a margin."""
 
 
 def check_space(folder: Path, needed_bytes: int) -> None:
     """Raise `StoreFull` unless the disk that holds `folder` has `needed_bytes` free, plus a safety margin."""
     free = shutil.disk_usage(folder).free
-    spare = min(SPARE_BYTES, needed_bytes)
-    if free < needed_bytes + spare:
+    margin = min(MARGIN_BYTES, needed_bytes)
+    if free < needed_bytes + margin:
         raise StoreFull(
-            f"The output needs {format_bytes(needed_bytes)} plus a margin of {format_bytes(spare)}, but the disk of "
+            f"The output needs {format_bytes(needed_bytes)} plus a margin of {format_bytes(margin)}, but the disk of "
             f"{folder} has only {format_bytes(free)} free. Free up space, or write to another disk."
         )
 
@@ -27,7 +27,7 @@ def check_space(folder: Path, needed_bytes: int) -> None:
 def require_memory(needed_bytes: int, what: str) -> None:
     """Raise `SpikemeshError` unless `needed_bytes` of memory are available. `what` names what they are for."""
     # A container's limit counts cached files as used, so the estimate is too pessimistic to refuse small requests.
-    if needed_bytes > SPARE_BYTES and needed_bytes > (available := available_memory_bytes()):
+    if needed_bytes > MARGIN_BYTES and needed_bytes > (available := available_memory_bytes()):
         raise SpikemeshError(
             f"{what} would take {format_bytes(needed_bytes)} of memory, but only {format_bytes(available)} is "
             "available. Close other programs, or use a larger machine."

@@ -114,7 +114,7 @@ class Effect:
     banned: set[bytes] = field(default_factory=set)
     named: set[bytes] = field(default_factory=set)
     removed_sealers: set[bytes] = field(default_factory=set)
-    spared: set[bytes] = field(default_factory=set)
+    exempt: set[bytes] = field(default_factory=set)
     base: ExpectedBase | None = None
 
     def excludes(self, update: Update) -> bool:
@@ -152,7 +152,7 @@ class Membership:
         if is_welcome and update.worker not in self.banned:
             return True
         excluding = [effect for effect in self._effects if effect.excludes(update)]
-        return bool(excluding) and all(record.id in effect.spared for effect in excluding)
+        return bool(excluding) and all(record.id in effect.exempt for effect in excluding)
 
 
 class Oracle:
@@ -223,7 +223,7 @@ class Oracle:
                 error=self.compute_error(earlier or before),
             )
         unsealed = (record for record in before.tail if record.id in before.counting)
-        effect.spared = {record.id for record in unsealed if record.body.worker not in retracted_keys}
+        effect.exempt = {record.id for record in unsealed if record.body.worker not in retracted_keys}
         self.effects[decision] = effect
 
     def _apply_to_keys(self, action: Action | None, before: View, known: Membership) -> tuple[Effect, set[bytes]]:

@@ -27,7 +27,7 @@ INVALID_VALUES: dict[str, tuple[Any, ...]] = {
     "invites": ([["", LOW]], [["x" * 33, LOW]], [["a", SHORT]], [["a"]], [["a", LOW, True]]),
     "closures": ([[SHORT, []]], [[LOW, [SHORT]]], [[LOW, [], 0]], [[]]),
     # An empty list and nil are left out, so they would be second encodings.
-    **dict.fromkeys(("banned", "sealers", "spared"), ([SHORT], [], None)),
+    **dict.fromkeys(("banned", "sealers", "exempt"), ([SHORT], [], None)),
     "base": (None, VALID["base"][:4], [*VALID["base"], 0], VALID_BASE),
 }
 

@@ -124,7 +124,7 @@ def _check_tail(change: Change) -> None:
         require(work.invite in rules.opened or work.signer in rules.named, 1, "an outsider's update counts")
         require(work.rollback_id == change.seal.base.rollback_id, 5, "an update from before a rollback counts")
         require(work.value not in change.seal.used_values, 7, "a sealed or retracted delta counts again")
-        if rules.is_spared(work):
+        if rules.is_exempt(work):
             continue
         if work.is_guest:
             require(work.signer not in rules.removed_sealers, 8, "a removed sealer's guest update counts")
@@ -207,7 +207,7 @@ def _check_late_updates_are_reported(change: Change) -> None:
         bans = [order for order in rules.orders if (order.banned or order.closed) and order.excludes(work)]
         if key in rules.named:  # A closure alone does not exclude a sealer.
             bans = [order for order in bans if key in order.banned]
-        is_late = any(position >= order.num_updates and work.id not in order.spared for order in bans)
+        is_late = any(position >= order.num_updates and work.id not in order.exempt for order in bans)
         require(is_late == (key.hex() in reported), 5, "the report of an update that was sealed after a ban is wrong")
 
 

@@ -57,8 +57,8 @@ def _unite_closures(self: Roster) -> Mapping[bytes, frozenset[bytes]]:
     return closed
 
 
-def _let_any_decision_spare(self: Roster, record_id: bytes, update: Update) -> bool:
-    return any(record_id in body.spared for body in self.iter_bodies())
+def _let_any_decision_exempt(self: Roster, record_id: bytes, update: Update) -> bool:
+    return any(record_id in body.exempt for body in self.iter_bodies())
 
 
 def _replace_rival_bans(self: Roster, decisions: Iterable[Decision]) -> Roster:
@@ -127,7 +127,7 @@ MUTATIONS = {
     "the base's rollback id is not checked": patch.object(Roster, "find_flaw", _trust_any_rollback_id),
     "the base's history is not checked": patch.object(Roster, "starts_with_base", lambda self, manifest: True),
     "closures are united": patch.object(Roster, "closed", property(_unite_closures)),
-    "any decision may spare an update": patch.object(Roster, "spares", _let_any_decision_spare),
+    "any decision may exempt an update": patch.object(Roster, "exempts", _let_any_decision_exempt),
     "decisions replace each other": patch.object(Roster, "insert", _replace_rival_bans),
     "a ban does not filter the tail": patch.object(RecordSet, "with_decisions", _keep_tail),
     "both copies of a guest's delta count": patch.object(RecordSet, "unsealed", property(_count_whole_tail)),

@@ -76,7 +76,7 @@ class Order:
     banned: Set[bytes] = frozenset()
     named: Set[bytes] = frozenset()
     removed_sealers: Set[bytes] = frozenset()
-    spared: Set[bytes] = frozenset()
+    exempt: Set[bytes] = frozenset()
     base: Base | None = None
 
     def excludes(self, work: Work) -> bool:
@@ -146,8 +146,8 @@ class Rules:
             return work.signer in self.sealers and work.worker not in self.banned
         return self.is_member(work.signer, work.invite)
 
-    def is_spared(self, work: Work) -> bool:
-        verdicts = {work.id in order.spared for order in self.orders if order.excludes(work)}
+    def is_exempt(self, work: Work) -> bool:
+        verdicts = {work.id in order.exempt for order in self.orders if order.excludes(work)}
         return verdicts == {True}
 
     def is_void(self, seal: Seal) -> bool:
@@ -172,7 +172,7 @@ class View:
             return False
         if work.id in self.seal.base.removed or work.value in self.seal.used_values:
             return False
-        return self.rules.is_welcome(work) or self.rules.is_spared(work)
+        return self.rules.is_welcome(work) or self.rules.is_exempt(work)
 
     def with_work(self, offered: Iterable[Work]) -> View:
         new = [work for work in dict.fromkeys(offered) if work not in self.tail and self.qualifies(work)]
@@ -248,8 +248,8 @@ def make_order(view: View, action: Action | None, earlier: View | None, order_id
             dropped=view.counting.keys() - remaining,
         )
         order = replace(order, num_updates=len(history), removed_sealers=base.removed_sealers, base=base)
-    spared = {work.id for work in view.unsealed if order.excludes(work) and work.worker not in retracted_workers}
-    return replace(order, spared=spared)
+    exempt = {work.id for work in view.unsealed if order.excludes(work) and work.worker not in retracted_workers}
+    return replace(order, exempt=exempt)
 
 
 def _apply_to_keys(view: View, action: Action | None) -> tuple[Order, Set[bytes]]:

@@ -33,7 +33,7 @@ def check_folder(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
 
 def check_small_files(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
-    """Compare the small files with their spares."""
+    """Compare the small files with their backups."""
     from spikemesh.run.damage import find_damaged_files
 
     paths = [] if run.is_running else [damage.peer for damage in find_damaged_files(run)]

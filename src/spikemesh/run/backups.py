@@ -1,6 +1,6 @@
 """Keep a second copy, with a checksum, of each small file that a node cannot do without.
 
-A file's *spare* is in the `spare` subfolder. It is written first and read first, so damage to either copy changes
+A file's *backup* is in the `backup` subfolder. It is written first and read first, so damage to either copy changes
 nothing. A starting node restores the damaged copy from the other one (see `run.damage`).
 """
 
@@ -15,17 +15,17 @@ from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
 from spikemesh.utils.files.os_errors import os_errors
 
-FOLDER_NAME = "spare"
+FOLDER_NAME = "backup"
 
 
-def get_spare_path(path: Path) -> Path:
+def get_backup_path(path: Path) -> Path:
     return path.parent / FOLDER_NAME / path.name
 
 
-def read_spare(path: Path) -> bytes | None:
-    """Return the content of the spare of `path`, or None if that is missing or damaged."""
+def read_backup(path: Path) -> bytes | None:
+    """Return the content of the backup of `path`, or None if that is missing or damaged."""
     with contextlib.suppress(OSError, InvalidData):
-        return bytes(strip_checksum(get_spare_path(path).read_bytes()))
+        return bytes(strip_checksum(get_backup_path(path).read_bytes()))
     return None
 
 
@@ -36,19 +36,19 @@ def read_original(path: Path) -> bytes | None:
     return None
 
 
-def read_with_spare(path: Path) -> bytes | None:
+def read_with_backup(path: Path) -> bytes | None:
     """Return the content that was last written to `path`, or None if both copies are missing."""
-    spare = read_spare(path)
-    return read_original(path) if spare is None else spare
+    backup = read_backup(path)
+    return read_original(path) if backup is None else backup
 
 
-def write_with_spare(path: Path, data: bytes) -> None:
+def write_with_backup(path: Path, data: bytes) -> None:
     """Write `data` to those copies that do not have it yet. Only its owner can read a file that ends in `.key`."""
     mode = 0o600 if path.suffix == ".key" else 0o644
-    spare_path = get_spare_path(path)
-    if read_spare(path) != data:
-        with os_errors("creating", spare_path.parent):
-            make_folder(spare_path.parent)
-        write_file_atomic(spare_path, append_checksum([data]), mode=mode)
+    backup_path = get_backup_path(path)
+    if read_backup(path) != data:
+        with os_errors("creating", backup_path.parent):
+            make_folder(backup_path.parent)
+        write_file_atomic(backup_path, append_checksum([data]), mode=mode)
     if read_original(path) != data:
         write_file_atomic(path, data, mode=mode)
