@@ -14,12 +14,18 @@ DECISION = "docs/decisions/051-terms.md"
 SWARM = ("src/spikemesh/swarm", "src/spikemesh/run", "docs/design/membership.md", "docs/design/wire-format.md")
 """Elsewhere, a model has heads and training has epochs."""
 
+MEMBERSHIP = ("src/spikemesh/swarm", "src/spikemesh/run/admin", "docs/design/membership.md", "docs/design/bucket.md")
+"""Elsewhere, a checkpoint merge and an adapter have a base."""
+
 RETIRED = [
     ("contributions?", "update", ("src", "docs")),
     ("contributors?", "member", ("src", "docs")),
     ("rollback.count", "rollback id", ("src", "docs")),
     ("worker.threads?", "background thread", ("src", "docs")),
     ("authors?", "signer or worker", ("src", "docs/design", "docs/concepts", "docs/how-to", "docs/reference")),
+    (r"(?<!transport\.)(?<!`)bases?(?![0-9-]| class| model|config|exception)", "history reset", MEMBERSHIP),
+    ("closures?", "invite revocation", SWARM),
+    ("(clos(e|es|ed|ing)( the| an| its)?|open)[ _]invites?", "revoked or active invite", ("src", "docs")),
     ("epochs?", "rollback id", SWARM),
     ("heads?", "manifest", SWARM),
     ("volunteers?", "worker", ("src/spikemesh/swarm", "src/spikemesh/diloco", "src/spikemesh/lm", "docs/design")),

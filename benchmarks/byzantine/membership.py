@@ -105,7 +105,7 @@ def measure_poison(report: Report, runs: Runs) -> None:
         run.command("admin ban", found["worker"], "--yes")
         outcome = run.command("admin rollback", found["id"], "--yes")
         run.volunteers.remove(poisoner)  # It keeps running, but it can no longer finish its rounds.
-        run.wait_until(lambda: all(node.statistics().base_number >= outcome["base_number"] for node in run.honest))
+        run.wait_until(lambda: all(node.statistics().reset_number >= outcome["reset_number"] for node in run.honest))
     note = f"measured by `admin log --measure`; the poisoner reported {CLAIMED_LOSS_CHANGE}"
     report.record("found.loss_change", found["loss_change_nats"], NATS, note=note)
     report.record("loss.poisoned", outcome["loss_before_nats"], NATS, note="before the rollback, from its preview")
@@ -174,7 +174,7 @@ def measure_histories(report: Report, _: Runs) -> None:
     report.record("counted", sum(r.num_counted for r in results), "updates", note="in the final models")
     report.record("moderated", sum(r.num_moderated for r in results), "updates", note="excluded by a decision")
     note = (
-        "lost with a disk that returned to a backup, under a rival base, or in a race after their deltas were deleted"
+        "lost with a disk that returned to a backup, under a rival reset, or in a race after their deltas were deleted"
     )
     report.record("lost", sum(r.num_lost for r in results), "updates", note=note)
     note = "virtual time from the end of all faults until convergence, largest"

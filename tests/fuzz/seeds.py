@@ -74,7 +74,7 @@ def make_rosters() -> list[bytes]:
 def make_manifests() -> list[bytes]:
     sealed = moderation.seal(RUN, peer_id(1)).body
     removals = (crdt.Removal(0, 1, "retracted"), crdt.Removal(1, 2, "rolled back"))
-    moderated = replace(sealed, base=crdt.BaseRef(1, 2, RUN_ID), rollback_id=1 << 40, removals=removals)
+    moderated = replace(sealed, reset=crdt.ResetRef(1, 2, RUN_ID), rollback_id=1 << 40, removals=removals)
     return [encode(body) for body in (INITIAL.manifest.body, sealed, moderated)]
 
 

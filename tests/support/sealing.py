@@ -30,10 +30,10 @@ def seal_tail(ledger: Ledger, key: Identity) -> Manifest:
 
 
 def apply_action(ledger: Ledger, action: Action, admin_key: Identity) -> RecordSet:
-    """Sign the decision for `action` and, if it has a base, the first manifest on that."""
+    """Sign the decision for `action` and, if it has a reset, the first manifest on that."""
     draft = decide(ledger.records, action)
     decision = sign_decision(draft.decision.body, ledger.genesis, admin_key.private_key)
-    if decision.body.base is None:
+    if decision.body.reset is None:
         ledger.add_decisions([decision])
     else:
         manifest = draft.records.manifest

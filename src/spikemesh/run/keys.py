@@ -150,7 +150,7 @@ def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
 
     Raises:
         TicketError: If there is neither a running node nor a bucket.
-        ModerationError: If the invite is unknown or closed, or is another's and this machine lacks the admin key.
+        ModerationError: If the invite is unknown or revoked, or is another's and this machine lacks the admin key.
     """
     key = _find_invite(folder, invite) if invite is not False else None
     # A named invite may be used much later, so its ticket also lists other members, in case this one is offline.
@@ -192,9 +192,9 @@ def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
         key = own if is_own else require_admin_key(folder.read_genesis()).derive_invite(name)
     else:
         key = get_shared_invite(folder)
-    if key is not None and key.id in invites and key.id in roster.closed:
+    if key is not None and key.id in invites and key.id in roster.revoked:
         raise ModerationError(
-            f"the invite {invites[key.id].name!r} has been closed, so its ticket would admit nobody.",
+            f"the invite {invites[key.id].name!r} has been revoked, so its ticket would admit nobody.",
             Remedy("have the admin create another", Task.INVITE),
             Remedy("get a ticket that only follows the run", Task.FOLLOWER_TICKET, path=folder.path),
         )

@@ -31,7 +31,7 @@ YEAR_3000_S = 32_503_680_000
 ROLE_PHRASES = {
     "follower": "because this node's ticket has no invite",
     "invited": "until this node receives the admin's confirmation of its invite",
-    "revoked": "because the admin has closed this node's invite",
+    "revoked": "because the admin has revoked this node's invite",
     "banned": "because the admin has banned this node",
 }
 

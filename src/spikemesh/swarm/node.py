@@ -171,7 +171,7 @@ class Node:
         if self.context.is_sealer:
             return self.admin is not None
         proof = self.context.proof
-        return proof is not None and self.ledger.roster.is_open(proof.invite)
+        return proof is not None and self.ledger.roster.is_invite_active(proof.invite)
 
     def find_members(self) -> list[Peer]:
         """Return the reachable peers that are members, the most recently seen first."""

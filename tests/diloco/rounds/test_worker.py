@@ -480,7 +480,7 @@ def test_withheld_update_changes_no_model_and_resets_the_optimizer(tmp_path: Pat
 @each_backend
 @pytest.mark.parametrize("has_open_invite", [True, False])
 def test_copied_key_is_detected_and_both_copies_count(tmp_path: Path, backend: str, has_open_invite: bool) -> None:
-    """With an open invite the node asks for a new key. Without one, a new key would be no member, so it only warns."""
+    """With an active invite the node asks for a new key. Without one, a new key would be no member, so it warns."""
 
     async def scenario(mesh: Mesh) -> None:
         admin = await mesh.join(0)

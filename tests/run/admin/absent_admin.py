@@ -40,7 +40,7 @@ class Figures:
         num_digests: The same after the admin has returned, including its node.
         num_published: The number of updates that the nodes have acknowledged to their trainers.
         num_lost: How many of those are missing from some node's model in the end.
-        num_nodes_without_ban: The nodes that lack the ban, or have its invite open, in the end.
+        num_nodes_without_ban: The nodes that lack the ban, or have its invite active, in the end.
         has_admin_kept_key: Whether the restored node still has its key.
     """
 
@@ -222,4 +222,4 @@ def _train_until_sealed(sealer: Volunteer, member: Volunteer) -> float:
 
 def _has_ban(node: Volunteer) -> bool:
     is_banned = peer_id(BOB) in read_records(node.folder.path).roster.banned
-    return is_banned and "mallory" in spikemesh.open(node.folder.path).members().closed_invites
+    return is_banned and "mallory" in spikemesh.open(node.folder.path).members().revoked_invites

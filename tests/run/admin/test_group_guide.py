@@ -93,7 +93,7 @@ def test_the_guide_works(tmp_path: Path, text: Path, run: Run, monkeypatch: pyte
         assert {get_digest(node) for node in (admin, group.alice, group.bob)} == {digest}
 
         guide.follow("If a laptop is lost or stolen")
-        assert group.alice.members().closed_invites == ("bob",)
+        assert group.alice.members().revoked_invites == ("bob",)
 
         shutil.rmtree(admin.path)
         shutil.copytree(backup, admin.path)

@@ -45,7 +45,7 @@ def test_files_of_killed_senders_are_deleted_and_not_executed(folder: RunFolder)
         os.utime(path, (time.time() - age_s * STALE_S,) * 2)
     with spikemesh.join(folder.path) as node:
         node.invite("alice")
-        assert node.members().open_invites == ("default", "alice")
+        assert node.members().active_invites == ("default", "alice")
         wait_until(lambda: not any(folder.commands_path.iterdir()), lambda: [*folder.commands_path.iterdir()])
 
 
@@ -60,7 +60,7 @@ def test_unreadable_request_does_not_stop_the_node(folder: RunFolder) -> None:
 def test_concurrent_commands_are_each_executed_once(folder: RunFolder) -> None:
     with spikemesh.join(folder.path) as node, ThreadPoolExecutor(4) as threads:
         assert len({*threads.map(node.invite, "abcd")}) == 4
-    assert sorted(node.members().open_invites) == [*"abcd", "default"]
+    assert sorted(node.members().active_invites) == [*"abcd", "default"]
 
 
 def test_command_starts_the_node_if_it_stops_before_claiming_the_request(folder: RunFolder) -> None:
@@ -72,7 +72,7 @@ def test_command_starts_the_node_if_it_stops_before_claiming_the_request(folder:
             os.utime(request, (0, 0))
             wait_until(lambda: request.stat().st_mtime > 0, lambda: "the sender to keep its request fresh")
         result.result(HANG_S)
-    assert handle.members().open_invites == ("default", "alice") and not any(folder.commands_path.iterdir())
+    assert handle.members().active_invites == ("default", "alice") and not any(folder.commands_path.iterdir())
 
 
 def test_command_is_not_repeated_if_the_node_stops_while_executing_it(folder: RunFolder) -> None:
@@ -83,7 +83,7 @@ def test_command_is_not_repeated_if_the_node_stops_while_executing_it(folder: Ru
             (request := wait_for_request(folder)).rename(request.with_suffix(".running"))
         with pytest.raises(ModerationError, match="stopped while it was executing"):
             result.result(HANG_S)
-    assert handle.members().open_invites == ("default",) and not any(folder.commands_path.iterdir())
+    assert handle.members().active_invites == ("default",) and not any(folder.commands_path.iterdir())
 
 
 def test_command_does_not_wait_forever_for_a_node_that_has_restarted(folder: RunFolder) -> None:

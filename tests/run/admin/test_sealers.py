@@ -128,7 +128,7 @@ def test_a_ban_asks_for_confirmation_if_no_other_sealer_responds(
     assert code == 0 and "no other sealer" not in out
 
 
-def test_a_base_needs_force_while_a_higher_one_has_not_arrived(admin: spikemesh.Run, run: Run) -> None:
+def test_a_reset_needs_force_while_a_higher_one_has_not_arrived(admin: spikemesh.Run, run: Run) -> None:
     with open_stopped_ledger(RunFolder(admin.path)) as ledger:
         (update,) = ledger.records
         body = decide(ledger.records, Retract((update.id,))).decision.body
@@ -170,7 +170,7 @@ def test_a_command_waits_for_a_slow_sealer_or_relay(
     assert run_in_virtual_time(scenario()) == num_reached
 
 
-def test_only_a_base_waits_as_long_as_its_sum_takes_to_download(admin: spikemesh.Run) -> None:
+def test_only_a_reset_waits_as_long_as_its_sum_takes_to_download(admin: spikemesh.Run) -> None:
     before = read_records(admin.path)
     after = decide(before, RemoveSealer(peer_id(BOB))).records
     body = replace(after.manifest.body, chunks=(BlobRef(bytes(32), DELIVERY_BYTES_PER_S),) * 3600)
@@ -199,7 +199,7 @@ def test_removing_a_forger_returns_to_the_newest_point_before_its_sum(
     assert f"this returns to the restore point {pin.name}" in out
     assert get_digest(admin) == digest
     records = read_records(admin.path)
-    assert records.manifest.body.base.number == 1 and peer_id(BOB) not in records.roster.sealers
+    assert records.manifest.body.reset.number == 1 and peer_id(BOB) not in records.roster.sealers
     assert admin.retract([update]).is_signed
 
 

@@ -162,7 +162,7 @@ def test_node_that_was_named_while_offline_is_told() -> None:
     assert not list(AlertMonitor(Path("/nonexistent")).poll(stats))
 
 
-def test_base_without_a_manifest_is_reported_late_and_audited_once() -> None:
+def test_reset_without_a_manifest_is_reported_late_and_audited_once() -> None:
     async def scenario(mesh: Mesh) -> None:
         node = await mesh.join(0, gossip=NO_GOSSIP)
         (record,) = await mesh.publish(0)
@@ -174,7 +174,7 @@ def test_base_without_a_manifest_is_reported_late_and_audited_once() -> None:
                 await watcher.wait(4)
                 assert not watcher.list_warnings()
                 await watcher.wait(10)
-            assert watcher.list_warnings() == [AuditFinding(finding="base_pending", kind="retraction")]
+            assert watcher.list_warnings() == [AuditFinding(finding="reset_pending", kind="retraction")]
             assert audit.call_count == 1
 
     run_in_mesh("gossip", scenario)
@@ -222,13 +222,13 @@ def test_wrong_sum_names_its_signer() -> None:
 
 def test_simultaneous_findings_all_reach_the_log_with_their_remedies() -> None:
     commands = {
-        AuditFinding(finding="base_pending", kind="rollback"): "admin sync",
+        AuditFinding(finding="reset_pending", kind="rollback"): "admin sync",
         AuditFinding(finding="removal_lost", kind="retraction", update="ab"): "admin retract",
         AuditFinding(finding="removal_lost", kind="restore", update="ab"): "admin rollback",
         AuditFinding(finding="sealer_not_removed", key="cd"): "--remove",
         AuditFinding(finding="sealed_after_ban", key="cd", update="ab"): "admin retract",
     }
-    stats = make_statistics(sealing=SealingStatistics(findings=tuple(commands), base_pending_s=1e6))
+    stats = make_statistics(sealing=SealingStatistics(findings=tuple(commands), reset_pending_s=1e6))
     logged: list[Event] = []
 
     async def scenario() -> None:

@@ -27,7 +27,7 @@ def test_only_own_retracted_updates_are_listed(tmp_path: Path) -> None:
         await node.admin.apply(Rollback(last))
         stats = collect_statistics(node, LifetimeTotals(), None)
         assert stats.retracted_updates == (own.hex(),)
-        assert (stats.role, stats.base_number, stats.num_records, stats.num_updates) == ("sealer", 2, 4, 1)
+        assert (stats.role, stats.reset_number, stats.num_records, stats.num_updates) == ("sealer", 2, 4, 1)
 
     run_in_cluster(tmp_path, scenario)
 

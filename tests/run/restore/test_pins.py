@@ -46,10 +46,10 @@ def roll_back_everything(ledger: Ledger) -> None:
 def drop_the_tail(ledger: Ledger) -> None:
     """Change the rollback id without sealing, which drops the unsealed updates together with their deltas."""
     sealed = RecordSet(ledger.roster, ledger.manifest)
-    adopt_base(ledger, decide_restore(sealed, sealed), ledger.manifest.body.chunks)
+    adopt_reset(ledger, decide_restore(sealed, sealed), ledger.manifest.body.chunks)
 
 
-def adopt_base(ledger: Ledger, draft: Draft, chunks: tuple[BlobRef, ...]) -> None:
+def adopt_reset(ledger: Ledger, draft: Draft, chunks: tuple[BlobRef, ...]) -> None:
     decision = sign_decision(draft.decision.body, ledger.genesis, ADMIN_KEY.private_key)
     assert ledger.adopt(sign_draft(ledger, draft.records.manifest, chunks, ADMIN_KEY), [decision])
 
@@ -59,7 +59,7 @@ def retract_without_the_delta(ledger: Ledger) -> None:
     draft = decide(ledger.records, Retract((first.id,)))
     chunks = ledger.seal(draft.records.manifest)
     ledger.store.blobs.delete(first.body.delta_hash)
-    adopt_base(ledger, draft, chunks)
+    adopt_reset(ledger, draft, chunks)
 
 
 ATTACKS = [
@@ -180,7 +180,7 @@ def test_returning_to_the_pin_restores_its_updates_and_sum(node: Keeping, attack
     draft = decide_restore(ledger.records, read_point_records(node.pin.path, ledger.genesis))
     assert draft.records.manifest.body.rollback_id != ledger.manifest.body.rollback_id
     with open_sum(node.pin.path, ledger.genesis) as total:
-        adopt_base(ledger, draft, ledger.sums.store_chunks(total))
+        adopt_reset(ledger, draft, ledger.sums.store_chunks(total))
     assert ledger.sum_check.wrong is None
     assert get_visible(ledger.records) == get_visible(before.records)
     assert ledger.replica.accumulator == before.accumulator

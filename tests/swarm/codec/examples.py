@@ -38,7 +38,6 @@ from spikemesh.swarm.codec import (
 from spikemesh.swarm.codec.decisions import encode_roster
 from spikemesh.swarm.codec.messages import GetPoints, PointInfo, Points
 from spikemesh.swarm.crdt import (
-    BaseRef,
     BlobRef,
     DecisionBody,
     Genesis,
@@ -48,13 +47,14 @@ from spikemesh.swarm.crdt import (
     LocalTensor,
     ManifestBody,
     Removal,
+    ResetRef,
     Roster,
     SyncMessage,
     Update,
 )
 from spikemesh.swarm.crdt.history import pack_records
 from spikemesh.swarm.crdt.manifest import hash_removals
-from spikemesh.swarm.crdt.roster import Base, Closure
+from spikemesh.swarm.crdt.roster import HistoryReset, Revocation
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, BufferSpec, TensorSpec, find_chunk_bounds
 
 CHUNK = CHUNK_COORDINATES
@@ -114,19 +114,19 @@ REMOVALS = (Removal(1, 2, "retracted"),)
 DECISION = sign_decision(
     DecisionBody(run_id=RUN_ID, seq=1, num_updates=0, invites=(Invite("lab", b"\x04" * 32),)), GENESIS, ADMIN_KEY
 )
-BASE_DECISION = sign_decision(
+RESET_DECISION = sign_decision(
     DecisionBody(
         run_id=RUN_ID,
         seq=2,
         num_updates=len(HISTORY),
         invites=(Invite("class", b"\x05" * 32),),
-        closures=(Closure(b"\x04" * 32, kept=(AUTHOR,)),),
+        revocations=(Revocation(b"\x04" * 32, kept=(AUTHOR,)),),
         banned=(b"\x01" * 32,),
         sealers=(b"\x06" * 32,),
         exempt=(b"\x07" * 32,),
-        base=Base(
+        reset=HistoryReset(
             number=1,
-            parent=BaseRef(0, 0, RUN_ID),
+            parent=ResetRef(0, 0, RUN_ID),
             kind="restore",
             rollback_id=5,
             removals_hash=hash_removals(REMOVALS),
@@ -140,14 +140,14 @@ BASE_DECISION = sign_decision(
 )
 """A decision that has every field, unlike `DECISION`."""
 
-ROSTER = Roster.initial(GENESIS, RUN_ID).insert([DECISION, BASE_DECISION])
+ROSTER = Roster.initial(GENESIS, RUN_ID).insert([DECISION, RESET_DECISION])
 STORED_ROSTER = encode_roster(ROSTER)
 
 MANIFEST = sign_manifest(
     ManifestBody(
         run_id=RUN_ID,
         signer=AUTHOR,
-        base=BASE_DECISION.base_ref,
+        reset=RESET_DECISION.reset_ref,
         rollback_id=5,
         removals=REMOVALS,
         num_updates=len(HISTORY),

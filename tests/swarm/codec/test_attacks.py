@@ -39,7 +39,6 @@ from tests.kernels.implementations import ALL, using
 from tests.support.deltas import decode_delta
 from tests.swarm.codec.attacks import decisions, deltas, genesis, manifests, messages, records
 from tests.swarm.codec.examples import (
-    BASE_DECISION,
     CHUNK,
     DECISION,
     GENESIS,
@@ -47,6 +46,7 @@ from tests.swarm.codec.examples import (
     HELLO,
     MANIFEST,
     PAGE,
+    RESET_DECISION,
     RUN_ID,
     SECRET_TICKET,
     STORED_ROSTER,
@@ -122,7 +122,7 @@ FORMATS: dict[str, tuple[Reencoder, bytes]] = {
     "guest's update": (reencode_record, GUEST_UPDATE.wire),
     "manifest": (reencode_manifest, MANIFEST.wire),
     "decision": (reencode_decision, DECISION.wire),
-    "decision with a base": (reencode_decision, BASE_DECISION.wire),
+    "decision with a reset": (reencode_decision, RESET_DECISION.wire),
     "page": (reencode_page, PAGE),
     "genesis": (reencode_genesis, encode_genesis(GENESIS)),
     "hello": (reencode_message, encode_message(HELLO)),

@@ -42,7 +42,6 @@ from tests.swarm.codec.examples import (
     ADMIN,
     ADMIN_KEY,
     AUTHOR,
-    BASE_DECISION,
     BODY,
     DECISION,
     GENESIS,
@@ -55,6 +54,7 @@ from tests.swarm.codec.examples import (
     MANIFEST,
     PAGE,
     PROOF,
+    RESET_DECISION,
     ROSTER,
     RUN_ID,
     UPDATE,
@@ -69,7 +69,7 @@ ENCODINGS = {
     "update": UPDATE.wire,
     "guest_update": GUEST_UPDATE.wire,
     "decision": DECISION.wire,
-    "base_decision": BASE_DECISION.wire,
+    "reset_decision": RESET_DECISION.wire,
     "manifest": MANIFEST.wire,  # It holds the hash of `PAGE`, and so fixes that encoding as well.
 }
 
@@ -82,14 +82,14 @@ def test_golden_encoding(name: str) -> None:
 def test_ids_are_hashes_of_the_encodings() -> None:
     for name, digest in {"genesis": RUN_ID, "update": UPDATE.id, "manifest": MANIFEST.id}.items():
         assert digest == blake3(ENCODINGS[name]).digest()
-    for decision in (DECISION, BASE_DECISION):
+    for decision in (DECISION, RESET_DECISION):
         assert decision.id == blake3(decision.wire[64:]).digest() == Decision.draft(decision.body).id
 
 
-def test_manifest_extends_the_base_whose_hashes_follow_the_specification() -> None:
-    base = BASE_DECISION.body.base
-    assert base.history_hash == blake3(blake3(PAGE).digest()).digest()
-    assert base.removals_hash == blake3(encode([[1, 2, "retracted"]])).digest()
+def test_manifest_extends_the_reset_whose_hashes_follow_the_specification() -> None:
+    reset = RESET_DECISION.body.reset
+    assert reset.history_hash == blake3(blake3(PAGE).digest()).digest()
+    assert reset.removals_hash == blake3(encode([[1, 2, "retracted"]])).digest()
     assert ROSTER.find_flaw(MANIFEST.body) is None
 
 
@@ -175,10 +175,10 @@ def test_stored_roster_round_trip(roster: Roster) -> None:
 
 def test_only_new_decisions_are_verified() -> None:
     roster = Roster.initial(GENESIS, RUN_ID).insert([DECISION])
-    wires = [bytes(64) + DECISION.wire[64:], BASE_DECISION.wire, BASE_DECISION.wire]
-    assert decode_new_decisions(wires, roster, GENESIS, run_id=RUN_ID) == [BASE_DECISION]
+    wires = [bytes(64) + DECISION.wire[64:], RESET_DECISION.wire, RESET_DECISION.wire]
+    assert decode_new_decisions(wires, roster, GENESIS, run_id=RUN_ID) == [RESET_DECISION]
     with pytest.raises(InvalidData, match="no valid signature"):
-        decode_new_decisions([bytes(64) + BASE_DECISION.wire[64:]], roster, GENESIS, run_id=RUN_ID)
+        decode_new_decisions([bytes(64) + RESET_DECISION.wire[64:]], roster, GENESIS, run_id=RUN_ID)
 
 
 def test_roster_of_the_smallest_decisions_fits_in_a_message() -> None:

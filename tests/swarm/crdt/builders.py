@@ -78,7 +78,7 @@ def finish_decision(draft: Decision) -> Decision:
 def apply_draft(records: RecordSet, draft: Draft) -> RecordSet:
     """Return the admin's record set after it has signed `draft`."""
     records = records.with_decisions([finish_decision(draft.decision)])
-    if draft.decision.body.base is None:
+    if draft.decision.body.reset is None:
         return records
     manifest = draft.records.manifest
     return records.with_manifest(make_manifest(manifest.body, manifest.history))

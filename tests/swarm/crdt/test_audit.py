@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from spikemesh.errors import ModerationError
 from spikemesh.swarm.crdt import RecordSet
-from spikemesh.swarm.crdt.audit import BasePending, RemovalLost, SealedAfterBan, SealerNotRemoved, audit
+from spikemesh.swarm.crdt.audit import RemovalLost, ResetPending, SealedAfterBan, SealerNotRemoved, audit
 from spikemesh.swarm.crdt.moderation import Action, AddSealer, BanInvite, BanKey, RemoveSealer, Retract, Rollback
 from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, START, Seal, Step, apply, make_record, merge
 
@@ -19,16 +19,16 @@ RUN = apply(START, AddSealer(ADA), AddSealer(BO), AddSealer(CY), *UPDATES[:2], S
 
 
 def make_rival_removals() -> tuple[RecordSet, RecordSet]:
-    """Return a base that removes Ada, and a higher one that does not, on which Ada has sealed."""
+    """Return a reset that removes Ada, and a higher one that does not, on which Ada has sealed."""
     removal = apply(RUN, RemoveSealer(ADA))
     rival = apply(RUN, RemoveSealer(BO), RemoveSealer(CY), make_record(ADA), Seal(ADA))
     return removal, rival
 
 
-def test_base_is_pending_until_a_manifest_on_it_arrives() -> None:
+def test_reset_is_pending_until_a_manifest_on_it_arrives() -> None:
     admin = apply(RUN, Rollback(UPDATES[1].id))
     waiting = RUN.with_decisions(admin.roster.signed)
-    assert list(audit(waiting)) == [BasePending("rollback")]
+    assert list(audit(waiting)) == [ResetPending("rollback")]
     assert not list(audit(merge(waiting, admin)))
 
 
@@ -54,12 +54,12 @@ def test_sealer_that_was_banned_from_old_state_is_reported_until_it_is_removed()
     assert not list(audit(apply(records, RemoveSealer(ADA))))
 
 
-def test_node_that_gives_up_a_void_manifest_for_a_lower_base_reports_that() -> None:
-    """This is the one case in which a node goes back to a lower base."""
+def test_node_that_gives_up_a_void_manifest_for_a_lower_reset_reports_that() -> None:
+    """This is the one case in which a node goes back to a lower reset."""
     removal, rival = make_rival_removals()
     records = merge(rival, removal)
     assert records.manifest is removal.manifest
-    assert list(audit(records)) == [BasePending("retraction")]
+    assert list(audit(records)) == [ResetPending("retraction")]
 
 
 @pytest.mark.parametrize("ban", [BanKey(WORKER), BanInvite("default")])

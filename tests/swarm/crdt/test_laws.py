@@ -92,7 +92,7 @@ def deliver(replica: Replica, items: Iterable[Item]) -> Replica:
 
 @given(runs(), st.data())
 def test_order_of_arrival_does_not_matter(items: list[Item], data: st.DataObject) -> None:
-    """A manifest may arrive before its base, and an update before both. Peers then offer them again."""
+    """A manifest may arrive before its reset, and an update before both. Peers then offer them again."""
     kinds = [Decision, Manifest, Record]
     in_order = deliver(Replica(START, ZERO), sorted(items, key=lambda item: kinds.index(type(item))))
     shuffled = deliver(Replica(START, ZERO), data.draw(st.permutations(items)) * len(kinds))
@@ -110,7 +110,7 @@ def test_decisions_form_a_grow_only_set_whose_exclusions_are_permanent(items: li
         assert roster.decisions.keys() == {*old.decisions, decision.id}
         assert roster.banned >= old.banned
         assert roster.sealers.isdisjoint(old.removed_sealers)
-        assert all(roster.closed[invite] <= kept for invite, kept in old.closed.items())
+        assert all(roster.revoked[invite] <= kept for invite, kept in old.revoked.items())
     at_once = START.roster.insert(decisions)
     assert (roster.digest, roster.signed) == (at_once.digest, at_once.signed)
     assert (roster.admitted, roster.removed_sealers) == (at_once.admitted, at_once.removed_sealers)
@@ -148,12 +148,12 @@ def test_every_state_is_as_if_only_its_visible_updates_had_existed(items: list[I
 @pytest.mark.parametrize(
     ("record", "counts"),
     [
-        pytest.param(make_record(ADA), True, id="open invite"),
+        pytest.param(make_record(ADA), True, id="active invite"),
         pytest.param(make_record(FOUNDER, invite=None), True, id="sealer without an invite"),
         pytest.param(make_record(ADA, invite=None), False, id="no invite"),
         pytest.param(make_record(ADA, invite=b"unknown"), False, id="unknown invite"),
-        pytest.param(make_record(ADA, invite=LAB), False, id="closed invite"),
-        pytest.param(make_record(BO), False, id="banned key with an open invite"),
+        pytest.param(make_record(ADA, invite=LAB), False, id="revoked invite"),
+        pytest.param(make_record(BO), False, id="banned key with an active invite"),
         pytest.param(make_record(ADA, rollback_id=1), False, id="another rollback id"),
         pytest.param(make_guest_record(FOUNDER, CY), True, id="guest of a sealer"),
         pytest.param(make_guest_record(ADA, CY), False, id="guest of a member"),
@@ -169,7 +169,7 @@ def test_updates_with_the_same_sequence_number_both_count() -> None:
     assert apply(START, make_record(ADA, weight=1), make_record(ADA, weight=2)).counts == {ADA: 2}
 
 
-def test_longer_history_wins_on_one_base_but_never_against_a_higher_base() -> None:
+def test_longer_history_wins_on_one_reset_but_never_against_a_higher_reset() -> None:
     shared = apply(START, AddSealer(ADA))
     shorter = apply(shared, make_record(BO), Seal())
     longer = apply(shared, make_record(CY, 1), make_record(CY, 2), Seal(ADA))

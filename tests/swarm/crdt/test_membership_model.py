@@ -14,7 +14,7 @@ NUM_QUICK_HISTORIES = 250
 
 FAULTS = {
     "backup restored",
-    "base lost",
+    "reset lost",
     "full disk",
     "guest delta accepted twice",
     "manifest found void",

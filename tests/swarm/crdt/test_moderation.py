@@ -62,7 +62,7 @@ def can_publish(records: RecordSet, key: bytes, invite: bytes | None = DEFAULT) 
 def test_action_that_removes_nothing_signs_no_manifest(action: Action) -> None:
     draft = decide(RUN, action)
     assert sign_decision(draft.decision.body, GENESIS, ADMIN_KEY.private_key).id == draft.decision.id
-    assert draft.decision.body.base is None
+    assert draft.decision.body.reset is None
     assert draft.records.manifest is RUN.manifest
 
 
@@ -78,14 +78,14 @@ def test_action_that_removes_nothing_signs_no_manifest(action: Action) -> None:
         Rollback(IDS[1]),
     ],
 )
-def test_removal_seals_the_tail_in_a_valid_manifest_on_a_new_base(action: Action) -> None:
+def test_removal_seals_the_tail_in_a_valid_manifest_on_a_new_reset(action: Action) -> None:
     draft = decide(apply(RUN, AddSealer(CY)), action)
     decision = sign_decision(draft.decision.body, GENESIS, ADMIN_KEY.private_key)
     roster = RUN.roster.insert([decision])
     manifest = draft.records.manifest
     assert tuple(manifest.history) == UPDATES
     assert roster.find_flaw(manifest.body) is None
-    assert roster.starts_with_base(manifest)
+    assert roster.starts_with_reset(manifest)
     assert sign_manifest(manifest.body, GENESIS, ADMIN_KEY.private_key).rank > RUN.manifest.rank
     assert (manifest.body.rollback_id != 0) == isinstance(action, Rollback)
 
@@ -106,16 +106,16 @@ def test_sealer_needs_no_invite_and_validates_guests_until_it_is_removed() -> No
 
 
 @pytest.mark.parametrize(("retract", "visible"), [(False, [0, 1, 2, 3, 4]), (True, [0, 2, 3])])
-def test_ban_closes_the_invite_and_keeps_its_other_users(retract: bool, visible: list[int]) -> None:
+def test_ban_revokes_the_invite_and_keeps_its_other_users(retract: bool, visible: list[int]) -> None:
     records = apply(RUN, BanKey(ADA, retract))
     assert list_visible(records) == visible
     assert [key for key in (FOUNDER, ADA, BO, FRESH) if can_publish(records, key)] == [FOUNDER, BO]
     assert can_publish(records, FRESH, LAB) and not can_publish(records, ADA, LAB)
 
 
-def test_ban_closes_every_invite_that_the_key_has_used() -> None:
+def test_ban_revokes_every_invite_that_the_key_has_used() -> None:
     records = apply(RUN, make_record(ADA, 3, LAB), BanKey(ADA))
-    assert not any(map(records.roster.is_open, records.roster.invites))
+    assert not any(map(records.roster.is_invite_active, records.roster.invites))
     assert records.roster.admitted == {FOUNDER, BO, CY}
 
 
@@ -132,7 +132,7 @@ def test_ban_of_a_guest_does_not_affect_the_sealer_that_signed_for_it() -> None:
     records = apply(RUN, make_guest_record(FOUNDER, FRESH), BanKey(FRESH, retract=True))
     assert get_visible(records) == get_visible(RUN)
     assert records.roster.sealers == {FOUNDER}
-    assert records.roster.is_open(DEFAULT)
+    assert records.roster.is_invite_active(DEFAULT)
 
 
 def test_ban_exempts_only_the_oldest_updates_that_the_admin_has_seen() -> None:
@@ -248,7 +248,7 @@ def test_restore_makes_exactly_the_updates_of_the_point_count(data: st.DataObjec
 
     assert get_visible(restored) == get_visible(point)
     assert restored.roster.find_flaw(manifest.body) is None
-    assert restored.roster.starts_with_base(manifest)
+    assert restored.roster.starts_with_reset(manifest)
     assert manifest.body.rollback_id not in (point.manifest.body.rollback_id, current.manifest.body.rollback_id)
     assert (BO in restored.roster.banned) == isinstance(action, BanKey)
     if isinstance(action, RemoveSealer):  # The sealer may have padded the history.

@@ -161,7 +161,7 @@ def test_ban_survives_a_backup_that_trains_a_longer_history(backend: Backend, re
             records = node.ledger.records
             assert all(records.is_visible(record.id) for record in honest)
             assert records.is_visible(early.id) != retract
-            # A ban never invalidates a seal. But a retraction is a base, which outranks any longer history.
+            # A ban never invalidates a seal. But a retraction is a reset, which outranks any longer history.
             assert list(audit(records)) == ([] if retract else [SealedAfterBan(peer_id(ATTACKER).hex(), late.id.hex())])
             assert not await node.publish(*make_update(ATTACKER, 3))
             assert not await node.publish(*make_update(ATTACKER + 1, 1))

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from spikemesh.swarm.codec import GetBlob, GetPartHashes, Message
 from spikemesh.swarm.codec.records import MAX_RECORD_BYTES
-from spikemesh.swarm.crdt import BaseRef, Rank, SyncMessage
+from spikemesh.swarm.crdt import Rank, ResetRef, SyncMessage
 from spikemesh.swarm.crdt.sync import MAX_RECORDS
 from tests.support.sim.fixtures import make_update
 from tests.swarm.hostile.attackers import EMPTY_MESSAGE
@@ -26,7 +26,7 @@ READ_BLOB = "tests.support.sim.disk.MemoryBlobs.read_range"
 
 
 def make_sync(**fields: Any) -> SyncMessage:
-    return replace(EMPTY_MESSAGE, rank=Rank(BaseRef(0, 1, bytes(32)), 1, bytes(32)), **fields)
+    return replace(EMPTY_MESSAGE, rank=Rank(ResetRef(0, 1, bytes(32)), 1, bytes(32)), **fields)
 
 
 EXPENSIVE_CALLS = {

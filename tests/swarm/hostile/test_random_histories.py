@@ -12,10 +12,10 @@ from tests.support.sim.history import InvariantViolation
 from tests.support.sim.membership import run_random_history
 
 SHORT_SEEDS = [*range(30), 811]
-"""In history 811, only an admin who is no member has the base that the other nodes must download from a bucket."""
+"""In history 811, only an admin who is no member has the reset that the other nodes must download from a bucket."""
 SITUATIONS = {
     *("AddInvite", "AddSealer", "RemoveSealer", "BanKey", "BanInvite", "Retract", "Rollback", "restore"),
-    *("absent admin", "stale admin", "stale sealer", "rival base", "race", "return to the tail"),
+    *("absent admin", "stale admin", "stale sealer", "rival reset", "race", "return to the tail"),
     *("dishonest seal", "reported sum", "seal by a removed sealer", "seal by a non-sealer"),
     *("equivocation", "guest", "outsider", "withheld delta", "withholding node"),
     *("gossip", "bucket", "mixed", "crash", "partition", "pause", "pruning", "snapshot", "full pages"),
@@ -27,11 +27,11 @@ BROKEN_RULES: dict[str, tuple[str, Callable[..., Any]]] = {
     "anyone may seal": ("crdt.roster.Roster.find_flaw", lambda *_: None),
     "a removed sealer may seal": ("crdt.roster.Roster.is_void", lambda *_: False),
     "a removed update may return": ("crdt.manifest.Manifest.leaves_room_for", lambda *_: True),
-    "no sum is checked": ("node.pins._recompute", lambda *_: None),
-    "a base may have a wrong sum": ("node.admin.check_base", lambda *_, **__: None),
-    "no sealer seals unasked": ("node.sealer.is_seal_due", lambda _: False),
-    "the archive is empty": ("node.archive._find_start", lambda manifest, _: len(manifest.history)),
-    "the archive has no limit": ("node.archive._find_start", lambda *_: 0),
+    "no sum is checked": ("ledger.pins._recompute", lambda *_: None),
+    "a reset may have a wrong sum": ("roles.admin.check_reset", lambda *_, **__: None),
+    "no sealer seals unasked": ("roles.sealer.is_seal_due", lambda _: False),
+    "the archive is empty": ("ledger.archive._find_start", lambda manifest, _: len(manifest.history)),
+    "the archive has no limit": ("ledger.archive._find_start", lambda *_: 0),
     "the index finds nothing": ("codec.pages.PageIndex.find", lambda *_: []),
 }
 """Functions in `spikemesh.swarm`, and what to replace them with. The model in tests/swarm/crdt breaks the others."""

@@ -51,15 +51,15 @@ def test_current_sealers_forgery_is_adopted_and_reported(backend: Backend) -> No
     run_scenario(scenario, backend, is_public=False)
 
 
-@pytest.mark.parametrize("base", ["old", "new"])
-def test_removed_sealer_has_no_effect_on_members_or_newcomers(backend: Backend, base: str) -> None:
+@pytest.mark.parametrize("reset", ["old", "new"])
+def test_removed_sealer_has_no_effect_on_members_or_newcomers(backend: Backend, reset: str) -> None:
     """It signs more manifests than a node reads in one poll of a bucket, and validates a guest."""
 
     async def scenario(run: Run) -> None:
         attacker = await start_with_sealer(run)
         before = run.admin.ledger.replica
         await run.decide(RemoveSealer(SEALER.id))
-        replica = before if base == "old" else run.admin.ledger.replica
+        replica = before if reset == "old" else run.admin.ledger.replica
         for key in range(MAX_MANIFEST_READS + 2):
             await attacker.offer(key, forge_seal(attacker, replica), list(run.nodes.values()))
         attacker.invite = None

@@ -127,7 +127,7 @@ async def run_session(folder: Path, seed: int, log_fd: int, announced: Sequence[
 
 def check(ledger: Ledger, announced: Sequence[Announcement]) -> None:
     assert not ledger.lost_at_start
-    assert ledger.manifest.body.base == ledger.roster.highest_base, "a base and its manifest were stored separately"
+    assert ledger.manifest.body.reset == ledger.roster.highest_reset, "a reset and its manifest were stored separately"
     expected = {*ledger.manifest.signed.blobs, *list_copies(ledger.records)}
     expected |= {record.body.delta_hash for record in ledger.records}
     assert set(ledger.store.blobs.hashes()) <= expected.union(ledger.staging.list_blobs()), "a blob has leaked"

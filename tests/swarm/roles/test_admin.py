@@ -32,7 +32,7 @@ def test_decisions_on_an_outdated_copy_are_added_to_the_others(backend: str) -> 
         roster = first.ledger.roster
         assert roster.banned == {peer_id(6), peer_id(7)}
         assert roster.sealers == {peer_id(0), peer_id(5)}
-        assert roster.is_open(invite.key)
+        assert roster.is_invite_active(invite.key)
         assert not first.ledger.records.is_visible(records[0].id)
 
     run_in_mesh(backend, scenario)

@@ -15,7 +15,7 @@ from blake3 import blake3
 from spikemesh.errors import TransportError
 from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES, decode_manifest
-from spikemesh.swarm.crdt import BaseRef, Rank
+from spikemesh.swarm.crdt import Rank, ResetRef
 from spikemesh.swarm.crdt.moderation import Retract, Rollback
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.bucket.client import BucketClient
@@ -232,8 +232,8 @@ def test_malicious_objects_are_ignored_and_retried_with_backoff(tmp_path: Path) 
         raw.put(f"updates/{'cd' * 32}/x", b"a folder where a file belongs")
         raw.put(f"wanted/{'ef' * 32}", b"")
         raw.put("wanted/what", b"")
-        raw.put(f"manifests/{format_rank(Rank(BaseRef(0, 9, RUN_ID), 9, blake3(b'x').digest()))}", b"x")
-        raw.put(f"manifests/{format_rank(Rank(BaseRef(0, 8, RUN_ID), 8, bytes(32)))}", bytes(MAX_MANIFEST_BYTES + 1))
+        raw.put(f"manifests/{format_rank(Rank(ResetRef(0, 9, RUN_ID), 9, blake3(b'x').digest()))}", b"x")
+        raw.put(f"manifests/{format_rank(Rank(ResetRef(0, 8, RUN_ID), 8, bytes(32)))}", bytes(MAX_MANIFEST_BYTES + 1))
         node = await start_bucket_node(cluster, 1, bucket)
         before = get_digests(node)
         await cluster.clock.sleep(200)

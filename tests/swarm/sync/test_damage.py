@@ -188,10 +188,10 @@ def test_damaged_blob_has_no_part_hashes_until_it_is_repaired(tmp_path: Path) ->
     run_in_mesh("gossip", scenario, tmp_path)
 
 
-@pytest.mark.parametrize("has_base", [False, True], ids=["another sealer", "a base"])
+@pytest.mark.parametrize("has_reset", [False, True], ids=["another sealer", "a reset"])
 @pytest.mark.parametrize("has_copy", [True, False], ids=["with the roster's copy", "without it"])
 def test_lost_database_is_rebuilt_with_its_decisions_or_not_at_all(
-    tmp_path: Path, has_base: bool, has_copy: bool
+    tmp_path: Path, has_reset: bool, has_copy: bool
 ) -> None:
     folder = tmp_path / "node-1"
 
@@ -200,12 +200,12 @@ def test_lost_database_is_rebuilt_with_its_decisions_or_not_at_all(
         await mesh.decide(BanKey(peer_id(7)))
         await mesh.decide(AddSealer(peer_id(1)))
         await mesh.settle(3)
-        if has_base:
+        if has_reset:
             await mesh.decide(Retract((records[0].id,)))
         else:
             await mesh.seal(1)
         await mesh.publish(1)
-        await mesh.settle(3 if has_base else 4)
+        await mesh.settle(3 if has_reset else 4)
         before = mesh.nodes[1].ledger.replica
         await mesh.stop(1)
         (folder / "node.sqlite").unlink()

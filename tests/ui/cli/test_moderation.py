@@ -87,7 +87,7 @@ def test_members_lists_who_contributes_what(poisoned: PoisonedRun, run: Run) -> 
         ("[/red]bob", "member", "default", 1, 3),
     ]
     code, out, _ = run("admin", "members", poisoned.path)
-    assert code == 0 and "open invites: default, alice" in out and all(key[:10] in out for key in KEYS.values())
+    assert code == 0 and "active invites: default, alice" in out and all(key[:10] in out for key in KEYS.values())
     assert f"sealers: {result['members'][0]['key'][:10]}\n" in out
 
 
@@ -137,7 +137,7 @@ def test_invite_prints_a_ticket_with_a_new_open_invite(poisoned: PoisonedRun, ru
     for name, ticket in tickets.items():
         decoded = decode_ticket(ticket)
         invite = roster.invites[Identity(decoded.invite or b"").id]
-        assert invite.name == name and roster.is_open(invite.key)
+        assert invite.name == name and roster.is_invite_active(invite.key)
         assert roster.sealers == {decoded.peers[0].id}
 
 
@@ -168,9 +168,9 @@ def test_ticket_carries_the_chosen_invite(stopped: PoisonedRun, run: Run, monkey
 def test_banning_a_key_keeps_its_work_and_the_invites_other_users(poisoned: PoisonedRun, run: Run) -> None:
     _, digest = poisoned.read_state()
     code, out, _ = run("admin", "ban", poisoned.path, KEYS[DESKTOP][:6].upper())
-    assert code == 0 and "closed the invite alice" in out and f"stay members: {KEYS[LAPTOP][:10]}" in out
+    assert code == 0 and "revoked the invite alice" in out and f"stay members: {KEYS[LAPTOP][:10]}" in out
     assert get_roles(poisoned.path) == ["member", "banned", "member"] and poisoned.read_state()[1] == digest
-    assert spikemesh.open(poisoned.path).members().closed_invites == ("alice",)
+    assert spikemesh.open(poisoned.path).members().revoked_invites == ("alice",)
     outcome = run_json(run, "admin", "ban", poisoned.path, "--invite", "alice")
     assert outcome["excluded_keys"] == [KEYS[LAPTOP]] and get_roles(poisoned.path) == ["revoked", "banned", "member"]
 
@@ -272,7 +272,7 @@ def test_impossible_commands_change_nothing(poisoned: PoisonedRun, run: Run) -> 
     (founder,) = handle.members().sealers
     cases = {
         ("invite", "alice"): "has been used already",
-        ("invite", "default"): "has been used already",  # The ban has closed it.
+        ("invite", "default"): "has been used already",  # The ban has revoked it.
         ("ban", "0123456789"): "no keys start with",
         ("ban", "alice"): "pass it as an invite (--invite)",
         ("ban", founder): "without a sealer",

@@ -11,7 +11,7 @@ import torch
 from spikemesh.diloco.attached.arrays import Array, compute_fingerprint, from_array, to_array
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.run.attached_model import format_names, is_same_fingerprint, unpack_initial_buffers
-from spikemesh.swarm.crdt import BaseRef, Buffers, Genesis, Replica
+from spikemesh.swarm.crdt import Buffers, Genesis, Replica, ResetRef
 from spikemesh.utils.coordinates import BufferSpec, Vector
 
 logger = logging.getLogger("spikemesh")
@@ -23,7 +23,7 @@ class SharedBuffers:
     A tensor that does not fit its entry there is left alone, and `LocalState` warns of it.
 
     Attributes:
-        base: The base under which the buffers were last loaded. After a removal, they must be loaded again.
+        reset: The reset under which the buffers were last loaded. After a removal, they must be loaded again.
     """
 
     def __init__(self, model: AttachedModel, genesis: Genesis, initial_tensors: Mapping[str, Vector]) -> None:
@@ -33,7 +33,7 @@ class SharedBuffers:
         self._unchanged: dict[str, bytes] = {}
         """The values of the buffers that have not changed since they were loaded."""
         self._with_nan: set[str] = set()
-        self.base: BaseRef | None = None
+        self.reset: ResetRef | None = None
 
     def _list_fitting(self) -> list[BufferSpec]:
         return [spec for spec in self._specs if self._model.fits(spec)]
@@ -43,12 +43,12 @@ class SharedBuffers:
 
     def load(self, replica: Replica) -> None:
         """Overwrite the model's buffers with those of `replica`."""
-        if self.base is None:
+        if self.reset is None:
             self._report_replaced(replica.buffers)
             self._write(self._initial)
             self._model.remember_initial_buffers()
         self._write({**self._initial, **replica.buffers.arrays})
-        self.base = replica.records.manifest.body.base
+        self.reset = replica.records.manifest.body.reset
 
     def _write(self, arrays: Mapping[str, Array]) -> None:
         self._unchanged = {}

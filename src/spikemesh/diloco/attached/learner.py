@@ -145,7 +145,7 @@ class AttachedLearner:
             self._is_reset = False
         else:
             self.mirror.exchange()
-            if self.buffers.base != replica.records.manifest.body.base:  # They may hold what has been retracted.
+            if self.buffers.reset != replica.records.manifest.body.reset:  # They may hold what has been retracted.
                 self.buffers.load(replica)
         self.is_mirror_intact = True
         self._peak_lr = max(self._peak_lr, find_peak_lr(self._model.optimizers))

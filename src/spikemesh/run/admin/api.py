@@ -79,7 +79,7 @@ class Moderation:
             >>> import spikemesh
             >>> run = spikemesh.open("runs/mine")
             >>> ticket = run.invite("alice")
-            >>> run.members().open_invites
+            >>> run.members().active_invites
             ('default', 'alice')
         """
         from spikemesh.run.admin import commands
@@ -101,7 +101,7 @@ class Moderation:
     def remove_sealer(
         self, key: str, *, restore: str | Path | None = None, force: bool = False, dry_run: bool = False
     ) -> Outcome:
-        """Remove a sealer for good. It stays a member if its invite is open.
+        """Remove a sealer for good. It stays a member if its invite is active.
 
         If this node has found a wrong sum, the run also returns to this node's newest restore point from before it,
         or to the initial weights if there is none.
@@ -135,7 +135,7 @@ class Moderation:
     ) -> Outcome:
         """Ban a key or an invite. Earlier updates stay in the model by default.
 
-        Banning a key also closes its invite, because the banned person still has the ticket. The other keys that have
+        Banning a key also revokes its invite, because the banned person still has the ticket. The other keys that have
         published under that invite stay members. Banning a sealer also does what `remove_sealer` does.
 
         Args:

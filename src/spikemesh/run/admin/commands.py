@@ -65,7 +65,7 @@ def add_sealer(folder: RunFolder, model: ModelFunctions, key: str, confirm: Conf
 def remove_sealer(
     folder: RunFolder, model: ModelFunctions, key: str, confirm: Confirm, *, restore: str | Path | None, force: bool
 ) -> Outcome:
-    """Remove a sealer and, with `restore`, return to that restore point in the same base."""
+    """Remove a sealer and, with `restore`, return to that restore point in the same reset."""
     _check_ids([key])
 
     def make_action(records: RecordSet) -> Action:

@@ -45,10 +45,10 @@ STALE_S = 60.0
 """The sender keeps touching its request. A node ignores an older request, because its sender has been killed."""
 
 DELIVERY_TIMEOUT_S = 10.0
-"""How long a command waits for a reachable member to adopt what it has signed. A base gets more time."""
+"""How long a command waits for a reachable member to adopt what it has signed. A history reset gets more time."""
 
 DELIVERY_BYTES_PER_S = 1_000_000
-"""The slowest upload for which a command waits until a member has downloaded the whole sum of a new base."""
+"""The slowest upload for which a command waits until a member has downloaded the whole sum of a new history reset."""
 
 URGENT_SYNC_TIMEOUT_S = 15.0
 """How long a command waits for new updates. The node has caught up once already, at its start."""
@@ -67,8 +67,8 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         action: What to decide.
         restore_point: The file name of a restore point to return to.
-        should_reset: Whether to return to the initial weights.
-        force: Whether to sign a base although the node knows of a higher one that it has not adopted.
+        to_initial_weights: Whether to return to the initial weights.
+        force: Whether to sign a history reset although the node knows of a higher one that it has not adopted.
         should_seal: Whether a sealer should validate guests and seal.
         should_list_points: Whether to ask members for their restore points.
         download: The id of a member's restore point to download.
@@ -77,7 +77,7 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
 
     action: Action | None = None
     restore_point: str | None = None
-    should_reset: bool = False
+    to_initial_weights: bool = False
     force: bool = False
     should_seal: bool = False
     should_list_points: bool = False
@@ -188,9 +188,9 @@ async def _sign_and_deliver(node: Node, folder: RunFolder, command: Command) -> 
 
 
 def compute_delivery_timeout_s(change: Change) -> float:
-    """Return how long to wait for a member. To adopt a base, it may have to download and add up a whole model."""
+    """Return how long to wait for a member. To adopt a history reset, it may have to download a whole model."""
     manifest = change.after.manifest.body
-    if manifest.base == change.before.manifest.body.base:
+    if manifest.reset == change.before.manifest.body.reset:
         return DELIVERY_TIMEOUT_S
     download_s = sum(chunk.num_bytes for chunk in manifest.chunks) / DELIVERY_BYTES_PER_S
     merge_s = len(manifest.chunks) * CHUNK_COORDINATES / MIN_MERGED_PER_S
@@ -209,7 +209,7 @@ async def _wait_for_delivery(node: Node, timeout_s: float) -> None:
 
 async def _decide(node: Node, admin: Admin, folder: RunFolder, command: Command) -> Change:
     genesis = node.ledger.genesis
-    if command.should_reset:
+    if command.to_initial_weights:
         initial = Replica(RecordSet.initial(genesis, node.ledger.run_id), Accumulator.zero(genesis.num_coordinates))
         return await admin.apply(command.action, initial, force=command.force)
     if command.restore_point is None:

@@ -75,7 +75,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
         key: The node's public key as 64 hex digits. Commands accept the first few digits.
         name: The node's display name, which it chose itself.
         invite: The name of the invite that it last used, or "".
-        role: "sealer", "member", "guest", "banned", or "revoked" if its invite is closed.
+        role: "sealer", "member", "guest", "banned", or "revoked" if its invite is revoked.
         num_updates: The number of its updates that are part of the model.
         num_tokens: The number of tokens that it reports for these updates.
         num_removed: The number of its updates that were retracted or rolled back.
@@ -97,8 +97,8 @@ class Members(msgspec.Struct, frozen=True, kw_only=True):
 
     members: tuple[Member, ...]
     sealers: tuple[str, ...]
-    open_invites: tuple[str, ...]
-    closed_invites: tuple[str, ...]
+    active_invites: tuple[str, ...]
+    revoked_invites: tuple[str, ...]
 
 
 def read_members(folder: RunFolder) -> Members:
@@ -108,8 +108,10 @@ def read_members(folder: RunFolder) -> Members:
     return Members(
         members=list_members(records),
         sealers=tuple(key.hex() for key in records.sealers_in_turn),
-        open_invites=tuple(invite.name for invite in roster.invites.values() if roster.is_open(invite.key)),
-        closed_invites=tuple(invite.name for invite in roster.invites.values() if not roster.is_open(invite.key)),
+        active_invites=tuple(invite.name for invite in roster.invites.values() if roster.is_invite_active(invite.key)),
+        revoked_invites=tuple(
+            invite.name for invite in roster.invites.values() if not roster.is_invite_active(invite.key)
+        ),
     )
 
 

@@ -15,9 +15,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         is_signed: Whether a decision or a manifest was signed. It is False for a preview.
         is_delivered: Whether another member's node or a bucket has this node's decisions and manifest.
-        has_base: Whether the decision has a base, which replaces the manifest of every node.
+        has_reset: Whether the decision has a history reset, which replaces the manifest of every node.
         num_decisions: The number of decisions that the admin has signed, as far as this node knows.
-        base_number: The number of the base that the run continues from.
+        reset_number: The number of the reset that the run continues from.
         num_reached: The number of reachable peers and buckets.
         num_other_sealers: The number of sealers afterward, without this node.
         num_reached_sealers: How many of those responded. If none did, this node's state may be outdated.
@@ -27,13 +27,14 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         num_removed_tokens: The number of tokens that these updates were trained on.
         num_restored_updates: The number of updates that count again, because a restore point has them.
         restore_point: The file name of the restore point that the command returned to, if any.
-        is_reset: Whether it returned to the initial weights, for lack of a restore point from before a wrong sum.
+        to_initial_weights: Whether it returned to the initial weights, for lack of a restore point from before a
+            wrong sum.
         wrong_sum_signer: The sealer that had signed a wrong sum, if this node had found one.
         num_unchecked_updates: The number of updates whose sum this node has taken on trust.
         pin: The path at which this node has pinned the model from before the command, if it has.
-        closed_invites: The names of the invites that it closed.
+        revoked_invites: The names of the invites that it revoked.
         excluded_keys: The keys that it banned, or that lost their membership with their invite.
-        kept_keys: The keys that stay members although it closed their invite.
+        kept_keys: The keys that stay members although it revoked their invite.
         sealers: The keys of all sealers afterward.
         unseen_sealers: Those of them, except the founder, that have never published. Their invites are unknown.
         added_sealers: The sealers that it named.
@@ -45,9 +46,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
 
     is_signed: bool = False
     is_delivered: bool = False
-    has_base: bool = False
+    has_reset: bool = False
     num_decisions: int
-    base_number: int
+    reset_number: int
     num_reached: int = 0
     num_other_sealers: int = 0
     num_reached_sealers: int = 0
@@ -57,11 +58,11 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     num_removed_tokens: int = 0
     num_restored_updates: int = 0
     restore_point: str | None = None
-    is_reset: bool = False
+    to_initial_weights: bool = False
     wrong_sum_signer: str | None = None
     num_unchecked_updates: int = 0
     pin: str | None = None
-    closed_invites: tuple[str, ...] = ()
+    revoked_invites: tuple[str, ...] = ()
     excluded_keys: tuple[str, ...] = ()
     kept_keys: tuple[str, ...] = ()
     sealers: tuple[str, ...] = ()
@@ -83,28 +84,28 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
     old = before.roster
     new = after.roster
     removed = list(before.iter_gained(after))
-    closed = [key for key in old.invites if old.is_open(key) and not new.is_open(key)]
-    users = {key for invite in closed for key in before.find_invite_users(invite)}
+    revoked = [key for key in old.invites if old.is_invite_active(key) and not new.is_invite_active(key)]
+    users = {key for invite in revoked for key in before.find_invite_users(invite)}
     # The invite of a sealer that has never published is unknown, so it may well stay a member.
     unseen = {key for key in old.sealers | new.sealers if not after.get_latest(key)}
     candidates = users | (old.admitted - unseen)
     left_out = {key for key in candidates if before.is_member(key) and not after.is_member(key)}
-    # The bases also show the repetition of a removal that has lost to a rival base.
-    removed_before = old.bases[before.manifest.body.base].removed_sealers
-    removed_after = new.bases[after.manifest.body.base].removed_sealers
+    # The resets also show the repetition of a removal that has lost to a rival history reset.
+    removed_before = old.resets[before.manifest.body.reset].removed_sealers
+    removed_after = new.resets[after.manifest.body.reset].removed_sealers
     founder = set(new.decisions[after.manifest.body.run_id].body.sealers)
     return Outcome(
-        has_base=after.manifest.body.base != before.manifest.body.base,
+        has_reset=after.manifest.body.reset != before.manifest.body.reset,
         num_decisions=len(new.decisions) - 1,
-        base_number=after.manifest.body.base.number,
+        reset_number=after.manifest.body.reset.number,
         newest_update_s=_find_newest_time_s(before),
         num_updates=after.num_visible,
         removed_updates=tuple(record.id.hex() for record in removed),
         num_removed_tokens=sum(record.body.num_tokens for record in removed),
         num_restored_updates=sum(1 for _ in after.iter_gained(before)),
-        closed_invites=tuple(old.invites[key].name for key in closed),
+        revoked_invites=tuple(old.invites[key].name for key in revoked),
         excluded_keys=_format_keys((new.banned | left_out) - old.banned),
-        kept_keys=_format_keys({key for invite in closed for key in new.closed[invite]}),
+        kept_keys=_format_keys({key for invite in revoked for key in new.revoked[invite]}),
         sealers=_format_keys(new.sealers),
         unseen_sealers=_format_keys((new.sealers & unseen) - founder),
         added_sealers=_format_keys(new.sealers - old.sealers),

@@ -22,7 +22,7 @@ from spikemesh.swarm.crdt import Rank, RecordSet, Roster
 from spikemesh.swarm.crdt.moderation import Action, BanInvite, BanKey, decide
 from spikemesh.swarm.ledger.pin_reason import PinReason
 from spikemesh.swarm.ledger.pins import WrongSum
-from spikemesh.swarm.roles.admin import check_base, make_beyond_archive_error, make_draft
+from spikemesh.swarm.roles.admin import check_reset, make_beyond_archive_error, make_draft
 from spikemesh.swarm.store import get_blob_path
 
 
@@ -41,7 +41,7 @@ def undo_wrong_sum(folder: RunFolder, records: RecordSet, command: Command, wron
         )
     point = _find_point_before(folder, records, wrong.rank)
     if point is None:
-        return replace(command, should_reset=True)
+        return replace(command, to_initial_weights=True)
     return replace(command, restore_point=point.path.name)
 
 
@@ -49,12 +49,12 @@ def _find_point_before(folder: RunFolder, records: RecordSet, rank: Rank) -> Res
     """Return the newest intact restore point whose manifest ranks below `rank`."""
     genesis = folder.read_genesis()
     roster = records.roster
-    restores = [ref for ref in roster.iter_lineage(rank.base) if roster.bases[ref].kind == "restore"]
+    restores = [ref for ref in roster.iter_lineage(rank.reset) if roster.resets[ref].kind == "restore"]
     for point in reversed(list_points(folder.path)):
         with contextlib.suppress(ModerationError, StoreCorrupt, TicketError):
             saved = read_point_records(point.path, genesis).manifest.rank
             # A point from before the last restore may have the forgery which that restore has undone.
-            is_suspect = bool(restores) and saved.base < restores[0] and point.pin_reason is not PinReason.WRONG_SUM
+            is_suspect = bool(restores) and saved.reset < restores[0] and point.pin_reason is not PinReason.WRONG_SUM
             if saved < rank and not is_suspect:
                 verify_point(point.path, genesis)
                 return point
@@ -71,8 +71,8 @@ def make_preview(
     """
     earlier = _read_earlier(folder, command)
     draft = make_draft(records, command.action, earlier)
-    if draft.decision.body.base is not None:
-        check_base(records, synced.sum_check, earlier, force=command.force)
+    if draft.decision.body.reset is not None:
+        check_reset(records, synced.sum_check, earlier, force=command.force)
     if command.restore_point is not None:
         _warn_if_from_removed_sealer(command.restore_point, draft.records.roster)
     preview = compare(records, draft.records)
@@ -95,7 +95,7 @@ def add_context(outcome: Outcome, command: Command, reply: Reply) -> Outcome:
         num_other_sealers=len(other_sealers),
         num_reached_sealers=sum(key.hex() in other_sealers for key in reply.reached_sealers),
         restore_point=command.restore_point,
-        is_reset=command.should_reset,
+        to_initial_weights=command.to_initial_weights,
         wrong_sum_signer=None if wrong is None else wrong.signer.hex(),
         num_unchecked_updates=reply.sum_check.num_unchecked,
     )
@@ -114,7 +114,7 @@ def _warn_if_from_removed_sealer(point_name: str, roster: Roster) -> None:
 
 def _read_earlier(folder: RunFolder, command: Command) -> RecordSet | None:
     genesis = folder.read_genesis()
-    if command.should_reset:
+    if command.to_initial_weights:
         return RecordSet.initial(genesis, folder.read_run_id())
     if command.restore_point is None:
         return None

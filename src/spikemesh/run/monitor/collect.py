@@ -94,7 +94,7 @@ def collect_statistics(node: Node, totals: LifetimeTotals, worker: Worker | None
         role=node.role,
         invite="" if invite is None else invite.name,
         num_decisions=len(roster.signed),
-        base_number=manifest.body.base.number,
+        reset_number=manifest.body.reset.number,
         num_sealed=manifest.body.num_updates,
         sealers=tuple(key.hex() for key in replica.records.sealers_in_turn),
         budget_bytes=node.ledger.budget_bytes,

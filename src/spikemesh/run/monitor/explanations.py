@@ -19,7 +19,7 @@ def explain(warning: health.Alert, folder: str | Path | None = None) -> Explanat
             problem = f"the disk is nearly full, with {format_bytes(warning.free_bytes)} left"
             return Explanation(problem, [Remedy("free some space"), Remedy("lower the disk budget", keep_gb=...)])
         case health.NoLongerMember():
-            cause = "banned this node" if warning.role == "banned" else "closed this node's invite"
+            cause = "banned this node" if warning.role == "banned" else "revoked this node's invite"
             problem = f"the admin has {cause}, so it can only follow the run"
             return Explanation(problem, [Remedy("ask the admin for a new ticket")])
         case health.NeuronsSilent():
@@ -83,7 +83,7 @@ def _explain_finding(found: AuditFinding) -> Explanation:
     key = found.key[:ID_DIGITS]
     update = found.update[:ID_DIGITS]
     match found.finding:
-        case "base_pending":
+        case "reset_pending":
             problem = (
                 f"the admin has signed a {found.kind}, but its model has not reached this node. Training done until it "
                 "arrives may be discarded"

@@ -34,7 +34,7 @@ SNAPSHOT_PARAMETERS_PER_S = 250_000
 
 
 class _State(msgspec.Struct, frozen=True, tag=True):
-    """The base of the states below."""
+    """The superclass of the states below."""
 
 
 # States of a node that does not report
@@ -254,10 +254,10 @@ def find_notices(stats: NodeStatistics) -> list[Notice]:
 
 
 def list_findings(stats: NodeStatistics) -> list[AuditFinding]:
-    """Return the findings of the audit, except for a new base whose model may still be on its way."""
+    """Return the findings of the audit, except for a new history reset whose model may still be on its way."""
     download_s = DELIVERY_S + stats.num_parameters / SNAPSHOT_PARAMETERS_PER_S
-    is_late = stats.sealing.base_pending_s > download_s
-    return [found for found in stats.sealing.findings if is_late or found.finding != "base_pending"]
+    is_late = stats.sealing.reset_pending_s > download_s
+    return [found for found in stats.sealing.findings if is_late or found.finding != "reset_pending"]
 
 
 def find_missing_seal(stats: NodeStatistics) -> NoSealerReachable | SealOverdue | None:

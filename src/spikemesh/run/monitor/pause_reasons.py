@@ -8,7 +8,7 @@ import msgspec
 
 
 class _Reason(msgspec.Struct, frozen=True, tag_field="cause"):
-    """The base of the reasons below. In JSON, "cause" tells them apart."""
+    """The superclass of the reasons below. In JSON, "cause" tells them apart."""
 
 
 class Requested(_Reason, frozen=True, tag="requested"):

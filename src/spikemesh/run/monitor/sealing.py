@@ -128,7 +128,7 @@ class SealingMonitor:
             self._due_since_s = now_s
         if not is_seal_due(ledger):
             self._due_since_s = now_s
-        if ledger.is_damaged or records.roster.highest_base <= records.manifest.body.base:
+        if ledger.is_damaged or records.roster.highest_reset <= records.manifest.body.reset:
             self._pending_since_s = now_s
         if not ledger.is_damaged:  # Its empty replica has nothing to do with the run's state.
             self._auditor.update(records)
@@ -151,7 +151,7 @@ class SealingMonitor:
             is_catching_up=node.catch_up.is_busy,
             budget_left_s=self._estimate_budget_left_s(now_s),
             findings=self._auditor.findings,
-            base_pending_s=now_s - self._pending_since_s,
+            reset_pending_s=now_s - self._pending_since_s,
             wrong_sum_signer="" if wrong is None else wrong.signer.hex(),
         )
 

@@ -162,7 +162,7 @@ class SealerContact(msgspec.Struct, frozen=True, kw_only=True):
 class AuditFinding(msgspec.Struct, frozen=True, kw_only=True):
     """A finding of `spikemesh.swarm.crdt.audit`, in a form that can be read without importing NumPy."""
 
-    finding: Literal["base_pending", "removal_lost", "sealer_not_removed", "sealed_after_ban"]
+    finding: Literal["reset_pending", "removal_lost", "sealer_not_removed", "sealed_after_ban"]
     kind: str = ""
     key: str = ""
     update: str = ""
@@ -190,8 +190,8 @@ class SealingStatistics(msgspec.Struct, frozen=True, kw_only=True):
     budget_left_s: float | None = None
     """The estimated time until the disk budget is full, if nobody seals. None if the tail has not grown."""
     findings: tuple[AuditFinding, ...] = ()
-    base_pending_s: float = 0.0
-    """For how long this node has known of a higher base than that of its manifest."""
+    reset_pending_s: float = 0.0
+    """For how long this node has known of a higher history reset than that of its manifest."""
     wrong_sum_signer: str = ""
     """The key that has signed a wrong sum, if this node has found one."""
 
@@ -249,8 +249,8 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The name of this node's invite, if its roster lists one."""
     num_decisions: int = 0
     """The number of decisions that the admin has signed."""
-    base_number: int = 0
-    """The number of the base that this node's manifest extends."""
+    reset_number: int = 0
+    """The number of the reset that this node's manifest extends."""
     num_sealed: int = 0
     """The length of the history."""
     sealers: tuple[str, ...] = ()

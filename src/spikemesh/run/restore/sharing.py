@@ -230,5 +230,5 @@ def _check_manifest(records: RecordSet, genesis: Genesis) -> None:
     flaw = records.roster.find_flaw(manifest.body)
     if flaw is not None:
         raise InvalidData(f"its manifest is invalid, because {flaw}")
-    if not records.roster.starts_with_base(manifest):
-        raise InvalidData("its history does not start with that of its base")
+    if not records.roster.starts_with_reset(manifest):
+        raise InvalidData("its history does not start with that of its reset")

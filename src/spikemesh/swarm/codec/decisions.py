@@ -18,7 +18,7 @@ from spikemesh.swarm.codec.records import MAX_LABEL_CHARS, check_range
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
 from spikemesh.swarm.crdt import Decision, DecisionBody, Genesis, Roster
 from spikemesh.swarm.crdt.records import MAX_COUNTER
-from spikemesh.swarm.crdt.roster import Base
+from spikemesh.swarm.crdt.roster import HistoryReset
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -112,24 +112,24 @@ def _find_problems(body: DecisionBody) -> Iterator[str]:
     for invite in body.invites:
         yield from check_range("length of an invite's name", len(invite.name), 1, MAX_LABEL_CHARS)
         keys.append(invite.key)
-    for closure in body.closures:
-        keys += [closure.invite, *closure.kept]
+    for revocation in body.revocations:
+        keys += [revocation.invite, *revocation.kept]
     yield from _check_sizes(keys)
-    if body.base is not None:
-        yield from _find_base_problems(body.base)
+    if body.reset is not None:
+        yield from _find_reset_problems(body.reset)
 
 
-def _find_base_problems(base: Base) -> Iterator[str]:
-    if base.parent is None:
-        yield "a base must have a parent"
+def _find_reset_problems(reset: HistoryReset) -> Iterator[str]:
+    if reset.parent is None:
+        yield "a history reset must have a parent"
         return
-    yield from check_range("number of the parent's removed sealers", base.parent.num_removed_sealers, 0, MAX_COUNTER)
-    yield from check_range("number of the parent", base.parent.number, 0, MAX_COUNTER)
-    yield from check_range("number of a base", base.number, base.parent.number + 1, MAX_COUNTER)
-    yield from check_range("rollback_id", base.rollback_id, 0, MAX_COUNTER)
-    hashes = (base.parent.id, base.removals_hash, base.history_hash)
-    yield from _check_sizes([*hashes, *base.removed_sealers, *base.removed_sample])
-    if not is_strictly_ascending(base.removed_sealers):
+    yield from check_range("number of the parent's removed sealers", reset.parent.num_removed_sealers, 0, MAX_COUNTER)
+    yield from check_range("number of the parent", reset.parent.number, 0, MAX_COUNTER)
+    yield from check_range("number of a history reset", reset.number, reset.parent.number + 1, MAX_COUNTER)
+    yield from check_range("rollback_id", reset.rollback_id, 0, MAX_COUNTER)
+    hashes = (reset.parent.id, reset.removals_hash, reset.history_hash)
+    yield from _check_sizes([*hashes, *reset.removed_sealers, *reset.removed_sample])
+    if not is_strictly_ascending(reset.removed_sealers):
         yield "the removed sealers must be strictly ascending"
 
 

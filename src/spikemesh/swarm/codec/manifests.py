@@ -88,11 +88,11 @@ def _decode_body(wire: bytes, genesis: Genesis, run_id: bytes) -> SignedManifest
 
 
 def _find_problems(body: ManifestBody, genesis: Genesis) -> Iterator[str]:
-    yield from check_range("number of removed sealers", body.base.num_removed_sealers, 0, MAX_COUNTER)
-    yield from check_range("number of the base", body.base.number, 0, MAX_COUNTER)
+    yield from check_range("number of removed sealers", body.reset.num_removed_sealers, 0, MAX_COUNTER)
+    yield from check_range("number of the reset", body.reset.number, 0, MAX_COUNTER)
     yield from check_range("rollback_id", body.rollback_id, 0, MAX_COUNTER)
     yield from check_range("num_updates", body.num_updates, 0, MAX_COUNTER)
-    hashes = [body.base.id, *(blob.hash for blob in (*body.chunks, *body.pages_and_buffers))]
+    hashes = [body.reset.id, *(blob.hash for blob in (*body.chunks, *body.pages_and_buffers))]
     if len(body.signer) != ID_BYTES or any(len(digest) != HASH_BYTES for digest in hashes):
         yield f"the key in a manifest must have {ID_BYTES} bytes, and each hash {HASH_BYTES} bytes"
     if len({page.hash[:KEY_BYTES] for page in body.pages}) != len(body.pages):

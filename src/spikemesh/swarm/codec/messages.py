@@ -34,7 +34,7 @@ from spikemesh.swarm.codec.records import (
     MAX_RECORD_BYTES,
     check_proof,
 )
-from spikemesh.swarm.crdt import BaseRef, Proof, Rank, SyncMessage
+from spikemesh.swarm.crdt import Proof, Rank, ResetRef, SyncMessage
 from spikemesh.swarm.crdt.record_set import ID_DIGITS
 from spikemesh.swarm.crdt.records import MAX_COUNTER
 from spikemesh.swarm.crdt.sync import FINGERPRINT_BYTES, MAX_LISTED_IDS, MAX_RANGES, MAX_RECORDS
@@ -250,8 +250,8 @@ def decode_message(data: bytes) -> Message:
     match message:
         case _BoundedSyncMessage():
             fields = msgspec.structs.asdict(message)
-            base, num_updates, manifest_id = message.rank
-            fields["rank"] = Rank(BaseRef(*base), num_updates, manifest_id)
+            reset, num_updates, manifest_id = message.rank
+            fields["rank"] = Rank(ResetRef(*reset), num_updates, manifest_id)
             return SyncMessage(**fields)
         case Hello():
             check_peer(message.address)

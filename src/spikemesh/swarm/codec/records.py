@@ -124,7 +124,7 @@ def sign_proof(run_id: bytes, node_key: bytes, invite: Ed25519PrivateKey) -> Pro
 
 @lru_cache(maxsize=4096)  # All records of one signer have the same proof.
 def is_valid_proof(proof: Proof, run_id: bytes, node_key: bytes) -> bool:
-    """Return whether `proof` was made for this run and this node. The invite may still be unknown or closed."""
+    """Return whether `proof` was made for this run and this node. The invite may still be unknown or revoked."""
     return is_valid_signature(proof.signature, PROOF_DOMAIN + run_id + node_key, signer=proof.invite)
 
 

@@ -14,7 +14,7 @@ This package is pure: it uses no files, sockets, clocks or randomness.
 from spikemesh.swarm.crdt.accumulator import FIXED_POINT_BITS, Accumulator, Addend, ArrayChunk, Chunk
 from spikemesh.swarm.crdt.buffers import Buffers
 from spikemesh.swarm.crdt.history import BlobRef, History
-from spikemesh.swarm.crdt.manifest import BaseRef, Manifest, ManifestBody, Rank, Removal, SignedManifest
+from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, Rank, Removal, ResetRef, SignedManifest
 from spikemesh.swarm.crdt.record_set import RecordSet
 from spikemesh.swarm.crdt.records import WEIGHT_ONE, Genesis, Guest, LocalTensor, Proof, Record, Update
 from spikemesh.swarm.crdt.replica import Replica, Term, iter_terms
@@ -28,7 +28,6 @@ __all__ = [
     "Accumulator",
     "Addend",
     "ArrayChunk",
-    "BaseRef",
     "BlobRef",
     "Buffers",
     "Chunk",
@@ -47,6 +46,7 @@ __all__ = [
     "RecordSet",
     "Removal",
     "Replica",
+    "ResetRef",
     "Roster",
     "SignedManifest",
     "SyncMessage",

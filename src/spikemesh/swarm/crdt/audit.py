@@ -10,28 +10,28 @@ from collections.abc import Iterator
 import msgspec
 
 from spikemesh.swarm.crdt.record_set import RecordSet
-from spikemesh.swarm.crdt.roster import BaseKind
+from spikemesh.swarm.crdt.roster import ResetKind
 
 
 class _Finding(msgspec.Struct, frozen=True, tag_field="finding"):
-    """The base of the findings below. Keys and ids are in hex."""
+    """The superclass of the findings below. Keys and ids are in hex."""
 
 
-class BasePending(_Finding, frozen=True, tag="base_pending"):
-    """The admin has signed a base, but no manifest on it has reached this node."""
+class ResetPending(_Finding, frozen=True, tag="reset_pending"):
+    """The admin has signed a history reset, but no manifest on it has reached this node."""
 
-    kind: BaseKind
+    kind: ResetKind
 
 
 class RemovalLost(_Finding, frozen=True, tag="removal_lost"):
-    """A rival base has won against one that removed updates. `update` is the first of them that still counts."""
+    """A history reset that removed updates has lost to a rival. `update` is the first of them that still counts."""
 
-    kind: BaseKind
+    kind: ResetKind
     update: str
 
 
 class SealerNotRemoved(_Finding, frozen=True, tag="sealer_not_removed"):
-    """The current base was signed without knowing that this sealer was banned or removed, and may contain its work."""
+    """The current reset was signed without knowing that this sealer was banned or removed, and may contain its work."""
 
     key: str
 
@@ -43,14 +43,14 @@ class SealedAfterBan(_Finding, frozen=True, tag="sealed_after_ban"):
     update: str
 
 
-Finding = BasePending | RemovalLost | SealerNotRemoved | SealedAfterBan
+Finding = ResetPending | RemovalLost | SealerNotRemoved | SealedAfterBan
 
 
 def audit(records: RecordSet) -> Iterator[Finding]:
     """Yield all findings. This does not read the history."""
     roster = records.roster
-    if roster.highest_base > records.manifest.body.base:
-        yield BasePending(roster.bases[roster.highest_base].kind)
+    if roster.highest_reset > records.manifest.body.reset:
+        yield ResetPending(roster.resets[roster.highest_reset].kind)
     else:
         yield from _find_lost_removals(records)
         yield from _find_remaining_sealers(records)
@@ -59,32 +59,32 @@ def audit(records: RecordSet) -> Iterator[Finding]:
 
 def _find_lost_removals(records: RecordSet) -> Iterator[RemovalLost]:
     roster = records.roster
-    lineage = set(roster.iter_lineage(records.manifest.body.base))
-    for ref, base in roster.bases.items():
+    lineage = set(roster.iter_lineage(records.manifest.body.reset))
+    for ref, reset in roster.resets.items():
         if ref in lineage:
             continue
-        counting = next(filter(records.is_visible, base.removed_sample), None)
+        counting = next(filter(records.is_visible, reset.removed_sample), None)
         if counting is not None:
-            yield RemovalLost(base.kind, counting.hex())
+            yield RemovalLost(reset.kind, counting.hex())
 
 
 def _find_remaining_sealers(records: RecordSet) -> Iterator[SealerNotRemoved]:
     roster = records.roster
     unwanted = roster.named_sealers - roster.sealers
-    removed = roster.bases[records.manifest.body.base].removed_sealers
+    removed = roster.resets[records.manifest.body.reset].removed_sealers
     for key in sorted(unwanted.difference(removed)):
         yield SealerNotRemoved(key.hex())
 
 
 def _find_late_updates(records: RecordSet) -> Iterator[SealedAfterBan]:
     roster = records.roster
-    bans = [body for body in roster.iter_bodies() if body.banned or body.closures]
+    bans = [body for body in roster.iter_bodies() if body.banned or body.revocations]
     for key, tally in records.manifest.tallies.workers.items():
         update = tally.latest
         is_welcome = key not in roster.banned if update.guest is not None else roster.is_member(key, update.proof)
         if is_welcome or not tally.num_updates:
             continue
         unaware = (ban for ban in bans if tally.last_position >= ban.num_updates and tally.last_id not in ban.exempt)
-        is_sealer = key in roster.named_sealers  # It may have published under an invite that was closed already.
+        is_sealer = key in roster.named_sealers  # It may have published under an invite that was revoked already.
         if any(key in ban.banned if is_sealer else ban.excludes(update) for ban in unaware):
             yield SealedAfterBan(key.hex(), tally.last_id.hex())

@@ -28,8 +28,12 @@ class Removal(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     reason: RemovalReason
 
 
-class BaseRef(msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True):
-    """Names and orders the bases of a run. A base from old state thus loses to one that has removed more sealers."""
+class ResetRef(msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True):
+    """Names a history reset, and orders it among the others of its run.
+
+    The number of removed sealers is compared first. Otherwise, an admin who works from a backup could sign a reset that
+    wins although it keeps the forgeries of a sealer who has been removed since.
+    """
 
     num_removed_sealers: int
     number: int
@@ -41,10 +45,10 @@ class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     Attributes:
         run_id: Hash of the run's genesis.
-        signer: The public key of a sealer or, for the first manifest on a base, the admin key.
-        base: The base that this manifest extends.
-        rollback_id: The base's rollback id. An update outside the history counts only if it has this value.
-        removals: The base's removals: disjoint ranges of the history, ascending.
+        signer: The public key of a sealer or, for the first manifest on a history reset, the admin key.
+        reset: The reset that this manifest extends.
+        rollback_id: The reset's rollback id. An update outside the history counts only if it has this value.
+        removals: The reset's removals: disjoint ranges of the history, ascending.
         num_updates: Length of the history.
         pages: The pages of the history, in order.
         chunks: The compressed chunks of the *sealed accumulator*, which is the sum of the sealed updates. A chunk of
@@ -54,7 +58,7 @@ class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     run_id: bytes
     signer: bytes
-    base: BaseRef
+    reset: ResetRef
     rollback_id: int
     removals: tuple[Removal, ...]
     num_updates: int
@@ -69,14 +73,14 @@ class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class Rank(msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True):
-    """Orders all manifests of a run. The base comes first, so that no history is long enough to undo a decision."""
+    """Orders all manifests of a run. The reset comes first, so that no history is long enough to undo a decision."""
 
-    base: BaseRef
+    reset: ResetRef
     num_updates: int
     id: bytes
 
 
-LOWEST_RANK = Rank(BaseRef(0, 0, bytes(32)), 0, bytes(32))
+LOWEST_RANK = Rank(ResetRef(0, 0, bytes(32)), 0, bytes(32))
 
 
 @dataclass(frozen=True)
@@ -89,7 +93,7 @@ class SignedManifest:
 
     @cached_property
     def rank(self) -> Rank:
-        return Rank(self.body.base, self.body.num_updates, self.id)
+        return Rank(self.body.reset, self.body.num_updates, self.id)
 
     @cached_property
     def blobs(self) -> Mapping[bytes, int]:
@@ -116,7 +120,7 @@ class Manifest:
         body = ManifestBody(
             run_id=run_id,
             signer=genesis.admin,
-            base=BaseRef(0, 0, run_id),
+            reset=ResetRef(0, 0, run_id),
             rollback_id=0,
             removals=(),
             num_updates=0,

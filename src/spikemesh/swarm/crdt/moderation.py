@@ -19,7 +19,7 @@ from spikemesh.errors import ModerationError
 from spikemesh.swarm.crdt.history import History
 from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, Removal, SignedManifest, hash_removals
 from spikemesh.swarm.crdt.record_set import RecordSet
-from spikemesh.swarm.crdt.roster import Base, BaseKind, Closure, Decision, DecisionBody, Invite
+from spikemesh.swarm.crdt.roster import Decision, DecisionBody, HistoryReset, Invite, ResetKind, Revocation
 from spikemesh.swarm.crdt.tallies import RemovalReason
 
 MAX_EXEMPT = 256
@@ -29,7 +29,7 @@ MAX_SAMPLED = 16
 
 
 class AddInvite(msgspec.Struct, frozen=True, tag=True):
-    """Open an invite with this name and public key."""
+    """Create an invite with this name and public key."""
 
     name: str
     key: bytes
@@ -48,7 +48,7 @@ class RemoveSealer(msgspec.Struct, frozen=True, tag=True):
 
 
 class BanKey(msgspec.Struct, frozen=True, tag=True):
-    """Ban a key, remove it as a sealer, and close its invites. Their other users stay members."""
+    """Ban a key, remove it as a sealer, and revoke its invites. Their other users stay members."""
 
     key: bytes
     retract: bool = False
@@ -56,7 +56,7 @@ class BanKey(msgspec.Struct, frozen=True, tag=True):
 
 
 class BanInvite(msgspec.Struct, frozen=True, tag=True):
-    """Close an invite, and end the membership of all keys that have published under it, except the founder's."""
+    """Revoke an invite, and end the membership of all keys that have published under it, except the founder's."""
 
     name: str
     retract: bool = False
@@ -79,14 +79,14 @@ Action = AddInvite | AddSealer | RemoveSealer | BanKey | BanInvite | Retract | R
 
 
 class Draft(NamedTuple):
-    """A decision, and the record set after it. That set has a new manifest exactly if the decision has a base."""
+    """A decision, and the record set after it. That set has a new manifest only after a history reset."""
 
     decision: Decision
     records: RecordSet
 
 
 class _Effects(NamedTuple):
-    """What an action does to keys. `body` does not have a base or exempt updates yet."""
+    """What an action does to keys. `body` does not have a reset or exempt updates yet."""
 
     body: DecisionBody
     removed_sealers: frozenset[bytes] = frozenset()
@@ -100,7 +100,7 @@ def seal(records: RecordSet, signer: bytes) -> Manifest:
 
 
 def decide(records: RecordSet, action: Action) -> Draft:
-    """Return the result of `action`. One that removes updates or a sealer has a base, which first seals the tail.
+    """Return the result of `action`. Removing updates or a sealer takes a history reset, which seals the tail.
 
     Raises:
         ModerationError: If the action names something that does not exist, has been done already, or would leave the
@@ -111,19 +111,19 @@ def decide(records: RecordSet, action: Action) -> Draft:
     if isinstance(action, Rollback):
         first = _find_positions(sealed, action.id)[0]
         rolled_back = _remove(sealed, range(first, len(sealed.history)), "rolled back")
-        return _draft_base(records, effects, rolled_back, "rollback")
+        return _draft_reset(records, effects, rolled_back, "rollback")
     if isinstance(action, Retract):
         positions = [position for record_id in action.ids for position in _find_positions(sealed, record_id)]
     else:
         positions = _find_work(sealed, effects.retracted_workers)
     if positions or effects.removed_sealers:
-        return _draft_base(records, effects, _remove(sealed, positions, "retracted"), "retraction")
+        return _draft_reset(records, effects, _remove(sealed, positions, "retracted"), "retraction")
     decision = Decision.draft(_add_exemptions(records, effects.body, effects))
     return Draft(decision, records.with_decisions([decision]))
 
 
 def decide_restore(records: RecordSet, earlier: RecordSet, action: Action | None = None) -> Draft:
-    """Return a base in which exactly the visible updates of `earlier` count, with the effects of `action` on keys.
+    """Return a history reset in which exactly the visible updates of `earlier` count.
 
     This is a rollback that needs no deltas, because the signer has the sum of `earlier`. Updates that were removed
     since then count again. Later updates stay in the history as rolled back, unless `action` removes a sealer, who may
@@ -132,7 +132,7 @@ def decide_restore(records: RecordSet, earlier: RecordSet, action: Action | None
     effects = _Effects(_start_decision(records)) if action is None else _find_effects(records, action)
     wanted = seal(earlier, records.roster.admin)
     restored = wanted if effects.removed_sealers else _replay(seal(records, records.roster.admin), wanted)
-    return _draft_base(records, effects, restored, "restore")
+    return _draft_reset(records, effects, restored, "restore")
 
 
 # --- Effects on keys
@@ -189,9 +189,9 @@ def _remove_sealer(records: RecordSet, body: DecisionBody, key: bytes) -> _Effec
 
 
 def _list_removable_sealers(records: RecordSet) -> frozenset[bytes]:
-    """Return the sealers that the current base has not removed. A removal on a rival base can thus be repeated."""
-    base = records.roster.bases[records.manifest.body.base]
-    return records.roster.named_sealers.difference(base.removed_sealers)
+    """Return the sealers that the current reset has not removed. A removal on a rival reset can thus be repeated."""
+    reset = records.roster.resets[records.manifest.body.reset]
+    return records.roster.named_sealers.difference(reset.removed_sealers)
 
 
 def _ban_key(records: RecordSet, body: DecisionBody, action: BanKey) -> _Effects:
@@ -200,11 +200,11 @@ def _ban_key(records: RecordSet, body: DecisionBody, action: BanKey) -> _Effects
     removed_sealers = keys & _list_removable_sealers(records)
     if action.key in roster.banned and not (action.retract or removed_sealers):
         raise ModerationError(f"{action.key.hex()[:10]} is already banned.")
-    closures = []
-    for invite in filter(roster.is_open, records.find_invites(action.key)):
+    revocations = []
+    for invite in filter(roster.is_invite_active, records.find_invites(action.key)):
         kept = records.find_invite_users(invite) - roster.banned - keys
-        closures.append(Closure(invite, tuple(sorted(kept))))
-    body = replace(body, banned=(action.key,), closures=tuple(closures))
+        revocations.append(Revocation(invite, tuple(sorted(kept))))
+    body = replace(body, banned=(action.key,), revocations=tuple(revocations))
     return _Effects(body, removed_sealers, keys if action.retract else frozenset())
 
 
@@ -213,10 +213,10 @@ def _ban_invite(records: RecordSet, body: DecisionBody, action: BanInvite) -> _E
     invite = next((invite for invite in roster.invites.values() if invite.name == action.name), None)
     if invite is None:
         raise ModerationError(f"there is no invite named {action.name!r}.", Remedy("list the invites", Task.MEMBERS))
-    # The founder has the default invite, and closing that must not cost the admin its own node.
+    # The founder has the default invite, and revoking that must not cost the admin its own node.
     founder = roster.decisions[body.run_id].body.sealers
     keys = frozenset(records.find_invite_users(invite.key) - roster.sealers.intersection(founder))
-    body = replace(body, closures=(Closure(invite.key),))
+    body = replace(body, revocations=(Revocation(invite.key),))
     return _Effects(body, keys & _list_removable_sealers(records), keys if action.retract else frozenset())
 
 
@@ -230,16 +230,16 @@ def _add_exemptions(records: RecordSet, body: DecisionBody, effects: _Effects) -
     return replace(body, exempt=tuple(islice(exempt, MAX_EXEMPT)))
 
 
-# --- Bases
+# --- History resets
 
 
-def _draft_base(records: RecordSet, effects: _Effects, manifest: Manifest, kind: BaseKind) -> Draft:
+def _draft_reset(records: RecordSet, effects: _Effects, manifest: Manifest, kind: ResetKind) -> Draft:
     """Return the decision that prescribes the history and the removals of `manifest`, with its first manifest."""
     roster = records.roster
     removed = records.iter_gained(RecordSet(roster, manifest))
-    base = Base(
-        number=1 + max(ref.number for ref in roster.bases),
-        parent=records.manifest.body.base,
+    reset = HistoryReset(
+        number=1 + max(ref.number for ref in roster.resets),
+        parent=records.manifest.body.reset,
         kind=kind,
         rollback_id=records.manifest.body.rollback_id,
         removals_hash=hash_removals(manifest.body.removals),
@@ -249,11 +249,11 @@ def _draft_base(records: RecordSet, effects: _Effects, manifest: Manifest, kind:
     )
     if kind != "retraction":
         # Two machines that share the admin key must not pick the same id for different rollbacks.
-        digest = blake3(encode(base)).digest(6)
-        base = replace(base, rollback_id=int.from_bytes(digest, "big"))
-    body = replace(effects.body, num_updates=len(manifest.history), base=base)
+        digest = blake3(encode(reset)).digest(6)
+        reset = replace(reset, rollback_id=int.from_bytes(digest, "big"))
+    body = replace(effects.body, num_updates=len(manifest.history), reset=reset)
     decision = Decision.draft(_add_exemptions(records, body, effects))
-    first = replace(manifest.body, base=decision.base_ref, rollback_id=base.rollback_id)
+    first = replace(manifest.body, reset=decision.reset_ref, rollback_id=reset.rollback_id)
     return Draft(decision, RecordSet(roster.insert([decision]), _make_manifest(first, manifest.history)))
 
 

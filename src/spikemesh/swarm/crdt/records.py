@@ -16,7 +16,7 @@ WEIGHT_ONE = 4096
 """The value of `Update.weight` that multiplies a delta by 1.0. No larger value is allowed."""
 
 MAX_COUNTER = 1 << 48
-"""The largest sequence number, clock, rollback id, base number or Unix time."""
+"""The largest sequence number, clock, rollback id, reset number or Unix time."""
 
 Scalar = bool | int | float | str
 

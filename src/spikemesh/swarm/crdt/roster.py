@@ -1,7 +1,7 @@
 """The roster: all of the admin's decisions, and who may publish and seal as a result.
 
 Decisions form a grow-only set, and each has an effect that no other can undo. An admin who signs from old state
-therefore cannot reverse a ban, reopen an invite or bring back a sealer. See docs/design/membership.md.
+therefore cannot reverse a ban, reactivate an invite or bring back a sealer. See docs/design/membership.md.
 """
 
 from __future__ import annotations
@@ -15,47 +15,50 @@ import msgspec
 from blake3 import blake3
 
 from spikemesh.swarm.crdt.history import History
-from spikemesh.swarm.crdt.manifest import BaseRef, Manifest, ManifestBody, hash_removals
+from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, ResetRef, hash_removals
 from spikemesh.swarm.crdt.records import Genesis, Proof, Record, Update
 
 DEFAULT_INVITE = "default"
 """The name of the invite that every run starts with."""
 
-BaseKind = Literal["retraction", "rollback", "restore"]
-"""A base that only removes a sealer counts as a retraction. A restore returns to a restore point."""
+ResetKind = Literal["retraction", "rollback", "restore"]
+"""A history reset that only removes a sealer counts as a retraction. A restore returns to a restore point."""
 
 
 class Invite(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The name and public key of an invite. While it is open, it admits everyone who has its private key."""
+    """The name and public key of an invite. Until it is revoked, it admits everyone who has its private key."""
 
     name: str
     key: bytes
 
 
-class Closure(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Closes the invite with this public key. A user of it stays a member only if every closure has `kept` its key."""
+class Revocation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """Revokes the invite with this public key.
+
+    A key that has used the invite stays a member only if every revocation of the invite lists it in `kept`.
+    """
 
     invite: bytes
     kept: tuple[bytes, ...] = ()
 
 
-class Base(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
+class HistoryReset(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
     """The starting point that the admin prescribes for all further manifests.
 
     Attributes:
-        number: One more than that of any base that the signer knew.
-        parent: The base that the signer's manifest extended.
-        kind: What the base does.
-        rollback_id: The rollback id of every manifest on this base.
+        number: One more than that of any reset that the signer knew.
+        parent: The reset that the signer's manifest extended.
+        kind: What the reset does.
+        rollback_id: The rollback id of every manifest on this reset.
         removals_hash: The hash of the removals of every such manifest.
         history_hash: The hash of the records with which their histories start. The decision has their number.
         removed_sealers: All sealers whose removal the signer knew of, ascending.
-        removed_sample: The ids of the first few updates that the base removes. They reveal whether it has been undone.
+        removed_sample: The ids of the first few updates that the reset removes. They reveal whether it has been undone.
     """
 
     number: int
-    parent: BaseRef | None
-    kind: BaseKind = "retraction"
+    parent: ResetRef | None
+    kind: ResetKind = "retraction"
     rollback_id: int = 0
     removals_hash: bytes
     history_hash: bytes
@@ -69,34 +72,36 @@ class DecisionBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     Attributes:
         run_id: Hash of the run's genesis.
         seq: The number of decisions that the signer knew. It only orders lists for display.
-        num_updates: The length of the signer's history, or of that of `base`.
-        invites: The invites that it opens.
-        closures: The invites that it closes.
+        num_updates: The length of the signer's history, or of that of `reset`.
+        invites: The invites that it creates.
+        revocations: The invites that it revokes.
         banned: The keys that it bans.
         sealers: The keys that it names as sealers.
         exempt: The ids of unsealed updates that go on counting, although this decision excludes their signers. The
             admin has seen them, and may need one of them as the target of a rollback.
-        base: The new base, if the decision removes updates or a sealer.
+        reset: The new history reset, if the decision removes updates or a sealer.
     """
 
     run_id: bytes
     seq: int
     num_updates: int
     invites: tuple[Invite, ...] = ()
-    closures: tuple[Closure, ...] = ()
+    revocations: tuple[Revocation, ...] = ()
     banned: tuple[bytes, ...] = ()
     sealers: tuple[bytes, ...] = ()
     exempt: tuple[bytes, ...] = ()
-    base: Base | None = None
+    reset: HistoryReset | None = None
 
     def excludes(self, update: Update) -> bool:
-        """Return whether this decision bans the worker of an update, closes its invite, or removes its validator."""
+        """Return whether this decision bans the worker of an update, revokes its invite, or removes its validator."""
         if update.worker in self.banned or update.signer in self.banned:
             return True
         if update.guest is not None:
-            return self.base is not None and update.signer in self.base.removed_sealers
+            return self.reset is not None and update.signer in self.reset.removed_sealers
         invite = None if update.proof is None else update.proof.invite
-        return any(closure.invite == invite and update.signer not in closure.kept for closure in self.closures)
+        return any(
+            revocation.invite == invite and update.signer not in revocation.kept for revocation in self.revocations
+        )
 
 
 class Decision(NamedTuple):
@@ -112,11 +117,11 @@ class Decision(NamedTuple):
         return cls(blake3(msgspec.msgpack.encode(body)).digest(), body, b"")
 
     @property
-    def base_ref(self) -> BaseRef:
-        """The name of this decision's base, which it must have."""
-        base = self.body.base
-        assert base is not None
-        return BaseRef(len(base.removed_sealers), base.number, self.id)
+    def reset_ref(self) -> ResetRef:
+        """The name of this decision's reset, which it must have."""
+        reset = self.body.reset
+        assert reset is not None
+        return ResetRef(len(reset.removed_sealers), reset.number, self.id)
 
 
 @dataclass(frozen=True, eq=False)
@@ -129,14 +134,16 @@ class Roster:
     @classmethod
     def initial(cls, genesis: Genesis, run_id: bytes) -> Roster:
         """Return the roster that the genesis implies. The id of its one decision is the run's."""
-        base = Base(number=0, parent=None, removals_hash=hash_removals(()), history_hash=History().hash_prefix(0))
+        reset = HistoryReset(
+            number=0, parent=None, removals_hash=hash_removals(()), history_hash=History().hash_prefix(0)
+        )
         body = DecisionBody(
             run_id=run_id,
             seq=0,
             num_updates=0,
             invites=(Invite(DEFAULT_INVITE, genesis.default_invite),),
             sealers=(genesis.founder,),
-            base=base,
+            reset=reset,
         )
         return cls(genesis.admin, {run_id: Decision(run_id, body, b"")})
 
@@ -168,10 +175,10 @@ class Roster:
         """Return whether `key` may publish updates. The caller must have verified the signature in `proof`."""
         if key in self.banned:
             return False
-        return key in self.admitted or (proof is not None and self.is_open(proof.invite))
+        return key in self.admitted or (proof is not None and self.is_invite_active(proof.invite))
 
-    def is_open(self, invite_key: bytes) -> bool:
-        return invite_key in self.invites and invite_key not in self.closed
+    def is_invite_active(self, invite_key: bytes) -> bool:
+        return invite_key in self.invites and invite_key not in self.revoked
 
     def admits(self, record: Record) -> bool:
         """Return whether the signer of an unsealed update, and its guest if it has one, may contribute."""
@@ -190,18 +197,18 @@ class Roster:
 
     @cached_property
     def invites(self) -> Mapping[bytes, Invite]:
-        """The open and the closed invites by public key, oldest first."""
+        """The active and the revoked invites by public key, oldest first."""
         return {invite.key: invite for body in self.iter_bodies() for invite in body.invites}
 
     @cached_property
-    def closed(self) -> Mapping[bytes, frozenset[bytes]]:
-        """The keys that each closed invite has kept, by the invite's public key."""
-        closed: dict[bytes, frozenset[bytes]] = {}
+    def revoked(self) -> Mapping[bytes, frozenset[bytes]]:
+        """The keys that each revoked invite has kept, by the invite's public key."""
+        revoked: dict[bytes, frozenset[bytes]] = {}
         for body in self.iter_bodies():
-            for closure in body.closures:
-                kept = frozenset(closure.kept)
-                closed[closure.invite] = kept & closed.get(closure.invite, kept)
-        return closed
+            for revocation in body.revocations:
+                kept = frozenset(revocation.kept)
+                revoked[revocation.invite] = kept & revoked.get(revocation.invite, kept)
+        return revoked
 
     @cached_property
     def banned(self) -> frozenset[bytes]:
@@ -209,14 +216,14 @@ class Roster:
 
     @cached_property
     def admitted(self) -> frozenset[bytes]:
-        """The members that need no open invite: the sealers, and those that a closed invite has kept."""
-        return self.sealers.union(*self.closed.values()) - self.banned
+        """The members that need no active invite: the sealers, and those that a revoked invite has kept."""
+        return self.sealers.union(*self.revoked.values()) - self.banned
 
     @cached_property
     def _exempt_by_any(self) -> frozenset[bytes]:
         return frozenset(record_id for body in self.iter_bodies() for record_id in body.exempt)
 
-    # --- Sealers and bases
+    # --- Sealers and resets
 
     @cached_property
     def named_sealers(self) -> frozenset[bytes]:
@@ -224,10 +231,10 @@ class Roster:
         return frozenset(key for body in self.iter_bodies() for key in body.sealers)
 
     @cached_property
-    def removed_sealers(self) -> Mapping[bytes, BaseRef]:
-        """The lowest base that removes a sealer, by the sealer's key."""
-        highest_first = sorted(self.bases, reverse=True)
-        return {key: ref for ref in highest_first for key in self.bases[ref].removed_sealers}
+    def removed_sealers(self) -> Mapping[bytes, ResetRef]:
+        """The lowest reset that removes a sealer, by the sealer's key."""
+        highest_first = sorted(self.resets, reverse=True)
+        return {key: ref for ref in highest_first for key in self.resets[ref].removed_sealers}
 
     @cached_property
     def sealers(self) -> frozenset[bytes]:
@@ -235,46 +242,48 @@ class Roster:
         return self.named_sealers - self.removed_sealers.keys() - self.banned
 
     @cached_property
-    def bases(self) -> Mapping[BaseRef, Base]:
-        """All bases, oldest first."""
-        return {decision.base_ref: decision.body.base for decision in self._ordered if decision.body.base is not None}
+    def resets(self) -> Mapping[ResetRef, HistoryReset]:
+        """All resets, oldest first."""
+        return {
+            decision.reset_ref: decision.body.reset for decision in self._ordered if decision.body.reset is not None
+        }
 
     @cached_property
-    def highest_base(self) -> BaseRef:
-        return max(self.bases)
+    def highest_reset(self) -> ResetRef:
+        return max(self.resets)
 
-    def iter_lineage(self, ref: BaseRef | None) -> Iterator[BaseRef]:
-        """Yield a base, and then its ancestors."""
-        while ref is not None and ref in self.bases:
+    def iter_lineage(self, ref: ResetRef | None) -> Iterator[ResetRef]:
+        """Yield a history reset, and then its ancestors."""
+        while ref is not None and ref in self.resets:
             yield ref
-            ref = self.bases[ref].parent
+            ref = self.resets[ref].parent
 
     def is_void(self, body: ManifestBody) -> bool:
         """Return whether the removal of its signer voids a manifest.
 
-        Manifests on lower bases stay valid, and are merely outranked by the base that removes the sealer. Voiding them
-        too would leave a newcomer nothing to adopt if the first manifest on that base never arrived.
+        Manifests on lower resets stay valid, and are only outranked by the reset that removes the sealer. Voiding them
+        too would leave a newcomer nothing to adopt if the first manifest on that reset never arrived.
         """
         removal = self.removed_sealers.get(body.signer)
-        return removal is not None and body.base >= removal
+        return removal is not None and body.reset >= removal
 
     def find_flaw(self, body: ManifestBody) -> str | None:
-        """Return why a manifest is invalid, or None. `starts_with_base` checks its history."""
+        """Return why a manifest is invalid, or None. `starts_with_reset` checks its history."""
         if body.signer != self.admin and body.signer not in self.named_sealers:
             return f"its signer {body.signer.hex()[:10]} is not a sealer"
         if self.is_void(body):
             return f"its signer {body.signer.hex()[:10]} has been removed as a sealer"
-        base = self.bases.get(body.base)
-        if base is None:
-            return "the admin has not signed its base"
-        if body.rollback_id != base.rollback_id or hash_removals(body.removals) != base.removals_hash:
-            return "it removes other updates than its base does"
+        reset = self.resets.get(body.reset)
+        if reset is None:
+            return "the admin has not signed its reset"
+        if body.rollback_id != reset.rollback_id or hash_removals(body.removals) != reset.removals_hash:
+            return "it removes other updates than its reset does"
         return None
 
-    def starts_with_base(self, manifest: Manifest) -> bool:
-        """Return whether the history of a manifest without flaws extends that of its base."""
-        ref = manifest.body.base
+    def starts_with_reset(self, manifest: Manifest) -> bool:
+        """Return whether the history of a manifest without flaws extends that of its reset."""
+        ref = manifest.body.reset
         length = self.decisions[ref.id].body.num_updates
         if len(manifest.history) < length:
             return False
-        return manifest.history.hash_prefix(length) == self.bases[ref].history_hash
+        return manifest.history.hash_prefix(length) == self.resets[ref].history_hash

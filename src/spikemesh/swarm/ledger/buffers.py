@@ -86,7 +86,7 @@ class StoredBuffers:
 
     def _find_tainted(self, old: Manifest, new: Manifest) -> Collection[str]:
         """Return the names of the buffers of `old` that a removed update or a removed sealer may have affected."""
-        if new.body.base.num_removed_sealers > old.body.base.num_removed_sealers:
+        if new.body.reset.num_removed_sealers > old.body.reset.num_removed_sealers:
             return {spec.name for spec in self._specs}
         return {name for record in old.iter_gained(new) for name in self._load(record.body).arrays}
 

@@ -259,7 +259,7 @@ class Ledger:
         """Switch to a valid `manifest` whose chunks are stored. Return False unless `can_adopt` allows it.
 
         Args:
-            decisions: Decisions that take effect together with it, such as the one that holds its base.
+            decisions: Decisions that take effect together with it, such as the one that holds its reset.
 
         Raises:
             BlobMissing: A chunk is not stored. Nothing is changed.

@@ -87,9 +87,9 @@ def _recompute(
 def _is_restored(old: RecordSet, new: RecordSet) -> bool:
     """Return whether the admin has returned to a restore point between the two sets."""
     roster = new.roster
-    known = set(roster.iter_lineage(old.manifest.body.base))
-    added = takewhile(lambda ref: ref not in known, roster.iter_lineage(new.manifest.body.base))
-    return any(roster.bases[ref].kind == "restore" for ref in added)
+    known = set(roster.iter_lineage(old.manifest.body.reset))
+    added = takewhile(lambda ref: ref not in known, roster.iter_lineage(new.manifest.body.reset))
+    return any(roster.resets[ref].kind == "restore" for ref in added)
 
 
 def _discards_updates(old: RecordSet, new: RecordSet, has_blob: Callable[[bytes], bool]) -> bool:

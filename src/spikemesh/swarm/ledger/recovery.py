@@ -114,7 +114,7 @@ def rebuild_database(store: NodeStorage, genesis: Genesis, run_id: bytes) -> Non
 def _choose_manifest(manifests: Iterable[SignedManifest], roster: Roster) -> SignedManifest | None:
     """Return the manifest that a node with this roster would have ended with. A void one is better than none."""
     signers = {roster.admin, *roster.named_sealers}
-    usable = (signed for signed in manifests if signed.body.base in roster.bases and signed.body.signer in signers)
+    usable = (signed for signed in manifests if signed.body.reset in roster.resets and signed.body.signer in signers)
     return max(usable, key=lambda signed: (not roster.is_void(signed.body), signed.rank), default=None)
 
 

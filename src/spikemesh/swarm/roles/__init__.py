@@ -10,4 +10,5 @@ Modules:
 from typing import Literal
 
 Role = Literal["sealer", "member", "guest", "follower", "invited", "revoked", "banned"]
-"""A node's role. "invited" means that its roster does not list its invite yet, and "revoked" that it is closed."""
+"""A node's role. "invited" means that its roster does not list its invite yet, and "revoked" that the admin has
+revoked the invite."""

@@ -44,7 +44,7 @@ class Admin:
         Args:
             action: What to do. It may be None only together with `earlier`.
             earlier: The content of a restore point to return to.
-            force: Whether to sign a base although this node knows of a higher one that it has not adopted.
+            force: Whether to sign a history reset although this node knows of a higher one that it has not adopted.
 
         Raises:
             ModerationError: The action is invalid, needs deltas that this node has deleted, or would build on a wrong
@@ -61,10 +61,10 @@ class Admin:
         try:
             draft = make_draft(before, action, None if earlier is None else earlier.records)
             decision = sign_decision(draft.decision.body, ledger.genesis, self._key.private_key)
-            if decision.body.base is None:
+            if decision.body.reset is None:
                 ledger.add_decisions([decision])
             else:
-                check_base(before, ledger.sum_check, None if earlier is None else earlier.records, force=force)
+                check_reset(before, ledger.sum_check, None if earlier is None else earlier.records, force=force)
                 chunks = self._store_sum(draft, earlier)
                 restored = None if earlier is None else earlier.buffers
                 ledger.adopt(sign_draft(ledger, draft.records.manifest, chunks, self._key, restored), [decision])
@@ -89,8 +89,8 @@ def make_draft(records: RecordSet, action: Action | None, earlier: RecordSet | N
     return decide(records, action)
 
 
-def check_base(records: RecordSet, sum_check: SumCheck, earlier: RecordSet | None, *, force: bool) -> None:
-    """Raise `ModerationError` if a new base would build on a wrong sum or, without `force`, on outdated state."""
+def check_reset(records: RecordSet, sum_check: SumCheck, earlier: RecordSet | None, *, force: bool) -> None:
+    """Raise `ModerationError` if a history reset would build on a wrong sum or, without `force`, on outdated state."""
     wrong = sum_check.wrong
     if wrong is not None and (earlier is None or earlier.manifest.rank >= wrong.rank):
         raise ModerationError(
@@ -98,7 +98,7 @@ def check_base(records: RecordSet, sum_check: SumCheck, earlier: RecordSet | Non
             Remedy("remove that sealer", Task.REMOVE_SEALER),
             Remedy("roll back to a restore point from before it, which you can list", Task.RESTORE_POINTS),
         )
-    if not force and records.roster.highest_base > records.manifest.body.base:
+    if not force and records.roster.highest_reset > records.manifest.body.reset:
         raise ModerationError(
             "the admin key has removed updates or a sealer on another machine, and this node has not caught up with "
             "that yet. Continuing from here would undo it, and could discard all training since.",

@@ -92,7 +92,7 @@ class CatchUp:
         return self._has_trusted_candidate() or (self._lock.locked() and self._untrusted_download is None)
 
     async def verify(self, wire: bytes) -> SignedManifest:
-        """Decode an untrusted manifest. Raise `InvalidData` unless a sealer has signed it, on a known base."""
+        """Decode an untrusted manifest. Raise `InvalidData` unless a sealer has signed it, on a known reset."""
         ledger = self._ledger
         signed = await self._offload(lambda: decode_manifest(wire, ledger.genesis, run_id=ledger.run_id))
         flaw = ledger.roster.find_flaw(signed.body)
@@ -233,8 +233,8 @@ class CatchUp:
         pages = [page for page in signed.body.pages if page.hash not in known or page in last_page]
         await _for_each(pages, lambda page: self._fetch_unless_stored(page, sources))
         manifest = Manifest(signed, await self._offload(ledger.index.open_history, signed.body))
-        if not await self._offload(ledger.roster.starts_with_base, manifest):
-            raise InvalidData("the manifest's history does not start with that of its base")
+        if not await self._offload(ledger.roster.starts_with_reset, manifest):
+            raise InvalidData("the manifest's history does not start with that of its reset")
         return manifest
 
     async def _fetch_buffers(self, signed: SignedManifest, sources: Sequence[Source]) -> None:

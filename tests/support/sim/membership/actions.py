@@ -51,7 +51,7 @@ class Actions:
     Attributes:
         rogue: A dishonest signer whom the admin may have named as a sealer.
         impostor: One whom the admin never names.
-        invites: The invites that the admin has opened, by name.
+        invites: The invites that the admin has created, by name.
     """
 
     def __init__(self, world: World) -> None:

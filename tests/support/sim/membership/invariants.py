@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from spikemesh.swarm.crdt import Guest, Record
-from spikemesh.swarm.crdt.audit import BasePending, RemovalLost, SealerNotRemoved, audit
+from spikemesh.swarm.crdt.audit import RemovalLost, ResetPending, SealerNotRemoved, audit
 from spikemesh.swarm.crdt.moderation import MAX_SAMPLED
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.pin_reason import PinReason
@@ -35,19 +35,19 @@ def check_view(oracle: Oracle, view: View) -> None:
     deltas = {oracle.records[record_id].body.delta_hash for record_id in view.counting}
     expect(len(deltas) == len(view.counting), "invariant 7: a delta counts twice")
 
-    base = oracle.get_base(view.base)
-    expect(base.kept.issubset(view.counting), "invariant 5: an update of the base does not count")
-    expect(base.removed.isdisjoint(view.counting), "invariant 5: an update counts that the base has removed")
-    later = (oracle.records[record_id] for record_id in view.counting if record_id not in base.kept)
-    is_current = all(record.body.rollback_id == base.rollback_id for record in later)
+    reset = oracle.get_reset(view.reset)
+    expect(reset.kept.issubset(view.counting), "invariant 5: an update of the reset does not count")
+    expect(reset.removed.isdisjoint(view.counting), "invariant 5: an update counts that the reset has removed")
+    later = (oracle.records[record_id] for record_id in view.counting if record_id not in reset.kept)
+    is_current = all(record.body.rollback_id == reset.rollback_id for record in later)
     expect(is_current, "invariant 5: an update from before a rollback counts")
 
 
 def check_sum(oracle: Oracle, view: View, forgers: set[bytes]) -> None:
-    """Only a sealer that the base has not removed can add an error to the sum."""
+    """Only a sealer that the reset has not removed can add an error to the sum."""
     named = oracle.get_membership(view.decisions).named
-    if not (forgers & named) - oracle.effects[view.base].removed_sealers:
-        is_right = np.array_equal(oracle.compute_error(view), oracle.get_base(view.base).error)
+    if not (forgers & named) - oracle.effects[view.reset].removed_sealers:
+        is_right = np.array_equal(oracle.compute_error(view), oracle.get_reset(view.reset).error)
         expect(is_right, "invariants 2 and 8: an accumulator is not the sum of the updates that count")
 
 
@@ -65,32 +65,32 @@ def check_switches(oracle: Oracle, switches: Sequence[Switch], forgers: set[byte
             expect(
                 switch.after.signer not in adopted_removals, "invariant 8: a node has adopted a removed sealer's seal"
             )
-        adopted_removals |= oracle.effects[switch.after.base].removed_sealers
-        events.update(_check_base_change(oracle, switch))
+        adopted_removals |= oracle.effects[switch.after.reset].removed_sealers
+        events.update(_check_reset_change(oracle, switch))
         events.update(_check_losses(oracle, switch))
         events.update(_check_report_of_sum(oracle, switch))
 
 
 def _gives_up_void_manifest(oracle: Oracle, switch: Switch) -> bool:
-    """After rival removals of sealers, a node may leave its base for any other, or it might never converge."""
-    if switch.before.base in oracle.list_lineage(switch.after.base):
+    """After rival removals of sealers, a node may leave its reset for any other, or it might never converge."""
+    if switch.before.reset in oracle.list_lineage(switch.after.reset):
         return False
-    num_removed = len(oracle.effects[switch.before.base].removed_sealers)
+    num_removed = len(oracle.effects[switch.before.reset].removed_sealers)
     removals = (oracle.effects[decision].removed_sealers for decision in switch.after.decisions)
     return any(switch.before.signer in keys and len(keys) <= num_removed for keys in removals)
 
 
-def _check_base_change(oracle: Oracle, switch: Switch) -> Iterator[str]:
-    old = switch.before.base
-    new = switch.after.base
+def _check_reset_change(oracle: Oracle, switch: Switch) -> Iterator[str]:
+    old = switch.before.reset
+    new = switch.after.reset
     if old in oracle.list_lineage(new):
         return
-    yield "rival base"
+    yield "rival reset"
     if _gives_up_void_manifest(oracle, switch):
         return
-    expect(new not in oracle.list_lineage(old), "invariant 5: a seal has undone a base")
+    expect(new not in oracle.list_lineage(old), "invariant 5: a seal has undone a reset")
     is_informed = len(oracle.effects[new].removed_sealers) >= len(oracle.effects[old].removed_sealers)
-    expect(is_informed, "invariant 6: a base from old state has replaced the removal of a sealer")
+    expect(is_informed, "invariant 6: a reset from old state has replaced the removal of a sealer")
 
 
 def _check_losses(oracle: Oracle, switch: Switch) -> Iterator[str]:
@@ -121,8 +121,8 @@ def _check_report_of_sum(oracle: Oracle, switch: Switch) -> Iterator[str]:
     """A node reports a new error in the sum exactly if it has the deltas to notice it."""
     before = switch.before
     after = switch.after
-    new_bases = set(oracle.list_lineage(after.base)).difference(oracle.list_lineage(before.base))
-    if any(oracle.get_base(base).is_restore for base in new_bases):
+    new_resets = set(oracle.list_lineage(after.reset)).difference(oracle.list_lineage(before.reset))
+    if any(oracle.get_reset(reset).is_restore for reset in new_resets):
         expect(switch.review.sum_check.wrong is None, "a node still reports a wrong sum after a restore")
         return
     changed = set(before.counting).symmetric_difference(after.counting)
@@ -147,17 +147,17 @@ def check_reports(oracle: Oracle, node: Node) -> list[str]:
     view = View.copy(node.ledger.replica)
     findings = list(audit(node.ledger.records))
     names = [type(finding).__name__ for finding in findings]
-    if any(isinstance(finding, BasePending) for finding in findings):
+    if any(isinstance(finding, ResetPending) for finding in findings):
         return names
 
-    lineage = oracle.list_lineage(view.base)
-    lost = [effect.base for decision, effect in oracle.effects.items() if effect.base and decision not in lineage]
-    is_undone = any(set(base.newly_removed[:MAX_SAMPLED]).intersection(view.counting) for base in lost)
+    lineage = oracle.list_lineage(view.reset)
+    lost = [effect.reset for decision, effect in oracle.effects.items() if effect.reset and decision not in lineage]
+    is_undone = any(set(reset.newly_removed[:MAX_SAMPLED]).intersection(view.counting) for reset in lost)
     is_reported = any(isinstance(finding, RemovalLost) for finding in findings)
     expect(is_reported == is_undone, "invariant 6: a lost retraction or rollback is not reported correctly")
 
     membership = oracle.get_membership(view.decisions)
-    remaining = membership.named - membership.sealers - oracle.effects[view.base].removed_sealers
+    remaining = membership.named - membership.sealers - oracle.effects[view.reset].removed_sealers
     reported = {bytes.fromhex(finding.key) for finding in findings if isinstance(finding, SealerNotRemoved)}
     expect(reported == remaining, "invariant 6: a lost removal of a sealer is not reported correctly")
     return names

@@ -33,7 +33,7 @@ class View:
 
     Attributes:
         decisions: The ids of the decisions that it knows.
-        base: The id of the decision that holds the base of its manifest.
+        reset: The id of the decision that holds the reset of its manifest.
         signer: The signer of its manifest.
         log: Its history, followed by the updates of its tail that count.
         tail: Its whole tail.
@@ -42,7 +42,7 @@ class View:
     """
 
     decisions: frozenset[bytes]
-    base: bytes
+    reset: bytes
     signer: bytes
     rollback_id: int
     log: tuple[Record, ...]
@@ -60,7 +60,7 @@ class View:
         removed = {position for removal in body.removals for position in range(removal.start, removal.stop)}
         return cls(
             decisions=frozenset(records.roster.decisions),
-            base=body.base.id,
+            reset=body.reset.id,
             signer=body.signer,
             rollback_id=body.rollback_id,
             log=log,
@@ -85,11 +85,11 @@ def _get_invite(update: Update) -> bytes:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class ExpectedBase:
-    """What must hold for every manifest on a base.
+class ExpectedReset:
+    """What must hold for every manifest on a reset.
 
     Attributes:
-        parent: The id of the base that its signer was on.
+        parent: The id of the reset that its signer was on.
         kept: The ids of the updates that must count.
         removed: The ids of the updates that must not count.
         newly_removed: Those of them that counted on the signer's node until then, in log order.
@@ -107,22 +107,22 @@ class ExpectedBase:
 
 @dataclass(kw_only=True)
 class Effect:
-    """What one command of the admin does. `closed` holds the keys that each closed invite keeps."""
+    """What one command of the admin does. `revoked` holds the keys that each revoked invite keeps."""
 
-    opened: set[bytes] = field(default_factory=set)
-    closed: dict[bytes, set[bytes]] = field(default_factory=dict)
+    created: set[bytes] = field(default_factory=set)
+    revoked: dict[bytes, set[bytes]] = field(default_factory=dict)
     banned: set[bytes] = field(default_factory=set)
     named: set[bytes] = field(default_factory=set)
     removed_sealers: set[bytes] = field(default_factory=set)
     exempt: set[bytes] = field(default_factory=set)
-    base: ExpectedBase | None = None
+    reset: ExpectedReset | None = None
 
     def excludes(self, update: Update) -> bool:
         if {update.signer, update.worker} & self.banned:
             return True
         if update.guest is not None:
             return update.signer in self.removed_sealers
-        kept = self.closed.get(_get_invite(update))
+        kept = self.revoked.get(_get_invite(update))
         return kept is not None and update.signer not in kept
 
 
@@ -137,9 +137,9 @@ class Membership:
         self.sealers = self.named - self.removed_sealers - self.banned
         kept_by_invite: dict[bytes, set[bytes]] = {}
         for effect in self._effects:
-            for invite, kept in effect.closed.items():
+            for invite, kept in effect.revoked.items():
                 kept_by_invite[invite] = kept_by_invite.get(invite, kept) & kept
-        self.open_invites = {key for effect in self._effects for key in effect.opened} - kept_by_invite.keys()
+        self.active_invites = {key for effect in self._effects for key in effect.created} - kept_by_invite.keys()
         self._without_invite = self.sealers.union(*kept_by_invite.values())
 
     def allows(self, record: Record) -> bool:
@@ -148,7 +148,7 @@ class Membership:
         if update.guest is not None:
             is_welcome = update.signer in self.sealers
         else:
-            is_welcome = update.signer in self._without_invite or _get_invite(update) in self.open_invites
+            is_welcome = update.signer in self._without_invite or _get_invite(update) in self.active_invites
         if is_welcome and update.worker not in self.banned:
             return True
         excluding = [effect for effect in self._effects if effect.excludes(update)]
@@ -167,7 +167,7 @@ class Oracle:
     def __init__(self) -> None:
         self.records: dict[bytes, Record] = {}
         self.deltas: dict[bytes, bytes] = {}
-        self.effects = {RUN_ID: Effect(opened={INVITE.id}, named={GENESIS.founder}, base=ExpectedBase())}
+        self.effects = {RUN_ID: Effect(created={INVITE.id}, named={GENESIS.founder}, reset=ExpectedReset())}
         self._terms: dict[bytes, Sum] = {}
 
     def add_update(self, record: Record, delta: bytes) -> None:
@@ -191,17 +191,17 @@ class Oracle:
     def get_membership(self, decisions: Iterable[bytes]) -> Membership:
         return Membership(self.effects[decision] for decision in decisions)
 
-    def get_base(self, decision: bytes) -> ExpectedBase:
-        base = self.effects[decision].base
-        assert base is not None
-        return base
+    def get_reset(self, decision: bytes) -> ExpectedReset:
+        reset = self.effects[decision].reset
+        assert reset is not None
+        return reset
 
     def list_lineage(self, decision: bytes | None) -> list[bytes]:
-        """Return the id of a base, followed by those of its ancestors."""
+        """Return the id of a reset, followed by those of its ancestors."""
         lineage = []
         while decision is not None:
             lineage.append(decision)
-            decision = self.get_base(decision).parent
+            decision = self.get_reset(decision).parent
         return lineage
 
     def add_command(self, action: Action | None, earlier: View | None, before: View, after: View) -> None:
@@ -213,8 +213,8 @@ class Oracle:
         is_rollback = earlier is not None or isinstance(action, Rollback)
         if is_rollback or kept != before.counting or effect.removed_sealers:
             effect.removed_sealers |= known.removed_sealers
-            effect.base = ExpectedBase(
-                parent=before.base,
+            effect.reset = ExpectedReset(
+                parent=before.reset,
                 is_restore=earlier is not None,
                 rollback_id=after.rollback_id if is_rollback else before.rollback_id,  # A new one is a hash.
                 kept=frozenset(kept),
@@ -228,23 +228,23 @@ class Oracle:
 
     def _apply_to_keys(self, action: Action | None, before: View, known: Membership) -> tuple[Effect, set[bytes]]:
         """Return the effect on keys and invites, and the keys whose updates are retracted."""
-        removable = known.named - self.effects[before.base].removed_sealers
+        removable = known.named - self.effects[before.reset].removed_sealers
         match action:
             case AddInvite(_, key):
-                return Effect(opened={key}), set()
+                return Effect(created={key}), set()
             case AddSealer(key):
                 return Effect(named={key}), set()
             case RemoveSealer(key):
                 return Effect(removed_sealers={key}), set()
             case BanKey(key, retract):
-                users = {invite: before.find_users(invite) for invite in known.open_invites}
-                closed = {invite: keys - known.banned - {key} for invite, keys in users.items() if key in keys}
-                effect = Effect(banned={key}, closed=closed, removed_sealers={key} & removable)
+                users = {invite: before.find_users(invite) for invite in known.active_invites}
+                revoked = {invite: keys - known.banned - {key} for invite, keys in users.items() if key in keys}
+                effect = Effect(banned={key}, revoked=revoked, removed_sealers={key} & removable)
                 return effect, {key} if retract else set()
             case BanInvite(name, retract):
                 invite = ADMIN_KEY.derive_invite(name).id
                 keys = before.find_users(invite) - (known.sealers & {GENESIS.founder})
-                effect = Effect(closed={invite: set()}, removed_sealers=keys & removable)
+                effect = Effect(revoked={invite: set()}, removed_sealers=keys & removable)
                 return effect, keys if retract else set()
         return Effect(), set()
 

@@ -40,7 +40,7 @@ class HistoryResult:
         num_counted: The number of updates in the final model.
         num_moderated: The number of published updates that the admin's final decisions exclude.
         num_lost: The number of other published updates that do not count. They were only on a disk that was replaced
-            by a backup, a base that lost had excluded them, or their seal lost a race after their deltas were deleted.
+            by a backup, a reset that lost had excluded them, or their seal lost a race after their deltas were deleted.
         healing_s: Virtual time from the end of all faults until convergence.
         trace: A hash of all messages. Equal seeds give equal traces.
     """
@@ -148,7 +148,7 @@ class _RandomHistory:
             return
         self._events["forgery in the model"] += 1
         rogue = self._actions.rogue
-        is_removed = rogue.id in self._oracle.effects[view.base].removed_sealers
+        is_removed = rogue.id in self._oracle.effects[view.reset].removed_sealers
         action = None if is_removed else RemoveSealer(rogue.id)
         is_done = await self._world.command(0, action, self._world.find_clean_point(0), force=True)
         expect(is_done, "the admin cannot remove a forgery")

@@ -249,9 +249,9 @@ class World:
             self.events["refused command"] += 1
             return False
         switch = self.machines[index].switches[-1]
-        has_base = switch.after.base != switch.before.base
-        if has_base and switch.review.sum_check.wrong is not None:
-            raise InvariantViolation("the admin's node has signed a base on a sum that it had found wrong")
+        has_reset = switch.after.reset != switch.before.reset
+        if has_reset and switch.review.sum_check.wrong is not None:
+            raise InvariantViolation("the admin's node has signed a reset on a sum that it had found wrong")
         self.oracle.add_command(action, None if point is None else point.view, switch.before, switch.after)
         self.events["restore" if point is not None else type(action).__name__] += 1
         for bucket in node.buckets:

@@ -20,7 +20,7 @@ VALID: dict[str, Any] = msgspec.msgpack.decode(MANIFEST.wire[64:])
 INVALID_VALUES: dict[str, tuple[Any, ...]] = {
     "run_id": (LOW, b"", None),
     "signer": (ADMIN, LOW[1:], None),
-    "base": ([-1, 0, LOW], [0, -1, LOW], [1 << 49, 0, LOW], [0, 1 << 49, LOW], [0, 0, LOW[1:]], [0, LOW], None),
+    "reset": ([-1, 0, LOW], [0, -1, LOW], [1 << 49, 0, LOW], [0, 1 << 49, LOW], [0, 0, LOW[1:]], [0, LOW], None),
     "rollback_id": (-1, (1 << 48) + 1),
     "num_updates": (-1, 0, 1, 257, 1 << 63),
     "pages": ([], [[LOW, 1]] * 2, [[LOW[1:], 1]], [[LOW, 0]], [[LOW, MAX_PAGE_BYTES + 1]]),

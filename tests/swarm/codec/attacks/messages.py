@@ -10,8 +10,8 @@ import msgspec
 HASH = bytes(32)
 PEER_ID = b"\x01" * 32
 PEER = {"id": PEER_ID, "addresses": ["127.0.0.1:4000"], "relay_url": None}
-BASE = [0, 0, HASH]
-SYNC = {"roster_digest": HASH, "rank": [BASE, 0, HASH], "set_digest": HASH, "accumulator_digest": HASH}
+RESET = [0, 0, HASH]
+SYNC = {"roster_digest": HASH, "rank": [RESET, 0, HASH], "set_digest": HASH, "accumulator_digest": HASH}
 POINT = {"number": 1, "time_s": 0, "num_updates": 0, "hash": HASH, "num_bytes": 1}
 MIB = 1 << 20
 
@@ -108,10 +108,17 @@ def _invalid_messages() -> Iterator[tuple[str, dict[str, Any]]]:
 
 
 def _invalid_sync_fields() -> Iterator[dict[str, Any]]:
-    for rank in (None, [BASE, 0], [BASE, 0, HASH, 0], [BASE, -1, HASH], [BASE, 1 << 49, HASH], [BASE, 0, HASH[1:]]):
+    for rank in (
+        None,
+        [RESET, 0],
+        [RESET, 0, HASH, 0],
+        [RESET, -1, HASH],
+        [RESET, 1 << 49, HASH],
+        [RESET, 0, HASH[1:]],
+    ):
         yield {"rank": rank}
-    for base in (0, [0, HASH], [-1, 0, HASH], [0, 1 << 49, HASH], [0, 0, HASH[1:]]):
-        yield {"rank": [base, 0, HASH]}
+    for reset in (0, [0, HASH], [-1, 0, HASH], [0, 1 << 49, HASH], [0, 0, HASH[1:]]):
+        yield {"rank": [reset, 0, HASH]}
     yield {"roster_digest": HASH[1:]}
     for decisions in ([None], [b"x"] * 16_385):
         yield {"decisions": decisions}

@@ -152,7 +152,7 @@ class _Story:
         return action
 
     def return_to_point(self) -> None:
-        """Restore a point of any node, and sometimes remove a sealer in the same base."""
+        """Restore a point of any node, and sometimes remove a sealer in the same reset."""
         admin = self.rng.choice(self.admins)
         point = self.rng.choice(self.pick_node().points)
         action = self.rng.choice([None, RemoveSealer(self.pick_node().key)])
@@ -205,7 +205,7 @@ class _Story:
         padding = self.make_padding(source)
         manifest = self.world.forge_sum(source.folder.records.manifest, signer, padding, error)
         if self.rng.random() < 0.3:
-            manifest = self.contradict_base(manifest, source)
+            manifest = self.contradict_reset(manifest, source)
         if signer in source.view.rules.removed_sealers:
             self.world.faults["seal by a removed sealer"] += 1
         available = {record.body.delta_hash for record in padding}
@@ -222,17 +222,17 @@ class _Story:
             padding.append(self.rng.choice([*records.iter_visible(), *padding]))
         return padding
 
-    def contradict_base(self, manifest: Manifest, source: Node) -> Manifest:
+    def contradict_reset(self, manifest: Manifest, source: Node) -> Manifest:
         body = manifest.body
         history = manifest.history
         kind = self.rng.choice(["removals", "rollback id", "history"])
-        if kind == "history" and source.view.seal.base.history:
+        if kind == "history" and source.view.seal.reset.history:
             first = self.world.sign_update(source, OUTSIDER, None, self.draw_delta())
-            return self.world.forge_base(manifest, History((first, *history.recent[1:])))
+            return self.world.forge_reset(manifest, History((first, *history.recent[1:])))
         if kind == "removals":
             removals = () if body.removals else (Removal(0, 1, "retracted"),)
-            return self.world.forge_base(manifest, history, removals=removals)
-        return self.world.forge_base(manifest, history, rollback_id=body.rollback_id + 1)
+            return self.world.forge_reset(manifest, history, removals=removals)
+        return self.world.forge_reset(manifest, history, rollback_id=body.rollback_id + 1)
 
     # --- The end
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from spikemesh.swarm.crdt import Proof
-from spikemesh.swarm.crdt.audit import BasePending, Finding, RemovalLost, SealedAfterBan, SealerNotRemoved, audit
+from spikemesh.swarm.crdt.audit import Finding, RemovalLost, ResetPending, SealedAfterBan, SealerNotRemoved, audit
 from spikemesh.swarm.crdt.moderation import MAX_SAMPLED
 from tests.swarm.crdt.builders import GENESIS
 from tests.swarm.crdt.model.node import Folder
@@ -62,8 +62,8 @@ class Change:
         return list(audit(self.folder.records))
 
     @property
-    def is_base_pending(self) -> bool:
-        return any(isinstance(finding, BasePending) for finding in self.findings)
+    def is_reset_pending(self) -> bool:
+        return any(isinstance(finding, ResetPending) for finding in self.findings)
 
 
 def check_change(change: Change) -> None:
@@ -74,7 +74,7 @@ def check_change(change: Change) -> None:
         _check_decisions_are_permanent(change)
     if has_new_seal:
         _check_signer(change)
-        _check_no_seal_undoes_a_base(change)
+        _check_no_seal_undoes_a_reset(change)
     _check_tail(change)
     if not change.seal.is_padded:
         _check_history(change)
@@ -90,12 +90,12 @@ def _check_decisions_are_permanent(change: Change) -> None:
     rules = change.view.rules
     roster = change.folder.records.roster
     require(not roster.sealers & rules.removed_sealers, 6, "a removed sealer is back")
-    require(not any(map(roster.is_open, rules.closed)), 6, "a closed invite is open again")
+    require(not any(map(roster.is_invite_active, rules.revoked)), 6, "a revoked invite is active again")
     for key, invite in change.invites.items():
         proof = None if invite is None else Proof(invite, b"")
         if roster.is_member(key, proof):
             require(key not in rules.banned, 6, "a banned key is a member again")
-            require(rules.is_member(key, invite), 6, "a key that a closure has excluded is a member again")
+            require(rules.is_member(key, invite), 6, "a key that a revocation has excluded is a member again")
 
 
 def _check_signer(change: Change) -> None:
@@ -105,24 +105,26 @@ def _check_signer(change: Change) -> None:
     require(not rules.is_void(change.seal), 8, "a node has adopted a seal that follows the removal of its signer")
 
 
-def _check_no_seal_undoes_a_base(change: Change) -> None:
-    require(change.seal.follows_base, 5, "a node has adopted a seal that contradicts its base")
-    old_base = change.old.seal.base
-    base = change.seal.base
+def _check_no_seal_undoes_a_reset(change: Change) -> None:
+    require(change.seal.follows_reset, 5, "a node has adopted a seal that contradicts its reset")
+    old_reset = change.old.seal.reset
+    reset = change.seal.reset
     if change.view.rules.is_void(change.old.seal):
         # After rival removals, a node gives up its void manifest for any valid one, or it might never converge.
-        require(base.rank >= old_base.rank or change.is_base_pending, 5, "a node has left its base without a report")
+        require(
+            reset.rank >= old_reset.rank or change.is_reset_pending, 5, "a node has left its reset without a report"
+        )
         return
-    has_fewer_removals = len(base.removed_sealers) < len(old_base.removed_sealers)
+    has_fewer_removals = len(reset.removed_sealers) < len(old_reset.removed_sealers)
     require(not has_fewer_removals, 8, "the removal of a sealer has lost, and not to a rival removal")
-    require(base.rank >= old_base.rank, 5, "a seal has replaced a higher base")
+    require(reset.rank >= old_reset.rank, 5, "a seal has replaced a higher reset")
 
 
 def _check_tail(change: Change) -> None:
     rules = change.view.rules
     for work in change.unsealed:
-        require(work.invite in rules.opened or work.signer in rules.named, 1, "an outsider's update counts")
-        require(work.rollback_id == change.seal.base.rollback_id, 5, "an update from before a rollback counts")
+        require(work.invite in rules.created or work.signer in rules.named, 1, "an outsider's update counts")
+        require(work.rollback_id == change.seal.reset.rollback_id, 5, "an update from before a rollback counts")
         require(work.value not in change.seal.used_values, 7, "a sealed or retracted delta counts again")
         if rules.is_exempt(work):
             continue
@@ -140,9 +142,9 @@ def _check_history(change: Change) -> None:
     guest_values = [work.value for work in change.visible.values() if work.is_guest]
     require(len(guest_values) == len(set(guest_values)), 7, "a guest's delta has been sealed twice")
     require(all(work.signer in change.invites for work in history), 1, "an outsider's update has been sealed")
-    for base in change.seal.base.lineage:
-        require(base.dropped.isdisjoint(change.visible), 5, "an update counts although the admin has removed it")
-        if base.is_restore or base not in rules.bases:  # A restore undoes earlier removals on purpose.
+    for reset in change.seal.reset.lineage:
+        require(reset.dropped.isdisjoint(change.visible), 5, "an update counts although the admin has removed it")
+        if reset.is_restore or reset not in rules.resets:  # A restore undoes earlier removals on purpose.
             break
 
 
@@ -161,8 +163,8 @@ def _check_losses(change: Change) -> None:
 def _check_forgery_is_noticed(change: Change) -> None:
     """A node that has all the deltas between two models notices if their sums differ by anything else."""
     old = change.old
-    new_bases = set(change.seal.base.lineage) - set(old.seal.base.lineage)
-    if change.seal.error == old.seal.error or any(base.is_restore for base in new_bases):
+    new_resets = set(change.seal.reset.lineage) - set(old.seal.reset.lineage)
+    if change.seal.error == old.seal.error or any(reset.is_restore for reset in new_resets):
         return
     differing = old.counting.keys() ^ change.visible.keys()
     if all(change.works[record_id].value in change.held_values for record_id in differing):
@@ -172,19 +174,19 @@ def _check_forgery_is_noticed(change: Change) -> None:
 
 def _check_reports(change: Change) -> None:
     rules = change.view.rules
-    base = change.seal.base
-    is_behind = any(other.rank > base.rank for other in rules.bases)
-    require(change.is_base_pending == is_behind, 5, "the report of a pending base is wrong")
+    reset = change.seal.reset
+    is_behind = any(other.rank > reset.rank for other in rules.resets)
+    require(change.is_reset_pending == is_behind, 5, "the report of a pending reset is wrong")
     _check_late_updates_are_reported(change)
     if is_behind:
         return
 
-    remaining = rules.named - rules.sealers - base.removed_sealers
+    remaining = rules.named - rules.sealers - reset.removed_sealers
     reported = {bytes.fromhex(finding.key) for finding in change.findings if isinstance(finding, SealerNotRemoved)}
     require(reported == remaining, 8, "the report of sealers whose removal has lost is wrong")
 
-    if all(ancestor in rules.bases for ancestor in base.lineage):
-        losers = [other for other in rules.bases if other not in base.lineage]
+    if all(ancestor in rules.resets for ancestor in reset.lineage):
+        losers = [other for other in rules.resets if other not in reset.lineage]
         undone = [other for other in losers if not other.dropped.isdisjoint(change.visible)]
         num_certain = sum(len(other.dropped) <= MAX_SAMPLED for other in undone)
         num_reported = sum(isinstance(finding, RemovalLost) for finding in change.findings)
@@ -204,8 +206,8 @@ def _check_late_updates_are_reported(change: Change) -> None:
         if not is_excluded:
             require(key.hex() not in reported, 5, "a welcome update is reported as late")
             continue
-        bans = [order for order in rules.orders if (order.banned or order.closed) and order.excludes(work)]
-        if key in rules.named:  # A closure alone does not exclude a sealer.
+        bans = [order for order in rules.orders if (order.banned or order.revoked) and order.excludes(work)]
+        if key in rules.named:  # A revocation alone does not exclude a sealer.
             bans = [order for order in bans if key in order.banned]
         is_late = any(position >= order.num_updates and work.id not in order.exempt for order in bans)
         require(is_late == (key.hex() in reported), 5, "the report of an update that was sealed after a ban is wrong")

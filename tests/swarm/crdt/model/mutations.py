@@ -8,13 +8,13 @@ from unittest.mock import ANY, patch
 from msgspec.structs import replace
 
 from spikemesh.swarm.crdt import (
-    BaseRef,
     Decision,
     Manifest,
     ManifestBody,
     Rank,
     Record,
     RecordSet,
+    ResetRef,
     Roster,
     SignedManifest,
     Update,
@@ -31,12 +31,12 @@ _leaves_room_for = Manifest.leaves_room_for
 
 
 def _rank_by_length(signed: SignedManifest) -> Rank:
-    base = signed.body.base
-    return Rank(BaseRef(signed.body.num_updates, base.number, base.id), 0, signed.id)
+    reset = signed.body.reset
+    return Rank(ResetRef(signed.body.num_updates, reset.number, reset.id), 0, signed.id)
 
 
-def _order_base_by_number(decision: Decision) -> BaseRef:
-    return BaseRef(0, decision.body.base.number, decision.id)
+def _order_reset_by_number(decision: Decision) -> ResetRef:
+    return ResetRef(0, decision.body.reset.number, decision.id)
 
 
 def _trust_any_signer(self: Roster, body: ManifestBody) -> str | None:
@@ -45,16 +45,16 @@ def _trust_any_signer(self: Roster, body: ManifestBody) -> str | None:
 
 
 def _trust_any_rollback_id(self: Roster, body: ManifestBody) -> str | None:
-    base = self.bases.get(body.base)
-    return _find_flaw(self, body if base is None else replace(body, rollback_id=base.rollback_id))
+    reset = self.resets.get(body.reset)
+    return _find_flaw(self, body if reset is None else replace(body, rollback_id=reset.rollback_id))
 
 
-def _unite_closures(self: Roster) -> Mapping[bytes, frozenset[bytes]]:
-    closed: dict[bytes, frozenset[bytes]] = {}
+def _unite_revocations(self: Roster) -> Mapping[bytes, frozenset[bytes]]:
+    revoked: dict[bytes, frozenset[bytes]] = {}
     for body in self.iter_bodies():
-        for closure in body.closures:
-            closed[closure.invite] = closed.get(closure.invite, frozenset()).union(closure.kept)
-    return closed
+        for revocation in body.revocations:
+            revoked[revocation.invite] = revoked.get(revocation.invite, frozenset()).union(revocation.kept)
+    return revoked
 
 
 def _let_any_decision_exempt(self: Roster, record_id: bytes, update: Update) -> bool:
@@ -70,7 +70,7 @@ def _replace_rival_bans(self: Roster, decisions: Iterable[Decision]) -> Roster:
     kept = {
         decision.id: decision
         for decision in self.decisions.values()
-        if not (decision.body.banned and decision.body.base is None and decision.body.seq in rival_seqs)
+        if not (decision.body.banned and decision.body.reset is None and decision.body.seq in rival_seqs)
     }
     return _insert(Roster(self.admin, kept), new)
 
@@ -118,15 +118,17 @@ def _find_nothing(records: RecordSet) -> tuple[()]:
 
 
 MUTATIONS = {
-    "the length ranks before the base": patch.object(SignedManifest, "rank", property(_rank_by_length)),
-    "the order of bases ignores removed sealers": patch.object(Decision, "base_ref", property(_order_base_by_number)),
+    "the length ranks before the reset": patch.object(SignedManifest, "rank", property(_rank_by_length)),
+    "the order of resets ignores removed sealers": patch.object(
+        Decision, "reset_ref", property(_order_reset_by_number)
+    ),
     "no manifest is void": patch.object(Roster, "is_void", lambda self, body: False),
     "a void manifest keeps its rank": patch.object(RecordSet, "rank", property(lambda self: self.manifest.rank)),
     "the signer is not checked": patch.object(Roster, "find_flaw", _trust_any_signer),
-    "the base's removals are not checked": patch.object(roster, "hash_removals", lambda removals: ANY),
-    "the base's rollback id is not checked": patch.object(Roster, "find_flaw", _trust_any_rollback_id),
-    "the base's history is not checked": patch.object(Roster, "starts_with_base", lambda self, manifest: True),
-    "closures are united": patch.object(Roster, "closed", property(_unite_closures)),
+    "the reset's removals are not checked": patch.object(roster, "hash_removals", lambda removals: ANY),
+    "the reset's rollback id is not checked": patch.object(Roster, "find_flaw", _trust_any_rollback_id),
+    "the reset's history is not checked": patch.object(Roster, "starts_with_reset", lambda self, manifest: True),
+    "revocations are united": patch.object(Roster, "revoked", property(_unite_revocations)),
     "any decision may exempt an update": patch.object(Roster, "exempts", _let_any_decision_exempt),
     "decisions replace each other": patch.object(Roster, "insert", _replace_rival_bans),
     "a ban does not filter the tail": patch.object(RecordSet, "with_decisions", _keep_tail),
@@ -136,7 +138,7 @@ MUTATIONS = {
     "updates from before a rollback count": patch.object(Manifest, "leaves_room_for", _ignore_rollbacks),
     "a removed sealer's guest updates count": patch.object(Roster, "admits", _admit_guests_of_removed_sealers),
     "an update that is listed twice counts twice": patch.object(Manifest, "iter_gained", _gain_each_listing),
-    "a base may build on a wrong sum": patch.object(admin, "check_base", lambda *args, force: None),
+    "a reset may build on a wrong sum": patch.object(admin, "check_reset", lambda *args, force: None),
     "a lost retraction is not reported": patch.object(audit, "_find_lost_removals", _find_nothing),
     "a lost removal of a sealer is not reported": patch.object(audit, "_find_remaining_sealers", _find_nothing),
     "an update sealed after a ban is not reported": patch.object(audit, "_find_late_updates", _find_nothing),

@@ -97,7 +97,7 @@ class Folder:
     def with_manifest(self, manifest: Manifest, deltas: frozenset[bytes]) -> Folder:
         """Verify and adopt `manifest`. `deltas` is the result of `fetch_deltas`."""
         old = self.records
-        if old.roster.find_flaw(manifest.body) is not None or not old.roster.starts_with_base(manifest):
+        if old.roster.find_flaw(manifest.body) is not None or not old.roster.starts_with_reset(manifest):
             return self
         records = old.with_manifest(manifest.with_tallies_from(old.manifest), deltas.__contains__)
         if records is old:

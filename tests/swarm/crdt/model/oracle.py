@@ -43,12 +43,12 @@ class Work(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)
-class Base:
-    """A base. `removed` has the reason for each removed update of `history`, and `dropped` those that it took away."""
+class HistoryReset:
+    """A reset. `removed` has the reason for each removed update of `history`, and `dropped` those that it took away."""
 
     id: bytes
     number: int = 0
-    parent: Base | None = None
+    parent: HistoryReset | None = None
     is_restore: bool = False
     rollback_id: int = 0
     history: tuple[Work, ...] = ()
@@ -61,30 +61,30 @@ class Base:
         return len(self.removed_sealers), self.number, self.id
 
     @cached_property
-    def lineage(self) -> tuple[Base, ...]:
-        """This base, and then its ancestors."""
+    def lineage(self) -> tuple[HistoryReset, ...]:
+        """This reset, and then its ancestors."""
         return (self,) if self.parent is None else (self, *self.parent.lineage)
 
 
 @dataclass(frozen=True, eq=False)
 class Order:
-    """A decision. `closed` has the keys that it keeps, for each invite that it closes."""
+    """A decision. `revoked` has the keys that it keeps, for each invite that it revokes."""
 
     num_updates: int = 0
-    opened: Set[bytes] = frozenset()
-    closed: Mapping[bytes, Set[bytes]] = field(default_factory=dict)
+    created: Set[bytes] = frozenset()
+    revoked: Mapping[bytes, Set[bytes]] = field(default_factory=dict)
     banned: Set[bytes] = frozenset()
     named: Set[bytes] = frozenset()
     removed_sealers: Set[bytes] = frozenset()
     exempt: Set[bytes] = frozenset()
-    base: Base | None = None
+    reset: HistoryReset | None = None
 
     def excludes(self, work: Work) -> bool:
         if work.signer in self.banned or work.worker in self.banned:
             return True
         if work.is_guest:
             return work.signer in self.removed_sealers
-        return work.invite in self.closed and work.signer not in self.closed[work.invite]
+        return work.invite in self.revoked and work.signer not in self.revoked[work.invite]
 
 
 @dataclass(frozen=True, eq=False)
@@ -93,29 +93,29 @@ class Seal:
 
     Attributes:
         error: The signed sum minus the true one.
-        follows_base: False if the signer has changed something that the base prescribes.
+        follows_reset: False if the signer has changed something that the reset prescribes.
         is_padded: Whether a dishonest sealer has ever added to this history.
     """
 
     id: bytes
     signer: bytes
-    base: Base
+    reset: HistoryReset
     history: tuple[Work, ...] = ()
     error: int = 0
-    follows_base: bool = True
+    follows_reset: bool = True
     is_padded: bool = False
 
     @property
     def rank(self) -> tuple[object, ...]:
-        return self.base.rank, len(self.history), self.id
+        return self.reset.rank, len(self.history), self.id
 
     @cached_property
     def sealed(self) -> Mapping[bytes, Work]:
-        return {work.id: work for work in self.history if work.id not in self.base.removed}
+        return {work.id: work for work in self.history if work.id not in self.reset.removed}
 
     @cached_property
     def used_values(self) -> Set[int]:
-        return {work.value for work in self.history if self.base.removed.get(work.id) != "rolled back"}
+        return {work.value for work in self.history if self.reset.removed.get(work.id) != "rolled back"}
 
 
 class Rules:
@@ -123,23 +123,23 @@ class Rules:
 
     def __init__(self, orders: frozenset[Order]) -> None:
         self.orders = orders
-        self.bases = [order.base for order in orders if order.base is not None]
-        self.opened = {invite for order in orders for invite in order.opened}
-        self.closed = {invite for order in orders for invite in order.closed}
+        self.resets = [order.reset for order in orders if order.reset is not None]
+        self.created = {invite for order in orders for invite in order.created}
+        self.revoked = {invite for order in orders for invite in order.revoked}
         self.banned = {key for order in orders for key in order.banned}
         self.named = {key for order in orders for key in order.named}
         self.removed_sealers = {key for order in orders for key in order.removed_sealers}
         self.sealers = self.named - self.removed_sealers - self.banned
 
     def is_kept(self, key: bytes, invite: bytes) -> bool:
-        return all(key in order.closed[invite] for order in self.orders if invite in order.closed)
+        return all(key in order.revoked[invite] for order in self.orders if invite in order.revoked)
 
     def is_member(self, key: bytes, invite: bytes | None) -> bool:
         if key in self.banned:
             return False
-        if key in self.sealers or (invite in self.opened and invite not in self.closed):
+        if key in self.sealers or (invite in self.created and invite not in self.revoked):
             return True
-        return any(self.is_kept(key, closed) for closed in self.closed)
+        return any(self.is_kept(key, revoked) for revoked in self.revoked)
 
     def is_welcome(self, work: Work) -> bool:
         if work.is_guest:
@@ -151,11 +151,11 @@ class Rules:
         return verdicts == {True}
 
     def is_void(self, seal: Seal) -> bool:
-        return any(seal.signer in base.removed_sealers and base.rank <= seal.base.rank for base in self.bases)
+        return any(seal.signer in reset.removed_sealers and reset.rank <= seal.reset.rank for reset in self.resets)
 
     def is_valid(self, seal: Seal) -> bool:
         may_sign = seal.signer == GENESIS.admin or seal.signer in self.named
-        return may_sign and seal.base in self.bases and seal.follows_base and not self.is_void(seal)
+        return may_sign and seal.reset in self.resets and seal.follows_reset and not self.is_void(seal)
 
 
 @dataclass(frozen=True, eq=False)
@@ -168,9 +168,9 @@ class View:
 
     def qualifies(self, work: Work) -> bool:
         """Return whether an update belongs in the tail."""
-        if work.rollback_id != self.seal.base.rollback_id:
+        if work.rollback_id != self.seal.reset.rollback_id:
             return False
-        if work.id in self.seal.base.removed or work.value in self.seal.used_values:
+        if work.id in self.seal.reset.removed or work.value in self.seal.used_values:
             return False
         return self.rules.is_welcome(work) or self.rules.is_exempt(work)
 
@@ -216,9 +216,9 @@ class View:
         return self.seal.error + sum(work.value for work in self.counting.values())
 
 
-FIRST_BASE = Base(RUN_ID)
-FIRST_ORDER = Order(opened={DEFAULT}, named={FOUNDER}, base=FIRST_BASE)
-FIRST_VIEW = View(Rules(frozenset({FIRST_ORDER})), Seal(bytes(32), GENESIS.admin, FIRST_BASE))
+FIRST_RESET = HistoryReset(RUN_ID)
+FIRST_ORDER = Order(created={DEFAULT}, named={FOUNDER}, reset=FIRST_RESET)
+FIRST_VIEW = View(Rules(frozenset({FIRST_ORDER})), Seal(bytes(32), GENESIS.admin, FIRST_RESET))
 
 
 def make_order(view: View, action: Action | None, earlier: View | None, order_id: bytes, rollback_id: int) -> Order:
@@ -229,17 +229,17 @@ def make_order(view: View, action: Action | None, earlier: View | None, order_id
         removed = _list_removed(view, action, retracted_workers)
     elif order.removed_sealers:
         history = earlier.log
-        removed = earlier.seal.base.removed
+        removed = earlier.seal.reset.removed
     else:
         history, removed = _restore(view, earlier)
 
     order = replace(order, num_updates=len(view.seal.history))
-    if earlier is not None or order.removed_sealers or removed != view.seal.base.removed:
+    if earlier is not None or order.removed_sealers or removed != view.seal.reset.removed:
         remaining = {work.id for work in history if work.id not in removed}
-        base = Base(
+        reset = HistoryReset(
             id=order_id,
-            number=1 + max(known.number for known in view.rules.bases),
-            parent=view.seal.base,
+            number=1 + max(known.number for known in view.rules.resets),
+            parent=view.seal.reset,
             is_restore=earlier is not None,
             rollback_id=rollback_id,
             history=history,
@@ -247,7 +247,7 @@ def make_order(view: View, action: Action | None, earlier: View | None, order_id
             removed_sealers=view.rules.removed_sealers | order.removed_sealers,
             dropped=view.counting.keys() - remaining,
         )
-        order = replace(order, num_updates=len(history), removed_sealers=base.removed_sealers, base=base)
+        order = replace(order, num_updates=len(history), removed_sealers=reset.removed_sealers, reset=reset)
     exempt = {work.id for work in view.unsealed if order.excludes(work) and work.worker not in retracted_workers}
     return replace(order, exempt=exempt)
 
@@ -256,26 +256,26 @@ def _apply_to_keys(view: View, action: Action | None) -> tuple[Order, Set[bytes]
     """Return the effects of `action` on keys and invites, and the workers whose updates it retracts."""
     rules = view.rules
     known = (*view.seal.history, *view.tail)
-    removable = rules.named - view.seal.base.removed_sealers
+    removable = rules.named - view.seal.reset.removed_sealers
 
     def list_users(invite: bytes) -> set[bytes]:
         return {work.signer for work in known if work.invite == invite}
 
     match action:
         case AddInvite(_, key):
-            return Order(opened={key}), set()
+            return Order(created={key}), set()
         case AddSealer(key):
             return Order(named={key}), set()
         case RemoveSealer(key):
             return Order(removed_sealers={key}), set()
         case BanKey(key, retract):
-            invites = [invite for invite in rules.opened - rules.closed if key in list_users(invite)]
-            closed = {invite: list_users(invite) - rules.banned - {key} for invite in invites}
-            order = Order(closed=closed, banned={key}, removed_sealers=removable & {key})
+            invites = [invite for invite in rules.created - rules.revoked if key in list_users(invite)]
+            revoked = {invite: list_users(invite) - rules.banned - {key} for invite in invites}
+            order = Order(revoked=revoked, banned={key}, removed_sealers=removable & {key})
             return order, {key} if retract else set()
         case BanInvite(name, retract):
             keys = list_users(INVITES[name]) - (rules.sealers & {FOUNDER})
-            order = Order(closed={INVITES[name]: set()}, removed_sealers=removable & keys)
+            order = Order(revoked={INVITES[name]: set()}, removed_sealers=removable & keys)
             return order, keys if retract else set()
     return Order(), set()
 
@@ -289,7 +289,7 @@ def _list_removed(view: View, action: Action | None, retracted_workers: Set[byte
         new = dict.fromkeys(action.ids, "retracted")
     else:
         new = {work.id: "retracted" for work in view.log if work.worker in retracted_workers}
-    return {**new, **view.seal.base.removed}
+    return {**new, **view.seal.reset.removed}
 
 
 def _restore(view: View, earlier: View) -> tuple[tuple[Work, ...], Mapping[bytes, str]]:
@@ -300,6 +300,6 @@ def _restore(view: View, earlier: View) -> tuple[tuple[Work, ...], Mapping[bytes
             continue
         is_shared = view.log[: position + 1] == earlier.log[: position + 1]
         source = earlier if is_shared else view
-        removed[work.id] = source.seal.base.removed.get(work.id, "rolled back")
+        removed[work.id] = source.seal.reset.removed.get(work.id, "rolled back")
     missing = [work for work in earlier.counting.values() if work not in view.log]
     return (*view.log, *missing), removed

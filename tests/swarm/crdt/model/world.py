@@ -132,8 +132,8 @@ class World:
 
     def _count_faults(self, node: Node, folder: Folder, view: View) -> None:
         old = node.view.seal
-        if old.base not in view.seal.base.lineage:
-            self.faults["base lost"] += 1
+        if old.reset not in view.seal.reset.lineage:
+            self.faults["reset lost"] += 1
         if any(work.id in old.sealed for work in view.tail):
             self.faults["race lost"] += 1
         if view.seal.is_padded and not old.is_padded:
@@ -180,9 +180,9 @@ class World:
         earlier = None if point is None else point.folder.records
         try:
             draft = admin.make_draft(folder.records, action, earlier)
-            base = draft.decision.body.base
-            if base is not None:
-                admin.check_base(folder.records, folder.sum_check, earlier, force=force)
+            reset = draft.decision.body.reset
+            if reset is not None:
+                admin.check_reset(folder.records, folder.sum_check, earlier, force=force)
                 total = folder.compute_sum(draft.records.manifest) if point is None else point.folder.total
         except ModerationError:
             return
@@ -190,25 +190,25 @@ class World:
         rollback_id = draft.records.manifest.body.rollback_id
         order = make_order(node.view, action, None if point is None else point.view, decision.id, rollback_id)
         order = self.orders.setdefault(decision.id, order)
-        require((base is None) == (order.base is None), 6, "only a removal may sign a base, and it must")
+        require((reset is None) == (order.reset is None), 6, "only a removal may sign a reset, and it must")
         if any(known not in node.view.rules.orders and known is not order for known in self.orders.values()):
             self.faults["stale decision"] += 1
         self.decisions[decision.wire] = decision
         source = node.view.seal if point is None else point.view.seal
         is_rollback = point is not None or isinstance(action, Rollback)
-        require(is_rollback == (rollback_id != node.view.seal.base.rollback_id), 5, "the rollback id is wrong")
+        require(is_rollback == (rollback_id != node.view.seal.reset.rollback_id), 5, "the rollback id is wrong")
         self.offer_decisions(node, [decision])
-        if order.base is None:
+        if order.reset is None:
             return
 
-        require(point is not None or folder.sum_check.wrong is None, 2, "a base builds on a sum that was found wrong")
+        require(point is not None or folder.sum_check.wrong is None, 2, "a reset builds on a sum that was found wrong")
         manifest = sign(draft.records.manifest, total)
-        is_cut_back = point is not None and order.base.history == point.view.log
+        is_cut_back = point is not None and order.reset.history == point.view.log
         is_padded = source.is_padded or (node.view.seal.is_padded and not is_cut_back)
-        truth = Seal(b"", GENESIS.admin, order.base, order.base.history, source.error, is_padded=is_padded)
+        truth = Seal(b"", GENESIS.admin, order.reset, order.reset.history, source.error, is_padded=is_padded)
         self._publish(manifest, truth)
         self.offer_manifest(node, manifest)
-        require(node.view.seal.base is order.base, 5, "a new base has lost on the node that signed it")
+        require(node.view.seal.reset is order.reset, 5, "a new reset has lost on the node that signed it")
 
     def forge_sum(self, start: Manifest, signer: bytes, padding: Iterable[Record], error: int) -> Manifest:
         """Return a manifest that extends `start` with any records, and whose sum is off by `error`."""
@@ -226,11 +226,11 @@ class World:
         self._publish(manifest, truth)
         return manifest
 
-    def forge_base(self, start: Manifest, history: History, **fields: object) -> Manifest:
-        """Return `start` with a history or with `fields` that contradict its base."""
+    def forge_reset(self, start: Manifest, history: History, **fields: object) -> Manifest:
+        """Return `start` with a history or with `fields` that contradict its reset."""
         manifest = sign(_edit(start, history, **fields), read_sum(start))
         works = tuple(self.works[record.id] for record in history)
-        self._publish(manifest, dataclasses.replace(self.seals[start.signed.id], history=works, follows_base=False))
+        self._publish(manifest, dataclasses.replace(self.seals[start.signed.id], history=works, follows_reset=False))
         return manifest
 
     def _publish(self, manifest: Manifest, truth: Seal) -> None:

@@ -147,7 +147,7 @@ class BucketBackend:
     async def repair(self) -> None:
         """Serve some requests and check a sample. This can take long, so `sync` does not wait for it.
 
-        Members do this, and so does an admin who is no member, because no member may have the base that it has signed.
+        Members do this, and so does an admin who is no member, because no member may have the reset that it has signed.
         """
         may_repair = self._context.is_member or self._context.has_admin_key
         if not may_repair or self.error is not None:
@@ -209,7 +209,7 @@ class BucketBackend:
             await self._upload_state()
 
     async def _upload_state(self) -> None:
-        await self._decisions.upload()  # A manifest is invalid without the decisions that name its base and signer.
+        await self._decisions.upload()  # A manifest is invalid without the decisions that name its reset and signer.
         await self._manifests.upload()
 
     async def _delete_sealed(self) -> None:

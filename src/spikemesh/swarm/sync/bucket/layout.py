@@ -45,9 +45,9 @@ def name_by_rank(folder: Folder, rank: Rank) -> str:
 def format_rank(rank: Rank) -> str:
     """Return the file name of a manifest. Each part is inverted, so that a listing starts with the highest rank."""
     parts = (
-        _invert_counter(rank.base.num_removed_sealers),
-        _invert_counter(rank.base.number),
-        _invert(rank.base.id).hex(),
+        _invert_counter(rank.reset.num_removed_sealers),
+        _invert_counter(rank.reset.number),
+        _invert(rank.reset.id).hex(),
         _invert_counter(rank.num_updates),
         _invert(rank.id).hex(),
     )

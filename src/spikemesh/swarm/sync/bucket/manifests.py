@@ -84,7 +84,7 @@ class ManifestReader:
             return None
         try:
             signed = await self._context.catch_up.verify(wire or b"")
-        except InvalidData:  # It matches its name, so it is not damaged. It is forged, void, or on an unknown base.
+        except InvalidData:  # It matches its name, so it is not damaged. It is forged, void, or on an unknown reset.
             return None
         return signed if format_rank(signed.rank) == file_name else None
 

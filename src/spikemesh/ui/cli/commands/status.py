@@ -41,7 +41,7 @@ ROLES = {
     "guest": "guest; a sealer validates each of your updates",
     "follower": "follower; without an invite, this node cannot contribute",
     "invited": "waiting for the admin's confirmation of this node's invite",
-    "revoked": "revoked; the admin has closed the invite {invite}, so this node only follows the run",
+    "revoked": "revoked; the admin has revoked the invite {invite}, so this node only follows the run",
     "banned": "banned by the admin",
 }
 

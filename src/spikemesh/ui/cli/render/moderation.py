@@ -28,12 +28,12 @@ def format_time_since(time_s: float) -> str:
 
 
 def make_confirm(*, dry_run: bool, yes: bool, as_json: bool) -> Confirm:
-    """Return a callback that shows a preview, and asks for confirmation before a base or a ban from outdated state."""
+    """Return a callback that shows a preview. It asks before a history reset, and before a ban from outdated state."""
 
     def confirm(preview: Outcome) -> bool:
         if preview.added_sealers and not dry_run:
             return True
-        will_ask = (preview.has_base or preview.may_be_outdated) and not (dry_run or yes)
+        will_ask = (preview.has_reset or preview.may_be_outdated) and not (dry_run or yes)
         if will_ask or not as_json:
             print("\n".join(_describe_preview(preview)), file=sys.stderr if as_json else sys.stdout, flush=True)
         if not will_ask:
@@ -65,7 +65,7 @@ def describe_delivery(outcome: Outcome, folder: Path) -> str:
     if outcome.is_delivered:
         return "signed; another member or a bucket has it"
     command = f"`spikemesh join {quote_path(escape_name(folder))}`"
-    if outcome.has_base:
+    if outcome.has_reset:
         return (
             f"signed, but NO OTHER NODE HAS IT YET. Run {command} until another member has caught up. Until then the "
             "others train on the old model, and the longer that lasts, the more of their work this may discard. If "
@@ -81,8 +81,8 @@ def _describe_preview(preview: Outcome) -> Iterator[str]:
     yield from _describe_state(preview)
     if preview.excluded_keys:
         yield f"this excludes {_format_keys(preview.excluded_keys)}"
-    if preview.closed_invites:
-        yield f"this closes the invite {format_names(preview.closed_invites)}"
+    if preview.revoked_invites:
+        yield f"this revokes the invite {format_names(preview.revoked_invites)}"
     if preview.kept_keys:
         yield f"the invite's other users stay members: {_format_keys(preview.kept_keys)}"
     if preview.removed_sealers:
@@ -108,9 +108,9 @@ def _describe_state(preview: Outcome) -> Iterator[str]:
     if not preview.may_be_outdated:
         return
     yield "no other sealer responded, so this node may be out of date"
-    if preview.has_base:
+    if preview.has_reset:
         yield "training that it has not seen may be discarded, and is not counted below"
-    if preview.closed_invites:
+    if preview.revoked_invites:
         yield "users of the invite that it has not seen lose their membership too"
 
 
@@ -118,7 +118,7 @@ def _describe_unseen_sealers(outcome: Outcome) -> Iterator[str]:
     if not outcome.unseen_sealers:
         return
     keys = _format_keys(outcome.unseen_sealers)
-    if outcome.closed_invites:
+    if outcome.revoked_invites:
         yield f"these sealers stay, and the run does not know which invite they have: {keys}"
         yield "if one belongs to the same person, ban it by its key"
     elif outcome.added_sealers or outcome.removed_sealers:
@@ -128,7 +128,7 @@ def _describe_unseen_sealers(outcome: Outcome) -> Iterator[str]:
 def _describe_sum(preview: Outcome) -> Iterator[str]:
     if preview.wrong_sum_signer is not None:
         yield f"this node has found a wrong sum, signed by {preview.wrong_sum_signer[:ID_DIGITS]}"
-    if preview.is_reset:
+    if preview.to_initial_weights:
         yield "it has no restore point from before that, so this returns to the INITIAL WEIGHTS: all training is lost"
         yield f"a member may have a better point. {MEMBER_POINT_HINT}"
     elif preview.restore_point is not None:
@@ -142,11 +142,11 @@ def _describe_sum(preview: Outcome) -> Iterator[str]:
 def _describe_result(outcome: Outcome, folder: Path) -> Iterator[str]:
     if outcome.excluded_keys:
         yield f"excluded {_format_keys(outcome.excluded_keys)}"
-    if outcome.closed_invites:
-        yield f"closed the invite {format_names(outcome.closed_invites)}, so its ticket admits nobody else"
+    if outcome.revoked_invites:
+        yield f"revoked the invite {format_names(outcome.revoked_invites)}, so its ticket admits nobody else"
     if outcome.kept_keys:
         yield f"the invite's other users stay members: {_format_keys(outcome.kept_keys)}"
-        command = f"spikemesh admin ban {quote_path(folder)} --invite {quote_path(outcome.closed_invites[0])}"
+        command = f"spikemesh admin ban {quote_path(folder)} --invite {quote_path(outcome.revoked_invites[0])}"
         yield f"if those keys belong to the same person, also run: {command}"
     if outcome.added_sealers:
         yield f"named the sealer {', '.join(outcome.added_sealers)}"
@@ -155,7 +155,7 @@ def _describe_result(outcome: Outcome, folder: Path) -> Iterator[str]:
     if outcome.added_sealers or outcome.removed_sealers:
         yield f"the run now has {format_count(len(outcome.sealers), 'sealer')}"
     yield from _describe_unseen_sealers(outcome)
-    if outcome.is_reset:
+    if outcome.to_initial_weights:
         yield "returned to the initial weights"
     if outcome.restore_point is not None:
         yield f"returned to the restore point {outcome.restore_point}"

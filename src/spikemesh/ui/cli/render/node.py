@@ -124,7 +124,7 @@ def describe_ticket(folder: RunFolder) -> str:
 
     is_secret = get_shared_invite(folder) is not None
     if sys.stdout.isatty() or not is_secret:
-        # The invite may be closed, or the node may be about to repair its files. `spikemesh ticket` explains either.
+        # The invite may be revoked, or the node may be about to repair its files. `spikemesh ticket` explains either.
         with contextlib.suppress(SpikemeshError):
             warning = "\n       Keep it secret: whoever has it can change the model." if is_secret else ""
             return f"ticket {get_current_ticket(folder)}{warning}"

@@ -29,7 +29,7 @@ def ban(
 ) -> None:
     """Stop a worker from contributing. Its earlier updates stay.
 
-    Banning a key also closes its invite, because the banned person could otherwise return with a new key. The other
+    Banning a key also revokes its invite, because the banned person could otherwise return with a new key. The other
     keys that have published under that invite stay members. If the invite belongs to one person, ban the invite.
     Banning a sealer also removes it, like `spikemesh admin sealer --remove`.
 

@@ -39,6 +39,6 @@ def members(folder: Annotated[Path, FOLDER_ARGUMENT], as_json: Annotated[bool, J
     counts = ("updates", "removed", "tokens")
     print_table(("key", "name", "role", "invite", *counts, "last update"), rows, right=counts)
     print(f"\nsealers: {', '.join(key[:ID_DIGITS] for key in result.sealers) or 'none'}")
-    print(f"open invites: {escape_name(', '.join(result.open_invites)) or 'none'}")
-    if result.closed_invites:
-        print(f"closed invites: {escape_name(', '.join(result.closed_invites))}")
+    print(f"active invites: {escape_name(', '.join(result.active_invites)) or 'none'}")
+    if result.revoked_invites:
+        print(f"revoked invites: {escape_name(', '.join(result.revoked_invites))}")

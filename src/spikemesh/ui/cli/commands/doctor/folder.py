@@ -63,7 +63,7 @@ def check_membership(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
         yield note("membership", "the run's admin has banned this node", advice)
     elif statistics.role in ("follower", "revoked") and run.read_config().train:
         advice = f"Ask the run's admin for a ticket, and run `spikemesh join TICKET --folder {run.path}`."
-        yield note("membership", "this node has no open invite, so it cannot contribute", advice)
+        yield note("membership", "this node has no active invite, so it cannot contribute", advice)
 
 
 def check_store(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
