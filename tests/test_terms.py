@@ -26,6 +26,7 @@ RETIRED = [
     (r"(?<!transport\.)(?<!`)bases?(?![0-9-]| class| model|config|exception)", "history reset", MEMBERSHIP),
     ("closures?", "invite revocation", SWARM),
     ("(clos(e|es|ed|ing)( the| an| its)?|open)[ _]invites?", "revoked or active invite", ("src", "docs")),
+    ("slots?(?!=True|__)", "permit or virtual worker", (*MEMBERSHIP, "src/spikemesh/diloco", "docs/design/limits.md")),
     ("epochs?", "rollback id", SWARM),
     ("heads?", "manifest", SWARM),
     ("volunteers?", "worker", ("src/spikemesh/swarm", "src/spikemesh/diloco", "src/spikemesh/lm", "docs/design")),

@@ -250,7 +250,7 @@ def build_trainer(session: NodeSession, training: TrainingSetup) -> Trainer:
     genesis = session.node.ledger.genesis
     model_config = read_model_config(genesis)
     train_config = TrainConfig.from_dict(genesis.train)
-    if genesis.guest_slots and session.node.role == "sealer":  # `plan_device` could not know the role yet.
+    if genesis.is_public and session.node.role == "sealer":  # `plan_device` could not know the role yet.
         plan = _choose_plan(config, genesis, judges_guests=True)
     events.emit(DeviceChosen(size=model_config.layout.describe_size(), plan=str(plan)))
     if training.ranks is not None:

@@ -26,7 +26,7 @@ from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
 from spikemesh.utils.files.os_errors import os_errors
 
-GUEST_SLOTS = 4
+MAX_GUEST_WORKERS = 4
 """In a public run, all guests together count as at most this many workers."""
 
 ADMIN_KEEP_GB = 16.0
@@ -67,7 +67,7 @@ def write_run_folder(
             admin=admin.id,
             founder=identity.id,
             default_invite=invite.id,
-            guest_slots=GUEST_SLOTS if public else 0,
+            max_guest_workers=MAX_GUEST_WORKERS if public else 0,
             init_hash=init_hash,
             init_bytes=store.blobs.size(init_hash),
             **description,

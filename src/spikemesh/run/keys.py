@@ -138,7 +138,7 @@ async def keep_ticket_current(folder: RunFolder, transport: Transport) -> None:
 
 def get_shared_invite(folder: RunFolder) -> Identity | None:
     """Return the invite that the node's ticket carries by default. A public run's ticket is meant to be posted."""
-    return None if folder.read_genesis().guest_slots else folder.read_invite()
+    return None if folder.read_genesis().is_public else folder.read_invite()
 
 
 def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:

@@ -287,7 +287,7 @@ def _make_validation(
         evaluator: That of an attached model. For any other model, the text is loaded when it is first needed.
         trial: Weights to evaluate at once, so that a sealer without usable text fails to start.
     """
-    if not genesis.guest_slots:
+    if not genesis.is_public:
         return None
     if not genesis.is_attached:
         load = cache(partial(model.make_evaluator, genesis, config))

@@ -135,7 +135,7 @@ class Node:
         self.repair = Repair(self.context, self.peers)
         self.sealer = Sealer(self.context)
         self.admin = None if admin_key is None else Admin(self.context, admin_key)
-        if validation is not None and ledger.genesis.guest_slots:
+        if validation is not None and ledger.genesis.is_public:
             self.context.validator = GuestValidator(self.context, validation)
         self.gossip = GossipBackend(
             context=self.context,
@@ -161,7 +161,7 @@ class Node:
             return "sealer" if self.context.is_sealer else "member"
         if proof is not None and proof.invite not in roster.invites:
             return "invited"
-        if self.ledger.genesis.guest_slots:
+        if self.ledger.genesis.is_public:
             return "guest"
         return "follower" if proof is None else "revoked"
 

@@ -160,7 +160,7 @@ def test_tallies_that_follow_each_change_equal_those_of_the_whole_history(steps:
             tallies = counted.tallies
             assert tallies.workers.keys() == {record.body.worker for record in branch.records}
             guests = [record.body.guest for record in branch.sealed.values() if record.body.guest is not None]
-            assert tallies.slots == Counter(guest.slot for guest in guests)
+            assert tallies.virtual_workers == Counter(guest.virtual_worker for guest in guests)
             assert tallies.page_delta_bytes == count_deltas_per_page(branch.records)
             for key in tallies.workers:
                 check_tally(counted, key, branch)

@@ -47,7 +47,7 @@ from tests.swarm.transport.memory import MemoryTransport
 Backend = Literal["gossip", "bucket"]
 BACKENDS: tuple[Backend, ...] = ("gossip", "bucket")
 BUCKET = BucketConfig(period_s=1.0, max_period_s=2.0)
-GUEST_SLOTS = 2
+MAX_GUEST_WORKERS = 2
 WEIGHT = WEIGHT_ONE // 8
 NEWCOMER = 9
 """The index of a member whose updates `Run.train` does not simulate, so that a test can use real rounds."""
@@ -162,7 +162,7 @@ def run_scenario(scenario: Callable[[Run], Awaitable[None]], backend: Backend, *
             if cluster.running[number].done():
                 cluster.running[number].result()
 
-    run_in_cluster(None, main, genesis=replace(GENESIS, guest_slots=GUEST_SLOTS if is_public else 0))
+    run_in_cluster(None, main, genesis=replace(GENESIS, max_guest_workers=MAX_GUEST_WORKERS if is_public else 0))
 
 
 class Attacker:

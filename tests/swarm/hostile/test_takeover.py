@@ -23,7 +23,16 @@ from spikemesh.swarm.node import Node
 from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import ADMIN_KEY, make_identity
 from tests.support.sim.forgery import Forgery, forge_manifest, read_sum
-from tests.swarm.hostile.runs import BACKENDS, FIRST_KEY, GUEST_SLOTS, NEWCOMER, Attacker, Backend, Run, run_scenario
+from tests.swarm.hostile.runs import (
+    BACKENDS,
+    FIRST_KEY,
+    MAX_GUEST_WORKERS,
+    NEWCOMER,
+    Attacker,
+    Backend,
+    Run,
+    run_scenario,
+)
 from tests.swarm.node.cluster import get_digests
 
 NON_MEMBERS = ("outsider", "guest", "banned")
@@ -184,7 +193,7 @@ def test_a4_junk_does_not_make_an_update_permanent(backend: Backend, role: str) 
 
 
 @pytest.mark.parametrize("role", NON_MEMBERS)
-def test_a5_many_keys_dilute_no_more_than_the_guest_slots(backend: Backend, role: str, tmp_path: Path) -> None:
+def test_a5_many_keys_dilute_no_more_than_the_virtual_workers(backend: Backend, role: str, tmp_path: Path) -> None:
     """Each of 200 keys sends a helpful update that claims the last round. Three other members train meanwhile."""
 
     async def scenario(attack: Attack) -> None:
@@ -195,7 +204,7 @@ def test_a5_many_keys_dilute_no_more_than_the_guest_slots(backend: Backend, role
         await attack.assert_unharmed()
         assert len(run.list_guest_updates()) == (200 if role == "guest" else 0)
         assert start_rounds(run.nodes[NEWCOMER], tmp_path).num_completed == 3
-        assert await rounds.measure_participation() == (4 + GUEST_SLOTS * (role == "guest"), 0.0)
+        assert await rounds.measure_participation() == (4 + MAX_GUEST_WORKERS * (role == "guest"), 0.0)
 
     run_attack(scenario, backend, role)
 

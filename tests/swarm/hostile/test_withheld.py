@@ -45,8 +45,8 @@ def test_valid_record_batched_with_withheld_ones_still_arrives(tmp_path: Path, n
     run_in_cluster(tmp_path, scenario)
 
 
-def test_overdue_downloads_release_their_slots(tmp_path: Path) -> None:
-    """The attackers are contributors too, and together they stall more downloads than there are slots."""
+def test_overdue_downloads_release_their_permits(tmp_path: Path) -> None:
+    """The attackers are contributors too, and together they stall more downloads than there are permits."""
 
     async def scenario(cluster: Cluster) -> None:
         first, second = await start_contributors(cluster, 1, 2)

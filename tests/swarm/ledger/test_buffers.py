@@ -171,7 +171,7 @@ def test_guest_cannot_set_buffers() -> None:
             assert (await guest.submit(record)).state == ("refused" if buffers.arrays else "accepted")
         assert not (await settle(mesh, 1)).arrays
 
-    run_in_mesh("gossip", scenario, genesis=replace(BUFFER_GENESIS, guest_slots=1))
+    run_in_mesh("gossip", scenario, genesis=replace(BUFFER_GENESIS, max_guest_workers=1))
 
 
 @each_backend

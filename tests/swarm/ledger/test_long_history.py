@@ -24,7 +24,7 @@ from tests.swarm.sync.bucket_run import ACCEPT_ALL
 
 pytestmark = pytest.mark.long
 
-PUBLIC_GENESIS = replace(GENESIS, guest_slots=1)
+PUBLIC_GENESIS = replace(GENESIS, max_guest_workers=1)
 RUN_ID = compute_run_id(PUBLIC_GENESIS)
 FEW_PAGES = 8
 MANY_PAGES = 32

@@ -16,7 +16,7 @@ from spikemesh.swarm.crdt import WEIGHT_ONE, Accumulator, Genesis
 from spikemesh.swarm.crdt.accumulator import TERMS_PER_PASS
 from spikemesh.swarm.crdt.moderation import Retract
 from spikemesh.swarm.ledger import chunks
-from spikemesh.swarm.ledger.chunks import SLOT_BYTES, ChunkPool, WeightsView
+from spikemesh.swarm.ledger.chunks import REGION_BYTES, ChunkPool, WeightsView
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.store import Store, blobs
 from spikemesh.swarm.sync import admission, multipart
@@ -135,12 +135,12 @@ def test_updates_that_arrive_during_a_merge_share_the_next_pass(
     run_in_mesh("gossip", scenario)
 
 
-def test_old_versions_stay_valid_and_unused_slots_are_reused(tmp_path: Path) -> None:
+def test_old_versions_stay_valid_and_unused_regions_are_reused(tmp_path: Path) -> None:
     old = new = make_pooled_zero(tmp_path).accumulate([(ONES, 1)])
     for _ in range(10):
         new = new.accumulate([(ONES, 1)])
     assert [{*np.concatenate([chunk.values for chunk in total.chunks])} for total in (old, new)] == [{1}, {11}]
-    assert max(chunk.offset for chunk in new.chunks) < 3 * len(new.chunks) * SLOT_BYTES
+    assert max(chunk.offset for chunk in new.chunks) < 3 * len(new.chunks) * REGION_BYTES
     assert not [*tmp_path.iterdir()], "a crash must leave no file behind"
 
 

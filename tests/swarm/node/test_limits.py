@@ -43,9 +43,9 @@ def test_full_inbox_refuses_records_until_it_drains(tmp_path: Path) -> None:
             return not (isinstance(reply, Refusal) and reply.reason == "busy")
 
         accepted = [await push(seq) for seq in range(1, 80)]
-        # A third of the slots is reserved for the other class of peers.
-        inbox_slots, admission_slots = (number - number // 3 for number in (MAX_INBOX, MAX_ADMISSIONS))
-        assert all(accepted[:inbox_slots]) and not any(accepted[inbox_slots + admission_slots + 1 :])
+        # A third of the permits is reserved for the other class of peers.
+        inbox_permits, admission_permits = (number - number // 3 for number in (MAX_INBOX, MAX_ADMISSIONS))
+        assert all(accepted[:inbox_permits]) and not any(accepted[inbox_permits + admission_permits + 1 :])
         await cluster.clock.sleep(600.0)
         assert await push(100)
 

@@ -26,7 +26,7 @@ from tests.swarm.sync.bucket_run import ACCEPT_ALL
 LARGE_TAIL = 30
 """Enough updates to make a sealer seal them."""
 
-PUBLIC_GENESIS = replace(GENESIS, guest_slots=1)
+PUBLIC_GENESIS = replace(GENESIS, max_guest_workers=1)
 GUEST = 9
 
 

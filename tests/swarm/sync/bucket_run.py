@@ -32,7 +32,7 @@ NEWCOMER = 2
 GUEST = 3
 
 WEIGHTS = random.Random(0).randbytes(2000)
-PUBLIC_GENESIS = replace(GENESIS, init_hash=blake3(WEIGHTS).digest(), init_bytes=len(WEIGHTS), guest_slots=1)
+PUBLIC_GENESIS = replace(GENESIS, init_hash=blake3(WEIGHTS).digest(), init_bytes=len(WEIGHTS), max_guest_workers=1)
 ACCEPT_ALL = Validation(evaluate=lambda weights: 1.0, compute_weight=lambda num_workers: 1024)
 
 

@@ -118,7 +118,7 @@ class MemoryTransport:
             raise PeerUnreachable(f"peer {self._address} is closed")
         if len(message) > self._limits.max_request_bytes:
             return FrameKind.TOO_LARGE, b""
-        async with self._dispatcher.handler_slots.slot(sender):
+        async with self._dispatcher.handler_permits.hold(sender):
             self._received_bytes += HEADER.size + len(message)
             kind, reply = await self._dispatcher.dispatch(sender, message)
             self._sent_bytes += HEADER.size + len(reply)
@@ -126,7 +126,7 @@ class MemoryTransport:
 
     def statistics(self) -> TransportStatistics:
         return TransportStatistics(
-            num_requests_open=self._dispatcher.handler_slots.num_taken if self._dispatcher else 0,
+            num_requests_open=self._dispatcher.handler_permits.num_taken if self._dispatcher else 0,
             wire_sent_bytes=self._sent_bytes,
             wire_received_bytes=self._received_bytes,
         )

@@ -303,7 +303,7 @@ def test_concurrency_is_limited_per_peer_and_in_total(world, run, eventually):
             now -= 1
             return request
 
-        limits = Limits(max_requests=4, max_requests_per_peer=2)  # One slot is reserved for contributors.
+        limits = Limits(max_requests=4, max_requests_per_peer=2)  # One permit is reserved for contributors.
         b = await world.start_node(handler, limits=limits)
         a = await world.start_node()
         c = await world.start_node()

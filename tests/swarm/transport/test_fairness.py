@@ -1,4 +1,4 @@
-"""Peers that are not members cannot take the members' share of a transport's slots, upload or memory."""
+"""Peers that are not members cannot take the members' share of a transport's permits, upload or memory."""
 
 from __future__ import annotations
 

@@ -142,7 +142,7 @@ def test_peer_killed_during_request_is_detected_before_timeout(p2p_world, run, s
 
 
 def test_slow_handler_is_not_mistaken_for_dead_peer(p2p_world, run, eventually):
-    """This also holds when all request slots are taken, so that later requests wait before being sent."""
+    """This also holds when all request permits are taken, so that later requests wait before being sent."""
 
     async def scenario(world):
         num_calls = 0

@@ -271,7 +271,7 @@ class RoundManager:
         node = self._node
         self._is_guest = node.role == "guest"
         latest = self.records.get_latest(node.id)
-        own = node.id if latest is None or latest.guest is None else latest.guest.slot
+        own = node.id if latest is None or latest.guest is None else latest.guest.virtual_worker
         activity = await node.offload(count_activity, self._ledger.records)
         num_training_peers = sum(peer.is_training for peer in node.find_members())
         starts = self._round_starts

@@ -1,7 +1,7 @@
 """Estimate a run's number of active workers, from data that only members can influence.
 
 An update's weight falls with the number of workers. Keys are free, so a key counts only if it is a member, and all
-guests together count as at most `Genesis.guest_slots` workers.
+guests together count as at most `Genesis.max_guest_workers` workers.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from spikemesh.diloco.outer.result import Participation
 from spikemesh.swarm.crdt import RecordSet
 
 Activity = Mapping[bytes | int, int]
-"""The number of visible updates of each member (by key) and of each guest slot (by number)."""
+"""The number of visible updates of each member (by key) and of each virtual worker (by number)."""
 
 
 def count_activity(records: RecordSet) -> Activity:
-    """Count the visible updates of each current member and each guest slot."""
+    """Count the visible updates of each current member and each virtual worker."""
     activity: dict[bytes | int, int] = {key: count for key, count in records.counts.items() if records.is_member(key)}
     unsealed_guests = (record.body.guest for record in records.unsealed.values())
-    slots = Counter(records.manifest.tallies.slots)
-    slots.update(guest.slot for guest in unsealed_guests if guest is not None)
-    activity.update(slots.items())
+    virtual_workers = Counter(records.manifest.tallies.virtual_workers)
+    virtual_workers.update(guest.virtual_worker for guest in unsealed_guests if guest is not None)
+    activity.update(virtual_workers.items())
     return activity
 
 
@@ -40,12 +40,12 @@ def estimate_participation(
 ) -> Participation:
     """Estimate the participation in the round that is ending.
 
-    A member or a slot is *active* if it has published since this node's previous round started.
+    A member or a virtual worker is *active* if it has published since this node's previous round started.
 
     Args:
         starts: The activity at the start of this node's previous round and of its current round.
         now: The activity now.
-        own: This node's key, or its slot if it is a guest that has one.
+        own: This node's key, or its virtual worker if it is a guest that has one.
         num_training_peers: The number of reachable members that train. It is used in this node's first round, and if no
             other member is active, because those peers may be about to publish their first updates.
         is_guest: Whether guests' updates count toward the staleness. For a member they do not, because any number of

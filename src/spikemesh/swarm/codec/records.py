@@ -46,7 +46,7 @@ MAX_RECORD_BYTES = 1024
 MAX_LABEL_CHARS = 32
 """Maximum length of the name of a node or an invite."""
 
-MAX_GUEST_SLOTS = 1024
+GUEST_WORKERS_LIMIT = 1024
 MAX_ROUNDS = 1 << 20
 MAX_TOKENS = 1 << 38
 """The most tokens of one update. The total of the longest possible history then fits in MessagePack's 64 bits."""
@@ -197,7 +197,7 @@ def _find_body_problems(body: Update) -> Iterator[str]:
     yield from check_proof(body.proof)
     if body.guest is not None:
         yield from _check_length("guest", body.guest.key, ID_BYTES)
-        yield from check_range("slot", body.guest.slot, 0, MAX_GUEST_SLOTS - 1)
+        yield from check_range("virtual worker", body.guest.virtual_worker, 0, GUEST_WORKERS_LIMIT - 1)
     yield from check_range("rollback_id", body.rollback_id, 0, MAX_COUNTER)
     yield from check_range("weight", body.weight, 1, WEIGHT_ONE)
     yield from _check_length("delta_hash", body.delta_hash, HASH_BYTES)
@@ -219,7 +219,7 @@ def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
     yield from _check_length("founder", genesis.founder, ID_BYTES)
     yield from _check_length("default_invite", genesis.default_invite, ID_BYTES)
     yield from _check_length("init_hash", genesis.init_hash, HASH_BYTES)
-    yield from check_range("guest_slots", genesis.guest_slots, 0, MAX_GUEST_SLOTS)
+    yield from check_range("max_guest_workers", genesis.max_guest_workers, 0, GUEST_WORKERS_LIMIT)
     yield from check_range("init_bytes", genesis.init_bytes, 1, MAX_BLOB_BYTES)
     yield from check_range("fixed_point_exponent", genesis.fixed_point_exponent, MIN_FIXED_POINT_EXPONENT, 0)
     yield from check_range("length of the dataset's name", len(genesis.dataset), 0, MAX_NAME_CHARS)

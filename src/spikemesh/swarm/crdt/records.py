@@ -52,7 +52,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         admin: Public key that signs the run's decisions, which state who may contribute and who may seal.
         founder: Public key of the run's first node, which is also its first sealer.
         default_invite: Public key of the run's first invite.
-        guest_slots: In a public run, the number of workers that all guests together count as. 0 in a private run.
+        max_guest_workers: In a public run, the number of workers that all guests together count as. 0 in a private run.
         is_attached: Whether the users' own code defines the model, through `spikemesh.attach`. spikemesh then has its
             weights, but cannot run it.
         dataset: Names the data that a worker trains on unless it brings its own. If empty, each worker must bring some.
@@ -76,7 +76,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     admin: bytes
     founder: bytes
     default_invite: bytes
-    guest_slots: int = 0
+    max_guest_workers: int = 0
     is_attached: bool = False
     dataset: str = ""
     model: dict[str, Scalar]
@@ -89,6 +89,11 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     init_hash: bytes
     init_bytes: int
     fixed_point_exponent: int = -26
+
+    @property
+    def is_public(self) -> bool:
+        """Whether nodes without an invite may submit updates, as guests."""
+        return self.max_guest_workers > 0
 
     @property
     def num_coordinates(self) -> int:
@@ -104,10 +109,14 @@ class Proof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 
 class Guest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The public key of the guest who trained an update, and the slot (from 0) that the update counts toward."""
+    """The public key of the guest who trained an update, and the virtual worker that the update counts toward.
+
+    Anyone can make up any number of guest keys. All guests together therefore count as only `Genesis.max_guest_workers`
+    *virtual workers*, which are numbered from 0.
+    """
 
     key: bytes
-    slot: int
+    virtual_worker: int
 
 
 class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):

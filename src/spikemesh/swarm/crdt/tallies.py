@@ -60,12 +60,12 @@ class Tallies(msgspec.Struct, frozen=True):
 
     Attributes:
         workers: The tally of each key that has trained an update.
-        slots: The number of sealed updates in each guest slot.
+        virtual_workers: The number of sealed updates of each virtual worker.
         page_delta_bytes: The total size of the distinct deltas on each page.
     """
 
     workers: dict[bytes, Tally] = {}
-    slots: dict[int, int] = {}
+    virtual_workers: dict[int, int] = {}
     page_delta_bytes: tuple[int, ...] = ()
 
     def with_page_sizes(self, history: History, num_unchanged: int) -> Tallies:
@@ -74,7 +74,7 @@ class Tallies(msgspec.Struct, frozen=True):
         while len(sizes) * PAGE_RECORDS < len(history):
             page = history.get_page(len(sizes))
             sizes.append(count_delta_bytes(page))
-        return Tallies(self.workers, self.slots, tuple(sizes))
+        return Tallies(self.workers, self.virtual_workers, tuple(sizes))
 
 
 def count_delta_bytes(records: Iterable[Record]) -> int:
@@ -108,7 +108,7 @@ class _Editor:
     def __init__(self, old: Tallies) -> None:
         self._old = old
         self._changed: dict[bytes, Tally] = {}
-        self._slots = Counter(old.slots)
+        self._virtual_workers = Counter(old.virtual_workers)
         self._without_latest: set[bytes] = set()
         self._without_last: set[bytes] = set()
 
@@ -150,7 +150,7 @@ class _Editor:
         for key, tally in self._changed.items():
             if tally.num_updates == 0 and tally.num_removed == 0:
                 del workers[key]
-        return Tallies(workers, dict(+self._slots), self._old.page_delta_bytes)
+        return Tallies(workers, dict(+self._virtual_workers), self._old.page_delta_bytes)
 
     def _edit(self, entry: Entry) -> Tally:
         record = entry.record
@@ -178,7 +178,7 @@ class _Editor:
         tally.num_tokens += sign * body.num_tokens
         if body.guest is not None:
             tally.guest_loss_change += sign * (body.loss_change or 0.0)
-            self._slots[body.guest.slot] += sign
+            self._virtual_workers[body.guest.virtual_worker] += sign
 
 
 def get_order(update: Update) -> tuple[int, int]:

@@ -29,17 +29,18 @@ from spikemesh.utils.files.scratch import Blob, Scratch
 MAX_RESIDENT_CHUNKS = 256
 """A pool keeps this many chunks (128 MiB) in memory, so the sums of a small model never reach the disk."""
 
-SLOT_BYTES = math.ceil(MAX_CHUNK_BYTES / 4096) * 4096
+REGION_BYTES = math.ceil(MAX_CHUNK_BYTES / 4096) * 4096
 MAX_POOL_BYTES = 1 << 42
 
 CACHED_TILES = 4
 
 
 class ChunkPool:
-    """Holds chunks in memory up to a limit, and the rest compressed in fixed-size slots of one temporary file.
+    """Holds chunks in memory up to a limit, and the rest compressed in fixed-size regions of one temporary file.
 
-    A slot is reused once its chunk has been garbage collected, so every accumulator stays valid for as long as a thread
-    refers to it. The pool is thread-safe. It takes no lock, because a finalizer can run at any point in any thread.
+    A region is reused once its chunk has been garbage collected, so every accumulator stays valid for as long as a
+    thread refers to it. The pool is thread-safe. It takes no lock, because a finalizer can run at any point in any
+    thread.
 
     Args:
         folder: A folder on the disk to use. None stands for the system's folder for temporary files.
@@ -48,8 +49,8 @@ class ChunkPool:
     def __init__(self, folder: Path | None) -> None:
         self._folder = folder
         self._resident = weakref.WeakSet[ArrayChunk]()
-        self._free_slots = list[int]()
-        self._new_slots = itertools.count()
+        self._free_regions = list[int]()
+        self._new_regions = itertools.count()
 
     @cached_property
     def _file(self) -> Scratch:
@@ -62,13 +63,13 @@ class ChunkPool:
             self._resident.add(chunk)
             return chunk
         try:
-            slot = self._free_slots.pop()
+            region = self._free_regions.pop()
         except IndexError:
-            slot = next(self._new_slots)
+            region = next(self._new_regions)
         data = encode_chunk(values)
         file = self._file
-        spilled = _SpilledChunk(file, slot * SLOT_BYTES, BlobRef.describe(data), len(values), chunk.digest)
-        finalizer = weakref.finalize(spilled, self._free_slots.append, slot)
+        spilled = _SpilledChunk(file, region * REGION_BYTES, BlobRef.describe(data), len(values), chunk.digest)
+        finalizer = weakref.finalize(spilled, self._free_regions.append, region)
         finalizer.atexit = False
         file.write(spilled.offset, data)
         return spilled

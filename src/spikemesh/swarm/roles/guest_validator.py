@@ -24,7 +24,7 @@ from spikemesh.swarm.roles.member_rounds import estimate_completed_rounds
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.downloader import Source
 from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S
-from spikemesh.swarm.transport import FairSlots
+from spikemesh.swarm.transport import FairSemaphore
 
 TOLERANCE_NATS = 0.02
 """The most by which one sealer lets guests' updates raise the held-out loss, net of the gains since that rise began."""
@@ -36,10 +36,12 @@ MAX_DOWNLOADS = 6
 MAX_VERDICTS = 4096
 MAX_REFUSED_GUESTS = 256
 ACTIVE_UPDATES = 32
-"""A member or a slot counts as active if it has one of the newest `ACTIVE_UPDATES` updates, or more in a large run."""
+"""A member or a virtual worker counts as active if it has one of the newest `ACTIVE_UPDATES` updates, or more in a
+large run."""
 
 RECENT_UPDATES = 1024
-"""Slots and the tolerance depend only on this many newest updates, so that no verdict reads the whole history."""
+"""Virtual workers and the tolerance depend only on this many newest updates, so that no verdict reads the whole
+history."""
 
 BROKEN_PAUSE_S = 600.0
 """A sealer that cannot measure the loss leaves the guests to other sealers for this long."""
@@ -69,8 +71,8 @@ class GuestValidator:
         self._validation = validation
         self._queue: asyncio.Queue[tuple[Record, Source, bool]] = asyncio.Queue()
         self._queued_guests: set[bytes] = set()
-        self._queue_slots = FairSlots(MAX_QUEUED)
-        self._download_slots = FairSlots(MAX_DOWNLOADS)
+        self._queue_permits = FairSemaphore(MAX_QUEUED)
+        self._download_permits = FairSemaphore(MAX_DOWNLOADS)
         self._lock = asyncio.Lock()
         self._verdicts: OrderedDict[bytes, Verdict] = OrderedDict()
         self._helpful_guests = _find_helpful_guests(self._ledger.records)
@@ -103,9 +105,9 @@ class GuestValidator:
         is_helpful = guest in self._helpful_guests
         if guest in self._queued_guests:
             return PENDING
-        if not self._queue_slots.is_available(has_priority=is_helpful):
+        if not self._queue_permits.is_available(has_priority=is_helpful):
             return Verdict(state="pending", reason="the sealer has too many updates to validate")
-        self._queue_slots.acquire_nowait(has_priority=is_helpful)
+        self._queue_permits.acquire_nowait(has_priority=is_helpful)
         self._queued_guests.add(guest)
         self._queue.put_nowait((record, source, is_helpful))
         return PENDING
@@ -124,7 +126,7 @@ class GuestValidator:
     async def _process(self, record: Record, source: Source, is_helpful: bool) -> None:
         body = record.body
         try:
-            async with self._download_slots.slot(has_priority=is_helpful):
+            async with self._download_permits.hold(has_priority=is_helpful):
                 verdict = self._check(body)
                 if verdict is None:
                     verdict = await self._download_and_judge(body, source)
@@ -139,7 +141,7 @@ class GuestValidator:
             self._context.events.emit(ImportantFailure(summary="cannot validate guests' updates", reason=str(error)))
         finally:
             self._queued_guests.discard(body.signer)
-            self._queue_slots.release(has_priority=is_helpful)
+            self._queue_permits.release(has_priority=is_helpful)
             self._queue.task_done()
 
     def _remember(self, record: Record, verdict: Verdict) -> None:
@@ -199,8 +201,8 @@ class GuestValidator:
         records = replica.records
         before = replica.accumulator
         bodies = _list_recent(records)
-        slot = choose_slot(bodies, body.signer, ledger.genesis.guest_slots)
-        member_weight = self._validation.compute_weight(_count_active(bodies, slot))
+        virtual_worker = choose_virtual_worker(bodies, body.signer, ledger.genesis.max_guest_workers)
+        member_weight = self._validation.compute_weight(_count_active(bodies, virtual_worker))
         weight = min(body.weight, member_weight)
         after = before.accumulate([(delta, weight)])
         loss_change = self._measure_loss_change(before, after)
@@ -208,7 +210,7 @@ class GuestValidator:
             body,
             signer=self._context.identity.id,
             proof=None,
-            guest=Guest(body.signer, slot),
+            guest=Guest(body.signer, virtual_worker),
             weight=weight,
             round=max(1, estimate_completed_rounds(records, ())),
             clock=records.next_clock,
@@ -227,16 +229,16 @@ class GuestValidator:
         return loss_after - loss_before
 
 
-def choose_slot(bodies: Sequence[Update], guest: bytes, num_slots: int) -> int:
-    """Return the slot that `guest` was the last to use, or else the least recently used. `bodies` are in log order."""
-    last_users: dict[int, bytes | None] = dict.fromkeys(range(num_slots))
+def choose_virtual_worker(bodies: Sequence[Update], guest: bytes, num_virtual_workers: int) -> int:
+    """Return the virtual worker that `guest` used last, or else the least recently used. `bodies` are oldest first."""
+    last_users: dict[int, bytes | None] = dict.fromkeys(range(num_virtual_workers))
     for body in bodies:
         used = body.guest
-        if used is not None and used.slot < num_slots:
-            del last_users[used.slot]  # Inserting it again moves it to the end.
-            last_users[used.slot] = used.key
+        if used is not None and used.virtual_worker < num_virtual_workers:
+            del last_users[used.virtual_worker]  # Inserting it again moves it to the end.
+            last_users[used.virtual_worker] = used.key
     least_recent = next(iter(last_users))
-    return next((slot for slot, user in last_users.items() if user == guest), least_recent)
+    return next((virtual_worker for virtual_worker, user in last_users.items() if user == guest), least_recent)
 
 
 def find_refusal_reason(records: RecordSet, update: Update) -> str:
@@ -259,13 +261,13 @@ def find_refusal_reason(records: RecordSet, update: Update) -> str:
     return ""
 
 
-def _count_active(bodies: Sequence[Update], slot: int) -> int:
-    """Count the members and slots that have published recently, including `slot`."""
-    active: set[bytes | int] = {slot}
+def _count_active(bodies: Sequence[Update], virtual_worker: int) -> int:
+    """Count the members and virtual workers that have published recently, including `virtual_worker`."""
+    active: set[bytes | int] = {virtual_worker}
     for age, body in enumerate(reversed(bodies)):
         if age >= max(ACTIVE_UPDATES, 2 * len(active)):
             break
-        active.add(body.signer if body.guest is None else body.guest.slot)
+        active.add(body.signer if body.guest is None else body.guest.virtual_worker)
     return len(active)
 
 

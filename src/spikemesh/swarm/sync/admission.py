@@ -40,7 +40,7 @@ from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.sync.downloader import Downloader, OverdueFetches, Source, describe_source
 from spikemesh.swarm.sync.multipart import wait_for_batch
 from spikemesh.swarm.sync.peers import PeerTable
-from spikemesh.swarm.transport import FairSlots, PeerAddress
+from spikemesh.swarm.transport import FairSemaphore, PeerAddress
 from spikemesh.utils.files.scratch import Blob
 
 Result = TypeVar("Result")
@@ -109,7 +109,7 @@ class Admission:
         self._events = events
         self._on_insert = on_insert
         self._changed = asyncio.Condition()
-        self._fetch_slots = FairSlots(MAX_FETCHES)
+        self._fetch_permits = FairSemaphore(MAX_FETCHES)
         self._sender_limits: WeakValueDictionary[tuple[bytes, bool], asyncio.Semaphore] = WeakValueDictionary()
         self._overdue = OverdueFetches(MAX_OVERDUE_BYTES)
         self._batches = list[_Batch]()
@@ -151,7 +151,7 @@ class Admission:
             await batch.has_ended.wait()
 
     def has_priority(self, peer_id: bytes) -> bool:
-        """Return whether a peer's records get the reserved slots: it is a sealer, or a member whose updates count.
+        """Return whether a peer's records get the reserved permits: it is a sealer, or a member whose updates count.
 
         Membership is not enough, because one invite admits any number of keys, which could all withhold their deltas.
         """
@@ -236,7 +236,7 @@ class Admission:
 
         A delta that never arrives does not block other records.
         """
-        fetches = {asyncio.ensure_future(self._fetch_in_slot(record, batch)): record for record in batch.records}
+        fetches = {asyncio.ensure_future(self._fetch_with_permit(record, batch)): record for record in batch.records}
         try:
             while fetches:
                 done = await wait_for_batch(fetches)
@@ -267,7 +267,7 @@ class Admission:
         deltas = {record.body.delta_hash: blob for record, blob in ready}
         self._ledger.insert(fitting, deltas)
 
-    async def _fetch_in_slot(self, record: Record, batch: _Batch) -> Blob | None:
+    async def _fetch_with_permit(self, record: Record, batch: _Batch) -> Blob | None:
         """Get a validated delta, or None if it is invalid, unavailable or claimed by another batch."""
         sender = self._choose_sender(record.body, batch.source)
         was_slow = sender in self._downlink.slow_peers
@@ -293,16 +293,16 @@ class Admission:
     async def _start_fetch(self, record: Record, batch: _Batch, sender: bytes) -> asyncio.Future[Blob | None] | None:
         """Start downloading a delta, and return the download once it is done or overdue. Return None if it is skipped.
 
-        A download needs one of `MAX_FETCHES` slots to start. The batch claims the record only after it gets a slot.
+        A download needs one of `MAX_FETCHES` permits to start. The batch claims the record only after it gets a permit.
         Until then, another batch may download the same delta from another peer that announced the record.
 
-        To avoid blocking other downloads, an overdue download releases its slot and continues without one. A download
-        from a slow sender releases its slot immediately.
+        To avoid blocking other downloads, an overdue download releases its permit and continues without one. A download
+        from a slow sender releases its permit immediately.
         """
         source = batch.source
         # The announcer decides, because anyone can announce a member's record and then withhold the delta.
         has_priority = not isinstance(source, PeerAddress) or self.has_priority(source.id)
-        async with self._fetch_slots.slot(has_priority=has_priority):
+        async with self._fetch_permits.hold(has_priority=has_priority):
             is_needed = self._ledger.records.accepts(record) and not self._ledger.is_full
             is_claimed = any(record.id in other.claimed for other in self._batches)
             if not is_needed or is_claimed or self._is_backed_up():

@@ -27,7 +27,7 @@ from spikemesh.swarm.events import Failure, PeerDiverged
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.peers import Peer, PeerTable, to_peer_address
 from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S, call_peer, greet
-from spikemesh.swarm.transport import FairSlots, PeerAddress, Transport
+from spikemesh.swarm.transport import FairSemaphore, PeerAddress, Transport
 
 MAX_TURNS = 64
 """Maximum number of messages per side in one exchange. Any remaining records wait for a later exchange."""
@@ -110,8 +110,8 @@ class GossipBackend:
         self._has_switched = False
         self._comparing: dict[bytes, asyncio.Event] = {}  # Each event is set when the comparison with that peer ends.
         self._inbound: asyncio.Queue[tuple[Peer, tuple[bytes, ...], bool]] = asyncio.Queue()
-        self._inbox_slots = FairSlots(MAX_INBOX)
-        self._admission_slots = FairSlots(MAX_ADMISSIONS)
+        self._inbox_permits = FairSemaphore(MAX_INBOX)
+        self._admission_permits = FairSemaphore(MAX_ADMISSIONS)
         self.diverged: set[bytes] = set()
 
     def announce(self, records: Sequence[Record]) -> None:
@@ -229,8 +229,8 @@ class GossipBackend:
         """Admit the records that peers pushed. A peer that is slow to deliver deltas does not delay the others."""
 
         async def admit(peer: Peer, wires: tuple[bytes, ...], has_priority: bool) -> None:
-            async with self._admission_slots.slot(has_priority=has_priority):
-                self._inbox_slots.release(has_priority=has_priority)
+            async with self._admission_permits.hold(has_priority=has_priority):
+                self._inbox_permits.release(has_priority=has_priority)
                 await self._admission.admit(wires, peer.address)
 
         async with asyncio.TaskGroup() as admissions:
@@ -336,9 +336,9 @@ class GossipBackend:
         await self._read_state(peer, message)
         if message.records:
             has_priority = self._admission.has_priority(peer_id)
-            if not self._inbox_slots.is_available(has_priority=has_priority):
+            if not self._inbox_permits.is_available(has_priority=has_priority):
                 return Refusal(reason="busy", text="too many records are awaiting admission; try again")
-            self._inbox_slots.acquire_nowait(has_priority=has_priority)
+            self._inbox_permits.acquire_nowait(has_priority=has_priority)
             self._inbound.put_nowait((peer, message.records, has_priority))
         return self._respond(message)
 

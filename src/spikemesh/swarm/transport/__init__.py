@@ -14,10 +14,10 @@ from spikemesh.swarm.transport.base import (
     TransportStatistics,
 )
 from spikemesh.swarm.transport.rate_limit import RateLimiter
-from spikemesh.swarm.transport.slots import FairSlots
+from spikemesh.swarm.transport.semaphore import FairSemaphore
 
 __all__ = [
-    "FairSlots",
+    "FairSemaphore",
     "Handler",
     "Limits",
     "MemberCheck",

@@ -4,7 +4,7 @@ Each request uses its own bidirectional stream, with one request frame and one r
 request must abort (*reset*) the stream. If that side merely discarded the stream object, the other side would think
 that the stream had ended normally.
 
-The number of concurrent requests is limited. A request waits until one of a fixed number of *slots* is free.
+The number of concurrent requests is limited. A request waits until one of a fixed number of *permits* is free.
 
 iroh grants every peer 200 streams with a buffer of 1.25 MB each during the handshake, and cannot take them back. A
 connection therefore leaves nothing from a non-member unread: it reads the data at once, or discards it.
@@ -39,7 +39,7 @@ RECEIVE_WINDOW_BYTES = 16 << 20
 """The number of unread bytes per connection that iroh is asked to buffer.
 
 Each stream can buffer 1.25 MB, and this limit leaves room for all streams at once (eight by default). With a smaller
-limit, requests that are waiting for a slot could fill the connection's buffer and stall the request being read.
+limit, requests that are waiting for a permit could fill the connection's buffer and stall the request being read.
 """
 
 STREAM_ABORTED = 1
@@ -78,7 +78,7 @@ class Connection:
         self._uplink = uplink
         self._handler_tasks: set[asyncio.Task[None]] = set()
         self._reset_tasks: set[asyncio.Task[None]] = set()
-        self._request_slots = asyncio.Semaphore(limits.max_requests_per_peer)
+        self._request_permits = asyncio.Semaphore(limits.max_requests_per_peer)
         self._num_outgoing = 0
         self.opened_s = asyncio.get_running_loop().time()
         self.last_used_s = self.opened_s
@@ -137,7 +137,7 @@ class Connection:
     ) -> bytes:
         """Send a request and return the reply. Errors from iroh propagate, so that the caller can retry.
 
-        If the future `sent` is given, it is resolved when sending begins, after any wait for a slot or for the rate
+        If the future `sent` is given, it is resolved when sending begins, after any wait for a permit or for the rate
         limiter. The future's result is `num_datagrams_received()` at that moment. If that count then stops growing, the
         caller knows that the peer is silent.
 
@@ -151,7 +151,7 @@ class Connection:
 
         self._num_outgoing += 1
         try:
-            async with self._request_slots:
+            async with self._request_permits:
                 stream = await self._quic.open_bi()
                 return await self._exchange(stream, peer, message, max_reply_bytes, on_send)
         finally:
@@ -244,10 +244,10 @@ class Connection:
 
     async def _serve_member(self, stream: Any, num_bytes: int, dispatcher: Dispatcher) -> bool:
         is_small = num_bytes <= SMALL_MESSAGE_BYTES
-        async with nullcontext() if is_small else dispatcher.read_slots.slot(self.peer_id):
+        async with nullcontext() if is_small else dispatcher.read_permits.hold(self.peer_id):
             async with asyncio.timeout(self._limits.receive_timeout_s):
                 request = await read_body(stream.recv(), num_bytes)
-            async with dispatcher.handler_slots.slot(self.peer_id):
+            async with dispatcher.handler_permits.hold(self.peer_id):
                 reply = await self._handle(stream, request, dispatcher)
                 if reply is None:
                     return False
@@ -261,7 +261,7 @@ class Connection:
         async with asyncio.timeout(self._limits.receive_timeout_s):
             request = await read_body(stream.recv(), num_bytes)
             await stream.recv().read_to_end(0)  # Further bytes would stay in iroh's buffer, so they are an error.
-        async with dispatcher.handler_slots.slot(self.peer_id):
+        async with dispatcher.handler_permits.hold(self.peer_id):
             reply = await self._handle(stream, request, dispatcher)
         if reply is None:
             return False

@@ -238,7 +238,7 @@ class P2PTransport:
         return TransportStatistics(
             num_connections=len(self._pool),
             num_connections_opened=self._pool.num_opened,
-            num_requests_open=self._dispatcher.handler_slots.num_taken if self._dispatcher else 0,
+            num_requests_open=self._dispatcher.handler_permits.num_taken if self._dispatcher else 0,
             wire_sent_bytes=self._wire_bytes.sent,
             wire_received_bytes=self._wire_bytes.received,
             routes=self._pool.find_routes(),

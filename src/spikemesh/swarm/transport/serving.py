@@ -10,33 +10,33 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from spikemesh.swarm.transport.base import FrameKind, Handler, Limits, MemberCheck, assume_member
-from spikemesh.swarm.transport.slots import FairSlots
+from spikemesh.swarm.transport.semaphore import FairSemaphore
 
 log = logging.getLogger("spikemesh.swarm.transport")
 
 
-class PeerSlots:
-    """Limits concurrent work both in total and per peer. Each unit of work holds one slot.
+class PeerSemaphore:
+    """Limits concurrent work both in total and per peer. Each unit of work holds one permit.
 
-    Some slots are reserved for members, as decided by `is_member`. See `FairSlots`.
+    Some permits are reserved for members, as decided by `is_member`. See `FairSemaphore`.
     """
 
     def __init__(self, max_total: int, max_per_peer: int, is_member: MemberCheck) -> None:
-        self._slots = FairSlots(max_total)
+        self._permits = FairSemaphore(max_total)
         self._max_per_peer = max_per_peer
         self._is_member = is_member
         self._per_peer: WeakValueDictionary[bytes, asyncio.Semaphore] = WeakValueDictionary()
         self.num_taken = 0
 
     @asynccontextmanager
-    async def slot(self, peer: bytes) -> AsyncIterator[None]:
-        """Wait for a slot and hold it.
+    async def hold(self, peer: bytes) -> AsyncIterator[None]:
+        """Wait for a permit and hold it.
 
         A request first waits for its peer's own limit, and only then joins the queue that all peers share. This keeps
         one peer from filling that queue.
         """
         peer_semaphore = self._per_peer.setdefault(peer, asyncio.Semaphore(self._max_per_peer))
-        async with peer_semaphore, self._slots.slot(has_priority=self._is_member(peer)):
+        async with peer_semaphore, self._permits.hold(has_priority=self._is_member(peer)):
             self.num_taken += 1
             try:
                 yield
@@ -77,14 +77,14 @@ class MemoryBudget:
 
 
 class Dispatcher:
-    """Passes incoming requests to the handler and holds the slots that limit their concurrency.
+    """Passes incoming requests to the handler and holds the permits that limit their concurrency.
 
-    A member's large request (over 64 KiB) holds one of the `read_slots` while it is received and handled, which bounds
-    memory use. Every request takes one of the `handler_slots` once it has been received completely. A peer that uploads
-    slowly therefore occupies no handler slot and cannot delay small requests.
+    A member's large request (over 64 KiB) holds one of the `read_permits` while it is received and handled, which
+    bounds memory use. Every request takes one of the `handler_permits` once it has been received completely. A peer
+    that uploads slowly therefore occupies no handler permit and cannot delay small requests.
 
-    A non-member holds no slot while it sends or reads, because every member is a non-member until its greeting has been
-    handled. `non_member_memory` bounds its requests and their replies instead.
+    A non-member holds no permit while it sends or reads, because every member is a non-member until its greeting has
+    been handled. `non_member_memory` bounds its requests and their replies instead.
     """
 
     def __init__(self, handler: Handler, limits: Limits, is_member: MemberCheck = assume_member) -> None:
@@ -92,8 +92,8 @@ class Dispatcher:
         self._limits = limits
         self.is_member = is_member
         self.non_member_memory = MemoryBudget(limits.max_non_member_bytes)
-        self.read_slots = PeerSlots(limits.max_requests, limits.max_requests_per_peer, is_member)
-        self.handler_slots = PeerSlots(limits.max_requests, limits.max_requests_per_peer, is_member)
+        self.read_permits = PeerSemaphore(limits.max_requests, limits.max_requests_per_peer, is_member)
+        self.handler_permits = PeerSemaphore(limits.max_requests, limits.max_requests_per_peer, is_member)
 
     async def dispatch(self, peer: bytes, request: bytes) -> tuple[FrameKind, bytes]:
         """Return `(REPLY, reply)`, or `(FAILED, b"")` if the handler fails. The error is only logged locally."""

@@ -1,4 +1,4 @@
-"""Sybil identities that occupy slots without delivering anything do not delay contributors."""
+"""Sybil identities that occupy permits without delivering anything do not delay contributors."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.gossip import GossipConfig
-from spikemesh.swarm.transport import FairSlots
+from spikemesh.swarm.transport import FairSemaphore
 from tests.support.sim.fixtures import INVITE, RUN_ID, make_identity, make_update
 from tests.swarm.hostile.attackers import Attacker, in_background
 from tests.swarm.hostile.attacks import ATTACKER, delay_replies, forge_update, push_records
@@ -87,24 +87,24 @@ def test_sybils_do_not_absorb_pushes_between_contributors(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("counts", [True, False])
-def test_each_class_of_peers_has_a_third_of_the_slots_reserved(counts: bool) -> None:
-    slots = FairSlots(9)
-    while slots.is_available(has_priority=counts):
-        slots.acquire_nowait(has_priority=counts)
+def test_each_class_of_peers_has_a_third_of_the_permits_reserved(counts: bool) -> None:
+    permits = FairSemaphore(9)
+    while permits.is_available(has_priority=counts):
+        permits.acquire_nowait(has_priority=counts)
     for _ in range(3):
-        assert slots.is_available(has_priority=not counts)
-        slots.acquire_nowait(has_priority=not counts)
-    assert not slots.is_available(has_priority=not counts)
+        assert permits.is_available(has_priority=not counts)
+        permits.acquire_nowait(has_priority=not counts)
+    assert not permits.is_available(has_priority=not counts)
 
 
-def test_freed_slot_skips_canceled_waiters() -> None:
+def test_freed_permit_skips_canceled_waiters() -> None:
     async def scenario() -> None:
-        slots = FairSlots(3)
+        permits = FairSemaphore(3)
         order = list[int]()
         blocked = asyncio.Event()
 
         async def hold(number: int) -> None:
-            async with slots.slot(has_priority=False):
+            async with permits.hold(has_priority=False):
                 order.append(number)
                 await blocked.wait()
 
@@ -116,7 +116,7 @@ def test_freed_slot_skips_canceled_waiters() -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
         assert order == [0, 1, 3, 4]
         for _ in range(2):
-            assert slots.is_available(has_priority=False)
-            slots.acquire_nowait(has_priority=False)
+            assert permits.is_available(has_priority=False)
+            permits.acquire_nowait(has_priority=False)
 
     asyncio.run(scenario())
