@@ -157,9 +157,9 @@ def test_finished_worker_keeps_measuring_the_merged_model(tmp_path: Path) -> Non
         first.wait()
         with spikemesh.join(first.ticket, tmp_path / "second", seed=1, **OPTIONS) as second:
             second.wait()
-            hang.wait_until(lambda: len(first.statistics().dataset.loss_history_nats) == 3, first.statistics)
-    losses = first.statistics().dataset.loss_history_nats
-    assert losses[1:] == second.statistics().dataset.loss_history_nats and losses[1].loss_nats != losses[2].loss_nats
+            hang.wait_until(lambda: len(first.statistics().dataset.loss_curve_nats) == 3, first.statistics)
+    losses = first.statistics().dataset.loss_curve_nats
+    assert losses[1:] == second.statistics().dataset.loss_curve_nats and losses[1].loss_nats != losses[2].loss_nats
 
 
 def test_wait_reports_progress_in_the_calling_thread(tmp_path: Path) -> None:

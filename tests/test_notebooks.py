@@ -66,7 +66,7 @@ def test_training_notebook_learns_and_shows_its_figures(tmp_path: Path) -> None:
 
     run = spikemesh.open(tmp_path / "run")
     printed = get_printed(notebook)
-    first, *_, last = run.statistics().dataset.loss_history_nats
+    first, *_, last = run.statistics().dataset.loss_curve_nats
     assert last.loss_nats < first.loss_nats
     assert re.search(r"^done, .* 10 updates", printed, re.MULTILINE)
     assert float(re.findall(r"([\d.]+) bits per byte", printed)[0]) < 8

@@ -27,6 +27,7 @@ RETIRED = [
     ("closures?", "invite revocation", SWARM),
     ("(clos(e|es|ed|ing)( the| an| its)?|open)[ _]invites?", "revoked or active invite", ("src", "docs")),
     ("slots?(?!=True|__)", "permit or virtual worker", (*MEMBERSHIP, "src/spikemesh/diloco", "docs/design/limits.md")),
+    ("history", "metrics log", ("src/spikemesh/ui/dashboard", "src/spikemesh/run/monitor/metrics_log.py")),
     ("epochs?", "rollback id", SWARM),
     ("heads?", "manifest", SWARM),
     ("volunteers?", "worker", ("src/spikemesh/swarm", "src/spikemesh/diloco", "src/spikemesh/lm", "docs/design")),

@@ -1,8 +1,8 @@
 """Measure how fast the dashboard loads, and how much CPU its server uses, in a run with many members and updates.
 
-The founder's store is filled with signed updates from all members, and its history and event log are filled to their
-size limits. The founder then trains the `tiny` preset, so that the page keeps changing, while `spikemesh dashboard`
-serves it to Chromium. A page counts as loaded when it shows the members and has painted the charts.
+The founder's store is filled with signed updates from all members, and its metrics log and event log are filled to
+their size limits. The founder then trains the `tiny` preset, so that the page keeps changing, while `spikemesh
+dashboard` serves it to Chromium. A page counts as loaded when it shows the members and has painted the charts.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import require_admin_key
 from spikemesh.run.monitor.agreement import MAX_TRACKED
 from spikemesh.run.monitor.events import LOG_NAME, MAX_LOG_BYTES, encode_event
-from spikemesh.run.monitor.history import MAX_SAMPLES, HistoryWriter, PeerSample
+from spikemesh.run.monitor.metrics_log import MAX_SAMPLES, MetricsLogWriter, PeerSample
 from spikemesh.swarm.codec import compute_run_id, sign_proof, sign_record, view_weights
 from spikemesh.swarm.crdt import Update
 from spikemesh.swarm.events import PeerConnected
@@ -74,9 +74,9 @@ def write_updates(folder: RunFolder, num_members: int, num_updates: int) -> None
 
 
 def fill_logs(folder: RunFolder) -> None:
-    """Write the longest possible history, in which every peer changes its state every few samples."""
+    """Write the longest possible metrics log, in which every peer changes its state every few samples."""
     stats = folder.read_statistics()
-    writer = HistoryWriter(folder.path)
+    writer = MetricsLogWriter(folder.path)
     assert stats is not None
     for index in range(MAX_SAMPLES - 1):
         states = [(index + number) // 10 % 3 for number in range(MAX_TRACKED)]

@@ -125,7 +125,7 @@ def test_worker_publishes_evaluates_resumes_and_rebases(
     created = spikemesh.create(tmp_path / "gpu", data=letters, preset="tiny", overrides=ALL_PARTS)
     with spikemesh.join(created, **JOIN_OPTIONS) as run:
         wait_for(run, lambda: len(run.log()) >= 2)
-    losses = [point.loss_nats for point in run.statistics().dataset.loss_history_nats]
+    losses = [point.loss_nats for point in run.statistics().dataset.loss_curve_nats]
     assert losses[1] < losses[0]
 
     initial = steps[0].embedding_of_7

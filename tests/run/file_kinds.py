@@ -75,7 +75,7 @@ KINDS = {
     "best_loss": UNUSED,
     "status.json": UNUSED,
     "events*.jsonl": UNUSED,
-    "history.jsonl": UNUSED,
+    "metrics.jsonl": UNUSED,
     "members.json": UNUSED,
     "model_sample.json": UNUSED,
 }

@@ -23,7 +23,7 @@ ticket              The secret string with which others join the run through thi
 commands/           Requests from commands such as `spikemesh admin ban` to the running node, and its replies.
 status.json         The node's statistics, updated twice a second.
 events.jsonl        The event log, rotated to events.older.jsonl at 8 MiB.
-history.jsonl       Samples of the statistics over time. This file and the next two are only for the dashboard.
+metrics.jsonl       Samples of the statistics over time. This file and the next two are only for the dashboard.
 members.json        The run's members and their updates.
 model_sample.json   Text from the merged model, with its spikes.
 """

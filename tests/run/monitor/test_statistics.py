@@ -76,10 +76,10 @@ def test_dataset_coverage_matches_the_sampled_batches() -> None:
     assert stats.resize(400_000).coverage == pytest.approx(stats.coverage / 2)
 
 
-def test_loss_history_is_bounded_and_keeps_both_ends() -> None:
+def test_loss_curve_is_bounded_and_keeps_both_ends() -> None:
     stats = DatasetStatistics(path="", data_shard="0/1", num_bytes=1)
     for number in range(5000):
         stats = stats.add_progress(0, 0, (LossPoint(number, float(number)),))
-    numbers = [point.num_updates for point in stats.loss_history_nats]
+    numbers = [point.num_updates for point in stats.loss_curve_nats]
     assert len(numbers) == MAX_LOSSES and (numbers[0], numbers[-1]) == (0, 4999)
     assert max(np.diff(numbers)) < 5000 / MAX_LOSSES * 4

@@ -80,7 +80,7 @@ def make_worst_case_statistics(time_s: float) -> NodeStatistics:
             num_steps=9,
             num_tokens=2 * 10**6,
             coverage=0.86,
-            loss_history_nats=(LossPoint(1, 3.0), LossPoint(2, 1.5)),
+            loss_curve_nats=(LossPoint(1, 3.0), LossPoint(2, 1.5)),
         ),
     )
 

@@ -83,7 +83,7 @@ def test_report_survives_missing_and_damaged_files(
     page: Page, finished_run: Path, tmp_path: Path, content: bytes | None
 ) -> None:
     folder = Path(shutil.copytree(finished_run, tmp_path / "run"))
-    for name in ("status.json", "history.jsonl", "members.json", "model_sample.json", "events.jsonl"):
+    for name in ("status.json", "metrics.jsonl", "members.json", "model_sample.json", "events.jsonl"):
         (folder / name).unlink(missing_ok=True) if content is None else (folder / name).write_bytes(content)
     write_report(folder, tmp_path / "run.html", [("Label", "<b>text</b>")])
     page.goto((tmp_path / "run.html").as_uri())

@@ -1,4 +1,4 @@
-"""What a node records for the dashboard: a bounded history, agreement with its peers, and its health."""
+"""What a node records for the dashboard: a bounded metrics log, agreement with its peers, and its health."""
 
 from __future__ import annotations
 
@@ -14,10 +14,17 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 import spikemesh
-from spikemesh.run.monitor import history
+from spikemesh.run.monitor import metrics_log
 from spikemesh.run.monitor.agreement import GRACE_S, AgreementTracker
 from spikemesh.run.monitor.health import diagnose
-from spikemesh.run.monitor.history import NUM_OLDER, NUM_RECENT, HistoryWriter, Sample, read_history, thin_samples
+from spikemesh.run.monitor.metrics_log import (
+    NUM_OLDER,
+    NUM_RECENT,
+    MetricsLogWriter,
+    Sample,
+    read_metrics_log,
+    thin_samples,
+)
 from spikemesh.run.monitor.pause_reasons import Requested
 from spikemesh.run.monitor.statistics import BucketStatistics, Regression
 from spikemesh.swarm.events import Event
@@ -45,24 +52,24 @@ def test_thinning_is_bounded_even_and_independent_of_when_it_ran(batch_sizes: li
     assert len({b.index - a.index for a, b in pairwise(older)}) <= 1
 
 
-def test_history_stays_bounded_and_recovers_from_half_a_line(finished_run: Path, tmp_path: Path) -> None:
+def test_metrics_log_stays_bounded_and_recovers_from_half_a_line(finished_run: Path, tmp_path: Path) -> None:
     stats = spikemesh.open(finished_run).statistics()
-    writer = HistoryWriter(tmp_path)
-    for _ in range(2 * history.MAX_SAMPLES):
+    writer = MetricsLogWriter(tmp_path)
+    for _ in range(2 * metrics_log.MAX_SAMPLES):
         writer.append(stats)
-    path = tmp_path / history.FILE_NAME
+    path = tmp_path / metrics_log.FILE_NAME
     path.write_bytes(path.read_bytes()[:-9])
-    HistoryWriter(tmp_path).append(stats)
-    samples = read_history(tmp_path)
-    assert len(samples) <= history.MAX_SAMPLES and samples[-1].index == 2 * history.MAX_SAMPLES - 1
+    MetricsLogWriter(tmp_path).append(stats)
+    samples = read_metrics_log(tmp_path)
+    assert len(samples) <= metrics_log.MAX_SAMPLES and samples[-1].index == 2 * metrics_log.MAX_SAMPLES - 1
 
 
 def test_node_keeps_running_if_it_cannot_record(
     finished_run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = Path(shutil.copytree(finished_run, tmp_path / "run"))
-    (folder / history.FILE_NAME).unlink()
-    (folder / history.FILE_NAME).mkdir()
+    (folder / metrics_log.FILE_NAME).unlink()
+    (folder / metrics_log.FILE_NAME).mkdir()
     (tmp_path / "file").touch()
     # The path stands for one that has become unusable since `join` checked it.
     monkeypatch.setattr("spikemesh.run.join.check_can_make_folder", lambda _: None)
@@ -70,7 +77,7 @@ def test_node_keeps_running_if_it_cannot_record(
     options = {"tensorboard": str(tmp_path / "file" / "logs")}
     with spikemesh.join(folder, options=options, on_event=events.append) as run:
         run.wait(HANG_S)
-    assert {"cannot save the history", "cannot save the TensorBoard log"} <= {str(e).split(":")[0] for e in events}
+    assert {"cannot save the metrics log", "cannot save the TensorBoard log"} <= {str(e).split(":")[0] for e in events}
 
 
 def test_probing_the_lock_does_not_keep_a_node_from_starting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,7 +15,7 @@ from tensorboard.backend.event_processing.event_file_loader import EventFileLoad
 
 import spikemesh
 from spikemesh.errors import SpikemeshError
-from spikemesh.run.monitor.history import HistoryWriter, read_history
+from spikemesh.run.monitor.metrics_log import MetricsLogWriter, read_metrics_log
 from spikemesh.run.monitor.status import write_statistics
 from spikemesh.ui.dashboard import serve_dashboard
 from spikemesh.utils.files.lock import folder_lock
@@ -92,12 +92,12 @@ def test_stream_sends_everything_once_and_then_only_changes(finished_run: Path, 
     folder = Path(shutil.copytree(finished_run, tmp_path / "run"))
     with serve_dashboard(folder) as url, OPENER.open(url + "events", timeout=HANG_S) as response:
         events = (json.loads(line.removeprefix(b"data: ")) for line in response if line.strip())
-        assert len(next(events)["history"]) == (num_samples := len(read_history(folder)))
-        HistoryWriter(folder).append(spikemesh.open(folder).statistics())
+        assert len(next(events)["metrics_log"]) == (num_samples := len(read_metrics_log(folder)))
+        MetricsLogWriter(folder).append(spikemesh.open(folder).statistics())
         change = next(event for event in events if event)
         assert [*change] == ["new_samples"] and [s["index"] for s in change["new_samples"]] == [num_samples]
-        (folder / "history.jsonl").unlink()
-        assert next(event for event in events if event) == {"history": []}
+        (folder / "metrics.jsonl").unlink()
+        assert next(event for event in events if event) == {"metrics_log": []}
 
 
 def test_metrics_match_the_status_and_vanish_with_the_node(finished_run: Path, tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import heapq
 import math
 from dataclasses import dataclass
 
-from spikemesh.run.monitor.history import PeerSample
+from spikemesh.run.monitor.metrics_log import PeerSample
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.peers import Peer
 from spikemesh.utils.units import ID_DIGITS

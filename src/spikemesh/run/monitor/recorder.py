@@ -1,4 +1,4 @@
-"""Save what the dashboard shows while a node runs: its history, the run's members and samples from the model.
+"""Save what the dashboard shows while a node runs: its metrics log, the run's members and samples from the model.
 
 None of this is essential, so an error is logged and does not stop the node.
 """
@@ -19,9 +19,9 @@ from spikemesh.run.admin.history import list_members
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor import members, model_sample
 from spikemesh.run.monitor.agreement import AgreementTracker
-from spikemesh.run.monitor.history import HistoryWriter
 from spikemesh.run.monitor.members import MemberList, read_json
 from spikemesh.run.monitor.metrics import TensorBoardWriter
+from spikemesh.run.monitor.metrics_log import MetricsLogWriter
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.swarm.crdt import RecordSet, Replica
 from spikemesh.swarm.events import Failure, ImportantFailure
@@ -29,7 +29,7 @@ from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles.guest_validator import MAX_REFUSED_GUESTS
 from spikemesh.utils.files import write_file_atomic
 
-HISTORY_PERIOD_S = 1.0
+SAMPLE_PERIOD_S = 1.0
 MEMBERS_PERIOD_S = 2.0
 MODEL_PERIOD_S = 10.0
 
@@ -52,7 +52,7 @@ class Recorder:
         self._node = node
         self._model = model
         self._get_statistics = get_statistics
-        self._history = HistoryWriter(folder)
+        self._metrics_log = MetricsLogWriter(folder)
         self._agreement = AgreementTracker(node)
         self._tensorboard: TensorBoardWriter | None = None
         if tensorboard is not None:
@@ -72,7 +72,7 @@ class Recorder:
                     group.create_task(_repeat(self._refresh_model_sample, MODEL_PERIOD_S))
                 while True:
                     self._save_statistics()
-                    await asyncio.sleep(HISTORY_PERIOD_S)
+                    await asyncio.sleep(SAMPLE_PERIOD_S)
         finally:
             self._save_statistics()
             self._save_member_list(self._node.ledger.records, self._start_member_list())
@@ -82,8 +82,8 @@ class Recorder:
 
     def _save_statistics(self) -> None:
         stats = self._get_statistics()
-        with self._logging_errors("the history"):
-            self._history.append(stats, self._agreement.sample())
+        with self._logging_errors("the metrics log"):
+            self._metrics_log.append(stats, self._agreement.sample())
         if self._tensorboard is not None:
             with self._logging_errors("the TensorBoard log"):
                 self._tensorboard.write(stats)

@@ -53,7 +53,7 @@ class DatasetStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_tokens: int = 0
     coverage: float = 0.0
     """Expected fraction of the bytes that were sampled at least once, assuming uniform sampling."""
-    loss_history_nats: tuple[LossPoint, ...] = ()
+    loss_curve_nats: tuple[LossPoint, ...] = ()
     """The merged model's held-out losses, oldest first and spread evenly over the run."""
 
     def add_progress(self, num_steps: int, num_tokens: int, losses: Iterable[LossPoint]) -> DatasetStatistics:
@@ -63,7 +63,7 @@ class DatasetStatistics(msgspec.Struct, frozen=True, kw_only=True):
             num_steps=self.num_steps + num_steps,
             num_tokens=self.num_tokens + num_tokens,
             coverage=1 - (1 - self.coverage) * math.exp(-num_tokens / self.num_bytes),
-            loss_history_nats=downsample_losses((*self.loss_history_nats, *losses)),
+            loss_curve_nats=downsample_losses((*self.loss_curve_nats, *losses)),
         )
 
     def resize(self, num_bytes: int) -> DatasetStatistics:

@@ -16,11 +16,11 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from spikemesh.run.monitor import history, members, model_sample
+from spikemesh.run.monitor import members, metrics_log, model_sample
 from spikemesh.run.monitor.events import LOG_NAME, ROTATED_LOG_NAME
 from spikemesh.run.monitor.health import Health, Notice, diagnose, find_warnings
-from spikemesh.run.monitor.history import Sample, decode_lines, read_history
 from spikemesh.run.monitor.members import MemberList, read_json
+from spikemesh.run.monitor.metrics_log import Sample, decode_lines, read_metrics_log
 from spikemesh.run.monitor.model_sample import ModelSample
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.monitor.status import FILE_NAME as STATUS_NAME
@@ -105,7 +105,7 @@ class StateReader:
         self.folder = folder
         self.read_statistics = _Cached(folder / STATUS_NAME, lambda path: read_json(path, NodeStatistics))
         self._sections: dict[str, Callable[[], object]] = {
-            "history": _Cached(folder / history.FILE_NAME, lambda _: read_history(folder)),
+            "metrics_log": _Cached(folder / metrics_log.FILE_NAME, lambda _: read_metrics_log(folder)),
             "member_list": _Cached(folder / members.FILE_NAME, _read_member_list),
             "model": _Cached(folder / model_sample.FILE_NAME, lambda path: clean_sample(read_json(path, ModelSample))),
             "events": _Cached(folder / LOG_NAME, _read_events),
@@ -136,10 +136,10 @@ class StateReader:
 
 
 def find_changes(old: State, new: State) -> State:
-    """Return the sections of `new` that differ. If the history has only grown, `new_samples` replaces it."""
+    """Return the sections of `new` that differ. If the metrics log has only grown, `new_samples` replaces it."""
     changes = {name: value for name, value in new.items() if name not in old or value != old[name]}
-    if "history" in changes and "history" in old and _starts_with(new["history"], old["history"]):
-        changes["new_samples"] = changes.pop("history")[len(old["history"]) :]
+    if "metrics_log" in changes and "metrics_log" in old and _starts_with(new["metrics_log"], old["metrics_log"]):
+        changes["new_samples"] = changes.pop("metrics_log")[len(old["metrics_log"]) :]
     return changes
 
 

@@ -179,8 +179,8 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
             yield "merged model", f"held-out loss {show(worker.merged_loss_nats)}"
     if stats.dataset is not None and stats.dataset.num_steps:
         yield "dataset", _describe_dataset(stats.dataset)
-        if stats.dataset.loss_history_nats:
-            yield "merged model", _describe_loss_history(stats.dataset)
+        if stats.dataset.loss_curve_nats:
+            yield "merged model", _describe_loss_curve(stats.dataset)
     if isinstance(activity, health.Finished):
         path = quote_path(folder)
         generate = "" if stats.is_attached else f"spikemesh generate {path}\n"
@@ -197,8 +197,8 @@ def _describe_training(worker: WorkerStatistics, show: Callable[[float], str], *
     return f"{state}round {worker.round}{total}{speed}{loss}"
 
 
-def _describe_loss_history(dataset: DatasetStatistics) -> str:
-    losses = [nats_to_bits(point.loss_nats) for point in dataset.loss_history_nats]
+def _describe_loss_curve(dataset: DatasetStatistics) -> str:
+    losses = [nats_to_bits(point.loss_nats) for point in dataset.loss_curve_nats]
     summary = f"held-out loss {losses[-1]:.3f} bpb, initially {losses[0]:.3f}"
     curve = draw_sparkline(losses)
     return f"{summary}\n{curve}" if can_print(curve) else summary

@@ -78,7 +78,7 @@ function rowsOverTime(samples, getValues) {
 }
 
 /**
- * Turn the history into spans of {from, to, color, isReachable} for each node, by its id. "" is this node.
+ * Turn the metrics log into spans of {from, to, color, isReachable} for each node, by its id. "" is this node.
  *
  * Peers that are in sync have this node's color. Other peers share a color if they report the same digest, and keep it
  * while their digests change.

@@ -5,7 +5,7 @@ const MAX_REPLICAS = 25;
 const RETRY_MS = 1000;
 const SILENCE_MS = 10000;
 
-const state = { history: [], member_list: { members: [], peer_names: {} }, model: null, events: [] };
+const state = { metrics_log: [], member_list: { members: [], peer_names: {} }, model: null, events: [] };
 const view = { rangeS: Infinity, showsAllMembers: false };
 
 const lossChart = {
@@ -103,10 +103,10 @@ function showNode() {
   showWarnings();
   showSealers();
 
-  const measured = state.history.findLast((sample) => sample.held_out_loss != null);
+  const measured = state.metrics_log.findLast((sample) => sample.held_out_loss != null);
   const lossDetail = [
     node.loss_unit && "bpb",
-    measured !== state.history.at(-1) && `at ${formatTime(measured?.time_s)}`,
+    measured !== state.metrics_log.at(-1) && `at ${formatTime(measured?.time_s)}`,
   ];
   const round = `${whole.format(node.round)}${node.num_rounds ? ` of ${whole.format(node.num_rounds)}` : ""}`;
   showFacts("totals", [
@@ -133,9 +133,9 @@ function showNode() {
   byId("model-section").hidden = node.is_attached || (state.frozen_s && !state.model);
 }
 
-function showHistory() {
-  const end = state.history.at(-1)?.time_s;
-  const samples = state.history.filter((sample) => end - sample.time_s <= view.rangeS);
+function showMetricsLog() {
+  const end = state.metrics_log.at(-1)?.time_s;
+  const samples = state.metrics_log.filter((sample) => end - sample.time_s <= view.rangeS);
   showLoss(samples);
   showAgreement(samples);
   // Updates arrive in bursts, so the rate is averaged over a few samples.
@@ -281,9 +281,9 @@ function showEvents() {
 function update({ new_samples: newSamples, ...changes }) {
   const isFirst = changes.node && changes.node.id !== state.node?.id;
   Object.assign(state, changes);
-  state.history.push(...(newSamples ?? []));
+  state.metrics_log.push(...(newSamples ?? []));
   showNode();
-  if (isFirst || newSamples || changes.history || changes.member_list) showHistory();
+  if (isFirst || newSamples || changes.metrics_log || changes.member_list) showMetricsLog();
   if (isFirst || changes.member_list) showMembers();
   if (isFirst || "model" in changes) showModel();
   if (changes.events) showEvents();
@@ -316,7 +316,7 @@ function subscribe() {
 for (const input of document.getElementsByName("range")) {
   input.onchange = () => {
     view.rangeS = Number(input.value);
-    showHistory();
+    showMetricsLog();
   };
 }
 byId("all-members").onclick = () => {

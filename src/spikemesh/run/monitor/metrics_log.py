@@ -1,4 +1,4 @@
-"""A node's history: one sample of its statistics per second, kept in `history.jsonl` for the dashboard.
+"""A node's metrics log: one sample of its statistics per second, kept in `metrics.jsonl` for the dashboard.
 
 The file has a bounded size. It holds all recent samples, and evenly spaced older ones back to the node's first start.
 """
@@ -18,7 +18,7 @@ from spikemesh.utils.units import ID_DIGITS
 
 Line = TypeVar("Line")
 
-FILE_NAME = "history.jsonl"
+FILE_NAME = "metrics.jsonl"
 
 NUM_RECENT = 300
 NUM_OLDER = 300
@@ -57,12 +57,12 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     peers: tuple[PeerSample, ...] = ()
 
 
-class HistoryWriter:
-    """Appends samples to the history in `folder`. It raises `OSError` or `StoreError` if a write fails."""
+class MetricsLogWriter:
+    """Appends samples to the metrics log in `folder`. It raises `OSError` or `StoreError` if a write fails."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / FILE_NAME
-        self._samples = read_history(folder)
+        self._samples = read_metrics_log(folder)
         self._is_intact = False  # A crash or a full disk can leave half a line, so the first write replaces the file.
 
     def append(self, stats: NodeStatistics, peers: tuple[PeerSample, ...] = ()) -> None:
@@ -102,7 +102,7 @@ def thin_samples(samples: Sequence[Sample]) -> list[Sample]:
     return [*(sample for sample in older if sample.index % stride == 0), *recent]
 
 
-def read_history(folder: Path) -> list[Sample]:
+def read_metrics_log(folder: Path) -> list[Sample]:
     """Return the samples in `folder`, oldest first. Damaged lines are skipped, and a missing file has no samples."""
     try:
         return [*decode_lines((folder / FILE_NAME).read_bytes(), Sample)]
