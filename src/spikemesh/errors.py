@@ -2,8 +2,7 @@
 
 An error has its own class only if some caller handles it separately. Misuse of the Python API raises `ValueError`.
 
-An error's `remedies` are the ways to fix it, with the options that do so. Its message words them for Python. The list
-is empty if the message has the advice in plain text.
+An error's `hint` says how to fix it, and may name a command or a flag. It is the last part of the error's message.
 
     SpikemeshError
     ├── InvalidData            untrusted bytes failed validation
@@ -35,7 +34,7 @@ import re
 from collections.abc import Mapping
 from os import PathLike
 
-from spikemesh.advice import Interface, Remedy, add_advice
+from spikemesh.advice import Interface, Remedy, add_advice, describe_remedies
 
 
 class AdvisedError(Exception):
@@ -46,14 +45,17 @@ class AdvisedError(Exception):
         remedies: Alternative ways to fix it.
     """
 
-    def __init__(self, problem: str = "", *remedies: Remedy) -> None:
+    def __init__(self, problem: str = "", *remedies: Remedy, hint: str = "") -> None:
         self.problem = problem
         self.remedies = remedies
+        self.hint = describe_remedies(remedies, Interface.COMMAND_LINE) if remedies else hint
         super().__init__(self.word_for(Interface.PYTHON))
 
     def word_for(self, interface: Interface) -> str:
         """Return the message, with the remedies worded for `interface`."""
-        return add_advice(self.problem, self.remedies, interface)
+        if self.remedies:
+            return add_advice(self.problem, self.remedies, interface)
+        return join_sentences(self.problem, self.hint)
 
 
 class InvalidOption(AdvisedError, ValueError):
@@ -168,6 +170,16 @@ class PeerRefused(PeerUnreachable):
     def __init__(self, message: str, reason: str) -> None:
         super().__init__(message)
         self.reason = reason
+
+
+def join_sentences(*sentences: str) -> str:
+    """Join the sentences that are not empty. Each but the last gets a period if it lacks one."""
+    text = ""
+    for sentence in filter(None, sentences):
+        if text:
+            text += " " if text.endswith((".", "?")) else ". "
+        text += sentence
+    return text
 
 
 def get_problem(error: BaseException) -> str:

@@ -160,7 +160,7 @@ def test_init_from_run_keeps_the_dataset_and_options(tmp_path: Path, run: Run) -
     assert RunFolder(tmp_path / "same").read_config() == RunFolder(tmp_path / "library").read_config() == expected
 
     rows.unlink()
-    with pytest.raises(DataError, match=r"(?s)rows.jsonl does not exist.*pass another \(data="):
+    with pytest.raises(DataError, match=r"(?s)rows.jsonl does not exist.*--data"):
         spikemesh.create(tmp_path / "other", init_from=old.path)
     assert not (tmp_path / "other").exists()
     assert run("init", tmp_path / "other", "--from", old.path, "--data", prose)[0] == 0

@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 from blake3 import blake3
 
-from spikemesh.advice import Interface
 from spikemesh.errors import PeerUnreachable
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis
@@ -132,5 +131,5 @@ def test_failures_of_several_sources_make_one_message_with_each_remedy_once() ->
     fetch = load_or_fetch_genesis(RunFolder(Path("/nonexistent")), mock.Mock(), [], Contact(bytes(32), peers))
     with mock.patch("spikemesh.run.bootstrap.fetch_genesis", fail), pytest.raises(PeerUnreachable) as raised:
         asyncio.run(fetch)
-    message = raised.value.word_for(Interface.COMMAND_LINE)
+    message = str(raised.value)
     assert ".." not in message and message.count("fresh ticket") == message.count("--bucket") == 1

@@ -199,7 +199,7 @@ def test_damaged_file(
     error = run_and_get_error(folder.path, training, image.digest if outcome is Outcome.INTACT else None)
 
     if outcome is Outcome.ERROR:
-        assert isinstance(error, StoreCorrupt) and str(victim) in str(error) and error.remedies
+        assert isinstance(error, StoreCorrupt) and str(victim) in str(error) and error.hint
     else:
         assert error is None
         assert read_merged_weights(folder.path).records.num_visible == NUM_UPDATES - (outcome is not Outcome.INTACT)

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import NoReturn
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.diloco.outer.config import OuterConfig
 from spikemesh.diloco.outer.step import compute_update_weight
 from spikemesh.errors import ModelMismatch
@@ -25,7 +24,7 @@ def refuse_attached_model(*_: object) -> NoReturn:
     raise ModelMismatch(
         "this needs one of spikemesh's own spiking models, but the run trains a PyTorch model through "
         "`spikemesh.attach`. Only your own code can load its weights.",
-        Remedy("save them", Task.EXPORT_ATTACHED),
+        hint="Save them with `spikemesh export FOLDER -o model.safetensors`.",
     )
 
 

@@ -16,9 +16,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.advice import Remedy
 from spikemesh.diloco.outer import OuterConfig
-from spikemesh.errors import DataError
+from spikemesh.errors import DataError, join_sentences
 from spikemesh.lm.data import Corpus, take_spaced_sequences
 from spikemesh.lm.data.corpus import DEFAULT_COLUMN
 from spikemesh.lm.dataset import STANDARD_LIBRARY
@@ -297,9 +296,7 @@ def _inherit_options(
             raise
         raise DataError(
             f"{error.problem}\nThat is the dataset of {source}.",
-            *error.remedies,
-            Remedy("restore it"),
-            Remedy("pass another", data=...),
+            hint=join_sentences(error.hint, "Restore it, or pass another (--data)."),
         ) from error
 
 

@@ -21,7 +21,6 @@ from typing import Any, TypeVar, cast
 import numpy as np
 
 from spikemesh import checkpoint
-from spikemesh.advice import Remedy, Task
 from spikemesh.checkpoint.conversion import Conversion
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorInfo, TensorView
 from spikemesh.errors import CheckpointError, InvalidData
@@ -32,6 +31,7 @@ from spikemesh.lm.model.metadata import MODEL_KEY, build_model_metadata, parse_m
 from spikemesh.lm.model.runtime_index import INDEX_NAME, get_file_shapes, plan_compact_file
 from spikemesh.lm.model.weights import DenseView, Floats, ModelWeights
 from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME, WEIGHT_FORMAT_KEY
+from spikemesh.utils.units import quote_path
 
 Configs = Mapping[Path, ModelConfig]
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -143,7 +143,8 @@ def _convert(file: Checkpoint, *, dense: bool) -> Checkpoint:
     if len(file.files) != 1:
         raise CheckpointError(
             f"{file.path} is a compact model in several shards, which cannot be expanded.",
-            Remedy("join the shards first", Task.JOIN_SHARDS, path=file.path),
+            hint="Join the shards first with "
+            f"`spikemesh merge {quote_path(file.path)} --no-expand -o model.safetensors`.",
         )
     reader = _Reader(read_model_file(file.files[0].path), dense=dense)
     if not file.files[0].is_unchanged:

@@ -13,10 +13,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from spikemesh.advice import Remedy, end_sentence
 from spikemesh.diloco.hook import Job, StepHook, run_now
 from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
-from spikemesh.errors import DataError, require_extras
+from spikemesh.errors import DataError, join_sentences, require_extras
 from spikemesh.lm.dataset import STANDARD_LIBRARY, describe_dataset, describe_shard, is_same_dataset, make_fingerprint
 from spikemesh.lm.loading import read_model_config
 from spikemesh.lm.train.memory import estimate_state_bytes
@@ -44,7 +43,7 @@ MIN_SHARD_BYTES = 1000
 """The size of the smallest usable data shard, enough for a few training sequences."""
 
 KEEPS_DATASET = "This node is set to train on that dataset and will not use another."
-DATASET_REMEDIES = (Remedy("restore the dataset"), Remedy("pass a new one", data=...))
+DATASET_HINT = "Restore the dataset, or pass a new one (--data)."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,8 +88,8 @@ class TrainingSetup:
         if self.data is None and genesis.dataset != STANDARD_LIBRARY:
             raise DataError(
                 f"the run {genesis.name!r} does not include a dataset, so each worker brings its own.",
-                Remedy("ask the run's admin which text suits it, and pass that", data=...),
-                Remedy("only store and forward the updates of others", train=False),
+                hint="Ask the run's admin which text suits it, and pass that (--data), or only store and forward "
+                "the updates of others (--no-train).",
             )
         return plan_device(self, genesis)
 
@@ -138,15 +137,15 @@ def load_dataset(training: TrainingSetup, progress: Progress = SILENT) -> Traini
     except DataError as error:
         if training.is_data_explicit or training.data is None:
             raise
-        problem = f"{end_sentence(error.problem)} {KEEPS_DATASET}"
-        raise DataError(problem, *error.remedies, *DATASET_REMEDIES) from error
+        problem = join_sentences(error.problem, KEEPS_DATASET)
+        raise DataError(problem, hint=join_sentences(error.hint, DATASET_HINT)) from error
     index, num_shards = parse_data_shard(config.data_shard)
     shard = corpus.get_shard(index, num_shards)
     if len(shard) < MIN_SHARD_BYTES:
-        remedies = [Remedy("pass more", data=...)]
+        hint = "Pass more (--data)."
         if num_shards > 1:
-            remedies.append(Remedy("use fewer data shards", data_shard=...))
-        raise DataError(f"expected at least {MIN_SHARD_BYTES} bytes of text to train on, got {len(shard)}.", *remedies)
+            hint = "Pass more (--data), or use fewer data shards (--data-shard)."
+        raise DataError(f"expected at least {MIN_SHARD_BYTES} bytes of text to train on, got {len(shard)}.", hint=hint)
     training = replace(training, corpus=corpus, shard=shard)
     if fingerprint is None or training.data is None or fingerprint.data != config.data:
         return replace(training, fingerprint=None)
@@ -154,7 +153,7 @@ def load_dataset(training: TrainingSetup, progress: Progress = SILENT) -> Traini
         return training
     if not training.is_data_explicit:
         raise DataError(
-            f"{training.data} now holds a different dataset than before. {KEEPS_DATASET}", *DATASET_REMEDIES
+            f"{training.data} now holds a different dataset than before. {KEEPS_DATASET}", hint=DATASET_HINT
         )
     return replace(training, fingerprint=None)
 

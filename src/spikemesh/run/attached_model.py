@@ -19,7 +19,6 @@ import numpy as np
 import numpy.typing as npt
 from msgspec import Meta
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.errors import InvalidData, ModelMismatch, StoreCorrupt
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import MergedWeights, read_initial_tensors
@@ -83,7 +82,10 @@ class ModelDescription:
     def check_matches(self, genesis: Genesis) -> None:
         """Raise `ModelMismatch`, naming the first difference, unless the run trains this model."""
         if not genesis.is_attached:
-            raise ModelMismatch("this run trains one of spikemesh's own models.", Remedy("join it", Task.JOIN))
+            raise ModelMismatch(
+                "this run trains one of spikemesh's own models.",
+                hint="Join it with `spikemesh join TICKET --folder FOLDER`.",
+            )
         ours = _describe_parameters(self.tensors, self.local_tensors)
         theirs = _describe_parameters(genesis.tensors, genesis.local_tensors)
         for name in sorted(ours.keys() | theirs.keys()):

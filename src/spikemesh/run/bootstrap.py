@@ -15,8 +15,15 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from spikemesh.advice import Remedy, Task, end_sentence
-from spikemesh.errors import BlobMissing, InvalidData, PeerRefused, PeerUnreachable, StoreCorrupt, TransportError
+from spikemesh.errors import (
+    BlobMissing,
+    InvalidData,
+    PeerRefused,
+    PeerUnreachable,
+    StoreCorrupt,
+    TransportError,
+    join_sentences,
+)
 from spikemesh.run.folder import RunFolder, advise_download
 from spikemesh.run.monitor.events import DownloadingInitialWeights
 from spikemesh.swarm.clock import run_in_thread
@@ -33,6 +40,7 @@ from spikemesh.swarm.sync.rpc import fetch_genesis, greet
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.utils.coordinates import Vector, get_initial_shapes
 from spikemesh.utils.files.scratch import Blob
+from spikemesh.utils.units import quote_path
 
 Tensors = Mapping[str, Vector]
 
@@ -93,9 +101,9 @@ async def _fetch_genesis_from_peer(transport: Transport, peer: PeerAddress, cont
         raise
     except PeerUnreachable as error:
         raise PeerUnreachable(
-            f"{end_sentence(error.problem)} That node may have stopped or changed its address.",
-            Remedy("ask for a fresh ticket from a running node"),
-            Remedy("pass the path of the run's shared folder if it has one", buckets=[...]),
+            join_sentences(error.problem, "That node may have stopped or changed its address."),
+            hint="Ask for a fresh ticket from a running node, or pass the path of the run's shared folder if it has "
+            "one (--bucket).",
         ) from error
 
 
@@ -128,7 +136,9 @@ async def load_or_fetch_initial_weights(
         if contact is not None and contact.peers:
             sources.append(partial(_fetch_weights_from_peers, transport, contact, *blob_ref, parts, store.folder))
         if not sources:
-            raise StoreCorrupt(f"The initial weights, {path}, are missing or damaged.", advise_download(store.folder))
+            raise StoreCorrupt(
+                f"The initial weights, {path}, are missing or damaged.", hint=advise_download(store.folder)
+            )
         had_weights = RunFolder(store.folder).read_node_id() is not None
         if had_weights:
             effect = "It holds the initial weights, and will be downloaded if a peer or a bucket has it"
@@ -145,8 +155,8 @@ async def load_or_fetch_initial_weights(
         try:
             return store.blobs.read_range(genesis.init_hash, offset, length)
         except BlobMissing as error:  # The running node has found them damaged, and has not replaced them yet.
-            remedy = Remedy("download them again", Task.START, path=store.folder)
-            raise StoreCorrupt(f"The initial weights, {path}, are missing or damaged.", remedy) from error
+            hint = f"Download them again with `spikemesh join {quote_path(store.folder)}`."
+            raise StoreCorrupt(f"The initial weights, {path}, are missing or damaged.", hint=hint) from error
 
     tensors = open_vectors(read_range, store.blobs.size(genesis.init_hash))
     check_tensors(tensors, get_initial_shapes(genesis.tensors, genesis.buffers))
@@ -154,14 +164,14 @@ async def load_or_fetch_initial_weights(
 
 
 def _make_download_error(error: PeerUnreachable, path: Path, folder: Path, *, had_weights: bool) -> PeerUnreachable:
-    remedies = [
-        *error.remedies,
-        Remedy("try again while another node of the run is online"),
-        Remedy("use a fresh ticket from such a node", Task.JOIN, path=folder),
-    ]
+    hint = (
+        "Try again while another node of the run is online, or use a fresh ticket from such a node with "
+        f"`spikemesh join TICKET --folder {quote_path(folder)}`."
+    )
     if had_weights:
-        remedies.append(Remedy(f"restore {path} from a backup"))
-    return PeerUnreachable(f"cannot download the initial weights: {error.problem}", *remedies)
+        hint += f" You can also restore {path} from a backup."
+    problem = f"cannot download the initial weights: {error.problem}"
+    return PeerUnreachable(problem, hint=join_sentences(error.hint, hint))
 
 
 def _is_intact(store: Store, digest: bytes) -> bool:
@@ -203,5 +213,5 @@ async def _try_in_order(*sources: Callable[[], Awaitable[T]]) -> T:
     if len(errors) == 1:
         raise errors[0]
     problems = [error.problem.rstrip(".") for error in errors]
-    remedies = {remedy.action: remedy for error in errors for remedy in error.remedies}
-    raise PeerUnreachable("; ".join(problems), *remedies.values())
+    hints = dict.fromkeys(error.hint for error in errors)
+    raise PeerUnreachable("; ".join(problems), hint=join_sentences(*hints))

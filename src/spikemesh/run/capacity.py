@@ -21,8 +21,7 @@ import msgspec
 import numpy as np
 from msgspec import Meta
 
-from spikemesh.advice import Remedy
-from spikemesh.errors import InsufficientMemory, InvalidData, StoreFull, get_problem, get_remedies
+from spikemesh.errors import InsufficientMemory, InvalidData, StoreFull
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.restore.file import compute_max_sum_bytes
 from spikemesh.run.restore.points import FOLDER_NAME, Budget
@@ -172,8 +171,7 @@ def check_new_run(
         shortage = InsufficientMemory(
             f"training this model on a CPU needs about {format_bytes(training_bytes)} of memory, but only "
             f"{format_bytes(available_bytes)} is available.",
-            Remedy("start the node on a machine with a GPU"),
-            Remedy("join without training", train=False),
+            hint="Start the node on a machine with a GPU, or join without training (--no-train).",
         )
         logger.warning("warning: %s", shortage)
 
@@ -193,7 +191,7 @@ def _read_update_settings(genesis: Genesis) -> _UpdateSettings:
     try:
         return msgspec.convert({**genesis.train, **genesis.outer}, _UpdateSettings)
     except msgspec.ValidationError as error:
-        raise InvalidData(f"the run's config is invalid: {get_problem(error)}", *get_remedies(error)) from error
+        raise InvalidData(f"the run's config is invalid: {error}") from error
 
 
 def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, config: NodeConfig) -> None:
@@ -234,7 +232,7 @@ def _check_disk(folder: Path, footprint: Footprint, *, num_rounds: int, config: 
     if least_bytes > usable_bytes:
         problem = _describe_shortage(f"in this run, {node} needs", least_bytes, folder, usable_bytes)
         if footprint.state_bytes:
-            raise StoreFull(problem, Remedy("to need less, join without training", train=False))
+            raise StoreFull(problem, hint="To need less, join without training (--no-train).")
         raise StoreFull(problem)
     subject = f"if this run has {LARGE_SWARM} workers, {node} needs"
     logger.warning("warning: %s", _describe_shortage(subject, most_bytes, folder, usable_bytes))

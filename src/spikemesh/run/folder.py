@@ -40,7 +40,6 @@ from pathlib import Path
 
 import msgspec
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.errors import (
     InvalidData,
     StoreBusy,
@@ -48,8 +47,6 @@ from spikemesh.errors import (
     StoreError,
     TicketError,
     UnsupportedFormat,
-    get_problem,
-    get_remedies,
 )
 from spikemesh.run.backups import read_backup, read_with_backup, write_with_backup
 from spikemesh.run.config.node_config import NodeConfig, read_node_config, write_node_config
@@ -65,6 +62,7 @@ from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.utils.files.lock import is_locked
 from spikemesh.utils.files.os_errors import check_can_make_folder, os_errors
+from spikemesh.utils.units import quote_path
 
 RESTORE_GENESIS = "To restore it, copy it from any other node of the run, or join with a ticket in this folder."
 
@@ -98,10 +96,8 @@ class RunFolder:
             problem = f"{path} has no genesis.msgpack" if path.exists() else f"there is no folder {path}"
             raise TicketError(
                 f"{problem}{suggest_run_folder(path)}.",
-                Remedy("pass a run's folder"),
-                Remedy("create a run", Task.CREATE),
-                Remedy("join one", Task.JOIN),
-                Remedy("call `spikemesh.attach` in a training script"),
+                hint="Pass a run's folder, create a run with `spikemesh init FOLDER`, join one with "
+                "`spikemesh join TICKET --folder FOLDER`, or call `spikemesh.attach` in a training script.",
             )
         with contextlib.suppress(StoreCorrupt):  # Damage is reported later, by the code that needs the genesis.
             folder.read_genesis()
@@ -112,8 +108,7 @@ class RunFolder:
         if self.has_genesis:
             raise TicketError(
                 f"{self.path} already holds a run.",
-                Remedy("start its node", Task.START, path=self.path),
-                Remedy("choose another folder"),
+                hint=f"Start its node with `spikemesh join {quote_path(self.path)}`, or choose another folder.",
             )
         self._refuse_foreign_files()
         self._refuse_lost_genesis()
@@ -128,7 +123,7 @@ class RunFolder:
             own_id = stats.run_id if (stats := self.read_statistics()) else None
         if own_id not in (None, run_id.hex()):
             raise TicketError(
-                f"{self.path} holds a different run than the ticket's.", Remedy("choose another folder", folder=...)
+                f"{self.path} holds a different run than the ticket's.", hint="Choose another folder (--folder)."
             )
 
     def _refuse_foreign_files(self) -> None:
@@ -192,7 +187,7 @@ class RunFolder:
         try:
             return decode_genesis(data)
         except UnsupportedFormat as error:
-            raise TicketError(f"{self.path}: {get_problem(error)}", *get_remedies(error)) from error
+            raise TicketError(f"{self.path}: {error.problem}", hint=error.hint) from error
         except InvalidData as error:
             raise StoreCorrupt(f"{self.genesis_path} is damaged ({error}). Delete it. {RESTORE_GENESIS}") from error
 
@@ -322,6 +317,6 @@ class FolderCleanup:
                     folder.rmdir()
 
 
-def advise_download(folder: Path) -> Remedy:
-    """Return the remedy for a folder that lacks data which other nodes have."""
-    return Remedy("download what is missing", Task.JOIN, path=folder)
+def advise_download(folder: Path) -> str:
+    """Return the hint for a folder that lacks data which other nodes have."""
+    return f"Download what is missing with `spikemesh join TICKET --folder {quote_path(folder)}`."

@@ -13,8 +13,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from spikemesh.advice import Remedy
-from spikemesh.errors import InvalidOption
 from spikemesh.swarm.clock import Clock
 
 SAMPLE_PERIOD_S = 10.0
@@ -33,9 +31,8 @@ TASKS = Path("/proc/self/task")
 def check_idle_supported(only_idle: bool) -> bool:
     """Return `only_idle`, or raise `ValueError` if it is true on a system without idle detection."""
     if only_idle and not STAT.is_file():
-        raise InvalidOption(
-            "idle detection needs /proc/stat, which only Linux provides.",
-            Remedy("train during fixed hours instead", hours=...),
+        raise ValueError(
+            "idle detection needs /proc/stat, which only Linux provides. Train during fixed hours instead (--hours).",
         )
     return only_idle
 

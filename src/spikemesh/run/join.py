@@ -13,7 +13,6 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from spikemesh.advice import Remedy
 from spikemesh.errors import DuplicateKey, TicketError, TransportError, missing_packages, require_extras
 from spikemesh.run.admin.execution import serve_commands
 from spikemesh.run.bootstrap import Contact
@@ -113,7 +112,7 @@ def prepare_join(
         if folder is not None and folder.resolve() != path.resolve():
             raise TicketError(
                 f"a separate folder applies only to a ticket, but {path} is a node's folder.",
-                Remedy("pass only that one", folder=None),
+                hint="Omit --folder.",
             )
         run_folder = RunFolder.open_existing(path)
         config = run_folder.read_config()
@@ -136,7 +135,7 @@ def prepare_join(
         raise TicketError(
             "this ticket contains no address: its run is in a bucket whose path differs between machines, such as a "
             "folder on a shared disk.",
-            Remedy("ask where the bucket is, and pass its path or URL", buckets=[...]),
+            hint="Ask where the bucket is, and pass its path or URL (--bucket).",
         )
     eval_data = decode_path(config.eval_data) if config.eval_data and "eval-data" in options else None
     check_dataset_exists(eval_data)

@@ -12,7 +12,6 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.errors import ModerationError, SpikemeshError, StoreCorrupt, TicketError
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
@@ -24,6 +23,7 @@ from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.units import quote_path
 
 ADMIN_KEYS_VARIABLE = "SPIKEMESH_ADMIN_KEYS"
 """The environment variable that overrides the folder of the admin keys."""
@@ -79,8 +79,8 @@ def load_identity(folder: RunFolder) -> Identity | None:
             return key
     raise StoreCorrupt(
         f"{path} is missing or damaged, and no other node has this key.",
-        Remedy("restore the file from a backup"),
-        Remedy("continue as a new node", Task.NEW_IDENTITY, path=folder.path),
+        hint="Restore the file from a backup, or continue as a new node with "
+        f"`spikemesh config {quote_path(folder.path)} --new-identity`.",
     )
 
 
@@ -162,7 +162,7 @@ def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
         return make_ticket(folder, others or [PeerAddress(id=node_id)], key)
     raise TicketError(
         f"no node is running in {folder.path}, so a ticket would lead nowhere.",
-        Remedy("start the node", Task.START, path=folder.path),
+        hint=f"Start the node with `spikemesh join {quote_path(folder.path)}`.",
     )
 
 
@@ -186,7 +186,8 @@ def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
     if isinstance(name, str):
         if (invite := next((item for item in invites.values() if item.name == name), None)) is None:
             raise ModerationError(
-                f"there is no invite named {name!r}.", Remedy("create one", Task.INVITE, path=folder.path)
+                f"there is no invite named {name!r}.",
+                hint=f"Create one with `spikemesh admin invite {quote_path(folder.path)} NAME`.",
             )
         is_own = own is not None and own.id == invite.key
         key = own if is_own else require_admin_key(folder.read_genesis()).derive_invite(name)
@@ -195,7 +196,7 @@ def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
     if key is not None and key.id in invites and key.id in roster.revoked:
         raise ModerationError(
             f"the invite {invites[key.id].name!r} has been revoked, so its ticket would admit nobody.",
-            Remedy("have the admin create another", Task.INVITE),
-            Remedy("get a ticket that only follows the run", Task.FOLLOWER_TICKET, path=folder.path),
+            hint="Have the admin create another with `spikemesh admin invite FOLDER NAME`, or get a ticket that "
+            f"only follows the run with `spikemesh ticket {quote_path(folder.path)} --no-invite`.",
         )
     return key

@@ -17,7 +17,6 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.errors import BlobMissing, InvalidData, ModerationError, StoreBusy, StoreCorrupt
 from spikemesh.run.folder import RunFolder, advise_download, explain_foreign_records
 from spikemesh.run.restore.file import open_sum, read_point_buffers, read_point_records
@@ -41,6 +40,7 @@ from spikemesh.swarm.store.blobs import read_verified
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes, iter_tiles
 from spikemesh.utils.files.os_errors import corruption_error, os_errors
 from spikemesh.utils.files.scratch import Blob
+from spikemesh.utils.units import quote_path
 
 Result = TypeVar("Result")
 
@@ -134,20 +134,22 @@ def _read_consistently(folder: Path, genesis: Genesis, read: Callable[[RecordSet
             # A node deletes a blob only after a new manifest, so a second failure under the same one means damage.
             if (saved.manifest, error.digest) in failed_at:
                 if all(record.body.delta_hash != error.digest for record in tail.values()):
-                    raise StoreCorrupt(f"{error}.", *_advise_repair(folder)) from None
+                    raise StoreCorrupt(f"{error}.", hint=_advise_repair(folder)) from None
                 logging.getLogger(__name__).warning("leaving out an update, because %s", error)
                 damaged.add(error.digest)
             failed_at.add((saved.manifest, error.digest))
     raise StoreBusy(f"{folder} kept changing while it was being read. Try again, or stop its node first.")
 
 
-def _advise_repair(folder: Path) -> list[Remedy]:
-    remedies = [Remedy("repair it", Task.START, path=folder)]
+def _advise_repair(folder: Path) -> str:
+    hint = f"Repair it with `spikemesh join {quote_path(folder)}`."
     points = list_points(folder)
     if points:
-        action = "if no other node has that file, start a new run from a restore point"
-        remedies.append(Remedy(action, Task.CONTINUE_RUN, path=points[-1].path))
-    return remedies
+        hint += (
+            " If no other node has that file, start a new run from a restore point with "
+            f"`spikemesh init NEW_FOLDER --from {quote_path(points[-1].path)}`."
+        )
+    return hint
 
 
 def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -> dict[str, npt.NDArray[Any]]:
@@ -161,10 +163,10 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
     shapes = get_initial_shapes(genesis.tensors, genesis.buffers)
     layout = TensorFileLayout.from_shapes(shapes)
     if not path.is_file():
-        raise StoreCorrupt(f"The initial weights are missing from {folder}.", advise_download(folder))
+        raise StoreCorrupt(f"The initial weights are missing from {folder}.", hint=advise_download(folder))
     with os_errors("reading", path), path.open("rb") as file:
         if (data := read_verified(path, genesis.init_hash)) is None:
-            raise StoreCorrupt(f"The initial weights in {path} are damaged.", advise_download(folder))
+            raise StoreCorrupt(f"The initial weights in {path} are damaged.", hint=advise_download(folder))
         if len(data) != layout.num_bytes or data[: len(layout.header)] != layout.header:
             raise InvalidData(f"the initial weights in {path} do not have the tensors that the run's genesis lists")
         arrays = {}

@@ -19,8 +19,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.advice import Remedy
-from spikemesh.errors import DataError, PeerUnreachable, StoreError
+from spikemesh.errors import DataError, PeerUnreachable, StoreError, join_sentences
 from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis, load_or_fetch_initial_weights
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_duration
@@ -309,8 +308,7 @@ def _try_evaluator(evaluate: Evaluator, weights: Vector) -> None:
     except DataError as error:
         raise DataError(
             f"this run is public, so this node needs text on which to validate guests' updates, but {error.problem}",
-            *error.remedies,
-            Remedy("pass such text", eval_data=...),
+            hint=join_sentences(error.hint, "Pass such text (--eval-data)."),
         ) from error
 
 
@@ -330,7 +328,6 @@ async def connect_to_run(session: NodeSession, contact: Contact | None, *, is_pa
     if contact is not None and not num_reached and not len(session.node.ledger.records):
         raise PeerUnreachable(
             f"none of the {len(peers)} known peers responded, and no bucket is reachable.",
-            Remedy("ask for a fresh ticket from a running node"),
-            Remedy("pass a bucket", buckets=[...]),
+            hint="Ask for a fresh ticket from a running node, or pass a bucket (--bucket).",
         )
     return num_reached

@@ -1,6 +1,7 @@
-"""Format counts, sizes and durations for display, and convert losses to the unit that users see."""
+"""Format counts, sizes, durations and paths for display, and convert losses to the unit that users see."""
 
 import math
+import shlex
 
 ID_DIGITS = 10
 """Keys, digests and the ids of updates are shown with this many hex digits."""
@@ -42,6 +43,11 @@ def format_duration(seconds: float) -> str:
     if hours:
         return f"{hours} h {minutes:02} min"
     return f"{minutes} min {seconds:02} s" if minutes else f"{seconds} s"
+
+
+def quote_path(path: object) -> str:
+    """Quote a path for use in a shell command that the user may copy."""
+    return shlex.quote(str(path))
 
 
 def format_loss(loss: float, *, is_attached: bool) -> str:

@@ -215,16 +215,16 @@ def test_commands_use_the_unit_of_the_loss_or_say_what_they_need(tmp_path: Path,
 
 
 def test_run_that_cannot_be_joined_is_explained(tmp_path: Path) -> None:
-    with pytest.raises(ModelMismatch, match=r"spikemesh\.join\(TICKET"):
+    with pytest.raises(ModelMismatch, match=r"spikemesh join TICKET"):
         Loop().attach(create_fake_run(tmp_path / "builtin").path)
     with (loop := Loop()).attach(tmp_path / "first") as swarm:
-        with pytest.raises(StoreBusy, match=r"spikemesh\.open\(.*\)\.ticket"):
+        with pytest.raises(StoreBusy, match=r"spikemesh ticket"):
             Loop().attach(tmp_path / "first")
         with pytest.raises(TicketError, match="no invite"):
             Loop().attach(swarm.run.get_ticket(invite=False), folder=tmp_path / "second")
         with pytest.raises(TicketError):
             Loop().attach(swarm.invite()[:-9], folder=tmp_path / "third")
-        with pytest.raises(TicketError, match=r"different run.*\(folder=\.\.\.\)"):
+        with pytest.raises(TicketError, match=r"different run.*--folder"):
             Loop().attach(swarm.invite(), folder=tmp_path / "builtin")
         with pytest.raises(ValueError, match="attached already"):
             loop.attach(tmp_path / "fourth")

@@ -65,7 +65,7 @@ def test_saved_model_loads_trains_and_saves_onto_its_own_file(config: ModelConfi
         loaded.head.conv.weight[0, 0] = torch.nan
     with pytest.raises(InvalidData, match=r"finite weights in head\.conv\.weight"):
         loaded.save_pretrained(path)
-    with pytest.raises(CheckpointError, match=r"spikemesh\.open\(FOLDER\)\.load_model"):
+    with pytest.raises(CheckpointError, match=r"spikemesh export"):
         SpikingLM.from_pretrained(tmp_path)
 
 

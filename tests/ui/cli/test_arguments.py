@@ -258,7 +258,7 @@ def test_folder_with_other_files_is_refused(run: Run, text: Path, tmp_path: Path
 
 
 def test_folder_option_is_not_ignored(new_run: RunFolder, tmp_path: Path) -> None:
-    with pytest.raises(TicketError, match=r"applies only to a ticket.*\(folder=None\)"):
+    with pytest.raises(TicketError, match=r"applies only to a ticket.*--folder"):
         prepare_join(new_run.path, tmp_path / "other", {"train": False}, prepare_training, model=SPIKING_MODEL)
 
 

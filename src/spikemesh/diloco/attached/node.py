@@ -16,7 +16,6 @@ from pathlib import Path
 
 from torch import Tensor
 
-from spikemesh.advice import Interface, Task, format_task
 from spikemesh.diloco.attached.description import describe_model
 from spikemesh.diloco.attached.learner import AttachedLearner
 from spikemesh.diloco.attached.losses import LossRequests, report_final_loss
@@ -29,6 +28,7 @@ from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.loop_calls import make_loop_error
 from spikemesh.diloco.rounds.worker import StepReport
 from spikemesh.errors import TicketError
+from spikemesh.utils.units import quote_path
 
 logger = logging.getLogger("spikemesh")
 
@@ -137,7 +137,7 @@ class AttachedNode:
             )
         elif is_incomplete() and node.admin is not None:
             # The script is blocked here, so the user needs a command for another terminal.
-            command = format_task(Task.TICKET, Interface.COMMAND_LINE, self.folder.path)
+            command = f"`spikemesh ticket {quote_path(self.folder.path)}`"
             logger.warning(
                 "spikemesh: waiting until %d workers have joined. %s prints their ticket",
                 self._settings.workers,
@@ -282,7 +282,7 @@ class AttachedNode:
                 "spikemesh: stopped waiting for the other workers after %g s. To exchange the remaining updates, run "
                 "%s while one of them is running",
                 timeout_s,
-                format_task(Task.SYNC, Interface.COMMAND_LINE, self.folder.path),  # The script is exiting.
+                f"`spikemesh admin sync {quote_path(self.folder.path)}`",
             )
 
     def abort(self) -> None:

@@ -11,7 +11,6 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.diloco.attached.description import create_attached_run
 from spikemesh.diloco.attached.event_log import log_event
 from spikemesh.diloco.attached.model import AttachedModel
@@ -27,6 +26,7 @@ from spikemesh.run.keys import get_current_ticket
 from spikemesh.run.node_thread import NodeThread
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.utils.config import BaseConfig
+from spikemesh.utils.units import quote_path
 
 
 class Settings(BaseConfig, frozen=True, kw_only=True):
@@ -66,7 +66,7 @@ def create_or_resume(
     except StoreBusy as error:
         raise StoreBusy(
             f"{error.problem} Each worker needs its own folder.",
-            Remedy("get the ticket for a second worker", Task.TICKET, path=path),
+            hint=f"Get the ticket for a second worker with `spikemesh ticket {quote_path(path)}`.",
         ) from error
 
 

@@ -18,7 +18,6 @@ from functools import partial
 from pathlib import Path
 from typing import TypeAlias, TypeVar
 
-from spikemesh.advice import Remedy
 from spikemesh.errors import DataError, MissingPackage
 from spikemesh.lm.data import hub, layout
 from spikemesh.lm.data.documents import FileSlice, Source
@@ -154,7 +153,7 @@ def _scan(
     results = dict[str, T]()
     used_sizes = dict[str, int]()
     failed_sizes = dict[str, int]()
-    remedies: dict[str, tuple[Remedy, ...]] = {}
+    hints = dict[str, str]()
     progress.begin("scanning the dataset", len(readers) - len(unused), "files")
     for name in (name for name in readers if name not in unused):
         try:
@@ -163,14 +162,14 @@ def _scan(
             if not path.is_dir() and isinstance(error, MissingPackage):
                 raise
             if not path.is_dir():
-                raise DataError(f"cannot use {path}: {error.problem}", *error.remedies) from None
+                raise DataError(f"cannot use {path}: {error.problem}", hint=error.hint) from None
             skipped[name] = error.problem
-            remedies[name] = error.remedies
+            hints[name] = error.hint
             failed_sizes[name] = 0 if isinstance(error, NotText) else sizes[name]
         progress.advance(1)
     for name in [name for name in skipped if not failed_sizes.get(name)]:
         skipped[name] = skipped.pop(name)  # Only the first reasons are shown, so those that need action come first.
-    _check_enough_used(path, used_sizes, failed_sizes, skipped, remedies)
+    _check_enough_used(path, used_sizes, failed_sizes, skipped, hints)
     return results, splits
 
 
@@ -179,13 +178,13 @@ def _check_enough_used(
     used_sizes: Mapping[str, int],
     failed_sizes: Mapping[str, int],
     skipped: Mapping[str, str],
-    remedies: Mapping[str, tuple[Remedy, ...]],
+    hints: Mapping[str, str],
 ) -> None:
     """Raise `DataError` if there is no text, or if there is little beside the files that could not be read."""
     num_used_bytes = sum(size for name, size in used_sizes.items() if not layout.is_description(name))
     if sum(failed_sizes.values()) > MAX_FAILED_RATIO * num_used_bytes:
         largest = max(failed_sizes, key=failed_sizes.__getitem__)
-        raise DataError(f"cannot use most of {path}, such as {largest}: {skipped[largest]}", *remedies[largest])
+        raise DataError(f"cannot use most of {path}, such as {largest}: {skipped[largest]}", hint=hints[largest])
     if not any(used_sizes.values()):
         reasons = "".join(f"; skipped {name}: {reason}" for name, reason in list(skipped.items())[:3])
         raise DataError(f"{path} has no non-empty document, so check the path{reasons}")

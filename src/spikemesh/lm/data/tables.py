@@ -11,7 +11,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from spikemesh.advice import Remedy
 from spikemesh.errors import DataError
 from spikemesh.lm.data.documents import FileSlice
 from spikemesh.lm.data.extraction import import_pyarrow
@@ -63,10 +62,10 @@ def _explain_missing_text(row: object, number: int, column: str) -> DataError:
     lengths = {name: len(text) for name, value in row.items() if (text := _to_text(value))}
     if lengths:
         longest = max(lengths, key=lengths.__getitem__)
-        return DataError(problem, Remedy(f"select one, such as {longest!r}", column=...))
+        return DataError(problem, hint=f"Select one, such as {longest!r} (--column).")
     if "input_ids" in row:
         return DataError(f"{problem} The dataset is tokenized, but the models read bytes. Use the original text.")
-    return DataError(problem, Remedy("select a column of strings or chat turns", column=...))
+    return DataError(problem, hint="Select a column of strings or chat turns (--column).")
 
 
 def _iter_json_lines(text: FileSlice) -> Iterator[object]:

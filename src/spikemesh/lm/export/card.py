@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from spikemesh import __version__
-from spikemesh.advice import Interface, Task, format_task
 from spikemesh.lm.evaluation import Evaluation
 from spikemesh.lm.model import ModelWeights
 from spikemesh.run.admin.history import list_members
@@ -84,7 +83,7 @@ def _iter_front_matter(title: str, measurement: Measurement | None) -> Iterator[
 
 
 def _describe_measurement(measurement: Measurement | None) -> str:
-    command = format_task(Task.EVALUATE, Interface.COMMAND_LINE, "MODEL")
+    command = "`spikemesh eval MODEL --data DATA`"
     if measurement is None:
         return f"The loss was not measured. {command} measures it."
     dataset, result = measurement

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy.typing as npt
 
-from spikemesh.advice import Remedy
 from spikemesh.errors import CheckpointError
 from spikemesh.kernels.spiking import ngrams
 from spikemesh.lm.data import DocumentStream
@@ -133,7 +132,7 @@ def _check_destination(out: Path, *, force: bool) -> None:
     if others := names - FILE_NAMES if f"{MODULE}.py" in names else names:
         raise CheckpointError(f"{out} contains {min(others)}, which is not from an export. Choose another name.")
     if names and not force:
-        raise CheckpointError(f"{out} already exists.", Remedy("choose another name"), Remedy("replace it", force=True))
+        raise CheckpointError(f"{out} already exists.", hint="Choose another name, or replace it (--force).")
 
 
 def _convert_tensors(weights: ModelWeights) -> dict[str, npt.NDArray[Any]]:

@@ -28,7 +28,6 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from spikemesh.advice import Remedy
 from spikemesh.errors import UnsupportedFormat
 from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS
 from spikemesh.kernels.spiking.lif import MAX_EVENT
@@ -227,7 +226,6 @@ def parse_model_config(values: Mapping[str, object]) -> ModelConfig:
     if unknown:
         raise UnsupportedFormat(
             f"unknown model config key {unknown[0][:40]!r}.",
-            Remedy("upgrade spikemesh"),
-            Remedy("join the run without training, to store and forward updates", train=False),
+            hint="Upgrade spikemesh, or join the run without training, to store and forward updates (--no-train).",
         )
     return ModelConfig.from_dict(values)

@@ -16,8 +16,7 @@ from typing import Any, cast, get_args
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.advice import Remedy, Task
-from spikemesh.errors import CheckpointError, InvalidData, UnsupportedFormat, get_problem, get_remedies
+from spikemesh.errors import CheckpointError, InvalidData, UnsupportedFormat
 from spikemesh.lm.model.config import ModelConfig
 from spikemesh.lm.model.metadata import build_model_metadata, parse_model_metadata
 from spikemesh.lm.model.quantization import SCALE_SUFFIX, QuantizedTensor, WeightFormat, get_stored_shapes
@@ -48,7 +47,7 @@ def read_model_file(path: Path) -> ModelWeights:
     if not file_path.is_file():
         raise CheckpointError(
             f"there is no model file at {file_path}.",
-            Remedy("if this is a run's folder, save its model first", Task.EXPORT),
+            hint="If this is a run's folder, save its model first with `spikemesh export FOLDER -o model.safetensors`.",
         )
     with os_errors("reading", file_path), file_path.open("rb") as file:
         data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if file.peek(1) else b"")
@@ -60,9 +59,7 @@ def read_model_file(path: Path) -> ModelWeights:
             return ModelWeights.from_dense(config, arrays)
         return _parse_compact(config, arrays, metadata[WEIGHT_FORMAT_KEY])
     except InvalidData as error:
-        raise InvalidData(
-            f"{file_path} does not contain a usable model: {get_problem(error)}", *get_remedies(error)
-        ) from error
+        raise InvalidData(f"{file_path} does not contain a usable model: {error.problem}", hint=error.hint) from error
 
 
 def _parse_compact(config: ModelConfig, arrays: Mapping[str, npt.NDArray[Any]], weight_format: str) -> ModelWeights:

@@ -19,8 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from spikemesh.advice import Remedy, Task
-from spikemesh.errors import InvalidData, InvalidOption, get_problem, get_remedies
+from spikemesh.errors import InvalidData
 from spikemesh.utils.files.os_errors import os_errors
 
 if TYPE_CHECKING:
@@ -79,7 +78,7 @@ def load_preset(preset: str | Path, overrides: Mapping[str, object] = {}) -> Pre
         if preset in _FILES:
             raise
         source = f"{preset} with the overrides" if overrides else preset
-        raise InvalidOption(f"{source}: {get_problem(error)}", *get_remedies(error)) from error
+        raise ValueError(f"{source}: {error}") from error
 
 
 def find_closest_preset(model: ModelConfig) -> str:
@@ -149,8 +148,9 @@ def build_preset(values: Mapping[str, object]) -> Preset:
     sections: dict[str, dict[str, object]] = {section: {} for section in classes}
     for key, value in values.items():
         if key not in valid_keys:
-            raise InvalidOption(
-                f"unknown config key {key!r}{_suggest_key(key, valid_keys)}", Remedy("list all keys", Task.SHOW_PRESET)
+            raise ValueError(
+                f"unknown config key {key!r}{_suggest_key(key, valid_keys)}"
+                " (`spikemesh init --show nano` lists all keys)"
             )
         section, _, name = key.partition(".")
         sections[section][name] = value
@@ -175,10 +175,10 @@ def _read_toml(preset: str | Path) -> str:
     with os_errors("reading", Path(preset)):
         if Path(preset).is_file():
             return Path(preset).read_text(encoding="utf-8", errors="replace")
-    raise InvalidOption(
-        f"unknown preset {str(preset)!r}.",
-        Remedy(f"choose one of {', '.join(PRESET_NAMES)}"),
-        Remedy("pass a TOML file like the one that you get", Task.SHOW_PRESET),
+    raise ValueError(
+        f"unknown preset {str(preset)!r}. "
+        f"Choose one of {', '.join(PRESET_NAMES)}, or pass a TOML file like the output of "
+        "`spikemesh init --show nano`.",
     )
 
 

@@ -19,7 +19,6 @@ from typing import NamedTuple, TypeVar
 import torch
 from torch import Tensor, nn
 
-from spikemesh.advice import Remedy
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.model import FusedModel, ModelState, SpikingLM
 from spikemesh.lm.train.device import DevicePlan
@@ -30,7 +29,7 @@ LOSS_SCALE_GROWTH_STEPS = 2000
 """The loss scale doubles after this many steps without an overflow. Both values are those of `torch.amp.GradScaler`."""
 MAX_NON_FINITE_STEPS = 20
 """Training stops after this many consecutive batches whose gradient is not finite at any loss scale."""
-MEMORY_REMEDIES = (Remedy("close other programs"), Remedy("choose another device", device=...))
+MEMORY_HINT = "Close other programs, or choose another device (--device)."
 
 T = TypeVar("T")
 
@@ -142,7 +141,7 @@ class GradientAccumulator:
                     raise
                 if (smaller := self.plan.shrink()) is None:
                     raise InsufficientMemory(
-                        f"out of memory with the smallest settings ({self.plan}).", *MEMORY_REMEDIES
+                        f"out of memory with the smallest settings ({self.plan}).", hint=MEMORY_HINT
                     ) from error
             # Free memory outside the `except` block, because the traceback refers to the activations.
             model.zero_grad()
@@ -164,13 +163,13 @@ class GradientAccumulator:
         self._non_finite_steps += 1
         if self._non_finite_steps == MAX_NON_FINITE_STEPS:
             if self.plan.precision == "fp16":
-                remedy = Remedy("train in full precision", precision="fp32")
+                hint = "Train in full precision (--precision fp32)."
             else:
-                remedy = Remedy("start a run with a lower learning rate")
+                hint = "Start a run with a lower learning rate."
             raise SpikemeshError(
                 f"training has diverged: the gradient was not finite for {MAX_NON_FINITE_STEPS} batches in a row. "
                 "These batches did not change the weights.",
-                remedy,
+                hint=hint,
             )
 
 
@@ -183,7 +182,7 @@ def explain_out_of_memory() -> Iterator[None]:
         if not _is_out_of_memory(error):
             raise
         raise InsufficientMemory(
-            "the model's weights and optimizer state do not fit in memory.", *MEMORY_REMEDIES
+            "the model's weights and optimizer state do not fit in memory.", hint=MEMORY_HINT
         ) from error
 
 

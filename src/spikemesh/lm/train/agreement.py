@@ -16,7 +16,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from spikemesh.advice import Remedy
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
 from spikemesh.lm.model.init import Tokens
@@ -63,14 +62,14 @@ class Agreement(msgspec.Struct, frozen=True, kw_only=True):
         """Raise `SpikemeshError` unless rounding explains the differences. `device` is for the message."""
         if self.is_close:
             return
-        remedies = [Remedy("upgrade torch and the GPU's driver"), Remedy("train on the CPU", device="cpu")]
+        hint = "Upgrade torch and the GPU's driver, or train on the CPU (--device cpu)."
         if self.precision != "fp32":
-            remedies.insert(0, Remedy("try full precision", precision="fp32"))
+            hint = f"Try full precision (--precision fp32). {hint}"
         raise SpikemeshError(
             f"a test step on {device} in {self.precision} disagrees with the CPU in fp32, so training there could harm "
             f"the run's model. With torch {torch.__version__}, the {self.worst_tensor} is off by {self.error:.0%}, and "
             f"the loss by {abs(self.loss_difference_bpb):.3f} bits per byte.",
-            *remedies,
+            hint=hint,
         )
 
 

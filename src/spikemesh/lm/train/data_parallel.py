@@ -19,7 +19,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from spikemesh.advice import Remedy
 from spikemesh.diloco.ranks import Ranks
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.data.documents import Text
@@ -135,8 +134,7 @@ def _select_gpu() -> None:
     if index >= num_gpus:
         raise SpikemeshError(
             f"torchrun has started more processes on this machine than it has GPUs ({num_gpus}).",
-            Remedy("start one process per GPU"),
-            Remedy("train on the CPU", device="cpu"),
+            hint="Start one process per GPU, or train on the CPU (--device cpu).",
         )
     torch.cuda.set_device(index)
 

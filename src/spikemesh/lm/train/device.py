@@ -13,7 +13,6 @@ from dataclasses import dataclass, replace
 
 import torch
 
-from spikemesh.advice import Remedy
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.layers.fused.neurons import MAX_TAPS
 from spikemesh.lm.model import FusedModel, ModelConfig, ModelLayout, SpikingLM, find_fused_problem
@@ -143,19 +142,18 @@ def plan_training(
             return candidate
     if device == "cuda" and needed_bytes > free_bytes:
         needs = f"{format_bytes(needed_bytes)} of GPU memory, but only {format_bytes(free_bytes)} is usable"
-        remedies = [Remedy("close other programs that use the GPU"), Remedy("train on the CPU", device="cpu")]
+        hint = "Close other programs that use the GPU, or train on the CPU (--device cpu)."
     else:
         total_bytes = host_bytes + (0 if device == "cuda" else needed_bytes)
         usable_bytes = available_bytes if device == "cuda" else host_bytes + free_bytes
         needs = f"{format_bytes(total_bytes)} of memory, but only {format_bytes(usable_bytes)} is available"
-        remedies = [Remedy("close other programs")]
+        hint = "Close other programs."
     if is_worker:
-        remedies.append(Remedy("only forward updates, which needs less", train=False))
+        hint += " A node that only forwards updates (--no-train) needs less."
     raise InsufficientMemory(
         f"this model has {layout.describe_size()}. Training it on one sequence of {train_config.seq_len} bytes at a "
         f"time needs about {needs}.",
-        *remedies,
-        Remedy("try anyway", micro_batch=1),
+        hint=f"{hint} You can also try anyway (--micro-batch 1).",
     )
 
 
@@ -163,8 +161,8 @@ def _can_fuse(config: ModelConfig, device: str, precision: str) -> bool:
     try:
         return find_fused_problem(config, torch.device(device), DTYPES[precision]) is None
     except torch.OutOfMemoryError as error:
-        remedies = Remedy("close other programs that use the GPU"), Remedy("train on the CPU", device="cpu")
-        raise InsufficientMemory("the GPU has no free memory, not even for testing its kernels.", *remedies) from error
+        hint = "Close other programs that use the GPU, or train on the CPU (--device cpu)."
+        raise InsufficientMemory("the GPU has no free memory, not even for testing its kernels.", hint=hint) from error
 
 
 def plan_for_t4(config: ModelConfig, train_config: TrainConfig, *, allow_fused: bool = True) -> DevicePlan:
@@ -203,7 +201,7 @@ def select_device(name: str, layout: ModelLayout | None = None) -> str:
     if name != "cpu" and not _has_device(name):
         kind = "NVIDIA" if name == "cuda" else "Apple"
         raise SpikemeshError(
-            f"torch {torch.__version__} found no usable {kind} GPU.", Remedy("train on the CPU", device="cpu")
+            f"torch {torch.__version__} found no usable {kind} GPU.", hint="Train on the CPU (--device cpu)."
         )
     return name
 
@@ -223,7 +221,7 @@ def select_precision(name: str, device: str, layout: ModelLayout) -> str:
         return "bf16" if _has_native_bf16(device) else "fp32" if device == "cpu" else "fp16"
     if name == "bf16" and device == "cuda" and not _has_native_bf16(device):
         raise SpikemeshError(
-            f"the {torch.cuda.get_device_name()} does not support bf16.", Remedy("use fp16", precision="fp16")
+            f"the {torch.cuda.get_device_name()} does not support bf16.", hint="Use fp16 (--precision fp16)."
         )
     return name
 

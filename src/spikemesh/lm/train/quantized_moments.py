@@ -14,7 +14,6 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from spikemesh.advice import Remedy
 from spikemesh.errors import MissingPackage, SpikemeshError
 from spikemesh.lm.layers.fused.launch import launch
 from spikemesh.lm.train.memory import MOMENT_BLOCK_SIZE
@@ -32,7 +31,7 @@ def import_kernels(device: str) -> ModuleType:
     what = "training with 8-bit Adam moments (train.moment_bits = 8)"
     if device not in ("cpu", "cuda"):
         raise SpikemeshError(
-            f"{what} is not supported on the {device} device.", Remedy("train on the CPU", device="cpu")
+            f"{what} is not supported on the {device} device.", hint="Train on the CPU (--device cpu)."
         )
     try:
         from bitsandbytes import functional

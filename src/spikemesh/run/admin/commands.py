@@ -15,7 +15,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.errors import ModerationError, check_is_list, first_expected_error, require_extras
 from spikemesh.run.admin.execution import Command, Reply, execute, send_command
 from spikemesh.run.admin.history import check_update_prefix, find_key, find_update
@@ -43,6 +42,7 @@ from spikemesh.swarm.crdt.moderation import (
 )
 from spikemesh.swarm.events import BucketObjectDamaged, BucketWasEmpty, Event, FileDamaged, ImportantFailure
 from spikemesh.swarm.ledger.pin_reason import PinReason
+from spikemesh.utils.units import quote_path
 
 Confirm = Callable[[Outcome], bool]
 """Receives the preview of a command, and returns whether to carry the command out."""
@@ -186,8 +186,8 @@ def _get_own_point_name(folder: RunFolder, path: Path) -> str:
     if path.suffix != ".zip":
         raise ModerationError(
             f"expected the path of a restore point, or a member's point such as 3fa85c01d2:7, got {str(path)!r:.80}.",
-            Remedy("list this node's", Task.RESTORE_POINTS, path=folder.path),
-            Remedy("list the members'", Task.MEMBER_POINTS, path=folder.path),
+            hint=f"List this node's with `spikemesh status {quote_path(folder.path)}`, or list the members' with "
+            f"`spikemesh admin points {quote_path(folder.path)}`.",
         )
     own_path = folder.path / FOLDER_NAME / path.name
     if path.exists() and path.resolve() != own_path.resolve():  # No signature covers the sum in a restore point.

@@ -17,8 +17,7 @@ from typing import NamedTuple, cast
 
 import msgspec
 
-from spikemesh.advice import Remedy, Task
-from spikemesh.errors import ModerationError, StoreCorrupt, TicketError, get_problem, get_remedies
+from spikemesh.errors import ModerationError, StoreCorrupt, TicketError
 from spikemesh.run.admin.outcome import Outcome, compare
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.restore.file import open_sum, read_point_buffers, read_point_records
@@ -38,6 +37,7 @@ from spikemesh.utils.coordinates import CHUNK_COORDINATES
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import discard, make_folder
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.units import quote_path
 
 POLL_S = 0.1
 MAX_DELIVERY_PAUSE_S = 1.0
@@ -222,7 +222,7 @@ async def _decide(node: Node, admin: Admin, folder: RunFolder, command: Command)
             fold = BufferFold.start(await node.offload(read_point_buffers, path, genesis))
             return await admin.apply(command.action, Replica(records, total, fold), force=command.force)
     except (StoreCorrupt, TicketError) as error:  # These must not stop a running node.
-        raise ModerationError(error.problem, *error.remedies) from error
+        raise ModerationError(error.problem, hint=error.hint) from error
 
 
 def _rank_members(node: Node) -> list[Peer]:
@@ -269,45 +269,21 @@ async def serve_commands(node: Node, folder: RunFolder) -> None:
             await node.clock.sleep(2 * POLL_S)
 
 
-class _SentRemedy(NamedTuple):
-    """A `Remedy` in a form that msgpack can encode. It has the task's name, and the string "..." for `...`."""
-
-    action: str
-    task: str | None
-    options: dict[str, object]
-
-
 class _Refusal(NamedTuple):
-    """The error of a command, on its way to the process that sent the command and will word the remedies."""
+    """The error of a command, on its way to the process that sent the command."""
 
     problem: str
-    remedies: list[_SentRemedy]
-
-
-def _to_refusal(error: Exception) -> _Refusal:
-    remedies = []
-    for remedy in get_remedies(error):
-        task = None if remedy.task is None else remedy.task.name
-        options = {name: "..." if value is ... else value for name, value in remedy.options.items()}
-        remedies.append(_SentRemedy(remedy.action, task, options))
-    return _Refusal(get_problem(error), remedies)
-
-
-def _to_error(refusal: _Refusal) -> ModerationError:
-    remedies = []
-    for sent in refusal.remedies:
-        task = None if sent.task is None else Task[sent.task]
-        options = {name: ... if value == "..." else value for name, value in sent.options.items()}
-        remedies.append(Remedy(sent.action, task, **options))
-    return ModerationError(refusal.problem, *remedies)
+    hint: str = ""
 
 
 async def _answer(node: Node, folder: RunFolder, running: Path, request: bytes) -> None:
     reply: Reply | _Refusal
     try:
         reply = await execute(node, folder, msgspec.msgpack.decode(request, type=Command))
-    except (ModerationError, msgspec.DecodeError) as error:
-        reply = _to_refusal(error)
+    except ModerationError as error:
+        reply = _Refusal(error.problem, error.hint)
+    except msgspec.DecodeError as error:
+        reply = _Refusal(str(error))
     write_file_atomic(running.with_suffix(".reply"), msgspec.msgpack.encode(reply, enc_hook=str))
     running.unlink(missing_ok=True)
 
@@ -332,14 +308,14 @@ def send_command(folder: RunFolder, command: Command) -> Reply | None:
             if reply.exists():
                 result = msgspec.msgpack.decode(reply.read_bytes(), type=Reply | _Refusal)
                 if isinstance(result, _Refusal):
-                    raise _to_error(result)
+                    raise ModerationError(result.problem, hint=result.hint)
                 return cast("Reply", result)
             if request.exists():
                 return None
             raise ModerationError(
                 "the node stopped while it was executing the command, or this process was suspended meanwhile.",
-                Remedy("check whether it took effect", Task.LOG, path=folder.path),
-                Remedy("check the members", Task.MEMBERS, path=folder.path),
+                hint=f"Check whether it took effect with `spikemesh admin log {quote_path(folder.path)}`, or check "
+                f"the members with `spikemesh admin members {quote_path(folder.path)}`.",
             )
         finally:
             for path in (request, running, reply):

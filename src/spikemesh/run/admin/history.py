@@ -11,7 +11,6 @@ from typing import Literal
 import msgspec
 import numpy as np
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.errors import BlobMissing, DataError, InvalidData, ModerationError
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import (
@@ -296,13 +295,13 @@ def check_update_prefix(prefix: str) -> None:
     if len(prefix) < MIN_PREFIX_DIGITS or prefix.lower().strip("0123456789abcdef"):
         raise ModerationError(
             f"expected at least the first {MIN_PREFIX_DIGITS} hex digits of the update, got {prefix!r:.80}.",
-            Remedy("list the updates", Task.LOG),
+            hint="List the updates with `spikemesh admin log FOLDER`.",
         )
 
 
 def find_update(records: RecordSet, prefix: str) -> bytes:
     """Return the id of the only update whose id starts with the hex digits `prefix`."""
-    return _find_by_prefix((record.id for record in records), prefix, "update", Task.LOG)
+    return _find_by_prefix((record.id for record in records), prefix, "update", "spikemesh admin log FOLDER")
 
 
 def find_key(folder: RunFolder, records: RecordSet, prefix: str) -> bytes:
@@ -314,8 +313,8 @@ def find_key(folder: RunFolder, records: RecordSet, prefix: str) -> bytes:
     if any(invite.name == prefix for invite in records.roster.invites.values()):
         raise ModerationError(
             f"{prefix!r} is the name of an invite and not a key.",
-            Remedy("to ban its users, pass it as an invite", invite=...),
-            Remedy("list the keys", Task.MEMBERS),
+            hint="To ban its users, pass it as an invite (--invite), or list the keys with "
+            "`spikemesh admin members FOLDER`.",
         )
     # A node could name itself after another's key, so anything that looks like a key is treated as one.
     is_hex = not prefix.lower().strip("0123456789abcdef")
@@ -331,13 +330,13 @@ def find_key(folder: RunFolder, records: RecordSet, prefix: str) -> bytes:
     if len(prefix) >= MIN_PREFIX_DIGITS and not any(key.hex().startswith(prefix.lower()) for key in keys):
         raise ModerationError(
             f"no keys start with {prefix!r:.80}, among the members that this node knows.",
-            Remedy("list the keys", Task.MEMBERS),
-            Remedy("pass all 64 digits, which the node's owner finds", Task.STATUS),
+            hint="List the keys with `spikemesh admin members FOLDER`, or pass all 64 digits, which the node's "
+            "owner finds with `spikemesh status FOLDER`.",
         )
-    return _find_by_prefix(keys, prefix, "key", Task.MEMBERS)
+    return _find_by_prefix(keys, prefix, "key", "spikemesh admin members FOLDER")
 
 
-def _find_by_prefix(values: Iterable[bytes], prefix: str, noun: str, listing: Task) -> bytes:
+def _find_by_prefix(values: Iterable[bytes], prefix: str, noun: str, list_command: str) -> bytes:
     matches = list({value for value in values if value.hex().startswith(prefix.lower())})
     if len(prefix) < MIN_PREFIX_DIGITS:
         problem = f"expected at least the first {MIN_PREFIX_DIGITS} hex digits of the {noun}, got {prefix!r}"
@@ -345,4 +344,4 @@ def _find_by_prefix(values: Iterable[bytes], prefix: str, noun: str, listing: Ta
         problem = f"{len(matches) or 'no'} {noun}s start with {prefix!r:.80}"
     else:
         return matches[0]
-    raise ModerationError(problem, Remedy(f"list the {noun}s", listing))
+    raise ModerationError(problem, hint=f"List the {noun}s with `{list_command}`.")

@@ -7,7 +7,6 @@ import logging
 
 from msgspec.structs import replace
 
-from spikemesh.advice import Remedy
 from spikemesh.errors import BlobMissing, ModerationError, StoreCorrupt, TicketError
 from spikemesh.run.admin.execution import Command, Reply
 from spikemesh.run.admin.history import measure_removal, measure_restore
@@ -37,7 +36,7 @@ def undo_wrong_sum(folder: RunFolder, records: RecordSet, command: Command, wron
         raise ModerationError(
             f"{wrong.signer.hex()[:10]} has signed a wrong sum, so this ban returns to a restore point, and cannot "
             "also retract updates.",
-            Remedy("ban first without retracting, and then repeat this command", retract=None),
+            hint="Ban first without --retract, and then repeat this command.",
         )
     point = _find_point_before(folder, records, wrong.rank)
     if point is None:

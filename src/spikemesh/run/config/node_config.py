@@ -17,8 +17,7 @@ import msgspec
 import tomli_w
 from msgspec import Meta, field
 
-from spikemesh.advice import end_sentence
-from spikemesh.errors import InvalidOption, StoreError, get_problem, get_remedies
+from spikemesh.errors import StoreError
 from spikemesh.run.backups import get_backup_path, read_backup, read_original, write_with_backup
 from spikemesh.run.config.parsing import (
     check_bind,
@@ -179,7 +178,7 @@ def _validate_options(options: Mapping[str, object]) -> dict[str, Any]:
         except ValueError as error:
             may_hold_secret = name in ("bucket", "relay") and any(mark in str(value) for mark in "@?")
             entry = name if may_hold_secret else f"{name} = {value!r:.80}"
-            raise InvalidOption(f"{entry}: {get_problem(error)}", *get_remedies(error)) from error
+            raise ValueError(f"{entry}: {error}") from error
     return dict(options)
 
 
@@ -233,8 +232,7 @@ def read_node_config(folder: Path) -> NodeConfig:
     try:
         return _parse_config(data or b"")
     except ValueError as error:
-        reason = end_sentence(get_problem(error))
-        raise StoreError(f"{path} is invalid: {reason} Correct that line or comment it out with #.") from error
+        raise StoreError(f"{path} is invalid: {error}", hint="Correct that line or comment it out with #.") from error
 
 
 def find_config_damage(folder: Path) -> str | None:
@@ -254,7 +252,7 @@ def find_config_damage(folder: Path) -> str | None:
         new = msgspec.to_builtins(_parse_config(data))
         old = msgspec.to_builtins(_parse_config(backup))
     except ValueError as error:
-        return get_problem(error)
+        return str(error)
     for name, value in new.items():
         is_smaller_budget = name.endswith("-gb") and value < old[name]
         if is_smaller_budget or (name == "relay" and value != old[name]):

@@ -11,14 +11,12 @@ import difflib
 import ipaddress
 import os
 import re
-import shlex
 import time
 from collections.abc import Sequence
 from numbers import Integral
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.errors import DataError, TicketError, check_is_list
 
 MAX_QUOTED_CHARS = 200
@@ -66,11 +64,6 @@ def _list_run_folders(parent: Path) -> list[Path]:
     return sorted(genesis_path.parent for genesis_path in parent.glob("*/genesis.msgpack"))
 
 
-def quote_path(path: Path | str) -> str:
-    """Quote a path for use in a shell command that the user may copy."""
-    return shlex.quote(str(path))
-
-
 def check_separate_folders(folder: Path, dataset_path: Path) -> None:
     """Raise `DataError` if the node's folder is the dataset's folder."""
     if dataset_path.is_dir() and folder.resolve() == dataset_path.resolve():
@@ -86,7 +79,7 @@ def check_ticket_prefix(run: str | Path) -> str | Path:
         raise TicketError(
             f"there is no folder {str(run)[:MAX_QUOTED_CHARS]!r} here{suggest_run_folder(Path(run))}, and it is not a "
             "ticket either. A ticket is one long word that starts with spikemesh.",
-            Remedy("get the ticket of a running node", Task.TICKET),
+            hint="Get the ticket of a running node with `spikemesh ticket FOLDER`.",
         )
     return run
 

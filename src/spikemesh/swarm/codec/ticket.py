@@ -26,7 +26,6 @@ import msgspec
 from blake3 import blake3
 from msgspec import Meta
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.errors import InvalidData, TicketError
 from spikemesh.swarm.codec.canonical import Hash, Id, encode, parse
 from spikemesh.swarm.codec.messages import MAX_ADDRESSES, Address, PeerInfo, Relay, check_peer
@@ -132,7 +131,7 @@ def decode_ticket(text: str) -> Ticket:
     if not compact.startswith(PREFIX) or len(text) > MAX_TICKET_CHARS:
         raise TicketError(
             f"{text[:40]!r} is not a ticket. A ticket is one long word that starts with {PREFIX}.",
-            Remedy("get one", Task.TICKET),
+            hint="Get one with `spikemesh ticket FOLDER`.",
         )
     data = _decode_base32(compact.removeprefix(PREFIX))
     checksum = data[:CHECKSUM_BYTES]

@@ -14,7 +14,6 @@ from blake3 import blake3
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.errors import ModerationError
 from spikemesh.swarm.crdt.history import History
 from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, Removal, SignedManifest, hash_removals
@@ -155,7 +154,10 @@ def _find_effects(records: RecordSet, action: Action) -> _Effects:
             effects = _Effects(body)
     sealers = records.roster.sealers
     if sealers and sealers <= effects.removed_sealers:
-        raise ModerationError("this would leave the run without a sealer.", Remedy("first name one", Task.ADD_SEALER))
+        raise ModerationError(
+            "this would leave the run without a sealer.",
+            hint="First name one with `spikemesh admin sealer FOLDER KEY`.",
+        )
     return effects
 
 
@@ -177,14 +179,16 @@ def _add_sealer(records: RecordSet, body: DecisionBody, key: bytes) -> DecisionB
     if key in roster.banned or key in roster.removed_sealers:
         raise ModerationError(
             f"{key.hex()[:10]} has been banned or removed as a sealer, which is permanent.",
-            Remedy("have its owner give that node a new key", Task.NEW_IDENTITY),
+            hint="Have its owner give that node a new key with `spikemesh config FOLDER --new-identity`.",
         )
     return replace(body, sealers=(key,))
 
 
 def _remove_sealer(records: RecordSet, body: DecisionBody, key: bytes) -> _Effects:
     if key not in _list_removable_sealers(records):
-        raise ModerationError(f"{key.hex()[:10]} is not a sealer.", Remedy("list the sealers", Task.MEMBERS))
+        raise ModerationError(
+            f"{key.hex()[:10]} is not a sealer.", hint="List the sealers with `spikemesh admin members FOLDER`."
+        )
     return _Effects(body, removed_sealers=frozenset({key}))
 
 
@@ -212,7 +216,9 @@ def _ban_invite(records: RecordSet, body: DecisionBody, action: BanInvite) -> _E
     roster = records.roster
     invite = next((invite for invite in roster.invites.values() if invite.name == action.name), None)
     if invite is None:
-        raise ModerationError(f"there is no invite named {action.name!r}.", Remedy("list the invites", Task.MEMBERS))
+        raise ModerationError(
+            f"there is no invite named {action.name!r}.", hint="List the invites with `spikemesh admin members FOLDER`."
+        )
     # The founder has the default invite, and revoking that must not cost the admin its own node.
     founder = roster.decisions[body.run_id].body.sealers
     keys = frozenset(records.find_invite_users(invite.key) - roster.sealers.intersection(founder))
@@ -274,7 +280,9 @@ def _find_positions(manifest: Manifest, record_id: bytes) -> list[int]:
     if manifest.is_visible(record_id):
         return positions
     state = f"has already been {manifest.get_removal(positions[0])}" if positions else "is not in the model"
-    raise ModerationError(f"update {record_id.hex()[:10]} {state}.", Remedy("list the updates", Task.LOG))
+    raise ModerationError(
+        f"update {record_id.hex()[:10]} {state}.", hint="List the updates with `spikemesh admin log FOLDER`."
+    )
 
 
 def _remove(manifest: Manifest, positions: Iterable[int], reason: RemovalReason) -> Manifest:

@@ -12,7 +12,6 @@ from functools import lru_cache
 
 from blake3 import blake3
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
 from spikemesh.swarm.codec import decode_manifest, decode_record, max_buffer_bytes, read_delta
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, decode_decision, encode_roster, split_roster
@@ -103,8 +102,7 @@ def rebuild_database(store: NodeStorage, genesis: Genesis, run_id: bytes) -> Non
         raise StoreCorrupt(
             f"The database in {store.folder} is lost, and so is the copy of its manifest or of the admin's decisions. "
             "Nothing was deleted.",
-            Remedy("restore the folder from a backup"),
-            Remedy("use a new folder", Task.JOIN),
+            hint="Restore the folder from a backup, or use a new folder with `spikemesh join TICKET --folder FOLDER`.",
         )
     records.sort(key=lambda record: record.body.clock)
     values = {RUN_KEY: run_id, ROSTER_KEY: encode_roster(roster), MANIFEST_KEY: b"" if newest is None else newest.wire}

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.errors import BlobMissing, InvalidData, ModerationError, StoreCorrupt
 from spikemesh.swarm.codec import sign_decision, sign_proof
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, count_roster_bytes
@@ -95,15 +94,15 @@ def check_reset(records: RecordSet, sum_check: SumCheck, earlier: RecordSet | No
     if wrong is not None and (earlier is None or earlier.manifest.rank >= wrong.rank):
         raise ModerationError(
             f"this would build on the wrong sum that {wrong.signer.hex()[:10]} has signed.",
-            Remedy("remove that sealer", Task.REMOVE_SEALER),
-            Remedy("roll back to a restore point from before it, which you can list", Task.RESTORE_POINTS),
+            hint="Remove that sealer with `spikemesh admin sealer FOLDER KEY --remove`, or roll back to a restore "
+            "point from before it, which you can list with `spikemesh status FOLDER`.",
         )
     if not force and records.roster.highest_reset > records.manifest.body.reset:
         raise ModerationError(
             "the admin key has removed updates or a sealer on another machine, and this node has not caught up with "
             "that yet. Continuing from here would undo it, and could discard all training since.",
-            Remedy("catch up first", Task.SYNC),
-            Remedy("if no node has that state any more, continue anyway", force=True),
+            hint="Catch up first with `spikemesh admin sync FOLDER`, or if no node has that state any more, "
+            "continue anyway (--force).",
         )
 
 
@@ -111,6 +110,6 @@ def make_beyond_archive_error() -> ModerationError:
     """Return the error for removing updates whose deltas this node has deleted."""
     return ModerationError(
         "this node no longer has the deltas of all updates that would have to be subtracted, so nothing was changed.",
-        Remedy("roll back to one of the restore points, which you can list", Task.RESTORE_POINTS),
-        Remedy("raise the node's disk budget to reach further in the future", keep_gb=...),
+        hint="Roll back to one of the restore points, which you can list with `spikemesh status FOLDER`, or raise "
+        "the node's disk budget to reach further in the future (--keep-gb).",
     )

@@ -145,4 +145,4 @@ def refuse_if_damaged(ledger: Ledger) -> None:
     """Raise `ModerationError` if the ledger is damaged. A manifest from its empty replica would erase the run."""
     if ledger.is_damaged:
         error = make_damage_error(ledger)
-        raise ModerationError(error.problem, *error.remedies)
+        raise ModerationError(error.problem, hint=error.hint)

@@ -15,11 +15,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.errors import StoreBusy, StoreCorrupt, StoreError
 from spikemesh.swarm.store.database import FILE_NAME, OPEN_DATABASES, check_format, read_records, read_value
 from spikemesh.utils.files.os_errors import os_errors, sqlite_errors
 from spikemesh.utils.files.scratch import get_temp_folder
+from spikemesh.utils.units import quote_path
 
 # See "The Write-Ahead Log" in https://www.sqlite.org/fileformat2.html.
 WAL_HEADER_BYTES = 32
@@ -54,7 +54,7 @@ def open_store_view(folder: Path) -> Iterator[StoreView]:
     """
     path = folder.resolve() / FILE_NAME
     if not path.is_file():
-        raise StoreCorrupt(f"{path} is missing.", Remedy("rebuild it", Task.START, path=folder))
+        raise StoreCorrupt(f"{path} is missing.", hint=f"Rebuild it with `spikemesh join {quote_path(folder)}`.")
     database = OPEN_DATABASES.get(path)
     if database is not None:
         # Closing any descriptor of a file drops all of this process's POSIX locks on it, including the node's.

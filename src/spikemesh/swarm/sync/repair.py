@@ -12,7 +12,6 @@ import math
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.errors import BlobMissing, StoreCorrupt, TransportError
 from spikemesh.swarm.events import FileDamaged, ImportantFailure
 from spikemesh.swarm.ledger.ledger import Ledger
@@ -21,6 +20,7 @@ from spikemesh.swarm.store.index import FILE_NAME as INDEX_NAME
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.downloader import Source
 from spikemesh.swarm.sync.peers import PeerTable
+from spikemesh.utils.units import quote_path
 
 PERIOD_S = 60.0
 DAMAGED_PERIOD_S = 5.0
@@ -160,9 +160,10 @@ def make_damage_error(ledger: Ledger) -> StoreCorrupt:
     paths = name_lost_blobs(ledger, ledger.lost_at_start)
     return StoreCorrupt(
         f"this node has no model, because these files are missing or damaged: {', '.join(paths)}. Nothing was deleted.",
-        Remedy("download them from a running node that is up to date", Task.JOIN, path=ledger.store.folder),
-        Remedy("restore them from a backup"),
-        Remedy("if no other node has them, start a new run from a restore point", Task.CONTINUE_RUN, path="POINT"),
+        hint="Download them from a running node that is up to date with "
+        f"`spikemesh join TICKET --folder {quote_path(ledger.store.folder)}`, restore them from a backup, or if "
+        "no other node has them, start a new run from a restore point with "
+        "`spikemesh init NEW_FOLDER --from POINT`.",
     )
 
 

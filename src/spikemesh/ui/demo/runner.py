@@ -20,7 +20,6 @@ from spikemesh.lm.data import Corpus
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.worker import TrainingSetup, load_dataset
 from spikemesh.run.config.node_config import NodeConfig, encode_path
-from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.dashboard import write_report
 from spikemesh.ui.demo.baselines import load_initial_model, train_baselines
@@ -33,6 +32,7 @@ from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import check_can_make_folder
 from spikemesh.utils.system import keep_freed_memory, treat_termination_as_interrupt, usable_cores
+from spikemesh.utils.units import quote_path
 
 
 def run_demo(

@@ -9,12 +9,11 @@ from typing import Literal, assert_never
 import msgspec
 
 from spikemesh.advice import Interface, describe_remedies, end_sentence
-from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.monitor import health
 from spikemesh.run.monitor.explanations import explain
 from spikemesh.run.monitor.statistics import SealerContact
 from spikemesh.run.pause import describe_pause, get_pause_remedies
-from spikemesh.utils.units import format_count, format_duration
+from spikemesh.utils.units import format_count, format_duration, quote_path
 
 
 class HealthText(msgspec.Struct, frozen=True):

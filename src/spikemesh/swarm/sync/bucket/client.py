@@ -13,7 +13,6 @@ from typing import Protocol, TypeVar
 
 from blake3 import blake3
 
-from spikemesh.advice import Remedy
 from spikemesh.errors import InvalidData, TransportError
 from spikemesh.swarm.clock import Offload
 from spikemesh.swarm.codec import decode_genesis, encode_genesis
@@ -48,7 +47,7 @@ class ObjectUnusable(TransportError):
     """The bucket responds, but the object at `url` is missing or damaged, as `reason` says."""
 
     def __init__(self, url: str, reason: str) -> None:
-        super().__init__(f"{url} is {reason}", Remedy("try again once a member that has a copy has been online"))
+        super().__init__(f"{url} is {reason}", hint="Try again once a member that has a copy has been online.")
         self.url = url
         self.reason = reason
 

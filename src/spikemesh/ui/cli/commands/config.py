@@ -9,12 +9,12 @@ import typer
 
 from spikemesh.errors import require_extras
 from spikemesh.run.config.node_config import to_toml
-from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.restore import points
 from spikemesh.ui.cli.arguments import refuse_options
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, parse_option
 from spikemesh.ui.cli.render.text import escape_name
+from spikemesh.utils.units import quote_path
 
 
 def config(

@@ -13,7 +13,7 @@ from spikemesh.errors import require_extras
 from spikemesh.lm.dataset import describe_dataset
 from spikemesh.lm.loading import read_model_config
 from spikemesh.lm.presets import DEFAULT_PRESET, format_preset, parse_overrides, with_rounds
-from spikemesh.run.config.parsing import MAX_SEED, check_run_name, quote_path
+from spikemesh.run.config.parsing import MAX_SEED, check_run_name
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.options import (
@@ -32,6 +32,7 @@ from spikemesh.ui.cli.options import (
 from spikemesh.ui.cli.render.node import describe_ticket
 from spikemesh.ui.cli.render.text import escape_name, format_model_size
 from spikemesh.ui.display.progress import show_progress
+from spikemesh.utils.units import quote_path
 
 if TYPE_CHECKING:
     from spikemesh.lm.create import Inheritance, RunRequest

@@ -8,11 +8,12 @@ from typing import Annotated
 
 import typer
 
-from spikemesh.run.config.parsing import parse_duration, quote_path
+from spikemesh.run.config.parsing import parse_duration
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.pause import Pause
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, parse_option
 from spikemesh.ui.cli.render.text import escape_name
+from spikemesh.utils.units import quote_path
 
 
 def pause(

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Annotated
 
 from spikemesh.advice import Interface, add_advice
-from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.pause_reasons import find_role_pause
 from spikemesh.run.pause import PausePolicy, describe_pause, get_pause_remedies
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT
 from spikemesh.ui.cli.render.text import escape_name
+from spikemesh.utils.units import quote_path
 
 
 def resume(folder: Annotated[Path, FOLDER_ARGUMENT]) -> None:

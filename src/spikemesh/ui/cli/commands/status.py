@@ -14,7 +14,6 @@ import msgspec
 
 from spikemesh.advice import Interface, add_advice
 from spikemesh.errors import TicketError
-from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.monitor import health
 from spikemesh.run.monitor.statistics import DatasetStatistics, NodeStatistics, PeerStatistics, WorkerStatistics
 from spikemesh.run.monitor.status import read_statistics
@@ -26,7 +25,7 @@ from spikemesh.ui.cli.streams import can_print
 from spikemesh.ui.display.formatting import draw_sparkline, format_percent
 from spikemesh.ui.display.health import describe_contact, describe_health, format_age
 from spikemesh.utils.files.lock import is_locked
-from spikemesh.utils.units import format_bytes, format_count, format_duration, format_loss, nats_to_bits
+from spikemesh.utils.units import format_bytes, format_count, format_duration, format_loss, nats_to_bits, quote_path
 
 NAME_COLUMNS = 15
 """The width of the label column. A 64-digit hash still fits next to a label on an 80-column terminal."""

@@ -11,9 +11,8 @@ from typing import TYPE_CHECKING
 import typer
 
 from spikemesh.errors import ModerationError
-from spikemesh.run.config.parsing import quote_path
 from spikemesh.ui.cli.render.text import escape_name, format_names, print_json
-from spikemesh.utils.units import ID_DIGITS, format_count, format_duration, nats_to_bits
+from spikemesh.utils.units import ID_DIGITS, format_count, format_duration, nats_to_bits, quote_path
 
 if TYPE_CHECKING:
     from spikemesh.run.admin.commands import Confirm

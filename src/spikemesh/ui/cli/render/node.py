@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterator, Sequence
 
 from spikemesh.advice import Interface
 from spikemesh.errors import SpikemeshError
-from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.alerts import ProgressUpdate
 from spikemesh.run.monitor.events import NodeStarted, NodeStopped, encode_event
 from spikemesh.swarm.events import Event, Listener
 from spikemesh.ui.cli.render.text import escape_name
+from spikemesh.utils.units import quote_path
 
 CLEAR_LINE = "\r\x1b[K"
 """The terminal control sequence that erases the current line."""

@@ -9,11 +9,10 @@ from pathlib import Path
 import msgspec
 
 from spikemesh.errors import StoreError
-from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.restore.points import RestorePoint, find_pin, list_points
 from spikemesh.swarm.ledger.pin_reason import PinReason
 from spikemesh.ui.display.health import format_age
-from spikemesh.utils.units import format_count
+from spikemesh.utils.units import format_count, quote_path
 
 CHANGES = {
     PinReason.CAUGHT_UP: "before this node caught up without the deltas",

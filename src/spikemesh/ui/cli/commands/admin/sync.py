@@ -7,12 +7,11 @@ from typing import TYPE_CHECKING, Annotated
 
 from spikemesh.errors import PeerUnreachable
 from spikemesh.lm.model_functions import SPIKING_MODEL
-from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
 from spikemesh.ui.cli.render.moderation import describe_delivery
 from spikemesh.ui.cli.render.text import print_json
-from spikemesh.utils.units import format_count
+from spikemesh.utils.units import format_count, quote_path
 
 if TYPE_CHECKING:
     from spikemesh.run.admin.outcome import Outcome
