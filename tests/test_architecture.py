@@ -23,7 +23,21 @@ from tests.hang import HANG_S
 PACKAGE = Path(__file__).parent.parent / "src" / "spikemesh"
 
 
-ORDER = ("advice", "errors", "utils", "kernels", "checkpoint", "swarm", "run", "diloco", "lm", "snn", "api", "ui")
+ORDER = (
+    "advice",
+    "errors",
+    "notices",
+    "utils",
+    "kernels",
+    "checkpoint",
+    "swarm",
+    "run",
+    "diloco",
+    "lm",
+    "snn",
+    "api",
+    "ui",
+)
 """The parts of the package, from the lowest to the highest. None may import a later one."""
 
 
@@ -42,8 +56,8 @@ def _layer(reason: str, layers: str = "", packages: str = "", lazy_packages: str
     return Layer(reason, *(frozenset(names.split()) for names in (layers, packages, lazy_packages)))
 
 
-UTILITIES = frozenset({"advice", "errors", "utils.progress", "utils.system", "utils.units"})
-"""Small modules that need only the standard library. Every layer may import them, but `crdt` only the first two."""
+UTILITIES = frozenset({"advice", "errors", "notices", "utils.progress", "utils.system", "utils.units"})
+"""Small modules that are quick to import. Every layer may import them, but `crdt` only the first two."""
 
 UTILS = "utils.config utils.coordinates utils.files utils.hardware"
 NODE = "swarm.clock swarm.events swarm.identity swarm.ledger swarm.sync swarm.roles swarm.node"
@@ -55,6 +69,7 @@ LM = "lm lm.layers lm.model lm.inference lm.data lm.train lm.presets lm.pretrain
 LAYERS: Mapping[str, Layer] = {
     **{name: _layer("utilities depend on nothing else") for name in UTILITIES},
     **{name: _layer("a new module here needs its own entry in LAYERS") for name in ("utils", "swarm", "ui")},
+    "notices": _layer("a notice is plain data", "", "msgspec"),
     "utils.config": _layer("the base class of all configs depends on no particular one", "", "msgspec"),
     "utils.coordinates": _layer("parameter indexing is the lowest layer", "", "numpy msgspec blake3"),
     "utils.files": _layer("file utilities are below everything that uses files", "", "msgspec"),

@@ -148,7 +148,7 @@ def test_join_refuses_a_faulty_device(tmp_path: Path, steps: list[Step]) -> None
     text = tmp_path / "text.txt"
     text.write_text("the quick brown fox\n" * 500)
     run = spikemesh.create(tmp_path / "run", data=text, preset="tiny", rounds=1)
-    with pytest.raises(SpikemeshError, match=r"disagrees with the CPU.*embedding\.ngrams.*device='cpu'"):
+    with pytest.raises(SpikemeshError, match=r"disagrees with the CPU.*embedding\.ngrams.*--device cpu"):
         spikemesh.join(run, **JOIN_OPTIONS).leave()
     assert not steps and not run.log()
 

@@ -137,7 +137,7 @@ def test_force_replaces_only_an_export(
     spikemesh.export_hf(source, out)
     files = read_files(tmp_path)
     (out / "README.md").write_text("edited")
-    with pytest.raises(CheckpointError, match="force=True"):
+    with pytest.raises(CheckpointError, match="--force"):
         spikemesh.export_hf(source, out)
     spikemesh.export_hf(source, out, force=True)
     assert read_files(tmp_path) == files

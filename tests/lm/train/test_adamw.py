@@ -124,5 +124,5 @@ def test_planning_refuses_8_bits_without_bitsandbytes(monkeypatch: pytest.Monkey
 
 def test_planning_refuses_8_bits_on_an_apple_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(device, "_has_device", lambda name: name == "mps")
-    with pytest.raises(SpikemeshError, match=r"not supported on the mps device.*device='cpu'"):
+    with pytest.raises(SpikemeshError, match=r"not supported on the mps device.*--device cpu"):
         plan_training(CONFIG, TrainConfig(moment_bits=8), device="mps")

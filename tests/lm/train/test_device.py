@@ -130,7 +130,7 @@ def test_a_model_that_cannot_fit_is_refused_with_the_numbers(machine: Machine, m
 @pytest.mark.parametrize(
     ("machine", "options", "message"),
     [
-        (Machine(), {"device": "cuda"}, "no usable NVIDIA GPU.*device='cpu'"),
+        (Machine(), {"device": "cuda"}, "no usable NVIDIA GPU.*--device cpu"),
         (Machine(), {"device": "mps"}, "no usable Apple GPU"),
         (Machine(gpu="cuda"), {"precision": "bf16"}, "Tesla T4 does not support bf16"),
     ],

@@ -76,6 +76,6 @@ def demo(
             folder, data=data, seed=seed, preset=preset, fresh=fresh, full=full, compare=compare, dashboard_url=url
         )
     except DataError as error:
-        if "--column" in error.hint:  # The demo has no such option.
+        if "column" in error.hint:  # The demo has no such option.
             raise DataError(f"{error.problem} This command reads only the column 'text', so rename yours.") from error
         raise

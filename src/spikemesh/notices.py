@@ -1,0 +1,201 @@
+"""`Notice`, the one way in which a node tells its user something, and the codes of all notices.
+
+A notice is either an event, such as a peer that has connected, or a condition that lasts, such as a full disk.
+`swarm/events.py` delivers events, and `run/monitor/health.py` finds the current conditions.
+
+    >>> notice = Notice.warning(Code.DISK_NEARLY_FULL, "the disk is nearly full", hint="Free some space.", free_bytes=9)
+    >>> str(notice)
+    'the disk is nearly full. Free some space.'
+    >>> notice.code == "disk_nearly_full", notice.fields
+    (True, {'free_bytes': 9})
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import StrEnum, auto
+from typing import Any, Literal
+
+import msgspec
+
+from spikemesh.errors import join_sentences
+
+Level = Literal["debug", "info", "warning", "error"]
+
+SUBJECT_FIELDS = ("peer", "url", "path", "key", "update")
+"""The fields that say what a notice is about. Two notices with the same code and subject report the same thing."""
+
+
+class Code(StrEnum):
+    """The kinds of notice. Each is a string, such as `"peer_connected"`, which programs can rely on."""
+
+    # Events of starting and stopping
+    REQUESTING_RUN = auto()
+    DOWNLOADING_INITIAL_WEIGHTS = auto()
+    NODE_STARTED = auto()
+    NODE_RETURNED = auto()
+    NODE_STOPPED = auto()
+    LIMITS_ACTIVE = auto()
+    TIME_LIMIT_REACHED = auto()
+    NOT_ADMITTED = auto()
+    NEEDS_TRAINING_SCRIPT = auto()
+    IDENTITY_RENEWED = auto()
+    KEY_IN_USE = auto()
+
+    # Events of peers and relays
+    PEER_CONNECTED = auto()
+    PEER_LOST = auto()
+    PEER_DIVERGED = auto()
+    NO_PEERS_REACHABLE = auto()
+    GREETING_FAILED = auto()
+    SYNC_FAILED = auto()
+    USING_PUBLIC_RELAYS = auto()
+    RELAYS_DIFFER = auto()
+    RELAY_UNREACHABLE = auto()
+    RELAY_RECONNECTED = auto()
+
+    # Events of the merged model
+    ACCUMULATOR_UPDATED = auto()
+    RECORD_REJECTED = auto()
+    DELTA_MISSING = auto()
+    DOWNLOADING_SNAPSHOT = auto()
+    CATCH_UP_FAILED = auto()
+    RECOMPUTED = auto()
+    MODEL_REPLACED = auto()
+
+    # Events of the admin, sealers and guests
+    DECISIONS_NOT_APPLIED = auto()
+    UPDATE_RETRACTED = auto()
+    UPDATES_REMOVED = auto()
+    ROLLED_BACK = auto()
+    SEALER_ROLE_GAINED = auto()
+    SEALER_ROLE_LOST = auto()
+    SEAL_FAILED = auto()
+    GUEST_UPDATE_JUDGED = auto()
+    GUEST_VALIDATION_FAILED = auto()
+
+    # Events of buckets
+    BUCKET_WAS_EMPTY = auto()
+    BUCKET_FAILED = auto()
+    BUCKET_SUBMISSION_FAILED = auto()
+    BUCKET_OBJECT_DAMAGED = auto()
+    BUCKET_OBJECT_REPAIRED = auto()
+    LAST_UPLOAD_FAILED = auto()
+
+    # Events of the node's folder
+    UNRELIABLE_LOCKS = auto()
+    FILE_DAMAGED = auto()
+    PEER_TOO_OLD_TO_REPAIR = auto()
+    RESTORE_POINT_SAVED = auto()
+    RESTORE_POINT_FAILED = auto()
+    RECORDING_FAILED = auto()
+
+    # Events of training
+    DATASET_LOADED = auto()
+    DEVICE_CHOSEN = auto()
+    TRAINING_STARTED = auto()
+    PROGRESS_UPDATE = auto()
+    RAN_OUT_OF_MEMORY = auto()
+    JOINED_WITH_OTHER_DATA = auto()
+    OWN_UPDATE_WITHHELD = auto()
+    OWN_UPDATE_REFUSED = auto()
+    TRAINING_RESUMED = auto()
+    TRAINING_FINISHED = auto()
+
+    # Conditions: problems of the node
+    DISK_NEARLY_FULL = auto()
+    FILES_LOST = auto()
+    NO_LONGER_MEMBER = auto()
+    PEERS_DIVERGED = auto()
+    BUCKET_UNREACHABLE = auto()
+    NO_SEALER_REACHABLE = auto()
+    SEAL_OVERDUE = auto()
+    BUDGET_NEARLY_FULL = auto()
+
+    # Conditions: problems of training
+    LOSS_NOT_FINITE = auto()
+    UPDATE_NOT_MERGED = auto()
+    NEURONS_SILENT = auto()
+    LOSS_RISEN = auto()
+
+    # Conditions: problems that the admin should act on
+    WRONG_SUM = auto()
+    NO_SEALER = auto()
+    ONLY_ONE_SEALER = auto()
+    RESET_PENDING = auto()
+    REMOVAL_LOST = auto()
+    SEALER_NOT_REMOVED = auto()
+    SEALED_AFTER_BAN = auto()
+
+    # Conditions: why training is paused
+    PAUSED_ON_REQUEST = auto()
+    PAUSED_OUTSIDE_HOURS = auto()
+    PAUSED_WHILE_BUSY = auto()
+    PAUSED_NOT_MEMBER = auto()
+    PAUSED_BUDGET_FULL = auto()
+    PAUSED_FOR_VERDICT = auto()
+
+    # Conditions: what else the node is doing
+    NEVER_STARTED = auto()
+    STARTING = auto()
+    FOLLOWING = auto()
+    TRAINING = auto()
+    UNRESPONSIVE = auto()
+    STOPPED = auto()
+    CRASHED = auto()
+
+
+class Notice(msgspec.Struct, frozen=True):
+    """Something that a node tells its user. `str(notice)` is the text, followed by the hint.
+
+    Create one with `Notice.debug`, `Notice.info`, `Notice.warning` or `Notice.error`. These take the fields as keyword
+    arguments, and escape every character that could control a terminal, so the text may quote peers. That includes line
+    breaks, so pass a text of several lines as a list.
+
+    Attributes:
+        code: The kind of notice. Programs should test this and `fields`, because the wording may change.
+        level: How much it matters, as in `logging`. The command line hides "debug" notices without `--verbose`.
+        text: What has happened or what is wrong.
+        hint: What the user can do about it, if anything. It may name commands, which are in backticks, and flags.
+        fields: The facts in the text, as values that JSON can hold. For example, "peer" is a public key in hex.
+        count: How many events this one stands for, including earlier ones that the rate limit has dropped.
+    """
+
+    code: Code
+    level: Level
+    text: str
+    hint: str = ""
+    fields: dict[str, Any] = {}
+    count: int = 1
+
+    @classmethod
+    def debug(cls, code: Code, text: str | list[str], /, *, hint: str = "", **fields: Any) -> Notice:
+        return cls(code, "debug", _escape(text), _escape(hint), fields)
+
+    @classmethod
+    def info(cls, code: Code, text: str | list[str], /, *, hint: str = "", **fields: Any) -> Notice:
+        return cls(code, "info", _escape(text), _escape(hint), fields)
+
+    @classmethod
+    def warning(cls, code: Code, text: str | list[str], /, *, hint: str = "", **fields: Any) -> Notice:
+        return cls(code, "warning", _escape(text), _escape(hint), fields)
+
+    @classmethod
+    def error(cls, code: Code, text: str | list[str], /, *, hint: str = "", **fields: Any) -> Notice:
+        return cls(code, "error", _escape(text), _escape(hint), fields)
+
+    @property
+    def topic(self) -> tuple[object, ...]:
+        """The code and the subject. The rate limit counts per topic, and a condition is new if its topic is."""
+        return self.code, *(self.fields.get(name) for name in SUBJECT_FIELDS)
+
+    def __str__(self) -> str:
+        return join_sentences(self.text, self.hint)
+
+
+def _escape(text: str | Sequence[str]) -> str:
+    if not isinstance(text, str):
+        return "\n".join(map(_escape, text))
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
