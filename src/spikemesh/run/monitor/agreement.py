@@ -67,7 +67,7 @@ class AgreementTracker:
     def _update_track(self, track: _Track, peer: Peer) -> bool:
         """Take the peer's latest report into account, and return whether the peer is in sync."""
         ledger = self._node.ledger
-        expected = ledger.past.lookup_digest(peer.set_digest)
+        expected = ledger.recent_replicas.lookup_digest(peer.set_digest)
         is_current = peer.digest == ledger.replica.digest
         if not is_current and (not peer.is_reachable or expected not in (None, peer.digest)):
             track.disagreeing_since_s = -math.inf

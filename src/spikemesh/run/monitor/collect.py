@@ -117,7 +117,7 @@ def _describe_peer(node: Node, peer: Peer, routes: Mapping[bytes, Route]) -> Pee
         version=peer.version,
         is_reachable=peer.is_reachable,
         since_last_seen_s=node.clock.monotonic_s() - peer.last_seen_s,
-        num_records_behind=node.ledger.past.count_gained(peer.set_digest, len(node.ledger.records)),
+        num_records_behind=node.ledger.recent_replicas.count_gained(peer.set_digest, len(node.ledger.records)),
         route=routes.get(peer.address.id) if peer.is_reachable else None,
     )
 

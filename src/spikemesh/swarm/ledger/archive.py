@@ -1,17 +1,18 @@
 """Decide which blobs a node keeps, and delete the others.
 
-The tail's deltas must be kept. The rest of the disk budget holds the *archive*, the newest deltas of the history. They
-let peers follow a new manifest without downloading chunks, let the admin undo updates, and let the updates of a
-manifest that loses a race return to the tail.
+The deltas of the tail must be kept. The rest of the disk budget holds the *archive*, the newest deltas of the history.
+They let peers follow a new manifest without downloading chunks, and let the admin undo updates. If two sealers sign at
+once, they also let the updates of the losing manifest return to the tail.
 
-The archive may have a million deltas, so it is never listed in memory. It is a range of positions in the history, and
-each change examines only the blobs that it may have made unnecessary. `find_strays` finds what a crash has left.
+The archive may have a million deltas, so it is never listed in memory. It is a range of positions in the history.
+Each change examines only a few *candidates*, the blobs that it may have made unnecessary. A crash forgets the
+candidates, and `find_strays` finds the blobs that are left behind as a result.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 from itertools import islice, takewhile
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
@@ -26,61 +27,68 @@ class Archive:
 
     Attributes:
         start: The position of the oldest update whose delta is kept.
-        complete_from: The position from which the deltas of all sealed updates are known to be stored.
+        complete_from: The position from which the deltas of all sealed updates are known to be stored. It can be
+            higher than `start`, because a node that has downloaded a sum never had the deltas in it.
     """
 
     def __init__(self, blobs: BlobStorage, manifest: Manifest) -> None:
         self._blobs = blobs
         self._manifest = manifest
-        self._suspects: set[bytes] = set()
+        self._candidates: set[bytes] = set()
         """The blobs that the next `update` deletes unless they are needed."""
         self.start = len(manifest.history)
         self.complete_from = len(manifest.history)
 
     @property
     def num_reversible(self) -> int:
-        """How many of the newest sealed updates still have their deltas here."""
+        """How many of the newest sealed updates this node could subtract, because it still has their deltas."""
         return self._manifest.count_sealed(self.complete_from)
 
-    def suspect(self, digests: Iterable[bytes]) -> None:
+    def consider_deleting(self, digests: Iterable[bytes]) -> None:
         """Have the next `update` delete these blobs, unless they are needed."""
-        self._suspects.update(digests)
+        self._candidates.update(digests)
 
     def update(
         self, manifest: Manifest, budget_bytes: int, required: Collection[bytes], remove: Callable[[bytes], None]
     ) -> None:
-        """Follow a change of the ledger, and `remove` the blobs that are neither `required` nor in the archive."""
+        """Follow a change of the ledger, and `remove` the candidates that are neither `required` nor in the archive."""
         start = _find_start(manifest, budget_bytes)
-        with contextlib.suppress(BlobMissing, StoreCorrupt):  # Without a page, some deltas stay until they are strays.
-            self._suspects.update(self._iter_leaving(manifest, start))
+
+        # Two kinds of deltas become candidates: those that are now too old, and those after the position at which the
+        # new history departs from the old one. If a page is lost, its deltas stay until they are found as strays.
+        with contextlib.suppress(BlobMissing, StoreCorrupt):
+            old_history = self._manifest.history
+            num_common = old_history.count_common(manifest.history)
+            for record in old_history.iter_range(self.start, min(start, num_common)):
+                self._candidates.add(record.body.delta_hash)
+            for record in old_history.iter_range(max(self.start, num_common), len(old_history)):
+                self._candidates.add(record.body.delta_hash)
+
         if manifest is not self._manifest:
             self.complete_from = self._find_complete_from(manifest, start)
         self._manifest = manifest
         self.start = start
         self.complete_from = max(self.complete_from, start)
-        for digest in sorted(self._suspects.difference(required)):
+
+        # A history can list one delta several times, so a delta goes only if all its positions are before the archive.
+        for digest in sorted(self._candidates.difference(required)):
             if all(position < start for position in manifest.history.find_delta(digest)):
                 remove(digest)
-        self._suspects = set(required)
-
-    def _iter_leaving(self, new: Manifest, new_start: int) -> Iterator[bytes]:
-        """Yield the deltas that have become too old, and those of updates that `new` may not have."""
-        history = self._manifest.history
-        num_common = history.count_common(new.history)
-        for record in history.iter_range(self.start, min(new_start, num_common)):
-            yield record.body.delta_hash
-        for record in history.iter_range(max(self.start, num_common), len(history)):
-            yield record.body.delta_hash
+        self._candidates = set(required)  # The next change may make any of these unnecessary.
 
     def _find_complete_from(self, new: Manifest, new_start: int) -> int:
+        """Return `complete_from` for a new manifest, by looking only for the deltas of updates that have changed."""
         with contextlib.suppress(BlobMissing, StoreCorrupt):
+            # If a newly sealed update lacks its delta, the older ones do not matter.
             num_common = self._manifest.history.count_common(new.history)
             first_new = max(num_common, new_start)
             complete_from = self._walk_back(new, first_new, len(new.history))
             if complete_from > num_common:
                 return complete_from
+
+            # Otherwise, what was known about the common start of both histories still holds. But a return to a restore
+            # point may seal removed updates again, whose deltas this node has never had.
             complete_from = min(self.complete_from, num_common)
-            # A restore may seal removed updates again, whose deltas this node has never had.
             for entry in takewhile(lambda entry: entry.position < num_common, new.iter_differences(self._manifest)):
                 if entry.position >= complete_from and self._lacks_delta(entry):
                     complete_from = entry.position + 1
@@ -98,13 +106,16 @@ class Archive:
         return entry.removal is None and not self._blobs.has(entry.record.body.delta_hash)
 
     def count_further_back(self, limit: int) -> None:
-        """Lower `complete_from` by looking for at most `limit` more deltas."""
+        """Look for at most `limit` deltas before `complete_from`, and lower it as far as they are all stored."""
         lowest = max(self.start, self.complete_from - limit)
         with contextlib.suppress(BlobMissing, StoreCorrupt):
             self.complete_from = self._walk_back(self._manifest, lowest, self.complete_from)
 
     def find_lost(self, limit: int) -> list[Update]:
-        """Return those of the newest `limit` updates whose deltas have disappeared. Each is returned only once."""
+        """Return those of the newest `limit` updates whose deltas were stored, and have disappeared.
+
+        This raises `complete_from` above them, so each is returned only once.
+        """
         lost = []
         with contextlib.suppress(BlobMissing, StoreCorrupt):
             for entry in islice(self._manifest.iter_backward(self.complete_from), limit):
@@ -131,26 +142,29 @@ class Archive:
 
 def _find_start(manifest: Manifest, budget_bytes: int) -> int:
     """Return the lowest position from which the deltas of the history fit into `budget_bytes`."""
+    # The tallies have the total size of each page's deltas, so the pages that fit entirely need not be read.
     sizes = manifest.tallies.page_delta_bytes
-    for number in reversed(range(len(sizes))):
-        if sizes[number] > budget_bytes:
-            return number * PAGE_RECORDS + _count_too_old(manifest, number, budget_bytes)
-        budget_bytes -= sizes[number]
-    return 0
+    for page_number in reversed(range(len(sizes))):
+        if sizes[page_number] > budget_bytes:
+            break
+        budget_bytes -= sizes[page_number]
+    else:
+        return 0
 
-
-def _count_too_old(manifest: Manifest, page_number: int, budget_bytes: int) -> int:
-    """Return how many of the first records of a page must go, so that the deltas of the others fit."""
+    # This page fits only in part. If it is lost, keep all its deltas rather than delete the wrong ones.
+    page_start = page_number * PAGE_RECORDS
     try:
         page = manifest.history.get_page(page_number)
     except (BlobMissing, StoreCorrupt):
-        return 0
-    counted = set[bytes]()  # Otherwise, a member could empty the archive by naming one delta in many records.
+        return page_start
+
+    # Each delta counts once. Otherwise, a member could empty the archive by naming one delta in many records.
+    counted = set[bytes]()
     for offset in reversed(range(len(page))):
         body = page[offset].body
         if body.delta_hash not in counted:
             counted.add(body.delta_hash)
             budget_bytes -= body.delta_bytes
         if budget_bytes < 0:
-            return offset + 1
-    return 0
+            return page_start + offset + 1
+    return page_start

@@ -1,9 +1,12 @@
-"""Compute the run's buffers from the blobs in a node's store, and store those of a new manifest."""
+"""Compute the run's buffers from the blobs in a node's store, and store those of a new manifest.
+
+Buffers are tensors that nodes average instead of adding up. To *fold* updates is to blend their values into the
+buffers, one update after another. See `crdt.buffers`.
+"""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
 from spikemesh.swarm.codec import decode_buffers, max_buffer_bytes, open_delta
@@ -30,7 +33,7 @@ class StoredBuffers:
 
     @property
     def loader(self) -> BufferLoader | None:
-        """The argument for `Replica.insert`."""
+        """The function with which `Replica.insert` reads the buffers of an update. None in a run without buffers."""
         return self._load_if_stored if self._specs else None
 
     def _load(self, update: Update) -> Buffers:
@@ -39,7 +42,11 @@ class StoredBuffers:
         return decode_buffers(delta.buffers, self._specs)
 
     def _load_if_stored(self, update: Update) -> Buffers:
-        """Skip a lost delta. If it is in the tail, the digest then differs from a peer's, and the node recomputes."""
+        """Return the buffers of an update, or none if its delta is lost.
+
+        If that update is in the tail, this node's digest then differs from those of its peers, which makes it
+        recompute.
+        """
         with contextlib.suppress(BlobMissing, StoreCorrupt, InvalidData):
             return self._load(update)
         return NO_BUFFERS
@@ -76,26 +83,25 @@ class StoredBuffers:
             return NO_BUFFERS
         old = current.records.manifest
         sealed = current.fold.sealed
-        tainted = self._find_tainted(old, manifest)
+
+        # Find the buffers that a removed update has changed. A removed sealer could have forged any of them.
+        if manifest.body.reset.num_removed_sealers > old.body.reset.num_removed_sealers:
+            tainted = {spec.name for spec in self._specs}
+        else:
+            tainted = {name for record in old.iter_gained(manifest) for name in self._load(record.body).arrays}
+
+        # A blend cannot be undone as an addition can, so fold these buffers anew from the newest updates that remain.
         if tainted:
-            refolded = self._refold(manifest, stop=old.body.num_updates)
+            newest = []
+            for entry in manifest.iter_backward(stop=old.body.num_updates):
+                if entry.removal is None:
+                    newest.append(entry.record)
+                if len(newest) == REFOLDED_UPDATES:
+                    break
+            refolded = EMPTY_FOLD.with_updates(newest, self._load_if_stored).result
             arrays = {name: values for name, values in sealed.arrays.items() if name not in tainted}
             arrays |= {name: values for name, values in refolded.arrays.items() if name in tainted}
             sealed = Buffers(arrays)
+
+        # Blend in the updates that the manifest seals for the first time.
         return BufferFold.start(sealed).with_updates(manifest.iter_gained(old), self._load_if_stored).result
-
-    def _find_tainted(self, old: Manifest, new: Manifest) -> Collection[str]:
-        """Return the names of the buffers of `old` that a removed update or a removed sealer may have affected."""
-        if new.body.reset.num_removed_sealers > old.body.reset.num_removed_sealers:
-            return {spec.name for spec in self._specs}
-        return {name for record in old.iter_gained(new) for name in self._load(record.body).arrays}
-
-    def _refold(self, manifest: Manifest, stop: int) -> Buffers:
-        """Fold the newest sealed updates before the position `stop`. A blend cannot be undone as an addition can."""
-        newest = []
-        for entry in manifest.iter_backward(stop=stop):
-            if entry.removal is None:
-                newest.append(entry.record)
-            if len(newest) == REFOLDED_UPDATES:
-                break
-        return EMPTY_FOLD.with_updates(newest, self._load_if_stored).result

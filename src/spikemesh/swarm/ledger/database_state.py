@@ -54,7 +54,7 @@ class SavedLedger(NamedTuple):
         return dataclasses.replace(manifest, known_tallies=msgspec.msgpack.decode(self.tallies, type=Tallies))
 
     def decode_records(self, genesis: Genesis, run_id: bytes, manifest: Manifest) -> RecordSet:
-        """Return the record set. The tail was saved with the manifest, so it is not looked up in the history."""
+        """Return the record set. Its tail is not checked against the history, because both were saved together."""
         records = (decode_stored_record(wire, run_id=run_id) for wire in self.tail)
         roster = decode_stored_roster(self.roster, genesis, run_id)
         return RecordSet(roster, manifest, {record.id: record for record in records})
@@ -63,14 +63,16 @@ class SavedLedger(NamedTuple):
         """Return the record set for a node that starts. If a page is lost, its manifest has an empty history."""
         try:
             manifest = self.decode_manifest(genesis, run_id, index)
-            _ = manifest.tallies  # After the loss of the database, this reads all pages.
+            # A rebuilt database has no tallies. Computing them reads all pages, which fails here if one is lost.
+            _ = manifest.tallies
         except (BlobMissing, StoreCorrupt):
             manifest = Manifest(decode_manifest(self.manifest, genesis, run_id=run_id))
         records = self.decode_records(genesis, run_id, manifest)
-        # A rebuilt database may also have records that a crash left behind.
+        # A rebuilt database may also have old records that a crash left among the blobs. Inserting filters them out.
         return RecordSet(records.roster, manifest).insert(records.tail.values())
 
     def decode_sum_check(self, manifest: Manifest) -> SumCheck:
+        """Return what the node knows about its sum. After the loss of the database, none of it counts as checked."""
         if not self.sum_check:
             return SumCheck(num_unchecked=manifest.body.num_updates)
         return msgspec.msgpack.decode(self.sum_check, type=SumCheck)

@@ -1,4 +1,8 @@
-"""Protect the blobs of a manifest that a node is still downloading from its garbage collection."""
+"""Protect the blobs of a manifest that a node is still downloading from its garbage collection.
+
+The ledger deletes every blob that its current state does not need. Downloading a large model takes long, and without
+this protection each update that arrives in the meantime would delete what has been downloaded so far.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +23,16 @@ class Staging:
     """The downloads that belong to no adopted manifest yet. Like the ledger, it is changed under `Admission`'s lock.
 
     Attributes:
-        manifest: The manifest whose chunks are being downloaded. Its blobs survive a restart.
-        incoming: A newer one, whose pages are being downloaded, or whose chunks are computed from those of `manifest`.
+        manifest: The *staged* manifest, whose chunks are being downloaded. It is saved in the database, so that the
+            download resumes after a restart.
+        incoming: The manifest that is about to be staged. Both are protected while the node downloads the pages of
+            this one, and reuses the chunks of `manifest` for it.
     """
 
     def __init__(self, store: NodeStorage, genesis: Genesis, run_id: bytes, index: PageIndex) -> None:
         self._store = store
         self._delta_sizes: dict[bytes, int] = {}
-        """The deltas that were downloaded for these manifests, oldest first."""
+        """The size of each delta that was downloaded for these manifests, by hash and oldest first."""
         self.incoming: SignedManifest | None = None
         self.manifest: Manifest | None = None
         wire = store.get_value(STAGED_KEY)
@@ -71,6 +77,7 @@ class Staging:
         return num_bytes
 
     def list_blobs(self) -> Iterator[bytes]:
+        """Yield the hashes of the blobs that must not be deleted."""
         yield from self._delta_sizes
         if self.incoming is not None:
             yield from self.incoming.blobs

@@ -10,28 +10,32 @@ from spikemesh.swarm.crdt import Replica
 MAX_STATES = 256
 
 
-class _PastState(NamedTuple):
+class _State(NamedTuple):
     digest: bytes
     num_records: int
 
 
-class PastStates:
+class RecentReplicas:
     """The last `MAX_STATES` states of a replica, by the digest of its record set."""
 
     def __init__(self) -> None:
-        self._states: OrderedDict[bytes, _PastState] = OrderedDict()
+        self._states: OrderedDict[bytes, _State] = OrderedDict()
 
     def add(self, replica: Replica) -> None:
-        self._states[replica.records.digest] = _PastState(replica.digest, len(replica.records))
+        self._states[replica.records.digest] = _State(replica.digest, len(replica.records))
         while len(self._states) > MAX_STATES:
             self._states.popitem(last=False)
 
     def lookup_digest(self, set_digest: bytes) -> bytes | None:
-        """Return the model's digest when the record set had `set_digest`, if that was recently."""
+        """Return the model's digest when the record set had `set_digest`, or None unless that was recently."""
         state = self._states.get(set_digest)
         return None if state is None else state.digest
 
     def count_gained(self, set_digest: bytes, num_records: int) -> int | None:
-        """Return how many of its `num_records` the set has gained since it had `set_digest`, if that was recently."""
+        """Return how many records the set has gained since it had `set_digest`, or None unless that was recently.
+
+        Args:
+            num_records: The number of records that the set has now.
+        """
         state = self._states.get(set_digest)
         return None if state is None else max(0, num_records - state.num_records)

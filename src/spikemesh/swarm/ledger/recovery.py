@@ -7,7 +7,7 @@ be told from all other blobs without trusting anything else on the disk. See doc
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection
 from functools import lru_cache
 
 from blake3 import blake3
@@ -58,7 +58,12 @@ def rebuild_blobs(
     store_sum: Callable[[Manifest], object],
     store_buffers: Callable[[Manifest], object],
 ) -> None:
-    """Store as many of the `lost` blobs as possible without a download. The functions compute those of a manifest."""
+    """Store as many of the `lost` blobs as possible without a download.
+
+    Args:
+        store_sum: Computes and stores the chunks of a manifest.
+        store_buffers: Computes and stores the buffers of a manifest.
+    """
     for digest, data in list_copies(records).items():
         if digest in lost:
             blobs.put_verified(digest, data)
@@ -87,7 +92,16 @@ def rebuild_database(store: NodeStorage, genesis: Genesis, run_id: bytes) -> Non
     manifests = list[SignedManifest]()
     records = list[Record]()
     has_sealed_state = False
-    for blob in _iter_small_blobs(store, genesis):
+
+    # Sort the blobs by what they decode as. A larger one than this can be neither a manifest nor a roster.
+    max_bytes = max(MAX_MANIFEST_BYTES, 2 * MAX_ROSTER_BYTES)
+    for digest in store.blobs.hashes():
+        if digest == genesis.init_hash or store.blobs.size(digest) > max_bytes:
+            continue
+        try:
+            blob = bytes(store.blobs.get(digest))
+        except StoreCorrupt:
+            continue
         match _identify(blob, genesis, run_id):
             case SignedManifest() as manifest:
                 manifests.append(manifest)
@@ -95,37 +109,28 @@ def rebuild_database(store: NodeStorage, genesis: Genesis, run_id: bytes) -> Non
                 records.append(record)
             case list() as decisions:
                 roster = roster.insert(decisions)
-            case None:
+            case None:  # An unsigned blob that is no delta is a page, a chunk or the buffers of some manifest.
                 has_sealed_state |= not _is_delta(blob, genesis)
-    newest = _choose_manifest(manifests, roster)
+
+    # Choose the manifest that a node with this roster would have ended with. If only manifests of a removed sealer are
+    # left, take one of those, because it keeps the model until a valid manifest arrives.
+    signers = {roster.admin, *roster.named_sealers}
+    usable = (signed for signed in manifests if signed.body.reset in roster.resets and signed.body.signer in signers)
+    newest = max(usable, key=lambda signed: (not roster.is_void(signed.body), signed.rank), default=None)
     if newest is None and (has_sealed_state or manifests):
         raise StoreCorrupt(
             f"The database in {store.folder} is lost, and so is the copy of its manifest or of the admin's decisions. "
             "Nothing was deleted.",
             hint="Restore the folder from a backup, or use a new folder with `spikemesh join TICKET --folder FOLDER`.",
         )
+
     records.sort(key=lambda record: record.body.clock)
     values = {RUN_KEY: run_id, ROSTER_KEY: encode_roster(roster), MANIFEST_KEY: b"" if newest is None else newest.wire}
     store.replace_records((record.wire for record in records), values)
 
 
-def _choose_manifest(manifests: Iterable[SignedManifest], roster: Roster) -> SignedManifest | None:
-    """Return the manifest that a node with this roster would have ended with. A void one is better than none."""
-    signers = {roster.admin, *roster.named_sealers}
-    usable = (signed for signed in manifests if signed.body.reset in roster.resets and signed.body.signer in signers)
-    return max(usable, key=lambda signed: (not roster.is_void(signed.body), signed.rank), default=None)
-
-
-def _iter_small_blobs(store: NodeStorage, genesis: Genesis) -> Iterator[bytes]:
-    """Yield the intact blobs that are small enough to be a manifest or a roster."""
-    max_bytes = max(MAX_MANIFEST_BYTES, 2 * MAX_ROSTER_BYTES)
-    for digest in store.blobs.hashes():
-        if digest != genesis.init_hash and store.blobs.size(digest) <= max_bytes:
-            with contextlib.suppress(StoreCorrupt):
-                yield bytes(store.blobs.get(digest))
-
-
 def _identify(blob: bytes, genesis: Genesis, run_id: bytes) -> SignedManifest | Record | list[Decision] | None:
+    """Return the record, the manifest or the decisions that a blob holds with valid signatures, or else None."""
     with contextlib.suppress(InvalidData):
         return decode_record(blob, run_id=run_id)
     with contextlib.suppress(InvalidData):

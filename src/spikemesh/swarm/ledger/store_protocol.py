@@ -20,8 +20,7 @@ RUN_KEY = "run"
 
 
 class BlobStorage(Protocol):
-    """Byte strings (blobs), such as weight updates, stored by hash. See `spikemesh.swarm.store.BlobStore` for the
-    methods."""
+    """Byte strings (blobs), stored by hash. See `spikemesh.swarm.store.BlobStore` for the methods."""
 
     @property
     def total_bytes(self) -> int: ...

@@ -62,7 +62,10 @@ class StoredSums:
         return self._pool.open_sealed(self._num_coordinates, manifest.body.chunks, self._store.blobs.get)
 
     def open_partial(self, manifest: Manifest) -> Accumulator:
-        """Like `open_sealed`, but a chunk that is not stored is zero, and so gets a wrong hash."""
+        """Like `open_sealed`, but read a chunk that is not stored as zeros.
+
+        Whatever is computed from such a chunk has the wrong hash, so `store_chunks` with a manifest discards it.
+        """
         chunks = manifest.body.chunks
         return self._pool.open_sealed(self._num_coordinates, chunks, lambda digest: self.read_blob(digest) or b"")
 
@@ -91,10 +94,12 @@ class StoredSums:
             return self.store_chunks(start.accumulate(terms))
 
         try:
-            # Starting from the blobs keeps a bit that has flipped in memory from being signed.
+            # Start from the stored chunks, whose hashes are checked, and not from the sum in memory. A bit that has
+            # flipped in memory would otherwise be signed, and spread to every node.
             sealed = current.records.manifest
             return store_sum(self.open_sealed(sealed), RecordSet(roster, sealed))
         except (BlobMissing, StoreCorrupt):
+            # A chunk or a delta is lost, but the sum in memory includes it already.
             return store_sum(current.accumulator, current.records)
 
     def extend_replica(self, replica: Replica, records: Sequence[Record], deltas: Mapping[bytes, Blob]) -> Replica:
@@ -109,7 +114,9 @@ class StoredSums:
     def build_replica(self, records: RecordSet, known: Accumulator | None = None) -> Replica:
         """Add the tail to the stored sealed accumulator, dropping each record whose delta is unusable.
 
-        If the result equals `known`, as it does after a seal, that is used instead of a new copy.
+        Args:
+            known: An accumulator to reuse if the result equals it. That saves a copy of the model after each seal,
+                which moves updates from the tail to the history but leaves their sum unchanged.
         """
         unusable = set[bytes]()
 
@@ -123,6 +130,7 @@ class StoredSums:
                 yield delta, record.body.weight
 
         total = self.open_sealed(records.manifest).accumulate(load_tail())
+        # Without `detach`, the sum would go on reading stored chunks, which the next manifest deletes.
         total = known if known is not None and total == known else self._pool.detach(total)
         tail = {record.id: record for record in records.tail.values() if record.body.delta_hash not in unusable}
         usable = RecordSet(records.roster, records.manifest, tail)

@@ -1,8 +1,7 @@
 """Validate incoming records and add them to the ledger.
 
-A record contains only the hash of its delta, which is downloaded separately as a blob.
-
-Records come from peers or from buckets. Each record is *admitted* in these steps:
+Records come from peers or from buckets. A record contains only the hash of its delta, which is downloaded separately.
+Each record is *admitted* in these steps:
 
 1. Decode the record, check that it counts under this node's roster and manifest, and verify its signatures.
 2. Download and validate its delta, if the disk budget has room for it.
@@ -13,8 +12,10 @@ A record's *wire* is its bytes, and their BLAKE3 hash is the record's id. The *a
 bucket that sent the record to this node. The *sender* of a delta is the source that this node expects to deliver the
 delta, which is normally the announcer.
 
-Each delta download has a deadline, based on the delta's size and this node's estimated download speed. A download that
-misses its deadline is *overdue* but keeps running, and the peer that it is waiting for is marked as *slow*.
+Most of this module keeps a peer that announces records and then withholds their deltas from delaying other records.
+Each download has a deadline, based on the delta's size and this node's estimated download speed. A download that misses
+its deadline is *overdue*, and the peer that it is waiting for is marked as *slow*. An overdue download keeps running,
+because the peer may only have a slow link, but it no longer counts toward the limit on concurrent downloads.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportEr
 from spikemesh.swarm.clock import Offload
 from spikemesh.swarm.codec import PART_BYTES, decode_record, decode_stored_record
 from spikemesh.swarm.codec.decisions import decode_new_decisions
-from spikemesh.swarm.crdt import Record, RecordSet, Update
+from spikemesh.swarm.crdt import Record, RecordSet
 from spikemesh.swarm.events import DeltaMissing, EventBus, ImportantFailure, RecordRejected
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.sync.downloader import Downloader, OverdueFetches, Source, describe_source
@@ -55,12 +56,13 @@ A slow sender gets only one download at a time, because it may be withholding it
 MAX_OVERDUE_BYTES = 256 << 20
 """Maximum total size of the overdue downloads in progress. Each download counts as at least `PART_BYTES`."""
 MAX_DOWNLOADED_BYTES = 512 << 20
-"""No download starts while the deltas that wait to be inserted are larger than this."""
+"""No download starts while more than this waits to be inserted, because downloading can be faster than merging."""
 MAX_BATCH_RECORDS = 64
 """Maximum number of records that are taken from one source at a time. Batching speeds up downloading a long history."""
 MAX_REJECTED = 65_536
 """Maximum number of invalid records to remember, so that they are not validated again."""
 MAX_MISSING_DELTAS = 1024
+"""Maximum number of entries in `Admission.missing_deltas`."""
 RejectedPart = Literal["record", "delta"]
 """The part that failed validation: the signed record itself, or the delta that it refers to."""
 
@@ -70,7 +72,8 @@ class _Batch:
     """Valid records from one source that wait for their deltas.
 
     Attributes:
-        timed_out: The slow senders that have failed to deliver. All batches of one `admit` call share this set.
+        timed_out: The slow senders that have failed to deliver a delta. Their other records are skipped, instead of
+            waiting for each in turn. All batches of one `admit` call share this set.
         claimed: The ids of the records whose deltas this batch downloads, and which other batches therefore skip.
         downloaded: The records that have their deltas, and wait for the ledger's lock.
     """
@@ -88,7 +91,8 @@ class Admission:
 
     Args:
         offload: Runs blocking work outside the event loop.
-        on_insert: Called with the records that a change has added to the tail, unless it is a switch.
+        on_insert: Called with the records that a change has added to the tail. If the change has brought new decisions
+            or a new manifest, `switch_listeners` are called instead.
     """
 
     def __init__(
@@ -151,9 +155,10 @@ class Admission:
             await batch.has_ended.wait()
 
     def has_priority(self, peer_id: bytes) -> bool:
-        """Return whether a peer's records get the reserved permits: it is a sealer, or a member whose updates count.
+        """Return whether a peer's records may use the reserved share of this node's queues and downloads.
 
-        Membership is not enough, because one invite admits any number of keys, which could all withhold their deltas.
+        That holds for a sealer, and for a member that has an update in the model. Membership alone is not enough,
+        because one invite admits any number of keys, which could all withhold their deltas.
         """
         records = self._ledger.records
         has_contributed = records.get_latest(peer_id) is not None and self._peers.is_member(peer_id)
@@ -165,22 +170,23 @@ class Admission:
             return await self._change_locked(work, *args)
 
     async def _change_locked(self, work: Callable[..., Result], *args: Any) -> Result:
+        """Do the work of `change`, for a caller that holds the lock."""
         old = self._ledger.records
         try:
             return await self._offload(work, *args)
-        finally:  # `work` also completes if this task is canceled.
+        finally:
+            # A thread cannot be interrupted, so `work` completes even if this task is canceled. The listeners must
+            # learn of its changes in either case.
             self._changed.notify_all()
-            self._announce(old, self._ledger.records)
-
-    def _announce(self, old: RecordSet, new: RecordSet) -> None:
-        if new is old:
-            return
-        if new.roster is not old.roster or new.manifest is not old.manifest:
-            self.missing_deltas.clear()
-            for listener in self.switch_listeners:
-                listener(old, new)
-        elif inserted := [record for record in new.tail.values() if record.id not in old.tail]:
-            self._on_insert(inserted)
+            new = self._ledger.records
+            if new.roster is not old.roster or new.manifest is not old.manifest:
+                self.missing_deltas.clear()  # These updates may be sealed or excluded now.
+                for listener in self.switch_listeners:
+                    listener(old, new)
+            elif new is not old:
+                inserted = [record for record in new.tail.values() if record.id not in old.tail]
+                if inserted:
+                    self._on_insert(inserted)
 
     async def wait_for(self, condition: Callable[[], bool]) -> None:
         """Wait until `condition` holds. It is tested after each change of the ledger."""
@@ -214,12 +220,16 @@ class Admission:
         for record_id, result in zip(new, results, strict=True):
             if isinstance(result, InvalidData):
                 self._reject(record_id, "record", describe_source(source), result)
-                if isinstance(source, PeerAddress):
+                if isinstance(source, PeerAddress):  # An honest peer forwards only records that it has verified.
                     self._peers.throttle(source.id)
         return [result for result in results if isinstance(result, Record)]
 
     def _decode(self, wire: bytes) -> Record | InvalidData | None:
-        """Return None for a record that does not count. Its sender may be honest, and have another manifest."""
+        """Return the verified record, the error if it is invalid, or None if it does not count on this node.
+
+        A record that does not count is not invalid, because an honest peer may have other decisions or another
+        manifest.
+        """
         ledger = self._ledger
         try:
             record = decode_stored_record(wire, run_id=ledger.run_id)
@@ -236,10 +246,10 @@ class Admission:
 
         A delta that never arrives does not block other records.
         """
-        fetches = {asyncio.ensure_future(self._fetch_with_permit(record, batch)): record for record in batch.records}
+        fetches = {asyncio.ensure_future(self._fetch_delta(record, batch)): record for record in batch.records}
         try:
             while fetches:
-                done = await wait_for_batch(fetches)
+                done = await wait_for_batch(fetches)  # Downloads that finish close together are inserted together.
                 results = [(fetches.pop(fetch), fetch.result()) for fetch in [*fetches] if fetch in done]
                 batch.downloaded = [(record, blob) for record, blob in results if blob is not None]
                 if batch.downloaded:
@@ -251,6 +261,8 @@ class Admission:
     async def _insert_downloaded(self) -> None:
         """Insert what all batches have downloaded so far, because one pass over the accumulator can add many deltas."""
         async with self._changed:
+            # Other batches may have finished downloads while this one waited for the lock, or have inserted its
+            # records.
             ready = list[tuple[Record, Blob]]()
             for batch in self._batches:
                 ready += batch.downloaded
@@ -258,6 +270,7 @@ class Admission:
             await self._change_locked(self._insert_within_budget, ready)
 
     def _insert_within_budget(self, ready: list[tuple[Record, Blob]]) -> None:
+        """Insert records until the tail fills the disk budget. Peers will offer the others again."""
         free_bytes = self._ledger.budget_bytes - self._ledger.records.tail_bytes
         fitting = []
         for record, blob in ready:
@@ -267,59 +280,63 @@ class Admission:
         deltas = {record.body.delta_hash: blob for record, blob in ready}
         self._ledger.insert(fitting, deltas)
 
-    async def _fetch_with_permit(self, record: Record, batch: _Batch) -> Blob | None:
-        """Get a validated delta, or None if it is invalid, unavailable or claimed by another batch."""
-        sender = self._choose_sender(record.body, batch.source)
-        was_slow = sender in self._downlink.slow_peers
+    async def _fetch_delta(self, record: Record, batch: _Batch) -> Blob | None:
+        """Return a record's validated delta, or None if it is invalid, unavailable or claimed by another batch."""
+        slow_peers = self._downlink.slow_peers
+        source = batch.source
+        signer = record.body.signer
+
+        # Find the sender. The download asks both the announcer and the signer, and asks a slow peer last.
+        sender = source.id if isinstance(source, PeerAddress) else b"bucket"
+        if sender in slow_peers and signer not in slow_peers and self._peers.get(signer) is not None:
+            sender = signer
+
+        # Wait for a turn among the downloads from this sender, so that no single sender can take all permits.
+        was_slow = sender in slow_peers
         max_fetches = 1 if was_slow else MAX_FETCHES_PER_SENDER
         sender_limit = self._sender_limits.setdefault((sender, was_slow), asyncio.Semaphore(max_fetches))
         async with sender_limit:
             if sender in batch.timed_out:
                 return None
-            fetch = await self._start_fetch(record, batch, sender)
-            if fetch is None:
-                return None
+
+            # Wait for one of the `MAX_FETCHES` permits. The priority is that of the announcer and not of the signer,
+            # because anyone can announce a member's record and then withhold the delta.
+            has_priority = not isinstance(source, PeerAddress) or self.has_priority(source.id)
+            async with self._fetch_permits.hold(has_priority=has_priority):
+                # The record is claimed only now. While it waited, another batch was free to get it from another peer.
+                if not self._should_fetch(record):
+                    return None
+                batch.claimed.add(record.id)
+
+                # Hold the permit until the download is done or overdue. A slow sender gets no time at all.
+                deadline_s = self._downlink.deadline_s(record.body.delta_bytes)
+                fetch = asyncio.ensure_future(self._load_checked_delta(record, source))
+                try:
+                    await asyncio.wait([fetch], timeout=0 if sender in slow_peers else deadline_s)
+                except asyncio.CancelledError:
+                    fetch.cancel()
+                    raise
+
+            # An overdue download continues without a permit, until it ends or newer overdue ones need its memory.
             try:
                 blob = await self._overdue.wait_for(fetch, max(PART_BYTES, record.body.delta_bytes))
             except TransportError as error:
                 batch.claimed.discard(record.id)
-                if sender in self._downlink.slow_peers:
+                if sender in slow_peers:
                     batch.timed_out.add(sender)
                 self._report_missing_delta(record, error)
                 return None
             self.missing_deltas.pop(record.id, None)
             return blob
 
-    async def _start_fetch(self, record: Record, batch: _Batch, sender: bytes) -> asyncio.Future[Blob | None] | None:
-        """Start downloading a delta, and return the download once it is done or overdue. Return None if it is skipped.
-
-        A download needs one of `MAX_FETCHES` permits to start. The batch claims the record only after it gets a permit.
-        Until then, another batch may download the same delta from another peer that announced the record.
-
-        To avoid blocking other downloads, an overdue download releases its permit and continues without one. A download
-        from a slow sender releases its permit immediately.
-        """
-        source = batch.source
-        # The announcer decides, because anyone can announce a member's record and then withhold the delta.
-        has_priority = not isinstance(source, PeerAddress) or self.has_priority(source.id)
-        async with self._fetch_permits.hold(has_priority=has_priority):
-            is_needed = self._ledger.records.accepts(record) and not self._ledger.is_full
-            is_claimed = any(record.id in other.claimed for other in self._batches)
-            if not is_needed or is_claimed or self._is_backed_up():
-                return None
-            batch.claimed.add(record.id)
-            deadline_s = self._downlink.deadline_s(record.body.delta_bytes)
-            fetch = asyncio.ensure_future(self._load_checked_delta(record, source))
-            try:
-                await asyncio.wait([fetch], timeout=0 if sender in self._downlink.slow_peers else deadline_s)
-            except asyncio.CancelledError:
-                fetch.cancel()
-                raise
-        return fetch
-
-    def _is_backed_up(self) -> bool:
-        """Return whether too many downloaded deltas are waiting to be inserted."""
-        return sum(len(blob) for batch in self._batches for _, blob in batch.downloaded) > MAX_DOWNLOADED_BYTES
+    def _should_fetch(self, record: Record) -> bool:
+        """Return whether the ledger still wants a record, no batch is downloading it, and memory has room for it."""
+        if not self._ledger.records.accepts(record) or self._ledger.is_full:
+            return False
+        if any(record.id in batch.claimed for batch in self._batches):
+            return False
+        downloaded_bytes = sum(len(blob) for batch in self._batches for _, blob in batch.downloaded)
+        return downloaded_bytes <= MAX_DOWNLOADED_BYTES
 
     def _report_missing_delta(self, record: Record, error: TransportError) -> None:
         signer = record.body.signer
@@ -329,30 +346,19 @@ class Admission:
             oldest = next(iter(self.missing_deltas))
             del self.missing_deltas[oldest]
 
-    def _choose_sender(self, update: Update, source: Source) -> bytes:
-        """Return the id of the delta's sender.
-
-        The sender is the announcer, unless the announcer is slow and the signer is a known peer that is not slow.
-        """
-        announcer = source.id if isinstance(source, PeerAddress) else b"bucket"
-        signer = update.signer
-        slow = self._downlink.slow_peers
-        if announcer in slow and signer not in slow and self._peers.get(signer) is not None:
-            return signer
-        return announcer
-
     async def _load_checked_delta(self, record: Record, source: Source) -> Blob | None:
         """Read or download a record's delta. If the delta is invalid, reject the record and return None."""
         body = record.body
         signer = self._peers.get(record.body.signer)
         stored = await self._offload(self._ledger.sums.read_blob, body.delta_hash)
-        # For a record from a bucket, no peer is asked, so that a peer that stalls cannot hold up the poll.
+        # For a record from a bucket, no peer is asked, so that a stalling peer cannot hold up the bucket's poll.
         is_peer = isinstance(source, PeerAddress)
         sources = [source, signer.address] if is_peer and signer is not None else [source]
         blob = stored or await self._downloader.download(body.delta_hash, body.delta_bytes, sources, ask_others=is_peer)
         try:
             await self._offload(self._ledger.sums.check_delta, body, blob)
         except InvalidData as error:
+            # The download has matched the signed hash, so the signer is to blame and not the peer that delivered it.
             self._reject(record.id, "delta", body.signer.hex(), error)
             return None
         if stored is None:

@@ -1,21 +1,24 @@
 """Adopt higher manifests, whether this node is one manifest behind or has just joined.
 
-To adopt a manifest, a node needs the *pages* of its history and the chunks of its sealed accumulator. The manifest
-holds the hashes of both, so no source has to be trusted. The node gets the chunks in one of two ways, and prefers the
-one that downloads less:
+To adopt a manifest, a node needs the *pages* that list its history, its buffers, and the *chunks* of its sealed
+accumulator. The manifest holds the hashes of all these, so no source can forge them. The node gets the chunks in one of
+two ways, and prefers the one that downloads less:
 
 - It adds the newly sealed deltas to the chunks of an older manifest, and subtracts the removed ones.
 - It downloads the chunks, which is called loading a snapshot.
 
 The older manifest may itself be only partly downloaded. A download therefore survives both a restart and a newer
 manifest. See docs/design/membership.md.
+
+A source can still waste the node's time, by offering a manifest and then withholding its data. Members and buckets are
+*trusted* not to do that. Anyone else can make up any number of keys, so their offers come last and can be interrupted.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import islice
 from typing import NamedTuple, TypeVar
@@ -38,7 +41,7 @@ MAX_DOWNLOADS = 4
 """Number of blobs that are downloaded concurrently."""
 
 MAX_CANDIDATES = 4
-"""Number of manifests that wait to be adopted. The highest one is not enough, because its data may be withheld."""
+"""Number of offered manifests that are remembered. If nobody delivers the highest one, a lower one is adopted."""
 
 MAX_SOURCES = 4
 """Number of peers and buckets that are remembered as having a manifest."""
@@ -81,9 +84,11 @@ class CatchUp:
         self._has_mismatch = asyncio.Event()
         self._is_idle.set()
         self._lock = asyncio.Lock()
+        """Held during an adoption, because the ledger protects the blobs of only one download at a time."""
         self._untrusted_download: asyncio.Future[Manifest] | None = None
+        """The running download, if only non-members have offered its manifest."""
         self.highest_offered = ledger.records.rank
-        """The highest rank of a verified manifest. A peer that claims a higher one has not shown it."""
+        """The highest rank of a manifest whose signature this node has verified. A higher one is only a claim."""
         self.started_from_snapshot = False
 
     @property
@@ -92,7 +97,7 @@ class CatchUp:
         return self._has_trusted_candidate() or (self._lock.locked() and self._untrusted_download is None)
 
     async def verify(self, wire: bytes) -> SignedManifest:
-        """Decode an untrusted manifest. Raise `InvalidData` unless a sealer has signed it, on a known reset."""
+        """Decode a received manifest. Raise `InvalidData` unless it is valid under the decisions that this node has."""
         ledger = self._ledger
         signed = await self._offload(lambda: decode_manifest(wire, ledger.genesis, run_id=ledger.run_id))
         flaw = ledger.roster.find_flaw(signed.body)
@@ -107,10 +112,14 @@ class CatchUp:
             return
         if self._is_trusted(source):
             self._interrupt_untrusted_download()
+
+        # Remember the source. Trusted ones come first, so the first source tells whether a candidate has any.
         candidate = self._candidates.setdefault(signed.id, _Candidate(signed, []))
         newest_first = dict.fromkeys((source, *candidate.sources))
         trusted_first = sorted(newest_first, key=self._is_trusted, reverse=True)
         candidate.sources[:] = trusted_first[:MAX_SOURCES]  # In place, so that a running adoption sees the change.
+
+        # Forget the least promising candidates, so that offers cannot fill this node's memory.
         for dropped in self._rank_candidates()[MAX_CANDIDATES:]:
             del self._candidates[dropped.signed.id]
         self._is_idle.clear()
@@ -130,6 +139,7 @@ class CatchUp:
             group.create_task(self._recompute_forever())
 
     async def _adopt_forever(self) -> None:
+        """Try the candidates, the most promising first, whenever there are new ones."""
         while True:
             await self._has_candidates.wait()
             self._has_candidates.clear()
@@ -137,13 +147,20 @@ class CatchUp:
             for signed, sources in self._rank_candidates():
                 was_trusted = self._is_trusted(sources[0])
                 if not was_trusted and self._has_trusted_candidate():
+                    # A trusted source has made an offer since this pass began. Start over, so that it comes first.
                     has_failed = True
                     break
                 is_adopted = await self.adopt(signed, sources)
                 has_failed = has_failed or not is_adopted
-                if is_adopted or was_trusted or not self._is_trusted(sources[0]):
-                    self._candidates.pop(signed.id, None)  # A peer that still has it will offer it again.
-            # A slow node may always have a newer manifest waiting, and non-members can always offer theirs again.
+
+                # Forget the candidate even after a failure, because a peer that still has it will offer it again. The
+                # exception is one that has just gained a trusted source, whose offer is what interrupted the download.
+                has_become_trusted = not was_trusted and self._is_trusted(sources[0])
+                if is_adopted or not has_become_trusted:
+                    self._candidates.pop(signed.id, None)
+
+            # Being idle cannot mean having no candidates, or `wait_until_idle` might never return: a slow node may
+            # always have a newer manifest waiting, and non-members can always offer theirs again.
             if has_failed and self._has_trusted_candidate():
                 self._has_candidates.set()
             else:
@@ -160,7 +177,11 @@ class CatchUp:
             await self._clock.sleep(RECOMPUTE_PAUSE_S)
 
     def _rank_candidates(self) -> list[_Candidate]:
-        """Sort by rank, but put the manifests that only non-members offer last, so that they cannot delay a ban."""
+        """Return the candidates, highest rank first, but those that only non-members offer last.
+
+        A banned node could otherwise delay the manifest that removes its updates, by offering a higher one and
+        stalling.
+        """
 
         def compute_priority(candidate: _Candidate) -> tuple[bool, Rank]:
             is_trusted = self._is_trusted(candidate.sources[0])
@@ -198,7 +219,8 @@ class CatchUp:
                 self._events.emit(
                     ImportantFailure(peer=describe_source(sources[0]), summary=summary, reason=str(error))
                 )
-                # This deletes nothing, unless another manifest has overtaken this one during the download.
+                # The downloaded blobs are kept for the next attempt, unless a higher manifest has been adopted in the
+                # meantime.
                 await self._admission.change(self._ledger.collect_garbage, signed.blobs)
                 return False
         return True
@@ -209,6 +231,7 @@ class CatchUp:
         """Store everything that a manifest needs. Return None if a trusted source's offer has interrupted that."""
         if is_trusted:
             return await self._download(signed, sources)
+        # A task of its own can be canceled without canceling the caller.
         download = asyncio.ensure_future(self._download(signed, sources))
         self._untrusted_download = download
         try:
@@ -219,36 +242,34 @@ class CatchUp:
         return None if download.cancelled() else download.result()
 
     async def _download(self, signed: SignedManifest, sources: Sequence[Source]) -> Manifest:
-        manifest = await self._fetch_history(signed, sources)
-        await self._fetch_buffers(signed, sources)
-        await self._get_chunks(manifest, sources)
-        return manifest
-
-    async def _fetch_history(self, signed: SignedManifest, sources: Sequence[Source]) -> Manifest:
-        """Store and index the pages that the current manifest does not have."""
+        """Store the pages, the buffers and the chunks of a manifest, and return it together with its history."""
         ledger = self._ledger
         await self._admission.change(ledger.expect, signed)
+
+        # Get the pages that the current manifest does not have. Opening a history always reads its last page, so that
+        # one is checked even if it is known.
         known = ledger.manifest.signed.blobs
-        last_page = signed.body.pages[-1:]  # It is read again even if it is known, so it must be intact.
+        last_page = signed.body.pages[-1:]
         pages = [page for page in signed.body.pages if page.hash not in known or page in last_page]
         await _for_each(pages, lambda page: self._fetch_unless_stored(page, sources))
+
+        # Only now can the node check that the sealer has kept the history that the admin's reset prescribes.
         manifest = Manifest(signed, await self._offload(ledger.index.open_history, signed.body))
         if not await self._offload(ledger.roster.starts_with_reset, manifest):
             raise InvalidData("the manifest's history does not start with that of its reset")
-        return manifest
 
-    async def _fetch_buffers(self, signed: SignedManifest, sources: Sequence[Source]) -> None:
-        """Store and validate the manifest's buffers. A node that had the same tail as the sealer has them already."""
-        ledger = self._ledger
-        ref = signed.body.buffers
-        if ref is None:
-            return
-        own = ledger.replica.buffers
-        if own.ref == ref:
-            await self._offload(ledger.sums.buffers.store, own)
-        else:
-            await self._fetch_unless_stored(ref, sources)
-        await self._offload(ledger.sums.buffers.read_sealed, signed.body)
+        # Get the buffers. A node that had the same tail as the sealer has computed the same ones already.
+        sealed_buffers = signed.body.buffers
+        if sealed_buffers is not None:
+            own_buffers = ledger.replica.buffers
+            if own_buffers.ref == sealed_buffers:
+                await self._offload(ledger.sums.buffers.store, own_buffers)
+            else:
+                await self._fetch_unless_stored(sealed_buffers, sources)
+            await self._offload(ledger.sums.buffers.read_sealed, signed.body)  # This raises if they are invalid.
+
+        await self._get_chunks(manifest, sources)
+        return manifest
 
     async def _fetch_unless_stored(self, ref: BlobRef, sources: Sequence[Source]) -> None:
         if await self._offload(self._ledger.sums.read_blob, ref.hash) is None:
@@ -260,22 +281,32 @@ class CatchUp:
         ledger = self._ledger
         interrupted = ledger.staging.manifest
         current = ledger.manifest
+
+        # 1. Reuse the chunks of an interrupted download. A large model can take longer to download than a manifest
+        # lasts, so starting over with each new manifest might never finish. This is skipped if a page of that download
+        # is lost.
         if interrupted is not None:
-            with contextlib.suppress(BlobMissing, StoreCorrupt):  # Nothing repairs the pages of `interrupted`.
+            with contextlib.suppress(BlobMissing, StoreCorrupt):
                 await self._resume(interrupted, manifest, sources)
         await self._admission.change(ledger.staging.stage, manifest)
+
+        # 2. Compute chunks from those of the current manifest. A node that is up to date has all the deltas for this,
+        # and so downloads nothing.
         has_tried_deltas = await self._offload(self._are_deltas_cheaper, current, manifest)
         if has_tried_deltas:
             await self._try_deltas(current, manifest, sources)
+
+        # 3. Download the chunks that are still missing, after deleting those of the interrupted download to make room.
         missing = await self._offload(ledger.sums.find_missing_chunks, manifest)
         if not missing:
             return
-        await self._admission.change(ledger.collect_garbage)  # Drop the chunks of the interrupted download.
+        await self._admission.change(ledger.collect_garbage)
         try:
             await self._download_chunks(missing, sources)
         except TransportError:
-            # A bucket has the chunks of only some manifests. Peers have them all, so with peers a failure means that
-            # there is a newer manifest, or that the network is down.
+            # 4. A bucket has the chunks of only some manifests, so use its deltas even though they are larger. A peer
+            # has all chunks of its manifest. If it fails, it has a newer manifest or the network is down, and deltas
+            # cannot help.
             is_bucket = not isinstance(sources[0], PeerAddress)
             if has_tried_deltas or not is_bucket:
                 raise
@@ -288,21 +319,25 @@ class CatchUp:
             return
         if await self._try_deltas(interrupted, manifest, sources):
             return
-        # Staging `manifest` gives up the chunks downloaded so far. A pruned delta justifies that, but an outage does
-        # not. In an outage this download raises an error, because every source of a manifest has its pages.
+        # A delta is unavailable, and the caller is about to give up the chunks downloaded so far. That is right if the
+        # sources have deleted the delta, but not if the network is down. To tell which, download a page, which every
+        # source of the manifest has. In an outage this raises an error, and the chunks are kept.
         page = manifest.body.pages[-1]
         await self._downloader.download(page.hash, page.num_bytes, sources)
 
     def _are_deltas_cheaper(self, start: Manifest, manifest: Manifest) -> bool:
         """Return whether the deltas from `start` to `manifest` are a smaller download than the chunks they yield."""
         ledger = self._ledger
+        # Deltas yield a chunk only if the node has the chunk at the same place in `start`.
         needed = ledger.sums.find_missing_chunks(manifest)
         lacking = ledger.sums.find_missing_chunks(start)
         pairs = zip(manifest.body.chunks, start.body.chunks, strict=True)
         chunk_bytes = sum(needed.get(new.hash, 0) for new, old in pairs if old.hash not in lacking)
+
+        # Stop adding up as soon as the deltas are larger. A newcomer would otherwise read the whole history.
         delta_bytes = 0
         for update, _ in iter_terms(start, manifest):
-            if delta_bytes >= chunk_bytes:  # A newcomer would otherwise read the whole history.
+            if delta_bytes >= chunk_bytes:
                 return False
             if not ledger.store.blobs.has(update.delta_hash):
                 delta_bytes += update.delta_bytes
@@ -311,7 +346,7 @@ class CatchUp:
     async def _try_deltas(self, start: Manifest, manifest: Manifest, sources: Sequence[Source]) -> bool:
         """Compute the chunks of `manifest` from those of `start`. Return False if a delta is unavailable."""
         ledger = self._ledger
-        terms = iter_terms(start, manifest)
+        terms = iter_terms(start, manifest)  # The deltas to add or subtract. Listing them reads pages from disk.
         batch = list[tuple[PackedDelta, int]]()
         total = await self._offload(ledger.sums.open_partial, start)
 
@@ -321,21 +356,25 @@ class CatchUp:
             blob = stored or await self._downloader.download(body.delta_hash, body.delta_bytes, sources)
             delta = await self._offload(ledger.sums.check_delta, body, blob)
             batch.append((delta, weight))
-            if stored is None:
+            if stored is None:  # Keep the download, for a retry and later for the archive.
                 self._admission.num_deltas_fetched += 1
                 await self._admission.change(ledger.stage_delta, body, blob)
 
         try:
-            while next_terms := await self._offload(_take, terms, TERMS_PER_PASS):
+            # One pass over the accumulator adds a whole batch of deltas, and only that batch is in memory.
+            while next_terms := await self._offload(list, islice(terms, TERMS_PER_PASS)):
                 await _for_each(next_terms, load)
                 total = await self._offload(total.accumulate, batch)
                 batch.clear()
         except (TransportError, InvalidData):
             return False
+
+        # Only the chunks that match the manifest's hashes are stored. The caller downloads any others.
         await self._offload(ledger.sums.store_chunks, total, manifest)
         return True
 
     async def _download_chunks(self, sizes: dict[bytes, int], sources: Sequence[Source]) -> None:
+        """Download and store the chunks whose sizes, by hash, are in `sizes`."""
         self._events.emit(DownloadingSnapshot(peer=describe_source(sources[0]), num_bytes=sum(sizes.values())))
 
         async def fetch(numbered: tuple[int, bytes]) -> None:
@@ -355,10 +394,6 @@ class CatchUp:
 
         await _for_each([*enumerate(sizes)], fetch)
         self.started_from_snapshot = True
-
-
-def _take(items: Iterator[Item], count: int) -> list[Item]:
-    return list(islice(items, count))
 
 
 async def _for_each(items: Sequence[Item], process: Callable[[Item], Awaitable[None]]) -> None:

@@ -370,7 +370,7 @@ class GossipBackend:
 
         Such a mismatch indicates a bug, faulty RAM or a malicious node, so it makes this node recompute its own sum.
         """
-        own_digest = self._ledger.past.lookup_digest(message.set_digest)
+        own_digest = self._ledger.recent_replicas.lookup_digest(message.set_digest)
         if own_digest is None or own_digest == message.accumulator_digest:
             self.diverged.discard(peer.address.id)
             return

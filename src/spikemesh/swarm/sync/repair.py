@@ -1,8 +1,11 @@
 """Notice damaged blobs, and replace them.
 
-Whoever reads a damaged blob moves it out of the store, and a slow *scrub* reads those that nobody else does. A damaged
-blob is therefore noticed in the same way as a deleted one: the ledger needs it, and the store does not list it. It is
-then rebuilt from what this node has, or else downloaded by its hash. See docs/design/store.md.
+Every read of a blob checks its hash, and moves a damaged file out of the store. A damaged blob is therefore noticed in
+the same way as a deleted one: the ledger needs it, and the store does not list it. It is then rebuilt from what this
+node has, or else downloaded by its hash.
+
+Many blobs are rarely read, so their damage could go unnoticed until no peer has a copy. As in ZFS, a *scrub* therefore
+reads all blobs, slowly and in the background. See docs/design/store.md.
 """
 
 from __future__ import annotations
@@ -23,18 +26,26 @@ from spikemesh.swarm.sync.peers import PeerTable
 from spikemesh.utils.units import quote_path
 
 PERIOD_S = 60.0
+"""The time between two checks."""
+
 DAMAGED_PERIOD_S = 5.0
-"""The time between two checks while the node has no model."""
+"""The time between two checks while the node has no model, and so can do nothing until it is repaired."""
 
 SCRUB_BYTES = 64 << 20
-"""Each check reads this much, or one larger blob."""
+"""Each check scrubs blobs until it has read this much, so that it does not keep the disk busy."""
 
 SCRUB_PERIOD_S = 24 * 3600.0
 """Shortest time between two reads of the same blob by the scrub."""
 
 NUM_CHECKED_PAGES = 4
+"""Each check looks up the records of this many pages in the history's index, to find out if the index is damaged."""
+
 NUM_COUNTED_DELTAS = 16_384
-"""Each check compares this many pages with the index, and looks for this many more deltas of the archive."""
+"""Each check tests for this many older deltas of the archive whether they are stored.
+
+The node tells the admin how far back it could undo updates, which depends on the deltas that it has. Looking for a
+million of them at startup would take too long, so it starts with the newest, and each check goes further back.
+"""
 
 MAX_PEERS_ASKED = 4
 MAX_NAMED_FILES = 16
@@ -72,22 +83,43 @@ class Repair:
     async def check(self) -> None:
         """Scrub a few blobs, and try once to replace all that are lost."""
         context = self._context
-        await self._start_scrub()
+        ledger = self._ledger
+
+        # Once a day, delete the blobs that crashes have left behind, and start a scrub of all others.
+        now_s = context.clock.monotonic_s()
+        if not self._unscrubbed and now_s >= self._next_scrub_s:
+            self._next_scrub_s = now_s + SCRUB_PERIOD_S
+            if not ledger.is_damaged:
+                strays = await context.offload(ledger.find_strays)
+                await context.admission.change(ledger.collect_garbage, strays)
+            self._unscrubbed = await context.offload(list, ledger.store.blobs.hashes())
+
+        # Look for damage in the next few blobs and in the index.
         await context.offload(self._scrub)
         await context.offload(self._check_index)
         self._report_rebuilt_index()
-        await context.admission.change(self._ledger.archive.count_further_back, NUM_COUNTED_DELTAS)
-        lost = await context.admission.change(self._ledger.repair)
+        await context.admission.change(ledger.archive.count_further_back, NUM_COUNTED_DELTAS)
+
+        # Find out what is lost, and rebuild what needs no download.
+        lost = await context.admission.change(ledger.repair)
         self._report(lost)
+
+        # Download the rest.
         sources: list[Source] = [*self._peers.sample(MAX_PEERS_ASKED, exclude=b""), *context.downloader.buckets]
         if not sources:
             return
-        if self._ledger.is_damaged:  # To adopt its own manifest, the node fetches what it lacks in the usual way.
-            if not await context.catch_up.adopt(self._ledger.stored_records.manifest.signed, sources):
+        if ledger.is_damaged:
+            # A node without a model adopts its own manifest again, as a newcomer would, which fetches all that it
+            # lacks.
+            if not await context.catch_up.adopt(ledger.stored_records.manifest.signed, sources):
                 self._report_outdated_peers()
             return
         for digest, num_bytes in lost.items():
-            await self._download(digest, num_bytes, sources)
+            if ledger.store.blobs.has(digest):  # It has been rebuilt.
+                continue
+            with contextlib.suppress(TransportError):
+                blob = await context.downloader.download(digest, num_bytes, sources, ask_others=False)
+                await context.admission.change(ledger.restore_blob, digest, blob)
 
     def _report_outdated_peers(self) -> None:
         rank = self._ledger.stored_records.rank
@@ -98,20 +130,8 @@ class Repair:
                 event = ImportantFailure(peer=key, summary="a peer is too old to repair this node", reason=reason)
                 self._context.events.emit(event)
 
-    async def _start_scrub(self) -> None:
-        """Once a day, delete what crashes have left behind, and start to read all other blobs."""
-        context = self._context
-        now_s = context.clock.monotonic_s()
-        if self._unscrubbed or now_s < self._next_scrub_s:
-            return
-        self._next_scrub_s = now_s + SCRUB_PERIOD_S
-        if not self._ledger.is_damaged:
-            strays = await context.offload(self._ledger.find_strays)
-            await context.admission.change(self._ledger.collect_garbage, strays)
-        self._unscrubbed = await context.offload(list, self._ledger.store.blobs.hashes())
-
     def _check_index(self) -> None:
-        """Compare the index with the next few pages."""
+        """Look up the records of the next few pages in the index, which rebuilds itself if it lacks one."""
         pages = self._ledger.manifest.history.pages
         for _ in pages[:NUM_CHECKED_PAGES]:
             self._next_page = (self._next_page + 1) % len(pages)
@@ -126,21 +146,14 @@ class Repair:
         self._num_reported_rebuilds = num_rebuilds
 
     def _scrub(self) -> None:
+        """Read the next few blobs. That is all it takes, because reading moves a damaged blob out of the store."""
         num_bytes = 0
         while self._unscrubbed and num_bytes < SCRUB_BYTES:
             blob = self._ledger.sums.read_blob(self._unscrubbed.pop())
             num_bytes += len(blob or b"")
 
-    async def _download(self, digest: bytes, num_bytes: int, sources: list[Source]) -> None:
-        context = self._context
-        blobs = self._ledger.store.blobs
-        if blobs.has(digest):
-            return
-        with contextlib.suppress(TransportError):
-            blob = await context.downloader.download(digest, num_bytes, sources, ask_others=False)
-            await context.admission.change(self._ledger.restore_blob, digest, blob)
-
     def _report(self, lost: Collection[bytes]) -> None:
+        """Report the blobs that were not lost yet at the last check, and remember which ones still are."""
         for digest in lost:
             if digest not in self._lost:
                 is_rebuilt = self._ledger.store.blobs.has(digest)
