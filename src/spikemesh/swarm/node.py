@@ -1,6 +1,6 @@
 """The `Node` class, which keeps one machine's copy of a run in sync with other nodes.
 
-A node does not train. `Worker` serves a training loop with it. The ledger, transport, clock and random generator are
+A node only replicates updates, and its caller computes them. The ledger, transport, clock and random generator are
 passed in, so the same code runs in the simulator. A node consists of these parts:
 
 - Sync backends exchange data with buckets and, by gossip, with random peers.
@@ -50,13 +50,16 @@ GREET_GRACE_S = 0.5
 """At startup, how long to wait for the remaining contacts after a member has responded."""
 
 PATIENT_GRACE_S = 5.0
-"""The same before an admin's command, while a sealer or a contact behind a relay has not responded."""
+"""That wait before an admin's command, which needs the newest state, if a sealer or a relayed contact is silent."""
 
 EXCHANGE_TIMEOUT_S = 30.0
 """Longest time that a starting node exchanges records with its contacts. Gossip delivers any remaining records."""
 
 NON_MEMBER_TIMEOUT_S = 3.0
-"""The same for non-members, if the node has reached a member or has the admin key. They must not delay a ban."""
+"""Longest exchange with non-members, if the node has reached a member or has the admin key.
+
+It is short, so that a stalling non-member cannot delay an admin who has started the node to ban it.
+"""
 
 MIN_MERGED_PER_S = 5_000_000
 """The fewest parameters per second at which a peer is expected to merge an update."""
@@ -258,7 +261,8 @@ class Node:
             others = [peer for peer in peers if peer not in members]
             async with _give_up_after(EXCHANGE_TIMEOUT_S):
                 await asyncio.gather(*map(self.gossip.exchange, members))
-            # The others may be members too, under a decision that this node lacks.
+            # A newcomer has no decisions yet, so the others may be members that it cannot recognize. It gives them the
+            # full time if it has nobody else.
             depends_on_others = not members and self.admin is None
             async with _give_up_after(EXCHANGE_TIMEOUT_S if depends_on_others else NON_MEMBER_TIMEOUT_S):
                 await asyncio.gather(*map(self.gossip.exchange, others))

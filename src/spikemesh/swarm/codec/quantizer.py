@@ -10,7 +10,7 @@ of the *fixed-point step*, which is `2**fixed_point_exponent`.
   three bits are a mantissa `m`. The scale is `(8 + m) * 2**e`.
 
 All rounding happens here, on the sender's side. Receivers only add integers, so merging is exact. The rounding error
-stays in the sender's model, and so becomes part of its next update.
+is left to the sender, which can include it in its next update.
 
 Shape letters: A is the number of coordinates, K the number of sent values, C the number of chunks, and G the number of
 scale groups.

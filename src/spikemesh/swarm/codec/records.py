@@ -55,7 +55,7 @@ MAX_BLOB_BYTES = 1 << 40
 MAX_GENESIS_BYTES = 1 << 20
 MAX_TENSORS = 65_536
 MAX_ELEMENTS = 1 << 48
-"""Maximum number of elements in a tensor, enough for a matrix between two layers of 2**24 neurons."""
+"""Maximum number of elements in a tensor, enough for a sparse matrix with 2**24 rows and columns."""
 MAX_DIMENSIONS = 8
 MAX_NAME_CHARS = 256
 MAX_CONFIG_KEYS = 256

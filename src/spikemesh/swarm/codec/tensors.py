@@ -1,7 +1,6 @@
 """Read and write NumPy arrays in the safetensors format.
 
-These files hold a run's initial weights, trainer state and exported models. Writing is deterministic, so equal arrays
-give files with equal hashes.
+A run's initial weights are such a file. Writing is deterministic, so equal arrays give files with equal hashes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Find the decisions that have not had their full effect, because they raced with a seal or with each other.
+"""Find the admin's decisions that have not had their full effect.
+
+Nodes do not coordinate. A sealer may seal a key's update just before it learns that the key is banned, and two machines
+with the admin key may sign rival history resets, of which only one wins. The admin must then act again.
 
 Each finding follows from the record set alone. Every node therefore reports it, and stops once the admin has acted.
 """
@@ -49,6 +52,7 @@ Finding = ResetPending | RemovalLost | SealerNotRemoved | SealedAfterBan
 def audit(records: RecordSet) -> Iterator[Finding]:
     """Yield all findings. This does not read the history."""
     roster = records.roster
+    # Until the manifest on the highest reset arrives, it is too early to say which removals have taken effect.
     if roster.highest_reset > records.manifest.body.reset:
         yield ResetPending(roster.resets[roster.highest_reset].kind)
     else:
@@ -59,6 +63,7 @@ def audit(records: RecordSet) -> Iterator[Finding]:
 
 def _find_lost_removals(records: RecordSet) -> Iterator[RemovalLost]:
     roster = records.roster
+    # A reset that the current one does not descend from has lost. That matters only if what it removed still counts.
     lineage = set(roster.iter_lineage(records.manifest.body.reset))
     for ref, reset in roster.resets.items():
         if ref in lineage:
@@ -69,6 +74,7 @@ def _find_lost_removals(records: RecordSet) -> Iterator[RemovalLost]:
 
 
 def _find_remaining_sealers(records: RecordSet) -> Iterator[SealerNotRemoved]:
+    """Yield the sealers that some decision has banned or removed, but that the current reset does not list."""
     roster = records.roster
     unwanted = roster.named_sealers - roster.sealers
     removed = roster.resets[records.manifest.body.reset].removed_sealers
@@ -77,14 +83,22 @@ def _find_remaining_sealers(records: RecordSet) -> Iterator[SealerNotRemoved]:
 
 
 def _find_late_updates(records: RecordSet) -> Iterator[SealedAfterBan]:
+    """Yield the excluded workers whose last sealed update the admin had not seen when it excluded them."""
     roster = records.roster
     bans = [body for body in roster.iter_bodies() if body.banned or body.revocations]
     for key, tally in records.manifest.tallies.workers.items():
         update = tally.latest
-        is_welcome = key not in roster.banned if update.guest is not None else roster.is_member(key, update.proof)
-        if is_welcome or not tally.num_updates:
+        is_guest = update.guest is not None
+        may_contribute = key not in roster.banned if is_guest else roster.is_member(key, update.proof)
+        if may_contribute or not tally.num_updates:
             continue
-        unaware = (ban for ban in bans if tally.last_position >= ban.num_updates and tally.last_id not in ban.exempt)
-        is_sealer = key in roster.named_sealers  # It may have published under an invite that was revoked already.
-        if any(key in ban.banned if is_sealer else ban.excludes(update) for ban in unaware):
-            yield SealedAfterBan(key.hex(), tally.last_id.hex())
+
+        for ban in bans:
+            # The admin had seen the update, and chose to keep it, if it was in the admin's history or is exempt.
+            if tally.last_position < ban.num_updates or tally.last_id in ban.exempt:
+                continue
+            # A sealer needs no invite, so only a ban of its key excludes it, and not the revocation of its invite.
+            is_excluded = key in ban.banned if key in roster.named_sealers else ban.excludes(update)
+            if is_excluded:
+                yield SealedAfterBan(key.hex(), tally.last_id.hex())
+                break

@@ -1,6 +1,10 @@
 """What the admin can do, and the decision and manifest that result. See docs/design/membership.md.
 
-Everything here returns drafts, which a node then signs. A draft of a manifest still has the old sum and buffers.
+A command that only affects keys, such as an invite or a plain ban, results in one decision. A command that removes
+updates or a sealer also changes the model, so its decision holds a *history reset*, and comes with a new manifest.
+
+Everything here returns unsigned *drafts*. The draft of a manifest has its final history, but still the old sum and
+buffers, because computing the new ones needs the deltas. `roles.admin` does that, and signs the result.
 """
 
 from __future__ import annotations
@@ -25,6 +29,7 @@ MAX_EXEMPT = 256
 """A ban exempts at most this many unsealed updates, the oldest, so that a flood of them cannot inflate the roster."""
 
 MAX_SAMPLED = 16
+"""A history reset names this many of the updates that it removes, so that `audit` can tell if they count again."""
 
 
 class AddInvite(msgspec.Struct, frozen=True, tag=True):
@@ -41,7 +46,7 @@ class AddSealer(msgspec.Struct, frozen=True, tag=True):
 
 
 class RemoveSealer(msgspec.Struct, frozen=True, tag=True):
-    """End that for good. The key stays a member if its invite makes it one."""
+    """Remove a sealer permanently. The key stays a member if its invite makes it one."""
 
     key: bytes
 
@@ -106,6 +111,8 @@ def decide(records: RecordSet, action: Action) -> Draft:
             run without a sealer.
     """
     effects = _find_effects(records, action)
+
+    # Removals are ranges of positions in the history. Sealing the tail first gives every update a position.
     sealed = seal(records, records.roster.admin)
     if isinstance(action, Rollback):
         first = _find_positions(sealed, action.id)[0]
@@ -114,9 +121,11 @@ def decide(records: RecordSet, action: Action) -> Draft:
     if isinstance(action, Retract):
         positions = [position for record_id in action.ids for position in _find_positions(sealed, record_id)]
     else:
-        positions = _find_work(sealed, effects.retracted_workers)
+        positions = _find_updates_of(sealed, effects.retracted_workers)
     if positions or effects.removed_sealers:
         return _draft_reset(records, effects, _remove(sealed, positions, "retracted"), "retraction")
+
+    # The model stays as it is, so the current manifest remains in force, and the sealed draft is not used.
     decision = Decision.draft(_add_exemptions(records, effects.body, effects))
     return Draft(decision, records.with_decisions([decision]))
 
@@ -124,13 +133,19 @@ def decide(records: RecordSet, action: Action) -> Draft:
 def decide_restore(records: RecordSet, earlier: RecordSet, action: Action | None = None) -> Draft:
     """Return a history reset in which exactly the visible updates of `earlier` count.
 
-    This is a rollback that needs no deltas, because the signer has the sum of `earlier`. Updates that were removed
-    since then count again. Later updates stay in the history as rolled back, unless `action` removes a sealer, who may
-    have padded the history.
+    This is a rollback that needs no deltas, because the admin's node has the sum of `earlier` in a restore point.
+    Updates that were removed since then count again.
+
+    Args:
+        action: A further action, of which only the effects on keys apply, such as the removal of a sealer.
     """
     effects = _Effects(_start_decision(records)) if action is None else _find_effects(records, action)
     wanted = seal(earlier, records.roster.admin)
-    restored = wanted if effects.removed_sealers else _replay(seal(records, records.roster.admin), wanted)
+    if effects.removed_sealers:
+        # The sealer may have padded the history with any number of records, so drop everything after `earlier`.
+        return _draft_reset(records, effects, wanted, "restore")
+    # The later updates stay in the history, marked as rolled back, so that the log still shows them.
+    restored = _replay(seal(records, records.roster.admin), wanted)
     return _draft_reset(records, effects, restored, "restore")
 
 
@@ -193,7 +208,10 @@ def _remove_sealer(records: RecordSet, body: DecisionBody, key: bytes) -> _Effec
 
 
 def _list_removable_sealers(records: RecordSet) -> frozenset[bytes]:
-    """Return the sealers that the current reset has not removed. A removal on a rival reset can thus be repeated."""
+    """Return the sealers that the current history reset has not removed.
+
+    They include one whose removal has lost to a rival reset, so that the admin can repeat that removal.
+    """
     reset = records.roster.resets[records.manifest.body.reset]
     return records.roster.named_sealers.difference(reset.removed_sealers)
 
@@ -204,6 +222,9 @@ def _ban_key(records: RecordSet, body: DecisionBody, action: BanKey) -> _Effects
     removed_sealers = keys & _list_removable_sealers(records)
     if action.key in roster.banned and not (action.retract or removed_sealers):
         raise ModerationError(f"{action.key.hex()[:10]} is already banned.")
+
+    # The banned person still has the ticket, and could return with a new key. So revoke the invite too, but keep the
+    # other keys that have published under it.
     revocations = []
     for invite in filter(roster.is_invite_active, records.find_invites(action.key)):
         kept = records.find_invite_users(invite) - roster.banned - keys
@@ -219,7 +240,7 @@ def _ban_invite(records: RecordSet, body: DecisionBody, action: BanInvite) -> _E
         raise ModerationError(
             f"there is no invite named {action.name!r}.", hint="List the invites with `spikemesh admin members FOLDER`."
         )
-    # The founder has the default invite, and revoking that must not cost the admin its own node.
+    # The founder uses the default invite, and revoking that must not cost the admin its own node.
     founder = roster.decisions[body.run_id].body.sealers
     keys = frozenset(records.find_invite_users(invite.key) - roster.sealers.intersection(founder))
     body = replace(body, revocations=(Revocation(invite.key),))
@@ -227,7 +248,10 @@ def _ban_invite(records: RecordSet, body: DecisionBody, action: BanInvite) -> _E
 
 
 def _add_exemptions(records: RecordSet, body: DecisionBody, effects: _Effects) -> DecisionBody:
-    """Return `body` with the unsealed updates that it would otherwise exclude, unless it retracts them."""
+    """Return `body` with exemptions for the unsealed updates that it excludes, unless it retracts them.
+
+    Without them, a ban would make a harmful update vanish from the log before the admin could roll back to it.
+    """
     exempt = (
         record.id
         for record in records.unsealed.values()
@@ -254,9 +278,12 @@ def _draft_reset(records: RecordSet, effects: _Effects, manifest: Manifest, kind
         removed_sample=tuple(record.id for record in islice(removed, MAX_SAMPLED)),
     )
     if kind != "retraction":
-        # Two machines that share the admin key must not pick the same id for different rollbacks.
+        # A new rollback id invalidates the updates that are still being computed from the old weights. It is a hash and
+        # not a counter, so that two machines with the admin key cannot pick the same id for different rollbacks.
         digest = blake3(encode(reset)).digest(6)
         reset = replace(reset, rollback_id=int.from_bytes(digest, "big"))
+
+    # The manifest names the decision by its id, so the decision must be complete first.
     body = replace(effects.body, num_updates=len(manifest.history), reset=reset)
     decision = Decision.draft(_add_exemptions(records, body, effects))
     first = replace(manifest.body, reset=decision.reset_ref, rollback_id=reset.rollback_id)
@@ -268,7 +295,8 @@ def _make_manifest(body: ManifestBody, history: History) -> Manifest:
     return Manifest(SignedManifest(b"", body, b""), history)
 
 
-def _find_work(manifest: Manifest, workers: frozenset[bytes]) -> list[int]:
+def _find_updates_of(manifest: Manifest, workers: frozenset[bytes]) -> list[int]:
+    """Return the positions of the sealed updates of these workers."""
     if not workers:
         return []
     sealed = (entry for entry in manifest.iter_entries() if entry.removal is None)
@@ -276,6 +304,7 @@ def _find_work(manifest: Manifest, workers: frozenset[bytes]) -> list[int]:
 
 
 def _find_positions(manifest: Manifest, record_id: bytes) -> list[int]:
+    """Return the positions of a sealed update. It has several only if a dishonest sealer has listed it repeatedly."""
     positions = manifest.history.find_id(record_id)
     if manifest.is_visible(record_id):
         return positions
@@ -294,14 +323,17 @@ def _remove(manifest: Manifest, positions: Iterable[int], reason: RemovalReason)
 
 def _replay(current: Manifest, wanted: Manifest) -> Manifest:
     """Return a draft that has the history of `current` and any missing updates, and seals only those of `wanted`."""
+    # Both histories start alike. After that, `wanted` may seal updates that `current` has elsewhere or not at all.
     num_common = current.history.count_common(wanted.history)
     later = {entry.record.id: entry.record for entry in wanted.iter_entries(num_common) if entry.removal is None}
     missing = [record for record in later.values() if not current.history.find_id(record.id)]
 
     def iter_removals() -> Iterator[Removal]:
+        # In the common start, remove exactly what `wanted` removes.
         for removal in wanted.body.removals:
             if removal.start < num_common:
                 yield replace(removal, stop=min(removal.stop, num_common))
+        # After it, remove every update that `wanted` does not seal.
         for entry in current.iter_entries(num_common):
             if entry.record.id not in later:
                 yield Removal(entry.position, entry.position + 1, entry.removal or "rolled back")

@@ -31,12 +31,12 @@ ID_DIGITS = 64
 class RecordSet:
     """An immutable set of records whose signatures have been verified.
 
-    Only iterating over it reads the whole history.
+    The history can have millions of records. Only `__iter__` and `iter_visible` read all of it.
 
     Attributes:
         roster: The admin's decisions.
         manifest: The manifest in force, with its history.
-        tail: The records outside the history that both of these admit, by id and in order of arrival.
+        tail: The records outside the history that the roster and the manifest admit, by id and in order of arrival.
     """
 
     roster: Roster
@@ -74,8 +74,8 @@ class RecordSet:
     def with_manifest(self, manifest: Manifest, has_delta: Callable[[bytes], bool] = lambda _: True) -> RecordSet:
         """Return the set under a valid `manifest`, or this set itself if `manifest` does not outrank the current one.
 
-        After a race, `manifest` may lack updates that the current manifest seals. They return to the tail if
-        `has_delta` is true for the hashes of their deltas.
+        If two sealers have signed at the same time, `manifest` may lack updates that the current manifest seals. Such
+        an update returns to the tail, to be sealed again, if `has_delta` is true for the hash of its delta.
         """
         if manifest.rank <= self.rank or self.roster.is_void(manifest.body):
             return self
@@ -86,13 +86,14 @@ class RecordSet:
     def rank(self) -> Rank:
         """The rank that a manifest must exceed to replace the current one.
 
-        A node may learn only afterward that its manifest is void. It then keeps that model until it is offered another.
+        A node may adopt a manifest, and learn only afterward that the admin had removed its signer. The node keeps that
+        model for now, but the lowest rank makes it take any valid manifest instead.
         """
         return LOWEST_RANK if self.roster.is_void(self.manifest.body) else self.manifest.rank
 
     @cached_property
     def sealers_in_turn(self) -> list[bytes]:
-        """The sealers in the order in which they act. The one that has sealed last is the most likely to be online."""
+        """The sealers in the order in which they act. The last one to seal comes first, as it is probably online."""
         return sorted(self.roster.sealers, key=lambda key: (key != self.manifest.body.signer, key))
 
     # --- Reading
@@ -122,9 +123,11 @@ class RecordSet:
     def unsealed(self) -> Mapping[bytes, Record]:
         """The visible updates of the tail, by id.
 
-        An update comes after those that its signer had merged, and ties are in order of arrival. If several sealers
-        have accepted the same delta from a guest, only the record with the lowest id is visible.
+        They are sorted by Lamport clock, and then by arrival. An update thus comes after those that it was computed
+        from, so a rollback to one update also removes everything that builds on it.
         """
+        # Several sealers may have accepted the same delta from a guest. It must count once, and all nodes must pick the
+        # same record, so they pick the one with the lowest id.
         lowest_ids: dict[bytes, bytes] = {}
         for record in self.tail.values():
             if record.body.guest is not None:
@@ -189,12 +192,12 @@ class RecordSet:
 
     @cached_property
     def counts(self) -> Mapping[bytes, int]:
-        """The number of visible updates that each key has trained."""
+        """The number of visible updates of each worker, by its key."""
         sealed = Counter({key: tally.num_updates for key, tally in self.manifest.tallies.workers.items()})
         return sealed + Counter(record.body.worker for record in self.unsealed.values())
 
     def get_latest(self, key: bytes) -> Update | None:
-        """Return the visible update with the highest sequence number that `key` has trained."""
+        """Return the visible update with the highest sequence number of the worker `key`."""
         candidates = []
         tally = self.manifest.tallies.workers.get(key)
         if tally is not None and tally.num_updates:
@@ -238,7 +241,11 @@ class RecordSet:
 
     @property
     def next_clock(self) -> int:
-        """The Lamport clock for a new update. A false clock in another update has an effect only until it is sealed."""
+        """The Lamport clock for a new update, which sorts it after all updates in this set.
+
+        The sealed updates count by their number and not by their clocks, so a false clock has no effect once it is
+        sealed.
+        """
         clocks = [record.body.clock for record in self.tail.values()]
         highest = max([len(self.manifest.history), *clocks])
         return min(MAX_COUNTER, highest + 1)

@@ -44,7 +44,7 @@ class LocalTensor(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The immutable description of a run. The hash of its canonical encoding is the run id.
 
-    `dataset`, `model`, `train` and `outer` are settings for the training code. They do not affect merging.
+    `dataset`, `model`, `train` and `outer` are settings for the code that computes updates. A node only passes them on.
 
     Attributes:
         format: The run's format version.
@@ -134,7 +134,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         delta_hash: BLAKE3 hash of the encoded delta, which is transferred separately.
         delta_bytes: Size of the encoded delta.
         seq: The number of this update among those of the node that trained it, counted from 1. It need not be unique.
-        round: The training round that produced the delta, counted from 1. A joining node uses this number to estimate
+        round: The round that produced the delta, counted from 1. A joining node uses this number to estimate
             how far the run has progressed.
         clock: A Lamport clock, which exceeds that of every update that the signer had merged. It orders the history.
         num_tokens: Number of tokens that the round trained on.

@@ -43,17 +43,22 @@ class Revocation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 class HistoryReset(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
-    """The starting point that the admin prescribes for all further manifests.
+    """The part of a decision that removes updates or a sealer. It fixes how all further manifests must start.
+
+    A manifest is *on* the reset that it names. Any manifest on a higher reset outranks all those on a lower one, so no
+    sealer can undo a removal by sealing a longer history.
 
     Attributes:
-        number: One more than that of any reset that the signer knew.
-        parent: The reset that the signer's manifest extended.
+        number: One more than that of any reset that the admin's node knew.
+        parent: The reset that the manifest of the admin's node was on.
         kind: What the reset does.
         rollback_id: The rollback id of every manifest on this reset.
         removals_hash: The hash of the removals of every such manifest.
-        history_hash: The hash of the records with which their histories start. The decision has their number.
-        removed_sealers: All sealers whose removal the signer knew of, ascending.
-        removed_sample: The ids of the first few updates that the reset removes. They reveal whether it has been undone.
+        history_hash: The hash of the records with which their histories start. `DecisionBody.num_updates` says how
+            many.
+        removed_sealers: All sealers whose removal the admin's node knew of, ascending.
+        removed_sample: The ids of the first few updates that the reset removes. If one of them counts again, a rival
+            reset has undone this one.
     """
 
     number: int
@@ -190,7 +195,11 @@ class Roster:
         return is_admitted or self.exempts(record.id, body)
 
     def exempts(self, record_id: bytes, update: Update) -> bool:
-        """Return whether all decisions that exclude an update exempt it. One from old state must not let it back in."""
+        """Return whether every decision that excludes an update also exempts it.
+
+        One exemption is not enough. An admin who repeats a ban from a backup could otherwise let an excluded update
+        back in.
+        """
         if record_id not in self._exempt_by_any:
             return False
         return all(record_id in body.exempt for body in self.iter_bodies() if body.excludes(update))
@@ -202,7 +211,10 @@ class Roster:
 
     @cached_property
     def revoked(self) -> Mapping[bytes, frozenset[bytes]]:
-        """The keys that each revoked invite has kept, by the invite's public key."""
+        """The keys that stay members although their invite is revoked, by the invite's public key.
+
+        If several decisions revoke one invite, only the keys that all of them keep stay, so that none can undo another.
+        """
         revoked: dict[bytes, frozenset[bytes]] = {}
         for body in self.iter_bodies():
             for revocation in body.revocations:
@@ -259,16 +271,20 @@ class Roster:
             ref = self.resets[ref].parent
 
     def is_void(self, body: ManifestBody) -> bool:
-        """Return whether the removal of its signer voids a manifest.
+        """Return whether a manifest is *void*: its signer was removed as a sealer by its reset, or by a lower one.
 
-        Manifests on lower resets stay valid, and are only outranked by the reset that removes the sealer. Voiding them
-        too would leave a newcomer nothing to adopt if the first manifest on that reset never arrived.
+        The sealer's manifests from before its removal stay valid, and are only outranked. Voiding them too would leave
+        a newcomer nothing to adopt if the admin's node went offline before anyone had the manifest that follows the
+        removal.
         """
         removal = self.removed_sealers.get(body.signer)
         return removal is not None and body.reset >= removal
 
     def find_flaw(self, body: ManifestBody) -> str | None:
-        """Return why a manifest is invalid, or None. `starts_with_reset` checks its history."""
+        """Return why a manifest is invalid, or None.
+
+        This needs only the manifest itself. Once its pages are downloaded, `starts_with_reset` checks its history.
+        """
         if body.signer != self.admin and body.signer not in self.named_sealers:
             return f"its signer {body.signer.hex()[:10]} is not a sealer"
         if self.is_void(body):
@@ -281,7 +297,7 @@ class Roster:
         return None
 
     def starts_with_reset(self, manifest: Manifest) -> bool:
-        """Return whether the history of a manifest without flaws extends that of its reset."""
+        """Return whether a manifest's history starts as its reset prescribes. `find_flaw` must have accepted it."""
         ref = manifest.body.reset
         length = self.decisions[ref.id].body.num_updates
         if len(manifest.history) < length:

@@ -28,7 +28,7 @@ class Entry(NamedTuple):
 
 
 class Tally(msgspec.Struct, kw_only=True, array_like=True):
-    """The totals of the updates that one key has trained. Only this module changes them.
+    """The totals of the updates of one worker. Only this module changes them.
 
     Attributes:
         latest: The sealed update with the highest sequence number, or a removed one if none is sealed.
@@ -59,7 +59,7 @@ class Tallies(msgspec.Struct, frozen=True):
     """The totals of a history.
 
     Attributes:
-        workers: The tally of each key that has trained an update.
+        workers: The tally of each worker that has an update.
         virtual_workers: The number of sealed updates of each virtual worker.
         page_delta_bytes: The total size of the distinct deltas on each page.
     """

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from spikemesh.errors import BlobMissing, DataError, InvalidData, StoreCorrupt, TransportError
 from spikemesh.swarm.codec import PackedDelta, Verdict, decode_record, sign_record
-from spikemesh.swarm.crdt import Accumulator, Guest, Record, RecordSet, Update
+from spikemesh.swarm.crdt import Guest, Record, RecordSet, Update
 from spikemesh.swarm.events import GuestUpdateJudged, ImportantFailure
 from spikemesh.swarm.roles.member_rounds import estimate_completed_rounds
 from spikemesh.swarm.sync.backend import NodeContext
@@ -27,7 +27,10 @@ from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S
 from spikemesh.swarm.transport import FairSemaphore
 
 TOLERANCE_NATS = 0.02
-"""The most by which one sealer lets guests' updates raise the held-out loss, net of the gains since that rise began."""
+"""How far one sealer lets the updates of all guests raise the held-out loss above its lowest recent value.
+
+An honest update can raise the loss a little by chance, so refusing every such update would waste honest work.
+"""
 
 MAX_QUEUED = 48
 """Number of submissions that wait for validation. A third is reserved for guests that have lowered the loss before."""
@@ -36,12 +39,10 @@ MAX_DOWNLOADS = 6
 MAX_VERDICTS = 4096
 MAX_REFUSED_GUESTS = 256
 ACTIVE_UPDATES = 32
-"""A member or a virtual worker counts as active if it has one of the newest `ACTIVE_UPDATES` updates, or more in a
-large run."""
+"""A member or a virtual worker is active if it has published one of this many newest updates."""
 
 RECENT_UPDATES = 1024
-"""Virtual workers and the tolerance depend only on this many newest updates, so that no verdict reads the whole
-history."""
+"""A verdict looks at only this many newest updates, so that it never reads the whole history."""
 
 BROKEN_PAUSE_S = 600.0
 """A sealer that cannot measure the loss leaves the guests to other sealers for this long."""
@@ -79,7 +80,7 @@ class GuestValidator:
         self._last_loss = (b"", 0.0)  # The digest and the loss of the accumulator that was evaluated last.
         self._broken_until_s = -math.inf
         self.num_refused = Counter[bytes]()
-        """The refusals of each guest since this node started. Keys are free, so only the most refused are kept."""
+        """The number of refusals by guest. Anyone can make up keys, so only the most refused guests are kept."""
 
     @property
     def is_active(self) -> bool:
@@ -135,8 +136,10 @@ class GuestValidator:
                 GuestUpdateJudged(peer=body.signer.hex(), state=verdict.state, reason=verdict.reason)
             )
         except (TransportError, TimeoutError):
-            pass  # There is no verdict, because someone else may have replayed the record. The guest will ask again.
-        except (DataError, InvalidData, BlobMissing, StoreCorrupt) as error:
+            # Do not refuse the update. Someone else may have submitted a copy of the guest's record and withheld the
+            # delta, and a refusal would be final. The guest will ask again.
+            pass
+        except (DataError, InvalidData, BlobMissing, StoreCorrupt) as error:  # The fault is this node's.
             self._broken_until_s = self._context.clock.monotonic_s() + BROKEN_PAUSE_S
             self._context.events.emit(ImportantFailure(summary="cannot validate guests' updates", reason=str(error)))
         finally:
@@ -153,7 +156,7 @@ class GuestValidator:
             self.num_refused = Counter(dict(self.num_refused.most_common(MAX_REFUSED_GUESTS)))
 
     def _check(self, body: Update) -> Verdict | None:
-        """Return the verdict if it does not depend on the delta."""
+        """Return the verdict if it can be given without downloading the delta, or else None."""
         records = self._ledger.records
         known = records.find_by_delta(body.delta_hash)
         if known is not None:
@@ -179,6 +182,9 @@ class GuestValidator:
             return _refuse(str(error))
         if delta.buffers:  # The held-out loss would not show what they do.
             return _refuse("a guest's update must not carry buffers")
+
+        # Judge one update at a time, so that each is measured on a model that includes those accepted before it. The
+        # run may have changed during the download, so the checks are repeated.
         async with self._lock:
             await context.admission.wait_for(lambda: not self._ledger.is_full)
             verdict = self._check(body)
@@ -200,12 +206,22 @@ class GuestValidator:
         replica = ledger.replica
         records = replica.records
         before = replica.accumulator
+
+        # A guest chooses its update's weight, but gets no more than a member would.
         bodies = _list_recent(records)
         virtual_worker = choose_virtual_worker(bodies, body.signer, ledger.genesis.max_guest_workers)
         member_weight = self._validation.compute_weight(_count_active(bodies, virtual_worker))
         weight = min(body.weight, member_weight)
         after = before.accumulate([(delta, weight)])
-        loss_change = self._measure_loss_change(before, after)
+
+        # If the last update was accepted and nothing has arrived since, the loss without this one is known already.
+        evaluate = self._validation.evaluate
+        last_digest, loss_before = self._last_loss
+        if last_digest != before.digest:
+            loss_before = evaluate(ledger.materialize(before)[:])
+        loss_after = evaluate(ledger.materialize(after)[:])
+        self._last_loss = (after.digest, loss_after)
+
         return replace(
             body,
             signer=self._context.identity.id,
@@ -215,18 +231,8 @@ class GuestValidator:
             round=max(1, estimate_completed_rounds(records, ())),
             clock=records.next_clock,
             time_s=int(self._context.clock.time_s()),
-            loss_change=loss_change,
+            loss_change=loss_after - loss_before,
         )
-
-    def _measure_loss_change(self, before: Accumulator, after: Accumulator) -> float:
-        """Return the held-out loss of `after` minus that of `before`, which is often the one evaluated last."""
-        evaluate = self._validation.evaluate
-        last_digest, loss_before = self._last_loss
-        if last_digest != before.digest:
-            loss_before = evaluate(self._ledger.materialize(before)[:])
-        loss_after = evaluate(self._ledger.materialize(after)[:])
-        self._last_loss = (after.digest, loss_after)
-        return loss_after - loss_before
 
 
 def choose_virtual_worker(bodies: Sequence[Update], guest: bytes, num_virtual_workers: int) -> int:
@@ -248,11 +254,16 @@ def find_refusal_reason(records: RecordSet, update: Update) -> str:
         return "the held-out loss with this update is not finite"
     if change <= 0:
         return ""
+
+    # A guest may raise the loss only as far as it has lowered it before, so making up new keys gains nothing.
     own_total = _total_guest_changes(records).get(update.worker, 0.0)
+
+    # All guests together have a small allowance. The sum never goes below 0, so that old gains do not pay for new harm.
     recent_rise = 0.0
     for body in _list_recent(records):
         if body.guest is not None and body.signer == update.signer:
-            recent_rise = max(0.0, recent_rise + (body.loss_change or 0.0))  # Earlier gains do not pay for later harm.
+            recent_rise = max(0.0, recent_rise + (body.loss_change or 0.0))
+
     effect = f"it raises the held-out loss by {change:.2g} nats"
     if own_total + change > 0:
         return f"{effect}, which is more than this node's earlier updates have gained"
@@ -265,6 +276,7 @@ def _count_active(bodies: Sequence[Update], virtual_worker: int) -> int:
     """Count the members and virtual workers that have published recently, including `virtual_worker`."""
     active: set[bytes | int] = {virtual_worker}
     for age, body in enumerate(reversed(bodies)):
+        # In a run with many workers, look further back, until each has had time for about two updates.
         if age >= max(ACTIVE_UPDATES, 2 * len(active)):
             break
         active.add(body.signer if body.guest is None else body.guest.virtual_worker)

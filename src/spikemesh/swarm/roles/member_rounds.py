@@ -11,8 +11,9 @@ from spikemesh.swarm.crdt import RecordSet
 def estimate_completed_rounds(records: RecordSet, reachable_ids: Collection[bytes], ignored: bytes = b"") -> int:
     """Estimate how many rounds the run has completed, as the median of the members' latest round numbers.
 
-    The member `ignored` and those with only one visible update do not count. If any of the remaining members are
-    reachable peers (their ids are in `reachable_ids`), only these peers count.
+    The member `ignored` does not count. Neither does one with a single visible update, so that a key that was used
+    once has no say. If any of the remaining members are reachable peers (their ids are in `reachable_ids`), only these
+    count, because members that have left would hold the estimate back forever.
     """
     rounds = {}
     for key, count in records.counts.items():

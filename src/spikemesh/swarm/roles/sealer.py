@@ -19,7 +19,10 @@ from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.repair import make_damage_error
 
 SEAL_DELTAS = MIN_BUDGET_DELTAS // 2
-"""The tail is sealed once it is larger than this many deltas of the maximum size."""
+"""The tail is sealed once it is larger than this many deltas of the maximum size.
+
+That is half of the smallest disk budget, so every node has room for the updates that arrive during a seal.
+"""
 
 SEAL_RECORDS = 1024
 """The tail is also sealed once it has this many records, however small their deltas are."""
@@ -30,7 +33,10 @@ MIN_INTERVAL_S = 10.0
 
 TURN_S = 20.0
 TURN_COORDINATES_PER_S = 5_000_000
-"""A sealer waits `TURN_S` for each one before it, and another second for every this many parameters."""
+"""A sealer waits one *turn* for each sealer before it in the order.
+
+A turn lasts `TURN_S`, plus the time to add up the model at `TURN_COORDINATES_PER_S`.
+"""
 
 BACKLOG_RECORDS = 16
 MAX_WAIT_S = 600.0
@@ -72,11 +78,21 @@ class Sealer:
     async def run(self) -> None:
         """Seal the tail whenever it has grown large and no other sealer has done so in time. Run until canceled."""
         context = self._context
-        await context.has_started.wait()  # A restored backup must first learn of the newer manifests.
+        # A node that was offline or restored from a backup must first learn of newer manifests, or it would seal a
+        # rival.
+        await context.has_started.wait()
         while True:
             await context.admission.wait_for(self._is_due)
             manifest = self._ledger.manifest
-            await self._wait_for_turn(manifest)
+
+            # Give the sealers before this one time to seal. Stop waiting once one of them has replaced the manifest.
+            sealers = self._ledger.records.sealers_in_turn
+            turn = sealers.index(context.identity.id) if context.identity.id in sealers else 0
+            remaining_s = turn * compute_turn_s(self._ledger)
+            while remaining_s > 0 and self._ledger.manifest is manifest:
+                await context.clock.sleep(POLL_S)
+                remaining_s -= POLL_S
+
             await self._wait_for_downloads(manifest)
             if self._ledger.manifest is not manifest or not self._is_due():
                 continue
@@ -89,18 +105,8 @@ class Sealer:
     def _is_due(self) -> bool:
         return self._context.is_sealer and (is_seal_due(self._ledger) or _has_void_manifest(self._ledger.records))
 
-    async def _wait_for_turn(self, manifest: Manifest) -> None:
-        """Give the sealers before this one time to seal. Return early once one has replaced `manifest`."""
-        sealers = self._ledger.records.sealers_in_turn
-        own_id = self._context.identity.id
-        turn = sealers.index(own_id) if own_id in sealers else 0
-        remaining_s = turn * compute_turn_s(self._ledger)
-        while remaining_s > 0 and self._ledger.manifest is manifest:
-            await self._context.clock.sleep(POLL_S)
-            remaining_s -= POLL_S
-
     async def _wait_for_downloads(self, manifest: Manifest) -> None:
-        """Wait until little is being downloaded at two polls in a row."""
+        """Wait until little is being downloaded. That must hold twice in a row, as records arrive in batches."""
         context = self._context
         waited_s = 0.0
         num_quiet_polls = 0
@@ -125,7 +131,10 @@ def compute_turn_s(ledger: Ledger) -> float:
 
 
 def _has_void_manifest(records: RecordSet) -> bool:
-    """No newcomer would adopt such a manifest, so it must be replaced even if the tail is empty."""
+    """Return whether the signer of the current manifest turned out to be a removed sealer.
+
+    No newcomer would adopt such a manifest, so a sealer must replace it even if the tail is empty.
+    """
     return records.roster.is_void(records.manifest.body)
 
 

@@ -33,7 +33,7 @@ class SyncBackend(Protocol):
         """Schedule newly inserted records to be sent to other nodes soon."""
 
     def announce_switch(self) -> None:
-        """Schedule this node's new decisions or new manifest to be sent to other nodes soon."""
+        """Schedule the decisions and the manifest to be sent soon, because this node has switched to new ones."""
 
     async def submit(self, record: Record) -> Verdict | None:
         """Submit a guest's update to a sealer, and return the verdict so far. None means unreachable."""

@@ -362,7 +362,7 @@ class CatchUp:
 
         try:
             # One pass over the accumulator adds a whole batch of deltas, and only that batch is in memory.
-            while next_terms := await self._offload(list, islice(terms, TERMS_PER_PASS)):
+            while next_terms := await self._offload(list[Term], islice(terms, TERMS_PER_PASS)):
                 await _for_each(next_terms, load)
                 total = await self._offload(total.accumulate, batch)
                 batch.clear()

@@ -156,6 +156,8 @@ class Downloader:
             folder=self._folder,
             is_trusted=self._peers.is_member,
         )
+
+        # Begin with the kind of source that the caller has named first, peers or buckets, and fall back on the other.
         fetchers: list[Callable[[bytes, int], Awaitable[Blob]]] = [store.fetch_blob for store in stores]
         if isinstance(sources[0], PeerAddress):
             fetchers.insert(0, from_peers)
@@ -165,6 +167,7 @@ class Downloader:
         for fetch in fetchers:
             try:
                 blob = await fetch(digest, num_bytes)
+                # `fetch_blob` has checked the hash of what peers sent.
                 if fetch is not from_peers and await self._offload(_compute_hash, blob) != digest:
                     raise TransportError(f"blob {digest.hex()[:8]} has the wrong hash")
                 return blob
@@ -247,7 +250,7 @@ async def fetch_blob(
         data = await _fetch_small(transport, digest, num_bytes, sources, errors, downlink or Downlink())
     if data is not None:
         return data
-    # The answer of a peer says more than the silence of another.
+    # Report a peer's refusal or wrong data if there is one, because that explains more than another peer's timeout.
     answers = [error for error in errors if isinstance(error, PeerRefused | InvalidData)]
     reason = (answers or errors)[-1] if errors else "no peers are known"
     raise PeerUnreachable(
@@ -277,6 +280,8 @@ async def _fetch_small(
             errors.append(error)
         return None
 
+    # Ask one more peer whenever a request fails or misses its deadline. Late requests keep running, and the first valid
+    # reply wins. A peer stops being slow once it answers in time.
     untried = sorted(sources, key=lambda peer: peer.id in downlink.slow_peers)
     in_flight = dict[asyncio.Task[bytes | None], bytes]()
     overdue = set[bytes]()

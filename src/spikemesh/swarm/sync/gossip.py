@@ -113,6 +113,7 @@ class GossipBackend:
         self._inbox_permits = FairSemaphore(MAX_INBOX)
         self._admission_permits = FairSemaphore(MAX_ADMISSIONS)
         self.diverged: set[bytes] = set()
+        """The members that have reported the same records as this node had, but a different model."""
 
     def announce(self, records: Sequence[Record]) -> None:
         """Schedule a push of `records`."""
@@ -163,7 +164,8 @@ class GossipBackend:
             while True:
                 await self._has_news.wait()
                 self._has_news.clear()
-                # After a switch, records that did not count before may count, so the tails are compared as well.
+                # After new decisions or a new manifest, records that a peer has dropped may count. Passing no records
+                # makes `exchange` compare the whole tails.
                 records = () if self._has_switched else self._new_records[:MAX_PUSHED_RECORDS]
                 self._new_records = []
                 self._has_switched = False
@@ -173,10 +175,12 @@ class GossipBackend:
     def _pick_peers(self, count: int, min_members: int) -> list[Peer]:
         """Pick up to `count` random peers.
 
-        If this node is a member, the result includes at least `min_members` other members, provided that enough are
-        known. Without this rule, an attacker's fake identities could make up the whole sample. A member that has been
-        slow to deliver deltas does not count toward the minimum. Because fake identities may have an invite, a node
-        that has priority also prefers members that have it.
+        An attacker's fake identities could make up a whole random sample. So if this node is a member, the result
+        includes at least `min_members` other members, provided that enough are known. A member that has been slow to
+        deliver deltas does not count toward that minimum.
+
+        One leaked invite makes any number of fake identities members. So if this node is a sealer or has an update in
+        the model (see `Admission.has_priority`), it also includes `min_members` peers of which the same is true.
         """
         chosen = self._peers.choose(count)
         if self._context.is_member:
@@ -202,20 +206,19 @@ class GossipBackend:
     def _choose_partners(self) -> list[tuple[Peer, float | None]]:
         """Return this period's reconciliation partners, each with a greeting timeout (None: no greeting)."""
         chosen: dict[bytes, tuple[Peer, float | None]] = {}
-        min_members = 1 if self._flip_coin(MEMBER_PROBABILITY) else 0
+        min_members = 1 if self._rng.random() < MEMBER_PROBABILITY else 0
         for peer in self._pick_peers(1, min_members):
-            greet_timeout_s = REQUEST_TIMEOUT_S if self._flip_coin(GREET_PROBABILITY) else None
+            greet_timeout_s = REQUEST_TIMEOUT_S if self._rng.random() < GREET_PROBABILITY else None
             chosen[peer.address.id] = (peer, greet_timeout_s)
-        if self._flip_coin(DISCOVERY_PROBABILITY):
+
+        # Sometimes try a peer that has not responded yet, and one that has stopped responding.
+        if self._rng.random() < DISCOVERY_PROBABILITY:
             for peer in self._peers.choose(1, prefer_unreachable=True):
                 chosen[peer.address.id] = (peer, REQUEST_TIMEOUT_S)
         lost = self._peers.choose_lost()
         if lost is not None:
             chosen[lost.address.id] = (lost, REDIAL_TIMEOUT_S)
         return [*chosen.values()]
-
-    def _flip_coin(self, probability: float) -> bool:
-        return self._rng.random() < probability
 
     async def _reconcile(self, peer: Peer, greet_timeout_s: float | None) -> None:
         """Compare the whole record set with a peer, greeting it first if `greet_timeout_s` is given."""
@@ -249,9 +252,11 @@ class GossipBackend:
             self._peers.record_failure(address.id)
             return False
         if peer is not None and peer.num_greetings != num_greetings and not peer.is_training:
-            # The peer may have finished training, and announced it, while this reply was on its way.
+            # The peer may have announced that it has finished while this reply was on its way.
             welcome = msgspec.structs.replace(welcome, is_training=False)
         self._peers.record_greeting(address.id, welcome, self._ledger.run_id)
+
+        # A non-member could fill the peer table with false addresses, so its list is used only for lack of a member's.
         is_member = self._peers.is_member(address.id)
         if is_member or not self._can_ask_members():
             for other in welcome.peers:
@@ -278,10 +283,12 @@ class GossipBackend:
         """Compare all records with a peer. Only one comparison with each peer runs at a time."""
         peer_id = peer.address.id
         if peer_id in self._comparing:
-            # The running comparison may have started before the change that the caller wants to spread.
+            # The running comparison may have started before the change that the caller wants to spread, so another one
+            # must follow it.
             await self._comparing[peer_id].wait()
         if peer_id in self._comparing:
-            await self._comparing[peer_id].wait()  # This one started afterward.
+            # Another waiting caller has started that one, and it serves this caller too.
+            await self._comparing[peer_id].wait()
             return
         ended = asyncio.Event()
         self._comparing[peer_id] = ended
@@ -290,7 +297,8 @@ class GossipBackend:
                 before = self._ledger.records
                 await self._exchange(peer, lambda: start_comparison(self._ledger.replica, is_full=self._ledger.is_full))
                 after = self._ledger.records
-                # New decisions end a comparison before it gets to the tails.
+                # Compare again if so many records arrived that the peer probably has more, or if new decisions arrived,
+                # because they end a comparison before it gets to the tails.
                 if len(after) - len(before) < MAX_PUSHED_RECORDS and after.roster is before.roster:
                     break
         finally:  # `Node.bootstrap` cancels an exchange that takes too long.
@@ -312,6 +320,7 @@ class GossipBackend:
     async def _take_turns(self, peer: Peer, message: SyncMessage) -> None:
         """Send `message`, and respond to each reply until there is nothing left to send."""
         for _ in range(MAX_TURNS):
+            # A message may carry the manifest and all decisions, so the timeout allows for their size.
             large_bytes = len(self._ledger.manifest.signed.wire)
             if peer.roster_digest != message.roster_digest:
                 large_bytes += count_roster_bytes(self._ledger.roster)
@@ -321,7 +330,9 @@ class GossipBackend:
             await self._admission.admit(reply.records, peer.address)
             has_sent_news = bool(message.manifest or message.decisions)
             message = self._respond(drop_unasked(reply, message))
-            if message.is_empty or has_sent_news:  # The peer needs time for them, or will never take them.
+            # After sending decisions or a manifest, stop. The peer needs time to adopt them, and one that never does
+            # would otherwise have them sent again in every turn.
+            if message.is_empty or has_sent_news:
                 return
 
     async def handle_sync(self, peer_id: bytes, message: SyncMessage) -> Message:
@@ -329,9 +340,8 @@ class GossipBackend:
         peer = self._peers.get(peer_id)
         if peer is None:
             return Refusal(reason="unknown peer", text="send a Hello message first")
-        if (
-            message.records or message.manifest or message.decisions
-        ) and self._clock.monotonic_s() < peer.throttled_until_s:
+        has_signed_data = message.records or message.manifest or message.decisions
+        if has_signed_data and self._clock.monotonic_s() < peer.throttled_until_s:
             return Refusal(reason="busy", text="you recently sent invalid data; try again in a minute")
         await self._read_state(peer, message)
         if message.records:
@@ -357,7 +367,8 @@ class GossipBackend:
         try:
             if message.decisions:
                 await self._admission.admit_decisions(message.decisions)
-            # A peer that lacks a decision may honestly offer a void manifest. It will offer it again if it is not.
+            # A peer that lacks the removal of a sealer may honestly offer that sealer's manifest, and must not be
+            # throttled for it. So a manifest is verified only once both nodes have the same decisions.
             is_informed = message.roster_digest == self._ledger.roster.digest
             if message.manifest and is_informed and message.rank > self._ledger.records.rank:
                 self._catch_up.offer(await self._catch_up.verify(message.manifest), peer.address)

@@ -35,7 +35,7 @@ REQUESTS_PER_PEER = 4
 """Number of concurrent part requests per peer. This is enough to saturate a link."""
 
 GRACE_S = 1.0
-"""How much longer than expected, or than the fastest of its batch, a request may take without being late."""
+"""How much longer than expected a request may take before it is late. `wait_for_batch` waits this long too."""
 
 MAX_CACHE_BYTES = 128 << 20
 
@@ -175,11 +175,14 @@ class MultipartDownload:
 
         try:
             while pending or groups:
+                # Prefer a group with a trusted source, and then the largest one.
                 best = max(groups, key=lambda hashes: (has_trusted(groups[hashes]), len(groups[hashes])), default=None)
                 if best is not None and (has_trusted(groups[best]) or not has_trusted(pending.values())):
                     if await self._fetch_from_group(best, groups.pop(best)):
                         return self._buffer.view(0, self._num_bytes)
                     continue
+
+                # No group can be used yet, so wait for more part lists.
                 for task in await wait_for_batch(pending):
                     peer = pending.pop(task)
                     hashes = task.result()

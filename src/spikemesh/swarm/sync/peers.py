@@ -103,7 +103,7 @@ class PeerTable:
         self._unreachable: dict[bytes, Peer] = {}
 
     def is_member(self, peer_id: bytes) -> bool:
-        """Return whether a key is a member under this node's manifest, as far as it has shown."""
+        """Return whether a key is a member under this node's decisions, judging by the proofs that it has shown."""
         peer = self.get(peer_id)
         return self._is_member(peer_id, None if peer is None else peer.proof)
 
@@ -114,7 +114,7 @@ class PeerTable:
         peer = self.get(address.id)
         if peer is None:
             if self._is_full():
-                self._remove(self._find_unheard_non_member() or self._choose_victim())
+                self._remove(self._find_unconfirmed_non_member() or self._choose_evicted())
             peer = Peer(address)
             self._unreachable[address.id] = peer
         if peer.address != address:
@@ -136,10 +136,10 @@ class PeerTable:
         peer = self.get(address.id)
         if peer is None:
             if self._is_full():
-                victim = self._find_unheard_non_member() if is_from_member else None
-                if victim is None:
+                evicted = self._find_unconfirmed_non_member() if is_from_member else None
+                if evicted is None:
                     return
-                self._remove(victim)
+                self._remove(evicted)
             self._unreachable[address.id] = Peer(address, is_rumored=not is_from_member)
         elif is_from_member and not peer.is_reachable and address not in (peer.own_address, peer.reported_address):
             peer.reported_address = address
@@ -155,13 +155,13 @@ class PeerTable:
         self._unreachable.pop(peer_id, None)
         self._reachable.pop(peer_id, None)
 
-    def _find_unheard_non_member(self) -> bytes | None:
+    def _find_unconfirmed_non_member(self) -> bytes | None:
         """Return a non-member from a random sample of the peers that are not confirmed, if there is one."""
         unconfirmed = [peer_id for peer_id, peer in self._unreachable.items() if not peer.is_confirmed]
         candidates = self._rng.sample(unconfirmed, min(EVICTION_SAMPLE_SIZE, len(unconfirmed)))
         return next((peer_id for peer_id in candidates if not self.is_member(peer_id)), None)
 
-    def _choose_victim(self) -> bytes:
+    def _choose_evicted(self) -> bytes:
         """Choose the peer to evict for one that has contacted this node, which must always get a place.
 
         While non-members hold more than a third of the table, it is one of them. They can thus neither push out the
@@ -313,7 +313,7 @@ class PeerTable:
             wait_s = backoff_s * self._rng.uniform(0.5, 1.0)
             peer.failures += 1
             peer.is_reachable = False
-            if peer.own_address is not None and peer.reported_address is not None:  # The two take turns.
+            if peer.own_address is not None and peer.reported_address is not None:  # Try the other address next time.
                 peer.address = peer.reported_address if peer.address == peer.own_address else peer.own_address
             peer.retry_at_s = self._clock.monotonic_s() + wait_s
             if self._reachable.pop(peer_id, None) is not None:

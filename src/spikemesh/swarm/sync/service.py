@@ -1,6 +1,6 @@
 """The server side of a node. It answers each request from a peer with one reply, even if the request is invalid.
 
-`codec.messages` describes the requests. `transfer` describes how a large blob is served in parts.
+`codec.messages` describes the requests. `multipart` describes how a large blob is served in parts.
 """
 
 from __future__ import annotations
@@ -170,7 +170,7 @@ class Service:
         )
 
     def _list_sealers(self, exclude: set[bytes]) -> list[PeerAddress]:
-        """Guests must be able to find a sealer, and every node wants to know whether one is online."""
+        """Return the addresses of the first sealers, which every `Welcome` lists so that guests can find one."""
         keys = self._ledger.records.sealers_in_turn[:NUM_WELCOME_SEALERS]
         peers = (self._peers.get(key) for key in keys if key not in exclude)
         return [peer.own_address for peer in peers if peer is not None and peer.own_address is not None]

@@ -3,8 +3,9 @@
 docs/design/bucket.md is the specification. Start with `backend`, which decides when the other parts run:
 
 - `records` exchanges the records of the tail.
+- `decisions` exchanges the admin's decisions.
 - `manifests` exchanges manifests and snapshots.
-- `blobs` transfers the deltas, pages and chunks that those two refer to.
+- `blobs` transfers the deltas, pages and chunks that records and manifests refer to.
 - `repair` finds damaged objects and uploads them again. `needed` tells it which objects should exist.
 - `guests` carries guests' submissions and their verdicts.
 

@@ -147,7 +147,8 @@ class BucketBackend:
     async def repair(self) -> None:
         """Serve some requests and check a sample. This can take long, so `sync` does not wait for it.
 
-        Members do this, and so does an admin who is no member, because no member may have the reset that it has signed.
+        Members do this. So does a node with the admin key that is no member, because it may be the only node that has
+        the data of a history reset that it has signed.
         """
         may_repair = self._context.is_member or self._context.has_admin_key
         if not may_repair or self.error is not None:
@@ -174,20 +175,23 @@ class BucketBackend:
         if self._context.is_member or upload_all:
             await self._upload(upload_all)
         if self._context.is_sealer:
-            await self._delete_sealed()
+            # Delete sealed records, but only after reading back the manifest and the pages that take their place.
+            manifest = self._context.ledger.manifest
+            sealed_ids = self._records.find_deletable(manifest)
+            confirmed_ids = await self._manifests.confirm_sealed(manifest, sealed_ids)
+            await self._records.delete(confirmed_ids)
         await self._inbox.serve()
 
     async def _download(self) -> None:
         self._blobs.start_poll()
         await self._decisions.download()
         await self._manifests.download(self)
-        self._remember_deltas()  # The listing below may no longer have the records that were uploaded since the last.
-        new_ids = await self._records.refresh()
-        await self._downloader.download(new_ids, self)
-
-    def _remember_deltas(self) -> None:
+        # A sealer deletes the records that it has sealed, but their deltas stay in the bucket. Note them before the
+        # next listing forgets these records, so that this node does not upload the deltas again.
         records = self._context.ledger.records
         self._records.remember_deltas(records, has_manifest=self._manifests.has_delivered(records.rank))
+        new_ids = await self._records.refresh()
+        await self._downloader.download(new_ids, self)
 
     async def _upload(self, upload_all: bool) -> None:
         if not self._has_checked_genesis:
@@ -211,13 +215,6 @@ class BucketBackend:
     async def _upload_state(self) -> None:
         await self._decisions.upload()  # A manifest is invalid without the decisions that name its reset and signer.
         await self._manifests.upload()
-
-    async def _delete_sealed(self) -> None:
-        """Delete sealed records, but only after reading back the manifest and the pages that take their place."""
-        manifest = self._context.ledger.manifest
-        sealed_ids = self._records.find_deletable(manifest)
-        confirmed_ids = await self._manifests.confirm_sealed(manifest, sealed_ids)
-        await self._records.delete(confirmed_ids)
 
     async def _record_outcome(self, work: Awaitable[None]) -> bool:
         """Await `work`, set `error` accordingly, and return whether it succeeded."""

@@ -9,8 +9,10 @@ MAX_ENTRIES = 65_536
 """Maximum number of objects whose attempts are remembered. The one that was tried longest ago is forgotten first."""
 
 LONG_WAIT_POLLS = 256
+"""The longest wait between two attempts on an object. It keeps junk that an attacker has written from costing much."""
+
 SHORT_WAIT_POLLS = 16
-"""The longest wait between attempts, in general and for those that are cheap or that junk cannot cause."""
+"""The longest wait if an attempt is cheap, or if a member's signature shows that the object is not junk."""
 
 
 class _Entry(NamedTuple):

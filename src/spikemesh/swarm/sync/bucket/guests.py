@@ -40,7 +40,8 @@ class BucketInbox:
         self._submitted_id = b""
         self._num_checks = 0
         self._next_check_s = 0.0
-        self._missing_deltas: set[bytes] = set()  # Their submissions are deleted, or they would crowd out others.
+        self._missing_deltas: set[bytes] = set()
+        """The deltas that could not be downloaded. The next poll deletes their submissions, which would pile up."""
         self.num_seen = 0
         """How often `serve` has found a submission."""
 

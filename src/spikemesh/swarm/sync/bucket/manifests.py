@@ -1,4 +1,9 @@
-"""Exchange manifests and snapshots through a bucket. `crdt.manifest` explains the history, its pages and a rank."""
+"""Exchange manifests and snapshots through a bucket.
+
+Uploading a whole sum with every manifest would be expensive, so most manifests come only with their new deltas. A
+*snapshot* is a manifest whose chunks are in the bucket too. A newcomer adopts the newest snapshot, and adds the deltas
+that were sealed after it. See docs/design/bucket.md.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +44,7 @@ SNAPSHOT_RATIO = 4
 
 
 class ManifestReader:
-    """Finds the highest-ranking valid manifest in a folder. It reads an invalid one ever more rarely."""
+    """Finds the highest-ranking valid manifest in a folder. It retries an invalid one with backoff."""
 
     def __init__(self, context: NodeContext, client: BucketClient) -> None:
         self._context = context
@@ -150,6 +155,8 @@ class BucketManifests:
         for signed in (self.snapshot, self.newest):  # A snapshot saves downloading the deltas that precede it.
             if signed is not None and signed.rank > ledger.records.rank:
                 await self._context.catch_up.adopt(signed, [source])
+
+        # A bucket has only some chunks and deltas, so report only the failed downloads of blobs that it should have.
         if self._blobs.has_failures:
             manifest = ledger.staging.manifest or ledger.manifest
             with_history = manifest if self.is_newest(manifest) else None
@@ -185,15 +192,20 @@ class BucketManifests:
                 await self._upload(manifest)
 
     async def _upload(self, manifest: Manifest) -> None:
+        # The manifest is uploaded after its blobs, so that no reader finds it before it can be adopted.
         previous = self._get_body(self.newest)
         uploaded = set(previous.pages_and_buffers)
         if not await self._blobs.upload_all(ref.hash for ref in manifest.body.pages_and_buffers if ref not in uploaded):
             return  # The manifest has changed meanwhile.
+
+        # If no deltas lead to it from the bucket's previous manifest, readers need its chunks.
         follows_from_deltas = await self._upload_deltas(previous, manifest)
         if not follows_from_deltas and not await self._upload_snapshot(manifest):
             return
         await self._client.put(name_by_rank(Folder.MANIFESTS, manifest.rank), manifest.signed.wire)
         self.newest = manifest.signed
+
+        # Otherwise, a snapshot only saves newcomers from adding many deltas, so it can follow the manifest.
         if follows_from_deltas and await self._is_snapshot_due(manifest):
             await self._upload_snapshot(manifest)
 
@@ -255,7 +267,10 @@ class BucketManifests:
         return True
 
     async def confirm_sealed(self, manifest: Manifest, record_ids: Sequence[bytes]) -> list[bytes]:
-        """Return some of these records of the history for which the bucket has `manifest` and their page intact."""
+        """Return those of these sealed records that are safe to delete from the bucket, up to a limit per poll.
+
+        A record is safe to delete once `manifest` and the page that holds the record have been read back intact.
+        """
         if not record_ids or not self.is_newest(manifest):
             return []
         name = name_by_rank(Folder.MANIFESTS, manifest.rank)

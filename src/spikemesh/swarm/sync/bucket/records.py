@@ -62,7 +62,11 @@ class RecordFolder:
         return record_id in self._listed or record_id in self._delivered
 
     def remember_deltas(self, records: RecordSet, *, has_manifest: bool) -> None:
-        """Keep `has_delta` true for deleted records, until the bucket has the manifest of `records` that seals them."""
+        """Keep `has_delta` true for the records that are listed now, even after a sealer has deleted them.
+
+        Args:
+            has_manifest: Whether the bucket has the manifest of `records`. The sealed records can then be forgotten.
+        """
         self._delivered |= {key for key in self._listed if key in records}
         if has_manifest:
             self._delivered &= records.tail.keys()
@@ -102,7 +106,7 @@ class RecordFolder:
 
 
 class RecordDownloader:
-    """Downloads records and passes them to `Admission`. It reads an unusable record ever more rarely."""
+    """Downloads records and passes them to `Admission`. It retries an unusable record with backoff."""
 
     def __init__(self, context: NodeContext, client: BucketClient, blobs: BucketBlobs, rng: random.Random) -> None:
         self._context = context

@@ -1,10 +1,10 @@
 """Find damaged objects in a bucket, and upload them again.
 
-A member learns of damage in two ways. A node that could not use an object leaves a request in `wanted/`. And so that
-damage heals before anyone needs the object, the member itself checks a sample, at a low and fixed rate.
+A member learns of damage in two ways. A node that could not use an object leaves a request in `wanted/`. The member
+also checks random samples at a low, fixed rate, so that damage can heal before anyone needs the object.
 
-Either is only a suspicion. The member reads the whole object before it uploads anything, so a false request costs it no
-upload.
+Anyone who can write to the bucket can leave a request. The member therefore reads the whole object before it uploads
+anything, so a false request costs it no upload.
 """
 
 from __future__ import annotations
@@ -191,7 +191,10 @@ class BucketRepair:
         return bool(await self._context.offload(self._get_needed().find, [suspect.ref.hash]))
 
     async def _add_missing_snapshot(self) -> None:
-        """Upload a snapshot if one was lost before this node could see it, and no deltas can stand in for it."""
+        """Upload a snapshot if a newcomer could not reach the newest manifest from the bucket's newest snapshot.
+
+        That happens if the snapshot of a rollback is deleted. Nothing refers to a snapshot, so no sample would miss it.
+        """
         key = self._context.ledger.manifest.signed.id.hex()
         if not self._manifests.lacks_snapshot() or not self._backoff.is_due(key):
             return
