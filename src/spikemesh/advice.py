@@ -42,7 +42,6 @@ class Task(Enum):
     RESUME = "spikemesh.open({path}).resume()", "spikemesh resume {path}"
     STATUS = None, "spikemesh status {path}"
     RESTORE_POINTS = "spikemesh.open({path}).restore_points()", "spikemesh status {path}"
-    MEMBER_POINTS = "spikemesh.open({path}).member_restore_points()", "spikemesh admin points {path}"
     CONFIG = None, "spikemesh config {path}"
     NEW_IDENTITY = None, "spikemesh config {path} --new-identity"
     TICKET = "spikemesh.open({path}).ticket", "spikemesh ticket {path}"

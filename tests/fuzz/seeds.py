@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from spikemesh.swarm import codec, crdt
 from spikemesh.swarm.codec.canonical import encode
-from spikemesh.swarm.codec.messages import GetPoints, PointInfo, Points
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
 from spikemesh.swarm.crdt import moderation
 from spikemesh.swarm.crdt.history import pack_records
@@ -85,7 +84,6 @@ def make_pages() -> list[bytes]:
 def make_messages() -> list[bytes]:
     ids = tuple(record.id for record in RECORDS[:2])
     sync = replace(crdt.make_push(REPLICA), set_digest=bytes(32))
-    point = PointInfo(number=1, time_s=9, num_updates=2, pin_reason="wrong-sum", hash=RUN_ID, num_bytes=9)
     messages: list[codec.Message] = [
         codec.Hello(run_id=RUN_ID, address=PEER, name="ada", software="1.0", is_training=True, proof=make_proof(1)),
         codec.Welcome(peers=(PEER,)),
@@ -97,8 +95,6 @@ def make_messages() -> list[bytes]:
         codec.PartHashes(total_bytes=9, hashes=ids),
         codec.Submission(record=b"record"),
         codec.Verdict(state="refused", reason="harmful"),
-        GetPoints(admin_proof=make_proof(1)),
-        Points(points=(point,), wrong_sum_signer=peer_id(2)),
         codec.Refusal(reason="busy", text="try again"),
         replace(sync, fingerprints={"": bytes(16)}),
         replace(sync, fingerprints={"a": bytes(16)}, id_lists={ids[0].hex()[0]: (ids[0], RUN_ID)}),

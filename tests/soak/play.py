@@ -13,10 +13,8 @@ from unittest import mock
 
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.merged_weights import read_merged_weights, read_records
-from spikemesh.run.restore.points import list_points
 from spikemesh.swarm.crdt import Accumulator
 from spikemesh.swarm.crdt.buffers import NO_BUFFERS, compute_model_digest
-from spikemesh.swarm.ledger.pin_reason import PinReason
 from tests.soak.faults import inject
 from tests.soak.node import NUM_COORDINATES
 from tests.soak.processes import SoakNode
@@ -25,7 +23,7 @@ from tests.soak.verdict import Figure, Observations, judge
 from tests.soak.world import BUDGET_BYTES, World
 from tests.support.deltas import decode_delta, to_fixed_point
 
-ALARM = re.compile(r"Traceback|panicked|never retrieved|peer_diverged|recomputed|wrong.sum|identity_renewed|key_in_use")
+ALARM = re.compile(r"Traceback|panicked|never retrieved|peer_diverged|recomputed|identity_renewed|key_in_use")
 
 
 def run_soak(root: Path, seed: int, minutes: float, interrupt: threading.Event) -> list[Figure]:
@@ -102,7 +100,9 @@ def _add_logged_deltas(world: World, updates: Set[bytes]) -> str:
 
 def _find_alarms(node: SoakNode) -> list[str]:
     alarms = [line for line in node.log_path.read_text().splitlines() if ALARM.search(line)]
-    alarms += [str(point.path) for point in list_points(node.folder.path) if point.pin_reason is PinReason.WRONG_SUM]
+    statistics = node.folder.read_statistics()
+    if statistics is not None and statistics.sealing.wrong_sum_signer:
+        alarms.append(f"wrong sum from {statistics.sealing.wrong_sum_signer}")
     return [f"{node.name}: {alarm}" for alarm in alarms]
 
 

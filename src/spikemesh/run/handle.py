@@ -83,7 +83,7 @@ class Run(Moderation):
         return list_points(self.path)
 
     def release_pins(self) -> list[RestorePoint]:
-        """Release the pinned restore points, so that the node can pin the next change, and return them.
+        """Release the pinned restore points, so that the next pin becomes the oldest one, and return them.
 
         They then rotate like the others, and are usually deleted when the next restore point is saved.
         """

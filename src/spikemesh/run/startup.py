@@ -40,7 +40,6 @@ from spikemesh.run.monitor.relay import RelayMonitor, RelaysDiffer, UsingPublicR
 from spikemesh.run.monitor.sealing import SealingMonitor
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.restore.keeper import RestoreKeeper
-from spikemesh.run.restore.sharing import SharedPoints
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.clock import SystemClock
 from spikemesh.swarm.codec import compute_run_id, is_portable_url
@@ -162,7 +161,6 @@ async def open_node(
             folder.write_node_id(identity.id)
             save_backups(folder)
             _add_buckets(node, config.bucket, buckets)
-            node.handler.points = SharedPoints(folder.path)
             deferred_handler.bind(node.handler, node.peers.is_member)
             session = NodeSession(
                 folder=folder,

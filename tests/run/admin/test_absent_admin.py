@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -60,10 +61,8 @@ def test_a_wrong_sum_is_reported_and_undone(tmp_path: Path, run: Run) -> None:  
         train(members, 1)
         wait_until_synced(members)
 
-        points = [point for point in handle.member_restore_points() if point.member == get_id(carol).hex()]
-        (pin,) = (point for point in points if point.pin_reason == "wrong-sum")
-        assert pin.wrong_sum_signer == key
-        outcome = handle.remove_sealer(key[:10], restore=pin.id)
+        (pin,) = (point for point in spikemesh.open(carol.folder.path).restore_points() if point.is_pinned)
+        outcome = handle.remove_sealer(key[:10], restore=shutil.copy(pin.path, tmp_path))
         assert outcome.is_delivered and len(outcome.removed_updates) == len(members)
 
         start_held(admin, admin.folder.path)

@@ -86,9 +86,9 @@ def test_the_guide_works(tmp_path: Path, text: Path, run: Run, monkeypatch: pyte
 
         wait_for_same_records(admin, group.alice, group.bob)
         digest = group.let_bob_forge()
-        assert f"{bob[:10]} has signed a wrong sum, according to {alice[:10]}" in guide.follow(
-            "If a sealer forges a sum"
-        )
+        (pin,) = (point for point in group.alice.restore_points() if point.is_pinned)
+        shutil.copy(pin.path, "from-alice.zip")
+        assert pin.path.name in guide.follow("If a sealer forges a sum")
         wait_for_same_records(admin, group.alice, group.bob)
         assert {get_digest(node) for node in (admin, group.alice, group.bob)} == {digest}
 

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import asyncio
 import io
-import json
 import shutil
 import sys
 import time
@@ -22,7 +21,6 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import require_admin_key
 from spikemesh.run.merged_weights import read_records
 from spikemesh.run.restore.points import DAY_S, HOUR_S
-from spikemesh.run.restore.sharing import get_download_name
 from spikemesh.swarm.codec import sign_decision
 from spikemesh.swarm.crdt import BlobRef, Manifest, RecordSet, SignedManifest
 from spikemesh.swarm.crdt.moderation import RemoveSealer, Retract, decide
@@ -104,9 +102,10 @@ def test_removing_a_sealer_whose_invite_is_unknown_excludes_nobody(admin: spikem
     assert preview.removed_sealers == (BOB_KEY,) and not preview.excluded_keys
 
 
-def test_a_restore_point_with_a_name_for_its_key_is_explained(admin: spikemesh.Run, run: Run) -> None:
-    code, _, err = run("admin", "sealer", admin.path, BOB_KEY, "--remove", "--restore", "alice:1")
-    assert code == MODERATION_ERROR and f"`spikemesh admin points {admin.path}`" in err
+def test_a_removal_with_a_missing_restore_point_changes_nothing(admin: spikemesh.Run, run: Run) -> None:
+    code, _, err = run("admin", "sealer", admin.path, BOB_KEY, "--remove", "--restore", "alice.zip", "--yes")
+    assert code == MODERATION_ERROR and "alice.zip" in err
+    assert BOB_KEY in admin.members().sealers
 
 
 # Outdated state
@@ -213,12 +212,18 @@ def test_a_damaged_pin_is_passed_over(admin: spikemesh.Run) -> None:
 
 
 def test_a_second_forgery_does_not_bring_back_the_first(admin: spikemesh.Run) -> None:
-    digest = forge(admin, 1)
+    forge(admin, 1)
     pin = admin.restore_points()[-1].path
-    save_point_later(admin, 2 * HOUR_S)
+    forged = save_point_later(admin, 2 * HOUR_S)
     admin.rollback(pin)
-    forge(admin, 2)  # The first pin still occupies the slot.
-    admin.remove_sealer(BOB_KEY)
+    digest = forge(admin, 2)
+    assert admin.remove_sealer(BOB_KEY, dry_run=True).restore_point == admin.restore_points()[-1].path.name
+
+    # Without its newest pin, the node must not fall back on a point that has the first forgery.
+    newest_pin = admin.restore_points()[-1].path
+    moved = shutil.move(newest_pin, admin.path.parent)
+    assert forged.exists() and admin.remove_sealer(BOB_KEY, dry_run=True).to_initial_weights
+    admin.remove_sealer(BOB_KEY, restore=moved)
     assert get_digest(admin) == digest
 
 
@@ -229,19 +234,6 @@ def test_without_a_point_the_removal_returns_to_the_initial_weights(admin: spike
     code, out, _ = run("admin", "sealer", admin.path, BOB_KEY, "--remove", "--yes")
     assert code == 0 and out.index("INITIAL WEIGHTS") < out.index("returned to the initial weights")
     assert not admin.log()
-
-
-def test_returning_to_a_removed_sealers_own_point_warns(admin: spikemesh.Run, caplog: pytest.LogCaptureFixture) -> None:
-    own = save_point_later(admin, 0)
-    laptops = shutil.copy(own, own.with_name(get_download_name(f"{peer_id(LAPTOP).hex()[:10]}:1")))
-    bobs = shutil.copy(own, own.with_name(get_download_name(f"{BOB_KEY[:12]}:1")))
-    warning = f"comes from {BOB_KEY[:10]}"
-    admin.remove_sealer(BOB_KEY, restore=laptops, dry_run=True)
-    assert "comes from" not in caplog.text
-    admin.remove_sealer(BOB_KEY, restore=bobs)
-    assert caplog.text.count(warning) == 1
-    admin.rollback(bobs, dry_run=True)
-    assert caplog.text.count(warning) == 2
 
 
 def test_an_admin_who_was_offline_returns_to_a_members_point(tmp_path: Path, run: Run) -> None:
@@ -255,12 +247,8 @@ def test_an_admin_who_was_offline_returns_to_a_members_point(tmp_path: Path, run
 
         out = run("admin", "sealer", path, bob, "--remove", "--dry-run")[1]
         assert "could not check the sum of the first 2 updates" in out and "no other sealer" not in out
-        points = json.loads(run("admin", "points", path, "--json")[1])
-        (pin,) = (point for point in points if point["pin_reason"] == "wrong-sum")
-        assert (pin["name"], pin["num_updates"], pin["wrong_sum_signer"]) == ("alice", 2, bob)
-        assert "no point with that number" in run("admin", "rollback", path, f"{pin['id']}99", "--yes")[2]
-
-        outcome = group.admin.rollback(pin["id"])
+        (pin,) = (point for point in group.alice.restore_points() if point.is_pinned)
+        outcome = group.admin.rollback(shutil.copy(pin.path, tmp_path))
         assert outcome.is_delivered and outcome.num_reached_sealers == 2
         wait_for_same_records(group.admin, group.alice, group.bob)
         assert {get_digest(node) for node in (group.admin, group.alice, group.bob)} == {digest}

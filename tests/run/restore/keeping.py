@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from spikemesh.run.restore.keeper import RestoreKeeper
-from spikemesh.run.restore.points import DAY_S, RestorePoint, find_pin, list_points
+from spikemesh.run.restore.points import DAY_S, RestorePoint, list_pins, list_points
 from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.crdt import BlobRef, Manifest, Record, RecordSet
 from spikemesh.swarm.crdt.moderation import seal
@@ -64,7 +64,12 @@ class Keeping:
 
     @property
     def pin(self) -> RestorePoint | None:
-        return find_pin(self.points)
+        """The oldest pin, if there is one."""
+        return next(iter(list_pins(self.folder)), None)
+
+    @property
+    def pinned_digests(self) -> list[str]:
+        return [pin.read_summary().digest for pin in list_pins(self.folder)]
 
     @property
     def digest(self) -> str:

@@ -84,15 +84,15 @@ def test_a_member_starts_a_new_run_after_a_stolen_key_has_erased_the_model(
     assert not np.array_equal(read_merged_weights(member.path).theta, trained.theta)
 
     entries = json.loads(run("status", member.path, "--json")[1])["restore_points"]
-    (pin,) = (entry for entry in entries if entry["is_pinned"])
-    assert (pin["pin_reason"], pin["num_updates"]) == ("wrong-sum", 5)
-    assert f"spikemesh init NEW --from {pin['path']}\n" in run("status", member.path)[1]
+    pin = next(entry for entry in entries if entry["is_pinned"])
+    assert pin["num_updates"] == 5
+    assert pin["path"] in run("status", member.path)[1]
     code, _, err = run("init", tmp_path / "new", "--from", pin["path"])
     assert code == 0, err
     assert np.array_equal(read_merged_weights(tmp_path / "new").theta, trained.theta)
 
     assert "released" in run("config", member.path, "--release-pins")[1]
-    assert not any(point.pin_reason for point in member.restore_points())
+    assert not any(point.is_pinned for point in member.restore_points())
 
 
 def test_rollback_to_a_restore_point_needs_no_deltas(template: PoisonedRun, tmp_path: Path, run: Run) -> None:
@@ -119,14 +119,32 @@ def test_rollback_to_a_restore_point_needs_no_deltas(template: PoisonedRun, tmp_
     assert read_merged_weights(admin.path).digest == read_merged_weights(template.path).digest
 
 
-def test_rollback_refuses_a_file_from_elsewhere_and_a_damaged_one(
+def test_a_members_file_is_evaluated_and_restored_by_a_running_node(
     template: PoisonedRun, tmp_path: Path, run: Run
 ) -> None:
+    admin = spikemesh.open(template.copy(tmp_path / "admin").path)
+    shutil.rmtree(admin.path / "restore-points")
+    (point,) = spikemesh.open(template.path).restore_points()
+    sent = shutil.copy(point.path, tmp_path)
+    with spikemesh.join(admin.path, train=False):
+        code, out, err = run("admin", "rollback", admin.path, sent, "--dry-run", "--json")
+        assert code == 0, err
+        preview = json.loads(out)
+        assert preview["num_updates"] == 2 and preview["loss_after_nats"] < preview["loss_before_nats"]
+        assert read_records(admin.path).num_visible == 5
+
+        received = admin.path / "restore-points" / preview["restore_point"]
+        sample = tmp_path / "sample.txt"
+        sample.write_text("import os\n" * 20)
+        assert len({spikemesh.evaluate(path, sample).bits_per_byte for path in (received, point.path)}) == 1
+        assert run("admin", "rollback", admin.path, sent, "--yes")[0] == 0
+    assert read_merged_weights(admin.path).digest.hex() == point.read_summary().digest
+    assert received not in [own.path for own in admin.restore_points()]
+
+
+def test_rollback_refuses_a_damaged_point(template: PoisonedRun, tmp_path: Path, run: Run) -> None:
     copy = template.copy(tmp_path / "admin")
     state = copy.read_state()
-    (foreign,) = spikemesh.open(template.path).restore_points()
-    code, _, err = run("admin", "rollback", copy.path, foreign.path, "--yes")
-    assert code == 12 and "is not a restore point of the node" in err
     (own,) = spikemesh.open(copy.path).restore_points()
     own.path.write_bytes(own.path.read_bytes()[:-1])
     code, _, err = run("admin", "rollback", copy.path, own.path, "--yes")
@@ -155,9 +173,9 @@ def test_a_misused_restore_point_gets_advice_that_works(template: PoisonedRun, t
     for name in ("backup.zip", point.path.name):
         backup = shutil.copy(point.path, tmp_path / name)
         for words in (("eval", backup, "--data", __file__), ("export", backup, "-o", out)):
-            assert "Copy it back into restore-points/" in run(*words)[2]
-        assert f"copy it into {point.path.parent}" in run("admin", "rollback", path, backup, "--dry-run")[2]
-    copied_back = shutil.copy(tmp_path / "backup.zip", point.path.parent)
+            assert "restore-points/copy.zip" in run(*words)[2]
+    copied_back = shutil.copy(tmp_path / "backup.zip", point.path.with_name("copy.zip"))
+    assert run("export", copied_back, "-o", out)[0] == 0
     assert "this removes 3 updates" in run("admin", "rollback", path, copied_back, "--dry-run")[1]
 
 

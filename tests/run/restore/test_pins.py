@@ -1,4 +1,4 @@
-"""A node pins its model before a change that it cannot recompute, and no later manifest takes that pin away."""
+"""A node pins its model before a change that it cannot recompute, and keeps the oldest and the newest such pin."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from spikemesh.swarm.codec import sign_decision
 from spikemesh.swarm.crdt import BlobRef, RecordSet
 from spikemesh.swarm.crdt.moderation import AddInvite, Draft, Retract, Rollback, decide, decide_restore
 from spikemesh.swarm.ledger.ledger import Ledger
-from spikemesh.swarm.ledger.pin_reason import PinReason
 from spikemesh.swarm.roles.sealer import sign_draft
 from tests.run.pruning_node import contribute, seal
 from tests.run.restore.keeping import Keeping, make_disguised_erasure, make_wrong_sum
@@ -62,25 +61,19 @@ def retract_without_the_delta(ledger: Ledger) -> None:
     adopt_reset(ledger, draft, chunks)
 
 
-ATTACKS = [
-    (sign_wrong_sum, PinReason.WRONG_SUM),
-    (disguise_erasure, PinReason.CAUGHT_UP),
-    (roll_back_everything, PinReason.DISCARDED_UPDATES),
-    (drop_the_tail, PinReason.DISCARDED_UPDATES),
-    (retract_without_the_delta, PinReason.DISCARDED_UPDATES),
-]
+ATTACKS = [sign_wrong_sum, disguise_erasure, roll_back_everything, drop_the_tail, retract_without_the_delta]
 
 
-@pytest.mark.parametrize(("attack", "reason"), ATTACKS)
-def test_the_last_model_is_pinned(node: Keeping, attack: Callable[[Ledger], None], reason: PinReason) -> None:
+@pytest.mark.parametrize("attack", ATTACKS)
+def test_the_last_model_is_pinned(node: Keeping, attack: Callable[[Ledger], None]) -> None:
     train(node.ledger)
     digest = node.digest
     attack(node.ledger)
     assert node.digest != digest
-    assert node.pin is not None
-    assert (node.pin.pin_reason, node.pin.read_summary().digest) == (reason, digest)
-    warnings = [event for event in node.events if isinstance(event, ModelReplaced)]
-    assert len(warnings) == (reason is not PinReason.CAUGHT_UP)
+    assert node.pinned_digests == [digest]
+    reports = [event.is_wrong_sum for event in node.events if isinstance(event, ModelReplaced)]
+    # To the node, a disguised erasure looks like catching up after an absence, which is no reason for a warning.
+    assert reports == ([] if attack is disguise_erasure else [attack is sign_wrong_sum])
 
 
 @pytest.mark.parametrize("attack", [sign_wrong_sum, roll_back_everything, drop_the_tail])
@@ -115,32 +108,42 @@ def test_joining_pins_nothing(node: Keeping) -> None:
     assert not node.points
 
 
-def test_catching_up_gives_way_once_and_is_not_deleted(node: Keeping) -> None:
+def test_the_oldest_and_the_newest_pin_are_kept(node: Keeping) -> None:
+    digests = []
+    for seed in range(4):
+        train(node.ledger, num_sealed=seed + 1)
+        digests.append(node.digest)
+        disguise_erasure(node.ledger)
+    assert len(set(digests)) == 4
+    assert node.pinned_digests == [digests[0], digests[-1]]
+
+
+def test_a_model_with_a_known_wrong_sum_does_not_replace_the_pin_from_before_it(node: Keeping) -> None:
     train(node.ledger)
     disguise_erasure(node.ledger)
-    caught_up = node.pin
-    contribute(node.ledger)
-    disguise_erasure(node.ledger)
-    assert node.pin == caught_up
     contribute(node.ledger)
     digest = node.digest
-    sign_wrong_sum(node.ledger)
-    assert node.pin is not None and node.pin.read_summary().digest == digest
-    assert caught_up in node.points
+    for attack in (sign_wrong_sum, disguise_erasure, sign_wrong_sum):
+        attack(node.ledger)
+        contribute(node.ledger)
+    assert node.pinned_digests[-1] == digest
 
 
-def test_no_number_of_manifests_or_days_takes_the_pin_away(node: Keeping) -> None:
+@pytest.mark.parametrize("attack", [sign_wrong_sum, disguise_erasure])
+def test_no_number_of_manifests_or_days_takes_the_oldest_pin_away(
+    node: Keeping, attack: Callable[[Ledger], None]
+) -> None:
     train(node.ledger)
-    sign_wrong_sum(node.ledger)
+    attack(node.ledger)
     points = node.points
     pin = node.pin
-    for number in range(100):
+    for number in range(30):
         if number % 10 == 0:  # A manifest must be longer than the one that it replaces.
             contribute(node.ledger)
-            sign_wrong_sum(node.ledger)
+            attack(node.ledger)
         else:
             disguise_erasure(node.ledger)
-    assert node.points == points
+    assert node.points[:-1] == points
     for _ in range(20):
         node.clock.advance(DAY_S)
         contribute(node.ledger)
@@ -170,7 +173,7 @@ def test_on_a_full_disk_the_newest_point_is_pinned(node: Keeping, monkeypatch: p
     assert node.pin is not None and node.pin.number == newest.number
 
 
-@pytest.mark.parametrize("attack", [attack for attack, _ in ATTACKS])
+@pytest.mark.parametrize("attack", ATTACKS)
 def test_returning_to_the_pin_restores_its_updates_and_sum(node: Keeping, attack: Callable[[Ledger], None]) -> None:
     ledger = node.ledger
     train(ledger)

@@ -57,6 +57,14 @@ def test_no_clock_makes_the_points_exceed_their_budget(times_s: list[int], total
     assert budget.num_slots * (sum_bytes + budget.max_records_bytes) <= raised_bytes
 
 
+@given(st.lists(st.tuples(st.integers(0, 30 * DAY_S), st.booleans())))
+def test_pins_take_two_slots_and_never_push_out_a_rotating_point(saves: list[tuple[int, bool]]) -> None:
+    saved = [RestorePoint(Path(), number, *save) for number, save in enumerate(saves)]
+    pins = [point for point in saved if point.is_pinned]
+    rotating = [point for point in saved if not point.is_pinned]
+    assert set(find_expired(saved, PERIODS_S)) == {*pins[1:-1], *find_expired(rotating, PERIODS_S)}
+
+
 def test_a_point_is_saved_once_per_hour_and_only_after_a_change(node: Keeping) -> None:
     node.rotate()
     assert not node.points
@@ -184,5 +192,5 @@ def test_a_starting_node_names_a_damaged_point_and_deletes_nothing(node: Keeping
 
 
 def test_a_missing_point_is_a_clear_error(node: Keeping) -> None:
-    with pytest.raises(TicketError, match=r"there is no restore point .*restore_points\(\)"):
+    with pytest.raises(TicketError, match=r"7\.zip"):
         read_merged_weights(node.folder / "restore-points" / "7.zip")

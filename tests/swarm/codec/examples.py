@@ -36,7 +36,6 @@ from spikemesh.swarm.codec import (
     sign_record,
 )
 from spikemesh.swarm.codec.decisions import encode_roster
-from spikemesh.swarm.codec.messages import GetPoints, PointInfo, Points
 from spikemesh.swarm.crdt import (
     BlobRef,
     DecisionBody,
@@ -179,7 +178,6 @@ SYNC = SyncMessage(
     wanted=(b"\x0a" * 32,),
     records=(UPDATE.wire,),
 )
-POINT = PointInfo(number=3, time_s=1_700_000_000, num_updates=2, pin_reason="wrong-sum", hash=b"\x0b" * 32, num_bytes=9)
 MESSAGES: tuple[Message, ...] = (
     HELLO,
     Welcome(peers=(PEER, RELAYED_PEER), name="Bo", software="0.2.0", is_training=True, proof=PROOF),
@@ -192,8 +190,6 @@ MESSAGES: tuple[Message, ...] = (
     PartHashes(total_bytes=350, hashes=(b"\x02" * 32,)),
     Submission(record=UPDATE.wire),
     Verdict(state="refused", reason="the update raises the loss"),
-    GetPoints(admin_proof=sign_proof(RUN_ID, AUTHOR, ADMIN_KEY)),
-    Points(points=(POINT,), wrong_sum_signer=AUTHOR),
     Refusal(reason="busy", text="try again"),
 )
 """One small message of each type."""

@@ -178,7 +178,6 @@ def test_attacks_start_from_valid_values() -> None:
     assert is_accepted(reencode_roster, STORED_ROSTER)
     assert is_accepted(reencode_genesis, msgspec.msgpack.encode(genesis.VALID))
     assert is_accepted(reencode_message, encode({"type": "sync", **messages.SYNC}))
-    assert is_accepted(reencode_message, encode({"type": "points", "points": [messages.POINT]}))
     assert is_accepted(reencode_message, encode({"type": "hello", "run_id": RUN_ID, "address": messages.PEER}))
 
 

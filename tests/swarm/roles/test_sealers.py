@@ -13,7 +13,6 @@ from spikemesh.errors import DataError
 from spikemesh.swarm.codec import compute_run_id
 from spikemesh.swarm.crdt import Record
 from spikemesh.swarm.crdt.moderation import AddSealer, Rollback
-from spikemesh.swarm.ledger.pin_reason import PinReason
 from spikemesh.swarm.ledger.pins import Review
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles.guest_validator import Validation
@@ -153,8 +152,7 @@ def test_updates_of_the_loser_of_a_race_return_or_are_pinned(backend: str, num_s
         await mesh.connect(1)
         await mesh.settle()
         returned = [record for record in own if winner.ledger.records.is_visible(record.id)]
-        pin_reasons = {review.pin_reason for review in reviews}
-        assert (PinReason.DISCARDED_UPDATES in pin_reasons) == (returned != own)
+        assert any(review.discards_updates for review in reviews) == (returned != own)
         assert returned == own[-num_stored:]
         assert loser.ledger.sum_check.wrong is None
 
@@ -222,6 +220,6 @@ def test_delta_that_two_sealers_accept_counts_once(backend: str, is_sealed_apart
         assert ledger.replica.accumulator == once
         assert len(ledger.manifest.history) == 1
         assert not ledger.records.tail
-        assert not any(review.pin_reason for of_node in reviews for review in of_node)
+        assert not any(review.needs_pin for of_node in reviews for review in of_node)
 
     run_in_mesh(backend, scenario, genesis=PUBLIC_GENESIS)

@@ -15,7 +15,6 @@ from spikemesh.run.model_functions import ModelFunctions
 
 if TYPE_CHECKING:
     from spikemesh.run.admin.outcome import Outcome
-    from spikemesh.run.restore.sharing import MemberPoint
 
 
 class Moderation:
@@ -118,12 +117,6 @@ class Moderation:
             self._folder, self._model, key, lambda _: not dry_run, restore=restore, force=force
         )
 
-    def member_restore_points(self) -> list[MemberPoint]:
-        """Ask up to 32 reachable members for their restore points. Nothing proves what they report."""
-        from spikemesh.run.admin import commands
-
-        return commands.list_member_points(self._folder, self._model)
-
     def ban(
         self,
         key: str | None = None,
@@ -168,8 +161,8 @@ class Moderation:
 
         Args:
             update: The id of the first update to remove, from `log`. The first few hex digits suffice. Or the path of
-                one of `restore_points`, to return to exactly that model even if the deltas since then are gone. Or the
-                `id` of one of `member_restore_points`, which is downloaded first.
+                a restore point, to return to exactly that model even if the deltas since then are gone. A file that a
+                member has sent is validated and copied into the node's `restore-points` folder, also in a dry run.
             force: Continue although this node lacks the result of a command that was given on another machine.
             dry_run: Only return how much work would be lost, and the held-out loss either way.
         """

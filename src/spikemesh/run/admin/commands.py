@@ -15,7 +15,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from spikemesh.errors import ModerationError, check_is_list, first_expected_error, require_extras
+from spikemesh.errors import check_is_list, first_expected_error, require_extras
 from spikemesh.run.admin.execution import Command, Reply, execute, send_command
 from spikemesh.run.admin.history import check_update_prefix, find_key, find_update
 from spikemesh.run.admin.outcome import Outcome
@@ -26,8 +26,8 @@ from spikemesh.run.keys import make_ticket, require_admin_key
 from spikemesh.run.merged_weights import read_records
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.relay import UsingPublicRelays
-from spikemesh.run.restore.points import FOLDER_NAME, list_points
-from spikemesh.run.restore.sharing import MEMBER_POINT, MemberPoint, get_download_name
+from spikemesh.run.restore.points import list_pins
+from spikemesh.run.restore.validation import import_point
 from spikemesh.run.startup import connect_to_run, open_node
 from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.crdt.moderation import (
@@ -41,8 +41,6 @@ from spikemesh.swarm.crdt.moderation import (
     Rollback,
 )
 from spikemesh.swarm.events import BucketObjectDamaged, BucketWasEmpty, Event, FileDamaged, ImportantFailure
-from spikemesh.swarm.ledger.pin_reason import PinReason
-from spikemesh.utils.units import quote_path
 
 Confirm = Callable[[Outcome], bool]
 """Receives the preview of a command, and returns whether to carry the command out."""
@@ -115,15 +113,10 @@ def rollback(folder: RunFolder, model: ModelFunctions, update: str | Path, confi
     """Return to the state before the update whose id starts with these hex digits, or to a restore point."""
     if not isinstance(update, Path):
         _check_ids([update])
-    if isinstance(update, Path) or update.endswith(".zip") or MEMBER_POINT.fullmatch(update):
+    if isinstance(update, Path) or update.endswith(".zip"):
         return _moderate(folder, model, lambda _: None, confirm, restore=update, force=force)
     check_update_prefix(update)
     return _moderate(folder, model, lambda records: Rollback(find_update(records, update)), confirm, force=force)
-
-
-def list_member_points(folder: RunFolder, model: ModelFunctions) -> list[MemberPoint]:
-    """Return the restore points of the members that respond."""
-    return list(_send(folder, model, Command(should_list_points=True)).member_points)
 
 
 def sync(folder: RunFolder, model: ModelFunctions) -> Outcome:
@@ -153,14 +146,9 @@ def _moderate(
 ) -> Outcome:
     """Sync, preview the decision, and sign it if `confirm` agrees."""
     require_admin_key(folder.read_genesis())
-    download = None
-    point_name = None
-    if isinstance(restore, str) and MEMBER_POINT.fullmatch(restore):
-        download = restore
-        point_name = get_download_name(restore)
-    elif restore is not None:
-        point_name = _get_own_point_name(folder, Path(restore))
-    synced = _send(folder, model, Command(precedes_decision=True, download=download))
+    synced = _send(folder, model, Command(precedes_decision=True))
+    # A member's point may need older pages of the history, which the node has only after the sync.
+    point_name = None if restore is None else import_point(folder, Path(restore))
 
     records = read_records(folder.path)
     command = Command(action=make_action(records), restore_point=point_name, force=force)
@@ -170,32 +158,15 @@ def _moderate(
     if not confirm(preview):
         return preview
 
-    old_points = list_points(folder.path)
+    old_pins = list_pins(folder.path)
     reply = _send(folder, model, command)
-    new_points = [point for point in list_points(folder.path) if point not in old_points]
-    pins = (str(point.path) for point in new_points if point.pin_reason is PinReason.DISCARDED_UPDATES)
+    new_pins = [pin for pin in list_pins(folder.path) if pin not in old_pins]
     return replace(
         add_context(reply.outcome, command, reply),
-        pin=next(pins, None),
+        pin=str(new_pins[-1].path) if new_pins else None,
         loss_before_nats=preview.loss_before_nats,
         loss_after_nats=preview.loss_after_nats,
     )
-
-
-def _get_own_point_name(folder: RunFolder, path: Path) -> str:
-    if path.suffix != ".zip":
-        raise ModerationError(
-            f"expected the path of a restore point, or a member's point such as 3fa85c01d2:7, got {str(path)!r:.80}.",
-            hint=f"List this node's with `spikemesh status {quote_path(folder.path)}`, or list the members' with "
-            f"`spikemesh admin points {quote_path(folder.path)}`.",
-        )
-    own_path = folder.path / FOLDER_NAME / path.name
-    if path.exists() and path.resolve() != own_path.resolve():  # No signature covers the sum in a restore point.
-        raise ModerationError(
-            f"{path} is not a restore point of the node in {folder.path}. If you trust the node that saved it, copy it "
-            f"into {own_path.parent} first."
-        )
-    return path.name
 
 
 def _send(folder: RunFolder, model: ModelFunctions, command: Command) -> Reply:

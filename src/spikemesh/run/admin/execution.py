@@ -22,7 +22,6 @@ from spikemesh.run.admin.outcome import Outcome, compare
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.restore.file import open_sum, read_point_buffers, read_point_records
 from spikemesh.run.restore.points import FOLDER_NAME
-from spikemesh.run.restore.sharing import MemberPoint, download_point, list_member_points
 from spikemesh.swarm.codec import PeerInfo
 from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS
 from spikemesh.swarm.crdt import Accumulator, RecordSet, Replica
@@ -32,7 +31,7 @@ from spikemesh.swarm.ledger.pins import SumCheck
 from spikemesh.swarm.node import EXCHANGE_TIMEOUT_S, MIN_MERGED_PER_S, PATIENT_GRACE_S, Node
 from spikemesh.swarm.roles.admin import Admin, Change
 from spikemesh.swarm.roles.sealer import refuse_if_damaged
-from spikemesh.swarm.sync.peers import Peer, to_peer_info
+from spikemesh.swarm.sync.peers import to_peer_info
 from spikemesh.utils.coordinates import CHUNK_COORDINATES
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import discard, make_folder
@@ -57,7 +56,6 @@ SYNC_TIMEOUT_S = 1800.0
 """The same for a command that only syncs and seals."""
 
 NUM_SYNC_PEERS = 3
-NUM_ASKED_MEMBERS = 32
 MAX_VALIDATION_PASSES = 16
 
 
@@ -70,8 +68,6 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
         to_initial_weights: Whether to return to the initial weights.
         force: Whether to sign a history reset although the node knows of a higher one that it has not adopted.
         should_seal: Whether a sealer should validate guests and seal.
-        should_list_points: Whether to ask members for their restore points.
-        download: The id of a member's restore point to download.
         precedes_decision: Whether to refuse if the node could not sign one.
     """
 
@@ -80,8 +76,6 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
     to_initial_weights: bool = False
     force: bool = False
     should_seal: bool = False
-    should_list_points: bool = False
-    download: str | None = None
     precedes_decision: bool = False
 
     @property
@@ -102,7 +96,6 @@ class Reply(msgspec.Struct, frozen=True, kw_only=True):
     peers: tuple[PeerInfo, ...]
     reached_sealers: tuple[bytes, ...]
     sum_check: SumCheck
-    member_points: tuple[MemberPoint, ...]
 
 
 async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
@@ -117,11 +110,6 @@ async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
     refuse_if_damaged(node.ledger)
     reached_sealers = tuple(key for key in node.ledger.roster.sealers if _is_reachable(node, key))
     sum_check = node.ledger.sum_check
-    member_points: tuple[MemberPoint, ...] = ()
-    if command.should_list_points:
-        member_points = await list_member_points(node, _rank_members(node)[:NUM_ASKED_MEMBERS])
-    if command.download is not None:
-        await download_point(node, folder.path, command.download)
     outcome = await _sign_and_deliver(node, folder, command)
     addresses = [node.transport.address, *(peer.address for peer in node.find_members())]
     return Reply(
@@ -129,7 +117,6 @@ async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
         peers=tuple(map(to_peer_info, addresses[:MAX_TICKET_PEERS])),
         reached_sealers=reached_sealers,
         sum_check=sum_check,
-        member_points=member_points,
     )
 
 
@@ -225,14 +212,11 @@ async def _decide(node: Node, admin: Admin, folder: RunFolder, command: Command)
         raise ModerationError(error.problem, hint=error.hint) from error
 
 
-def _rank_members(node: Node) -> list[Peer]:
-    """Return the reachable members. Sealers come first, because they have the newest manifest and sign the next."""
-    sealers = node.ledger.roster.sealers
-    return sorted(node.find_members(), key=lambda peer: peer.address.id not in sealers)
-
-
 async def _sync_with_members(node: Node) -> None:
-    await node.sync_with([peer.address for peer in _rank_members(node)[:NUM_SYNC_PEERS]])
+    # Sealers come first, because they have the newest manifest and sign the next.
+    sealers = node.ledger.roster.sealers
+    members = sorted(node.find_members(), key=lambda peer: peer.address.id not in sealers)
+    await node.sync_with([peer.address for peer in members[:NUM_SYNC_PEERS]])
 
 
 async def _sync(node: Node) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 
 from msgspec.structs import replace
 
@@ -16,10 +15,9 @@ from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.restore.file import read_point_records, verify_point
 from spikemesh.run.restore.points import FOLDER_NAME, RestorePoint, list_points
-from spikemesh.run.restore.sharing import DOWNLOAD_PREFIX
-from spikemesh.swarm.crdt import Rank, RecordSet, Roster
+from spikemesh.run.restore.validation import validate_point
+from spikemesh.swarm.crdt import Rank, RecordSet
 from spikemesh.swarm.crdt.moderation import Action, BanInvite, BanKey, decide
-from spikemesh.swarm.ledger.pin_reason import PinReason
 from spikemesh.swarm.ledger.pins import WrongSum
 from spikemesh.swarm.roles.admin import check_reset, make_beyond_archive_error, make_draft
 from spikemesh.swarm.store import get_blob_path
@@ -53,7 +51,7 @@ def _find_point_before(folder: RunFolder, records: RecordSet, rank: Rank) -> Res
         with contextlib.suppress(ModerationError, StoreCorrupt, TicketError):
             saved = read_point_records(point.path, genesis).manifest.rank
             # A point from before the last restore may have the forgery which that restore has undone.
-            is_suspect = bool(restores) and saved.reset < restores[0] and point.pin_reason is not PinReason.WRONG_SUM
+            is_suspect = bool(restores) and saved.reset < restores[0]
             if saved < rank and not is_suspect:
                 verify_point(point.path, genesis)
                 return point
@@ -72,8 +70,6 @@ def make_preview(
     draft = make_draft(records, command.action, earlier)
     if draft.decision.body.reset is not None:
         check_reset(records, synced.sum_check, earlier, force=command.force)
-    if command.restore_point is not None:
-        _warn_if_from_removed_sealer(command.restore_point, draft.records.roster)
     preview = compare(records, draft.records)
     if earlier is not None:
         path = None if command.restore_point is None else folder.path / FOLDER_NAME / command.restore_point
@@ -100,17 +96,6 @@ def add_context(outcome: Outcome, command: Command, reply: Reply) -> Outcome:
     )
 
 
-def _warn_if_from_removed_sealer(point_name: str, roster: Roster) -> None:
-    for key in roster.removed_sealers:
-        prefix = key.hex()[:10]
-        if point_name.startswith(DOWNLOAD_PREFIX + prefix):
-            logging.getLogger(__name__).warning(
-                "warning: this restore point comes from %s, which is removed as a sealer and could have put any "
-                "weights into it. Unless you still trust that node, choose another member's point",
-                prefix,
-            )
-
-
 def _read_earlier(folder: RunFolder, command: Command) -> RecordSet | None:
     genesis = folder.read_genesis()
     if command.to_initial_weights:
@@ -118,8 +103,7 @@ def _read_earlier(folder: RunFolder, command: Command) -> RecordSet | None:
     if command.restore_point is None:
         return None
     path = folder.path / FOLDER_NAME / command.restore_point
-    verify_point(path, genesis)
-    return read_point_records(path, genesis)
+    return validate_point(path, genesis, folder.path)
 
 
 def _preview_removal(folder: RunFolder, model: ModelFunctions, action: Action) -> Outcome:

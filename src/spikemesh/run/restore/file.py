@@ -26,7 +26,6 @@ from pathlib import Path
 import msgspec
 from blake3 import blake3
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.errors import InvalidData, ModerationError, TicketError
 from spikemesh.run.restore.points import (
     SUMMARY,
@@ -52,6 +51,7 @@ from spikemesh.utils.coordinates import compute_chunk_sizes
 from spikemesh.utils.files.atomic import discard, fsync_path, make_folder, temp_path
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.scratch import Blob
+from spikemesh.utils.units import quote_path
 
 MEMBER_OVERHEAD_BYTES = 512
 """An upper bound on the headers of one member of the archive."""
@@ -143,7 +143,7 @@ def open_sum(path: Path, genesis: Genesis) -> Iterator[Accumulator]:
         TicketError: If there is no such file, or it belongs to another run.
         StoreCorrupt: If the file is damaged.
     """
-    with _open_own(path, genesis) as archive:
+    with _open_for_run(path, genesis) as archive:
         sizes = compute_chunk_sizes(genesis.num_coordinates).tolist()
         chunks = tuple(_ArchivedChunk(archive, index, size) for index, size in enumerate(sizes))
         accumulator = Accumulator(genesis.num_coordinates, chunks)
@@ -155,7 +155,7 @@ def open_sum(path: Path, genesis: Genesis) -> Iterator[Accumulator]:
 
 def read_point_buffers(path: Path, genesis: Genesis) -> Buffers:
     """Return the buffers in a restore point. `open_sum` checks them against its digest, and has the same errors."""
-    with _open_own(path, genesis) as archive:
+    with _open_for_run(path, genesis) as archive:
         return _read_buffers(archive, genesis)
 
 
@@ -165,8 +165,13 @@ def _read_buffers(archive: zipfile.ZipFile, genesis: Genesis) -> Buffers:
     return decode_buffers(read_member(archive, "buffers", max_buffer_bytes(genesis.buffers)), genesis.buffers)
 
 
-def read_point_records(path: Path, genesis: Genesis) -> RecordSet:
+def read_point_records(path: Path, genesis: Genesis, folder: Path | None = None) -> RecordSet:
     """Return the updates in a restore point's model. Reading their history later may raise the same errors.
+
+    This verifies no signatures. `validation.validate_point` does.
+
+    Args:
+        folder: The node's folder that has the older pages of the history. By default, the one that holds the point.
 
     Raises:
         TicketError: If there is no such file, or it belongs to another run.
@@ -174,10 +179,10 @@ def read_point_records(path: Path, genesis: Genesis) -> RecordSet:
         ModerationError: If the file has no list of updates.
     """
     run_id = compute_run_id(genesis)
-    with _open_own(path, genesis) as archive:
+    with _open_for_run(path, genesis) as archive:
         if "manifest" not in archive.namelist():
             raise _make_weights_only_error(path)
-        index = LazyPageIndex(run_id, partial(_read_page, path, genesis))
+        index = LazyPageIndex(run_id, partial(_read_page, path, genesis, folder or get_run_folder(path)))
         roster = decode_stored_roster(read_member(archive, "roster", 2 * MAX_ROSTER_BYTES), genesis, run_id)
         wire = read_member(archive, "manifest", MAX_MANIFEST_BYTES)
         manifest = decode_stored_manifest(wire, genesis, run_id, index)
@@ -188,7 +193,7 @@ def read_point_records(path: Path, genesis: Genesis) -> RecordSet:
 def _make_weights_only_error(path: Path) -> ModerationError:
     return ModerationError(
         f"{path} has only the weights, because the run's list of updates did not fit into the budget.",
-        Remedy("start a new run from it", Task.CONTINUE_RUN, path=path),
+        hint=f"Start a new run from it with `spikemesh init NEW_FOLDER --from {quote_path(path)}`.",
     )
 
 
@@ -196,34 +201,34 @@ def verify_point(path: Path, genesis: Genesis) -> None:
     """Read all of a restore point. Raise `StoreCorrupt` if it is damaged, and `TicketError` as `open_sum` does."""
     with open_sum(path, genesis), contextlib.suppress(ModerationError):
         read_point_records(path, genesis)
-    with _open_own(path, genesis) as archive:
-        for name in archive.namelist():
+    with _open_for_run(path, genesis) as archive:
+        for name in set(archive.namelist()):
             if name.startswith("pages/"):
                 read_member(archive, name, MAX_PAGE_BYTES)
 
 
-def _read_page(path: Path, genesis: Genesis, page_hash: bytes) -> Blob:
+def _read_page(path: Path, genesis: Genesis, folder: Path, page_hash: bytes) -> Blob:
     name = f"pages/{page_hash.hex()}"
-    with _open_own(path, genesis) as archive:
+    with _open_for_run(path, genesis) as archive:
         if name in archive.namelist():
             data = read_member(archive, name, MAX_PAGE_BYTES)
             if blake3(data).digest() != page_hash:
                 raise InvalidData(f"page {page_hash.hex()[:8]} has the wrong hash")
             return data
-    stored = _read_stored_page(get_run_folder(path), page_hash)
+    stored = _read_stored_page(folder, page_hash)
     if stored is None:
         raise _make_weights_only_error(path)
     return stored
 
 
 @contextlib.contextmanager
-def _open_own(path: Path, genesis: Genesis) -> Iterator[zipfile.ZipFile]:
+def _open_for_run(path: Path, genesis: Genesis) -> Iterator[zipfile.ZipFile]:
     if not path.is_file():
-        remedy = Remedy("list the node's restore points", Task.RESTORE_POINTS, path=get_run_folder(path))
-        raise TicketError(f"there is no restore point {path}.", remedy)
+        hint = f"List the node's restore points with `spikemesh status {quote_path(get_run_folder(path))}`."
+        raise TicketError(f"there is no restore point {path}.", hint=hint)
     with open_point(path) as archive:
         if read_summary(archive).run_id != compute_run_id(genesis).hex():
-            raise TicketError(f"{path} is a restore point of another run. Move it back to a folder of that run.")
+            raise TicketError(f"{path} is a restore point of another run. Use it with a node of that run.")
         try:
             yield archive
         except InvalidData as error:

@@ -16,15 +16,16 @@ from spikemesh.run.restore.file import compute_max_sum_bytes, verify_point, writ
 from spikemesh.run.restore.points import (
     DAY_S,
     FOLDER_NAME,
+    PIN_SLOTS,
     Budget,
     RestorePoint,
     find_expired,
     get_run_folder,
+    list_pins,
     list_points,
 )
 from spikemesh.swarm.crdt import Replica
 from spikemesh.swarm.events import Event, ImportantFailure
-from spikemesh.swarm.ledger.pin_reason import PinReason
 from spikemesh.swarm.ledger.pins import Review
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.utils.files.atomic import remove_temp_files
@@ -50,22 +51,22 @@ class ModelReplaced(Event, frozen=True):
     """A manifest has changed the model in a way that the node cannot undo. `pin` is the pinned file's path, if any."""
 
     is_important: ClassVar[bool] = True
-    reason: PinReason
+    is_wrong_sum: bool
     pin: str
 
     def describe(self) -> str:
-        if self.reason is PinReason.WRONG_SUM:
+        if self.is_wrong_sum:
             change = "a manifest has a model that is not the sum of its updates"
         else:
             change = "updates were discarded, by the admin key or in a race between sealers"
         if not self.pin:
             return f"{change}. This node has no pinned restore point"
-        return f"{change}. The model from before the first such change is pinned as {self.pin}"
+        return f"{change}. This node's newest pinned restore point is {self.pin}"
 
     def get_remedies(self) -> Sequence[Remedy]:
         if not self.pin:
             return ()
-        if self.reason is PinReason.WRONG_SUM:
+        if self.is_wrong_sum:
             return [Remedy("ask the admin to remove the sealer that has signed it", Task.REMOVE_SEALER)]
         return [
             Remedy("if the admin did not intend this, start a new run", Task.CONTINUE_RUN, path=self.pin),
@@ -127,14 +128,14 @@ class RestoreKeeper:
         with self._lock:
             try:
                 if self._is_due(replica):
-                    self._save(replica, None)
+                    self._save(replica, is_pinned=False)
             except StoreError as error:
                 self._report("could not save a restore point", get_problem(error))
 
     def _is_due(self, replica: Replica) -> bool:
         if not self._budget.num_slots or not replica.records.num_visible:
             return False
-        rotating = [point for point in list_points(self._folder) if point.pin_reason is None]
+        rotating = [point for point in list_points(self._folder) if not point.is_pinned]
         if not rotating:
             return True
         newest = rotating[-1]
@@ -150,58 +151,52 @@ class RestoreKeeper:
         except StoreCorrupt:
             return True
 
-    def _save(self, replica: Replica, pin_reason: PinReason | None) -> RestorePoint:
+    def _save(self, replica: Replica, *, is_pinned: bool) -> None:
         points = list_points(self._folder)
         number = 1 + max((point.number for point in points), default=0)
-        new = RestorePoint(self._folder, number, math.floor(self._context.clock.time_s()), pin_reason)
+        new = RestorePoint(self._folder, number, math.floor(self._context.clock.time_s()), is_pinned)
         expired = find_expired([*points, new], self._budget.periods_s)
         if len(points) >= self._budget.num_slots:  # Otherwise they stay until the new point is safe.
             _delete(expired)
         records_bytes = self._budget.max_records_bytes
-        if pin_reason in (None, PinReason.CAUGHT_UP):
+        if not is_pinned:
             records_bytes = min(records_bytes, ROTATING_RECORDS_BYTES)
-        if pin_reason is None:  # Filling the disk even for a moment can stop the node. Only a pin is worth that risk.
+            # Filling the disk even for a moment can stop the node. Only a pin is worth that risk.
             with os_errors("reading", self._folder):
                 check_space(self._folder, self._budget.max_sum_bytes + records_bytes)
         write_point(new.path, replica, records_bytes)
         _delete(expired)
         self._context.events.emit(RestorePointSaved(path=str(new.path)))
-        return new
 
     def _keep_old_model(self, old: Replica, review: Review) -> None:
         """Save what the next manifest or decision could destroy. The ledger calls this just before it takes effect."""
-        reason = review.pin_reason
+        is_harmful = review.is_wrong_sum or review.discards_updates
         is_joining = self._started_empty and not self._context.has_started.is_set()
-        if is_joining and reason in (None, PinReason.CAUGHT_UP):
+        if is_joining and not is_harmful:  # A new node takes every sum on trust, and has no model of its own to lose.
             return
         self.rotate(old)  # The node may have started too recently to have checked.
-        if reason is None:
-            return
-        with self._lock:
-            pin = self._find_pin(reason) or self._pin(old, reason)
-        if reason is not PinReason.CAUGHT_UP:
-            self._context.events.emit(ModelReplaced(reason=reason, pin="" if pin is None else str(pin.path)))
+        if review.needs_pin:
+            with self._lock:
+                self._pin(old)
+        if is_harmful:
+            pins = list_pins(self._folder)
+            path = str(pins[-1].path) if pins else ""
+            self._context.events.emit(ModelReplaced(is_wrong_sum=review.is_wrong_sum, pin=path))
 
-    def _find_pin(self, reason: PinReason) -> RestorePoint | None:
-        """Return the existing pin that a change for this reason must not replace."""
-        for point in list_points(self._folder):
-            is_serious = point.pin_reason in (PinReason.WRONG_SUM, PinReason.DISCARDED_UPDATES)
-            if is_serious or point.pin_reason is reason:
-                return point
-        return None
-
-    def _pin(self, old: Replica, reason: PinReason) -> RestorePoint | None:
+    def _pin(self, old: Replica) -> None:
         if not self._budget.num_slots or not old.records.num_visible:
-            return None
+            return
+        pins = list_pins(self._folder)
+        if self._ledger.sum_check.wrong is not None and len(pins) >= PIN_SLOTS:
+            return  # This model is known to be forged, and must not replace the pin from before the forgery.
         try:
-            return self._save(old, reason)
+            self._save(old, is_pinned=True)
         except StoreError as error:
             self._report("could not save the model before it was replaced", get_problem(error))
-        # Renaming needs no space, so the newest point stands in for it.
-        rotating = [point for point in list_points(self._folder) if point.pin_reason is None]
-        with contextlib.suppress(StoreError):
-            return rotating[-1].set_pin(reason) if rotating else None
-        return None
+            points = list_points(self._folder)
+            if points and not pins:  # Renaming needs no space, so the newest point stands in for the first pin.
+                with contextlib.suppress(StoreError):
+                    points[-1].set_pinned(True)
 
     def _report(self, summary: str, reason: str, path: str = "") -> None:
         self._context.events.emit(ImportantFailure(peer=path, summary=summary, reason=reason))

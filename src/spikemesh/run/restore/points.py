@@ -1,10 +1,10 @@
 """List a node's restore points, and decide which of them to keep.
 
 The file names are the only state, so there is no index that could be damaged. A name has the point's number, its time
-in UTC, and the reason if it is pinned:
+in UTC, and whether it is pinned:
 
     restore-points/0007-20260314T090000Z.zip
-    restore-points/0008-20260314T091502Z-wrong-sum.zip
+    restore-points/0008-20260314T091502Z-pinned.zip
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import contextlib
 import math
 import re
 import zipfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from itertools import groupby
@@ -22,7 +22,6 @@ from pathlib import Path
 import msgspec
 
 from spikemesh.errors import StoreCorrupt, TicketError
-from spikemesh.swarm.ledger.pin_reason import PinReason
 from spikemesh.utils.files.atomic import fsync_path
 from spikemesh.utils.files.os_errors import os_errors
 
@@ -39,13 +38,13 @@ POINTS_PER_PERIOD = 2
 """A node keeps the first point of this period and of the one before it, so one of them is a whole period old."""
 
 PIN_SLOTS = 2
-"""There is room for one pin that catching up has caused, and for one that a wrong sum or discarded updates have."""
+"""A node keeps its oldest pin and its newest one."""
 
 MIN_RECORDS_BYTES = 16_000_000
 """Every slot has at least this much room for the list of updates, besides the largest possible sum."""
 
 _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
-_NAME = re.compile(rf"([0-9]+)-([0-9]{{8}}T[0-9]{{6}}Z)(?:-({'|'.join(PinReason)}))?\.zip")
+_NAME = re.compile(r"([0-9]+)-([0-9]{8}T[0-9]{6}Z)(-pinned)?\.zip")
 
 
 class Summary(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,18 +63,19 @@ class RestorePoint:
         folder: The node's folder.
         number: Orders the node's restore points, even if its clock has been changed.
         time_s: The Unix time at which it was saved, by the node's clock.
-        pin_reason: Why it stays until its owner releases it. None if it rotates.
+        is_pinned: Whether it is the model from before a change that the node could not recompute. Such a point does
+            not expire with time.
     """
 
     folder: Path
     number: int
     time_s: int
-    pin_reason: PinReason | None = None
+    is_pinned: bool = False
 
     @property
     def path(self) -> Path:
         time = datetime.fromtimestamp(self.time_s, UTC).strftime(_TIME_FORMAT)
-        suffix = "" if self.pin_reason is None else f"-{self.pin_reason}"
+        suffix = "-pinned" if self.is_pinned else ""
         return self.folder / FOLDER_NAME / f"{self.number:04d}-{time}{suffix}.zip"
 
     def read_summary(self) -> Summary:
@@ -83,9 +83,9 @@ class RestorePoint:
         with open_point(self.path) as archive:
             return read_summary(archive)
 
-    def set_pin(self, reason: PinReason | None) -> RestorePoint:
+    def set_pinned(self, is_pinned: bool) -> RestorePoint:
         """Pin or release this point by renaming its file, and return it under the new name."""
-        renamed = replace(self, pin_reason=reason)
+        renamed = replace(self, is_pinned=is_pinned)
         with os_errors("renaming", self.path):
             self.path.rename(renamed.path)
             fsync_path(renamed.path.parent)
@@ -139,12 +139,12 @@ def _parse_name(folder: Path, name: str) -> RestorePoint | None:
     match = _NAME.fullmatch(name)
     if match is None:
         return None
-    number, time, reason = match.groups()
+    number, time, pin_suffix = match.groups()
     try:
         time_s = math.floor(datetime.strptime(time, _TIME_FORMAT).replace(tzinfo=UTC).timestamp())
     except ValueError:
         return None
-    point = RestorePoint(folder, int(number), time_s, None if reason is None else PinReason(reason))
+    point = RestorePoint(folder, int(number), time_s, is_pinned=pin_suffix is not None)
     return point if point.path.name == name else None
 
 
@@ -161,42 +161,41 @@ def get_run_folder(source: Path) -> Path:
 
 
 def refuse_stray_point(source: Path) -> None:
-    """Raise `TicketError` if `source` is a restore point that has been copied out of its node's folder."""
+    """Raise `TicketError` if `source` is a restore point that is outside a node's folder."""
     if (get_run_folder(source) / "genesis.msgpack").is_file():
         return
     with contextlib.suppress(OSError, zipfile.BadZipFile), zipfile.ZipFile(source) as archive:
         if SUMMARY in archive.namelist():
             raise TicketError(
-                f"{source} is a restore point, which needs the initial weights of its run. Copy it back into "
-                f"{FOLDER_NAME}/ in the folder of any node of that run, and pass that path."
+                f"{source} is a restore point, which needs the initial weights of its run. Copy it to "
+                f"{FOLDER_NAME}/copy.zip in the folder of any node of that run, and pass that path."
             )
 
 
-def find_pin(points: Iterable[RestorePoint]) -> RestorePoint | None:
-    """Return the pinned point. One that only catching up has caused gives way to the other, but is kept too."""
-    pins = [point for point in points if point.pin_reason is not None]
-    return min(pins, key=lambda point: point.pin_reason is PinReason.CAUGHT_UP, default=None)
+def list_pins(folder: Path) -> list[RestorePoint]:
+    """Return the pinned restore points in a node's folder, oldest first."""
+    return [point for point in list_points(folder) if point.is_pinned]
 
 
 def release_pins(folder: Path) -> list[RestorePoint]:
     """Let the pinned points of a node rotate like the others, and return them. The node may be running."""
-    return [point.set_pin(None) for point in list_points(folder) if point.pin_reason is not None]
+    return [pin.set_pinned(False) for pin in list_pins(folder)]
 
 
 def find_expired(points: Sequence[RestorePoint], periods_s: Sequence[int]) -> list[RestorePoint]:
-    """Return the points that are neither pinned nor the first of one of the last two hours, days or weeks.
+    """Return those of `points`, which are ordered from oldest to newest, that a node no longer keeps."""
+    # The oldest pin is safe from any number of later manifests. The newest one covers the latest change.
+    pins = [point for point in points if point.is_pinned]
+    kept = {pins[0], pins[-1]} if pins else set()
 
-    As in restic, only periods that have a point count. An absence or a jump of the clock therefore costs one step.
-    """
-    rotating = [point for point in points if point.pin_reason is None]
-    kept = set()
+    # Of the others, keep the first of each of the last two hours, days and weeks. As in restic, only periods that have
+    # a point count, so an absence or a jump of the clock costs one step.
+    rotating = [point for point in points if not point.is_pinned]
     for period_s in periods_s:
-        kept.update(_list_first_of_each_period(rotating, period_s)[-POINTS_PER_PERIOD:])
-    return [point for point in rotating if point not in kept]
-
-
-def _list_first_of_each_period(points: Sequence[RestorePoint], period_s: int) -> list[RestorePoint]:
-    return [next(group) for _, group in groupby(points, key=lambda point: point.time_s // period_s)]
+        periods = groupby(rotating, key=lambda point: point.time_s // period_s)
+        first_points = [next(group) for _, group in periods]
+        kept.update(first_points[-POINTS_PER_PERIOD:])
+    return [point for point in points if point not in kept]
 
 
 @contextlib.contextmanager

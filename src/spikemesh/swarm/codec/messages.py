@@ -7,7 +7,6 @@
     GetBlob          BlobPart        fetch a byte range of a blob
     GetPartHashes    PartHashes      fetch hashes for verifying each part of a large blob on arrival
     Submission       Verdict         ask a sealer to validate a guest's update
-    GetPoints        Points          list a member's restore points, which can then be fetched like blobs
     any request      Refusal         decline the request
 
 The type annotations limit the size or range of most fields, and `decode_message` checks the rest. Code that handles a
@@ -50,7 +49,6 @@ MAX_MESSAGE_BYTES = MAX_PART_BYTES + (64 << 10)
 MAX_ADDRESSES = 16
 MAX_PEERS = 64
 MAX_PARTS = 1 << 16
-MAX_POINTS = 16
 MAX_TEXT_CHARS = 1024
 
 URL_CHARS = frozenset(map(chr, range(33, 127)))
@@ -160,30 +158,6 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, tag="verdict"):
     reason: Annotated[str, Meta(max_length=MAX_TEXT_CHARS)] = ""
 
 
-class GetPoints(msgspec.Struct, frozen=True, kw_only=True, tag="get_points"):
-    """Requests a node's restore points. A sender that is no member needs a proof made with the admin key."""
-
-    admin_proof: Proof | None = None
-
-
-class PointInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """The sender's claims about one of its restore points. `hash` and `num_bytes` are those of the file."""
-
-    number: Counter
-    time_s: Counter
-    num_updates: Counter
-    pin_reason: Literal["caught-up", "wrong-sum", "discarded-updates"] | None = None
-    hash: Hash
-    num_bytes: Annotated[int, Meta(ge=1, le=MAX_BLOB_BYTES)]
-
-
-class Points(msgspec.Struct, frozen=True, kw_only=True, tag="points"):
-    """A node's restore points, oldest first, and the sealer whose sum it has found wrong, if any."""
-
-    points: Annotated[tuple[PointInfo, ...], Meta(max_length=MAX_POINTS)]
-    wrong_sum_signer: Id | None = None
-
-
 class Refusal(msgspec.Struct, frozen=True, kw_only=True, tag="refusal"):
     """Declines a request. `reason` is a machine-readable code, and `text` is a human-readable explanation."""
 
@@ -218,8 +192,6 @@ _NonSyncMessage = (
     | PartHashes
     | Submission
     | Verdict
-    | GetPoints
-    | Points
     | Refusal
 )
 Message = _NonSyncMessage | SyncMessage
@@ -264,9 +236,6 @@ def decode_message(data: bytes) -> Message:
             if message.address is not None:
                 check_peer(message.address)
             return _check_greeting(message)
-        case GetPoints():
-            for problem in check_proof(message.admin_proof):
-                raise InvalidData(problem)
         case BlobPart() if len(message.data) > message.total_bytes:
             raise InvalidData(f"a part of {len(message.data)} bytes exceeds its {message.total_bytes}-byte blob")
     return message

@@ -342,7 +342,7 @@ class Ledger:
         # Check the new sum, and give the node a chance to save its old model as a restore point.
         review = review_change(old, replica, self.sum_check, self.store.blobs.has, self.sums.load_delta)
         if self.is_damaged:  # The old replica is empty, so it neither confirms the new one nor is worth keeping.
-            review = Review(None, SumCheck(wrong=self.sum_check.wrong, num_unchecked=len(records.manifest.history)))
+            review = Review(SumCheck(wrong=self.sum_check.wrong, num_unchecked=len(records.manifest.history)))
         else:
             self.before_change(old, review)
 

@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
 from spikemesh.swarm.crdt import Accumulator, Rank, Record, RecordSet, Replica, iter_terms
 from spikemesh.swarm.crdt.replica import DeltaLoader
-from spikemesh.swarm.ledger.pin_reason import PinReason
 
 MAX_IN_FLIGHT_SHARE = 0.01
 """A ban or a rollback also drops the updates that were still on their way. So few of them are not worth the pin."""
@@ -45,10 +44,24 @@ class SumCheck(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Review(NamedTuple):
-    """Why the old model must be kept, or None if the change is routine, and what the node knows afterward."""
+    """The result of checking a change of the model against this node's own deltas.
 
-    pin_reason: PinReason | None
+    Attributes:
+        sum_check: What the node knows after the change.
+        is_wrong_sum: The node has all deltas of the change, and the signed sum is not their sum.
+        discards_updates: The change removes updates that the node could not add again, or most of the model's updates.
+        is_unchecked: The node takes the new sum on trust, as it does when it lacks deltas after an absence.
+    """
+
     sum_check: SumCheck
+    is_wrong_sum: bool = False
+    discards_updates: bool = False
+    is_unchecked: bool = False
+
+    @property
+    def needs_pin(self) -> bool:
+        """Whether the old model must be kept, because the node could not compute it again after the change."""
+        return self.is_wrong_sum or self.discards_updates or self.is_unchecked
 
 
 def review_change(
@@ -63,12 +76,14 @@ def review_change(
         check = replace(check, wrong=None)
     if is_different and not is_restored:
         wrong = check.wrong or WrongSum(manifest.body.signer, manifest.rank)
-        return Review(PinReason.WRONG_SUM, replace(check, wrong=wrong))
-    if expected is None or is_different:  # No signature covers the sum in a restore point.
+        return Review(replace(check, wrong=wrong), is_wrong_sum=True)
+
+    # A return to a restore point may change the sum in any way, because it may be undoing a forgery.
+    is_unchecked = expected is None or is_different
+    if is_unchecked:
         check = replace(check, num_unchecked=manifest.body.num_updates)
-    if is_different or _discards_updates(old.records, new.records, has_blob):
-        return Review(PinReason.DISCARDED_UPDATES, check)
-    return Review(PinReason.CAUGHT_UP if expected is None else None, check)
+    discards_updates = is_different or _discards_updates(old.records, new.records, has_blob)
+    return Review(check, discards_updates=discards_updates, is_unchecked=is_unchecked)
 
 
 def _recompute(

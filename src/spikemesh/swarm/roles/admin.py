@@ -8,9 +8,9 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from spikemesh.errors import BlobMissing, InvalidData, ModerationError, StoreCorrupt
-from spikemesh.swarm.codec import sign_decision, sign_proof
+from spikemesh.swarm.codec import sign_decision
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, count_roster_bytes
-from spikemesh.swarm.crdt import BlobRef, Proof, RecordSet, Replica
+from spikemesh.swarm.crdt import BlobRef, RecordSet, Replica
 from spikemesh.swarm.crdt.moderation import Action, AddInvite, Draft, decide, decide_restore
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.pins import SumCheck
@@ -32,10 +32,6 @@ class Admin:
         self._context = context
         self._ledger = context.ledger
         self._key = key
-
-    def sign_proof(self) -> Proof:
-        """Return the proof that this node has the admin key. It admits nobody, because that key is no invite."""
-        return sign_proof(self._ledger.run_id, self._context.identity.id, self._key.private_key)
 
     async def apply(self, action: Action | None, earlier: Replica | None = None, *, force: bool = False) -> Change:
         """Sign a decision, store it, and announce it to peers and buckets.

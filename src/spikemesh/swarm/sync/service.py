@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import Protocol
 from weakref import WeakValueDictionary
 
 from blake3 import blake3
@@ -29,11 +28,8 @@ from spikemesh.swarm.codec import (
     Welcome,
     encode_genesis,
     encode_message,
-    is_valid_proof,
 )
-from spikemesh.swarm.codec.messages import GetPoints, PointInfo, Points
 from spikemesh.swarm.crdt import SyncMessage
-from spikemesh.swarm.ledger.store_protocol import BlobStorage
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.gossip import GossipBackend
 from spikemesh.swarm.sync.peers import PeerTable, to_peer_info
@@ -54,15 +50,6 @@ MAX_CACHED_PART_HASHES = 1 << 18
 
 MAX_NON_MEMBER_THREADS = 2
 """Non-members get only this many of the threads that also serve members and update the ledger."""
-
-
-class PointSource(Protocol):
-    """A node's restore points. Those that `describe` has listed can be read like blobs."""
-
-    def describe(self) -> tuple[PointInfo, ...]: ...
-    def has(self, digest: bytes) -> bool: ...
-    def size(self, digest: bytes) -> int: ...
-    def read_range(self, digest: bytes, offset: int, length: int) -> bytes: ...
 
 
 class DeferredHandler:
@@ -87,7 +74,7 @@ class DeferredHandler:
 
 
 class Service:
-    """The request handler of a running node. Set `points` to offer restore points."""
+    """The request handler of a running node."""
 
     def __init__(self, context: NodeContext, gossip: GossipBackend, peers: PeerTable) -> None:
         self._context = context
@@ -99,8 +86,6 @@ class Service:
         self._part_lists: dict[bytes, PartHashes] = {}
         self._num_cached_hashes = 0
         self._hashing_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
-        self._points_lock = asyncio.Lock()
-        self.points: PointSource | None = None
 
     async def __call__(self, peer_id: bytes, request: bytes) -> bytes:
         """Decode a peer's request and return the encoded reply."""
@@ -134,8 +119,6 @@ class Service:
                 return GenesisReply(data=encode_genesis(self._ledger.genesis))
             case Submission():
                 return self._submit(peer_id, message)
-            case GetPoints():
-                return await self._list_points(peer_id, message)
             case _:
                 return Refusal(reason="kind", text=f"a {type(message).__name__} is not a request")
 
@@ -175,27 +158,10 @@ class Service:
         peers = (self._peers.get(key) for key in keys if key not in exclude)
         return [peer.own_address for peer in peers if peer is not None and peer.own_address is not None]
 
-    async def _list_points(self, peer_id: bytes, request: GetPoints) -> Message:
-        ledger = self._ledger
-        proof = request.admin_proof
-        claims_admin = proof is not None and proof.invite == ledger.genesis.admin
-        is_admin = proof is not None and claims_admin and is_valid_proof(proof, ledger.run_id, peer_id)
-        if not (is_admin or self._peers.is_member(peer_id)):
-            return Refusal(reason="not member", text="only members and the admin may list restore points")
-        async with self._points_lock:
-            points = () if self.points is None else await self._offload(self.points.describe)
-        wrong = ledger.sum_check.wrong
-        return Points(points=points, wrong_sum_signer=None if wrong is None else wrong.signer)
-
-    def _find_holder(self, digest: bytes) -> BlobStorage | PointSource:
-        if self.points is not None and self.points.has(digest):
-            return self.points
-        return self._ledger.store.blobs
-
     def _read_part(self, request: GetBlob) -> Message:
         length = min(request.length, MAX_PART_BYTES)
         try:
-            blobs = self._find_holder(request.hash)
+            blobs = self._ledger.store.blobs
             return BlobPart(
                 data=blobs.read_range(request.hash, request.offset, length), total_bytes=blobs.size(request.hash)
             )
@@ -224,7 +190,7 @@ class Service:
             self._num_cached_hashes -= len(oldest.hashes)
 
     def _hash_parts(self, digest: bytes) -> PartHashes:
-        blobs = self._find_holder(digest)
+        blobs = self._ledger.store.blobs
         num_bytes = blobs.size(digest)
         hashes = []
         whole = blake3()

@@ -16,7 +16,6 @@ from spikemesh.swarm.crdt import Guest, Record
 from spikemesh.swarm.crdt.audit import RemovalLost, ResetPending, SealerNotRemoved, audit
 from spikemesh.swarm.crdt.moderation import MAX_SAMPLED
 from spikemesh.swarm.identity import Identity
-from spikemesh.swarm.ledger.pin_reason import PinReason
 from spikemesh.swarm.node import Node
 from tests.support.sim.fixtures import ADMIN_KEY, peer_id
 from tests.support.sim.membership.oracle import Oracle, View
@@ -104,7 +103,7 @@ def _check_losses(oracle: Oracle, switch: Switch) -> Iterator[str]:
         record = oracle.records[record_id]
         if qualifies(oracle, record, after):
             expect(record.body.delta_hash not in switch.blobs, "invariant 7: a node has dropped an update that counts")
-            expect(switch.review.pin_reason is not None, "invariant 7: a node has lost an update without a report")
+            expect(switch.review.needs_pin, "invariant 7: a node has lost an update without a report")
             yield "loss in a race"
 
 
@@ -128,7 +127,7 @@ def _check_report_of_sum(oracle: Oracle, switch: Switch) -> Iterator[str]:
     changed = set(before.counting).symmetric_difference(after.counting)
     can_check = all(oracle.records[record_id].body.delta_hash in switch.blobs for record_id in changed)
     is_wrong = not np.array_equal(oracle.compute_error(before), oracle.compute_error(after))
-    is_reported = switch.review.pin_reason is PinReason.WRONG_SUM
+    is_reported = switch.review.is_wrong_sum
     expect(is_reported == (can_check and is_wrong), "a node has missed a wrong sum, or reported a right one")
     if is_reported:
         yield "reported sum"

@@ -195,7 +195,7 @@ class World:
 
         def start_switch(old: Replica, review: Review) -> None:
             started.append((View.copy(old), frozenset(ledger.store.blobs.hashes()), review))
-            if review.pin_reason is not None:
+            if review.needs_pin:
                 self._pin(old)
 
         def finish_switch(_old: RecordSet, _new: RecordSet) -> None:

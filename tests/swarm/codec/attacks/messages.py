@@ -12,7 +12,6 @@ PEER_ID = b"\x01" * 32
 PEER = {"id": PEER_ID, "addresses": ["127.0.0.1:4000"], "relay_url": None}
 RESET = [0, 0, HASH]
 SYNC = {"roster_digest": HASH, "rank": [RESET, 0, HASH], "set_digest": HASH, "accumulator_digest": HASH}
-POINT = {"number": 1, "time_s": 0, "num_updates": 0, "hash": HASH, "num_bytes": 1}
 MIB = 1 << 20
 
 
@@ -92,11 +91,6 @@ def _invalid_messages() -> Iterator[tuple[str, dict[str, Any]]]:
     for proof in ([HASH, bytes(63)], [HASH, bytes(MIB)], [bytes(MIB), bytes(64)], [HASH], [HASH, bytes(64), 0]):
         yield "hello", {"proof": proof, "run_id": HASH, "address": PEER}
         yield "welcome", {"proof": proof, "peers": []}
-        yield "get_points", {"admin_proof": proof}
-    for change in ({"number": -1}, {"time_s": 1 << 49}, {"pin_reason": "x"}, {"hash": b""}, {"num_bytes": 0}):
-        yield "points", {"points": [{**change, **POINT, **change}]}
-    yield "points", {"points": [POINT] * 17}
-    yield "points", {"wrong_sum_signer": HASH[1:], "points": []}
     yield "submission", {"record": b""}
     yield "submission", {"record": bytes(1025)}
     yield "verdict", {"state": "maybe"}

@@ -106,7 +106,7 @@ class Folder:
         review = review_change(self.replica, replica, self.sum_check, deltas.__contains__, load_delta)
         kept = (*manifest.history.recent[-ARCHIVE:], *records.tail.values())
         kept_deltas = deltas.intersection(record.body.delta_hash for record in kept)
-        return Folder(replica, kept_deltas, review.sum_check, was_pinned=review.pin_reason is not None)
+        return Folder(replica, kept_deltas, review.sum_check, was_pinned=review.needs_pin)
 
     def compute_sum(self, draft: Manifest) -> int:
         """Return the sum that `draft` seals. Raise `ModerationError` if that needs a delta that is not stored."""

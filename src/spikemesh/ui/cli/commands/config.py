@@ -41,8 +41,8 @@ def config(
         bool,
         typer.Option(
             "--release-pins",
-            help="Release the node's pinned restore points, so that it can pin the next change. They then rotate like "
-            "the others, and are usually deleted when the next one is saved.",
+            help="Release the node's pinned restore points, once you know that the model is good. They then rotate "
+            "like the others, and are usually deleted when the next one is saved.",
         ),
     ] = False,
 ) -> None:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from spikemesh.run.admin.commands import Confirm
     from spikemesh.run.admin.outcome import Outcome
 
-MEMBER_POINT_HINT = "See `spikemesh admin points`, and `--restore` of `spikemesh admin sealer`"
+MEMBER_POINT_HINT = "Ask for the file, and pass it to `--restore` of `spikemesh admin sealer`"
 
 
 def format_time_since(time_s: float) -> str:

@@ -9,16 +9,9 @@ from pathlib import Path
 import msgspec
 
 from spikemesh.errors import StoreError
-from spikemesh.run.restore.points import RestorePoint, find_pin, list_points
-from spikemesh.swarm.ledger.pin_reason import PinReason
+from spikemesh.run.restore.points import RestorePoint, list_points
 from spikemesh.ui.display.health import format_age
 from spikemesh.utils.units import format_count, quote_path
-
-CHANGES = {
-    PinReason.CAUGHT_UP: "before this node caught up without the deltas",
-    PinReason.WRONG_SUM: "before a wrong sum was signed",
-    PinReason.DISCARDED_UPDATES: "before updates were discarded",
-}
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,7 +20,6 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     path: str
     time_s: int
     is_pinned: bool
-    pin_reason: PinReason | None
     digest: str | None
     num_updates: int | None
 
@@ -38,11 +30,10 @@ def list_restore_points(folder: Path, damaged_numbers: Collection[int]) -> list[
     Reading them whole would take too long, so most damage is known only from the node's `damaged_numbers`.
     """
     points = list_points(folder)
-    pin = find_pin(points)
-    return [_make_entry(point, is_pinned=point == pin, is_damaged=point.number in damaged_numbers) for point in points]
+    return [_make_entry(point, is_damaged=point.number in damaged_numbers) for point in points]
 
 
-def _make_entry(point: RestorePoint, *, is_pinned: bool, is_damaged: bool) -> Entry:
+def _make_entry(point: RestorePoint, *, is_damaged: bool) -> Entry:
     try:
         summary = None if is_damaged else point.read_summary()
     except StoreError:
@@ -50,8 +41,7 @@ def _make_entry(point: RestorePoint, *, is_pinned: bool, is_damaged: bool) -> En
     return Entry(
         path=str(point.path),
         time_s=point.time_s,
-        is_pinned=is_pinned,
-        pin_reason=point.pin_reason,
+        is_pinned=point.is_pinned,
         digest=None if summary is None else summary.digest,
         num_updates=None if summary is None else summary.num_updates,
     )
@@ -65,18 +55,16 @@ def build_restore_rows(folder: Path, entries: Sequence[Entry]) -> Iterator[tuple
     for index, entry in enumerate(reversed(entries)):
         yield "restore points" if index == 0 else "", entry.path
         yield "", f"  {_describe(entry)}"
-    for entry in entries:
-        if entry.is_pinned and entry.pin_reason is not PinReason.CAUGHT_UP:
-            yield "warning", "If the pinned change was intended, or has been undone, release the pin:"
-            yield "", f"  spikemesh config {quote_path(folder)} --release-pins"
-            yield "", "If the admin has lost control of the run, start a new one from a good model:"
-            yield "", f"  spikemesh init NEW --from {quote_path(entry.path)}"
+    if any(entry.is_pinned for entry in entries):
+        yield "pins", "If the current model is good, release the pins:"
+        yield "", f"  spikemesh config {quote_path(folder)} --release-pins"
+        yield "", "If it is not, send a good restore point to the admin, or start a new run:"
+        yield "", "  spikemesh init NEW --from POINT"
 
 
 def _describe(entry: Entry) -> str:
     contents = "damaged" if entry.num_updates is None else format_count(entry.num_updates, "update")
     details = [contents, format_age(max(0.0, time.time() - entry.time_s))]
-    if entry.pin_reason is not None:
-        state = "pinned" if entry.is_pinned else "kept from"
-        details.append(f"{state} {CHANGES[entry.pin_reason]}")
+    if entry.is_pinned:
+        details.append("pinned before a change that this node could not recompute")
     return ", ".join(details)

@@ -3,11 +3,11 @@
 import typer
 
 from spikemesh.ui.cli.arguments import Subcommand
-from spikemesh.ui.cli.commands.admin import ban, invite, log, members, points, retract, rollback, sealer, sync
+from spikemesh.ui.cli.commands.admin import ban, invite, log, members, retract, rollback, sealer, sync
 
 admin = typer.Typer(
     help="Invite members and moderate a run.\n\n"
-    "Any member can run `members`, `log`, `points` and `sync`. The other commands need the run's admin key.",
+    "Any member can run `members`, `log` and `sync`. The other commands need the run's admin key.",
     no_args_is_help=True,
 )
 
@@ -16,7 +16,6 @@ for command in (
     sealer.sealer,
     members.members,
     log.log,
-    points.points,
     ban.ban,
     retract.retract,
     rollback.rollback,

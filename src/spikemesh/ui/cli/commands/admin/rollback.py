@@ -20,7 +20,7 @@ def rollback(
         typer.Argument(
             metavar="UPDATE",
             help="The first update to remove, as an ID from `spikemesh admin log`. Or a restore point: a path from "
-            "`spikemesh status`, or a member's point from `spikemesh admin points`.",
+            "`spikemesh status`, or a file that a member has sent you.",
         ),
     ],
     force: Annotated[bool, OUTDATED_OPTION] = False,
@@ -39,7 +39,7 @@ def rollback(
     Examples:
       spikemesh admin rollback my-run 9b1de4a07c
       spikemesh admin rollback my-run my-run/restore-points/0007-20260314T090000Z.zip
-      spikemesh admin rollback my-run ecfccbd4b6:7
+      spikemesh admin rollback my-run from-alice.zip --dry-run
     """
     from spikemesh.run.admin import commands
 

@@ -28,8 +28,8 @@ def sealer(
         str | None,
         typer.Option(
             metavar="POINT",
-            help="With --remove, also return to this restore point: a path from `spikemesh status`, or a member's "
-            "point from `spikemesh admin points`.",
+            help="With --remove, also return to this restore point: a path from `spikemesh status`, or a file that a "
+            "member has sent you.",
         ),
     ] = None,
     force: Annotated[bool, OUTDATED_OPTION] = False,
@@ -47,7 +47,7 @@ def sealer(
     Examples:
       spikemesh admin sealer my-run 3fa85c01d2
       spikemesh admin sealer my-run 3fa85c01d2 --remove
-      spikemesh admin sealer my-run 3fa85c01d2 --remove --restore ecfccbd4b6:7
+      spikemesh admin sealer my-run 3fa85c01d2 --remove --restore from-alice.zip
     """
     if not remove and (restore is not None or force):
         raise typer.BadParameter("--restore and --force apply only with --remove.")
