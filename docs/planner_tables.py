@@ -52,10 +52,10 @@ def render_saturation() -> str:
 
 
 def render_settings() -> str:
-    base = load_preset("base")
+    base = load_preset("25m")
     short = {"train.inner_steps": base.train.inner_steps, "train.batch_size": base.train.batch_size}
     dense = {"outer.topk_fraction": base.outer.topk_fraction}
-    settings = {"`10b`": {}, "Updates of `base`": dense, "Rounds of `base`": short, "Both": short | dense}
+    settings = {"`10b`": {}, "Updates of `25m`": dense, "Rounds of `25m`": short, "Both": short | dense}
     return _format_plans("settings", {name: _plan(overrides) for name, overrides in settings.items()})
 
 

@@ -108,12 +108,12 @@ def test_init_from_file_uses_the_closest_preset(trained: Any, tmp_path: Path, ru
     assert RunFolder(tmp_path / "new").read_genesis().train == load_preset("tiny").train.to_dict()
     for name in PRESET_NAMES:
         assert find_closest_preset(load_preset(name, {"model.shuffle_seed": 5}).model) == name
-    assert find_closest_preset(load_preset("base", {"model.d_model": 512}).model) == "base"
+    assert find_closest_preset(load_preset("25m", {"model.d_model": 512}).model) == "25m"
 
 
 @pytest.mark.parametrize(
     ("preset", "seq_len", "expected_length"),
-    [("tiny", 32, 32), ("tiny", 65_536, 256), ("base", 256, 256), ("1b", 256, 147)],
+    [("tiny", 32, 32), ("tiny", 65_536, 256), ("25m", 256, 256), ("1b", 256, 147)],
 )
 def test_the_calibration_sample_is_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, preset: str, seq_len: int, expected_length: int

@@ -61,7 +61,7 @@ def test_large_presets_suit_200_workers_at_home(preset: str) -> None:
     assert plan(preset, {"outer.topk_fraction": 0.25}, mbit=20).bottleneck == "network"
 
 
-@pytest.mark.parametrize("preset", ["base", "1b", "1b-deep", "10b"])
+@pytest.mark.parametrize("preset", ["25m", "1b", "1b-deep", "10b"])
 def test_the_formula_is_close_to_the_counted_speed(preset: str) -> None:
     config, train_config, _ = load_preset(preset)
     guessed = train_config.batch_size * train_config.seq_len / T4.estimate_s(guess_costs(config, train_config))

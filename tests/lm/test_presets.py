@@ -127,8 +127,8 @@ INVALID_OPTIONS = [
     ("--set model.d_model=64 --set model.d_model=65", "model.d_model is given twice"),
     ("--set train.num_rounds=5 --rounds 5", "rounds and train.num_rounds set the same value"),
     ("--rounds 0", "num_rounds = 0: Expected `int` >= 1"),
-    ("--preset large", "one of 10b, 1b, 1b-deep, base, nano, storybook, tiny, or pass"),
-    ("--preset .", "one of 10b, 1b, 1b-deep, base, nano, storybook, tiny, or pass"),
+    ("--preset large", "one of 10b, 1b, 1b-deep, 25m, nano, storybook, tiny, or pass"),
+    ("--preset .", "one of 10b, 1b, 1b-deep, 25m, nano, storybook, tiny, or pass"),
 ]
 
 

@@ -20,7 +20,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.parametrize(
-    ("name", "overrides"), [("tiny", {}), ("nano", {}), ("base", {"model.d_model": 320, "model.d_ff": 512})]
+    ("name", "overrides"), [("tiny", {}), ("nano", {}), ("25m", {"model.d_model": 320, "model.d_ff": 512})]
 )
 def test_estimate_matches_the_built_model(name: str, overrides: dict[str, int], tmp_path: Path) -> None:
     preset = load_preset(name, overrides)

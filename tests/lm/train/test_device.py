@@ -66,7 +66,7 @@ class Machine:
             "10b",
             "cuda, fp16, micro-batch 2, activation checkpointing, fused kernels",
         ),
-        (Machine(gpu="cuda"), "base", "cuda, fp16, micro-batch 8"),
+        (Machine(gpu="cuda"), "25m", "cuda, fp16, micro-batch 8"),
     ],
 )
 def test_automatic_choices(machine: Machine, preset: str, expected: str) -> None:
@@ -141,7 +141,7 @@ def test_impossible_requests_are_refused(machine: Machine, options: dict[str, st
 
 
 @pytest.mark.parametrize("allow_fused", [False, True])
-@pytest.mark.parametrize("preset", ["base", "1b", "10b"])
+@pytest.mark.parametrize("preset", ["25m", "1b", "10b"])
 def test_the_planner_assumes_the_plan_of_a_t4(preset: str, allow_fused: bool) -> None:
     config, train_config, _ = load_preset(preset, {"train.batch_size": 64, "train.seq_len": 512})
     t4 = Machine(gpu="cuda", gpu_gb=T4.free_bytes / 1e9, has_triton=True)

@@ -114,10 +114,10 @@ def test_1b_fits_a_t4_and_the_estimate_matches_live_tensors(checkpointing: bool)
 
 
 @pytest.mark.parametrize(
-    ("preset", "overrides"), [("base", {"model.num_layers": 2}), ("1b-deep", {"model.num_layers": 6})]
+    ("preset", "overrides"), [("25m", {"model.num_layers": 2}), ("1b-deep", {"model.num_layers": 6})]
 )
 def test_estimate_matches_live_tensors_of_other_models(preset: str, overrides: dict[str, int]) -> None:
-    """`base` searches earlier sequences with its copy head, and `1b-deep` has no gate."""
+    """`25m` searches earlier sequences with its copy head, and `1b-deep` has no gate."""
     config, train_config, _ = load_preset(preset, {"train.batch_size": 256, "train.seq_len": 16, **overrides})
     plan = DevicePlan(device="meta", precision="fp16", micro_batch=256)
     # A single step does not carry states.
@@ -125,7 +125,7 @@ def test_estimate_matches_live_tensors_of_other_models(preset: str, overrides: d
     assert estimate == pytest.approx(count_peak_bytes(config, train_config, plan), rel=0.1)
 
 
-@pytest.mark.parametrize(("preset", "checkpointing"), [("1b", False), ("1b", True), ("base", False), ("1b-deep", True)])
+@pytest.mark.parametrize(("preset", "checkpointing"), [("1b", False), ("1b", True), ("25m", False), ("1b-deep", True)])
 def test_estimate_matches_live_tensors_of_the_fused_step(preset: str, checkpointing: bool) -> None:
     config, train_config, _ = load_preset(preset, {"model.num_layers": 3, "train.tbptt_sequences": 1})
     plan = DevicePlan(device="meta", precision="fp16", micro_batch=16, checkpointing=checkpointing, fused=True)

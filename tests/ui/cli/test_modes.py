@@ -14,7 +14,7 @@ REFUSALS = {
     "dashboard run --force": "--force applies only with --report",
     "dashboard run --report a.html --bind 127.0.0.1:0": "--bind cannot be combined with --report",
     "config run --new-identity --unset relay": "--unset cannot be combined with --new-identity",
-    "doctor --preset base": "--preset applies only with --bench",
+    "doctor --preset 25m": "--preset applies only with --bench",
     "doctor --device cpu": "--device applies only with --bench",
     "doctor --precision fp32": "--precision applies only with --bench",
     "doctor --micro-batch 0": "--micro-batch applies only with --bench",

@@ -57,7 +57,7 @@ def plan(
 
     \b
     Examples:
-      spikemesh plan --preset base
+      spikemesh plan --preset 25m
       spikemesh plan --preset 10b --workers 200 --mbit 50 --data-gb 100
       spikemesh plan --preset 1b --set train.inner_steps=512 --tokens-per-s 4000 --json
     """

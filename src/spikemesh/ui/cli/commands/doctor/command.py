@@ -71,7 +71,7 @@ def doctor(
     ] = None,
     as_json: Annotated[bool, JSON_OPTION] = False,
     bench: Annotated[bool, _bench_option("--bench", help="Measure speed and memory instead of checking.")] = False,
-    preset: Annotated[str, _bench_option(help=PRESET_HELP, autocompletion=complete_preset)] = "base",
+    preset: Annotated[str, _bench_option(help=PRESET_HELP, autocompletion=complete_preset)] = "25m",
     device: Annotated[Device, _bench_option(help=DEVICE_HELP)] = Device.AUTO,
     precision: Annotated[Precision, _bench_option(help=PRECISION_HELP)] = Precision.AUTO,
     micro_batch: Annotated[int, _bench_option(min=0, max=1 << 16, help=MICRO_BATCH_HELP)] = 0,
