@@ -15,12 +15,12 @@ SCENARIO = Scenario(num_workers=200, mbit=50, data_gb=100, keep_gb=NodeConfig().
 
 COLUMNS: Mapping[str, Callable[[RunPlan], str]] = {
     "traffic per round (GB)": lambda plan: f"{plan.traffic_bytes / 1e9:,.1f}",
-    "round (min)": lambda plan: _format_minutes(plan.round_s),
-    "connection busy (%)": lambda plan: f"{100 * plan.busy_s['network'] / plan.round_s:.0f}",
-    "time to join (min)": lambda plan: _format_minutes(plan.join_s),
-    "sealers may be away (min)": lambda plan: _format_minutes(plan.sealers_away_s),
-    "days to finish": lambda plan: f"{plan.duration_s / 86_400:,.1f}",
-    "bottleneck": lambda plan: plan.bottleneck,
+    "round (min)": lambda plan: _format_minutes(plan.timing.round_s),
+    "connection busy (%)": lambda plan: f"{100 * plan.timing.busy_s['network'] / plan.timing.round_s:.0f}",
+    "time to join (min)": lambda plan: _format_minutes(plan.timing.join_s),
+    "sealers may be away (min)": lambda plan: _format_minutes(plan.timing.sealers_away_s),
+    "days to finish": lambda plan: f"{plan.timing.duration_s / 86_400:,.1f}",
+    "bottleneck": lambda plan: plan.timing.bottleneck,
 }
 
 
@@ -46,15 +46,17 @@ def render_swarm() -> str:
 
 
 def render_saturation() -> str:
-    limits = {mbit: _plan(mbit=mbit).max_workers for mbit in (10, 20, 50, 100, 1000)}
+    limits = {mbit: _plan(mbit=mbit).timing.max_workers for mbit in (10, 20, 50, 100, 1000)}
     rows = ((f"{mbit:,}", f"{limit['network']:,}", f"{limit['merging']:,}") for mbit, limit in limits.items())
     return _format_table(("connection (Mbit/s)", "workers that saturate it", "workers that saturate a core"), rows)
 
 
 def render_settings() -> str:
-    base = load_preset("25m")
-    short = {"train.inner_steps": base.train.inner_steps, "train.batch_size": base.train.batch_size}
-    dense = {"outer.topk_fraction": base.outer.topk_fraction}
+    small = load_preset("25m")
+    # The steps keep their size, because the speed of `10b` has been estimated only for that size.
+    small_round_sequences = small.train.inner_steps * small.train.batch_size
+    short = {"train.inner_steps": small_round_sequences // load_preset("10b").train.batch_size}
+    dense = {"outer.topk_fraction": small.outer.topk_fraction}
     settings = {"`10b`": {}, "Updates of `25m`": dense, "Rounds of `25m`": short, "Both": short | dense}
     return _format_plans("settings", {name: _plan(overrides) for name, overrides in settings.items()})
 

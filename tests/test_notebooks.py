@@ -78,7 +78,7 @@ def test_training_notebook_learns_and_shows_its_figures(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_gpu_notebook_prints_its_report(tmp_path: Path) -> None:
     printed = get_printed(make_client("gpu.ipynb", tmp_path, PRESET="tiny", DEVICE="cpu", STEPS=1).execute())
-    for row in ("versions .*torch 2", "fused kernels +not used", "plain speed .* bytes/s", "plain estimate .* T4"):
+    for row in ("versions .*torch 2", "fused kernels +not used", "plain speed .* bytes/s"):
         assert re.search(f"^{row}", printed, re.MULTILINE), printed
     assert printed.endswith("exit code 0\n")
 

@@ -1,24 +1,29 @@
 """Count what one training step of `1b` and `10b` asks of a GPU, and estimate the speed of a T4.
 
 The step is the trainer's own, on torch's `meta` device, with the settings that it would choose on a T4. It is counted
-both with the fused kernels and with the plain modules, which a GPU without Triton runs. `lm/train/counter.py` has the
-rules of counting, and `lm/train/speed.py` the assumed rates. No figure comes from a real GPU.
+both with the fused kernels and with the plain modules, which a GPU without Triton runs. `support/gpu_counter.py` has
+the rules of counting, and `support/gpu_speed.py` the assumed rates. No figure comes from a real GPU.
+
+`--commit` also writes the speeds of the fused step to `lm/presets/t4_speeds.json`, where `spikemesh plan` reads them.
 
 It also times how long the training loop waits for the host. Run it on an otherwise idle machine.
 """
 
 from __future__ import annotations
 
+import json
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
+from benchmarks import ROOT
 from benchmarks.common.report import Report
+from benchmarks.model.support.gpu_counter import count_peak_bytes, extrapolate_costs
+from benchmarks.model.support.gpu_speed import T4, Cost, add_costs, plan_for_t4
 from benchmarks.model.support.host_waits import report_host_waits
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.train.counter import count_peak_bytes, extrapolate_costs
-from spikemesh.lm.train.device import plan_for_t4
-from spikemesh.lm.train.speed import T4, Cost, add_costs
 
+PRESETS = "1b", "10b"
+SPEEDS_PATH = ROOT / "src/spikemesh/lm/presets/t4_speeds.json"
 TARGETS = {
     "1b.fused.traffic": 140e9,
     "1b.fused.launches": 4000,
@@ -67,10 +72,19 @@ def report_breakdown(report: Report, prefix: str, costs: Mapping[str, Cost]) -> 
         report.record(f"{prefix}.traffic.{name}", total.traffic_bytes, "bytes", note=note)
 
 
+def format_speeds(lines: Iterable[Mapping[str, object]]) -> str:
+    """Return the text of the planner's file for these results. It maps each preset to its speed in bytes/s."""
+    values = {line["name"]: line["value"] for line in lines}
+    speeds = {preset: values[f"{preset}.fused.speed"] for preset in PRESETS}
+    return json.dumps(speeds, indent=1) + "\n"
+
+
 def main() -> int:
     report = Report(__file__, __doc__)
-    for preset in ("1b", "10b"):
+    for preset in PRESETS:
         for fused in (True, False):
             report_step(report, preset, fused=fused)
     report_host_waits(report)
+    if report.arguments.commit:
+        SPEEDS_PATH.write_text(format_speeds(report.lines))
     return report.finish()

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from benchmarks.common.report import Report
+from benchmarks.model.support.gpu_counter import count_peak_bytes
 from benchmarks.model.support.processes import report_estimate
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan
-from spikemesh.lm.train.counter import count_peak_bytes
 
 
 def report_device_memory(report: Report, preset: str, *, micro_batch: int, target_bytes: float) -> None:

@@ -9,10 +9,10 @@ import pytest
 import torch
 
 import spikemesh
+from benchmarks.model.support.gpu_speed import T4, plan_for_t4
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan, device, plan_training
-from spikemesh.lm.train.speed import T4
 from tests.hang import HANG_S
 
 
@@ -142,8 +142,8 @@ def test_impossible_requests_are_refused(machine: Machine, options: dict[str, st
 
 @pytest.mark.parametrize("allow_fused", [False, True])
 @pytest.mark.parametrize("preset", ["25m", "1b", "10b"])
-def test_the_planner_assumes_the_plan_of_a_t4(preset: str, allow_fused: bool) -> None:
+def test_the_benchmark_assumes_the_plan_of_a_t4(preset: str, allow_fused: bool) -> None:
     config, train_config, _ = load_preset(preset, {"train.batch_size": 64, "train.seq_len": 512})
     t4 = Machine(gpu="cuda", gpu_gb=T4.free_bytes / 1e9, has_triton=True)
-    plan = device.plan_for_t4(config, train_config, allow_fused=allow_fused)
+    plan = plan_for_t4(config, train_config, allow_fused=allow_fused)
     assert plan == t4.plan(preset, 64, allow_fused=allow_fused) and plan.fused == allow_fused

@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from benchmarks.model.support.gpu_counter import OperationCounter, count_peak_bytes
 from spikemesh.lm.data import sample_batch
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.layers import compiled
@@ -14,7 +15,6 @@ from spikemesh.lm.model.blocks import Embedding
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import AdamW, DevicePlan, TBPTTRunner, TrainConfig
 from spikemesh.lm.train.accumulation import Batch, GradientAccumulator, accumulate_gradients
-from spikemesh.lm.train.counter import OperationCounter, count_peak_bytes
 from spikemesh.lm.train.memory import count_carried_state_bytes, estimate_moment_bytes
 from tests.lm.model.conftest import CONFIGS, FULL_CONFIG
 

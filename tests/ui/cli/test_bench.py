@@ -45,7 +45,7 @@ def test_bench_reports_speed_memory_and_agreement(preset: str, run: Run) -> None
     speed = report["plain_speed"]
     assert report["ok"] and speed["bytes_per_s"] > 0 and speed["peak_bytes"] > speed["estimated_bytes"] > 0
     assert report["plain_fp16"]["error"] > 0 and "plain_fp32" not in report
-    assert report["plain_estimate"]["t4_bytes_per_s"] > 0 and report["versions"]["torch"] == torch.__version__
+    assert report["versions"]["torch"] == torch.__version__
 
 
 def test_bench_reports_a_part_that_fails_and_runs_the_others(

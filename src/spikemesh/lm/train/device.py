@@ -14,12 +14,10 @@ from dataclasses import dataclass, replace
 import torch
 
 from spikemesh.errors import InsufficientMemory, SpikemeshError
-from spikemesh.lm.layers.fused.neurons import MAX_TAPS
 from spikemesh.lm.model import FusedModel, ModelConfig, ModelLayout, SpikingLM, find_fused_problem
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.memory import USABLE_FRACTION, estimate_device_bytes, estimate_moment_bytes
 from spikemesh.lm.train.quantized_moments import import_kernels
-from spikemesh.lm.train.speed import T4
 from spikemesh.run.capacity import WEIGHT_BYTES, estimate_host_bytes
 from spikemesh.utils.system import available_memory_bytes
 from spikemesh.utils.units import format_bytes
@@ -134,7 +132,7 @@ def plan_training(
     free_bytes = _get_free_device_bytes(device, available_bytes - host_bytes)
     if micro_batch:
         return replace(plan, checkpointing=plan.estimate_bytes(config, train_config) > free_bytes)
-    for candidate in _iter_candidates(plan):
+    for candidate in iter_candidates(plan):
         needed_bytes = candidate.estimate_bytes(config, train_config)
         # A process that exhausts the main memory is killed and cannot retry, so only the last resort may use it all.
         margin = (1 - USABLE_FRACTION) * available_bytes if device == "cpu" and candidate.micro_batch > 1 else 0
@@ -165,17 +163,7 @@ def _can_fuse(config: ModelConfig, device: str, precision: str) -> bool:
         raise InsufficientMemory("the GPU has no free memory, not even for testing its kernels.", hint=hint) from error
 
 
-def plan_for_t4(config: ModelConfig, train_config: TrainConfig, *, allow_fused: bool = True) -> DevicePlan:
-    """Return what `plan_training` would choose on an idle T4, or the smallest plan if none fits."""
-    fused = allow_fused and config.conv_size <= MAX_TAPS
-    largest = DevicePlan(device="cuda", precision="fp16", micro_batch=train_config.batch_size, fused=fused)
-    for plan in _iter_candidates(largest):
-        if plan.estimate_bytes(config, train_config) <= USABLE_FRACTION * T4.free_bytes:
-            break
-    return plan
-
-
-def _iter_candidates(largest: DevicePlan) -> Iterator[DevicePlan]:
+def iter_candidates(largest: DevicePlan) -> Iterator[DevicePlan]:
     """Yield plans from the fastest to the smallest."""
     plan: DevicePlan | None = largest
     while plan is not None:

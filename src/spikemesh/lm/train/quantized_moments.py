@@ -15,7 +15,6 @@ import torch
 from torch import Tensor
 
 from spikemesh.errors import MissingPackage, SpikemeshError
-from spikemesh.lm.layers.fused.launch import launch
 from spikemesh.lm.train.memory import MOMENT_BLOCK_SIZE
 
 CPU_TILE_SIZE = 256 * MOMENT_BLOCK_SIZE
@@ -44,8 +43,7 @@ class QuantizedMoments:
     """The two 8-bit moments of one parameter."""
 
     def __init__(self, parameter: Tensor) -> None:
-        if not parameter.is_meta:
-            import_kernels(parameter.device.type)  # Fail before the first step.
+        import_kernels(parameter.device.type)  # Fail before the first step.
         self._parameter = parameter
         size = parameter.numel()
         num_blocks = math.ceil(size / MOMENT_BLOCK_SIZE)
@@ -63,10 +61,6 @@ class QuantizedMoments:
             return
         weights = self._parameter.detach().view(-1)
         gradient = self._parameter.grad.flatten()
-        if weights.is_meta:  # Report the kernel's traffic to the counter, which must work without bitsandbytes.
-            state = {"weights": weights, **self.buffers}
-            launch("bitsandbytes.adam", (1,), repeats=dict.fromkeys(state, 2), num_warps=0, gradient=gradient, **state)
-            return
         kernels = import_kernels(weights.device.type)
         tile_size = CPU_TILE_SIZE if weights.is_cpu else len(weights)
         for start in range(0, len(weights), tile_size):

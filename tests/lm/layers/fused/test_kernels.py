@@ -7,7 +7,6 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -16,10 +15,11 @@ import numpy as np
 import pytest
 import torch
 
+from benchmarks.model.support.kernel_traffic import count_kernel_bytes
 from spikemesh.lm.layers.functional import list_lif_cases
 from spikemesh.lm.layers.fused.check import run_both_passes
 from spikemesh.lm.layers.fused.copy_head import fused_copy_head
-from spikemesh.lm.layers.fused.launch import launch, observe_launches
+from spikemesh.lm.layers.fused.launch import launch
 from spikemesh.lm.layers.fused.neurons import fused_lif
 from spikemesh.lm.model import FusedModel, SpikingLM
 from spikemesh.lm.model.fused_check import Shape, iter_cases
@@ -68,15 +68,15 @@ def test_a_kernel_rejects_mixed_devices() -> None:
 
 @dataclass
 class Traffic:
-    """The bytes that one launch has declared, and those that the interpreter has loaded and stored."""
+    """The bytes that the benchmarks count for one launch, and those that the interpreter has loaded and stored."""
 
     name: str
-    declared: int
+    counted: int
     moved: int = 0
 
 
 @pytest.fixture
-def traffic(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Traffic]]:
+def traffic(monkeypatch: pytest.MonkeyPatch) -> list[Traffic]:
     """Record each launch. Also fail on an access outside the kernel's tensors, which the interpreter would allow."""
     from triton.runtime.interpreter import InterpretedFunction, InterpreterBuilder
 
@@ -84,7 +84,9 @@ def traffic(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Traffic]]:
     tensors: list[torch.Tensor] = []
     run = InterpretedFunction.run
 
-    def record_tensors(kernel: object, **arguments: object) -> None:
+    def record_tensors(kernel: Any, **arguments: Any) -> None:
+        name = f"{kernel.fn.__module__.rpartition('.')[2]}.{kernel.fn.__name__}"
+        launches.append(Traffic(name, count_kernel_bytes(name, arguments["grid"], arguments)))
         tensors[:] = [value for value in arguments.values() if isinstance(value, torch.Tensor)]
         run(kernel, **arguments)
 
@@ -110,11 +112,10 @@ def traffic(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Traffic]]:
     count("create_masked_load", 0, 1, num_accesses=1)
     count("create_masked_store", 0, 2, num_accesses=1)
     count("create_atomic_rmw", 1, 3, num_accesses=2)
-    with observe_launches(lambda name, num_bytes: launches.append(Traffic(name, num_bytes))):
-        yield launches
+    return launches
 
 
-def test_declared_traffic_is_every_load_and_store(traffic: list[Traffic]) -> None:
+def test_counted_traffic_is_every_load_and_store(traffic: list[Traffic]) -> None:
     model = FusedModel(SpikingLM(FULL_CONFIG.replace(num_layers=1, d_ff=72)), torch.float16)
     logits, _ = model(torch.arange(15).view(5, 3))
     logits.sum().backward()
@@ -123,16 +124,16 @@ def test_declared_traffic_is_every_load_and_store(traffic: list[Traffic]) -> Non
 
     assert len({entry.name for entry in traffic}) == 9
     for entry in traffic:
-        if entry.name.startswith("copy_head"):  # It declares the worst case, which the next test reaches.
-            assert entry.moved < entry.declared
+        if entry.name.startswith("copy_head"):  # Its count is the worst case, which the next test reaches.
+            assert entry.moved < entry.counted
         else:
-            assert entry.moved == entry.declared, entry.name
+            assert entry.moved == entry.counted, entry.name
 
 
-def test_copy_head_declares_its_traffic_when_everything_matches(traffic: list[Traffic]) -> None:
+def test_copy_head_has_its_counted_traffic_when_everything_matches(traffic: list[Traffic]) -> None:
     factors = [torch.ones(size, requires_grad=True) for size in (4, 150, 1, 1)]
     fused_copy_head(torch.zeros(200, 2, dtype=torch.int64), 5, *factors).sum().backward()
-    assert [entry.moved for entry in traffic] == [entry.declared for entry in traffic] != []
+    assert [entry.moved for entry in traffic] == [entry.counted for entry in traffic] != []
 
 
 def find_aliased_loop_variables(function: ast.FunctionDef) -> set[str]:

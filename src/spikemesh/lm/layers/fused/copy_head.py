@@ -52,21 +52,10 @@ class _Votes(torch.autograd.Function):
 
 def _launch_distances(name: str, tokens: Tensor, num_steps: int, weight: Tensor, decay: Tensor, **tensors: Any) -> None:
     """Launch a kernel with one program per batch row and block of distances."""
-    batch_size, num_tokens = tokens.shape
+    batch_size = len(tokens)
     num_distances = len(decay)
     max_match = len(weight) - 1
     num_blocks = count_blocks(num_distances, BLOCK_SIZE)
-    # The traffic depends on the text. This is the worst case, in which every distance matches at every step.
-    num_matches = num_steps * num_distances
-    num_comparisons = (max_match - 1 + num_steps) * (num_distances + num_blocks)
-    repeats = {
-        "tokens": (num_comparisons + num_matches) / num_tokens,
-        "weight": batch_size * num_matches / len(weight),
-        "decay": batch_size,
-        "votes": 2 * num_distances / NUM_BYTES,  # An atomic addition is a load and a store.
-        "grad_votes": num_distances / NUM_BYTES,
-        "grad_weight": 2 * num_matches / len(weight),
-    }
     launch(
         name,
         (batch_size, num_blocks),
@@ -78,5 +67,4 @@ def _launch_distances(name: str, tokens: Tensor, num_steps: int, weight: Tensor,
         num_distances=num_distances,
         max_match=max_match,
         block_size=BLOCK_SIZE,
-        repeats=repeats,
     )

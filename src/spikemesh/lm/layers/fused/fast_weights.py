@@ -83,5 +83,4 @@ def _launch_heads(name: str, x: Tensor, last_state: Tensor, old_rows: Tensor, wr
         num_steps=length,
         heads_per_group=num_heads // len(x),
         head_stride=PADDED_INPUTS,
-        repeats=dict.fromkeys(("x", "grad_x"), HEAD_INPUTS / PADDED_INPUTS),
     )

@@ -227,10 +227,6 @@ def _launch_lanes(name: str, excess: Tensor, **arguments: Any) -> None:
     """Launch a kernel with one lane per neuron and batch row. All activations have the strides of `excess`."""
     num_neurons, length, batch_size = excess.shape
     num_lanes = num_neurons * batch_size
-    repeats: dict[str, float] = dict.fromkeys(("taps", "beta", "threshold", "destination"), batch_size)
-    repeats["scale"] = num_neurons
-    for key in arguments.keys() & {"events", "grad_events"}:
-        repeats[key] = num_neurons / max(1, len(arguments[key]))
     launch(
         name,
         (count_blocks(num_lanes, BLOCK_SIZE),),
@@ -242,7 +238,6 @@ def _launch_lanes(name: str, excess: Tensor, **arguments: Any) -> None:
         batch_size=batch_size,
         num_lanes=num_lanes,
         block_size=BLOCK_SIZE,
-        repeats=repeats,
     )
 
 

@@ -26,6 +26,5 @@ def fused_lookup_rows(order: int, num_rows: int, history: Tensor, *, length: int
         batch_size=history.shape[1],
         num_tokens=rows.numel(),
         block_size=BLOCK_SIZE,
-        repeats={"context": num_read * length / len(context)},
     )
     return rows

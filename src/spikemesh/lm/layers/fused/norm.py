@@ -58,10 +58,9 @@ def backward(
     num_features = len(x)
     grad = x.new_empty(num_features if gate is None else 2 * num_features, *x.shape[1:])
     grad_branch = None if grad_stream is None else torch.empty_like(grad_normed)
-    grid = _get_grid(x)
     launch(
         "norm.backward",
-        grid,
+        _get_grid(x),
         x=x,
         gate=gate,
         scale=scale,
@@ -75,7 +74,6 @@ def backward(
         num_tokens=scale.numel(),
         tile_size=TILE_SIZE,
         num_warps=NUM_WARPS,
-        repeats={"scale": grid[1], "correction": grid[1]},
     )
     return grad, grad_branch
 

@@ -38,7 +38,8 @@ def plan(
     tokens_per_s: Annotated[
         float | None,
         _number_option(
-            help="A worker's speed in bytes/s, as `spikemesh doctor --bench` prints it. Default: a T4's estimate."
+            help="A worker's speed in bytes/s, as `spikemesh doctor --bench` prints it. Default: an estimate for an "
+            "NVIDIA T4, which exists only for `1b` and `10b`."
         ),
     ] = None,
     keep_gb: Annotated[
@@ -54,6 +55,7 @@ def plan(
     """Estimate a run's model size, memory, disk, traffic and duration.
 
     The command allocates no weights. It names the run's bottleneck, and says where each input comes from.
+    Without a training speed, it estimates only sizes.
 
     \b
     Examples:
@@ -89,10 +91,16 @@ def plan(
         print(f"\n{title}")
         for label, text in iter_rows(result):
             print(f"  {label:<22}{text}")
-    if tokens_per_s is None and not result.fits_t4:
-        print("\nThis model does not fit the memory of a T4. The times assume a larger GPU that is as fast as one.")
-    if result.bottleneck != "training":
-        factor = result.round_s / result.busy_s["training"]
+    timing = result.timing
+    if timing is None:
+        print(
+            "\nDurations need a worker's speed, and there is no estimate for this model and batch shape. Measure it "
+            "on a typical worker with `spikemesh doctor --bench --preset PRESET`, and pass it as --tokens-per-s."
+        )
+        if assignments:
+            print("For PRESET, pass a file with the output of `spikemesh init --show NAME --set ...`.")
+    elif timing.bottleneck != "training":
+        factor = timing.round_s / timing.busy_s["training"]
         print(
             f"\nNodes cannot keep up with the updates, so these times assume that training slows down by a factor of "
             f"{factor:,.1f}. To avoid that, raise train.inner_steps or lower outer.topk_fraction."
@@ -133,27 +141,29 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     traffic = format_bytes(plan.traffic_bytes)
     update = format_bytes(size.update_bytes)
     yield "traffic per round", f"{traffic} down and on average as much up ({update} per update)"
-    duration = format_duration(plan.join_s) if math.isfinite(plan.join_s) else "never catches up"
-    yield "time to join", f"{duration} ({format_bytes(plan.join_bytes)} at the end of the run)"
+    yield "download to join", f"{format_bytes(plan.join_bytes)} at the end of the run"
 
 
 def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
-    shares = ", ".join(f"{name} {busy_s / plan.round_s:.0%}" for name, busy_s in plan.busy_s.items())
-    yield "round", format_duration(plan.round_s) if plan.round_s >= 1 else f"{plan.round_s:.2g} s"
-    yield "bottleneck", f"{plan.bottleneck} (busy: {shares})"
-    for name, count in plan.max_workers.items():
+    yield "length", f"{format_bytes(plan.text_bytes)} of text (`init --rounds {plan.num_rounds}`)"
+    timing = plan.timing
+    if timing is None:
+        return
+    days = timing.duration_s / 86_400
+    yield "time to finish", f"{days:,.1f} days" if days >= 1 else format_duration(timing.duration_s)
+    yield "round", format_duration(timing.round_s) if timing.round_s >= 1 else f"{timing.round_s:.2g} s"
+    shares = ", ".join(f"{name} {busy_s / timing.round_s:.0%}" for name, busy_s in timing.busy_s.items())
+    yield "bottleneck", f"{timing.bottleneck} (busy: {shares})"
+    for name, count in timing.max_workers.items():
         yield f"{name} saturates", f"above {count:,} workers"
-    away = format_duration(plan.sealers_away_s)
+    yield "time to join", format_duration(timing.join_s) if math.isfinite(timing.join_s) else "never catches up"
+    away = format_duration(timing.sealers_away_s)
     budget_gb = plan.budget_bytes / 1e9
     yield "sealers may be away", f"{away} (more if every node's --keep-gb is above {budget_gb:.3g})"
-    days = plan.duration_s / 86_400
-    duration = f"{days:,.1f} days" if days >= 1 else format_duration(plan.duration_s)
-    text_size = format_bytes(plan.text_bytes)
-    yield "time to finish", f"{duration} for {text_size} of text (`init --rounds {plan.num_rounds}`)"
 
 
 def _iter_input_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     for item in plan.inputs:
         yield item.name, f"{item.origin:<10}{item.quantity}, {item.note}"
-    if plan.scenario.tokens_per_s is None:
+    if any(item.origin == "estimated" for item in plan.inputs):
         yield "", "To replace the estimated speed, pass that of `spikemesh doctor --bench` as `--tokens-per-s`."

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import gc
 import importlib.metadata
-import math
 import platform
 import traceback
 from collections.abc import Iterator
@@ -99,7 +98,7 @@ def run_benchmark(
 def _report_plan(report: _Report, kind: str, configs: Preset, plan: DevicePlan, num_steps: int) -> None:
     from spikemesh.lm.layers.fused.check import without_triton
 
-    # The plain layers would otherwise use the neuron kernel, unlike in their estimate.
+    # The plain layers would use Triton's neuron kernel if they could. Measure what a GPU without Triton runs.
     with nullcontext() if plan.fused else without_triton():
         # The fused kernels have been checked only in the plan's precision.
         if plan.device != "cpu" and plan.precision != "fp32" and not plan.fused:
@@ -107,8 +106,7 @@ def _report_plan(report: _Report, kind: str, configs: Preset, plan: DevicePlan, 
         if plan.device != "cpu" or plan.precision != "fp32":
             _compare_with_cpu(report, f"{kind} {plan.precision}", configs, plan)
         with report.attempt(f"{kind} speed"):
-            used_plan = _measure_speed(report, kind, configs, plan, num_steps)
-            _report_counts(report, kind, configs, used_plan)
+            _measure_speed(report, kind, configs, plan, num_steps)
 
 
 def _report_machine(report: _Report) -> None:
@@ -177,8 +175,7 @@ def _compare_with_cpu(report: _Report, label: str, configs: Preset, plan: Device
         agreement.require_close(get_device_name(plan.device))
 
 
-def _measure_speed(report: _Report, kind: str, configs: Preset, plan: DevicePlan, num_steps: int) -> DevicePlan:
-    """Return the plan of the last step."""
+def _measure_speed(report: _Report, kind: str, configs: Preset, plan: DevicePlan, num_steps: int) -> None:
     from spikemesh.lm.data import Corpus
     from spikemesh.lm.train.benchmark import measure_device
 
@@ -190,16 +187,3 @@ def _measure_speed(report: _Report, kind: str, configs: Preset, plan: DevicePlan
     estimate = f"{scope} estimated at {format_bytes(result.estimated_bytes)}"
     report.show("  peak memory", f"{format_bytes(result.peak_bytes)} ({estimate})")
     report.show("  training loss", f"{result.first_loss_bpb:.3f} -> {result.last_loss_bpb:.3f} bits per byte")
-    return result.plan
-
-
-def _report_counts(report: _Report, kind: str, configs: Preset, plan: DevicePlan) -> None:
-    from spikemesh.lm.train.counter import extrapolate_costs
-    from spikemesh.lm.train.speed import T4, add_costs
-
-    costs = extrapolate_costs(configs.model, configs.train, plan).values()
-    total = add_costs(costs)
-    bytes_per_s = configs.train.batch_size * configs.train.seq_len / T4.estimate_s(costs)
-    counts = f"{format_bytes(total.traffic_bytes)} and {math.ceil(total.launches):,} launches per step"
-    values = {"t4_bytes_per_s": bytes_per_s, **total._asdict()}
-    report.add(f"{kind} estimate", f"{bytes_per_s:,.0f} bytes/s on a T4, from {counts}", values)

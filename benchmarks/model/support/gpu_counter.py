@@ -2,8 +2,8 @@
 
 The counts err on the high side:
 
-- An operator reads each input and writes each output at least once, and a fused kernel reports every load and store.
-  No cache helps, except within a matrix product.
+- An operator reads each input and writes each output at least once, and `kernel_traffic.py` counts every load and
+  store of a fused kernel. No cache helps, except within a matrix product.
 - One operator can be several CUDA launches. `_count_launches` has upper bounds, which no profiler has confirmed.
 - torch has no `foreach` path for `meta`, so the norm of the gradient counts launches for each tensor.
 
@@ -23,13 +23,13 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from spikemesh.lm.layers.fused.launch import observe_launches
+from benchmarks.model.support.gpu_speed import Cost, add_costs
+from benchmarks.model.support.kernel_traffic import replace_kernels
 from spikemesh.lm.model import ModelConfig, SpikeMeter, SpikingLM
 from spikemesh.lm.train.accumulation import GradientAccumulator
 from spikemesh.lm.train.adamw import AdamW
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.device import DevicePlan
-from spikemesh.lm.train.speed import Cost, add_costs
 from spikemesh.lm.train.tbptt import TBPTTRunner
 
 ALLOCATIONS = {"empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided"}
@@ -65,7 +65,7 @@ def count_step(config: ModelConfig, train_config: TrainConfig, plan: DevicePlan)
     """
     plan = replace(plan, device="meta")
     train_config = train_config.replace(grad_clip=0.5)  # The gradient's norm reads as 1, and so is clipped.
-    with OperationCounter() as counter, observe_launches(counter.record_kernel):
+    with OperationCounter() as counter, replace_kernels(counter.record_kernel):
         with torch.device("meta"):
             model = SpikingLM(config)
         optimizer = AdamW(model, train_config)

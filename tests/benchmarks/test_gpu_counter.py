@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Callable
 from dataclasses import replace
@@ -11,12 +12,14 @@ import pytest
 import torch
 from torch import Tensor
 
+from benchmarks.common.report import RESULTS
+from benchmarks.model.gpu_step import SPEEDS_PATH, format_speeds
+from benchmarks.model.support.gpu_counter import OperationCounter, count_step, extrapolate_costs
+from benchmarks.model.support.gpu_speed import Cost, Gpu, add_costs
+from benchmarks.model.support.kernel_traffic import replace_kernels
 from spikemesh.diloco.outer import OuterConfig
-from spikemesh.lm.layers.fused.launch import observe_launches
 from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.train import DevicePlan, TrainConfig, Trainer
-from spikemesh.lm.train.counter import OperationCounter, count_step, extrapolate_costs
-from spikemesh.lm.train.speed import Cost, Gpu, add_costs
 
 CONFIG = ModelConfig(d_model=256, d_ff=512, num_layers=2, density=0.125, fast_weight_heads=2, column_embedding=True)
 """It has every part of `1b`."""
@@ -83,7 +86,7 @@ def test_each_cost_takes_the_time_of_its_own_limit() -> None:
 
 def test_counted_step_is_that_of_the_trainer() -> None:
     weights = np.zeros(CONFIG.layout.num_parameters, np.float32)
-    with OperationCounter() as counter, observe_launches(counter.record_kernel):
+    with OperationCounter() as counter, replace_kernels(counter.record_kernel):
         trainer = Trainer(CONFIG, TRAIN_CONFIG, OuterConfig(), weights, np.zeros(1000, np.uint8), seed=0, plan=PLAN)
         trainer.train_step(0.5)
         counter.costs.clear()
@@ -123,3 +126,8 @@ def test_fused_step_stays_within_its_budget(checkpointing: bool, budget: Cost, p
     for field, value, limit in zip(Cost._fields, total, budget, strict=True):
         assert 0.9 * limit <= value <= limit, field
     assert counts.peak_bytes <= peak_bytes
+
+
+def test_the_planner_has_the_speeds_of_the_committed_results() -> None:
+    results = json.loads((RESULTS / "gpu_step.json").read_text())["results"]
+    assert SPEEDS_PATH.read_text() == format_speeds(results)

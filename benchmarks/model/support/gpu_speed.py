@@ -1,18 +1,19 @@
-"""Estimate the time of a training step on a GPU from what the step does. This module does not need torch.
+"""Estimate the time of a training step on a GPU from what the step does.
 
-`counter.py` counts what a step does. The rates that turn these counts into time are assumptions.
+`gpu_counter.py` counts what a step does. The rates that turn these counts into time are assumptions.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from spikemesh.lm.layers.fused.neurons import MAX_TAPS
 from spikemesh.lm.model.config import ModelConfig
 from spikemesh.lm.train.config import TrainConfig
-from spikemesh.lm.train.memory import USABLE_FRACTION, estimate_device_bytes
+from spikemesh.lm.train.device import DevicePlan, iter_candidates
+from spikemesh.lm.train.memory import USABLE_FRACTION
 
 
 class Cost(NamedTuple):
@@ -77,28 +78,11 @@ T4 = Gpu(
 """A T4 at its power limit, on a slow host. Its data sheet promises 300 GB/s, and 65 and 8.1 TFLOP/s."""
 
 
-def fits_t4(config: ModelConfig, train_config: TrainConfig) -> bool:
-    """Return whether a T4 is estimated to have room for one sequence at a time, with activation checkpointing."""
-    needed_bytes = estimate_device_bytes(config, train_config, on_cpu=False, half=True, checkpointing=True, fused=True)
-    return needed_bytes <= USABLE_FRACTION * T4.free_bytes
-
-
-def guess_costs(config: ModelConfig, train_config: TrainConfig) -> list[Cost]:
-    """Approximate the fused step on a T4 without counting it: its products, its other traffic and its small operators.
-
-    The coefficients are rounded from the counts of `1b`. A test compares the resulting speed with that from counts.
-    """
-    layout = config.layout
-    micro_batch = min(train_config.batch_size, 16)
-    needed_bytes = estimate_device_bytes(
-        config, train_config, on_cpu=False, micro_batch=micro_batch, half=True, fused=True
-    )
-    recomputation = 4 / 3 if needed_bytes > T4.free_bytes else 1
-    num_tokens = round(recomputation * train_config.batch_size * train_config.seq_len)
-    num_activations = num_tokens * sum(layout.populations.values())
-    num_block_passes = (config.num_layers + 1) * math.ceil(train_config.batch_size / micro_batch)
-    return [
-        Cost(traffic_bytes=20 * num_activations, half_flops=6 * num_tokens * layout.num_synapses),
-        Cost(traffic_bytes=50 * num_activations + 60 * layout.num_parameters),
-        Cost(launches=300 + 100 * num_block_passes),
-    ]
+def plan_for_t4(config: ModelConfig, train_config: TrainConfig, *, allow_fused: bool = True) -> DevicePlan:
+    """Return what `plan_training` would choose on an idle T4, or the smallest plan if none fits."""
+    fused = allow_fused and config.conv_size <= MAX_TAPS
+    largest = DevicePlan(device="cuda", precision="fp16", micro_batch=train_config.batch_size, fused=fused)
+    for plan in iter_candidates(largest):
+        if plan.estimate_bytes(config, train_config) <= USABLE_FRACTION * T4.free_bytes:
+            break
+    return plan
