@@ -26,7 +26,7 @@ def find_rows(context, rows, order, num_rows, context_length, batch_size, num_to
     token = tl.program_id(0) * block_size + tl.arange(0, block_size)
     mask = token < num_tokens
     value = tl.zeros((block_size,), tl.int64)
-    is_inside = mask  # whether the walk has not left the n-gram, the word or the line yet
+    is_inside = token < num_tokens  # whether the walk has not left the n-gram, the word or the line yet
     for delay in range(context_length):
         byte = tl.load(context + token + (context_length - 1 - delay) * batch_size, mask=mask, other=0)
         if order == LINE:
