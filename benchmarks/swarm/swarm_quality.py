@@ -2,8 +2,8 @@
 
 Each demo starts four volunteer processes, kills one with SIGKILL, and lets another join late. The wall time is that of
 the default demo, with its dashboard. `--compare` then trains two baselines: a centralized run on as many tokens as the
-whole swarm, and a single worker on as many as the busiest volunteer. If the default demo was shortened, it is repeated
-with `--full` for this comparison. Each seed takes about eight minutes on two cores.
+whole swarm, and a single worker on as many as the busiest volunteer. Each seed takes about eight minutes on two
+cores.
 """
 
 from __future__ import annotations
@@ -35,14 +35,11 @@ def run_demo(folder: Path, *options: str) -> tuple[dict[str, Any], float]:
 
 
 def measure_seed(report: Report, folder: Path, seed: int) -> dict[str, Any]:
-    """Time the default demo, and return the report of a full-length demo with baselines."""
+    """Time the default demo, and return its report after adding the baselines."""
     options = ["--preset", report.arguments.preset, "--seed", str(seed)]
     run, wall_s = run_demo(folder, *options)
-    note = f"from start to report, without the baselines; {run['num_rounds']} of {run['full_rounds']} rounds"
+    note = f"from start to report, without the baselines; {run['num_rounds']} rounds"
     report.at_most(f"seed{seed}.wall_seconds", wall_s, "s", target=240, note=note)
-    if run["num_rounds"] < run["full_rounds"]:
-        _, wall_s = run_demo(folder, *options, "--fresh", "--full")
-    report.record(f"seed{seed}.full_seconds", wall_s, "s", note="all rounds, without the baselines")
     run, compare_s = run_demo(folder, *options, "--compare")
     report.record(f"seed{seed}.compare_seconds", compare_s, "s", note="both baselines")
     return run

@@ -211,7 +211,7 @@ def test_corrupt_store_is_reported(
 
 
 @pytest.mark.long
-def test_demo_stops_cleanly_resumes_and_compares(tmp_path: Path, text: Path) -> None:
+def test_demo_stops_cleanly_starts_over_and_compares(tmp_path: Path, text: Path) -> None:
     preset = tmp_path / "preset.toml"
     overrides = ("--set", "train.num_rounds=20")
     preset.write_text(spikemesh("init", "--show", "tiny", *overrides).stdout)
@@ -228,13 +228,12 @@ def test_demo_stops_cleanly_resumes_and_compares(tmp_path: Path, text: Path) -> 
     process.send_signal(signal.SIGINT)
     out = process.communicate(timeout=HANG_S)[0]
     assert process.returncode == 130
-    assert "Run the same command to resume" in out
-    again = spikemesh(*command[3:], str(tmp_path / "demo"), "--no-dashboard")
+    again = spikemesh(*command[3:], str(tmp_path / "demo"), "--no-dashboard", "--fresh")
     assert again.returncode == 0, again.stderr
     assert "http://" not in again.stdout and f"spikemesh dashboard {first.path}" in again.stdout
     report = json.loads((tmp_path / "demo" / "report.json").read_text())
     workers = report["workers"]
-    assert len(workers) == 5 and report["baselines"] is None
+    assert len(workers) == 5 and report["num_rounds"] == 20 and report["baselines"] is None
     assert {worker["digest"] for worker in workers} == {read_merged_weights(first.path).digest.hex()}
     assert {record.body.name for record in read_records(first.path)} <= {worker["name"] for worker in workers}
     assert "Held-out loss" in (tmp_path / "demo" / "report.html").read_text()

@@ -1,4 +1,4 @@
-"""Tests of the demo's final check and summary."""
+"""Tests of the demo's final check and summary, and of running it again in the same folder."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from spikemesh.lm.data.discovery import Document
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.demo.baselines import Baseline, Baselines
 from spikemesh.ui.demo.results import Results, WorkerResult, describe_results, evaluate_demo
-from spikemesh.ui.demo.state import DemoState
+from spikemesh.ui.demo.runner import DemoOptions
 from spikemesh.ui.demo.swarm import LATE, NAMES
 from tests.ui.cli.conftest import Run, run  # noqa: F401
 from tests.ui.demo.statistics import EQUAL, OTHER, make_statistics
@@ -21,7 +21,6 @@ from tests.ui.demo.statistics import EQUAL, OTHER, make_statistics
 RESULTS = Results(
     seed=0,
     num_rounds=9,
-    full_rounds=48,
     num_parameters=1000,
     density=0.25,
     workers=[WorkerResult(name=name, digest=EQUAL, num_tokens=9, num_starts=1, peak_rss_bytes=1) for name in NAMES],
@@ -33,11 +32,52 @@ RESULTS = Results(
 )
 
 
-def test_finished_demo_prints_its_results_safely(tmp_path: Path, run: Run) -> None:  # noqa: F811
-    (tmp_path / "report.json").write_bytes(msgspec.json.encode(RESULTS))
-    code, out, _ = run("demo", "--folder", tmp_path)
-    assert code == 0 and "9 of 48 rounds" in out and "\ufffd[2J\ufffd" in out and "--compare" in out
-    assert [path.name for path in tmp_path.iterdir()] == ["report.json"]
+FINISHED = {
+    "demo.json": msgspec.json.encode(DemoOptions(seed=0, data="/books")),
+    "report.json": msgspec.json.encode(RESULTS),
+}
+
+
+def write_files(folder: Path, files: dict[str, bytes]) -> None:
+    for name, content in files.items():
+        (folder / name).write_bytes(content)
+
+
+def read_files(folder: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
+@pytest.mark.parametrize("options", [[], ["--data", "/books"]])
+def test_finished_demo_prints_its_results_safely(options: list[str], tmp_path: Path, run: Run) -> None:  # noqa: F811
+    write_files(tmp_path, FINISHED)
+    code, out, _ = run("demo", "--folder", tmp_path, *options)
+    assert code == 0 and EQUAL[:12] in out and "\ufffd[2J\ufffd" in out and "--compare" in out
+    assert read_files(tmp_path) == FINISHED
+
+
+REFUSALS = {
+    "interrupted": ({"demo.json": FINISHED["demo.json"]}, [], "--fresh"),
+    "other seed": (FINISHED, ["--seed", "1"], "--fresh"),
+    "other data": (FINISHED, ["--data", "/code"], "--fresh"),
+    "corrupt report": (FINISHED | {"report.json": b"\xff"}, [], "--fresh"),
+    "missing data": (FINISHED, ["--fresh", "--data", "/no/such/data"], "/no/such/data"),
+    "no demo": ({"notes.txt": b"mine"}, [], "--folder"),
+    "no demo, fresh": ({"notes.txt": b"mine"}, ["--fresh"], "--folder"),
+}
+
+
+@pytest.mark.parametrize(("files", "options", "named"), REFUSALS.values(), ids=REFUSALS)
+def test_a_refused_folder_is_unchanged(
+    files: dict[str, bytes],
+    options: list[str],
+    named: str,
+    tmp_path: Path,
+    run: Run,  # noqa: F811
+) -> None:
+    write_files(tmp_path, files)
+    code, _, err = run("demo", "--folder", tmp_path, "--preset", "tiny", "--no-dashboard", *options)
+    assert code != 0 and named in err
+    assert read_files(tmp_path) == files
 
 
 def test_public_dashboard_without_token_is_refused_before_writing(tmp_path: Path, run: Run) -> None:  # noqa: F811
@@ -58,4 +98,4 @@ def test_differing_final_digests_fail_the_demo(tmp_path: Path) -> None:
         (tmp_path / name).mkdir()
         RunFolder(tmp_path / name).write_statistics(make_statistics(OTHER if name == LATE else EQUAL))
     with pytest.raises(SpikemeshError, match="same digest"):
-        evaluate_demo(tmp_path, DemoState(seed=0), Corpus.from_documents([Document("a.py", b"import this\n" * 999)]))
+        evaluate_demo(tmp_path, Corpus.from_documents([Document("a.py", b"import this\n" * 999)]), seed=0)

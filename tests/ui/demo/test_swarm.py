@@ -1,4 +1,4 @@
-"""Tests of the demo's schedule and saved state, with fake workers. tests/ui/cli/test_swarm.py runs the real demo."""
+"""Tests of the demo's schedule, with fake workers. tests/ui/cli/test_swarm.py runs the real demo."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.pause import read_pause
 from spikemesh.ui.demo import swarm
-from spikemesh.ui.demo.state import DemoState
 from spikemesh.ui.demo.swarm import FOUNDER, KILLED, LATE, NAMES, train_swarm
 from tests.ui.demo.statistics import EQUAL, OTHER, make_statistics
 
@@ -22,7 +21,6 @@ class FakeRun:
     def __init__(self) -> None:
         self.percent = 0
         self.late_digest = EQUAL
-        self.interrupt_at: int | None = None
         self.history: list[tuple[int, str, str]] = []
 
 
@@ -52,8 +50,6 @@ class FakeWorker:
         if self.name == FOUNDER:
             assert not read_pause(self.folder.path, 0.0)
             run.percent += 1
-            if run.percent == run.interrupt_at:
-                raise KeyboardInterrupt
         return make_statistics(run.late_digest if self.name == LATE else EQUAL, progress=min(1, run.percent / 100))
 
     check = request_stop = wait_until_stopped = lambda self: None
@@ -69,38 +65,14 @@ def run(monkeypatch: pytest.MonkeyPatch) -> FakeRun:
 
 
 def test_killed_worker_stays_down_for_a_tenth_of_the_run(run: FakeRun, tmp_path: Path) -> None:
-    train_swarm(tmp_path, DemoState(seed=0))
+    train_swarm(tmp_path, seed=0, data=None)
     assert run.history[:4] == [(0, "start", name) for name in NAMES[:4]]
     assert run.history[4:] == [(40, "kill", KILLED), (50, "start", KILLED), (60, "start", LATE)]
     assert run.percent == 100
 
 
-@pytest.mark.parametrize(("percent", "offline"), [(45, {KILLED, LATE}), (55, {LATE}), (65, set())])
-def test_resuming_repeats_no_event(run: FakeRun, tmp_path: Path, percent: int, offline: set[str]) -> None:
-    run.interrupt_at = percent
-    with pytest.raises(KeyboardInterrupt):
-        train_swarm(tmp_path, DemoState(seed=0))
-    train_swarm(tmp_path, DemoState.load(tmp_path, seed=0, data=None, full=False))
-    assert {name for at, _, name in run.history if at == percent} == set(NAMES) - offline
-    assert [at for at, _, _ in run.history if at not in (0, percent)] == [40, 50, 60]
-
-
 def test_differing_digests_fail_only_after_training(run: FakeRun, tmp_path: Path) -> None:
     run.late_digest = OTHER
     with pytest.raises(SpikemeshError, match=f"digests still differ.*{LATE}: {OTHER[:12]}"):
-        train_swarm(tmp_path, DemoState(seed=0))
+        train_swarm(tmp_path, seed=0, data=None)
     assert run.percent >= 100
-
-
-def test_saved_demo_refuses_contradicting_options(tmp_path: Path) -> None:
-    state = DemoState(seed=1, data="/books", num_rounds=9, full_rounds=48)
-    state.save(tmp_path)
-    for data in (None, Path("/books")):
-        assert DemoState.load(tmp_path, seed=1, data=data, full=False) == state
-    for seed, data, full, reason in [
-        (2, None, False, "seed 1, not 2"),
-        (1, Path("/code"), False, "/books, not on /code"),
-        (1, None, True, "9 of 48 rounds"),
-    ]:
-        with pytest.raises(SpikemeshError, match=f"{reason}.*--fresh"):
-            DemoState.load(tmp_path, seed=seed, data=data, full=full)

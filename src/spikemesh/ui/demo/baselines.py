@@ -52,7 +52,7 @@ def train_baselines(
     def train(name: str, num_shards: int, num_tokens: int) -> Baseline:
         """Train on `num_shards` of the workers' data shards, with one worker's batch size for each."""
         config = run_config.replace(batch_size=num_shards * run_config.batch_size)
-        model = load_initial_model(founder)
+        model = _load_initial_model(founder)
         runner = TBPTTRunner(corpus.get_shard(0, NUM_SHARDS // num_shards), config, seed=BASELINE_SEED + seed)
         optimizer = AdamW(model, config)
         step_tokens = config.batch_size * config.seq_len
@@ -69,7 +69,7 @@ def train_baselines(
     )
 
 
-def load_initial_model(founder: RunFolder) -> SpikingLM:
+def _load_initial_model(founder: RunFolder) -> SpikingLM:
     """Build the run's model with its initial weights. The founder's node must not be running."""
     genesis = founder.read_genesis()
     with Store.open(founder.path, create=False) as store:

@@ -11,11 +11,10 @@ from spikemesh.errors import SpikemeshError
 from spikemesh.lm.data import Corpus
 from spikemesh.lm.inference import Runtime, generate
 from spikemesh.lm.loading import load_model_file
-from spikemesh.lm.train import bigram_loss, held_out_loss
+from spikemesh.lm.train import TrainConfig, bigram_loss, held_out_loss
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.ui.demo.baselines import Baselines
-from spikemesh.ui.demo.state import DemoState
 from spikemesh.ui.demo.swarm import FOUNDER, KILLED, LATE, NAMES
 from spikemesh.ui.display.formatting import format_bpb, format_compact, format_percent
 from spikemesh.utils.progress import SILENT, Progress
@@ -41,7 +40,6 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
     """The contents of `report.json`. Losses are measured on held-out text, in nats per byte.
 
     Attributes:
-        full_rounds: The preset's number of rounds. It exceeds `num_rounds` if the demo was shortened.
         num_parameters: The number of trainable parameters.
         density: The fraction of the entries of the sparse weight matrices that are trainable.
         encoded_bytes_per_parameter: The mean size of an update and its signed record.
@@ -52,7 +50,6 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
 
     seed: int
     num_rounds: int
-    full_rounds: int
     num_parameters: int
     density: float
     workers: list[WorkerResult]
@@ -65,7 +62,7 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
     baselines: Baselines | None = None
 
 
-def evaluate_demo(folder: Path, state: DemoState, corpus: Corpus, progress: Progress = SILENT) -> Results:
+def evaluate_demo(folder: Path, corpus: Corpus, *, seed: int, progress: Progress = SILENT) -> Results:
     """Evaluate the merged model of the demo in `folder`, whose workers have finished and stopped.
 
     Raises:
@@ -84,11 +81,10 @@ def evaluate_demo(folder: Path, state: DemoState, corpus: Corpus, progress: Prog
     num_parameters = nodes[FOUNDER].num_parameters
     progress.begin("generating a sample", 0)
     runtime = Runtime(model.to_weights())
-    sample = generate(runtime, SAMPLE_PROMPT, num_bytes=SAMPLE_BYTES, temperature=SAMPLE_TEMPERATURE, seed=state.seed)
+    sample = generate(runtime, SAMPLE_PROMPT, num_bytes=SAMPLE_BYTES, temperature=SAMPLE_TEMPERATURE, seed=seed)
     return Results(
-        seed=state.seed,
-        num_rounds=state.num_rounds,
-        full_rounds=state.full_rounds,
+        seed=seed,
+        num_rounds=TrainConfig.from_dict(RunFolder(folder / FOUNDER).read_genesis().train).num_rounds,
         num_parameters=num_parameters,
         density=model.config.layout.density,
         workers=[
@@ -118,7 +114,7 @@ def describe_results(results: Results) -> list[tuple[str, str]]:
     bigram = format_bpb(results.bigram_loss_nats)
     return [
         ("Model", f"{results.num_parameters:,} trainable parameters"),
-        ("Training", f"{results.num_rounds} of {results.full_rounds} rounds, {tokens} tokens"),
+        ("Training", f"{results.num_rounds} rounds, {tokens} tokens"),
         ("Wall time", format_duration(results.wall_s)),
         ("Churn", f"{KILLED} was killed and restarted, and {LATE} joined late"),
         ("Agreement", f"all {len(results.workers)} workers have the same weights (digest {digest})"),

@@ -14,7 +14,6 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.pause import Pause, write_pause
 from spikemesh.ui.demo.live import Row, show_swarm
 from spikemesh.ui.demo.processes import POLL_S, LocalSwarm, NodeProcess, have_converged
-from spikemesh.ui.demo.state import DemoState
 from spikemesh.ui.display.progress import show_progress
 
 NUM_SHARDS = 4
@@ -25,64 +24,57 @@ FOUNDER = NAMES[0]
 KILLED = NAMES[1]
 LATE = NAMES[-1]
 
-KILL_AT = 0.4
-RESTART_AT = 0.5
-LATE_AT = 0.6
 SCHEDULE = (
-    (KILL_AT, KILLED, "was killed with SIGKILL"),
-    (RESTART_AT, KILLED, "was restarted"),
-    (LATE_AT, LATE, "joins late"),
+    (0.4, KILLED, "was killed with SIGKILL"),
+    (0.5, KILLED, "was restarted"),
+    (0.6, LATE, "joins late"),
 )
 """At each fraction of the run, a worker is killed if it is running, and started otherwise."""
 
 AGREE_TIMEOUT_S = 120.0
 
 
-def train_swarm(folder: Path, state: DemoState) -> None:
-    """Run the workers until all have finished with equal digests. Save `state` after each scheduled event.
+def train_swarm(folder: Path, *, seed: int, data: Path | None) -> None:
+    """Run the workers until all have finished with equal digests.
 
     Raises:
         SpikemeshError: If a worker exits, or the digests still differ `AGREE_TIMEOUT_S` after all have finished.
     """
-    workers = {name: _make_worker(folder, name, state) for name in NAMES}
+    workers = {name: _make_worker(folder, name, seed, data) for name in NAMES}
     with LocalSwarm([*workers.values()]):
-        ticket = _start_together([workers[name] for name in find_running(state.num_events)])
+        ticket = _start_together([workers[name] for name in NAMES[:NUM_SHARDS]])
+        schedule = list(SCHEDULE)
         deadline_s = None
         with show_swarm() as display:
             while True:
                 rows = [_poll(worker) for worker in workers.values()]
                 display.update(rows)
                 statuses = [row.statistics.worker for row in rows if row.statistics and row.statistics.worker]
-                if state.num_events < len(SCHEDULE):
-                    due_at, name, text = SCHEDULE[state.num_events]
+                if schedule:
+                    due_at, name, text = schedule[0]
                     if any(status.progress >= due_at for status in statuses):
-                        _kill_or_start(workers[name], ticket)
-                        state.num_events += 1
-                        state.save(folder)
+                        del schedule[0]
+                        if workers[name].pid is None:
+                            workers[name].start(ticket)
+                        else:
+                            workers[name].kill()
                         display.log(f"{name} {text}")
                 elif have_converged([row.statistics for row in rows]):
                     return
                 elif sum(status.state == "done" for status in statuses) == len(rows):
+                    # The last updates may still be on their way.
                     deadline_s = deadline_s or time.monotonic() + AGREE_TIMEOUT_S
                     if time.monotonic() > deadline_s:
                         raise SpikemeshError(_describe_disagreement(folder, rows))
                 time.sleep(POLL_S)
 
 
-def find_running(num_events: int) -> list[str]:
-    """Return the names of the workers that run after the first `num_events` events of `SCHEDULE`."""
-    running = set(NAMES[:NUM_SHARDS])
-    for _, name, _ in SCHEDULE[:num_events]:
-        running ^= {name}
-    return sorted(running)
-
-
-def _make_worker(folder: Path, name: str, state: DemoState) -> NodeProcess:
+def _make_worker(folder: Path, name: str, seed: int, data: Path | None) -> NodeProcess:
     index = NAMES.index(name)
     options = ["--name", name, "--data-shard", f"{index % NUM_SHARDS}/{NUM_SHARDS}"]
-    options += ["--seed", str(state.seed * 1000 + index), "--bind", "127.0.0.1:0", "--threads", "1"]
-    if state.data_path is not None:
-        options += ["--data", str(state.data_path)]
+    options += ["--seed", str(seed * 1000 + index), "--bind", "127.0.0.1:0", "--threads", "1"]
+    if data is not None:
+        options += ["--data", str(data)]
     return NodeProcess(RunFolder(folder / name), options)
 
 
@@ -105,13 +97,6 @@ def _start_together(workers: Sequence[NodeProcess]) -> str:
     finally:
         write_pause(founder.folder.path, None)
     return ticket
-
-
-def _kill_or_start(worker: NodeProcess, ticket: str) -> None:
-    if worker.pid is None:
-        worker.start(ticket)
-    else:
-        worker.kill()
 
 
 def _poll(worker: NodeProcess) -> Row:

@@ -35,9 +35,6 @@ def demo(
     ] = 0,
     preset: Annotated[str, typer.Option(help=PRESET_HELP, autocompletion=complete_preset)] = DEFAULT_PRESET,
     fresh: Annotated[bool, typer.Option("--fresh", help="Delete the demo in the folder and start over.")] = False,
-    full: Annotated[
-        bool, typer.Option("--full", help="Train for the preset's full length, even if that takes over 4 minutes.")
-    ] = False,
     compare: Annotated[
         bool, typer.Option("--compare", help="Also train two baselines. A finished demo is not trained again.")
     ] = False,
@@ -48,13 +45,14 @@ def demo(
 
     Each worker is a separate process that trains on a quarter of the dataset, and a dashboard shows the run live.
     Partway through, one worker is killed and later restarted, and a fifth joins. At the end, the demo checks that
-    all workers have the same weights, evaluates the model, and writes report.html and report.json. On a slow
-    machine, it trains fewer rounds to finish in about 4 minutes.
+    all workers have the same weights, evaluates the model, and writes report.html and report.json. With the
+    default preset, this takes about 4 minutes on two cores.
 
     With --compare, the demo then trains two baselines. One trains on all data, for as many tokens as all workers
     together. The other trains on a quarter of the data, for as many tokens as the busiest worker.
 
-    Press Ctrl-C to stop. Run the same command again to resume.
+    If the folder holds a finished demo, the command only prints its results. Press Ctrl-C to stop. A stopped demo
+    cannot be continued, so start over with --fresh.
 
     \b
     Examples:
@@ -68,13 +66,11 @@ def demo(
 
     folder = folder or Path("runs") / ("demo" if seed == 0 else f"demo-{seed}")
     url = None
-    if fresh or not (folder / "report.json").exists():  # Reject bad options before anything is deleted or written.
+    if fresh or not (folder / "demo.json").exists():  # Reject bad options before anything is deleted or written.
         parse_option(load_preset, preset, "--preset")
         url = start_dashboard(context, folder / FOUNDER, dashboard_bind) if dashboard else None
     try:
-        run_demo(
-            folder, data=data, seed=seed, preset=preset, fresh=fresh, full=full, compare=compare, dashboard_url=url
-        )
+        run_demo(folder, data=data, seed=seed, preset=preset, fresh=fresh, compare=compare, dashboard_url=url)
     except DataError as error:
         if "column" in error.hint:  # The demo has no such option.
             raise DataError(f"{error.problem} This command reads only the column 'text', so rename yours.") from error
