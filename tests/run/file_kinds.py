@@ -60,7 +60,7 @@ KINDS = {
     "identity.key": Kind(alone=Outcome.ERROR, with_peer=Outcome.ERROR),
     **{name: Kind() for name in FILES_WITH_BACKUPS},
     **{f"backup/{name}": Kind() for name in FILES_WITH_BACKUPS},
-    "config.toml": Kind(marker=b"9.0"),  # The budget becomes 8.0, which is valid.
+    "config.toml": UNUSED,  # Users edit it, so the sweep skips it. `test_node_config` breaks it instead.
     "optimizer/*.safetensors": Kind(),
     "local/progress": Kind(named=CHANGES),
     "local/frozen.safetensors": Kind(named=CHANGES),

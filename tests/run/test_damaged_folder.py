@@ -184,7 +184,7 @@ def test_unfinished_files_of_a_killed_node_are_deleted(image: Image, tmp_path: P
 
 
 @pytest.mark.parametrize("damage", ["flip", *(pytest.param(name, marks=pytest.mark.long) for name in DAMAGES[1:])])
-@pytest.mark.parametrize("name", KINDS)
+@pytest.mark.parametrize("name", [name for name in KINDS if name != "config.toml"])
 def test_damaged_file(
     image: Image, company: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, damage: str
 ) -> None:

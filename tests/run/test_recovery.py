@@ -225,7 +225,7 @@ def test_doctor_takes_the_bucket_that_a_ticket_leaves_out(text: Path, tmp_path: 
     assert run(*command, "--bucket", tmp_path / "shared")[0] == 0
 
 
-def test_attached_run_continues_with_its_buffers_and_its_backup_config(tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_attached_run_continues_with_its_buffers_and_its_options(tmp_path: Path, run: Run) -> None:  # noqa: F811
     old = RunFolder(tmp_path / "old")
     new = RunFolder(tmp_path / "new")
     model = torch.nn.Sequential(torch.nn.Linear(4, 4).requires_grad_(False), torch.nn.BatchNorm1d(4))
@@ -233,7 +233,6 @@ def test_attached_run_continues_with_its_buffers_and_its_backup_config(tmp_path:
     with spikemesh.attach(model, optimizer, old.path, sync_every=1, options={"bind": "127.0.0.1:0", "name": "ada"}):
         model(torch.randn(8, 4)).square().mean().backward()
         optimizer.step()
-    (old.path / "config.toml").write_bytes(b"\xff")
     assert run("init", new.path, "--from", old.path)[0] == 0
     assert new.read_config().name == "ada" and not list(find_damaged_files(new))
     old_state = read_state_dict(old, read_merged_weights(old.path))

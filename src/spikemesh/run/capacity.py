@@ -107,7 +107,7 @@ class Footprint:
         """Estimate the size of a full set of restore points, for a node with the option `restore-gb`."""
         budget = Budget(round(restore_gb * 1e9), compute_max_sum_bytes(self.num_parameters))
         records_bytes = min(RECORD_BYTES * num_updates, budget.max_records_bytes)
-        return round(budget.num_slots * (self.estimate_snapshot_bytes(num_updates) + records_bytes))
+        return round(budget.max_points * (self.estimate_snapshot_bytes(num_updates) + records_bytes))
 
     def estimate_folder_bytes(self, num_updates: float = math.inf, *, keep_gb: float | None = None) -> int:
         """Estimate the peak size of the node's folder, without restore points. Updates count only with `keep_gb`."""

@@ -15,8 +15,6 @@ from spikemesh.errors import InvalidData
 from spikemesh.run import pause
 from spikemesh.run.backups import FOLDER_NAME as BACKUP_FOLDER_NAME
 from spikemesh.run.backups import get_backup_path, read_backup, read_original, write_with_backup
-from spikemesh.run.config.node_config import FILE_NAME as CONFIG
-from spikemesh.run.config.node_config import find_config_damage
 from spikemesh.run.folder import DATASET, GENESIS, INVITE, NODE_ID, PEERS, PORT, RunFolder
 from spikemesh.swarm.codec.checksum import verify_file
 from spikemesh.swarm.events import FileDamaged
@@ -24,7 +22,7 @@ from spikemesh.swarm.store.store import CORRUPT_FOLDER_NAME
 from spikemesh.utils.files.atomic import move_into, remove_temp_files
 from spikemesh.utils.files.os_errors import os_errors
 
-FILES_WITH_BACKUPS = (GENESIS, CONFIG, NODE_ID, INVITE, DATASET, PEERS, PORT)
+FILES_WITH_BACKUPS = (GENESIS, NODE_ID, INVITE, DATASET, PEERS, PORT)
 RESTORED = "It is restored from its other copy"
 
 
@@ -52,10 +50,6 @@ def _compare_with_backup(path: Path) -> Iterator[FileDamaged]:
     if backup is None:
         if path.is_file():
             yield FileDamaged(peer=str(get_backup_path(path)), effect=RESTORED)
-    elif path.name == CONFIG:
-        reason = find_config_damage(path.parent)
-        if reason is not None:
-            yield FileDamaged(peer=str(path), effect=f"{RESTORED}, because of this: {reason}")
     elif read_original(path) != backup:
         yield FileDamaged(peer=str(path), effect=RESTORED)
 

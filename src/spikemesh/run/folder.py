@@ -16,7 +16,7 @@ best_loss           The merged model's lowest loss on this worker's held-out dat
 dataset.json        Hashes that identify the dataset that the node last trained on (its *fingerprint*).
 peers.json          The last known addresses of other nodes, members first, and their proofs.
 port                The port that the node last listened on.
-backup/             Second copies of the small files above, except for the secret keys of the node (see `backups`).
+backup/             Second copies of the small files above, except for config.toml and identity.key (see `backups`).
 corrupt/            Damaged files. Nothing reads or deletes them.
 pause.json          Exists while the user has paused training.
 ticket              The secret string with which others join the run through this node. Exists while the node runs.
@@ -49,6 +49,7 @@ from spikemesh.errors import (
     UnsupportedFormat,
 )
 from spikemesh.run.backups import read_backup, read_with_backup, write_with_backup
+from spikemesh.run.config.node_config import FILE_NAME as CONFIG
 from spikemesh.run.config.node_config import NodeConfig, read_node_config, write_node_config
 from spikemesh.run.config.parsing import suggest_run_folder
 from spikemesh.run.dataset import DatasetFingerprint
@@ -235,7 +236,11 @@ class RunFolder:
         write_with_backup(self.path / PEERS, msgspec.json.encode(stored))
 
     def read_config(self) -> NodeConfig:
-        """Return the node's saved options. Raise `StoreError` if `config.toml` is invalid."""
+        """Return the node's saved options. Raise `StoreError` if `config.toml` is invalid or has been lost."""
+        path = self.path / CONFIG
+        # Falling back on the defaults could lower a disk budget, and so delete data, or turn on the public relays.
+        if self.read_node_id() is not None and not path.exists():
+            raise StoreError(f"{path} is missing.", hint="Put it back, or create it empty to use the default options.")
         return read_node_config(self.path)
 
     def write_config(self, config: NodeConfig) -> None:

@@ -24,6 +24,7 @@ from spikemesh.run.config.node_config import (
     to_toml,
     write_node_config,
 )
+from spikemesh.run.damage import restore_files
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare_join
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
@@ -87,6 +88,32 @@ def test_invalid_config_error_names_the_line_and_file(tmp_path: Path, line: str,
         read_node_config(tmp_path)
     assert expected in str(error.value) and str(tmp_path / "config.toml") in str(error.value)
     assert "secret" not in str(error.value)
+
+
+def test_every_valid_edit_counts_and_an_invalid_one_is_left_for_the_user_to_correct(tmp_path: Path) -> None:
+    folder = RunFolder(tmp_path)
+    folder.write_config(NodeConfig(keep_gb=9.0))
+    path = tmp_path / "config.toml"
+    path.write_text('keep-gb = 1.0\nrelay = "none"\n')
+    assert not restore_files(folder)
+    assert folder.read_config() == NodeConfig(keep_gb=1.0, relay="none")
+
+    invalid = 'relay = "none"\nkeep-gb = one\n'
+    path.write_text(invalid)
+    assert not restore_files(folder)
+    with pytest.raises(StoreError, match="line 2"):
+        folder.read_config()
+    assert path.read_text() == invalid
+
+
+def test_a_node_that_has_lost_its_config_does_not_fall_back_on_the_defaults(tmp_path: Path) -> None:
+    folder = RunFolder(tmp_path)
+    assert folder.read_config() == NodeConfig()
+    folder.write_node_id(bytes(32))
+    with pytest.raises(StoreError, match=r"config\.toml"):
+        folder.read_config()
+    (tmp_path / "config.toml").touch()
+    assert folder.read_config() == NodeConfig()
 
 
 def test_unchanged_config_keeps_user_comments(tmp_path: Path) -> None:

@@ -19,9 +19,9 @@ from spikemesh.run.restore.file import compute_max_sum_bytes, read_point_records
 from spikemesh.run.restore.points import (
     DAY_S,
     HOUR_S,
+    MAX_PINS,
     MIN_RECORDS_BYTES,
     PERIODS_S,
-    PIN_SLOTS,
     Budget,
     RestorePoint,
     find_expired,
@@ -52,13 +52,13 @@ def test_a_running_node_has_the_models_of_an_hour_a_day_and_a_week_ago(start_s: 
 @given(times_s=st.lists(st.integers(0, 30 * DAY_S)), total_bytes=st.integers(1, 10**9), sum_bytes=st.integers(1, 10**8))
 def test_no_clock_makes_the_points_exceed_their_budget(times_s: list[int], total_bytes: int, sum_bytes: int) -> None:
     budget = Budget(total_bytes, sum_bytes)
-    assert len(rotate(times_s, budget.periods_s)) + PIN_SLOTS <= budget.num_slots
+    assert len(rotate(times_s, budget.periods_s)) + MAX_PINS <= budget.max_points
     raised_bytes = max(total_bytes, 4 * (sum_bytes + MIN_RECORDS_BYTES))
-    assert budget.num_slots * (sum_bytes + budget.max_records_bytes) <= raised_bytes
+    assert budget.max_points * (sum_bytes + budget.max_records_bytes) <= raised_bytes
 
 
 @given(st.lists(st.tuples(st.integers(0, 30 * DAY_S), st.booleans())))
-def test_pins_take_two_slots_and_never_push_out_a_rotating_point(saves: list[tuple[int, bool]]) -> None:
+def test_two_pins_are_kept_and_they_never_push_out_a_rotating_point(saves: list[tuple[int, bool]]) -> None:
     saved = [RestorePoint(Path(), number, *save) for number, save in enumerate(saves)]
     pins = [point for point in saved if point.is_pinned]
     rotating = [point for point in saved if not point.is_pinned]

@@ -18,7 +18,6 @@ import tomli_w
 from msgspec import Meta, field
 
 from spikemesh.errors import StoreError
-from spikemesh.run.backups import get_backup_path, read_backup, read_original, write_with_backup
 from spikemesh.run.config.parsing import (
     check_bind,
     check_name,
@@ -33,7 +32,9 @@ from spikemesh.run.idle import check_idle_supported
 from spikemesh.swarm.clock import NICENESS
 from spikemesh.swarm.codec import Ticket
 from spikemesh.swarm.transport.rate_limit import check_max_mbit
+from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.hub import is_hub_dataset
+from spikemesh.utils.files.os_errors import os_errors
 
 VERSION = 1
 FILE_NAME = "config.toml"
@@ -220,44 +221,20 @@ def to_toml(config: NodeConfig) -> str:
 
 
 def read_node_config(folder: Path) -> NodeConfig:
-    """Read `config.toml` from a node's folder, or its backup if it is damaged. A new folder has the default options.
+    """Read and validate `config.toml` in a node's folder. A folder without that file has the default options.
 
     Raises:
-        StoreError: If the file is invalid and has no backup. The message names the offending line or option.
+        StoreError: If the file is invalid. The message names the offending line or option.
     """
     path = folder / FILE_NAME
-    data = read_backup(path) if find_config_damage(folder) else read_original(path)
-    if data is None and get_backup_path(path).exists():
-        raise StoreError(f"{path} is missing, and its backup is damaged. Create the file. It may be empty.")
+    with os_errors("reading", path):
+        if not path.exists():
+            return NodeConfig()
+        data = path.read_bytes()
     try:
-        return _parse_config(data or b"")
+        return _parse_config(data)
     except ValueError as error:
         raise StoreError(f"{path} is invalid: {error}", hint="Correct that line or comment it out with #.") from error
-
-
-def find_config_damage(folder: Path) -> str | None:
-    """Return why the backup of `config.toml` must be used instead of the file, or None.
-
-    Users edit the file, and a flipped digit looks like an edit. An edit therefore counts, unless it would delete data
-    or send traffic elsewhere. Such options change only through `write_node_config`.
-    """
-    path = folder / FILE_NAME
-    backup = read_backup(path)
-    data = read_original(path)
-    if backup is None or data == backup:
-        return None
-    if data is None or backup.startswith(data):
-        return "it is missing or cut short"
-    try:
-        new = msgspec.to_builtins(_parse_config(data))
-        old = msgspec.to_builtins(_parse_config(backup))
-    except ValueError as error:
-        return str(error)
-    for name, value in new.items():
-        is_smaller_budget = name.endswith("-gb") and value < old[name]
-        if is_smaller_budget or (name == "relay" and value != old[name]):
-            return f"{name} was {old[name]!r}, and an edit can neither lower a budget nor change the relay"
-    return None
 
 
 def _parse_config(data: bytes) -> NodeConfig:
@@ -272,9 +249,7 @@ def _parse_config(data: bytes) -> NodeConfig:
 
 
 def write_node_config(folder: Path, config: NodeConfig) -> None:
-    """Write `config.toml` and its backup. If the file already has these values, the user's comments are kept."""
+    """Write `config.toml`. A file that already has these values is left alone, which keeps the user's comments."""
     path = folder / FILE_NAME
-    data = read_original(path)
-    if data is None or find_config_damage(folder) or read_node_config(folder) != config:
-        data = to_toml(config).encode()
-    write_with_backup(path, data)
+    if not path.is_file() or read_node_config(folder) != config:
+        write_file_atomic(path, to_toml(config).encode())

@@ -16,7 +16,7 @@ from spikemesh.run.restore.file import compute_max_sum_bytes, verify_point, writ
 from spikemesh.run.restore.points import (
     DAY_S,
     FOLDER_NAME,
-    PIN_SLOTS,
+    MAX_PINS,
     Budget,
     RestorePoint,
     find_expired,
@@ -133,7 +133,7 @@ class RestoreKeeper:
                 self._report("could not save a restore point", get_problem(error))
 
     def _is_due(self, replica: Replica) -> bool:
-        if not self._budget.num_slots or not replica.records.num_visible:
+        if not self._budget.max_points or not replica.records.num_visible:
             return False
         rotating = [point for point in list_points(self._folder) if not point.is_pinned]
         if not rotating:
@@ -156,7 +156,7 @@ class RestoreKeeper:
         number = 1 + max((point.number for point in points), default=0)
         new = RestorePoint(self._folder, number, math.floor(self._context.clock.time_s()), is_pinned)
         expired = find_expired([*points, new], self._budget.periods_s)
-        if len(points) >= self._budget.num_slots:  # Otherwise they stay until the new point is safe.
+        if len(points) >= self._budget.max_points:  # Otherwise they stay until the new point is safe.
             _delete(expired)
         records_bytes = self._budget.max_records_bytes
         if not is_pinned:
@@ -184,10 +184,10 @@ class RestoreKeeper:
             self._context.events.emit(ModelReplaced(is_wrong_sum=review.is_wrong_sum, pin=path))
 
     def _pin(self, old: Replica) -> None:
-        if not self._budget.num_slots or not old.records.num_visible:
+        if not self._budget.max_points or not old.records.num_visible:
             return
         pins = list_pins(self._folder)
-        if self._ledger.sum_check.wrong is not None and len(pins) >= PIN_SLOTS:
+        if self._ledger.sum_check.wrong is not None and len(pins) >= MAX_PINS:
             return  # This model is known to be forged, and must not replace the pin from before the forgery.
         try:
             self._save(old, is_pinned=True)

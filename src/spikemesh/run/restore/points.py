@@ -37,11 +37,11 @@ PERIODS_S = (DAY_S, 7 * DAY_S, HOUR_S)
 POINTS_PER_PERIOD = 2
 """A node keeps the first point of this period and of the one before it, so one of them is a whole period old."""
 
-PIN_SLOTS = 2
+MAX_PINS = 2
 """A node keeps its oldest pin and its newest one."""
 
 MIN_RECORDS_BYTES = 16_000_000
-"""Every slot has at least this much room for the list of updates, besides the largest possible sum."""
+"""Every point has at least this much room for the list of updates, besides the largest possible sum."""
 
 _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 _NAME = re.compile(r"([0-9]+)-([0-9]{8}T[0-9]{6}Z)(-pinned)?\.zip")
@@ -94,7 +94,7 @@ class RestorePoint:
 
 @dataclass(frozen=True)
 class Budget:
-    """Divides the disk budget into equal slots, each of which holds any model of the run.
+    """Divides the disk budget into equal shares, each of which holds any model of the run.
 
     The number of points thus depends only on the run's genesis. Nobody can push one out by making the next one large.
 
@@ -110,18 +110,18 @@ class Budget:
     def periods_s(self) -> tuple[int, ...]:
         """The periods for which there is room. There is always room for one, so a small budget is raised."""
         num_fitting = self.total_bytes // (self.max_sum_bytes + MIN_RECORDS_BYTES)
-        num_periods = (num_fitting - PIN_SLOTS) // POINTS_PER_PERIOD
+        num_periods = (num_fitting - MAX_PINS) // POINTS_PER_PERIOD
         return PERIODS_S[: max(1, num_periods)]
 
     @property
-    def num_slots(self) -> int:
-        return PIN_SLOTS + POINTS_PER_PERIOD * len(self.periods_s) if self.total_bytes else 0
+    def max_points(self) -> int:
+        return MAX_PINS + POINTS_PER_PERIOD * len(self.periods_s) if self.total_bytes else 0
 
     @property
     def max_records_bytes(self) -> int:
-        """The room for the list of updates in one slot."""
-        slot_bytes = self.total_bytes // max(1, self.num_slots)
-        return max(MIN_RECORDS_BYTES, slot_bytes - self.max_sum_bytes)
+        """The room for the list of updates in one point."""
+        share_bytes = self.total_bytes // max(1, self.max_points)
+        return max(MIN_RECORDS_BYTES, share_bytes - self.max_sum_bytes)
 
 
 def list_points(folder: Path) -> list[RestorePoint]:
