@@ -102,7 +102,7 @@ def test_wait_raises_the_error_that_stopped_the_node(tmp_path: Path, monkeypatch
         run.wait()
     events: list[Any] = []
     with spikemesh.join(tmp_path / "run", train=False, on_event=events.append, **OPTIONS) as run:
-        assert "NodeStarted" in {type(event).__name__ for event in events}
+        assert spikemesh.Code.NODE_STARTED in {event.code for event in events}
         assert run.ticket.startswith("spikemesh")
         with pytest.raises(spikemesh.errors.StoreBusy):
             spikemesh.join(tmp_path / "run", train=False, **OPTIONS)

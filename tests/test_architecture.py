@@ -119,7 +119,7 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "diloco": _layer(
         "an attached model needs none of our own models",
-        f"{UTILS} swarm.crdt swarm.codec {NODE} run diloco.outer diloco.ranks diloco.rounds",
+        f"{UTILS} swarm.crdt swarm.codec swarm.store {NODE} run diloco.outer diloco.ranks diloco.rounds",
         "numpy torch msgspec blake3 transformers",
     ),
     "lm.layers": _layer("neurons and layers do not depend on any model", "kernels", "numpy torch triton"),
@@ -166,7 +166,7 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "ui.cli": _layer(
         "a subcommand only parses and prints",
-        f"{UTILS} {SWARM} kernels checkpoint run diloco.ranks diloco.rounds {LM} lm.export "
+        f"{UTILS} {SWARM} kernels checkpoint run diloco diloco.ranks diloco.rounds {LM} lm.export "
         "ui.display ui.dashboard ui.demo",
         "torch numpy msgspec typer rich",
     ),

@@ -33,6 +33,7 @@ from benchmarks.byzantine.support.local_run import NUM_HONEST, LocalRun, Node
 from benchmarks.byzantine.support.long_run import measure_long_run
 from benchmarks.common.report import Report
 from spikemesh.diloco.outer.optimizer import MAX_LOSS_RATIO
+from spikemesh.notices import Code
 from tests.run.admin.absent_admin import NUM_BUDGETS, run_without_admin
 from tests.support.sim.history import InvariantViolation
 from tests.support.sim.membership import run_random_history
@@ -76,7 +77,7 @@ def count_updates(run: LocalRun, nodes: Sequence[Node]) -> int:
 
 
 def report_self_check(report: Report, nodes: Sequence[Node], note: str) -> None:
-    num_withheld = sum(node.worker.num_unpublished - node.count_events("own_update_refused") for node in nodes)
+    num_withheld = sum(node.worker.num_unpublished - node.count_events(Code.OWN_UPDATE_REFUSED) for node in nodes)
     loss_ratios = collect(nodes, "loss_ratio")
     report.at_most("honest.withheld", num_withheld, "updates", target=0, note=f"of {len(loss_ratios)}; {note}")
     note = "held-out loss with an update / without it, largest"

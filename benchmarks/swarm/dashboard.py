@@ -23,14 +23,14 @@ from playwright.sync_api import Browser, Page, sync_playwright
 import spikemesh
 from benchmarks.common.report import Report, Spread
 from benchmarks.swarm.support.spikemesh_peer import sample_delta
+from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import require_admin_key
 from spikemesh.run.monitor.agreement import MAX_TRACKED
-from spikemesh.run.monitor.events import LOG_NAME, MAX_LOG_BYTES, encode_event
+from spikemesh.run.monitor.event_log import LOG_NAME, MAX_LOG_BYTES, encode_event
 from spikemesh.run.monitor.metrics_log import MAX_SAMPLES, MetricsLogWriter, PeerSample
 from spikemesh.swarm.codec import compute_run_id, sign_proof, sign_record, view_weights
 from spikemesh.swarm.crdt import Update
-from spikemesh.swarm.events import PeerConnected
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.store import Store
@@ -82,7 +82,9 @@ def fill_logs(folder: RunFolder) -> None:
         states = [(index + number) // 10 % 3 for number in range(MAX_TRACKED)]
         peers = tuple(PeerSample(f"{n:010x}", f"{index:010x}", state < 2, state < 1) for n, state in enumerate(states))
         writer.append(replace(stats, time_s=time.time() - MAX_SAMPLES + index), peers)
-    line = encode_event(PeerConnected(peer="ab" * 32, name="a volunteer"))
+    line = encode_event(
+        Notice.info(Code.PEER_CONNECTED, "connected to peer ababababab (Ada)", peer="ab" * 32, name="Ada")
+    )
     (folder.path / LOG_NAME).write_bytes(line * (MAX_LOG_BYTES // len(line) - 1000))
 
 

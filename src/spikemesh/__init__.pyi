@@ -8,12 +8,15 @@ from .lm.export.export import export_hf
 from .lm.generation import generate, watch
 from .lm.merging import merge, verify
 from .lm.model.module import SpikingLM
+from .notices import Code, Notice
 from .run.handle import Run
 from .ui.display.spike_figure import SpikeFigure
 
 __version__: str
 
 __all__ = [
+    "Code",
+    "Notice",
     "Run",
     "SpikeFigure",
     "SpikingLM",

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from spikemesh.errors import require_extras
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.lm.presets import with_rounds
+from spikemesh.notices import Notice
 from spikemesh.run.config.node_config import encode_path
 from spikemesh.run.config.parsing import check_relay, check_run_name, check_seed, normalize_bucket_urls
 from spikemesh.run.folder import RunFolder
@@ -23,7 +24,7 @@ from spikemesh.run.node_thread import NodeThread
 from spikemesh.utils.files.hub import check_dataset_exists
 
 if TYPE_CHECKING:
-    from spikemesh.swarm.events import Event
+    pass
 
 
 def create(
@@ -151,7 +152,7 @@ def join(
     name: str | None = None,
     keep_bytes: int | None = None,
     options: Mapping[str, object] = {},
-    on_event: Callable[[Event], None] | None = None,
+    on_event: Callable[[Notice], None] | None = None,
 ) -> Run:
     """Start a node in a background thread and take part in a run.
 
@@ -188,8 +189,8 @@ def join(
         keep_bytes: The disk budget for updates. The default is 4 GB, and 16 GB for the node that created the run.
         options: Any other option, under the name that `spikemesh config` shows, such as `{"hours": "22-7"}`.
         on_event: A function that receives each event as it happens. It is called in the node's threads, so it must be
-            quick and must not raise. `str(event)` is the log line, and the event's class gives its type. The same
-            events are written to `events.jsonl` in the folder.
+            quick and must not raise. An event is a `Notice`: `str(event)` is the log line, and `event.code` gives its
+            kind. The same events are written to `events.jsonl` in the folder.
 
     Returns:
         A handle that owns the running node.

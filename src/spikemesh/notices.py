@@ -22,7 +22,7 @@ from spikemesh.errors import join_sentences
 
 Level = Literal["debug", "info", "warning", "error"]
 
-SUBJECT_FIELDS = ("peer", "url", "path", "key", "update")
+SUBJECT_FIELDS = ("peer", "url", "path", "key", "update", "action")
 """The fields that say what a notice is about. Two notices with the same code and subject report the same thing."""
 
 
@@ -148,9 +148,9 @@ class Code(StrEnum):
 class Notice(msgspec.Struct, frozen=True):
     """Something that a node tells its user. `str(notice)` is the text, followed by the hint.
 
-    Create one with `Notice.debug`, `Notice.info`, `Notice.warning` or `Notice.error`. These take the fields as keyword
-    arguments, and escape every character that could control a terminal, so the text may quote peers. That includes line
-    breaks, so pass a text of several lines as a list.
+    Create one with `Notice.debug`, `Notice.info`, `Notice.warning`, `Notice.error` or `Notice.failure`. These take the
+    fields as keyword arguments, and escape every character that could control a terminal, so the text may quote peers.
+    That includes line breaks, so pass a text of several lines as a list.
 
     Attributes:
         code: The kind of notice. Programs should test this and `fields`, because the wording may change.
@@ -183,6 +183,12 @@ class Notice(msgspec.Struct, frozen=True):
     @classmethod
     def error(cls, code: Code, text: str | list[str], /, *, hint: str = "", **fields: Any) -> Notice:
         return cls(code, "error", _escape(text), _escape(hint), fields)
+
+    @classmethod
+    def failure(cls, code: Code, action: str, error: object, /, *, level: Level = "warning", **fields: Any) -> Notice:
+        """Return the notice that the node could not do `action`, such as "seal the newest updates", and why."""
+        text = _escape(f"could not {action}: {error}")
+        return cls(code, level, text, fields={"action": action, "reason": str(error), **fields})
 
     @property
     def topic(self) -> tuple[object, ...]:

@@ -223,7 +223,7 @@ def test_attach_publishes_evaluates_resumes_and_rebases(tmp_path: Path, is_defau
             first.train()
         swarm.close()
         final = first.read_state()
-        assert first.num_evaluations > 0 and swarm.run.statistics().worker.loss_nats > 0
+        assert first.num_evaluations > 0 and swarm.run.statistics().worker.loss > 0
         assert final["0.bias"] == initial["0.bias"] and final["1.running_mean"] != initial["1.running_mean"]
 
         # The other worker leaves first, so there is nobody to wait for.

@@ -104,7 +104,7 @@ def test_a_restart_counts_what_the_folder_holds(
 
 
 def test_the_disk_of_an_attached_run_is_checked(founder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
-    genesis = replace(founder.read_genesis(), is_attached=True, train={"sync_every": 5})
+    genesis = replace(founder.read_genesis(), architecture="attached", train={"sync_every": 5})
     set_free_bytes(monkeypatch, TINY.initial_bytes)
     with pytest.raises(StoreFull, match=r"a worker needs .* another disk\.$"):
         check_join(founder.path, genesis, state_bytes=0, config=NodeConfig())

@@ -13,10 +13,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from spikemesh.diloco.attached_model import Progress, write_progress
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import StoreCorrupt, first_expected_error
 from spikemesh.lm.model_functions import SPIKING_MODEL
-from spikemesh.run.attached_model import Progress, write_progress
+from spikemesh.notices import Code, Notice
 from spikemesh.run.backups import get_backup_path
 from spikemesh.run.dataset import DatasetFingerprint
 from spikemesh.run.folder import RunFolder
@@ -29,7 +30,6 @@ from spikemesh.swarm.codec import iter_tensor_file_parts
 from spikemesh.swarm.codec.checksum import append_checksum
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.moderation import AddInvite
-from spikemesh.swarm.events import Event, FileDamaged
 from spikemesh.swarm.identity import Identity
 from spikemesh.ui.cli.render.node import print_events
 from spikemesh.utils.files import write_file_atomic
@@ -51,7 +51,7 @@ class FakeTraining:
     num_rounds: int
     evaluator = None
     state_bytes = 0
-    events: list[Event] = field(default_factory=list)
+    events: list[Notice] = field(default_factory=list)
     session: NodeSession = field(init=False)
     is_finished: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -62,9 +62,9 @@ class FakeTraining:
         self.session = session
         return make_virtual_volunteer(session.node, NumpyTrainer(0), session.folder.path, self.num_rounds)
 
-    def record(self, event: Event) -> None:
+    def record(self, event: Notice) -> None:
         self.events.append(event)
-        if type(event).__name__ == "TrainingFinished":
+        if event.code == Code.TRAINING_FINISHED:
             self.is_finished.set()
 
 
@@ -172,7 +172,7 @@ def test_folder_has_every_kind_of_file(image: Image) -> None:
 def test_intact_folder_reports_no_damage(image: Image, tmp_path: Path) -> None:
     training = FakeTraining(1)
     assert run_and_get_error(shutil.copytree(image.path, tmp_path / "node"), training, image.digest) is None
-    assert not [event for event in training.events if isinstance(event, FileDamaged)]
+    assert not [event for event in training.events if event.code == Code.FILE_DAMAGED]
 
 
 def test_unfinished_files_of_a_killed_node_are_deleted(image: Image, tmp_path: Path) -> None:
@@ -206,7 +206,7 @@ def test_damaged_file(
         assert training.session.config == RunFolder(image.path).read_config()
         assert training.session.node.role == "sealer"
     if outcome is not Outcome.ERROR and damage in kind.named:
-        named = [event.peer for event in training.events if isinstance(event, FileDamaged)]
+        named = [event.fields["path"] for event in training.events if event.code == Code.FILE_DAMAGED]
         assert named == [str(folder.path / victim)]
     if outcome is Outcome.INTACT and damage in kind.named and victim.parts[0] in ("blobs", "backup"):
         is_optional = name == "archived delta"

@@ -15,6 +15,7 @@ from unittest import mock
 
 import pytest
 
+from spikemesh.notices import Code
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records
@@ -127,7 +128,7 @@ def test_copied_folder_takes_a_new_key_and_continues(tmp_path: Path, copied: str
                 await asyncio.sleep(SETTLE_S / 2)
         new = get_key(copy)
         assert new != old and (copy.path / f"identity-{old.id.hex()[:16]}.key").read_bytes() == old.secret
-        assert (copy.path / "events.jsonl").read_text().count("identity_renewed") == 1
+        assert (copy.path / "events.jsonl").read_text().count(Code.IDENTITY_RENEWED) == 1
         await assert_all_updates_merge(peer, copy, original)
         records = read_records(peer.path)
         assert records.counts[new.id] > 0

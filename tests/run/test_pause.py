@@ -3,31 +3,19 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
 
 import spikemesh
-from spikemesh.advice import Interface
+from spikemesh.notices import Code
 from spikemesh.run import idle as idle_module
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.idle import QUIET_S, SAMPLE_PERIOD_S, IdleDetector, check_idle_supported, read_other_cpu_s
-from spikemesh.run.monitor.alerts import AlertMonitor, TrainingPaused, TrainingResumed
-from spikemesh.run.monitor.pause_reasons import (
-    AwaitingVerdict,
-    BudgetFull,
-    MachineBusy,
-    NotMember,
-    OutsideHours,
-    PauseReason,
-    Requested,
-)
-from spikemesh.run.pause import Pause, PausePolicy, describe_pause, read_pause, write_pause
+from spikemesh.run.pause import Pause, PausePolicy, read_pause, write_pause
 from spikemesh.utils.files.lock import folder_lock
 from tests import hang
 from tests.run.config.test_parsing import HOUR_S, MIDNIGHT_S, utc  # noqa: F401  this machine's time zone
-from tests.run.monitor.test_alerts import make_statistics
 from tests.support.sim import VirtualClock, run_in_virtual_time
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
 from tests.volunteers.join import create_fake_run
@@ -62,14 +50,14 @@ def test_pause_policy_reports_each_reason(tmp_path: Path) -> None:
         cpu_s = 0.0
         pauses = PausePolicy(tmp_path, "22-7", IdleDetector(clock, lambda: cpu_s), lambda: now_s)
         write_pause(tmp_path, Pause(now_s))
-        assert pauses.get_reason() == Requested(now_s)
+        assert pauses.get_reason().code == Code.PAUSED_ON_REQUEST
         write_pause(tmp_path, None)
-        assert pauses.get_reason() == OutsideHours("22:00")
+        assert pauses.get_reason().fields == {"next_start": "22:00"}
         now_s += 11 * HOUR_S  # The laptop was suspended.
         assert pauses.get_reason() is None
         await clock.sleep(SAMPLE_PERIOD_S)
         cpu_s += SAMPLE_PERIOD_S
-        assert pauses.get_reason() == MachineBusy()
+        assert pauses.get_reason().code == Code.PAUSED_WHILE_BUSY
 
     run_in_virtual_time(scenario())
 
@@ -117,39 +105,6 @@ def test_only_idle_is_rejected_without_proc_stat(
     assert code == 2 and "--only-idle" in err and "fixed hours instead (--hours)" in " ".join(err.split())
 
 
-def test_pause_and_resume_emit_events(tmp_path: Path) -> None:
-    def paused(reason: PauseReason | None) -> Any:
-        observed = make_statistics(time_s=MIDNIGHT_S)
-        state = "paused" if reason else "training"
-        volunteer = msgspec.structs.replace(observed.worker, state=state, pause_reason=reason)
-        return msgspec.structs.replace(observed, worker=volunteer)
-
-    monitor = AlertMonitor(tmp_path)
-    request = Requested(MIDNIGHT_S + 12 * HOUR_S)
-    emitted = [[*monitor.poll(paused(reason))] for reason in (request, request, None, None)]
-    assert [[type(event) for event in events] for events in emitted] == [[TrainingPaused], [], [TrainingResumed], []]
-    message = emitted[0][0].word_for(Interface.COMMAND_LINE)
-    assert "paused since 12:00" in message and f"Continue with `spikemesh resume {tmp_path}`" in message
-    assert f"Continue with `spikemesh.open('{tmp_path}').resume()`" in str(emitted[0][0])
-    assert "resume" not in str(next(monitor.poll(paused(OutsideHours("22:00")))))
-
-
-@pytest.mark.parametrize(
-    ("reason", "phrase"),
-    [
-        (Requested(MIDNIGHT_S, HOUR_S), "since 00:00 until 01:00"),
-        (OutsideHours("22:00"), "until 22:00"),
-        (MachineBusy(), "while the machine is busy"),
-        (NotMember("banned"), "because the admin has banned this node"),
-        (BudgetFull(), "disk budget is full"),
-        (AwaitingVerdict(is_sealer_reachable=False), "validates the last update (none is reachable)"),
-    ],
-)
-def test_each_reason_is_saved_and_worded(reason: PauseReason, phrase: str) -> None:
-    saved = msgspec.json.decode(msgspec.json.encode(reason), type=PauseReason)
-    assert saved == reason and phrase in describe_pause(saved, MIDNIGHT_S)
-
-
 def test_node_stops_cleanly_at_its_time_limit(
     run: Run,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
@@ -180,7 +135,7 @@ def test_pause_and_resume_commands(run: Run, tmp_path: Path) -> None:  # noqa: F
         assert "nothing to train" in run("resume", folder.path)[1]
     assert "spikemesh resume" not in run("status", folder.path)[1]
     folder.write_config(NodeConfig())
-    for role, message in (("member", "training resumed"), ("banned", "stays paused because the admin has banned")):
+    for role, message in (("member", "training resumed"), ("banned", "--new-identity")):
         folder.write_statistics(msgspec.structs.replace(folder.read_statistics(), role=role))
         node_run.pause()
         with folder_lock(folder.path):

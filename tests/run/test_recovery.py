@@ -14,9 +14,9 @@ import pytest
 import torch
 
 import spikemesh
+from spikemesh.diloco.attached_model import read_state_dict
 from spikemesh.errors import StoreBusy, StoreCorrupt, TicketError
 from spikemesh.lm.model_functions import SPIKING_MODEL
-from spikemesh.run.attached_model import read_state_dict
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.damage import find_damaged_files
 from spikemesh.run.folder import RunFolder

@@ -29,6 +29,7 @@ from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.rounds.regressions import Evaluate
 from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
 from spikemesh.lm import worker as training_side
+from spikemesh.lm.loading import ARCHITECTURE
 from spikemesh.lm.worker import TrainingSetup
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import save_admin_key
@@ -111,6 +112,7 @@ def create_fake_run(path: Path, theta0: npt.NDArray[np.float32] = THETA0) -> Run
             admin=admin.id,
             founder=founder,
             default_invite=invite.id,
+            architecture=ARCHITECTURE,
             model={},
             train={},
             outer={},

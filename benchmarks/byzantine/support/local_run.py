@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from spikemesh.lm.data import Corpus
+from spikemesh.notices import Code
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.monitor.statistics import WorkerStatistics
@@ -53,9 +54,9 @@ class Node(NodeProcess):
         lines = self._measurements.read_text().splitlines() if self._measurements.exists() else []
         return [value for name, value in map(json.loads, lines) if name == key]
 
-    def count_events(self, name: str) -> int:
+    def count_events(self, code: Code) -> int:
         events = map(json.loads, (self.folder.path / "events.jsonl").read_text().splitlines())
-        return sum(event["count"] for event in events if event["event"] == name)
+        return sum(event["count"] for event in events if event["event"] == code)
 
 
 class LocalRun:

@@ -8,10 +8,10 @@ import spikemesh
 from benchmarks.common.datasets import DICTIONARY
 from benchmarks.model.support.baselines import Shape, Transformer
 from benchmarks.swarm.support.emulation import Task, TransformerWorker
+from spikemesh.diloco.attached_model import AttachConfig
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.lm.data import Corpus
 from spikemesh.lm.presets import load_preset
-from spikemesh.run.attached_model import AttachConfig
 
 
 def make_task(num_steps: int) -> Task:

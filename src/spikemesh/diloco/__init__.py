@@ -7,5 +7,7 @@ Modules:
     mirror: The float32 copy of the weights, on which jobs work in the background.
     loop_calls: Lets such jobs have the loop's thread touch the model.
     ranks: The processes of `torchrun` that act as one worker.
+    attached_model: Compares and exports an attached model, without torch.
+    attached_run: Starts a new run from the weights of an attached one.
     model_functions: What a node can do with an attached model.
 """

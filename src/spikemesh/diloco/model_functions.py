@@ -12,6 +12,9 @@ from spikemesh.errors import ModelMismatch
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.swarm.crdt import Genesis
 
+ATTACHED = "attached"
+"""`Genesis.architecture` of a run whose model is defined by its users' own code, through `spikemesh.attach`."""
+
 
 def make_weight_rule(genesis: Genesis) -> Callable[[int], int]:
     """Return the function that maps the number of workers to the weight of an update in this run."""
@@ -19,7 +22,7 @@ def make_weight_rule(genesis: Genesis) -> Callable[[int], int]:
     return partial(compute_update_weight, topk_fraction)
 
 
-def refuse_attached_model(*_: object) -> NoReturn:
+def refuse_attached_model() -> NoReturn:
     """Raise the error for an operation that needs the model's code."""
     raise ModelMismatch(
         "this needs one of spikemesh's own spiking models, but the run trains a PyTorch model through "
@@ -28,10 +31,4 @@ def refuse_attached_model(*_: object) -> NoReturn:
     )
 
 
-ATTACHED_MODEL = ModelFunctions(
-    check_eval_data=lambda path, column: None,  # The user's `evaluate` function brings its own data.
-    make_evaluator=refuse_attached_model,
-    make_weight_rule=make_weight_rule,
-    sample=refuse_attached_model,
-    load=refuse_attached_model,
-)
+ATTACHED_MODEL = ModelFunctions(architecture=ATTACHED, make_weight_rule=make_weight_rule)

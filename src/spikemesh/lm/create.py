@@ -16,13 +16,14 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from spikemesh.diloco.attached_run import continue_attached_run, is_attached_source
 from spikemesh.diloco.outer import OuterConfig
 from spikemesh.errors import DataError, join_sentences
 from spikemesh.lm.data import Corpus, take_spaced_sequences
 from spikemesh.lm.data.corpus import DEFAULT_COLUMN
 from spikemesh.lm.dataset import STANDARD_LIBRARY
 from spikemesh.lm.evaluator import make_eval_options
-from spikemesh.lm.loading import read_model, read_model_config
+from spikemesh.lm.loading import ARCHITECTURE, read_model, read_model_config
 from spikemesh.lm.model import ModelConfig, ModelWeights
 from spikemesh.lm.presets import (
     DEFAULT_PRESET,
@@ -39,8 +40,6 @@ from spikemesh.run.capacity import WEIGHT_BYTES, check_initial_weights_fit, chec
 from spikemesh.run.config.node_config import decode_path, make_dataset_options
 from spikemesh.run.create import (
     ADMIN_KEEP_GB,
-    continue_attached_run,
-    is_attached_source,
     read_inherited_options,
     write_run_folder,
 )
@@ -347,6 +346,7 @@ def _check_capacity(folder: RunFolder, preset: Preset, node_options: Mapping[str
 
 def _describe_model(config: ModelConfig, train_config: TrainConfig, outer_config: OuterConfig) -> dict[str, Any]:
     return {
+        "architecture": ARCHITECTURE,
         "model": config.to_dict(),
         "train": train_config.to_dict(),
         "outer": outer_config.to_dict(),

@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING
 
 from blake3 import blake3
 
+from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.dataset import DatasetFingerprint
-from spikemesh.run.monitor.events import MAX_LISTED, DatasetLoaded, TrainingStarted
+from spikemesh.utils.units import format_bytes
 
 if TYPE_CHECKING:
     from spikemesh.lm.data import Corpus
@@ -25,6 +26,9 @@ MAX_SAMPLED_DOCUMENTS = 256
 """The maximum number of documents in a fingerprint. They are sampled evenly across the dataset."""
 
 PREFIX_BYTES = 4096
+
+SMALL_DATASET_BYTES = 100_000
+MAX_LISTED = 5
 
 STANDARD_LIBRARY = "python-stdlib"
 """`Genesis.dataset` of a run that was created without a dataset, and so trains on Python's standard library."""
@@ -45,32 +49,62 @@ def is_same_dataset(fingerprint: DatasetFingerprint, corpus: Corpus) -> bool:
     return 2 * len(_find_changed(fingerprint, corpus)) <= len(fingerprint.prefix_hashes)
 
 
-def describe_dataset(corpus: Corpus) -> DatasetLoaded:
+def describe_dataset(corpus: Corpus) -> Notice:
+    """Return the event that gives the dataset's size, and examples of the files that were skipped."""
     reasons: dict[str, list[str]] = {}
     for name, reason in corpus.skipped.items():
         reasons.setdefault(reason, []).append(_sanitize_name(name))
-    return DatasetLoaded(
-        num_bytes=sum(len(document.text) for document in corpus.train),
-        num_held_out_bytes=sum(len(document.text) for document in corpus.held_out),
-        num_documents=len({document.name for document in (*corpus.train, *corpus.held_out)}),
+    skipped = {reason: names[:MAX_LISTED] for reason, names in islice(reasons.items(), MAX_LISTED)}
+    num_bytes = sum(len(document.text) for document in corpus.train)
+    num_held_out_bytes = sum(len(document.text) for document in corpus.held_out)
+    num_documents = len({document.name for document in (*corpus.train, *corpus.held_out)})
+
+    total = format_bytes(num_bytes + num_held_out_bytes)
+    lines = [f"data   {total}, of which {format_bytes(num_held_out_bytes)} held out; documents: {num_documents}"]
+    if corpus.has_validation_split:
+        lines.append("       The held-out text is the dataset's validation split.")
+    if skipped:
+        lines.append(f"       items skipped: {len(corpus.skipped)}, such as")
+    lines += [f"       {', '.join(names)}: {reason}" for reason, names in skipped.items()]
+    hint = ""
+    if num_bytes < SMALL_DATASET_BYTES:
+        lines.append("       This dataset is small, so the model will soon memorize it.")
+        hint = "Pass more text (--data)."
+    return Notice.info(
+        Code.DATASET_LOADED,
+        lines,
+        hint=hint,
+        num_bytes=num_bytes,
+        num_held_out_bytes=num_held_out_bytes,
+        num_documents=num_documents,
         num_skipped=len(corpus.skipped),
-        skipped={reason: names[:MAX_LISTED] for reason, names in islice(reasons.items(), MAX_LISTED)},
+        skipped=skipped,
         has_validation_split=corpus.has_validation_split,
     )
 
 
-def describe_shard(
-    config: NodeConfig, num_bytes: int, corpus: Corpus, previous: DatasetFingerprint | None
-) -> TrainingStarted:
+def describe_shard(config: NodeConfig, num_bytes: int, corpus: Corpus, previous: DatasetFingerprint | None) -> Notice:
     """Describe a shard of `num_bytes`. `previous` is the fingerprint of the dataset as it was at the last start."""
     num_dataset_bytes = _count_bytes(corpus)
-    return TrainingStarted(
+    num_new_bytes = 0 if previous is None else max(0, num_dataset_bytes - previous.num_bytes)
+    changed_documents = [] if previous is None else _find_changed(previous, corpus)[:MAX_LISTED]
+
+    size = f"{format_bytes(num_bytes)} of {format_bytes(num_dataset_bytes)}"
+    source = config.data or "Python's standard library"
+    text = f"training on {size} from {source}, shard {config.data_shard}"
+    if num_new_bytes:
+        text += f"; {format_bytes(num_new_bytes)} added since the last start"
+    if changed_documents:
+        text += f"; removed or rewritten since the last start: {', '.join(changed_documents)}"
+    return Notice.info(
+        Code.TRAINING_STARTED,
+        text,
         data=config.data,
         data_shard=config.data_shard,
         num_bytes=num_bytes,
         num_dataset_bytes=num_dataset_bytes,
-        num_new_bytes=0 if previous is None else max(0, num_dataset_bytes - previous.num_bytes),
-        changed_documents=() if previous is None else _find_changed(previous, corpus)[:MAX_LISTED],
+        num_new_bytes=num_new_bytes,
+        changed_documents=changed_documents,
     )
 
 

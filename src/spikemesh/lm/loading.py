@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 
 Tensors = Mapping[str, npt.NDArray[Any]]
 
+ARCHITECTURE = "spiking"
+"""`Genesis.architecture` of a run that trains the spiking language model."""
+
 
 def read_model_config(genesis: Genesis) -> ModelConfig:
     """Return a run's model config.
@@ -34,7 +37,7 @@ def read_model_config(genesis: Genesis) -> ModelConfig:
     from spikemesh.diloco.model_functions import refuse_attached_model  # This is slow to import.
     from spikemesh.lm.model import parse_model_config
 
-    if genesis.is_attached:
+    if genesis.architecture != ARCHITECTURE:
         refuse_attached_model()
     config = parse_model_config(genesis.model)
     if config.layout.tensor_specs() != genesis.tensors:

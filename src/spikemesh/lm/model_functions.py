@@ -8,10 +8,11 @@ import numpy.typing as npt
 from spikemesh.diloco.model_functions import make_weight_rule
 from spikemesh.lm.evaluator import check_eval_data, make_evaluator
 from spikemesh.lm.inference.shading import shade_events, spread_indices
-from spikemesh.lm.loading import load_model_file, read_model_config
+from spikemesh.lm.loading import ARCHITECTURE, load_model_file, read_model_config
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.model_sample import LayerActivity, ModelSample
 from spikemesh.swarm.crdt import Genesis
+from spikemesh.utils.units import BITS_PER_BYTE
 
 NUM_BYTES = 240
 TEMPERATURE = 0.6
@@ -49,6 +50,8 @@ def _encode_raster(levels: npt.NDArray[np.uint8]) -> tuple[str, ...]:
 
 
 SPIKING_MODEL = ModelFunctions(
+    architecture=ARCHITECTURE,
+    loss_unit=BITS_PER_BYTE,
     check_eval_data=check_eval_data,
     make_evaluator=make_evaluator,
     make_weight_rule=make_weight_rule,

@@ -17,14 +17,15 @@ from spikemesh.diloco.hook import Job, StepHook, run_now
 from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
 from spikemesh.errors import DataError, join_sentences, require_extras
 from spikemesh.lm.dataset import STANDARD_LIBRARY, describe_dataset, describe_shard, is_same_dataset, make_fingerprint
-from spikemesh.lm.loading import read_model_config
+from spikemesh.lm.health import check_spike_rate
+from spikemesh.lm.loading import ARCHITECTURE, read_model_config
 from spikemesh.lm.train.memory import estimate_state_bytes
+from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig, decode_path
 from spikemesh.run.config.parsing import check_separate_folders, parse_data_shard
 from spikemesh.run.dataset import DatasetFingerprint
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.idle import IdleDetector
-from spikemesh.run.monitor.events import DeviceChosen, RanOutOfMemory
 from spikemesh.run.monitor.statistics import DatasetStatistics
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
@@ -83,7 +84,7 @@ class TrainingSetup:
     """The node builds its own evaluator for a spiking model, so that it works without training too."""
 
     def accept_run(self, genesis: Genesis) -> TrainingSetup | None:
-        if genesis.is_attached:
+        if genesis.architecture != ARCHITECTURE:
             return None
         if self.data is None and genesis.dataset != STANDARD_LIBRARY:
             raise DataError(
@@ -206,6 +207,8 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
         folder=session.folder.path,
         dataset=_resume_dataset_statistics(session.totals.dataset, config, len(training.shard)),
         get_pause_reason=pauses.get_reason,
+        loss_unit=session.model.loss_unit,
+        check_metrics=check_spike_rate,
         check_loss=lambda detector: asyncio.wrap_future(thread.submit(detector.check, trainer.evaluate)),
     )
 
@@ -251,7 +254,8 @@ def build_trainer(session: NodeSession, training: TrainingSetup) -> Trainer:
     train_config = TrainConfig.from_dict(genesis.train)
     if genesis.is_public and session.node.role == "sealer":  # `plan_device` could not know the role yet.
         plan = _choose_plan(config, genesis, judges_guests=True)
-    events.emit(DeviceChosen(size=model_config.layout.describe_size(), plan=str(plan)))
+    size = model_config.layout.describe_size()
+    events.emit(Notice.info(Code.DEVICE_CHOSEN, [f"model  {size}", f"device {plan}"], size=size, plan=str(plan)))
     if training.ranks is not None:
         send_setup(training.ranks, model_config, train_config, plan, config.micro_batch)
     return Trainer(
@@ -266,7 +270,11 @@ def build_trainer(session: NodeSession, training: TrainingSetup) -> Trainer:
         plan=plan,
         ranks=training.ranks,
         scratch_folder=session.folder.path,
-        on_shrink=lambda plan: events.emit(RanOutOfMemory(plan=str(plan))),
+        on_shrink=lambda plan: events.emit(
+            Notice.warning(
+                Code.RAN_OUT_OF_MEMORY, f"ran out of memory; repeating the step with: {plan}", plan=str(plan)
+            )
+        ),
     )
 
 

@@ -14,7 +14,6 @@ Creating and joining a run:
 
 The model:
     model_functions: The functions through which a run evaluates, samples and loads its model.
-    attached_model: Describes and exports a model that is trained through `spikemesh.attach`.
     merged_weights: Computes the current merged weights from a node's folder.
 
 Membership:

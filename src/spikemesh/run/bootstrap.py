@@ -24,12 +24,12 @@ from spikemesh.errors import (
     TransportError,
     join_sentences,
 )
+from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder, advise_download
-from spikemesh.run.monitor.events import DownloadingInitialWeights
 from spikemesh.swarm.clock import run_in_thread
 from spikemesh.swarm.codec import Hello, TensorFileLayout, check_tensors, open_vectors, sign_proof
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.events import EventBus, FileDamaged
+from spikemesh.swarm.events import EventBus, describe_damaged_file
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store, get_blob_path
 from spikemesh.swarm.sync.bucket.client import BucketClient
@@ -40,7 +40,7 @@ from spikemesh.swarm.sync.rpc import fetch_genesis, greet
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.utils.coordinates import Vector, get_initial_shapes
 from spikemesh.utils.files.scratch import Blob
-from spikemesh.utils.units import quote_path
+from spikemesh.utils.units import format_bytes, quote_path
 
 Tensors = Mapping[str, Vector]
 
@@ -142,8 +142,9 @@ async def load_or_fetch_initial_weights(
         had_weights = RunFolder(store.folder).read_node_id() is not None
         if had_weights:
             effect = "It holds the initial weights, and will be downloaded if a peer or a bucket has it"
-            events.emit(FileDamaged(peer=str(path), effect=effect))
-        events.emit(DownloadingInitialWeights(num_bytes=genesis.init_bytes))
+            events.emit(describe_damaged_file(path, effect))
+        text = f"downloading the initial weights ({format_bytes(genesis.init_bytes)})"
+        events.emit(Notice.info(Code.DOWNLOADING_INITIAL_WEIGHTS, text, num_bytes=genesis.init_bytes))
         try:
             blob = await _try_in_order(*sources)
         except PeerUnreachable as error:

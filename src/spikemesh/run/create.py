@@ -9,22 +9,15 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from spikemesh.run.attached_model import list_initial_extras, pack_initial_buffers
-from spikemesh.run.capacity import check_initial_weights_fit
 from spikemesh.run.config.node_config import NodeConfig, get_changed_options
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import save_admin_key
-from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights
 from spikemesh.run.restore.points import get_run_folder
 from spikemesh.run.startup import open_bucket
-from spikemesh.swarm.codec import compute_run_id, write_tensors
+from spikemesh.swarm.codec import compute_run_id
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
-from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
-from spikemesh.utils.files import write_file_atomic
-from spikemesh.utils.files.atomic import make_folder
-from spikemesh.utils.files.os_errors import os_errors
 
 MAX_GUEST_WORKERS = 4
 """In a public run, all guests together count as at most this many workers."""
@@ -32,7 +25,16 @@ MAX_GUEST_WORKERS = 4
 ADMIN_KEEP_GB = 16.0
 """The disk budget of the founder's node. It exceeds the default, because it limits how far a rollback can reach."""
 
-MODEL_FIELDS = ("is_attached", "model", "train", "outer", "tensors", "buffers", "local_tensors", "fixed_point_exponent")
+MODEL_FIELDS = (
+    "architecture",
+    "model",
+    "train",
+    "outer",
+    "tensors",
+    "buffers",
+    "local_tensors",
+    "fixed_point_exponent",
+)
 """The fields of a genesis that describe the model and its training."""
 
 
@@ -93,49 +95,6 @@ def read_inherited_options(source: Path) -> dict[str, object]:
     options.pop("bucket", None)
     options.pop("seed", None)
     return options
-
-
-def is_attached_source(source: Path) -> bool:
-    """Return whether `source` is the folder or a restore point of a run that trains through `spikemesh.attach`."""
-    folder = RunFolder(get_run_folder(source))
-    return folder.has_genesis and folder.read_genesis().is_attached
-
-
-def continue_attached_run(
-    folder: RunFolder, source: Path, *, name: str, node_options: Mapping[str, object], public: bool
-) -> None:
-    """Create a run in `folder` that starts from the weights of an attached run, and has its settings.
-
-    This does not need the model's code. The training script then attaches to `folder` as it did to the old one.
-
-    Args:
-        source: The old run's folder, or one of its restore points.
-        node_options: Options that replace those of the old node.
-    """
-    folder.require_new()
-    old_folder = RunFolder(get_run_folder(source))
-    genesis = old_folder.read_genesis()
-    check_initial_weights_fit(folder.path, genesis.num_coordinates)
-    options = {**read_inherited_options(source), **node_options}
-    merged = read_merged_weights(source)
-    tensors = read_initial_tensors(old_folder.path, genesis, list_initial_extras(genesis))
-    tensors |= pack_initial_buffers(merged.buffers.arrays)
-    tensors[INITIAL_WEIGHTS_KEY] = merged.theta
-
-    def store_weights(store: Store) -> bytes:
-        _copy_local_tensors(old_folder, folder)
-        return store.blobs.put(write_tensors(tensors))
-
-    description = {field: getattr(genesis, field) for field in MODEL_FIELDS}
-    write_run_folder(folder, name, description, store_weights, options, public=public)
-
-
-def _copy_local_tensors(old: RunFolder, new: RunFolder) -> None:
-    for old_path, new_path in ((old.progress_path, new.progress_path), (old.frozen_path, new.frozen_path)):
-        if old_path.exists():
-            with os_errors("copying", old_path):
-                make_folder(new_path.parent)
-                write_file_atomic(new_path, old_path.read_bytes())
 
 
 async def _upload_to_buckets(store: Store, genesis: Genesis, urls: Sequence[str]) -> None:

@@ -12,12 +12,13 @@ from pathlib import Path
 import msgspec
 
 from spikemesh.errors import InvalidData
+from spikemesh.notices import Notice
 from spikemesh.run import pause
 from spikemesh.run.backups import FOLDER_NAME as BACKUP_FOLDER_NAME
 from spikemesh.run.backups import get_backup_path, read_backup, read_original, write_with_backup
 from spikemesh.run.folder import DATASET, GENESIS, INVITE, NODE_ID, PEERS, PORT, RunFolder
 from spikemesh.swarm.codec.checksum import verify_file
-from spikemesh.swarm.events import FileDamaged
+from spikemesh.swarm.events import describe_damaged_file
 from spikemesh.swarm.store.store import CORRUPT_FOLDER_NAME
 from spikemesh.utils.files.atomic import move_into, remove_temp_files
 from spikemesh.utils.files.os_errors import os_errors
@@ -26,7 +27,7 @@ FILES_WITH_BACKUPS = (GENESIS, NODE_ID, INVITE, DATASET, PEERS, PORT)
 RESTORED = "It is restored from its other copy"
 
 
-def find_damaged_files(folder: RunFolder) -> Iterator[FileDamaged]:
+def find_damaged_files(folder: RunFolder) -> Iterator[Notice]:
     """Yield an event for each damaged file, without changing anything."""
     for name in FILES_WITH_BACKUPS:
         yield from _compare_with_backup(folder.path / name)
@@ -35,33 +36,33 @@ def find_damaged_files(folder: RunFolder) -> Iterator[FileDamaged]:
             if path.exists():
                 verify_file(path)
         except InvalidData:
-            yield FileDamaged(peer=str(path), effect="Training writes it again, from the values in your model")
+            yield describe_damaged_file(path, "Training writes it again, from the values in your model")
     path = folder.path / pause.FILE_NAME
     data = read_original(path)
     try:
         if data is not None:
             msgspec.json.decode(data, type=pause.Pause)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        yield FileDamaged(peer=str(path), effect="Training is no longer paused")
+        yield describe_damaged_file(path, "Training is no longer paused")
 
 
-def _compare_with_backup(path: Path) -> Iterator[FileDamaged]:
+def _compare_with_backup(path: Path) -> Iterator[Notice]:
     backup = read_backup(path)
     if backup is None:
         if path.is_file():
-            yield FileDamaged(peer=str(get_backup_path(path)), effect=RESTORED)
+            yield describe_damaged_file(get_backup_path(path), RESTORED)
     elif read_original(path) != backup:
-        yield FileDamaged(peer=str(path), effect=RESTORED)
+        yield describe_damaged_file(path, RESTORED)
 
 
-def restore_files(folder: RunFolder) -> list[FileDamaged]:
+def restore_files(folder: RunFolder) -> list[Notice]:
     """Set each damaged file aside, and restore it if it has a backup. The caller must hold the folder's lock."""
     for subfolder in (folder.frozen_path.parent, folder.path / BACKUP_FOLDER_NAME):
         with contextlib.suppress(OSError):
             remove_temp_files(subfolder)  # A kill may have left one that is as large as the model.
     damaged = list(find_damaged_files(folder))
     for damage in damaged:
-        path = Path(damage.peer)
+        path = Path(damage.fields["path"])
         if path.exists():
             with os_errors("moving", path):
                 move_into(folder.path / CORRUPT_FOLDER_NAME, path)

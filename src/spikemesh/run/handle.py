@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from spikemesh.errors import StoreBusy, require_extras
+from spikemesh.errors import ModelMismatch, StoreBusy, require_extras
 from spikemesh.run.admin.api import Moderation
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.model_functions import ModelFunctions
@@ -15,6 +15,7 @@ from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.node_thread import NodeThread, find_node
 from spikemesh.run.pause import Pause
 from spikemesh.run.restore.points import RestorePoint, list_points, release_pins
+from spikemesh.utils.units import quote_path
 
 
 class Run(Moderation):
@@ -92,6 +93,9 @@ class Run(Moderation):
     def load_model(self) -> Any:
         """Return the run's current merged model as a new `SpikingLM`. This also works while a node is training."""
         require_extras("train", what="load_model")
+        if self._model.load is None:
+            hint = f"Save its weights with `spikemesh export {quote_path(self.path)} -o model.safetensors`."
+            raise ModelMismatch("only your own code can build this run's model.", hint=hint)
         return self._model.load(self.path)
 
     def wait(self, timeout_s: float | None = None, *, on_progress: Callable[[str], None] | None = None) -> None:
@@ -139,7 +143,7 @@ class Run(Moderation):
             StoreBusy: If the node runs in another process, or was started by `attach`.
         """
         if (node := self._node or find_node(self.path)) is not None:
-            if node.is_attached:
+            if node.owner_call:
                 raise node.make_busy_error()
             node.leave()
         elif self._folder.is_running:

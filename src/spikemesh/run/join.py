@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Protocol
 
 from spikemesh.errors import DuplicateKey, TicketError, TransportError, missing_packages, require_extras
+from spikemesh.notices import Code, Notice
 from spikemesh.run.admin.execution import serve_commands
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.capacity import check_join
@@ -22,14 +23,7 @@ from spikemesh.run.config.parsing import check_ticket_prefix, find_folder
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import keep_ticket_current, renew_identity
 from spikemesh.run.model_functions import Evaluator, ModelFunctions
-from spikemesh.run.monitor.events import (
-    IdentityRenewed,
-    NeedsTrainingScript,
-    NoPeersReachable,
-    NotAdmitted,
-    TimeLimitReached,
-    TrainingFinished,
-)
+from spikemesh.run.monitor.health import describe_finished
 from spikemesh.run.monitor.recorder import Recorder
 from spikemesh.run.session import NodeSession
 from spikemesh.run.startup import connect_to_run, open_node
@@ -37,12 +31,13 @@ from spikemesh.run.training import Worker
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.moderation import AddSealer
-from spikemesh.swarm.events import ImportantFailure, Listener
+from spikemesh.swarm.events import Listener
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.peers import to_peer_address
 from spikemesh.utils.files.hub import check_dataset_exists
 from spikemesh.utils.files.os_errors import check_can_make_folder
+from spikemesh.utils.units import quote_path
 
 LAST_UPLOAD_TIMEOUT_S = 10.0
 """How long a stopping node keeps uploading its updates to its buckets."""
@@ -140,7 +135,7 @@ def prepare_join(
     eval_data = decode_path(config.eval_data) if config.eval_data and "eval-data" in options else None
     check_dataset_exists(eval_data)
     training = prepare_training(run_folder, config) if config.train else None
-    if eval_data is not None:
+    if eval_data is not None and model.check_eval_data is not None:
         model.check_eval_data(eval_data, config.column)
     return JoinPlan(
         folder=run_folder,
@@ -201,14 +196,21 @@ async def run_node(
         ) as session:
             if plan.training is not None and training is None:
                 session.node.is_training = False
-                session.node.events.emit(NeedsTrainingScript())
+                text = "only its own script can train this run's model, so this node only stores and forwards updates"
+                hint = "To train, pass the ticket or folder to `spikemesh.attach` in the run's training script."
+                session.node.events.emit(Notice.warning(Code.NEEDS_TRAINING_SCRIPT, text, hint=hint))
             await until(_run_tasks(session, contact, training, lifetime))
             await _upload_last_updates(session.node)
             if not lifetime.needs_new_key:
                 session.report_stop()
                 return
         old_key_path, _ = renew_identity(plan.folder)
-        session.node.events.emit(IdentityRenewed(old_key_file="" if old_key_path is None else old_key_path.name))
+        old_key_file = "" if old_key_path is None else old_key_path.name
+        text = (
+            "another node is training with this node's key, probably from a copy of its folder. This node restarts "
+            f"with a new key. All updates still count, and the old key is saved as {old_key_file}"
+        )
+        session.node.events.emit(Notice.warning(Code.IDENTITY_RENEWED, text, old_key_file=old_key_file))
         lifetime = _Lifetime(was_sealer=session.node.role == "sealer")
         contact = None
 
@@ -219,8 +221,8 @@ async def _upload_last_updates(node: Node) -> None:
         async with asyncio.timeout(LAST_UPLOAD_TIMEOUT_S):
             await asyncio.gather(*(bucket.upload_own() for bucket in node.buckets))
     except TimeoutError:
-        reason = "the bucket is too slow. Start the node again to upload them"
-        node.events.emit(ImportantFailure(summary="the last updates may be only on this disk", reason=reason))
+        text = "the last updates may be only on this disk, because the bucket is too slow"
+        node.events.emit(Notice.warning(Code.LAST_UPLOAD_FAILED, text, hint="Start the node again to upload them."))
 
 
 @dataclass
@@ -254,11 +256,7 @@ async def _train(session: NodeSession, worker: Worker) -> None:
         await worker.run()
         await asyncio.gather(*(bucket.upload_own() for bucket in node.buckets))
         stats = session.write_status(worker)
-        num_unpublished = worker.statistics().num_unpublished
-        folder = str(session.folder.path)
-        node.events.emit(
-            TrainingFinished(folder=folder, num_own_updates=stats.num_own_updates, num_unpublished=num_unpublished)
-        )
+        node.events.emit(describe_finished(stats, session.folder.path))
         await worker.wait_for_rollback()
 
 
@@ -275,7 +273,8 @@ async def _run_tasks(
             group.create_task(node.run())
             group.create_task(session.restore_keeper.run())
             if not await connect_to_run(session, contact):
-                node.events.emit(NoPeersReachable())
+                text = "no peers are reachable yet; continuing alone and listening for connections"
+                node.events.emit(Notice.info(Code.NO_PEERS_REACHABLE, text))
             group.create_task(serve_commands(node, session.folder))
             await session.wait_for_repair()
             if lifetime.was_sealer and node.admin is not None:
@@ -283,7 +282,10 @@ async def _run_tasks(
             session.write_status(None)
             worker = None
             if training is not None and node.role == "follower":
-                node.events.emit(NotAdmitted())
+                text = "the ticket has no invite, so this node follows the run and does not train"
+                command = f"spikemesh join TICKET --folder {quote_path(session.folder.path)}"
+                hint = f"Ask the run's admin for a ticket with an invite, and run `{command}`."
+                node.events.emit(Notice.warning(Code.NOT_ADMITTED, text, hint=hint))
             elif training is not None:
                 worker = await training.make_worker(session)
             group.create_task(session.write_status_forever(worker))
@@ -292,6 +294,8 @@ async def _run_tasks(
                 await _train(session, worker)
             await asyncio.Event().wait()  # Keep serving peers until canceled.
     except* _TimeLimit:
-        node.events.emit(TimeLimitReached(duration=session.config.duration))
+        duration = session.config.duration
+        text = f"reached the time limit of {duration}; stopping"
+        node.events.emit(Notice.warning(Code.TIME_LIMIT_REACHED, text, duration=duration))
     except* DuplicateKey:
         lifetime.needs_new_key = True

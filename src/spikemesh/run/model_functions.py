@@ -13,27 +13,39 @@ import numpy.typing as npt
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.monitor.model_sample import ModelSample
 from spikemesh.swarm.crdt import Genesis
+from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit
 
 Evaluator = Callable[[npt.NDArray[np.float32]], float]
-"""Maps a flat parameter vector to its held-out loss in nats per byte."""
+"""Maps a flat parameter vector to its held-out loss."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ModelFunctions:
     """What a node can do with the merged weights, even if it does not train.
 
-    `lm` has the functions of the spiking model, and `diloco` those of an attached model.
+    `lm` has the functions of the spiking model. Only the user's script has the code of an attached model, so the
+    functions that would need it are None.
 
     Attributes:
+        architecture: The `Genesis.architecture` of the runs that these functions are for.
+        make_weight_rule: Returns the function that gives a guest's update its weight, from the number of workers.
+        loss_unit: How to show the model's loss.
         check_eval_data: Takes a dataset's path and text column, and raises `DataError` if it has no usable text.
         make_evaluator: Returns the evaluator with which a node with these options judges updates.
-        make_weight_rule: Returns the function that gives a guest's update its weight, from the number of workers.
         sample: Generates text for the dashboard from the weights, their digest and their number of updates.
         load: Returns the merged weights in a node's folder as a torch module.
     """
 
-    check_eval_data: Callable[[Path, str], None]
-    make_evaluator: Callable[[Genesis, NodeConfig], Evaluator]
+    architecture: str
     make_weight_rule: Callable[[Genesis], Callable[[int], int]]
-    sample: Callable[[Genesis, npt.NDArray[np.float32], bytes, int], ModelSample]
-    load: Callable[[Path], Any]
+    loss_unit: LossUnit = UNKNOWN_LOSS_UNIT
+    check_eval_data: Callable[[Path, str], None] | None = None
+    make_evaluator: Callable[[Genesis, NodeConfig], Evaluator] | None = None
+    sample: Callable[[Genesis, npt.NDArray[np.float32], bytes, int], ModelSample] | None = None
+    load: Callable[[Path], Any] | None = None
+
+    def for_run(self, genesis: Genesis) -> ModelFunctions:
+        """Return the functions that apply to this run. A node can follow a run whose model it has no code for."""
+        if genesis.architecture == self.architecture:
+            return self
+        return ModelFunctions(architecture=genesis.architecture, make_weight_rule=self.make_weight_rule)

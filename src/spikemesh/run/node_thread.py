@@ -15,13 +15,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from spikemesh.errors import SpikemeshError, StoreBusy, first_expected_error
+from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.monitor.alerts import ProgressUpdate
-from spikemesh.run.monitor.events import NeedsTrainingScript, NodeStarted, NotAdmitted, TrainingFinished
+from spikemesh.run.monitor.announcer import describe_progress
 
 if TYPE_CHECKING:
     from spikemesh.run.join import JoinPlan
-    from spikemesh.swarm.events import Event
 
 PROGRESS_PERIOD_S = 0.5
 
@@ -41,15 +40,15 @@ class NodeThread:
 
     Attributes:
         folder: The node's folder. Its path is absolute, because the program may change its working directory.
-        is_attached: Whether the node belongs to a `Swarm`, which must be the one to stop it.
+        owner_call: The call that stops the node, if it has an owner that must be the one to do so. Otherwise empty.
         ended: Resolves when the node has stopped, with the error that stopped it if there was one.
     """
 
-    def __init__(self, plan: JoinPlan, on_event: Callable[[Event], None] | None, *, is_attached: bool = False) -> None:
+    def __init__(self, plan: JoinPlan, on_event: Callable[[Notice], None] | None, *, owner_call: str = "") -> None:
         """Start the thread and block until the node is listening. Re-raise any startup error."""
         self._listeners = [self._handle_event] if on_event is None else [on_event, self._handle_event]
         self.folder = RunFolder(plan.folder.path.absolute())
-        self.is_attached = is_attached
+        self.owner_call = owner_call
         self._plan = replace(plan, folder=self.folder)
         self._key = self.folder.path.resolve()
         self._start_s = time.time()
@@ -75,7 +74,7 @@ class NodeThread:
     def make_busy_error(self) -> StoreBusy:
         """Return the error for another attempt to use this node's folder."""
         path = str(self.folder.path)
-        call = "close() on the Swarm from `attach`" if self.is_attached else f"spikemesh.open({path!r}).leave()"
+        call = self.owner_call or f"spikemesh.open({path!r}).leave()"
         return StoreBusy(f"this process is already running a node in {path}. To stop it, call {call}.")
 
     def request_stop(self) -> None:
@@ -94,7 +93,7 @@ class NodeThread:
             if on_progress and stats and stats.time_s >= self._start_s and (worker := stats.worker):
                 position = worker.round, worker.state, worker.pause_reason
                 if position != reported:
-                    on_progress(str(ProgressUpdate.from_statistics(stats)))
+                    on_progress(describe_progress(stats).text)
                 reported = position
             if is_done:
                 return self._trained.result()
@@ -135,14 +134,14 @@ class NodeThread:
         else:
             self.ended.set_exception(error)
 
-    def _handle_event(self, event: Event) -> None:
-        match event:
-            case NodeStarted() if not self._started.done():  # The node starts again if it takes a new key.
+    def _handle_event(self, event: Notice) -> None:
+        match event.code:
+            case Code.NODE_STARTED if not self._started.done():  # The node starts again if it takes a new key.
                 self._started.set_result(None)
-            case TrainingFinished() if not self._trained.done():  # Training finishes again after a rollback.
+            case Code.TRAINING_FINISHED if not self._trained.done():  # Training finishes again after a rollback.
                 self._trained.set_result(None)
-            case NotAdmitted() | NeedsTrainingScript() if not self._trained.done():
-                self._trained.set_exception(SpikemeshError(event.describe(), *event.get_remedies()))
+            case Code.NOT_ADMITTED | Code.NEEDS_TRAINING_SCRIPT if not self._trained.done():
+                self._trained.set_exception(SpikemeshError(event.text, hint=event.hint))
 
     async def _run_until_stopped(self, work: Coroutine[None, None, None]) -> None:
         task = asyncio.ensure_future(work)

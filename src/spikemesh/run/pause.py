@@ -1,5 +1,7 @@
 """Decide when training is paused: on request, outside the configured hours, or while the machine is busy.
 
+The reason for a pause is a `Notice`. It is a warning, so that a training script which stands still says why.
+
 A paused node keeps serving its peers. A requested pause is stored as `pause.json` in the node's folder, so any process
 can request a pause at any time, and the pause survives restarts.
 """
@@ -10,30 +12,22 @@ import contextlib
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, assert_never
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 from msgspec import Meta
 
-from spikemesh.advice import Remedy, Task
+from spikemesh.notices import Code, Notice
 from spikemesh.run.config.parsing import MAX_DURATION_S, find_next_start, format_timestamp, parse_hours
-from spikemesh.run.monitor import pause_reasons as pauses
-from spikemesh.run.monitor.pause_reasons import PauseReason
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.units import quote_path
 
 if TYPE_CHECKING:
     from spikemesh.run.idle import IdleDetector
 
 FILE_NAME = "pause.json"
 YEAR_3000_S = 32_503_680_000
-
-ROLE_PHRASES = {
-    "follower": "because this node's ticket has no invite",
-    "invited": "until this node receives the admin's confirmation of its invite",
-    "revoked": "because the admin has revoked this node's invite",
-    "banned": "because the admin has banned this node",
-}
 
 
 class Pause(msgspec.Struct, frozen=True):
@@ -54,10 +48,16 @@ class Pause(msgspec.Struct, frozen=True):
         """
         return self.for_s is not None and abs(now_s - self.since_s) >= self.for_s
 
-    def describe(self, now_s: float) -> str:
-        """Return a phrase that follows the word "paused", such as `since 14:02 until 16:02`."""
+    def describe(self, folder: Path, now_s: float) -> Notice:
+        """Return the notice that the node in `folder` is paused, as in `training is paused since 14:02 until 16:02`."""
         until = "" if self.for_s is None else f" until {format_timestamp(self.since_s + self.for_s, now_s)}"
-        return f"since {format_timestamp(self.since_s, now_s)}{until}"
+        return Notice.warning(
+            Code.PAUSED_ON_REQUEST,
+            f"training is paused since {format_timestamp(self.since_s, now_s)}{until}",
+            hint=f"To continue, run `spikemesh resume {quote_path(folder)}`.",
+            since_s=self.since_s,
+            for_s=self.for_s,
+        )
 
 
 def read_pause(folder: Path, now_s: float) -> Pause | None:
@@ -89,48 +89,33 @@ class PausePolicy:
         self._idle = idle
         self._now_s = now_s
 
-    def get_reason(self) -> PauseReason | None:
+    def get_reason(self) -> Notice | None:
         """Return why training is paused, or None if it may run. Call this between steps."""
         now_s = self._now_s()
         if (pause := read_pause(self._folder, now_s)) is not None:
-            return pauses.Requested(pause.since_s, pause.for_s)
+            return pause.describe(self._folder.absolute(), now_s)
         if self._hours and (start := find_next_start(self._hours, now_s)) is not None:
-            return pauses.OutsideHours(start)
+            return Notice.warning(Code.PAUSED_OUTSIDE_HOURS, f"training is paused until {start}", next_start=start)
         if self._idle is not None and self._idle.is_busy():
-            return pauses.MachineBusy()
+            return Notice.warning(Code.PAUSED_WHILE_BUSY, "training is paused while the machine is busy")
         return None
 
 
-def describe_pause(reason: PauseReason, now_s: float) -> str:
-    """Return a phrase that follows the word "paused", such as `until 22:00`."""
-    match reason:
-        case pauses.Requested():
-            return Pause(reason.since_s, reason.for_s).describe(now_s)
-        case pauses.OutsideHours():
-            return f"until {reason.next_start}"
-        case pauses.MachineBusy():
-            return "while the machine is busy"
-        case pauses.NotMember():
-            return ROLE_PHRASES[reason.role]
-        case pauses.BudgetFull():
-            return "because this node's disk budget is full of updates that no sealer has sealed yet"
-        case pauses.AwaitingVerdict():
-            phrase = "until a sealer validates the last update"
-            detail = reason.answer if reason.is_sealer_reachable else "none is reachable"
-            return f"{phrase} ({detail})" if detail else phrase
+def find_role_pause(role: str, folder: Path) -> Notice | None:
+    """Return why the node in `folder` cannot train with this role, or None if it can."""
+    hint = "Ask the run's admin for a new ticket with an invite."
+    match role:
+        case "follower":
+            cause = "because this node's ticket has no invite"
+        case "revoked":
+            cause = "because the admin has revoked this node's invite"
+        case "invited":
+            cause = "until this node receives the admin's confirmation of its invite"
+            hint = ""
+        case "banned":
+            cause = "because the admin has banned this node"
+            command = f"spikemesh config {quote_path(folder)} --new-identity"
+            hint = f"Get a new ticket, and replace the node's key with `{command}`."
         case _:
-            assert_never(reason)
-
-
-def get_pause_remedies(reason: PauseReason, folder: str | Path) -> list[Remedy]:
-    """Return what the user can do to end a pause of the node in `folder`."""
-    match reason:
-        case pauses.Requested():
-            return [Remedy("continue", Task.RESUME, path=folder)]
-        case pauses.NotMember(role="follower" | "revoked"):
-            return [Remedy("ask the run's admin for a new ticket with an invite")]
-        case pauses.NotMember(role="banned"):
-            return [Remedy("get a new ticket and replace the node's key", Task.NEW_IDENTITY, path=folder)]
-        case pauses.BudgetFull():
-            return [Remedy("wait until a sealer is back"), Remedy("raise the budget", keep_gb=...)]
-    return []
+            return None
+    return Notice.warning(Code.PAUSED_NOT_MEMBER, f"training is paused {cause}", hint=hint, role=role)

@@ -9,13 +9,13 @@ from dataclasses import dataclass
 import msgspec
 from blake3 import blake3
 
+from spikemesh.notices import Code, Notice
 from spikemesh.run.bootstrap import Tensors
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.model_functions import ModelFunctions
-from spikemesh.run.monitor.alerts import AlertMonitor
+from spikemesh.run.monitor.announcer import Announcer
 from spikemesh.run.monitor.collect import LifetimeTotals, collect_statistics
-from spikemesh.run.monitor.events import NodeStopped
 from spikemesh.run.monitor.relay import RelayMonitor
 from spikemesh.run.monitor.sealing import SealingMonitor
 from spikemesh.run.monitor.statistics import NodeStatistics
@@ -48,6 +48,8 @@ class NodeSession:
     def statistics(self, worker: Worker | None = None) -> NodeStatistics:
         return msgspec.structs.replace(
             collect_statistics(self.node, self.totals, worker),
+            loss_unit=self.model.loss_unit,
+            can_generate=self.model.sample is not None,
             sealing=self.sealing.statistics(),
             exit_in_s=self.exit_in_s,
             free_bytes=shutil.disk_usage(self.folder.path).free,
@@ -84,14 +86,14 @@ class NodeSession:
             await asyncio.sleep(STATUS_PERIOD_S)
 
     async def write_status_forever(self, worker: Worker | None) -> None:
-        """Call `write_status` periodically and once more on exit, and emit alerts such as low disk space.
+        """Call `write_status` periodically and once more on exit, and announce changes such as low disk space.
 
         `worker` is the part of the node that trains, or None if the node does not train.
         """
-        alerts = AlertMonitor(self.folder.path, self.totals.role)
+        announcer = Announcer(self.folder.path, self.totals.role, uses_eval_data=self.model.make_evaluator is not None)
         try:
             while True:
-                for event in alerts.poll(self.write_status(worker)):
+                for event in announcer.poll(self.write_status(worker)):
                     self.node.events.emit(event)
                 await asyncio.sleep(STATUS_PERIOD_S)
         finally:
@@ -114,4 +116,7 @@ class NodeSession:
     def report_stop(self) -> None:
         """Emit the event by which the dashboard tells a clean stop from a crash."""
         replica = self.node.ledger.replica
-        self.node.events.emit(NodeStopped(num_updates=replica.records.num_visible, digest=replica.digest.hex()))
+        num_updates = replica.records.num_visible
+        digest = replica.digest.hex()
+        text = f"stopped with {num_updates} updates, digest {digest}"
+        self.node.events.emit(Notice.info(Code.NODE_STOPPED, text, num_updates=num_updates, digest=digest))

@@ -20,6 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.errors import DataError, PeerUnreachable, StoreError, join_sentences
+from spikemesh.notices import Code, Notice
 from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis, load_or_fetch_initial_weights
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_duration
@@ -28,15 +29,8 @@ from spikemesh.run.folder import FolderCleanup, RunFolder, explain_foreign_recor
 from spikemesh.run.keys import load_admin_key, load_identity, write_ticket
 from spikemesh.run.model_functions import Evaluator, ModelFunctions
 from spikemesh.run.monitor.collect import LifetimeTotals
-from spikemesh.run.monitor.events import (
-    EventLog,
-    LimitsActive,
-    NodeReturned,
-    NodeStarted,
-    RequestingRun,
-    UnreliableLocks,
-)
-from spikemesh.run.monitor.relay import RelayMonitor, RelaysDiffer, UsingPublicRelays, is_cut_off
+from spikemesh.run.monitor.event_log import EventLog
+from spikemesh.run.monitor.relay import RelayMonitor, is_cut_off
 from spikemesh.run.monitor.sealing import SealingMonitor
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.restore.keeper import RestoreKeeper
@@ -44,7 +38,7 @@ from spikemesh.run.session import NodeSession
 from spikemesh.swarm.clock import SystemClock
 from spikemesh.swarm.codec import compute_run_id, is_portable_url
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.events import EventBus, FileDamaged, Listener
+from spikemesh.swarm.events import EventBus, Listener, describe_damaged_file
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
@@ -57,6 +51,7 @@ from spikemesh.swarm.sync.service import DeferredHandler
 from spikemesh.swarm.transport import RateLimiter
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, Vector
 from spikemesh.utils.files.lock import find_unsafe_filesystem
+from spikemesh.utils.units import format_duration, quote_path
 
 if TYPE_CHECKING:
     from spikemesh.swarm.transport.p2p import P2PTransport
@@ -109,7 +104,7 @@ async def open_node(
         save_config: Whether to save `config` in the folder once the node is listening and has accepted the run.
         cleanup: Deletes the newly created files if this call fails before the genesis has been downloaded.
         accept_run: Called with the genesis before any weights are downloaded. It can refuse the run by raising.
-        evaluator: Judges the updates of guests in a run with an attached model. Without it, they have to wait.
+        evaluator: Judges the updates of guests if `model` cannot. Without either, the guests have to wait.
     """
 
     def accept(genesis: Genesis) -> None:
@@ -136,6 +131,7 @@ async def open_node(
             expected_run_id = folder.read_run_id() if contact is None else contact.run_id
             buckets = [open_bucket(url, expected_run_id, rate_limiter, folder.path) for url in config.bucket]
             genesis = await load_or_fetch_genesis(folder, transport, buckets, contact, accept)
+            model = model.for_run(genesis)
             holders = contact or Contact(expected_run_id, folder.read_peers())
             initial_weights = await load_or_fetch_initial_weights(store, transport, buckets, genesis, holders, events)
             theta0 = initial_weights[INITIAL_WEIGHTS_KEY]
@@ -224,28 +220,50 @@ def _add_buckets(node: Node, urls: Sequence[str], clients: Sequence[BucketClient
 def _announce(session: NodeSession) -> None:
     node = session.node
     write_ticket(session.folder, node.transport.address)
+    # The ticket is a secret, so no event contains it.
+    run_id = node.ledger.run_id.hex()
     relay = str(session.relay.relays) or None
-    node.events.emit(NodeStarted(run=node.ledger.run_id.hex(), node=node.id.hex(), relay=relay))
-    if limits := LimitsActive.describe_limits(session.config):
-        node.events.emit(LimitsActive(limits=limits, folder=str(session.folder.path)))
+    lines = [f"run    {run_id}", f"node   {node.id.hex()}"]
+    if relay is not None:
+        lines.append(f"relay  {relay}")
+    node.events.emit(Notice.info(Code.NODE_STARTED, lines, run=run_id, node=node.id.hex(), relay=relay))
+
+    # The limits are saved options, which the user may have set long ago.
+    config = session.config
+    limits = []
+    if config.train and config.hours:
+        limits.append(f"trains only during the hours {config.hours}")
+    if config.train and config.only_idle:
+        limits.append("trains only while the machine is otherwise idle")
+    if config.max_mbit:
+        limits.append(f"sends at most {config.max_mbit:g} Mbit/s")
+    if config.duration:
+        limits.append(f"stops after {config.duration}")
+    if limits:
+        hint = f"See its saved options with `spikemesh config {quote_path(session.folder.path)}`."
+        node.events.emit(Notice.warning(Code.LIMITS_ACTIVE, f"this node {'; '.join(limits)}", hint=hint, limits=limits))
 
 
 def _report_start(
     folder: RunFolder, config: NodeConfig, contact: Contact | None, last_stats: NodeStatistics | None, events: EventBus
 ) -> None:
     if last_stats is not None and (offline_s := time.time() - last_stats.time_s) > LONG_OFFLINE_S:
-        events.emit(NodeReturned(offline_s=offline_s))
+        text = f"this node was offline for {format_duration(offline_s)}"
+        events.emit(Notice.info(Code.NODE_RETURNED, text, offline_s=offline_s))
     if (filesystem := find_unsafe_filesystem(folder.path)) is not None:
-        events.emit(UnreliableLocks(filesystem=filesystem))
+        text = f"this folder is on a file system ({filesystem}) whose locks other machines may not see"
+        hint = "Do not run a second node in this folder: the two nodes would damage each other's files."
+        events.emit(Notice.warning(Code.UNRELIABLE_LOCKS, text, hint=hint, filesystem=filesystem))
     if contact is not None and not folder.has_genesis:
-        events.emit(RequestingRun(peer=", ".join((*config.bucket, *map(str, contact.dialable_peers[:1])))))
+        sources = ", ".join((*config.bucket, *map(str, contact.dialable_peers[:1])))
+        events.emit(Notice.info(Code.REQUESTING_RUN, f"requesting the run from {sources}", peer=sources))
 
 
 def _repair_folder(folder: RunFolder, store: Store, events: EventBus) -> None:
     for damage in restore_files(folder):
         events.emit(damage)
     if store.has_new_database and folder.read_node_id() is not None:
-        events.emit(FileDamaged(peer=str(folder.path / DATABASE_NAME), effect="It is rebuilt from the blobs"))
+        events.emit(describe_damaged_file(folder.path / DATABASE_NAME, "It is rebuilt from the blobs"))
 
 
 def _choose_relays(
@@ -255,18 +273,32 @@ def _choose_relays(
 
     relays = resolve_relays(config.relay, config.bind)
     if relays.is_public and not (last_stats is not None and last_stats.uses_public_relays):
-        events.emit(UsingPublicRelays())
+        text = (
+            "peers that cannot connect directly meet through the public relays of the iroh project. These see IP "
+            "addresses, public keys and who talks to whom, but no content, and they are rate-limited"
+        )
+        hint = "Name your own relay (--relay), or turn relays off (--relay none)."
+        events.emit(Notice.warning(Code.USING_PUBLIC_RELAYS, text, hint=hint))
     if contact is not None and not set(resolve_relays(contact.relays, config.bind).urls) <= set(relays.urls):
-        events.emit(RelaysDiffer(ticket_relays=contact.relays or "public"))
+        ticket_relays = contact.relays or "public"
+        text = "this node does not use all of the ticket's relays, so it may not reach peers that are behind NAT"
+        hint = f"Use the ticket's (--relay {quote_path(ticket_relays)})."
+        events.emit(Notice.warning(Code.RELAYS_DIFFER, text, hint=hint, ticket_relays=ticket_relays))
     return relays
 
 
 def _replace_old_status(session: NodeSession, last_stats: NodeStatistics | None) -> None:
     """Save the status of a node that stops before it has reported. It has not trained, so that part stays."""
-    last_worker = None if last_stats is None else last_stats.worker
     with contextlib.suppress(StoreError, OSError):  # Do not mask the error that has stopped the node.
-        if session.folder.read_statistics() == last_stats:
-            session.folder.write_statistics(msgspec.structs.replace(session.statistics(), worker=last_worker))
+        if session.folder.read_statistics() != last_stats:
+            return
+        stats = session.statistics()
+        if last_stats is not None and last_stats.worker is not None:
+            worker = last_stats.worker
+            if stats.num_removed != last_stats.num_removed:  # The worker's notices were about another model.
+                worker = msgspec.structs.replace(worker, notices=())
+            stats = msgspec.structs.replace(stats, worker=worker)
+        session.folder.write_statistics(stats)
 
 
 def load_ledger(store: Store, genesis: Genesis, theta0: Vector, config: NodeConfig) -> Ledger:
@@ -281,12 +313,12 @@ def _make_validation(
     """Return how the node validates guests, or None if the run has none or the node cannot judge them.
 
     Args:
-        evaluator: That of an attached model. For any other model, the text is loaded when it is first needed.
+        evaluator: Used if `model` cannot make one. Otherwise the text is loaded when it is first needed.
         trial: Weights to evaluate at once, so that a sealer without usable text fails to start.
     """
     if not genesis.is_public:
         return None
-    if not genesis.is_attached:
+    if model.make_evaluator is not None:
         load = cache(partial(model.make_evaluator, genesis, config))
 
         def evaluate(weights: npt.NDArray[np.float32]) -> float:

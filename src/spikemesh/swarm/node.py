@@ -21,10 +21,11 @@ import random
 from collections.abc import AsyncIterator, Mapping, Sequence
 
 from spikemesh import __version__
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Clock, Offload, run_in_thread
 from spikemesh.swarm.codec import Hello, Verdict, is_valid_proof, sign_proof
 from spikemesh.swarm.crdt import Proof, Record, RecordSet
-from spikemesh.swarm.events import AccumulatorUpdated, EventBus
+from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.roles import Role
@@ -371,7 +372,9 @@ class Node:
     def _report_digest(self) -> None:
         replica = self.ledger.replica
         digest = replica.digest.hex()
-        self.events.emit(AccumulatorUpdated(num_updates=replica.records.num_visible, digest=digest))
+        num_updates = replica.records.num_visible
+        text = f"{num_updates} updates, digest {digest[:12]}"
+        self.events.emit(Notice.debug(Code.ACCUMULATOR_UPDATED, text, num_updates=num_updates, digest=digest))
 
 
 @contextlib.asynccontextmanager

@@ -2,6 +2,7 @@
 
 import math
 import shlex
+from dataclasses import dataclass
 
 ID_DIGITS = 10
 """Keys, digests and the ids of updates are shown with this many hex digits."""
@@ -50,17 +51,33 @@ def quote_path(path: object) -> str:
     return shlex.quote(str(path))
 
 
-def format_loss(loss: float, *, is_attached: bool) -> str:
-    """Format a loss in nats per byte as bits per byte. An attached model's loss has an unknown unit, and is kept."""
-    value = format_loss_value(loss, is_attached=is_attached)
-    return value if is_attached else f"{value} bpb"
-
-
-def format_loss_value(loss: float, *, is_attached: bool) -> str:
-    """Format a loss like `format_loss`, but without its unit."""
-    return f"{loss:.4g}" if is_attached else f"{nats_to_bits(loss):.3f}"
-
-
 def nats_to_bits(nats: float) -> float:
     """Convert a loss from nats to bits. Losses are computed in nats per byte and shown in bits per byte (bpb)."""
     return nats / math.log(2)
+
+
+@dataclass(frozen=True)
+class LossUnit:
+    """The unit in which users see a model's loss. By default it is unknown, and losses are shown as they are.
+
+    Attributes:
+        name: The unit in words, such as "bits per byte".
+        symbol: Its abbreviation.
+        scale: The factor that converts a loss, as training computes it, to this unit.
+    """
+
+    name: str = ""
+    symbol: str = ""
+    scale: float = 1.0
+
+    def format(self, loss: float) -> str:
+        """Format a loss with its unit: `1.579 bpb`."""
+        return f"{self.format_value(loss)} {self.symbol}".rstrip()
+
+    def format_value(self, loss: float) -> str:
+        """Format a loss without its unit. A loss of unknown unit may have any size, so it gets significant digits."""
+        return f"{loss * self.scale:.3f}" if self.name else f"{loss:.4g}"
+
+
+UNKNOWN_LOSS_UNIT = LossUnit()
+BITS_PER_BYTE = LossUnit("bits per byte", "bpb", nats_to_bits(1.0))

@@ -103,7 +103,7 @@ def test_logged_loss_may_be_overwritten(tmp_path: Path) -> None:
         swarm.log(loss=loss)
         loss.fill_(7.0)
         loop.train()
-    assert swarm.run.statistics().worker.loss_nats == 0.25
+    assert swarm.run.statistics().worker.loss == 0.25
 
 
 def test_wrappers_do_not_change_the_run(tmp_path: Path) -> None:
@@ -298,7 +298,7 @@ def test_loss_that_is_never_logged_is_not_reported_as_infinite(tmp_path: Path) -
     with loop.attach(tmp_path) as swarm:
         loop.train(2)
         hang.wait_until(lambda: getattr(swarm.run.statistics().worker, "step", 0) == 2, swarm.run.statistics)
-        assert swarm.run.statistics().worker.is_loss_finite
+        assert not swarm.run.statistics().worker.notices
 
 
 def test_pause_does_not_stop_the_loop(tmp_path: Path) -> None:

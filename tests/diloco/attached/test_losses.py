@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 import spikemesh
 from spikemesh.diloco.rounds import regressions
+from spikemesh.notices import Code
 from tests import hang
 from tests.diloco.attached.support import LOOPBACK, Loop
 from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
@@ -141,5 +142,6 @@ def test_final_weights_are_measured_although_no_check_is_due(
         with ada.attach(swarm.invite(), folder=tmp_path / "ada") as other:
             ada.train(100)
         hang.wait_until(lambda: len(swarm.run.log()) == len(other.run.log()), swarm.run.log)
-    assert "at the end" in caplog.text and "ada" in swarm.run.statistics().worker.regression.names
+    (rise,) = swarm.run.statistics().worker.notices
+    assert rise.code == Code.LOSS_RISEN and "ada" in rise.fields["names"] and "at the end" in caplog.text
     assert "overwrite" not in caplog.text, "ada has joined while another worker was training"

@@ -55,7 +55,7 @@ def train(model: torch.nn.Module, folder: Path, *, interrupt_at: int = -1, **arg
 def test_identical_trainers_read_different_batches(tmp_path: Path) -> None:
     assert train(make_base(), tmp_path / "first") != train(make_base(), tmp_path / "second")
     statistics = spikemesh.open(tmp_path / "first").statistics()
-    assert statistics.num_updates == 3 and 2 < statistics.worker.loss_nats < 5
+    assert statistics.num_updates == 3 and 2 < statistics.worker.loss < 5
     with pytest.raises(ValueError, match="load_best_model_at_end=False"):
         train(make_base(), tmp_path / "third", load_best_model_at_end=True)
 

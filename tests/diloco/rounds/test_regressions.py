@@ -7,19 +7,17 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 from spikemesh.diloco.rounds.regressions import FILE_NAME, MAX_CHECK_TIME_FRACTION, RegressionDetector
 from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
-from spikemesh.run.monitor.health import LossRisen
-from spikemesh.run.monitor.loss_advice import explain_loss
-from spikemesh.run.monitor.pause_reasons import PauseReason, Requested
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.crdt import Record
 from spikemesh.swarm.crdt.moderation import Retract, Rollback
 from spikemesh.swarm.node import Node
-from tests.support.sim.fixtures import GENESIS, THETA0, make_update
-from tests.swarm.node.cluster import Cluster, run_in_cluster
+from spikemesh.utils.units import BITS_PER_BYTE, LossUnit
+from tests.support.sim.fixtures import THETA0, make_update
+from tests.swarm.node.cluster import USER_PAUSE, Cluster, run_in_cluster
 
 NAMES = ["me", "ada", "bob", "cy", "di", "\x1b[2J`rm`"]
 ME, ADA, BOB, CY, DI, HOSTILE = range(len(NAMES))
@@ -28,10 +26,10 @@ ME, ADA, BOB, CY, DI, HOSTILE = range(len(NAMES))
 class Watched:
     """A node whose model has the losses that the test dictates."""
 
-    def __init__(self, node: Node, folder: Path) -> None:
+    def __init__(self, node: Node, folder: Path, unit: LossUnit) -> None:
         self.node = node
         self.folder = folder
-        self.detector = RegressionDetector(node, folder)
+        self.detector = RegressionDetector(node, folder, unit)
         self.initial_loss = 5.0
 
     def add(self, *workers: int, **fields: Any) -> list[Record]:
@@ -46,18 +44,17 @@ class Watched:
         assert len(added) == len(workers)
         return added
 
-    def measure(self, loss: float) -> str:
+    def measure(self, loss: float) -> Notice | None:
         """Return the warning, if there is one."""
         self.detector.check(lambda theta: self.initial_loss if theta is THETA0 else loss)
-        regression = self.detector.regression
-        return "" if regression is None else explain_loss(LossRisen(regression, is_attached=True)).problem
+        return self.detector.describe_regression()
 
 
 def watch(folder: Path, scenario: Callable[[Watched], Awaitable[None]], *, is_attached: bool = False) -> None:
     async def start(cluster: Cluster) -> None:
-        await scenario(Watched(await cluster.start(ME), folder))
+        await scenario(Watched(await cluster.start(ME), folder, LossUnit() if is_attached else BITS_PER_BYTE))
 
-    run_in_cluster(None, start, genesis=msgspec.structs.replace(GENESIS, is_attached=is_attached))
+    run_in_cluster(None, start)
 
 
 @pytest.mark.parametrize(
@@ -94,23 +91,37 @@ def test_only_a_clear_rise_above_the_best_counts(
 @pytest.mark.parametrize(
     ("workers", "fields", "cause"),
     [
-        ([ME, BOB, ADA] + [ADA] * 4, {}, "ada trained on alone for 5 updates, probably on different data"),
-        ([BOB] * 4, {"clock": 0}, "bob trained on alone for 4 updates"),  # They arrive late, and sort first.
-        ([ADA, BOB, ADA, BOB, ADA], {"loss_change": -0.1}, "ada and bob trained for 5 updates, probably on different"),
-        ([ADA, BOB, CY] * 2 + [DI, ME], {}, "this worker trained for 1 update, and ada, bob, cy and 1 other trained"),
-        ([ME] * 4, {}, "only this worker trained, for 4 updates. The likely cause is overfitting"),
-        ([ADA] * 4, {"loss_change": 0.2}, "measured a rise too, so the likely cause is overfitting"),
-        ([HOSTILE], {}, "its best, [2Jrm trained for 1 update"),
+        ([ME, BOB, ADA] + [ADA] * 4, {}, {"names": ("ada", "bob"), "num_lone_updates": 5, "is_seen_by_all": False}),
+        ([BOB] * 4, {"clock": 0}, {"names": ("bob",), "num_lone_updates": 4}),  # They arrive late, and sort first.
+        ([ADA, BOB, ADA, BOB, ADA], {"loss_change": -0.1}, {"num_lone_updates": 0, "is_seen_by_all": False}),
+        ([ADA, BOB, CY] * 2 + [DI, ME], {}, {"names": ("ada", "bob", "cy"), "num_others": 4, "num_own_updates": 1}),
+        ([ME] * 4, {}, {"num_others": 0, "num_own_updates": 4}),
+        ([ADA] * 4, {"loss_change": 0.2}, {"is_seen_by_all": True}),
+        ([HOSTILE], {}, {"names": ("[2Jrm",)}),
     ],
 )
 def test_cause_follows_from_the_updates_since_the_best(
-    tmp_path: Path, workers: list[int], fields: dict[str, Any], cause: str
+    tmp_path: Path, workers: list[int], fields: dict[str, Any], cause: dict[str, Any]
 ) -> None:
     async def scenario(watched: Watched) -> None:
         watched.add(ADA, DI, DI, DI, ME, loss_change=-9.0)
         watched.measure(2.0)
         watched.add(*workers, **fields)
-        assert cause in watched.measure(3.0)
+        warning = watched.measure(3.0)
+        assert warning is not None and warning.code == Code.LOSS_RISEN and warning.hint
+        assert {name: warning.fields[name] for name in cause} == cause
+
+    watch(tmp_path, scenario)
+
+
+def test_warning_ends_as_soon_as_the_admin_removes_an_update(tmp_path: Path) -> None:
+    async def scenario(watched: Watched) -> None:
+        watched.add(ME)
+        watched.measure(2.0)
+        (harmful,) = watched.add(ADA)
+        assert watched.measure(3.0)
+        await watched.node.admin.apply(Retract((harmful.id,)))
+        assert watched.detector.describe_regression() is None
 
     watch(tmp_path, scenario)
 
@@ -120,7 +131,7 @@ def test_best_loss_survives_a_restart_unless_it_is_void(tmp_path: Path, change: 
     async def scenario(watched: Watched) -> None:
         first, second = watched.add(ME, ME)
         watched.measure(2.0)
-        watched.detector = RegressionDetector(watched.node, tmp_path)
+        watched.detector = RegressionDetector(watched.node, tmp_path, BITS_PER_BYTE)
         admin = watched.node.admin
         assert admin is not None
         if change == "data":
@@ -141,7 +152,7 @@ def test_finished_worker_measures_each_change_within_its_time_budget(tmp_path: P
     async def scenario(watched: Watched) -> None:
         node = watched.node
         times_s: list[float] = []
-        pause: list[PauseReason | None] = [None]
+        pause: list[Notice | None] = [None]
         duration_s = 0.5
 
         def evaluate(theta: object) -> float:
@@ -175,7 +186,7 @@ def test_finished_worker_measures_each_change_within_its_time_budget(tmp_path: P
         assert len(times_s) <= 2 + 100 * MAX_CHECK_TIME_FRACTION / duration_s
         assert worker.detector.losses[-1].num_updates == 100
 
-        pause[0] = Requested(0)
+        pause[0] = USER_PAUSE
         watched.add(ADA)
         await asyncio.sleep(100)
         assert worker.detector.losses[-1].num_updates == 100

@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from spikemesh.notices import Code
 from spikemesh.swarm.crdt.moderation import Retract, Rollback
-from spikemesh.swarm.events import RolledBack
 from spikemesh.swarm.node import Node
 from tests.support.sealing import get_visible
 from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
@@ -95,7 +95,7 @@ def test_finished_volunteer_resumes_after_a_rollback(tmp_path: Path, backend: st
         await volunteer.run()
         await mesh.settle(2)
         assert get_rounds(admin) == [2, 3] and len(trainer.updates) == 4
-        assert mesh.find_events(1, RolledBack)[0].round == 3
+        assert mesh.find_events(1, Code.ROLLED_BACK)[0].fields["round"] == 3
 
     run_in_mesh(backend, scenario)
 

@@ -20,18 +20,24 @@ from spikemesh.diloco.rounds.manager import never_pause
 from spikemesh.diloco.rounds.participation import estimate_participation
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import DuplicateKey, UpdateWithheld
-from spikemesh.run.monitor.pause_reasons import NotMember, PauseReason, Requested
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import NICENESS, make_low_priority_thread, run_in_thread
 from spikemesh.swarm.codec import LazyTensor
 from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.crdt.moderation import BanKey
-from spikemesh.swarm.events import KeyInUse, OwnUpdateWithheld
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles.member_rounds import estimate_completed_rounds
 from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_identity, make_update
-from tests.swarm.node.cluster import Cluster, NumpyTrainer, get_digests, make_virtual_volunteer, run_in_cluster
+from tests.swarm.node.cluster import (
+    USER_PAUSE,
+    Cluster,
+    NumpyTrainer,
+    get_digests,
+    make_virtual_volunteer,
+    run_in_cluster,
+)
 from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
 
 
@@ -41,7 +47,7 @@ def make_worker(
     number: int,
     *,
     num_rounds: int = 4,
-    get_pause_reason: Callable[[], PauseReason | None] = never_pause,
+    get_pause_reason: Callable[[], Notice | None] = never_pause,
 ) -> tuple[Worker, NumpyTrainer]:
     trainer = NumpyTrainer(number)
     folder = cluster.folder / f"node-{number}"
@@ -61,7 +67,7 @@ def after_each_step(trainer: NumpyTrainer, action: Callable[[], None]) -> None:
 
 async def resume(node: Node, trainer: NumpyTrainer, folder: Path) -> None:
     """Let `trainer` load the saved state, without training."""
-    paused = make_virtual_volunteer(node, trainer, folder, 100, get_pause_reason=lambda: Requested(0))
+    paused = make_virtual_volunteer(node, trainer, folder, 100, get_pause_reason=lambda: USER_PAUSE)
     task = asyncio.ensure_future(paused.run())
     await asyncio.sleep(1.0)
     task.cancel()
@@ -110,9 +116,9 @@ def test_merged_model_is_measured_at_the_start_of_each_round(tmp_path: Path) -> 
         trainer.loss = 2.0
         after_each_step(trainer, spoil_in_the_second_round)
         await worker.run()
-        regression = worker.statistics().regression
-        assert regression is not None and (regression.best_loss_nats, regression.loss_nats) == (2.0, 3.0)
-        assert (regression.num_own_updates, regression.num_other_updates) == (3, 1)
+        (rise,) = worker.statistics().notices
+        assert (rise.code, rise.fields["best_loss"], rise.fields["loss"]) == (Code.LOSS_RISEN, 2.0, 3.0)
+        assert (rise.fields["num_own_updates"], rise.fields["num_other_updates"]) == (3, 1)
 
     run_in_cluster(tmp_path, scenario)
 
@@ -257,7 +263,7 @@ def test_diverged_state_does_not_replace_the_last_published_one(tmp_path: Path) 
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
         worker, trainer = make_worker(
-            cluster, node, 1, get_pause_reason=lambda: Requested(0) if trainer.step > 3 else None
+            cluster, node, 1, get_pause_reason=lambda: USER_PAUSE if trainer.step > 3 else None
         )
         task = asyncio.ensure_future(worker.run())
         await cluster.clock.sleep(3600.0)
@@ -302,18 +308,18 @@ def test_clean_shutdown_resumes_mid_round(tmp_path: Path) -> None:
 def test_pause_stops_between_steps_and_resumes_there(tmp_path: Path, restart: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
-        reason: PauseReason | None = None
+        reason: Notice | None = None
         worker, trainer = make_worker(cluster, node, 1, num_rounds=2, get_pause_reason=lambda: reason)
 
         def pause_after_two_steps() -> None:
             nonlocal reason
-            reason = Requested(0) if trainer.step == 2 else None
+            reason = USER_PAUSE if trainer.step == 2 else None
 
         after_each_step(trainer, pause_after_two_steps)
         task = asyncio.ensure_future(worker.run())
         await cluster.clock.sleep(3600.0)
         statistics = worker.statistics()
-        assert (trainer.step, statistics.state, statistics.pause_reason) == (2, "paused", Requested(0))
+        assert (trainer.step, statistics.state, statistics.pause_reason) == (2, "paused", USER_PAUSE)
         assert not trainer.updates
         if restart:
             task.cancel()
@@ -471,8 +477,11 @@ def test_withheld_update_changes_no_model_and_resets_the_optimizer(tmp_path: Pat
         await mesh.settle(2)
         assert [(record.body.seq, record.body.round) for record in admin.ledger.records] == [(1, 1), (2, 3)]
         statistics = volunteer.statistics()
-        assert (statistics.num_unpublished, statistics.unpublished_reason) == (1, "withheld, because it is not finite")
-        assert [event.reason for event in mesh.find_events(1, OwnUpdateWithheld)] == ["it is not finite"]
+        assert statistics.num_unpublished == 1
+        assert [notice.code for notice in statistics.notices] == [Code.UPDATE_NOT_MERGED]
+        assert [event.fields["reason"] for event in mesh.find_events(1, Code.OWN_UPDATE_WITHHELD)] == [
+            "it is not finite"
+        ]
 
     run_in_mesh(backend, scenario)
 
@@ -498,7 +507,7 @@ def test_copied_key_is_detected_and_both_copies_count(tmp_path: Path, backend: s
         await admin.publish(copied, delta)
         await asyncio.wait([task])
         assert isinstance(task.exception(), DuplicateKey) == has_open_invite
-        assert bool(mesh.find_events(1, KeyInUse)) != has_open_invite
+        assert bool(mesh.find_events(1, Code.KEY_IN_USE)) != has_open_invite
         await mesh.settle()
         assert [body.seq for body in get_visible(admin.ledger.records).values()].count(2) == 2
 
@@ -558,7 +567,7 @@ def test_restored_backup_keeps_its_key_when_its_later_updates_arrive(tmp_path: P
         assert not training.done()
         await training
         await mesh.settle(2 + 8)
-        assert not mesh.find_events(1, KeyInUse)
+        assert not mesh.find_events(1, Code.KEY_IN_USE)
 
     run_in_mesh(backend, scenario)
 
@@ -574,7 +583,7 @@ def test_banned_volunteer_pauses_and_reports_why(tmp_path: Path, backend: str) -
         await mesh.decide(BanKey(node.id))
         await mesh.clock.sleep(10 * ROUND_S)
         await mesh.settle(2)
-        assert volunteer.statistics().pause_reason == NotMember("banned")
+        assert volunteer.statistics().pause_reason.fields == {"role": "banned"}
         task.cancel()
 
     run_in_mesh(backend, scenario)

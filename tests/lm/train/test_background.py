@@ -28,10 +28,11 @@ from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, Trainer
 from spikemesh.lm.train.device_weights import DeviceWeights
 from spikemesh.lm.train.step import StepResult
 from spikemesh.lm.worker import run_loop
-from spikemesh.run.monitor.pause_reasons import PauseReason, Requested
+from spikemesh.notices import Notice
 from spikemesh.swarm.crdt.moderation import Rollback
 from tests import hang
 from tests.support.lone_node import open_lone_node, receive_foreign_update
+from tests.swarm.node.cluster import USER_PAUSE
 
 CONFIG = TrainConfig(num_rounds=3, inner_steps=8, batch_size=1, seq_len=16, learning_rate=0.001)
 LAG_STEPS = 2
@@ -63,7 +64,7 @@ class Session:
         self.actions: dict[int, Callable[[], object]] = {}
         self.learning_rates: list[float] = []
         self.fresh_starts: list[Floats] = []
-        self.pause_reason: PauseReason | None = None
+        self.pause_reason: Notice | None = None
         self.before_run: Callable[[], None] = self.hold_compression
 
     def run(self) -> Session:
@@ -270,7 +271,7 @@ def test_rollback_during_publishing_restarts_from_the_kept_weights(
 
 def test_pause_stops_the_loop_but_not_the_publishing(make_session: MakeSession) -> None:
     session = make_session()
-    session.actions[CONFIG.inner_steps] = lambda: setattr(session, "pause_reason", Requested(0))
+    session.actions[CONFIG.inner_steps] = lambda: setattr(session, "pause_reason", USER_PAUSE)
     with ThreadPoolExecutor(1) as thread:
         running = thread.submit(session.run)
         hang.wait_until(

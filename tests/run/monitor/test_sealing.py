@@ -11,21 +11,20 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from spikemesh.advice import Interface
+from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor import health, sealing
-from spikemesh.run.monitor.alerts import AlertMonitor, HealthAlert, SealerRoleChanged
+from spikemesh.run.monitor.announcer import Announcer
 from spikemesh.run.monitor.collect import LifetimeTotals, collect_statistics
 from spikemesh.run.monitor.sealing import SealingMonitor
 from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealingStatistics
 from spikemesh.swarm.codec import sign_decision
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, RemoveSealer, Retract, decide, seal
-from spikemesh.swarm.events import Event, EventBus
+from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles import sealer
 from spikemesh.swarm.roles.sealer import sign_draft
 from spikemesh.swarm.sync.gossip import GossipConfig
-from spikemesh.ui.display.health import describe_health
-from tests.run.monitor.test_alerts import make_statistics
+from tests.run.monitor.test_announcer import make_statistics
 from tests.support.sealing import seal_tail
 from tests.support.sim import VirtualClock, run_in_virtual_time
 from tests.support.sim.fixtures import ADMIN_KEY, make_identity, make_update
@@ -43,8 +42,8 @@ class Watcher:
     def __init__(self, node: Node) -> None:
         self.node = node
         self.monitor = SealingMonitor(node)
-        self.events: list[Event] = []
-        self._alerts = AlertMonitor(Path("/nonexistent"))
+        self.events: list[Notice] = []
+        self._alerts = Announcer(Path("/nonexistent"))
 
     def poll(self) -> NodeStatistics:
         stats = collect_statistics(self.node, LifetimeTotals(), None)
@@ -57,10 +56,14 @@ class Watcher:
             await asyncio.sleep(MINUTE_S / 2)
             self.poll()
 
-    def list_warnings(self) -> list[health.Alert]:
-        """Return the logged warnings, except the one that every run with a single sealer gets."""
-        warnings = [event.warning for event in self.events if isinstance(event, HealthAlert)]
-        return [warning for warning in warnings if warning != health.OnlyOneSealer()]
+    def list_warnings(self) -> list[Notice]:
+        """Return the logged warnings, except those that are normal in these runs."""
+        ignored = (Code.ONLY_ONE_SEALER, Code.UPDATES_REMOVED)
+        return [event for event in self.events if event.level != "info" and event.code not in ignored]
+
+
+def find_codes(stats: NodeStatistics) -> list[Code]:
+    return [notice.code for notice in health.find_notices(stats)]
 
 
 @asynccontextmanager
@@ -94,10 +97,10 @@ def test_stopped_sealer_is_reported_once_and_long_before_the_budget_fills(backen
                 if warned_s is None and watcher.list_warnings():
                     warned_s = mesh.clock.monotonic_s()
             (warning,) = watcher.list_warnings()
-            assert isinstance(warning, health.NoSealerReachable if backend == "gossip" else health.SealOverdue)
+            assert warning.code == (Code.NO_SEALER_REACHABLE if backend == "gossip" else Code.SEAL_OVERDUE)
             left_s = mesh.clock.monotonic_s() - warned_s
             assert left_s > 20 * MINUTE_S
-            assert warning.budget.time_s == pytest.approx(left_s, rel=0.25)
+            assert warning.fields["budget_left_s"] == pytest.approx(left_s, rel=0.25)
             (contact,) = watcher.poll().sealing.contacts
             assert (contact.name, contact.is_reachable) == (("ada", False) if backend == "gossip" else ("", None))
 
@@ -135,31 +138,31 @@ def test_member_is_told_when_it_is_named_and_removed() -> None:
     async def scenario(mesh: Mesh) -> None:
         founder = await mesh.join(0)
         alone = Watcher(founder).poll()
-        assert not health.find_notices(alone)
+        assert not find_codes(alone)
         node = await mesh.join(1)
         watcher = Watcher(node)
         stats = watcher.poll()
-        assert health.find_notices(stats) == health.find_notices(Watcher(founder).poll()) == [health.OnlyOneSealer()]
-        assert isinstance(health.diagnose(stats, is_running=True, now_s=stats.time_s), health.Following)
+        assert find_codes(stats) == find_codes(Watcher(founder).poll()) == [Code.ONLY_ONE_SEALER]
+        assert health.diagnose(stats, Path(), is_running=True, now_s=stats.time_s).code == Code.FOLLOWING
         orphaned = replace(stats, sealing=replace(stats.sealing, contacts=()))
-        assert health.find_notices(orphaned) == [health.NoSealer()]
+        assert find_codes(orphaned) == [Code.NO_SEALER]
 
         await mesh.decide(AddSealer(node.id))
         await mesh.settle()
-        assert not health.find_notices(watcher.poll())
+        assert not find_codes(watcher.poll())
         await mesh.decide(RemoveSealer(node.id))
         await mesh.settle()
         watcher.poll()
-        assert [event.is_sealer for event in watcher.events if isinstance(event, SealerRoleChanged)] == [True, False]
+        assert [event.code for event in watcher.list_warnings()] == [Code.SEALER_ROLE_GAINED, Code.SEALER_ROLE_LOST]
 
     run_in_mesh("gossip", scenario)
 
 
 def test_node_that_was_named_while_offline_is_told() -> None:
     stats = make_statistics(role="sealer", sealing=SealingStatistics(validates_guests=True))
-    (event,) = AlertMonitor(Path("/nonexistent"), last_role="member").poll(stats)
-    assert "named this node as a sealer" in str(event) and "--eval-data" in event.word_for(Interface.COMMAND_LINE)
-    assert not list(AlertMonitor(Path("/nonexistent")).poll(stats))
+    (event,) = Announcer(Path("/nonexistent"), last_role="member", uses_eval_data=True).poll(stats)
+    assert event.code == Code.SEALER_ROLE_GAINED and "--eval-data" in event.hint
+    assert not list(Announcer(Path("/nonexistent")).poll(stats))
 
 
 def test_reset_without_a_manifest_is_reported_late_and_audited_once() -> None:
@@ -174,7 +177,8 @@ def test_reset_without_a_manifest_is_reported_late_and_audited_once() -> None:
                 await watcher.wait(4)
                 assert not watcher.list_warnings()
                 await watcher.wait(10)
-            assert watcher.list_warnings() == [AuditFinding(finding="reset_pending", kind="retraction")]
+            (warning,) = watcher.list_warnings()
+            assert (warning.code, warning.fields["kind"]) == (Code.RESET_PENDING, "retraction")
             assert audit.call_count == 1
 
     run_in_mesh("gossip", scenario)
@@ -193,8 +197,9 @@ def test_seal_that_raced_with_a_ban_is_reported_until_the_admin_retracts() -> No
         await mesh.settle(1)
         watcher = Watcher(admin)
         await watcher.wait(1)
-        finding = AuditFinding(finding="sealed_after_ban", key=member.id.hex(), update=record.id.hex())
-        assert watcher.list_warnings() == [finding]
+        (warning,) = watcher.list_warnings()
+        assert warning.code == Code.SEALED_AFTER_BAN
+        assert (warning.fields["key"], warning.fields["update"]) == (member.id.hex(), record.id.hex())
         await mesh.decide(Retract((record.id,)))
         await mesh.settle(0)
         assert not health.list_findings(watcher.poll())
@@ -213,29 +218,27 @@ def test_wrong_sum_names_its_signer() -> None:
         watcher = Watcher(node)
         await watcher.wait(1)
         (warning,) = watcher.list_warnings()
-        text = describe_health(warning, "RUN")
-        assert text.level == "error" and forger.id.hex()[:10] in text.summary
-        assert "another sealer's mistake" in text.summary and "--remove" in text.advice
+        assert (warning.code, warning.level, warning.fields["key"]) == (Code.WRONG_SUM, "error", forger.id.hex())
 
     run_in_mesh("gossip", scenario)
 
 
-def test_simultaneous_findings_all_reach_the_log_with_their_remedies() -> None:
+def test_simultaneous_findings_all_reach_the_log_with_their_hints() -> None:
     commands = {
         AuditFinding(finding="reset_pending", kind="rollback"): "admin sync",
         AuditFinding(finding="removal_lost", kind="retraction", update="ab"): "admin retract",
-        AuditFinding(finding="removal_lost", kind="restore", update="ab"): "admin rollback",
+        AuditFinding(finding="removal_lost", kind="restore", update="ef"): "admin rollback",
         AuditFinding(finding="sealer_not_removed", key="cd"): "--remove",
         AuditFinding(finding="sealed_after_ban", key="cd", update="ab"): "admin retract",
     }
     stats = make_statistics(sealing=SealingStatistics(findings=tuple(commands), reset_pending_s=1e6))
-    logged: list[Event] = []
+    logged: list[Notice] = []
 
     async def scenario() -> None:
         events = EventBus(VirtualClock(), logged.append)
-        for event in AlertMonitor(Path("/nonexistent")).poll(stats):
+        for event in Announcer(Path("/nonexistent")).poll(stats):
             events.emit(event)
 
     run_in_virtual_time(scenario())
     for event, command in zip(logged, commands.values(), strict=True):
-        assert command in event.word_for(Interface.COMMAND_LINE)
+        assert command in event.hint

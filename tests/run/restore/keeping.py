@@ -8,12 +8,12 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from spikemesh.notices import Notice
 from spikemesh.run.restore.keeper import RestoreKeeper
 from spikemesh.run.restore.points import DAY_S, RestorePoint, list_pins, list_points
 from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.crdt import BlobRef, Manifest, Record, RecordSet
 from spikemesh.swarm.crdt.moderation import seal
-from spikemesh.swarm.events import Event
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.roles.sealer import sign_draft
@@ -46,7 +46,7 @@ class Keeping:
         self.folder = folder
         self.ledger = ledger
         self.clock = SetClock()
-        self.events: list[Event] = []
+        self.events: list[Notice] = []
         self.has_started = asyncio.Event()
         self.has_started.set()
         context: Any = SimpleNamespace(

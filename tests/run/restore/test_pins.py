@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from spikemesh.errors import StoreFull
+from spikemesh.notices import Code
 from spikemesh.run.restore.file import open_sum, read_point_records
-from spikemesh.run.restore.keeper import ModelReplaced
 from spikemesh.run.restore.points import DAY_S, release_pins
 from spikemesh.swarm.codec import sign_decision
 from spikemesh.swarm.crdt import BlobRef, RecordSet
@@ -71,7 +71,7 @@ def test_the_last_model_is_pinned(node: Keeping, attack: Callable[[Ledger], None
     attack(node.ledger)
     assert node.digest != digest
     assert node.pinned_digests == [digest]
-    reports = [event.is_wrong_sum for event in node.events if isinstance(event, ModelReplaced)]
+    reports = [event.fields["is_wrong_sum"] for event in node.events if event.code == Code.MODEL_REPLACED]
     # To the node, a disguised erasure looks like catching up after an absence, which is no reason for a warning.
     assert reports == ([] if attack is disguise_erasure else [attack is sign_wrong_sum])
 

@@ -15,7 +15,7 @@ from blake3 import blake3
 
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.diloco.rounds.submission import QUIET_WAIT_S
-from spikemesh.run.monitor.pause_reasons import AwaitingVerdict, NotMember
+from spikemesh.notices import Code
 from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.crdt import WEIGHT_ONE
 from spikemesh.swarm.crdt.moderation import BanKey, Retract, Rollback
@@ -89,8 +89,8 @@ class Guest:
         """Assert that the guest's status shows exactly one refusal, and that it includes `reason`."""
         statistics = self.worker.statistics()
         assert statistics.num_unpublished == 1
-        assert statistics.unpublished_reason.startswith("refused: ")
-        assert reason in statistics.unpublished_reason
+        (notice,) = (notice for notice in statistics.notices if notice.code == Code.UPDATE_NOT_MERGED)
+        assert notice.fields["reason"].startswith("refused: ") and reason in notice.fields["reason"]
 
 
 def run_public(scenario: Callable[[Run], Awaitable[None]], backend: Backend) -> None:
@@ -187,7 +187,7 @@ def test_banned_guest_is_refused_and_told(backend: Backend, tmp_path: Path) -> N
         guest = Guest(run, tmp_path, [HELPFUL])
         with pytest.raises(TimeoutError):
             await guest.train(timeout_s=5)
-        assert guest.worker.statistics().pause_reason == NotMember("banned")
+        assert guest.worker.statistics().pause_reason.fields == {"role": "banned"}
 
     run_public(scenario, backend)
 
@@ -293,7 +293,7 @@ def test_guest_waits_for_an_absent_sealer_while_members_train(backend: Backend, 
         async with (guest := Guest(run, tmp_path, [HELPFUL, make_step(-0.05, seed=901)])).training():
             await run.cluster.clock.sleep(QUIET_WAIT_S + 10)
             await run.train()
-            assert isinstance(guest.worker.statistics().pause_reason, AwaitingVerdict)
+            assert guest.worker.statistics().pause_reason.code == Code.PAUSED_FOR_VERDICT
             assert get_visible(run.nodes[1].ledger.records).keys() == run.honest_ids
             await run.start(0)
         assert len(run.list_guest_updates()) == 2

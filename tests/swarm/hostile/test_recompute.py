@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from spikemesh.swarm.events import Event, EventBus, Recomputed
+from spikemesh.notices import Code, Notice
+from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.catch_up import RECOMPUTE_PAUSE_S
 from tests.support.sim.fixtures import INVITE, make_update
@@ -12,7 +13,7 @@ from tests.swarm.hostile.attacks import ATTACKER, forge_replica
 from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
 
 
-async def start_pair(cluster: Cluster, events: list[Event]) -> tuple[Node, Node]:
+async def start_pair(cluster: Cluster, events: list[Notice]) -> tuple[Node, Node]:
     """Start a sealer and a member, with a sealed update and one in the tail. Record the member's events."""
     sealer = await cluster.start(0)
     await sealer.publish(*make_update(0, 1))
@@ -23,15 +24,15 @@ async def start_pair(cluster: Cluster, events: list[Event]) -> tuple[Node, Node]
     return sealer, member
 
 
-def get_corrections(events: list[Event]) -> list[bool]:
+def get_corrections(events: list[Notice]) -> list[bool]:
     """Return, for each recomputation, whether it changed the accumulator."""
-    return [event.was_corrected for event in events if isinstance(event, Recomputed)]
+    return [event.fields["was_corrected"] for event in events if event.code == Code.RECOMPUTED]
 
 
 @pytest.mark.parametrize("is_member", [True, False])
 def test_false_digests_cause_at_most_one_recomputation_per_pause_and_no_download(is_member: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
-        events = list[Event]()
+        events = list[Notice]()
         sealer, member = await start_pair(cluster, events)
         before = get_digests(member)
         num_fetched = member.admission.num_deltas_fetched
@@ -48,7 +49,7 @@ def test_false_digests_cause_at_most_one_recomputation_per_pause_and_no_download
 
 def test_accumulator_corrupted_in_memory_is_corrected() -> None:
     async def scenario(cluster: Cluster) -> None:
-        events = list[Event]()
+        events = list[Notice]()
         sealer, member = await start_pair(cluster, events)
         member.ledger.replica = forge_replica(member.ledger.replica)
         await sealer.publish(*make_update(0, 3))  # A real fault also changes the digest only at the next update.

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from spikemesh.notices import Code
 from spikemesh.swarm.crdt import Manifest
 from spikemesh.swarm.crdt.history import PAGE_RECORDS
 from spikemesh.swarm.crdt.moderation import Retract
-from spikemesh.swarm.events import FileDamaged
 from spikemesh.swarm.ledger import ledger
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.ledger.recovery import list_required
@@ -142,6 +142,6 @@ def test_restored_update_whose_delta_a_node_never_had_is_no_damage() -> None:
         await mesh.settle(50)
         assert node.ledger.archive.num_reversible == 0
         await mesh.clock.sleep(2 * repair.PERIOD_S)
-        assert not mesh.find_events(1, FileDamaged)
+        assert not mesh.find_events(1, Code.FILE_DAMAGED)
 
     run_in_mesh("gossip", scenario)

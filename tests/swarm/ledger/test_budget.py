@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from spikemesh.errors import ModerationError
-from spikemesh.run.monitor.pause_reasons import BudgetFull
+from spikemesh.notices import Code
 from spikemesh.swarm.crdt.moderation import Retract, Rollback
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.ledger.recovery import list_copies
@@ -142,7 +142,7 @@ def test_members_train_without_a_sealer_until_the_budget_is_full(tmp_path: Path,
         await mesh.clock.sleep(num_rounds * ROUND_S)
         for number, node in mesh.nodes.items():
             statistics = volunteers[number].statistics()
-            assert (statistics.state, statistics.pause_reason) == ("paused", BudgetFull())
+            assert (statistics.state, statistics.pause_reason.code) == ("paused", Code.PAUSED_BUDGET_FULL)
             assert node.ledger.manifest.body.num_updates == 0 and len(node.ledger.records.counts) == 3
             check_archive(node.ledger)
         published = {record.id for node in mesh.nodes.values() for record in node.ledger.records}

@@ -11,11 +11,11 @@ import safetensors.numpy
 from msgspec.structs import replace
 
 from spikemesh.errors import InvalidData, ModerationError
+from spikemesh.notices import Code
 from spikemesh.swarm.codec import sign_manifest
 from spikemesh.swarm.crdt import WEIGHT_ONE, BlobRef, Buffers, Genesis, Guest, Manifest, Record
 from spikemesh.swarm.crdt.history import pack_records
 from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer, Retract, Rollback, seal
-from spikemesh.swarm.events import ImportantFailure
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.roles.sealer import sign_draft
 from spikemesh.swarm.store import get_blob_path
@@ -146,7 +146,7 @@ def test_sealer_cannot_sign_nan_and_its_removal_undoes_other_values() -> None:
         invalid = sign_draft(ledger, draft, chunks, make_identity(1), make_buffers(var=float("nan")))
         ledger.store.blobs.put_verified(draft.body.pages[0].hash, pack_records(draft.history))
         assert not await admin.context.catch_up.adopt(invalid.signed, [rogue.transport.address])
-        assert "NaN" in mesh.find_events(0, ImportantFailure)[-1].reason
+        assert "NaN" in mesh.find_events(0, Code.CATCH_UP_FAILED)[-1].fields["reason"]
 
         forged = sign_draft(ledger, draft, chunks, make_identity(1), make_buffers(var=POISON, mask=True))
         assert await rogue.admission.change(ledger.adopt, forged)

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from spikemesh.notices import Code
 from spikemesh.swarm.codec import pages
 from spikemesh.swarm.crdt.history import PAGE_RECORDS
-from spikemesh.swarm.events import FileDamaged
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.store import Store, get_blob_path
@@ -54,7 +54,7 @@ def check_index(ledger: Ledger) -> None:
 
 
 def list_named_files(mesh: Mesh, number: int) -> set[Path]:
-    return {Path(event.peer) for event in mesh.find_events(number, FileDamaged)}
+    return {Path(event.fields["path"]) for event in mesh.find_events(number, Code.FILE_DAMAGED)}
 
 
 def flip_in_key(path: Path) -> None:
@@ -192,7 +192,7 @@ def test_lone_node_rewrites_a_full_page_that_it_has_in_memory(tmp_path: Path, im
         page = node.ledger.manifest.history.pages[-1]
         flip(get_blob_path(folder / "blobs", page.hash))
         await mesh.clock.sleep(2 * repair.PERIOD_S)
-        assert mesh.find_events(0, FileDamaged)
+        assert mesh.find_events(0, Code.FILE_DAMAGED)
         assert node.ledger.sums.read_blob(page.hash)
 
     run_in_mesh("gossip", scenario, tmp_path)

@@ -18,7 +18,7 @@ from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.diloco.outer.result import Participation, RoundResult
 from spikemesh.diloco.rounds.manager import never_pause
 from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
-from spikemesh.run.monitor.pause_reasons import PauseReason
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Offload, run_inline
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta
 from spikemesh.swarm.crdt import Genesis, RecordSet
@@ -33,6 +33,8 @@ from tests.support.sim import VirtualClock, run_in_virtual_time
 from tests.support.sim.disk import MemoryStore
 from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, THETA0, make_identity
 from tests.swarm.transport.memory import Link, MemoryNetwork, MemoryTransport
+
+USER_PAUSE = Notice.warning(Code.PAUSED_ON_REQUEST, "training is paused")
 
 
 def get_digests(node: Node) -> tuple[bytes, bytes]:
@@ -137,7 +139,10 @@ async def _cancel_and_wait(task: asyncio.Task[None]) -> None:
 class FakeStepReport:
     loss: float
     num_tokens: int = 2
-    spike_rate: float = 0.1
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        return {"spike_rate": 0.1}
 
 
 class NumpyTrainer:
@@ -222,7 +227,7 @@ def make_virtual_volunteer(
     num_rounds: int,
     *,
     spend_round: Callable[[], Awaitable[None]] | None = None,
-    get_pause_reason: Callable[[], PauseReason | None] = never_pause,
+    get_pause_reason: Callable[[], Notice | None] = never_pause,
 ) -> Worker:
     """Return a volunteer whose loop uses the real step hook, but runs in the node's event loop instead of a thread.
 

@@ -7,7 +7,7 @@ import random
 from collections import Counter, defaultdict
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import pytest
@@ -15,12 +15,12 @@ import pytest
 from spikemesh.diloco.rounds.manager import never_pause
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import InvalidData
-from spikemesh.run.monitor.pause_reasons import PauseReason
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.codec import GetBlob, Refusal, decode_message, encode_message
 from spikemesh.swarm.crdt import Genesis, Record
 from spikemesh.swarm.crdt.moderation import Action
-from spikemesh.swarm.events import Event, EventBus
+from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
 from spikemesh.swarm.sync.bucket.client import BucketClient, ObjectStore
@@ -29,8 +29,6 @@ from tests.support.sealing import get_visible
 from tests.support.sim import run_in_virtual_time
 from tests.support.sim.fixtures import GENESIS, make_update
 from tests.swarm.node.cluster import Cluster, NumpyTrainer, get_digests, make_virtual_volunteer
-
-EventType = TypeVar("EventType", bound=Event)
 
 BUCKET_CONFIG = BucketConfig(period_s=1.0, max_period_s=8.0)
 ROUND_S = 5.0
@@ -93,7 +91,7 @@ class Mesh(Cluster):
         self.nodes: dict[int, Node] = {}
         self.downloads = Counter[bytes]()
         self.is_withheld: Callable[[bytes], bool] = lambda digest: False
-        self._events = defaultdict[int, list[Event]](list)
+        self._events = defaultdict[int, list[Notice]](list)
         self._last_seqs = Counter[int]()
         self._deltas: dict[bytes, bytes] = {}
 
@@ -168,7 +166,7 @@ class Mesh(Cluster):
         number: int,
         folder: Path,
         num_rounds: int,
-        get_pause_reason: Callable[[], PauseReason | None] = never_pause,
+        get_pause_reason: Callable[[], Notice | None] = never_pause,
     ) -> tuple[Worker, NumpyTrainer]:
         """Return a volunteer whose rounds have three steps and take `ROUND_S`."""
         trainer = NumpyTrainer(number)
@@ -182,9 +180,9 @@ class Mesh(Cluster):
         )
         return volunteer, trainer
 
-    def find_events(self, number: int, kind: type[EventType]) -> list[EventType]:
-        """Return a node's events of one type, from all its sessions."""
-        return [event for event in self._events[number] if isinstance(event, kind)]
+    def find_events(self, number: int, code: Code | None = None) -> list[Notice]:
+        """Return a node's events from all its sessions, or only those with `code`."""
+        return [event for event in self._events[number] if code in (None, event.code)]
 
     async def settle(self, num_visible: int | None = None, *, timeout_s: float = 120.0) -> None:
         """Wait until the running nodes agree, on `num_visible` updates if given. Then verify their sum with NumPy."""

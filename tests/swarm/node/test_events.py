@@ -2,20 +2,11 @@
 
 from __future__ import annotations
 
-import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.swarm.events import (
-    MAX_EVENTS_PER_TYPE,
-    MAX_TRACKED_PAIRS,
-    PERIOD_S,
-    Event,
-    EventBus,
-    PeerConnected,
-    PeerDiverged,
-    RecordRejected,
-)
+from spikemesh.notices import Code, Notice
+from spikemesh.swarm.events import MAX_EVENTS_PER_CODE, MAX_TRACKED_TOPICS, PERIOD_S, EventBus
 
 
 class FakeClock:
@@ -25,9 +16,9 @@ class FakeClock:
         return self.now_s
 
 
-def make_bus() -> tuple[EventBus, FakeClock, list[Event]]:
+def make_bus() -> tuple[EventBus, FakeClock, list[Notice]]:
     clock = FakeClock()
-    delivered = list[Event]()
+    delivered = list[Notice]()
     return EventBus(clock, delivered.append), clock, delivered  # type: ignore[arg-type]
 
 
@@ -38,29 +29,23 @@ def test_every_event_is_delivered_or_counted_within_the_rate_limit(occurrences: 
     counts: dict[str, int] = {}
     for wait_s, peer in occurrences:
         clock.now_s += wait_s
-        events.emit(PeerDiverged(peer=str(peer)))
+        events.emit(Notice.warning(Code.PEER_DIVERGED, "diverged", peer=str(peer)))
         counts[str(peer)] = counts.get(str(peer), 0) + 1
     for peer in counts:
         clock.now_s += PERIOD_S  # In a new period, the next event is delivered with the suppressed count.
-        events.emit(PeerDiverged(peer=peer))
-        assert sum(event.count for event in delivered if event.peer == peer) == counts[peer] + 1
-    assert len(delivered) <= (clock.now_s // PERIOD_S + 1) * MAX_EVENTS_PER_TYPE
+        events.emit(Notice.warning(Code.PEER_DIVERGED, "diverged", peer=peer))
+        assert sum(event.count for event in delivered if event.fields["peer"] == peer) == counts[peer] + 1
+    assert len(delivered) <= (clock.now_s // PERIOD_S + 1) * MAX_EVENTS_PER_CODE
 
 
 def test_flood_from_many_peers_is_rate_limited() -> None:
     events, clock, delivered = make_bus()
-    for peer in range(3 * MAX_TRACKED_PAIRS):
-        events.emit(RecordRejected(peer=str(peer), kind="record", reason="junk"))
-    assert len(delivered) == MAX_EVENTS_PER_TYPE
-    events.emit(PeerConnected(peer="1", name="Ada"))
-    assert len(delivered) == MAX_EVENTS_PER_TYPE + 1  # Each type has its own limit.
+    for peer in range(3 * MAX_TRACKED_TOPICS):
+        events.emit(Notice.warning(Code.RECORD_REJECTED, "rejected", peer=str(peer), kind="record", reason="junk"))
+    assert len(delivered) == MAX_EVENTS_PER_CODE
+    events.emit(Notice.info(Code.PEER_CONNECTED, "connected", peer="1", name="Ada"))
+    assert len(delivered) == MAX_EVENTS_PER_CODE + 1  # Each code has its own limit.
     clock.now_s = PERIOD_S
-    events.emit(RecordRejected(peer="0", kind="record", reason="junk"))
-    assert len(delivered) == MAX_EVENTS_PER_TYPE + 2
-    assert len(events._peer_limits) <= MAX_TRACKED_PAIRS
-
-
-def test_event_has_a_json_form_and_a_log_line() -> None:
-    event = PeerConnected(peer="ab" * 32, name="Ada")
-    assert msgspec.to_builtins(event) == {"event": "peer_connected", "peer": "ab" * 32, "count": 1, "name": "Ada"}
-    assert str(event) == "connected to peer ababababab (Ada)"
+    events.emit(Notice.warning(Code.RECORD_REJECTED, "rejected", peer="0", kind="record", reason="junk"))
+    assert len(delivered) == MAX_EVENTS_PER_CODE + 2
+    assert len(events._topic_limits) <= MAX_TRACKED_TOPICS

@@ -15,7 +15,6 @@ from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.codec import Verdict
 from spikemesh.swarm.crdt import Manifest, Record
 from spikemesh.swarm.crdt.moderation import BanKey
-from spikemesh.swarm.events import Event
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles.guest_validator import Validation
 from spikemesh.swarm.sync.bucket.client import BucketClient
@@ -164,7 +163,7 @@ class BucketRun:
             await self.join(NEWCOMER)
         except TransportError as error:
             return str(error)
-        return "\n".join(str(event) for event in self.mesh.find_events(NEWCOMER, Event) if event.is_important)
+        return "\n".join(str(event) for event in self.mesh.find_events(NEWCOMER) if event.level != "debug")
 
     def has_converged(self, number: int) -> bool:
         return number in self.mesh.nodes and get_digests(self.mesh.nodes[number]) == self.digests

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.swarm.events import Event
 from spikemesh.swarm.sync.bucket.layout import GENESIS, Folder
 from tests.swarm.sync.bucket_run import (
     ADMIN,
@@ -163,7 +162,7 @@ def test_guest_gets_its_verdict(tmp_path: Path, kind: str, damage: Damage) -> No
         else:
             await run.start(ADMIN)
             await run.poll(3)
-        events = run.mesh.find_events(GUEST if kind == "verdict" else ADMIN, Event)
+        events = run.mesh.find_events(GUEST if kind == "verdict" else ADMIN)
         if damage is not delete or kind not in UNREFERENCED:
             assert any(str(path) in str(event) for event in events)
         # An unusable submission is deleted, or junk would crowd out the guests.

@@ -13,10 +13,10 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.errors import TransportError
+from spikemesh.notices import Code
 from spikemesh.swarm.codec.records import MAX_GENESIS_BYTES
 from spikemesh.swarm.crdt import Replica
 from spikemesh.swarm.crdt.moderation import BanKey, Retract
-from spikemesh.swarm.events import Event
 from spikemesh.swarm.sync.bucket import repair
 from spikemesh.swarm.sync.bucket.guests import MAX_VERDICT_BYTES
 from tests.support.sim.fixtures import peer_id
@@ -254,6 +254,6 @@ def test_junk_from_another_guest_does_not_block_a_submission(tmp_path: Path) -> 
         delete(tmp_path / run.kinds["submission"][0])
         run.bucket.inner.put(run.kinds["verdict"][0], bytes(MAX_VERDICT_BYTES + 1))
         assert await run.wait_for_verdict(record) is not None
-        assert not any("sync failed" in str(event) for event in run.mesh.find_events(ADMIN, Event))
+        assert not run.mesh.find_events(ADMIN, Code.BUCKET_FAILED)
 
     run_in_bucket(tmp_path, scenario)

@@ -10,10 +10,10 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.errors import ModerationError, StoreCorrupt
+from spikemesh.notices import Code
 from spikemesh.swarm.codec import PART_BYTES, GetPartHashes, Refusal, decode_message, encode_message
 from spikemesh.swarm.crdt import Record, Replica
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, Retract
-from spikemesh.swarm.events import FileDamaged, ImportantFailure, PeerDiverged, Recomputed
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.ledger.recovery import list_copies
 from spikemesh.swarm.node import Node
@@ -69,7 +69,7 @@ def test_damaged_tail_delta_is_dropped_at_startup_and_downloaded_again(tmp_path:
         damage_file(mesh, 1, find_blob(mesh.nodes[1], "tail delta"))
         await mesh.stop(1)
         assert len((await mesh.join(1, is_connected=False)).ledger.records) == 2
-        assert mesh.find_events(1, FileDamaged)
+        assert mesh.find_events(1, Code.FILE_DAMAGED)
         await mesh.stop(1)
         await mesh.join(1)
         await mesh.settle(3)
@@ -125,8 +125,8 @@ def test_damaged_node_says_that_its_peer_is_too_old(tmp_path: Path) -> None:
         outdated = await mesh.join(2)
         await mesh.join(1)
         await mesh.clock.sleep(30)
-        messages = [str(event) for event in mesh.find_events(1, ImportantFailure)]
-        assert any("too old" in message and outdated.id.hex()[:10] in message for message in messages)
+        events = mesh.find_events(1, Code.PEER_TOO_OLD_TO_REPAIR)
+        assert outdated.id.hex() in [event.fields["peer"] for event in events]
 
     run_in_mesh("gossip", scenario, tmp_path)
 
@@ -165,7 +165,7 @@ def test_running_node_replaces_a_blob_that_nobody_reads(tmp_path: Path, kind: st
         digest = find_blob(mesh.nodes[1], kind)
         damage_file(mesh, 1, digest)
         await mesh.clock.sleep(2 * repair.PERIOD_S)
-        assert mesh.find_events(1, FileDamaged) and mesh.nodes[1].ledger.sums.read_blob(digest)
+        assert mesh.find_events(1, Code.FILE_DAMAGED) and mesh.nodes[1].ledger.sums.read_blob(digest)
 
     run_in_mesh("gossip", scenario, tmp_path)
 
@@ -290,9 +290,9 @@ def test_flipped_bit_in_memory_is_detected_and_corrected(tmp_path: Path, has_dam
         damage_memory(mesh.nodes[1])
         await mesh.publish(1)
         await mesh.settle(4)
-        assert [event.was_corrected for event in mesh.find_events(1, Recomputed)] == [True]
-        assert [event.was_corrected for event in mesh.find_events(0, Recomputed)] == [False]
-        assert [event.peer for event in mesh.find_events(0, PeerDiverged)] == [mesh.nodes[1].id.hex()]
+        assert [event.fields["was_corrected"] for event in mesh.find_events(1, Code.RECOMPUTED)] == [True]
+        assert [event.fields["was_corrected"] for event in mesh.find_events(0, Code.RECOMPUTED)] == [False]
+        assert [event.fields["peer"] for event in mesh.find_events(0, Code.PEER_DIVERGED)] == [mesh.nodes[1].id.hex()]
         await mesh.wait_until(lambda: not mesh.nodes[0].gossip.diverged, timeout_s=30)
         await mesh.stop(0)
         await mesh.join(0, is_connected=False)

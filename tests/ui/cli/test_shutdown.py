@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from spikemesh.notices import Code
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.swarm.codec import encode_ticket
@@ -137,7 +138,7 @@ def test_closed_terminal_causes_graceful_shutdown(tmp_path: Path) -> None:
     hang.wait_until(lambda: b"alone" in os.read(controller, 4096), lambda: "the node to print its state")
     os.close(controller)
     assert process.wait(HANG_S) == 0
-    assert '"event":"node_stopped"' in (folder / "events.jsonl").read_text()
+    assert f'"event":"{Code.NODE_STOPPED}"' in (folder / "events.jsonl").read_text()
 
 
 def test_duplicate_signals_count_once(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,19 +12,20 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from spikemesh.diloco.rounds.regressions import Regression
+from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.monitor.health import diagnose
 from spikemesh.run.monitor.statistics import (
     BucketStatistics,
     DatasetStatistics,
     LossPoint,
     NodeStatistics,
     PeerStatistics,
-    Regression,
     WorkerShare,
 )
 from spikemesh.ui.cli.commands.status import describe_state
 from spikemesh.utils.files.lock import folder_lock
+from spikemesh.utils.units import BITS_PER_BYTE
 from tests.hang import HANG_S
 from tests.ui.cli.conftest import Run
 from tests.ui.demo.statistics import make_statistics, make_troubled_sealing
@@ -68,9 +69,9 @@ def make_worst_case_statistics(time_s: float) -> NodeStatistics:
         worker=msgspec.structs.replace(
             make_statistics().worker,
             num_unpublished=2,
-            unpublished_reason="refused: \x1b[2J" + "r" * 90,
-            regression=Regression(
-                best_loss_nats=1.0, loss_nats=2.0, num_other_updates=1, num_others=1, names=(name,), num_removed=2
+            notices=(
+                Notice(Code.UPDATE_NOT_MERGED, "info", "refused: \x1b[2J" + "r" * 90),
+                Regression(best_loss=1.0, loss=2.0, num_others=1, names=(name,)).describe(BITS_PER_BYTE, Path("run")),
             ),
         ),
         dataset=DatasetStatistics(
@@ -108,13 +109,12 @@ def test_output_wraps_without_truncation(
         "d" * 90 + ",shard2/4:86%seen",
         "[/red]" + "W" * 26,
         "risenfrom1.443bpbto2.885bpb",
+        "spikerate0.093",
         "3.00GBof4.00GBleft",
         "undothelast7updates,backto4d00hago",
     ):
         assert expected in text, expected
-    assert {"role", "retracted", "waiting", "not merged", "disk budget", "rollback"} <= {
-        line[:15].strip() for line in rows
-    }
+    assert {"role", "retracted", "waiting", "info", "disk budget", "rollback"} <= {line[:15].strip() for line in rows}
     assert "was 2 records behind" in " ".join(output.split()) and "you 75 %" in output and "█▁" in output
 
 
@@ -132,21 +132,23 @@ def test_running_state_comes_from_folder_lock(node: RunFolder, run: Run) -> None
 
 
 def test_future_timestamp_warns_about_clock() -> None:
-    def describe(now_s: float, *, is_running: bool) -> str:
-        return describe_state(diagnose(make_statistics(), is_running=is_running, now_s=now_s))
+    def describe(age_s: float, *, is_running: bool) -> str:
+        return describe_state(age_s, is_running=is_running)
 
     assert "check this machine's clock" in describe(-5 * DAY_S, is_running=False)
     assert "check this machine's clock" in describe(-5 * DAY_S, is_running=True)
     assert describe(-0.5, is_running=False) == "stopped, last seen 0 s ago"
 
 
-def test_running_node_shows_each_problem_with_its_advice(node: RunFolder, run: Run) -> None:
+def test_running_node_shows_each_problem_with_its_hint(node: RunFolder, run: Run) -> None:
     node.write_statistics(msgspec.structs.replace(make_statistics(), free_bytes=5, unreachable_relay="http://down/"))
-    assert "nearly full" not in run("status", node.path)[1]
+    assert json.loads(run("status", node.path, "--json")[1])["notices"] == []
     with folder_lock(node.path):
-        output = " ".join(run("status", node.path)[1].split())
-    assert "error The disk is nearly full" in output and "--keep-gb" in output
-    assert "warning The relay is unreachable" in output and "http://down/" in output
+        notices = json.loads(run("status", node.path, "--json")[1])["notices"]
+        output = "".join(run("status", node.path)[1].split())
+    assert [notice["code"] for notice in notices] == [Code.DISK_NEARLY_FULL, Code.RELAY_UNREACHABLE]
+    for notice in notices:
+        assert "".join(f"{notice['level']} {notice['text']}. {notice['hint']}".split()) in output
 
 
 def test_sealers_and_their_problems_are_shown(node: RunFolder, run: Run) -> None:
@@ -154,9 +156,9 @@ def test_sealers_and_their_problems_are_shown(node: RunFolder, run: Run) -> None
     stopped = " ".join(run("status", node.path)[1].split())
     with folder_lock(node.path):
         running = " ".join(run("status", node.path)[1].split())
-    for lasting in ("sealers cdcdcdcdcd ada", "only one sealer", "cdcdcdcdcd has signed", "Updates of efefefefef"):
+    for lasting in ("sealers cdcdcdcdcd ada", "only one sealer", "cdcdcdcdcd has signed", "of efefefefef"):
         assert lasting in stopped and lasting in running
-    for current in ("ada: unreachable, last heard from 10 min", "No sealer is reachable", "full in about 2 h"):
+    for current in ("ada: unreachable, last heard from 10 min", "about 2 h"):
         assert current in running and current not in stopped
 
 

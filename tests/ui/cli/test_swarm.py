@@ -17,6 +17,7 @@ import pytest
 
 from spikemesh import join
 from spikemesh.errors import StoreBusy
+from spikemesh.notices import Code
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.identity import Identity
@@ -248,7 +249,9 @@ def test_demo_stops_cleanly_starts_over_and_compares(tmp_path: Path, text: Path)
     assert after["baselines"]["centralized"]["num_tokens"] == merged_tokens
     assert after["baselines"]["single_worker"]["num_tokens"] == max(worker["num_tokens"] for worker in workers)
     assert "Centralized" in compared.stdout and "Centralized" in (tmp_path / "demo" / "report.html").read_text()
-    assert not [path for path in (tmp_path / "demo").glob("*/events.jsonl") if "withheld" in path.read_text()]
+    assert not [
+        path for path in (tmp_path / "demo").glob("*/events.jsonl") if Code.OWN_UPDATE_WITHHELD in path.read_text()
+    ]
     files = [path for path in (tmp_path / "demo").rglob("*") if path.is_file() and path.suffix != ".key"]
     assert_no_secrets(first, out, again.stdout, again.stderr, *files)
 

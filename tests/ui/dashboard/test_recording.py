@@ -6,7 +6,6 @@ import random
 import shutil
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 import pytest
 from hypothesis import given
@@ -14,9 +13,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 import spikemesh
+from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor import metrics_log
 from spikemesh.run.monitor.agreement import GRACE_S, AgreementTracker
-from spikemesh.run.monitor.health import diagnose
 from spikemesh.run.monitor.metrics_log import (
     NUM_OLDER,
     NUM_RECENT,
@@ -25,11 +24,7 @@ from spikemesh.run.monitor.metrics_log import (
     read_metrics_log,
     thin_samples,
 )
-from spikemesh.run.monitor.pause_reasons import Requested
-from spikemesh.run.monitor.statistics import BucketStatistics, Regression
-from spikemesh.swarm.events import Event
 from spikemesh.swarm.node import Node
-from spikemesh.ui.display.health import describe_health
 from spikemesh.utils.files import lock
 from tests.hang import HANG_S
 from tests.support.sim.fixtures import make_update
@@ -73,11 +68,12 @@ def test_node_keeps_running_if_it_cannot_record(
     (tmp_path / "file").touch()
     # The path stands for one that has become unusable since `join` checked it.
     monkeypatch.setattr("spikemesh.run.join.check_can_make_folder", lambda _: None)
-    events: list[Event] = []
+    events: list[Notice] = []
     options = {"tensorboard": str(tmp_path / "file" / "logs")}
     with spikemesh.join(folder, options=options, on_event=events.append) as run:
         run.wait(HANG_S)
-    assert {"cannot save the metrics log", "cannot save the TensorBoard log"} <= {str(e).split(":")[0] for e in events}
+    failed = {event.fields["action"] for event in events if event.code == Code.RECORDING_FAILED}
+    assert {"save the metrics log", "save the TensorBoard log"} <= failed
 
 
 def test_probing_the_lock_does_not_keep_a_node_from_starting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -124,41 +120,3 @@ def test_busy_swarm_is_in_sync_until_it_splits_or_a_peer_falls_behind() -> None:
         assert (await train(int(4 * GRACE_S)))[-1] == {2, 3, 4}
 
     run_in_cluster(None, scenario, link=link)
-
-
-REGRESSION = Regression(best_loss_nats=1, loss_nats=2, num_other_updates=1, num_others=1, names=("ada",))
-BROKEN_BUCKET = BucketStatistics(url="s3://canary", num_uploaded=0, num_downloaded=0, error="denied")
-
-
-@pytest.mark.parametrize(
-    ("node", "volunteer", "level", "phrase"),
-    [
-        ({}, {}, "ok", "training with 2 peers"),
-        ({"num_peers": 0}, {}, "ok", "spikemesh ticket RUN"),
-        ({"num_peers": 0, "role": "member"}, {}, "warning", "fresh ticket"),
-        ({"time_s": -60}, {}, "warning", "stuck"),
-        ({"free_bytes": 5, "num_diverged": 1}, {}, "error", "disk is nearly full"),
-        ({"role": "banned"}, {"state": "paused"}, "error", "banned this node"),
-        ({"num_diverged": 1}, {}, "warning", "1 peer computed other weights"),
-        ({"buckets": (BROKEN_BUCKET,)}, {}, "warning", "denied"),
-        ({"unreachable_relay": "https://canary"}, {}, "warning", "--relay"),
-        ({"budget_bytes": 100, "unsealed_bytes": 95}, {}, "warning", "--keep-gb"),
-        ({}, {"has_recent_unpublished": True, "unpublished_reason": "refused: harmful"}, "warning", "refused: harmful"),
-        ({}, {"is_loss_finite": False}, "warning", "not finite"),
-        ({}, {"spike_rate": 0.0}, "warning", "stopped firing"),
-        ({}, {"regression": REGRESSION}, "warning", "spikemesh admin log RUN"),
-        ({"num_records": 99}, {"regression": REGRESSION}, "ok", "training"),
-        ({}, {"state": "paused", "pause_reason": Requested(0)}, "idle", "spikemesh resume RUN"),
-    ],
-)
-def test_health_names_the_worst_problem_and_its_remedy(
-    finished_run: Path, node: dict[str, Any], volunteer: dict[str, Any], level: str, phrase: str
-) -> None:
-    stats = spikemesh.open(finished_run).statistics()
-    assert stats.worker is not None
-    healthy = {"time_s": 0, "num_peers": 2, "buckets": (), "free_bytes": 10**12}
-    stats = replace(stats, worker=replace(stats.worker, **{"state": "training"} | volunteer), **healthy | node)
-    health = describe_health(diagnose(stats, is_running=True, now_s=0), "RUN")
-    assert health.level == level and phrase in f"{health.summary} {health.advice}"
-    assert level in ("ok", "idle") or health.advice
-    assert "canary" not in health.summary  # Reports include the summary.

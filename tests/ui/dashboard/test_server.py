@@ -103,7 +103,7 @@ def test_stream_sends_everything_once_and_then_only_changes(finished_run: Path, 
 def test_metrics_match_the_status_and_vanish_with_the_node(finished_run: Path, tmp_path: Path) -> None:
     folder = Path(shutil.copytree(finished_run, tmp_path / "run"))
     status = spikemesh.open(folder).statistics()
-    assert status.worker is not None and status.worker.merged_loss_nats is not None
+    assert status.worker is not None and status.worker.held_out_loss is not None
     with serve_dashboard(folder) as url:
         assert read_metrics(url) == {"spikemesh_up": 0}
         with folder_lock(folder):
@@ -111,7 +111,7 @@ def test_metrics_match_the_status_and_vanish_with_the_node(finished_run: Path, t
     assert (metrics["spikemesh_up"], metrics["spikemesh_merged_updates"]) == (1, NUM_ROUNDS)
     assert metrics["spikemesh_merged_tokens"] == sum(entry.num_tokens for entry in spikemesh.open(folder).log())
     assert (metrics["spikemesh_sealer_reachable"], metrics["spikemesh_sealing_stalled"]) == (1, 0)
-    expected = nats_to_bits(status.worker.merged_loss_nats)
+    expected = nats_to_bits(status.worker.held_out_loss)
     assert metrics["spikemesh_loss_held_out_bits_per_byte"] == pytest.approx(expected)
 
 
@@ -132,5 +132,5 @@ def test_tensorboard_reads_the_final_loss(finished_run: Path) -> None:
     values = [(event.step, value) for event in EventFileLoader(str(path)).Load() for value in event.summary.value]
     step, loss = [(step, value) for step, value in values if value.tag == "loss/held_out_bits_per_byte"][-1]
     volunteer = spikemesh.open(finished_run).statistics().worker
-    assert volunteer is not None and volunteer.merged_loss_nats is not None
-    assert (step, loss.tensor.float_val[0]) == (NUM_ROUNDS, pytest.approx(nats_to_bits(volunteer.merged_loss_nats)))
+    assert volunteer is not None and volunteer.held_out_loss is not None
+    assert (step, loss.tensor.float_val[0]) == (NUM_ROUNDS, pytest.approx(nats_to_bits(volunteer.held_out_loss)))

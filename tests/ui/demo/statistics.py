@@ -9,6 +9,7 @@ from spikemesh.run.monitor.statistics import (
     SealingStatistics,
     WorkerStatistics,
 )
+from spikemesh.utils.units import BITS_PER_BYTE
 
 EQUAL = "3f9a5b" + "0" * 58
 OTHER = "d41e60" + "0" * 58
@@ -19,6 +20,8 @@ def make_statistics(digest: str = EQUAL, *, progress: float = 0.5, loss: float |
         time_s=0.0,
         id="0" * 64,
         run_id="1" * 64,
+        loss_unit=BITS_PER_BYTE,
+        can_generate=True,
         digest=digest,
         set_digest=digest,
         num_parameters=1000,
@@ -43,8 +46,8 @@ def make_statistics(digest: str = EQUAL, *, progress: float = 0.5, loss: float |
             step=240,
             num_tokens=10**6,
             tokens_per_s=10_432.0,
-            loss_nats=loss,
-            spike_rate=0.093,
+            loss=loss,
+            metrics={"spike_rate": 0.093},
             progress=progress,
         ),
     )

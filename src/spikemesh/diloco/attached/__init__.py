@@ -9,7 +9,6 @@ Modules:
     node: Calls the step hook from the user's thread, and leaves the run at the end.
     start: Creates, resumes or joins the run.
     training: What the node's threads call.
-    event_log: Passes the node's events to `logging`.
     description: Describes a model for a new run, and chooses the run's numeric ranges.
     tensors: Lists a model's trainable parameters, frozen parameters and buffers.
     model: Reads, writes and evaluates the model, on all ranks of `torch.distributed`.

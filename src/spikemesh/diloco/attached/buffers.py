@@ -10,7 +10,7 @@ import torch
 
 from spikemesh.diloco.attached.arrays import Array, compute_fingerprint, from_array, to_array
 from spikemesh.diloco.attached.model import AttachedModel
-from spikemesh.run.attached_model import format_names, is_same_fingerprint, unpack_initial_buffers
+from spikemesh.diloco.attached_model import format_names, is_same_fingerprint, unpack_initial_buffers
 from spikemesh.swarm.crdt import Buffers, Genesis, Replica, ResetRef
 from spikemesh.utils.coordinates import BufferSpec, Vector
 

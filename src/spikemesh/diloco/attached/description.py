@@ -16,10 +16,11 @@ from torch.optim import Optimizer
 from spikemesh.diloco.attached.arrays import compute_fingerprint, describe_buffer, to_array
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.tensors import unwrap
+from spikemesh.diloco.attached_model import AttachConfig, ModelDescription, pack_initial_buffers
 from spikemesh.diloco.mirror import count_weights, read_flat
+from spikemesh.diloco.model_functions import ATTACHED
 from spikemesh.diloco.outer import OuterConfig
 from spikemesh.diloco.outer.step import MAX_SENT_VALUE, Floats
-from spikemesh.run.attached_model import AttachConfig, ModelDescription, pack_initial_buffers
 from spikemesh.run.create import write_run_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import write_tensors
@@ -173,7 +174,7 @@ def create_attached_run(
     else:
         largest = RANGE_MARGIN / ADAM_MARGIN * max_change
     fields = {
-        "is_attached": True,
+        "architecture": ATTACHED,
         "model": description.lora_config,
         "train": config.replace(max_change=max_change).to_dict(),
         "outer": outer_config.to_dict(),

@@ -19,10 +19,10 @@ from spikemesh.diloco.attached.description import find_lr_multipliers, find_peak
 from spikemesh.diloco.attached.local_state import LocalState
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.round_length import RoundLength
+from spikemesh.diloco.attached_model import AttachConfig, format_names, unpack_masks
 from spikemesh.diloco.mirror import Mirror
 from spikemesh.diloco.outer import LrMultiplier, OuterConfig, OuterOptimizer
 from spikemesh.diloco.outer.result import Participation, RoundResult
-from spikemesh.run.attached_model import AttachConfig, format_names, unpack_masks
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import Tensors
 from spikemesh.swarm.crdt import RecordSet

@@ -15,7 +15,7 @@ from torch import Tensor
 from spikemesh.diloco.attached.arrays import compute_fingerprint, describe_buffer, to_array
 from spikemesh.diloco.attached.description import describe_transients
 from spikemesh.diloco.attached.model import AttachedModel
-from spikemesh.run.attached_model import Progress, format_names, is_same_fingerprint, read_progress, write_progress
+from spikemesh.diloco.attached_model import Progress, format_names, is_same_fingerprint, read_progress, write_progress
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import LazyTensor, iter_tensor_file_parts
 from spikemesh.swarm.codec.buffers import MAX_TOTAL_BUFFER_BYTES

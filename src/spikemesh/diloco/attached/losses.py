@@ -9,13 +9,10 @@ from functools import partial
 
 import msgspec
 
-from spikemesh.advice import Interface, add_advice
 from spikemesh.diloco.loop_calls import LoopCalls
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import StoreError
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.monitor.health import LossRisen
-from spikemesh.run.monitor.loss_advice import explain_loss
 from spikemesh.utils.coordinates import Vector
 
 logger = logging.getLogger("spikemesh")
@@ -85,6 +82,6 @@ def report_final_loss(worker: Worker, losses: LossRequests, folder: RunFolder) -
         saved = folder.read_statistics()
         if saved is not None:
             folder.write_statistics(msgspec.structs.replace(saved, worker=statistics))
-    if statistics.regression is not None:
-        problem, remedies = explain_loss(LossRisen(statistics.regression, is_attached=True), folder.path)
-        logger.warning("spikemesh: at the end, %s", add_advice(problem, remedies, Interface.PYTHON))
+    rise = worker.detector.describe_regression()
+    if rise is not None:
+        logger.warning("spikemesh: at the end, %s", rise)

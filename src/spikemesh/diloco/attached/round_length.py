@@ -7,8 +7,8 @@ import statistics
 from collections import deque
 from typing import Literal
 
+from spikemesh.diloco.attached_model import AttachConfig
 from spikemesh.diloco.hook import MAX_LAG
-from spikemesh.run.attached_model import AttachConfig
 from spikemesh.swarm.crdt import Genesis
 
 MAX_AUTO_STEPS = 500

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import logging
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
@@ -12,12 +13,12 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 
 from spikemesh.diloco.attached.description import create_attached_run
-from spikemesh.diloco.attached.event_log import log_event
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.training import AttachedTraining
 from spikemesh.diloco.model_functions import ATTACHED_MODEL
 from spikemesh.diloco.outer import OuterConfig
 from spikemesh.errors import ModerationError, StoreBusy
+from spikemesh.notices import Notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import find_folder, suggest_run_folder
 from spikemesh.run.folder import FolderCleanup, RunFolder
@@ -92,7 +93,13 @@ def join(
 
 def _start_node(run: str | Path, folder: Path | None, training: AttachedTraining, settings: Settings) -> NodeThread:
     plan = prepare_join(run, folder, settings.node_options, lambda *_: training, model=ATTACHED_MODEL)
-    return NodeThread(plan, log_event, is_attached=True)
+    return NodeThread(plan, _log_event, owner_call="close() on the Swarm from `attach`")
+
+
+def _log_event(event: Notice) -> None:
+    """Pass an event to Python's `logging`, which by default shows only warnings and errors."""
+    level = logging.getLevelNamesMapping()[event.level.upper()]
+    logging.getLogger("spikemesh").log(level, "spikemesh: %s", event)
 
 
 def check_arguments(run: str | Path, folder: Path | None, node_options: Mapping[str, object]) -> None:

@@ -15,7 +15,10 @@ DEVICE_READ_PERIOD_S = 1.0
 class LoggedStep(NamedTuple):
     loss: float | None
     num_tokens: int
-    spike_rate: None = None
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        return {}
 
 
 class StepLog:

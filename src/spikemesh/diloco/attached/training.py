@@ -9,11 +9,11 @@ from spikemesh.diloco.attached.background import JobThread
 from spikemesh.diloco.attached.learner import AttachedLearner
 from spikemesh.diloco.attached.losses import LossRequests
 from spikemesh.diloco.attached.round_length import RoundLength
+from spikemesh.diloco.attached_model import ModelDescription
 from spikemesh.diloco.outer.disagreement import DRIFT_BYTES
 from spikemesh.diloco.outer.step import Floats
 from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
-from spikemesh.run.attached_model import ModelDescription
-from spikemesh.run.monitor.pause_reasons import PauseReason
+from spikemesh.notices import Notice
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.crdt import Genesis
@@ -65,7 +65,7 @@ class AttachedTraining:
         pauses = PausePolicy(session.folder.path)
         round_length = RoundLength.for_run(session.node.ledger.genesis, self._sync_every)
 
-        def get_pause_reason() -> PauseReason | None:
+        def get_pause_reason() -> Notice | None:
             is_finishing = self.learner is not None and self.learner.is_finishing
             return None if is_finishing else pauses.get_reason()
 
@@ -79,4 +79,5 @@ class AttachedTraining:
             plan=TrainingPlan(num_rounds=None, inner_steps=round_length.num_steps),
             folder=session.folder.path,
             get_pause_reason=get_pause_reason,
+            restart_hint="Start your training script again to continue.",
         )

@@ -35,12 +35,13 @@ from spikemesh.diloco.rounds.participation import (
 from spikemesh.diloco.rounds.saved_state import SavedStates, open_state
 from spikemesh.diloco.rounds.submission import submit_until_decided
 from spikemesh.errors import BlobMissing, DuplicateKey, InvalidData, StoreCorrupt
-from spikemesh.run.monitor.pause_reasons import BudgetFull, PauseReason, find_role_pause
+from spikemesh.notices import Code, Notice
+from spikemesh.run.pause import find_role_pause
 from spikemesh.swarm.codec import Tensors, sign_record
 from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.codec.tensors import are_finite
 from spikemesh.swarm.crdt import Record, RecordSet, Replica, Update
-from spikemesh.swarm.events import FileDamaged, KeyInUse, OwnUpdateRefused, OwnUpdateWithheld, RolledBack
+from spikemesh.swarm.events import describe_damaged_file
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles.member_rounds import estimate_completed_rounds
 from spikemesh.utils.coordinates import Vector
@@ -75,7 +76,7 @@ class Unpublished(NamedTuple):
     round: int = -1
 
 
-def never_pause() -> PauseReason | None:
+def never_pause() -> Notice | None:
     """Return no pause reason, which means that training continues."""
     return None
 
@@ -95,16 +96,17 @@ class RoundManager:
         node: Node,
         num_rounds: int,
         folder: Path,
-        get_pause_reason: Callable[[], PauseReason | None] = never_pause,
+        get_pause_reason: Callable[[], Notice | None] = never_pause,
     ) -> None:
         self._node = node
         self._ledger = node.ledger
         self.num_rounds = num_rounds
+        self._node_folder = folder.absolute()
         self._folder = folder / "optimizer"
         self._get_user_pause_reason = get_pause_reason
         self.is_started = False
         self.is_stopping = False
-        self.pause_reason: PauseReason | None = None
+        self.pause_reason: Notice | None = None
         """Why training is paused, or None if it is not."""
         self.records = node.ledger.records
         """The records whose deltas make up the weights that training last took."""
@@ -162,12 +164,19 @@ class RoundManager:
         """Completed fraction of the run, from 0 to 1."""
         return self.num_completed / self.num_rounds
 
-    def get_pause_reason(self) -> PauseReason | None:
+    def get_pause_reason(self) -> Notice | None:
         """Return why training cannot continue now, or None if it can."""
         return self._get_run_pause_reason() or self._get_user_pause_reason()
 
-    def _get_run_pause_reason(self) -> PauseReason | None:
-        return find_role_pause(self._node.role) or (BudgetFull() if self._ledger.is_full else None)
+    def _get_run_pause_reason(self) -> Notice | None:
+        reason = find_role_pause(self._node.role, self._node_folder)
+        if reason is None and self._ledger.is_full:
+            return Notice.warning(
+                Code.PAUSED_BUDGET_FULL,
+                "training is paused because this node's disk budget is full of updates that no sealer has sealed yet",
+                hint="Wait until a sealer is back, or raise the budget (--keep-gb).",
+            )
+        return reason
 
     def start(self) -> Vector:
         """Find this node's position in the run, and return the merged weights."""
@@ -186,7 +195,7 @@ class RoundManager:
     def restore_state(self, load_state: Callable[[Mapping[str, Vector]], None]) -> bool:
         """Pass the previous session's optimizer state, if any, to `load_state`. Return False if it is damaged."""
         path = self._states.get_path(self._seq)
-        damage = FileDamaged(peer=str(path), effect="Training continues with a fresh optimizer state")
+        damage = describe_damaged_file(path, "Training continues with a fresh optimizer state")
         if not path.exists():
             latest = self.records.get_latest(self._node.id)
             if latest is not None and latest.rollback_id == self.records.manifest.body.rollback_id:
@@ -233,7 +242,9 @@ class RoundManager:
         theta = self._materialize(replica)
         if is_rolled_back:
             self._read_position()
-            self._node.events.emit(RolledBack(round=self.num_completed))
+            round = self.num_completed
+            text = f"the admin rolled the run back; continuing after round {round} with a fresh optimizer state"
+            self._node.events.emit(Notice.warning(Code.ROLLED_BACK, text, round=round))
         self._keep_up()
         return MergedWeights(theta, is_rolled_back)
 
@@ -296,7 +307,8 @@ class RoundManager:
         """Count a round whose update has failed the self-check."""
         self.num_completed += 1
         self._count_unpublished(f"withheld, because {reason}", self.num_completed)
-        self._node.events.emit(OwnUpdateWithheld(reason=reason))
+        text = f"withheld this round's update and went back to the merged weights, because {reason}"
+        self._node.events.emit(Notice.warning(Code.OWN_UPDATE_WITHHELD, text, reason=reason))
 
     def _count_unpublished(self, reason: str, round: int) -> None:
         self.unpublished = Unpublished(self.unpublished.num_updates + 1, reason, round)
@@ -321,13 +333,14 @@ class RoundManager:
         )
 
     async def _wait_for_verdict(self, record: Record) -> None:
-        def report_pause(reason: PauseReason) -> None:
+        def report_pause(reason: Notice) -> None:
             self.pause_reason = reason
 
         refusal = await submit_until_decided(self._node, record, report_pause)
         if refusal is not None:
             self._count_unpublished(f"refused: {refusal}", record.body.round)
-            self._node.events.emit(OwnUpdateRefused(reason=refusal))
+            text = f"a sealer refused this round's update: {refusal}"
+            self._node.events.emit(Notice.warning(Code.OWN_UPDATE_REFUSED, text, reason=refusal))
         await self._node.admission.change(self._ledger.set_submission, None)
 
     async def check_for_copy(self) -> None:
@@ -353,7 +366,11 @@ class RoundManager:
         if any(map(is_from_copy, newest)):
             if self._node.can_replace_key:
                 raise DuplicateKey(f"another node also publishes updates with the key {self._node.id.hex()[:10]}")
-            self._node.events.emit(KeyInUse())
+            hint = (
+                "Stop one of the two, or get a new ticket and replace the key with "
+                "`spikemesh config FOLDER --new-identity`."
+            )
+            self._node.events.emit(Notice.warning(Code.KEY_IN_USE, "another node uses this node's key", hint=hint))
 
     def save_progress(self, state: Tensors) -> None:
         """Save the unfinished round. If it has diverged, keep the state of the last published round instead."""

@@ -17,27 +17,28 @@ from typing import Protocol
 import msgspec
 
 from spikemesh.errors import InvalidData, StoreError
-from spikemesh.run.monitor.statistics import LossPoint, Regression, downsample_losses
+from spikemesh.notices import Code, Notice
+from spikemesh.run.monitor.statistics import LossPoint, downsample_losses
 from spikemesh.swarm.codec.checksum import append_checksum, strip_checksum
 from spikemesh.swarm.crdt import RecordSet, Update
-from spikemesh.swarm.events import JoinedWithOtherData
 from spikemesh.swarm.node import Node
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.units import LossUnit, format_count, quote_path
 
 FILE_NAME = "best_loss"
 
 MARGIN = 0.1
 """A loss is clearly worse if it is higher by this fraction. The outer step can overshoot by a few percent.
 
-An attached model's loss may approach zero, so its margin is a fraction of the initial weights' loss, if that is larger.
+A loss of unknown unit may approach zero, so its margin is a fraction of the initial weights' loss, if that is larger.
 """
 
 MIN_MARGIN_NATS = 0.1
-"""A smaller rise of a spiking model's loss, in nats per byte, never counts (see docs/findings.md)."""
+"""A smaller rise of a language model's loss, in nats per byte, never counts (see docs/findings.md)."""
 
-MIN_ATTACHED_MARGIN = 0.02
-"""The same for an attached model. A loss near zero can triple by chance."""
+MIN_MARGIN_UNKNOWN_UNIT = 0.02
+"""The same for a loss of unknown unit. A loss near zero can triple by chance."""
 
 SAME_DATA_TOLERANCE = 1e-5
 """The relative difference between two measurements of the initial weights that rounding can explain."""
@@ -58,6 +59,61 @@ class Evaluate(Protocol):
         """Return the held-out loss of `theta`, by default of the merged weights that training last took, or None."""
 
 
+class Regression(msgspec.Struct, frozen=True, kw_only=True):
+    """The merged model is clearly worse on this node's held-out data than at its best. Counts start at that best."""
+
+    best_loss: float
+    loss: float
+    num_own_updates: int = 0
+    num_other_updates: int = 0
+    num_others: int = 0
+    """The number of other workers that have published updates."""
+    names: tuple[str, ...] = ()
+    """The self-reported names of the few with the most updates, in that order."""
+    num_lone_updates: int = 0
+    """How many of the newest updates in a row are by the first of these, if it has trained on alone. Otherwise 0."""
+    is_seen_by_all: bool = False
+    """Whether the loss changes that workers report for their own updates add up to at least half of the rise."""
+    num_removed: int = 0
+    """How many updates the admin had removed from the run. The comparison is void once that changes."""
+
+    def describe(self, unit: LossUnit, folder: Path) -> Notice:
+        """Say how much worse the merged model is, what has probably caused that, and what to do."""
+        text = (
+            f"the merged model's loss on this worker's held-out data has risen from {unit.format(self.best_loss)} to "
+            f"{unit.format(self.loss)}. Since its best, {self._describe_workers()}"
+        )
+        own_causes = "overfitting, too high a learning rate, or training data that differs from the held-out data"
+        train_less = "Train for fewer steps or with a lower learning rate"
+        train_together = "Let all workers train at the same time and finish together"
+        roll_back = "ask the admin to return to the better model with `spikemesh admin rollback FOLDER TARGET`"
+        measure = " --measure" if unit.name else ""  # Only the user's script can measure a loss of unknown unit.
+        find_update = f"look for a harmful update with `spikemesh admin log {quote_path(folder)}{measure}`"
+        if not self.num_others:
+            text += f". The likely cause is {own_causes}"
+            hint = f"{train_less}, or {roll_back}."
+        elif self.is_seen_by_all:
+            text += f". Whoever trained them measured a rise too, so the likely cause is {own_causes}"
+            hint = f"{train_less}, or {find_update}."
+        else:
+            text += ", probably on different data"
+            hint = f"{train_together}, or {roll_back if self.num_lone_updates else find_update}."
+        return Notice.warning(Code.LOSS_RISEN, text, hint=hint, **msgspec.structs.asdict(self))
+
+    def _describe_workers(self) -> str:
+        own_updates = format_count(self.num_own_updates, "update")
+        if not self.num_others:
+            return f"only this worker trained, for {own_updates}"
+        if self.num_lone_updates:
+            return f"{self.names[0]} trained on alone for {format_count(self.num_lone_updates, 'update')}"
+        names = [*self.names]
+        if self.num_others > len(names):
+            names.append(format_count(self.num_others - len(names), "other"))
+        others = names[0] if len(names) == 1 else f"{', '.join(names[:-1])} and {names[-1]}"
+        text = f"{others} trained for {format_count(self.num_other_updates, 'update')}"
+        return f"this worker trained for {own_updates}, and {text}" if self.num_own_updates else text
+
+
 class _BestLoss(msgspec.Struct, frozen=True, kw_only=True):
     """The lowest loss so far, and the state of the run that had it. `counts` is `RecordSet.counts`."""
 
@@ -76,8 +132,9 @@ class RegressionDetector:
         regression: Set while the latest loss is clearly worse than the best.
     """
 
-    def __init__(self, node: Node, folder: Path) -> None:
+    def __init__(self, node: Node, folder: Path, loss_unit: LossUnit) -> None:
         self._node = node
+        self._unit = loss_unit
         self._path = folder / FILE_NAME
         self._best: _BestLoss | None = None
         self._initial_loss = math.nan
@@ -91,6 +148,13 @@ class RegressionDetector:
         """Whether the merged model has changed since it was measured, and the last `check` is long enough ago."""
         has_changed = _get_state(self._node.ledger.records) != self._measured_state
         return has_changed and self._node.clock.monotonic_s() >= self._next_check_s
+
+    def describe_regression(self) -> Notice | None:
+        """Return the warning that the merged model has become worse, if it has. Any thread may call this."""
+        regression = self.regression
+        if regression is None or regression.num_removed != _count_removed(self._node.ledger.records):
+            return None
+        return regression.describe(self._unit, self._path.parent.absolute())
 
     def check(self, evaluate: Callable[[Vector], float | None]) -> None:
         """After training, measure the node's current model, unless it has been measured already."""
@@ -134,12 +198,12 @@ class RegressionDetector:
         return best is None
 
     def _is_clearly_worse(self, loss: float, reference: float) -> bool:
-        if not self._node.ledger.genesis.is_attached:
+        if self._unit.name:
             return loss > reference + max(MARGIN * reference, MIN_MARGIN_NATS)
         scale = abs(reference)
         if math.isfinite(self._initial_loss):
             scale = max(scale, abs(self._initial_loss))
-        return loss > reference + max(MARGIN * scale, MIN_ATTACHED_MARGIN)
+        return loss > reference + max(MARGIN * scale, MIN_MARGIN_UNKNOWN_UNIT)
 
     def _warn_of_overwriting(self, loss: float, records: RecordSet) -> None:
         node = self._node
@@ -148,8 +212,15 @@ class RegressionDetector:
             return
         have_others_trained = records.num_visible > records.counts.get(node.id, 0)
         if have_others_trained and not any(peer.is_training for peer in node.find_members()):
-            event = JoinedWithOtherData(
-                loss_nats=loss, initial_loss_nats=initial_loss, is_attached=node.ledger.genesis.is_attached
+            event = Notice.warning(
+                Code.JOINED_WITH_OTHER_DATA,
+                f"the merged model has a loss of {self._unit.format(loss)} on this worker's held-out data, and the "
+                f"run's initial weights have {self._unit.format(initial_loss)}, so the others probably trained on "
+                "different data. No reachable worker is training now, so this worker's training will overwrite their "
+                "work",
+                hint="Train while the others do, or add data like theirs to yours.",
+                loss=loss,
+                initial_loss=initial_loss,
             )
             node.events.emit(event)
 
@@ -210,8 +281,8 @@ def _explain_rise(loss: float, records: RecordSet, best: _BestLoss, own_id: byte
             num_lone_updates = in_a_row
 
     return Regression(
-        best_loss_nats=best.loss,
-        loss_nats=loss,
+        best_loss=best.loss,
+        loss=loss,
         num_own_updates=num_own_updates,
         num_other_updates=gained.total(),
         num_others=len(gained),
@@ -235,7 +306,7 @@ def _read_newest(records: RecordSet, counts: Counter[bytes]) -> list[Update]:
 
 
 def _find_name(records: RecordSet, key: bytes) -> str:
-    """Return a worker's name, without characters that could control a terminal or mark a command in advice."""
+    """Return a worker's name, without characters that could control a terminal or mark a command."""
     latest = records.get_latest(key)
     name = "" if latest is None else latest.name
     return "".join(char for char in name if char.isprintable() and char != "`") or key.hex()[:10]

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from spikemesh.run.monitor.pause_reasons import AwaitingVerdict
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.crdt import Record
-from spikemesh.swarm.events import FileDamaged
+from spikemesh.swarm.events import describe_damaged_file
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.repair import name_blob
 
@@ -25,9 +25,7 @@ QUIET_WAIT_S = 30.0
 """A guest reports waiting for a verdict as a pause only after this long."""
 
 
-async def submit_until_decided(
-    node: Node, record: Record, report_pause: Callable[[AwaitingVerdict], None]
-) -> str | None:
+async def submit_until_decided(node: Node, record: Record, report_pause: Callable[[Notice], None]) -> str | None:
     """Submit an update until the run has it, or it can no longer count. If a sealer refuses it, return the reason."""
     wait_s = VERDICT_POLL_S
     start_s = node.clock.monotonic_s()
@@ -36,7 +34,7 @@ async def submit_until_decided(
     has_checked_delta = False
     while _is_open(node, record):
         if not node.ledger.store.blobs.has(delta_hash):  # No peer has a copy, so no sealer could ever judge it.
-            node.events.emit(FileDamaged(peer=name_blob(node.ledger, delta_hash), effect="This update is dropped"))
+            node.events.emit(describe_damaged_file(name_blob(node.ledger, delta_hash), "This update is dropped"))
             break
         verdict = await node.submit(record)
         if verdict is not None and verdict.state == "refused":
@@ -45,8 +43,11 @@ async def submit_until_decided(
         if num_accepted > MAX_UNCONFIRMED_VERDICTS:
             break
         if node.clock.monotonic_s() - start_s > QUIET_WAIT_S:
-            answer = "" if verdict is None else verdict.reason
-            report_pause(AwaitingVerdict(is_sealer_reachable=verdict is not None, answer=answer))
+            text = "training is paused until a sealer validates the last update"
+            answer = "none is reachable" if verdict is None else verdict.reason
+            if answer:
+                text += f" ({answer})"
+            report_pause(Notice.warning(Code.PAUSED_FOR_VERDICT, text, is_sealer_reachable=verdict is not None))
             if not has_checked_delta:  # A sealer cannot download a damaged delta. Reading it sets it aside.
                 await node.offload(node.ledger.sums.read_blob, delta_hash)
                 has_checked_delta = True

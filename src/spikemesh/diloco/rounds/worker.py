@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Awaitable, Callable, Coroutine
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -18,23 +18,24 @@ from spikemesh.diloco.rounds.manager import RoundManager, never_pause
 from spikemesh.diloco.rounds.regressions import MIN_CHECK_PERIOD_S, Evaluate, RegressionDetector
 from spikemesh.diloco.rounds.throughput import ThroughputMeter
 from spikemesh.errors import DuplicateKey
-from spikemesh.run.monitor.pause_reasons import PauseReason
+from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.statistics import DatasetStatistics, WorkerStatistics
 from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.node import Node
+from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit, format_count
 
 Result = TypeVar("Result")
 
 
 class StepReport(Protocol):
-    """The metrics of one inner step."""
+    """What one inner step reports. `metrics` has any further numbers to show, by a name in snake case."""
 
     @property
     def loss(self) -> float | None: ...
     @property
     def num_tokens(self) -> int: ...
     @property
-    def spike_rate(self) -> float | None: ...
+    def metrics(self) -> Mapping[str, float]: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,12 +54,13 @@ class _StepTotals:
     num_tokens: int = 0
     loss: float | None = None
     is_loss_finite: bool = True
-    spike_rate: float | None = None
+    metrics: dict[str, float] = field(default_factory=dict)
 
     def add(self, report: StepReport) -> None:
         self.num_steps += 1
         self.num_tokens += report.num_tokens
-        self.spike_rate = report.spike_rate
+        # JSON cannot hold a number that is not finite.
+        self.metrics = {name: value for name, value in report.metrics.items() if math.isfinite(value)}
         if report.loss is None:
             return
         self.is_loss_finite = math.isfinite(report.loss)
@@ -85,6 +87,9 @@ class Worker:
         dataset: The dataset statistics from the node's previous sessions.
         get_pause_reason: Returns the reason while training should pause, and None otherwise.
         check_loss: Runs `RegressionDetector.check` in the loop's thread, after the loop has returned.
+        loss_unit: How to show the losses that the loop reports.
+        check_metrics: Returns a notice for each problem that the metrics of the latest step show.
+        restart_hint: How to continue after the node has stopped, if not with `spikemesh join`.
     """
 
     def __init__(
@@ -95,8 +100,11 @@ class Worker:
         plan: TrainingPlan,
         folder: Path,
         dataset: DatasetStatistics | None = None,
-        get_pause_reason: Callable[[], PauseReason | None] = never_pause,
+        get_pause_reason: Callable[[], Notice | None] = never_pause,
         check_loss: Callable[[RegressionDetector], Awaitable[None]] | None = None,
+        loss_unit: LossUnit = UNKNOWN_LOSS_UNIT,
+        check_metrics: Callable[[Mapping[str, float]], Iterable[Notice]] = lambda _: (),
+        restart_hint: str = "",
     ) -> None:
         self._node = node
         self._loop = loop
@@ -107,8 +115,10 @@ class Worker:
         self._totals = _StepTotals()
         self._round_start = _RoundStart()
         self._throughput = ThroughputMeter()
-        self.detector = RegressionDetector(node, folder)
+        self.detector = RegressionDetector(node, folder, loss_unit)
         self._check_loss = check_loss
+        self._check_metrics = check_metrics
+        self._restart_hint = restart_hint
         self._dataset = dataset
 
     # --- In the node's event loop
@@ -156,17 +166,35 @@ class Worker:
             step=totals.num_steps,
             num_tokens=totals.num_tokens,
             tokens_per_s=self._throughput.tokens_per_s,
-            loss_nats=totals.loss,
-            merged_loss_nats=losses[-1].loss_nats if losses else None,
+            loss=totals.loss,
+            held_out_loss=losses[-1].loss_nats if losses else None,
             eta_s=self._throughput.estimate_remaining_s(remaining_steps) if self.plan.num_rounds else None,
-            spike_rate=totals.spike_rate,
+            metrics=totals.metrics,
             progress=rounds.progress,
-            regression=self.detector.regression,
             num_unpublished=rounds.unpublished.num_updates,
-            unpublished_reason=rounds.unpublished.reason,
-            has_recent_unpublished=rounds.unpublished.round >= max(1, rounds.num_completed - 1),
-            is_loss_finite=totals.is_loss_finite,
+            notices=tuple(self._find_notices()),
+            restart_hint=self._restart_hint,
         )
+
+    def _find_notices(self) -> Iterator[Notice]:
+        if not self._totals.is_loss_finite:
+            hint = "Check your dataset and lower the learning rate."
+            yield Notice.warning(Code.LOSS_NOT_FINITE, "the training loss is not finite", hint=hint)
+        unpublished = self.rounds.unpublished
+        if unpublished.num_updates:
+            # Recent means the last two rounds, because a guest's very last update may still await its verdict.
+            is_recent = unpublished.round >= self.rounds.num_completed - 1
+            make_notice = Notice.warning if is_recent else Notice.info
+            yield make_notice(
+                Code.UPDATE_NOT_MERGED,
+                f"{format_count(unpublished.num_updates, 'update')} of yours could not be merged",
+                hint=f"The last one was {unpublished.reason}. If this repeats, check your dataset and hardware.",
+                reason=unpublished.reason,
+            )
+        yield from self._check_metrics(self._totals.metrics)
+        rise = self.detector.describe_regression()
+        if rise is not None:
+            yield rise
 
     @property
     def dataset(self) -> DatasetStatistics | None:

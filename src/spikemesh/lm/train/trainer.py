@@ -73,6 +73,10 @@ class StepStatistics:
     learning_rate: float
     num_tokens: int
 
+    @property
+    def metrics(self) -> dict[str, float]:
+        return {"spike_rate": self.spike_rate}
+
 
 class Trainer:
     """Trains one worker's copy of a run's model.

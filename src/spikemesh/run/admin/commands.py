@@ -16,6 +16,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from spikemesh.errors import check_is_list, first_expected_error, require_extras
+from spikemesh.notices import Code, Notice
 from spikemesh.run.admin.execution import Command, Reply, execute, send_command
 from spikemesh.run.admin.history import check_update_prefix, find_key, find_update
 from spikemesh.run.admin.outcome import Outcome
@@ -25,7 +26,6 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import make_ticket, require_admin_key
 from spikemesh.run.merged_weights import read_records
 from spikemesh.run.model_functions import ModelFunctions
-from spikemesh.run.monitor.relay import UsingPublicRelays
 from spikemesh.run.restore.points import list_pins
 from spikemesh.run.restore.validation import import_point
 from spikemesh.run.startup import connect_to_run, open_node
@@ -40,7 +40,6 @@ from spikemesh.swarm.crdt.moderation import (
     Retract,
     Rollback,
 )
-from spikemesh.swarm.events import BucketObjectDamaged, BucketWasEmpty, Event, FileDamaged, ImportantFailure
 
 Confirm = Callable[[Outcome], bool]
 """Receives the preview of a command, and returns whether to carry the command out."""
@@ -205,6 +204,8 @@ async def _start_and_execute(folder: RunFolder, model: ModelFunctions, command: 
     return reply
 
 
-def _warn(event: Event) -> None:
-    if isinstance(event, BucketObjectDamaged | BucketWasEmpty | FileDamaged | ImportantFailure | UsingPublicRelays):
+def _warn(event: Notice) -> None:
+    # The command reports itself what it has changed, and the node's limits do not apply to it.
+    is_problem = event.level in ("warning", "error") and event.code not in (Code.MODEL_REPLACED, Code.LIMITS_ACTIVE)
+    if is_problem or event.code == Code.BUCKET_WAS_EMPTY:
         logging.getLogger(__name__).warning("%s", event)

@@ -11,7 +11,7 @@ from typing import Literal
 import msgspec
 import numpy as np
 
-from spikemesh.errors import BlobMissing, DataError, InvalidData, ModerationError
+from spikemesh.errors import BlobMissing, DataError, InvalidData, ModelMismatch, ModerationError
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import (
     MergedWeights,
@@ -172,6 +172,8 @@ def read_log(
     listed = _list_newest(records, limit or len(records))
     entries = {record.id: _describe_update(records.roster, record, removal) for record, removal in listed}
     if merged is not None:
+        if model.make_evaluator is None:
+            raise ModelMismatch("only your own code can measure the loss of this run's model.")
         evaluate = model.make_evaluator(merged.genesis, folder.read_config())
         newest_first = [record for record, removal in reversed(listed) if removal is None]
         progress.begin("measuring the held-out loss", len(newest_first), "updates")
@@ -269,10 +271,11 @@ def measure_restore(
 
 
 def _find_evaluator(folder: RunFolder, model: ModelFunctions, genesis: Genesis) -> Evaluator | None:
-    if genesis.is_attached:
+    make_evaluator = model.for_run(genesis).make_evaluator
+    if make_evaluator is None:
         return None
     try:
-        return model.make_evaluator(genesis, folder.read_config())
+        return make_evaluator(genesis, folder.read_config())
     except (DataError, InvalidData) as error:
         logging.getLogger(__name__).warning("cannot measure the held-out loss: %s", error)
         return None

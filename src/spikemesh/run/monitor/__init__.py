@@ -1,1 +1,1 @@
-"""Monitoring of a running node: lifecycle events, alerts, statistics and the status file."""
+"""Monitoring of a running node: its statistics, the notices that follow from them, and the files that hold both."""

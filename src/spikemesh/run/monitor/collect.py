@@ -69,7 +69,6 @@ def collect_statistics(node: Node, totals: LifetimeTotals, worker: Worker | None
         run_id=node.ledger.run_id.hex(),
         name=node.name,
         run_name=node.ledger.genesis.name,
-        is_attached=node.ledger.genesis.is_attached,
         digest=replica.digest.hex(),
         set_digest=replica.records.digest.hex(),
         num_parameters=node.ledger.num_coordinates,

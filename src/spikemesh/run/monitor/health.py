@@ -1,24 +1,20 @@
-"""Diagnose a node's health from its statistics.
+"""Compute a node's current notices from its statistics: its problems, and what it is doing.
 
-The dashboard, `spikemesh status` and the alerts of a running node all use this diagnosis. It consists of data only.
-`explanations.py` and `ui/display/health.py` put it into words.
+`spikemesh status`, `spikemesh doctor`, the dashboard and the log of a running node all show these. Only their hints may
+contain a path or a URL, because the dashboard's report has their texts and is meant to be shared.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
-import msgspec
-
-from spikemesh.run.monitor.pause_reasons import PauseReason
-from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, Regression, WorkerStatistics
-from spikemesh.swarm.roles import Role
+from spikemesh.notices import Code, Notice
+from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealerContact
+from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_duration, quote_path
 
 STALE_AFTER_S = 60.0
 """The age at which statistics are stale. A running node saves them twice per second, except while it starts."""
-
-MIN_SPIKE_RATE = 0.01
-"""Warn if a smaller fraction of the neurons fires, because silent neurons do not learn. New blocks start at 0.2."""
 
 MIN_FREE_BYTES = 1_000_000_000
 FULL_BUDGET_FRACTION = 0.9
@@ -32,225 +28,219 @@ DELIVERY_S = 300.0
 SNAPSHOT_PARAMETERS_PER_S = 250_000
 """The speed at which a slow connection, of about 8 Mbit/s, downloads a model."""
 
-
-class _State(msgspec.Struct, frozen=True, tag=True):
-    """The superclass of the states below."""
-
-
-# States of a node that does not report
-
-
-class NeverStarted(_State, frozen=True):
-    """The node is not running, and has never saved statistics."""
-
-
-class Starting(_State, frozen=True):
-    """The node is running for the first time, and has not saved statistics yet."""
-
-
-class Stopped(_State, frozen=True):
-    """The node is not running. It last reported `age_s` seconds ago."""
-
-    age_s: float
-    is_clean: bool
-    """Whether it shut down properly."""
-    is_done: bool
-    """Whether it had finished training."""
-    is_attached: bool
-    """Whether the run trains its users' own model."""
-    was_training: bool
-
-
-class Unresponsive(_State, frozen=True):
-    """The node is running, but last reported `age_s` seconds ago. A negative age means that the clock was set back."""
-
-    age_s: float
-
-
-# Problems of a running node
-
-
-class DiskNearlyFull(_State, frozen=True):
-    free_bytes: int
-
-
-class FilesLost(_State, frozen=True):
-    paths: tuple[str, ...]
-
-
-class NoLongerMember(_State, frozen=True):
-    role: Role
-    """Either "banned" or "revoked"."""
-
-
-class PeersDiverged(_State, frozen=True):
-    num_peers: int
-
-
-class BucketUnreachable(_State, frozen=True):
-    url: str
-    error: str
-
-
-class NoPeerReachable(_State, frozen=True):
-    """The node has no bucket, and reaches none of the peers that it should have."""
-
-
-class BudgetLeft(_State, frozen=True):
-    """The free part of the disk budget, and how long it will last. `time_s` is None if no updates are arriving."""
-
-    fraction: float
-    time_s: float | None
-
-
-class NoSealerReachable(_State, frozen=True):
-    silent_s: float
-    budget: BudgetLeft
-
-
-class SealOverdue(_State, frozen=True):
-    """The tail has been large enough to be sealed for `due_s` seconds, which is longer than any sealer waits."""
-
-    due_s: float
-    budget: BudgetLeft
-
-
-class BudgetNearlyFull(_State, frozen=True):
-    """Updates that are not sealed yet fill most of the disk budget."""
-
-
-class RelayDown(_State, frozen=True):
-    relays: str
-
-
-class LossNotFinite(_State, frozen=True):
-    """The latest training step had a loss of NaN or infinity."""
-
-
-class UpdateNotMerged(_State, frozen=True):
-    reason: str
-
-
-class NeuronsSilent(_State, frozen=True):
-    spike_rate: float
-
-
-class LossRisen(_State, frozen=True):
-    """The merged model's held-out loss is clearly worse than its best."""
-
-    regression: Regression
-    is_attached: bool
-
-
-# Notices, which are for the admin. They may last for long, so they are shown next to what the node is doing.
-
-
-class WrongSum(_State, frozen=True):
-    signer: str
-
-
-class NoSealer(_State, frozen=True):
-    """Rival decisions have removed all sealers."""
-
-
-class OnlyOneSealer(_State, frozen=True):
-    """The run has several members, but depends on the node of one."""
-
-
-# What a node without problems is doing
-
-
-class Following(_State, frozen=True):
-    """The node exchanges updates and does not train."""
-
-    num_peers: int
-    has_bucket: bool
-
-
-class AboutToTrain(_State, frozen=True):
-    """The node is preparing its first training step."""
-
-
-class Training(_State, frozen=True):
-    num_peers: int
-    has_bucket: bool
-    num_updates: int
-    num_own_updates: int
-
-
-class Paused(_State, frozen=True):
-    reason: PauseReason
-
-
-class Finished(_State, frozen=True):
-    """The node has finished training, and keeps serving its peers."""
-
-    is_attached: bool
-
-
-AnnouncedProblem = DiskNearlyFull | NoLongerMember | NoSealerReachable | SealOverdue | NeuronsSilent | LossRisen
-QuietProblem = (
-    FilesLost
-    | PeersDiverged
-    | BucketUnreachable
-    | NoPeerReachable
-    | BudgetNearlyFull
-    | RelayDown
-    | LossNotFinite
-    | UpdateNotMerged
-)
-"""The problems that get no alert in the log, usually because the node emits an event of its own for them."""
-Problem = AnnouncedProblem | QuietProblem
-Notice = WrongSum | AuditFinding | NoSealer | OnlyOneSealer
-Alert = AnnouncedProblem | Notice
-Activity = Following | AboutToTrain | Training | Paused | Finished
-Health = NeverStarted | Starting | Stopped | Unresponsive | Problem | Activity
+ADD_SEALER = "`spikemesh admin sealer FOLDER KEY`"
+REMOVE_SEALER = "`spikemesh admin sealer FOLDER KEY --remove`"
+RETRACT = "`spikemesh admin retract FOLDER UPDATE`"
+ROLLBACK = "`spikemesh admin rollback FOLDER TARGET`"
+
+
+def find_notices(stats: NodeStatistics, *, is_running: bool = True) -> list[Notice]:
+    """Return the node's own problems, most serious first, and then those for the run's admin."""
+    return [*_iter_own_problems(stats, is_running=is_running), *_iter_admin_problems(stats)]
 
 
 def diagnose(
-    stats: NodeStatistics | None,
-    *,
-    is_running: bool,
-    now_s: float,
-    has_stopped_cleanly: bool = False,
-) -> Health:
-    """Return the node's most serious problem, or else what it is doing."""
+    stats: NodeStatistics | None, folder: Path, *, is_running: bool, now_s: float, has_stopped_cleanly: bool = False
+) -> Notice:
+    """Return the one notice that describes the node best: its most serious problem, or else what it is doing.
+
+    Problems for the admin do not count here. They may last for long, and would hide what the node is doing.
+    """
+    join = f"`spikemesh join {quote_path(folder)}`"
+    if stats is None and is_running:
+        return Notice.info(Code.STARTING, "this node is starting")
     if stats is None:
-        return Starting() if is_running else NeverStarted()
+        return Notice.info(Code.NEVER_STARTED, "this node has not started yet", hint=f"Run {join} to start it.")
+
+    worker = stats.worker
     age_s = now_s - stats.time_s
     if not is_running:
-        return Stopped(
-            age_s=age_s,
-            is_clean=has_stopped_cleanly,
-            is_done=stats.worker is not None and stats.worker.state == "done",
-            is_attached=stats.is_attached,
-            was_training=stats.worker is not None,
-        )
+        if worker is not None and worker.state == "done":
+            text = "training is complete, and this node has stopped"
+            return Notice.info(Code.STOPPED, text, hint=_suggest_model_use(stats, folder))
+        hint = worker.restart_hint if worker is not None and worker.restart_hint else f"Run {join} to continue."
+        if has_stopped_cleanly:
+            return Notice.info(Code.STOPPED, f"this node was stopped {format_age(age_s)}", hint=hint)
+        return Notice.error(Code.CRASHED, f"this node stopped unexpectedly {format_age(age_s)}", hint=hint)
     if abs(age_s) >= STALE_AFTER_S:
-        return Unresponsive(age_s)
-    problems = find_problems(stats)
-    return problems[0] if problems else find_activity(stats)
+        return Notice.warning(
+            Code.UNRESPONSIVE,
+            f"this node is starting or stuck: it last reported {format_age(age_s)}",
+            hint="If this lasts, check its terminal for errors, and restart it.",
+        )
+    for problem in _iter_own_problems(stats, is_running=True):
+        if problem.level in ("warning", "error"):
+            return problem
+    return _describe_activity(stats, folder)
 
 
-def find_warnings(stats: NodeStatistics, *, is_running: bool) -> list[Problem | Notice]:
-    """Return the problems and then the notices. Of a stopped node's problems, only those of its model still matter."""
-    lasting = FilesLost | LossRisen
-    problems = [problem for problem in find_problems(stats) if is_running or isinstance(problem, lasting)]
-    return [*problems, *find_notices(stats)]
+def _describe_activity(stats: NodeStatistics, folder: Path) -> Notice:
+    links = []
+    if stats.num_peers:
+        links.append(format_count(stats.num_peers, "peer"))
+    if stats.buckets:
+        links.append("a bucket")
+    others = f"with {' and '.join(links)}" if links else "alone"
+    hint = "" if links else f"To invite others, send them the output of `spikemesh ticket {quote_path(folder)}`."
+
+    worker = stats.worker
+    if worker is None:
+        return Notice.info(Code.FOLLOWING, f"this node is following the run {others}, without training", hint=hint)
+    if worker.state == "done":
+        return describe_finished(stats, folder)
+    if worker.pause_reason is not None:
+        return worker.pause_reason
+    if worker.state == "starting":
+        return Notice.info(Code.STARTING, "this node is about to start training")
+    share = f"{stats.num_own_updates:,} of the model's {format_count(stats.num_updates, 'update')}"
+    return Notice.info(Code.TRAINING, f"this node is training {others}, and has contributed {share}", hint=hint)
 
 
-def find_notices(stats: NodeStatistics) -> list[Notice]:
-    """Return what the run's admin should act on, most serious first."""
+def describe_finished(stats: NodeStatistics, folder: Path) -> Notice:
+    """Return the notice of a running node that has no more rounds to train."""
+    num_unpublished = 0 if stats.worker is None else stats.worker.num_unpublished
+    text = "all rounds have been trained"
+    hint = _suggest_model_use(stats, folder)
+    if not stats.num_own_updates and num_unpublished:
+        text += ", but none of your updates was merged"
+        hint += f" To see why none was merged, run `spikemesh status {quote_path(folder)}`."
+    elif not stats.num_own_updates:
+        text += " by other nodes, so none is left for you"
+        hint += f" To continue in a new run, use `spikemesh init NEW_FOLDER --from {quote_path(folder)}`."
+    return Notice.info(
+        Code.TRAINING_FINISHED,
+        f"{text}; still serving peers",
+        hint=f"{hint} Ctrl-C stops the node.",
+        num_own_updates=stats.num_own_updates,
+        num_unpublished=num_unpublished,
+    )
+
+
+def _suggest_model_use(stats: NodeStatistics, folder: Path) -> str:
+    if stats.can_generate:
+        return f"To try the model, run `spikemesh generate {quote_path(folder)}`."
+    return f"To save the model, run `spikemesh export {quote_path(folder)} -o model.safetensors`."
+
+
+def _iter_own_problems(stats: NodeStatistics, *, is_running: bool) -> Iterator[Notice]:
+    if stats.lost_files:
+        yield Notice.error(
+            Code.FILES_LOST,
+            "some of this node's files are damaged, and no peer or bucket has delivered them yet",
+            hint="Run this node together with a node that is up to date, or restore these from a backup: "
+            + ", ".join(stats.lost_files),
+            paths=stats.lost_files,
+        )
+    if is_running:  # What a stopped node has last seen of its disk and its peers is out of date.
+        yield from _iter_live_problems(stats)
+    if stats.worker is not None:
+        yield from stats.worker.notices
+
+
+def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
+    if stats.free_bytes is not None and stats.free_bytes < MIN_FREE_BYTES:
+        yield Notice.error(
+            Code.DISK_NEARLY_FULL,
+            f"the disk is nearly full, with {format_bytes(stats.free_bytes)} left",
+            hint="Free some space, or lower the disk budget (--keep-gb).",
+            free_bytes=stats.free_bytes,
+        )
+    if stats.role in ("banned", "revoked"):
+        cause = "banned this node" if stats.role == "banned" else "revoked this node's invite"
+        text = f"the admin has {cause}, so it can only follow the run"
+        yield Notice.error(Code.NO_LONGER_MEMBER, text, hint="Ask the admin for a new ticket.", role=stats.role)
+    if stats.num_diverged:
+        yield Notice.warning(
+            Code.PEERS_DIVERGED,
+            f"{format_count(stats.num_diverged, 'peer')} computed other weights from the same updates",
+            hint="If most peers disagree, test this machine's memory. Otherwise tell the admin.",
+            num_peers=stats.num_diverged,
+        )
+    for bucket in stats.buckets:
+        if bucket.error:
+            hint = f"Check the connection and your credentials for {bucket.url}. The error was: {bucket.error}"
+            yield Notice.warning(Code.BUCKET_UNREACHABLE, "a bucket is unreachable", hint=hint, url=bucket.url)
+    expects_peers = bool(stats.peers) or stats.role != "sealer"  # A run's founder starts without any.
+    if expects_peers and not stats.num_peers and not stats.buckets:
+        yield Notice.warning(
+            Code.NO_PEERS_REACHABLE,
+            "no peer is reachable, so updates will be exchanged later",
+            hint="Check your network. If the peers have new addresses, join again with a fresh ticket.",
+        )
+    missing_seal = find_missing_seal(stats)
+    if missing_seal is not None:
+        yield missing_seal
+    elif stats.budget_bytes and stats.unsealed_bytes > FULL_BUDGET_FRACTION * stats.budget_bytes:
+        yield Notice.warning(
+            Code.BUDGET_NEARLY_FULL,
+            "the disk budget is almost used up by updates that are not sealed yet",
+            hint="Ask a sealer to start their node, or restart this node with a higher `--keep-gb`.",
+        )
+    if stats.unreachable_relay:
+        relays = stats.unreachable_relay
+        yield Notice.warning(
+            Code.RELAY_UNREACHABLE,
+            "the relay is unreachable, so only peers with a direct route can connect",
+            hint=f"Check that this machine can reach {relays}, or restart the node with another `--relay`.",
+            relays=relays,
+        )
+
+
+def find_missing_seal(stats: NodeStatistics) -> Notice | None:
+    """Return why this node expects no seal, or None if it does."""
     sealing = stats.sealing
-    notices: list[Notice] = []
+    is_done = stats.worker is not None and stats.worker.state == "done"
+    # A sealer that uses a bucket need not answer greetings, so only a missing seal shows that it is gone.
+    if sealing.num_unanswered >= MIN_UNANSWERED and not stats.buckets and not is_done:
+        code = Code.NO_SEALER_REACHABLE
+        problem = f"no sealer is reachable, and none has been heard from for {format_duration(sealing.silent_s)}"
+    elif sealing.due_s > sealing.turns_s + DELIVERY_S and not sealing.is_catching_up:
+        code = Code.SEAL_OVERDUE
+        problem = f"the newest updates have been waiting for a sealer for {format_duration(sealing.due_s)}"
+    else:
+        return None
+
+    free_fraction = max(0, stats.budget_bytes - stats.unsealed_bytes) / max(1, stats.budget_bytes)
+    if sealing.budget_left_s is None:
+        outlook = f"Training pauses when the disk budget is full, and {free_fraction:.0%} of it is left"
+    elif sealing.budget_left_s > 0:
+        outlook = f"At this rate, the disk budget is full in about {format_duration(sealing.budget_left_s)}"
+    else:
+        outlook = "The disk budget is full"
+    return Notice.warning(
+        code,
+        f"{problem}. {outlook}",
+        hint=f"Ask a sealer to start their node, ask the admin to name another sealer with {ADD_SEALER}, or raise the "
+        "budget (--keep-gb).",
+        silent_s=sealing.silent_s,
+        due_s=sealing.due_s,
+        budget_left_fraction=free_fraction,
+        budget_left_s=sealing.budget_left_s,
+    )
+
+
+def _iter_admin_problems(stats: NodeStatistics) -> Iterator[Notice]:
+    sealing = stats.sealing
     if sealing.wrong_sum_signer:
-        notices.append(WrongSum(sealing.wrong_sum_signer))
-    if sealing.has_other_members and not sealing.contacts:
-        notices.append(NoSealer())
-    notices += list_findings(stats)
-    if len(sealing.contacts) == 1 and sealing.has_other_members:
-        notices.append(OnlyOneSealer())
-    return notices
+        yield Notice.error(
+            Code.WRONG_SUM,
+            f"the key {sealing.wrong_sum_signer[:ID_DIGITS]} has signed a model that is not the sum of its updates. "
+            "It may have built on another sealer's mistake",
+            hint=f"The admin should remove the sealer at fault with {REMOVE_SEALER}, or return to an earlier restore "
+            f"point with {ROLLBACK}.",
+            key=sealing.wrong_sum_signer,
+        )
+    if sealing.has_other_members and not sealing.contacts:  # Rival decisions can remove all sealers.
+        text = "this run has no sealer, so training will pause when the disk budget is full"
+        yield Notice.warning(Code.NO_SEALER, text, hint=f"The admin should name one with {ADD_SEALER}.")
+    yield from map(_describe_finding, list_findings(stats))
+    if sealing.has_other_members and len(sealing.contacts) == 1:
+        yield Notice.warning(
+            Code.ONLY_ONE_SEALER,
+            "this run has only one sealer (a node that signs the sum of all updates), so training will pause if that "
+            "node stays offline for long",
+            hint=f"For a long run, the admin should name a second one by its node's key with {ADD_SEALER}.",
+        )
 
 
 def list_findings(stats: NodeStatistics) -> list[AuditFinding]:
@@ -260,78 +250,46 @@ def list_findings(stats: NodeStatistics) -> list[AuditFinding]:
     return [found for found in stats.sealing.findings if is_late or found.finding != "reset_pending"]
 
 
-def find_missing_seal(stats: NodeStatistics) -> NoSealerReachable | SealOverdue | None:
-    """Return why this node expects no seal, or None if it does."""
-    sealing = stats.sealing
-    free_bytes = max(0, stats.budget_bytes - stats.unsealed_bytes)
-    budget = BudgetLeft(free_bytes / max(1, stats.budget_bytes), sealing.budget_left_s)
-    is_done = stats.worker is not None and stats.worker.state == "done"
-    # A sealer that uses a bucket need not answer greetings, so only a missing seal shows that it is gone.
-    if sealing.num_unanswered >= MIN_UNANSWERED and not stats.buckets and not is_done:
-        return NoSealerReachable(sealing.silent_s, budget)
-    if sealing.due_s > sealing.turns_s + DELIVERY_S and not sealing.is_catching_up:
-        return SealOverdue(sealing.due_s, budget)
-    return None
+def _describe_finding(found: AuditFinding) -> Notice:
+    key = found.key[:ID_DIGITS]
+    update = found.update[:ID_DIGITS]
+    match found.finding:
+        case "reset_pending":
+            code = Code.RESET_PENDING
+            text = (
+                f"the admin has signed a {found.kind}, but its model has not reached this node. Training done until it "
+                "arrives may be discarded"
+            )
+            hint = "The admin should deliver it with `spikemesh admin sync FOLDER`, from the folder that has signed it."
+        case "removal_lost":
+            code = Code.REMOVAL_LOST
+            text = f"the admin's {found.kind} has lost to a rival decision, so the update {update} counts again"
+            hint = f"The admin should repeat it with {RETRACT if found.kind == 'retraction' else ROLLBACK}."
+        case "sealer_not_removed":
+            code = Code.SEALER_NOT_REMOVED
+            text = f"the key {key} is no longer a sealer, but the model may still build on its seals"
+            hint = f"The admin should remove it again with {REMOVE_SEALER}."
+        case "sealed_after_ban":
+            code = Code.SEALED_AFTER_BAN
+            text = f"updates of {key}, up to {update}, were sealed after the admin had excluded that key"
+            hint = f"If they are harmful, the admin should remove them with {RETRACT}."
+    return Notice.warning(code, text, hint=hint, kind=found.kind, key=found.key, update=found.update)
 
 
-def find_problems(stats: NodeStatistics) -> list[Problem]:
-    """Return the problems of a running node, most serious first."""
-    problems = list(_iter_node_problems(stats))
-    if stats.worker is not None:
-        problems.extend(_iter_training_problems(stats.worker))
-        regression = stats.worker.regression
-        if regression is not None and regression.num_removed == stats.num_records - stats.num_updates:
-            problems.append(LossRisen(regression, stats.is_attached))
-    return problems
+def describe_contact(contact: SealerContact, own_id: str, *, is_running: bool) -> str:
+    """Say whether a sealer is reachable. A stopped node cannot tell, so this is empty for other nodes then."""
+    if contact.id == own_id:
+        return "this node"
+    if not is_running:
+        return ""
+    state = {True: "reachable", False: "unreachable", None: "no direct contact"}[contact.is_reachable]
+    if contact.silent_s is None or contact.silent_s < STALE_AFTER_S:
+        return state
+    return f"{state}, last heard from {format_age(contact.silent_s)}"
 
 
-def _iter_node_problems(stats: NodeStatistics) -> Iterator[Problem]:
-    if stats.free_bytes is not None and stats.free_bytes < MIN_FREE_BYTES:
-        yield DiskNearlyFull(stats.free_bytes)
-    if stats.lost_files:
-        yield FilesLost(stats.lost_files)
-    if stats.role in ("banned", "revoked"):
-        yield NoLongerMember(stats.role)
-    if stats.num_diverged:
-        yield PeersDiverged(stats.num_diverged)
-    for bucket in stats.buckets:
-        if bucket.error:
-            yield BucketUnreachable(bucket.url, bucket.error)
-    expects_peers = bool(stats.peers) or stats.role != "sealer"
-    if expects_peers and not stats.num_peers and not stats.buckets:
-        yield NoPeerReachable()
-    missing_seal = find_missing_seal(stats)
-    if missing_seal is not None:
-        yield missing_seal
-    elif stats.budget_bytes and stats.unsealed_bytes > FULL_BUDGET_FRACTION * stats.budget_bytes:
-        yield BudgetNearlyFull()
-    if stats.unreachable_relay:
-        yield RelayDown(stats.unreachable_relay)
-
-
-def _iter_training_problems(worker: WorkerStatistics) -> Iterator[Problem]:
-    if not worker.is_loss_finite:
-        yield LossNotFinite()
-    if worker.has_recent_unpublished:
-        yield UpdateNotMerged(worker.unpublished_reason)
-    if worker.spike_rate is not None and worker.spike_rate < MIN_SPIKE_RATE:
-        yield NeuronsSilent(worker.spike_rate)
-
-
-def find_activity(stats: NodeStatistics) -> Activity:
-    """Return what a running node is doing, whether or not it has problems."""
-    worker = stats.worker
-    if worker is None:
-        return Following(num_peers=stats.num_peers, has_bucket=bool(stats.buckets))
-    if worker.state == "done":
-        return Finished(is_attached=stats.is_attached)
-    if worker.pause_reason is not None:
-        return Paused(worker.pause_reason)
-    if worker.state == "starting":
-        return AboutToTrain()
-    return Training(
-        num_peers=stats.num_peers,
-        has_bucket=bool(stats.buckets),
-        num_updates=stats.num_updates,
-        num_own_updates=stats.num_own_updates,
-    )
+def format_age(age_s: float) -> str:
+    """Say when a node reported, as in `5 s ago`."""
+    if age_s <= -STALE_AFTER_S:
+        return f"{format_duration(-age_s)} in the future (check this machine's clock)"
+    return f"{format_duration(age_s)} ago"

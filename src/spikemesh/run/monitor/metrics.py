@@ -9,7 +9,6 @@ from typing import NamedTuple
 from spikemesh.run.monitor import health
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.utils.files.os_errors import os_errors
-from spikemesh.utils.units import nats_to_bits
 
 
 class Metric(NamedTuple):
@@ -50,13 +49,15 @@ def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, st
     yield "train_active", int(worker.state == "training"), "1 while training, and 0 while paused or finished."
     yield "train_rounds", worker.round, "Completed rounds."
     yield "train_tokens_per_second", worker.tokens_per_s, "Training speed."
-    yield "train_spike_rate", worker.spike_rate, "Fraction of the neurons that fire per token."
+    for name, value in worker.metrics.items():
+        yield f"train_{name}", value, "A metric that the latest training step has reported."
     yield "train_unpublished_updates_total", worker.num_unpublished, "Own updates that were withheld or refused."
     if worker.state == "paused":  # The model keeps changing, but its loss is not measured.
         return
-    unit, scale = ("", 1.0) if stats.is_attached else ("_bits_per_byte", nats_to_bits(1.0))
-    loss = worker.loss_nats
-    held_out = worker.merged_loss_nats
+    unit = "".join(f"_{word}" for word in stats.loss_unit.name.split())
+    scale = stats.loss_unit.scale
+    loss = worker.loss
+    held_out = worker.held_out_loss
     yield f"loss_train{unit}", loss and loss * scale, "Moving average of this node's training loss."
     yield f"loss_held_out{unit}", held_out and held_out * scale, "The merged model's loss on one held-out batch."
 

@@ -41,8 +41,8 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         index: The number of samples that were ever taken before this one.
-        loss: The training loss, in nats per byte or in the unit of an attached model. None unless training.
-        held_out_loss: The merged model's held-out loss when it was last measured, in the same unit. None while paused.
+        loss: The training loss, before it is scaled to its unit. None unless training.
+        held_out_loss: The merged model's held-out loss when it was last measured, also unscaled. None while paused.
     """
 
     index: int
@@ -75,8 +75,8 @@ class MetricsLogWriter:
             num_tokens=stats.num_tokens,
             sent_bytes=stats.sent_bytes,
             received_bytes=stats.received_bytes,
-            loss=worker.loss_nats if worker and worker.state == "training" else None,
-            held_out_loss=worker.merged_loss_nats if worker and worker.state != "paused" else None,
+            loss=worker.loss if worker and worker.state == "training" else None,
+            held_out_loss=worker.held_out_loss if worker and worker.state != "paused" else None,
             peers=peers,
         )
         self._samples.append(sample)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import msgspec
 
-from spikemesh.swarm.crdt import Genesis
-
 FILE_NAME = "model_sample.json"
 
 MAX_PARAMETERS = 1 << 24
@@ -37,7 +35,3 @@ class ModelSample(msgspec.Struct, frozen=True, kw_only=True):
     num_updates: int
     text: str
     layers: tuple[LayerActivity, ...]
-
-
-def can_sample(genesis: Genesis) -> bool:
-    return not genesis.is_attached and genesis.num_coordinates <= MAX_PARAMETERS

@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from spikemesh.errors import SpikemeshError
+from spikemesh.notices import Code, Level, Notice
 from spikemesh.run.admin.history import list_members
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor import members, model_sample
@@ -24,7 +25,6 @@ from spikemesh.run.monitor.metrics import TensorBoardWriter
 from spikemesh.run.monitor.metrics_log import MetricsLogWriter
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.swarm.crdt import RecordSet, Replica
-from spikemesh.swarm.events import Failure, ImportantFailure
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles.guest_validator import MAX_REFUSED_GUESTS
 from spikemesh.utils.files import write_file_atomic
@@ -56,7 +56,7 @@ class Recorder:
         self._agreement = AgreementTracker(node)
         self._tensorboard: TensorBoardWriter | None = None
         if tensorboard is not None:
-            with self._logging_errors("the TensorBoard log", ImportantFailure):
+            with self._logging_errors("the TensorBoard log", "warning"):
                 self._tensorboard = TensorBoardWriter(tensorboard)
         self._member_list = read_json(folder / members.FILE_NAME, MemberList) or MemberList()
         self._refused_before = Counter(self._member_list.num_refused)
@@ -68,7 +68,7 @@ class Recorder:
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(_repeat(self._refresh_member_list, MEMBERS_PERIOD_S))
-                if model_sample.can_sample(self._node.ledger.genesis):
+                if self._node.ledger.num_coordinates <= model_sample.MAX_PARAMETERS:
                     group.create_task(_repeat(self._refresh_model_sample, MODEL_PERIOD_S))
                 while True:
                     self._save_statistics()
@@ -123,6 +123,8 @@ class Recorder:
         return await _time_in_thread(lambda: self._save_model_sample(replica))
 
     def _save_model_sample(self, replica: Replica) -> None:
+        if self._model.sample is None:
+            return
         ledger = self._node.ledger
         accumulator = replica.accumulator
         with self._logging_errors("a sample of the model"):
@@ -132,11 +134,11 @@ class Recorder:
             write_file_atomic(self._folder / model_sample.FILE_NAME, msgspec.json.encode(sample))
 
     @contextlib.contextmanager
-    def _logging_errors(self, what: str, event: type[Failure] = Failure) -> Iterator[None]:
+    def _logging_errors(self, what: str, level: Level = "debug") -> Iterator[None]:
         try:
             yield
         except (SpikemeshError, OSError, ValueError, MemoryError) as error:
-            self._node.events.emit(event(summary=f"cannot save {what}", reason=str(error)))
+            self._node.events.emit(Notice.failure(Code.RECORDING_FAILED, f"save {what}", error, level=level))
 
 
 async def _repeat(task: Callable[[], Awaitable[float]], min_period_s: float) -> None:

@@ -1,4 +1,4 @@
-"""Tell the user what the node's relays can see, and when they are unreachable.
+"""Tell the user when the node's relays are unreachable.
 
 The networking library, iroh, silently keeps trying to reconnect to a lost relay. Without the events in this module, the
 user would not notice the outage.
@@ -6,12 +6,12 @@ user would not notice the outage.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, ClassVar, Protocol
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Protocol
 
-from spikemesh.advice import Remedy
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Clock
-from spikemesh.swarm.events import Event, EventBus
+from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.node import Node
 
 if TYPE_CHECKING:
@@ -20,57 +20,6 @@ if TYPE_CHECKING:
 PERIOD_S = 30.0
 TIMEOUT_S = 10.0
 """The time allowed for reaching the relay. It must exceed the 3 s that iroh spends probing the network at startup."""
-
-
-class UsingPublicRelays(Event, frozen=True):
-    """The node uses the public relays, and did not at its last start."""
-
-    is_important: ClassVar[bool] = True
-
-    def describe(self) -> str:
-        return (
-            "peers that cannot connect directly meet through the public relays of the iroh project. These see IP "
-            "addresses, public keys and who talks to whom, but no content, and they are rate-limited"
-        )
-
-    def get_remedies(self) -> Sequence[Remedy]:
-        return [Remedy("name your own relay", relay=...), Remedy("turn relays off", relay="none")]
-
-
-class RelaysDiffer(Event, frozen=True):
-    """The node's options leave out some of the ticket's relays."""
-
-    is_important: ClassVar[bool] = True
-    ticket_relays: str
-
-    def describe(self) -> str:
-        return "this node does not use all of the ticket's relays, so it may not reach peers that are behind NAT"
-
-    def get_remedies(self) -> Sequence[Remedy]:
-        return [Remedy("use the ticket's", relay=self.ticket_relays)]
-
-
-class RelayUnreachable(Event, frozen=True):
-    """The node cannot connect to any of its relays."""
-
-    is_important: ClassVar[bool] = True
-    relays: str
-
-    def describe(self) -> str:
-        return f"cannot reach {self.relays}, so only peers with a direct connection can reach you. Retrying"
-
-    def get_remedies(self) -> Sequence[Remedy]:
-        return [Remedy("check your network if this persists"), Remedy("use another relay", relay=...)]
-
-
-class RelayReconnected(Event, frozen=True):
-    """The node is connected to a relay again."""
-
-    is_important: ClassVar[bool] = True
-    relays: str
-
-    def describe(self) -> str:
-        return f"reconnected to {self.relays}"
 
 
 class RelayProbe(Protocol):
@@ -111,12 +60,15 @@ class RelayMonitor:
 
     async def run(self) -> None:
         """Probe the relays until canceled. Return immediately if the node has none."""
+        relays = str(self.relays)
         while self.relays.urls:
             is_connected = await self._wait_for_relay(timeout_s=TIMEOUT_S)
             if is_connected and self._has_reported_outage:
-                self._events.emit(RelayReconnected(relays=str(self.relays)))
+                self._events.emit(Notice.info(Code.RELAY_RECONNECTED, f"reconnected to {relays}", relays=relays))
                 self._has_reported_outage = False
             elif not is_connected and not self._has_reported_outage and self._are_needed():
-                self._events.emit(RelayUnreachable(relays=str(self.relays)))
+                text = f"cannot reach {relays}, so only peers with a direct connection can reach you. Retrying"
+                hint = "Check your network if this persists, or use another relay (--relay)."
+                self._events.emit(Notice.warning(Code.RELAY_UNREACHABLE, text, hint=hint, relays=relays))
                 self._has_reported_outage = True
             await self._clock.sleep(PERIOD_S)

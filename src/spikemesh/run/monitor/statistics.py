@@ -8,9 +8,10 @@ from typing import Literal
 
 import msgspec
 
-from spikemesh.run.monitor.pause_reasons import PauseReason
+from spikemesh.notices import Notice
 from spikemesh.swarm.roles import Role
 from spikemesh.swarm.transport import Route
+from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit
 
 MAX_LOSSES = 64
 
@@ -20,25 +21,6 @@ class LossPoint(msgspec.Struct, frozen=True, array_like=True):
 
     num_updates: int
     loss_nats: float
-
-
-class Regression(msgspec.Struct, frozen=True, kw_only=True):
-    """The merged model is clearly worse on this node's held-out data than at its best. Counts start at that best."""
-
-    best_loss_nats: float
-    loss_nats: float
-    num_own_updates: int = 0
-    num_other_updates: int = 0
-    num_others: int = 0
-    """The number of other workers that have published updates."""
-    names: tuple[str, ...] = ()
-    """The self-reported names of the few with the most updates, in that order."""
-    num_lone_updates: int = 0
-    """How many of the newest updates in a row are by the first of these, if it has trained on alone. Otherwise 0."""
-    is_seen_by_all: bool = False
-    """Whether the loss changes that workers report for their own updates add up to at least half of the rise."""
-    num_removed: int = 0
-    """How many updates the admin had removed from the run. The comparison is void once that changes."""
 
 
 class DatasetStatistics(msgspec.Struct, frozen=True, kw_only=True):
@@ -105,7 +87,7 @@ class WorkerShare(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WorkerStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """The training status of a node. Losses are in nats per byte, or in the user's unit for an attached model."""
+    """The training status of a node. `NodeStatistics.loss_unit` converts the losses to the unit that users see."""
 
     state: str
     """One of "starting", "training", "paused" or "done"."""
@@ -116,27 +98,23 @@ class WorkerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     tokens_per_s: float
     progress: float
     """Completed fraction of the run, from 0 to 1."""
-    pause_reason: PauseReason | None = None
+    pause_reason: Notice | None = None
     """Why training is paused. It is None in the other states."""
     step: int = 0
-    loss_nats: float | None = None
-    """Moving average of the training loss on this node's data shard."""
-    merged_loss_nats: float | None = None
+    loss: float | None = None
+    """Moving average of the training loss on this node's data."""
+    held_out_loss: float | None = None
     """The merged model's held-out loss at the start of this round, or its latest after the last round."""
+    metrics: dict[str, float] = {}
+    """Further numbers that the latest training step has reported, by name."""
     eta_s: float | None = None
     """Estimated time until the last round ends, based on the recent rounds."""
-    spike_rate: float | None = None
-    """Mean number of spikes per neuron and token in the latest training step."""
-    regression: Regression | None = None
-    """Set while `merged_loss_nats` is clearly worse than its best."""
     num_unpublished: int = 0
     """Number of this node's updates since it started that failed the self-check or that a sealer refused."""
-    unpublished_reason: str = ""
-    """Why the latest of these updates was not published."""
-    has_recent_unpublished: bool = False
-    """Whether one of them is from the last two rounds. The very last update of a guest may still await its verdict."""
-    is_loss_finite: bool = True
-    """Whether the latest step had a finite loss. `loss_nats` leaves out other steps."""
+    notices: tuple[Notice, ...] = ()
+    """The current problems of training, most serious first."""
+    restart_hint: str = ""
+    """How to continue after the node has stopped, if not with `spikemesh join`."""
 
 
 class BucketStatistics(msgspec.Struct, frozen=True, kw_only=True):
@@ -210,8 +188,10 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The node's display name."""
     run_name: str = ""
     """The run's display name."""
-    is_attached: bool = False
-    """Whether the run trains its users' own model through `spikemesh.attach`."""
+    loss_unit: LossUnit = UNKNOWN_LOSS_UNIT
+    """The unit in which to show the losses."""
+    can_generate: bool = False
+    """Whether spikemesh has the code to generate text with the run's model."""
     digest: str
     """Digest of the accumulator and the buffers. Nodes with equal digests have identical merged models."""
     set_digest: str
@@ -284,3 +264,8 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     unreachable_relay: str = ""
     """The name of this node's relays if it needs them and cannot reach any, or else ""."""
     uses_public_relays: bool = False
+
+    @property
+    def num_removed(self) -> int:
+        """The number of updates that the admin has retracted or rolled back."""
+        return self.num_records - self.num_updates

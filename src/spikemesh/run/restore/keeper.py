@@ -7,10 +7,9 @@ import math
 import threading
 from collections.abc import Sequence
 from pathlib import Path
-from typing import ClassVar
 
-from spikemesh.advice import Remedy, Task
-from spikemesh.errors import StoreCorrupt, StoreError, TicketError, get_problem
+from spikemesh.errors import StoreCorrupt, StoreError, TicketError
+from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.restore.file import compute_max_sum_bytes, verify_point, write_point
 from spikemesh.run.restore.points import (
@@ -20,58 +19,21 @@ from spikemesh.run.restore.points import (
     Budget,
     RestorePoint,
     find_expired,
-    get_run_folder,
     list_pins,
     list_points,
 )
 from spikemesh.swarm.crdt import Replica
-from spikemesh.swarm.events import Event, ImportantFailure
 from spikemesh.swarm.ledger.pins import Review
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.utils.files.atomic import remove_temp_files
 from spikemesh.utils.files.capacity import check_space
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.units import quote_path
 
 POLL_S = 60.0
 
 ROTATING_RECORDS_BYTES = 16 << 20
 """Only a pin holds more of the history than this, so that the hourly point does not grow with the run."""
-
-
-class RestorePointSaved(Event, frozen=True):
-    """The node has saved its merged model as a restore point."""
-
-    path: str
-
-    def describe(self) -> str:
-        return f"saved the restore point {self.path}"
-
-
-class ModelReplaced(Event, frozen=True):
-    """A manifest has changed the model in a way that the node cannot undo. `pin` is the pinned file's path, if any."""
-
-    is_important: ClassVar[bool] = True
-    is_wrong_sum: bool
-    pin: str
-
-    def describe(self) -> str:
-        if self.is_wrong_sum:
-            change = "a manifest has a model that is not the sum of its updates"
-        else:
-            change = "updates were discarded, by the admin key or in a race between sealers"
-        if not self.pin:
-            return f"{change}. This node has no pinned restore point"
-        return f"{change}. This node's newest pinned restore point is {self.pin}"
-
-    def get_remedies(self) -> Sequence[Remedy]:
-        if not self.pin:
-            return ()
-        if self.is_wrong_sum:
-            return [Remedy("ask the admin to remove the sealer that has signed it", Task.REMOVE_SEALER)]
-        return [
-            Remedy("if the admin did not intend this, start a new run", Task.CONTINUE_RUN, path=self.pin),
-            Remedy("choose another restore point", Task.RESTORE_POINTS, path=get_run_folder(Path(self.pin))),
-        ]
 
 
 class RestoreKeeper:
@@ -106,7 +68,7 @@ class RestoreKeeper:
         missing = sorted(set(self._last_numbers) - {point.number for point in points})
         if missing:
             numbers = ", ".join(map(str, missing))
-            self._report("restore points are missing", f"{self._folder / FOLDER_NAME} no longer has number {numbers}")
+            self._report("find all restore points", f"{self._folder / FOLDER_NAME} no longer has number {numbers}")
         damaged = [point for point in points if not await context.offload(self._verify, point)]
         self.damaged_numbers = tuple(point.number for point in damaged)
         while True:
@@ -119,7 +81,7 @@ class RestoreKeeper:
             verify_point(point.path, self._ledger.genesis)
         except (StoreError, TicketError) as error:
             if point.path.exists():  # It may have been released or rotated meanwhile.
-                self._report("a restore point is unusable", get_problem(error), path=str(point.path))
+                self._report("use a restore point", error.problem, path=str(point.path))
                 return False
         return True
 
@@ -130,7 +92,7 @@ class RestoreKeeper:
                 if self._is_due(replica):
                     self._save(replica, is_pinned=False)
             except StoreError as error:
-                self._report("could not save a restore point", get_problem(error))
+                self._report("save a restore point", error.problem)
 
     def _is_due(self, replica: Replica) -> bool:
         if not self._budget.max_points or not replica.records.num_visible:
@@ -166,7 +128,9 @@ class RestoreKeeper:
                 check_space(self._folder, self._budget.max_sum_bytes + records_bytes)
         write_point(new.path, replica, records_bytes)
         _delete(expired)
-        self._context.events.emit(RestorePointSaved(path=str(new.path)))
+        self._context.events.emit(
+            Notice.debug(Code.RESTORE_POINT_SAVED, f"saved the restore point {new.path}", path=str(new.path))
+        )
 
     def _keep_old_model(self, old: Replica, review: Review) -> None:
         """Save what the next manifest or decision could destroy. The ledger calls this just before it takes effect."""
@@ -179,9 +143,29 @@ class RestoreKeeper:
             with self._lock:
                 self._pin(old)
         if is_harmful:
-            pins = list_pins(self._folder)
-            path = str(pins[-1].path) if pins else ""
-            self._context.events.emit(ModelReplaced(is_wrong_sum=review.is_wrong_sum, pin=path))
+            self._report_replacement(is_wrong_sum=review.is_wrong_sum)
+
+    def _report_replacement(self, *, is_wrong_sum: bool) -> None:
+        """Say that a manifest has changed the model in a way that the node cannot undo."""
+        pins = list_pins(self._folder)
+        pin = str(pins[-1].path) if pins else ""
+        if is_wrong_sum:
+            change = "a manifest has a model that is not the sum of its updates"
+            hint = "Ask the admin to remove its signer with `spikemesh admin sealer FOLDER KEY --remove`."
+        else:
+            change = "updates were discarded, by the admin key or in a race between sealers"
+            hint = (
+                "If the admin did not intend this, start a new run with "
+                f"`spikemesh init NEW_FOLDER --from {quote_path(pin)}`, "
+                f"or choose another restore point with `spikemesh status {quote_path(self._folder)}`."
+            )
+        if pin:
+            text = f"{change}. This node's newest pinned restore point is {pin}"
+        else:
+            text = f"{change}. This node has no pinned restore point"
+            hint = ""
+        event = Notice.warning(Code.MODEL_REPLACED, text, hint=hint, is_wrong_sum=is_wrong_sum, pin=pin)
+        self._context.events.emit(event)
 
     def _pin(self, old: Replica) -> None:
         if not self._budget.max_points or not old.records.num_visible:
@@ -192,14 +176,14 @@ class RestoreKeeper:
         try:
             self._save(old, is_pinned=True)
         except StoreError as error:
-            self._report("could not save the model before it was replaced", get_problem(error))
+            self._report("save the model before it was replaced", error.problem)
             points = list_points(self._folder)
             if points and not pins:  # Renaming needs no space, so the newest point stands in for the first pin.
                 with contextlib.suppress(StoreError):
                     points[-1].set_pinned(True)
 
-    def _report(self, summary: str, reason: str, path: str = "") -> None:
-        self._context.events.emit(ImportantFailure(peer=path, summary=summary, reason=reason))
+    def _report(self, action: str, reason: str, path: str = "") -> None:
+        self._context.events.emit(Notice.failure(Code.RESTORE_POINT_FAILED, action, reason, path=path))
 
 
 def _delete(points: Sequence[RestorePoint]) -> None:

@@ -222,6 +222,7 @@ def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
     yield from check_range("max_guest_workers", genesis.max_guest_workers, 0, GUEST_WORKERS_LIMIT)
     yield from check_range("init_bytes", genesis.init_bytes, 1, MAX_BLOB_BYTES)
     yield from check_range("fixed_point_exponent", genesis.fixed_point_exponent, MIN_FIXED_POINT_EXPONENT, 0)
+    yield from check_range("length of the architecture's name", len(genesis.architecture), 0, MAX_NAME_CHARS)
     yield from check_range("length of the dataset's name", len(genesis.dataset), 0, MAX_NAME_CHARS)
     yield from _find_config_problems("model", genesis.model)
     yield from _find_config_problems("train", genesis.train)

@@ -44,7 +44,8 @@ class LocalTensor(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The immutable description of a run. The hash of its canonical encoding is the run id.
 
-    `dataset`, `model`, `train` and `outer` are settings for the code that computes updates. A node only passes them on.
+    `architecture`, `dataset`, `model`, `train` and `outer` are settings for the code that computes updates. A node only
+    passes them on.
 
     Attributes:
         format: The run's format version.
@@ -53,8 +54,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         founder: Public key of the run's first node, which is also its first sealer.
         default_invite: Public key of the run's first invite.
         max_guest_workers: In a public run, the number of workers that all guests together count as. 0 in a private run.
-        is_attached: Whether the users' own code defines the model, through `spikemesh.attach`. spikemesh then has its
-            weights, but cannot run it.
+        architecture: Names the code that can run the model. A node stores and merges the weights of any architecture.
         dataset: Names the data that a worker trains on unless it brings its own. If empty, each worker must bring some.
         model: The model configuration.
         train: The configuration of local training.
@@ -77,7 +77,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     founder: bytes
     default_invite: bytes
     max_guest_workers: int = 0
-    is_attached: bool = False
+    architecture: str = ""
     dataset: str = ""
     model: dict[str, Scalar]
     train: dict[str, Scalar]

@@ -17,9 +17,9 @@ import numpy.typing as npt
 from msgspec.structs import replace
 
 from spikemesh.errors import BlobMissing, DataError, InvalidData, StoreCorrupt, TransportError
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import PackedDelta, Verdict, decode_record, sign_record
 from spikemesh.swarm.crdt import Guest, Record, RecordSet, Update
-from spikemesh.swarm.events import GuestUpdateJudged, ImportantFailure
 from spikemesh.swarm.roles.member_rounds import estimate_completed_rounds
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.downloader import Source
@@ -132,16 +132,19 @@ class GuestValidator:
                 if verdict is None:
                     verdict = await self._download_and_judge(body, source)
             self._remember(record, verdict)
-            self._context.events.emit(
-                GuestUpdateJudged(peer=body.signer.hex(), state=verdict.state, reason=verdict.reason)
-            )
+            guest = body.signer.hex()
+            text = f"{verdict.state} an update from guest {guest[:10]}"
+            if verdict.reason:
+                text += f": {verdict.reason}"
+            event = Notice.debug(Code.GUEST_UPDATE_JUDGED, text, peer=guest, state=verdict.state, reason=verdict.reason)
+            self._context.events.emit(event)
         except (TransportError, TimeoutError):
             # Do not refuse the update. Someone else may have submitted a copy of the guest's record and withheld the
             # delta, and a refusal would be final. The guest will ask again.
             pass
         except (DataError, InvalidData, BlobMissing, StoreCorrupt) as error:  # The fault is this node's.
             self._broken_until_s = self._context.clock.monotonic_s() + BROKEN_PAUSE_S
-            self._context.events.emit(ImportantFailure(summary="cannot validate guests' updates", reason=str(error)))
+            self._context.events.emit(Notice.failure(Code.GUEST_VALIDATION_FAILED, "validate guests' updates", error))
         finally:
             self._queued_guests.discard(body.signer)
             self._queue_permits.release(has_priority=is_helpful)

@@ -9,10 +9,10 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from spikemesh.errors import BlobMissing, ModerationError, StoreCorrupt
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import sign_manifest
 from spikemesh.swarm.crdt import BlobRef, Buffers, Manifest, RecordSet
 from spikemesh.swarm.crdt.moderation import seal
-from spikemesh.swarm.events import ImportantFailure
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS, Ledger
 from spikemesh.swarm.sync.backend import NodeContext
@@ -99,7 +99,7 @@ class Sealer:
             try:
                 await self.seal()
             except ModerationError as error:
-                context.events.emit(ImportantFailure(summary="could not seal the newest updates", reason=str(error)))
+                context.events.emit(Notice.failure(Code.SEAL_FAILED, "seal the newest updates", error))
             await context.clock.sleep(MIN_INTERVAL_S)
 
     def _is_due(self) -> bool:

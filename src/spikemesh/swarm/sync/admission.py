@@ -32,11 +32,12 @@ from weakref import WeakValueDictionary
 from blake3 import blake3
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportError
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Offload
 from spikemesh.swarm.codec import PART_BYTES, decode_record, decode_stored_record
 from spikemesh.swarm.codec.decisions import decode_new_decisions
 from spikemesh.swarm.crdt import Record, RecordSet
-from spikemesh.swarm.events import DeltaMissing, EventBus, ImportantFailure, RecordRejected
+from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.sync.downloader import Downloader, OverdueFetches, Source, describe_source
 from spikemesh.swarm.sync.multipart import wait_for_batch
@@ -207,7 +208,7 @@ class Admission:
         try:
             await self.change(ledger.add_decisions, decisions)
         except (BlobMissing, StoreCorrupt) as error:  # They will be offered again, and `Repair` replaces the file.
-            self._events.emit(ImportantFailure(summary="could not apply the admin's decisions yet", reason=str(error)))
+            self._events.emit(Notice.failure(Code.DECISIONS_NOT_APPLIED, "apply the admin's decisions yet", error))
 
     async def _decode_new(self, wires: Sequence[bytes], source: Source) -> list[Record]:
         """Return the valid records that are new to this node and count. They are decoded off the event loop."""
@@ -340,7 +341,8 @@ class Admission:
 
     def _report_missing_delta(self, record: Record, error: TransportError) -> None:
         signer = record.body.signer
-        self._events.emit(DeltaMissing(peer=signer.hex(), reason=str(error)))
+        text = f"records from {signer.hex()[:10]} are waiting for a delta: {error}"
+        self._events.emit(Notice.debug(Code.DELTA_MISSING, text, peer=signer.hex(), reason=str(error)))
         self.missing_deltas[record.id] = signer
         if len(self.missing_deltas) > MAX_MISSING_DELTAS:
             oldest = next(iter(self.missing_deltas))
@@ -367,7 +369,8 @@ class Admission:
 
     def _reject(self, record_id: bytes, kind: RejectedPart, peer: str, error: InvalidData) -> None:
         """Mark a record as invalid, so that it is not processed again. Every node rejects the same records."""
-        self._events.emit(RecordRejected(peer=peer, kind=kind, reason=str(error)))
+        text = f"rejected a {kind} from {peer[:10] or 'an unknown peer'}: {error}"
+        self._events.emit(Notice.warning(Code.RECORD_REJECTED, text, peer=peer, kind=kind, reason=str(error)))
         self.num_rejected += 1
         self._rejected[record_id] = None
         while len(self._rejected) > MAX_REJECTED:

@@ -24,16 +24,18 @@ from itertools import islice
 from typing import NamedTuple, TypeVar
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportError
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Clock, Offload
 from spikemesh.swarm.codec import PackedDelta, decode_manifest
 from spikemesh.swarm.crdt import BlobRef, Manifest, Rank, SignedManifest, Term, iter_terms
 from spikemesh.swarm.crdt.accumulator import TERMS_PER_PASS
-from spikemesh.swarm.events import DownloadingSnapshot, EventBus, ImportantFailure, Recomputed
+from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.sync.admission import Admission
 from spikemesh.swarm.sync.downloader import Downloader, Source, describe_source
 from spikemesh.swarm.sync.peers import PeerTable
 from spikemesh.swarm.transport import PeerAddress
+from spikemesh.utils.units import format_bytes
 
 Item = TypeVar("Item")
 
@@ -172,7 +174,11 @@ class CatchUp:
         while True:
             await self._has_mismatch.wait()
             was_corrected = await self._admission.change(self._ledger.recompute)
-            self._events.emit(Recomputed(was_corrected=was_corrected))
+            if was_corrected:
+                text = "this node's merged weights were wrong and have been recomputed. Its memory may be faulty"
+            else:
+                text = "recomputed the merged weights and found no error"
+            self._events.emit(Notice.warning(Code.RECOMPUTED, text, was_corrected=was_corrected))
             self._has_mismatch.clear()
             await self._clock.sleep(RECOMPUTE_PAUSE_S)
 
@@ -215,10 +221,8 @@ class CatchUp:
                         return False
                     await self._admission.change(self._ledger.adopt, manifest)
             except (TransportError, InvalidData, BlobMissing, StoreCorrupt) as error:
-                summary = "could not catch up with the newest manifest yet"
-                self._events.emit(
-                    ImportantFailure(peer=describe_source(sources[0]), summary=summary, reason=str(error))
-                )
+                action = "catch up with the newest manifest yet"
+                self._events.emit(Notice.failure(Code.CATCH_UP_FAILED, action, error, peer=describe_source(sources[0])))
                 # The downloaded blobs are kept for the next attempt, unless a higher manifest has been adopted in the
                 # meantime.
                 await self._admission.change(self._ledger.collect_garbage, signed.blobs)
@@ -375,7 +379,10 @@ class CatchUp:
 
     async def _download_chunks(self, sizes: dict[bytes, int], sources: Sequence[Source]) -> None:
         """Download and store the chunks whose sizes, by hash, are in `sizes`."""
-        self._events.emit(DownloadingSnapshot(peer=describe_source(sources[0]), num_bytes=sum(sizes.values())))
+        peer = describe_source(sources[0])
+        num_bytes = sum(sizes.values())
+        text = f"downloading a {format_bytes(num_bytes)} snapshot from {peer[:10] or 'an unknown peer'}"
+        self._events.emit(Notice.debug(Code.DOWNLOADING_SNAPSHOT, text, peer=peer, num_bytes=num_bytes))
 
         async def fetch(numbered: tuple[int, bytes]) -> None:
             number, digest = numbered

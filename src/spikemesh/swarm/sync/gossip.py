@@ -20,10 +20,10 @@ from dataclasses import dataclass
 import msgspec
 
 from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import Hello, Message, Refusal, Submission, Verdict
 from spikemesh.swarm.codec.decisions import count_roster_bytes
 from spikemesh.swarm.crdt import Record, RecordSet, SyncMessage, drop_unasked, make_push, respond, start_comparison
-from spikemesh.swarm.events import Failure, PeerDiverged
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.peers import Peer, PeerTable, to_peer_address
 from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S, call_peer, greet
@@ -248,7 +248,9 @@ class GossipBackend:
         try:
             welcome = await greet(self._transport, address, self.make_hello(), timeout_s)
         except (PeerUnreachable, InvalidData) as error:
-            self._events.emit(Failure(peer=address.id.hex(), summary="greeting failed", reason=str(error)))
+            self._events.emit(
+                Notice.failure(Code.GREETING_FAILED, "greet a peer", error, level="debug", peer=address.id.hex())
+            )
             self._peers.record_failure(address.id)
             return False
         if peer is not None and peer.num_greetings != num_greetings and not peer.is_training:
@@ -311,7 +313,9 @@ class GossipBackend:
                 return
             await self._take_turns(peer, make_first_message())
         except (PeerUnreachable, InvalidData) as error:
-            self._events.emit(Failure(peer=peer.address.id.hex(), summary="sync failed", reason=str(error)))
+            self._events.emit(
+                Notice.failure(Code.SYNC_FAILED, "sync with a peer", error, level="debug", peer=peer.address.id.hex())
+            )
             if not (isinstance(error, PeerRefused) and error.reason == "busy"):
                 self._peers.record_failure(peer.address.id)
             return
@@ -388,5 +392,7 @@ class GossipBackend:
         if peer.address.id not in self.diverged:
             still_known = {peer_id for peer_id in self.diverged if self._peers.get(peer_id)}
             self.diverged = still_known | {peer.address.id}
-            self._events.emit(PeerDiverged(peer=peer.address.id.hex()))
+            key = peer.address.id.hex()
+            text = f"peer {key[:10]} has the same records as this node but different merged weights"
+            self._events.emit(Notice.warning(Code.PEER_DIVERGED, text, peer=key))
         self._catch_up.report_mismatch()

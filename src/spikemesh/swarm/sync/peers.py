@@ -15,10 +15,11 @@ import random
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Clock
 from spikemesh.swarm.codec import Hello, PeerInfo, Welcome, is_valid_proof
 from spikemesh.swarm.crdt import Proof, Rank
-from spikemesh.swarm.events import EventBus, PeerConnected, PeerLost
+from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.transport import PeerAddress
 
 MAX_PEERS = 256
@@ -293,7 +294,9 @@ class PeerTable:
             proof = greeting.proof
             peer.proof = proof if proof is not None and is_valid_proof(proof, run_id, peer_id) else None
             if is_new:
-                self._events.emit(PeerConnected(peer=peer_id.hex(), name=peer.name))
+                suffix = f" ({peer.name})" if peer.name else ""
+                text = f"connected to peer {peer_id.hex()[:10]}{suffix}"
+                self._events.emit(Notice.info(Code.PEER_CONNECTED, text, peer=peer_id.hex(), name=peer.name))
 
     def throttle(self, peer_id: bytes) -> None:
         """Refuse a peer's records for `THROTTLE_S`, because it sent an invalid record, which no honest node does."""
@@ -317,7 +320,8 @@ class PeerTable:
                 peer.address = peer.reported_address if peer.address == peer.own_address else peer.own_address
             peer.retry_at_s = self._clock.monotonic_s() + wait_s
             if self._reachable.pop(peer_id, None) is not None:
-                self._events.emit(PeerLost(peer=peer_id.hex()))
+                text = f"peer {peer_id.hex()[:10]} stopped responding"
+                self._events.emit(Notice.debug(Code.PEER_LOST, text, peer=peer_id.hex()))
             self._unreachable[peer_id] = peer
 
     def _pick(self, peers: dict[bytes, Peer], count: int) -> list[bytes]:

@@ -16,7 +16,8 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from spikemesh.errors import BlobMissing, StoreCorrupt, TransportError
-from spikemesh.swarm.events import FileDamaged, ImportantFailure
+from spikemesh.notices import Code, Notice
+from spikemesh.swarm.events import describe_damaged_file
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.store import get_blob_path
 from spikemesh.swarm.store.index import FILE_NAME as INDEX_NAME
@@ -126,8 +127,9 @@ class Repair:
         for peer in self._peers.reachable():
             if peer.rank is not None and peer.rank < rank:
                 key = peer.address.id.hex()
-                reason = f"peer {key[:10]} has an older manifest than this node. Start a node that is up to date"
-                event = ImportantFailure(peer=key, summary="a peer is too old to repair this node", reason=reason)
+                text = f"peer {key[:10]} cannot repair this node, because it has an older manifest"
+                hint = "Start a node that is up to date."
+                event = Notice.warning(Code.PEER_TOO_OLD_TO_REPAIR, text, hint=hint, peer=key)
                 self._context.events.emit(event)
 
     def _check_index(self) -> None:
@@ -142,7 +144,7 @@ class Repair:
         num_rebuilds = self._ledger.index.num_rebuilds
         folder = self._ledger.store.folder or Path()
         if num_rebuilds > self._num_reported_rebuilds:
-            self._context.events.emit(FileDamaged(peer=str(folder / INDEX_NAME), effect="It has been rebuilt"))
+            self._context.events.emit(describe_damaged_file(folder / INDEX_NAME, "It has been rebuilt"))
         self._num_reported_rebuilds = num_rebuilds
 
     def _scrub(self) -> None:
@@ -158,7 +160,7 @@ class Repair:
             if digest not in self._lost:
                 is_rebuilt = self._ledger.store.blobs.has(digest)
                 effect = "It has been rebuilt" if is_rebuilt else "It will be downloaded if a peer or a bucket has it"
-                self._context.events.emit(FileDamaged(peer=name_blob(self._ledger, digest), effect=effect))
+                self._context.events.emit(describe_damaged_file(name_blob(self._ledger, digest), effect))
         self._lost = {digest for digest in lost if not self._ledger.store.blobs.has(digest)}
 
 

@@ -5,36 +5,52 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
-from spikemesh.lm.model_functions import sample_model
+from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
-from spikemesh.run.monitor.model_sample import ModelSample, can_sample
+from spikemesh.run.monitor.model_sample import MAX_PARAMETERS, ModelSample
 from spikemesh.ui.dashboard.page import render_page
-from spikemesh.ui.dashboard.state import StateReader, clean_sample
-from spikemesh.ui.display.health import HealthText
+from spikemesh.ui.dashboard.state import LoggedEvent, StateReader, clean_sample
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import check_writable
 
+Hinted = TypeVar("Hinted", Notice, LoggedEvent)
+
 SHAREABLE_EVENTS = frozenset(
     {
-        "update_retracted",
-        "device_chosen",
-        "guest_update_judged",
-        "health_alert",
-        "node_returned",
-        "node_stopped",
-        "own_update_refused",
-        "own_update_withheld",
-        "peer_connected",
-        "peer_diverged",
-        "record_rejected",
-        "rolled_back",
-        "sealer_role_changed",
-        "training_resumed",
-        "updates_removed",
+        Code.DEVICE_CHOSEN,
+        Code.DISK_NEARLY_FULL,
+        Code.GUEST_UPDATE_JUDGED,
+        Code.LOSS_RISEN,
+        Code.NEURONS_SILENT,
+        Code.NODE_RETURNED,
+        Code.NODE_STOPPED,
+        Code.NO_LONGER_MEMBER,
+        Code.NO_SEALER,
+        Code.NO_SEALER_REACHABLE,
+        Code.ONLY_ONE_SEALER,
+        Code.OWN_UPDATE_REFUSED,
+        Code.OWN_UPDATE_WITHHELD,
+        Code.PEER_CONNECTED,
+        Code.PEER_DIVERGED,
+        Code.RECORD_REJECTED,
+        Code.REMOVAL_LOST,
+        Code.RESET_PENDING,
+        Code.ROLLED_BACK,
+        Code.SEALED_AFTER_BAN,
+        Code.SEALER_NOT_REMOVED,
+        Code.SEALER_ROLE_GAINED,
+        Code.SEALER_ROLE_LOST,
+        Code.SEAL_OVERDUE,
+        Code.TRAINING_RESUMED,
+        Code.UPDATES_REMOVED,
+        Code.UPDATE_RETRACTED,
+        Code.WRONG_SUM,
     }
 )
 """The events whose messages contain no path, URL or network address."""
@@ -62,10 +78,10 @@ def write_report(
     check_writable(Path(out))
     state = StateReader(run.path).read()
     node = state["node"]
-    warnings = tuple(map(_drop_advice, node.warnings))
+    warnings = tuple(map(_drop_hint, node.warnings))
     state |= {
-        "node": msgspec.structs.replace(node, health=_drop_advice(node.health), warnings=warnings),
-        "events": [event for event in state["events"] if event.event in SHAREABLE_EVENTS],
+        "node": msgspec.structs.replace(node, health=_drop_hint(node.health), warnings=warnings),
+        "events": [_drop_hint(event) for event in state["events"] if event.event in SHAREABLE_EVENTS],
         "model": _sample_current_model(run) if with_sample else None,
         "results": results,
         "frozen_s": time.time(),
@@ -73,14 +89,16 @@ def write_report(
     write_file_atomic(Path(out), render_page(state).encode())
 
 
-def _drop_advice(text: HealthText) -> HealthText:
-    """Advice may contain paths and URLs."""
-    return HealthText(text.level, text.summary)
+def _drop_hint(notice: Hinted) -> Hinted:
+    """A hint may contain paths and URLs."""
+    return msgspec.structs.replace(notice, hint="")
 
 
 def _sample_current_model(run: RunFolder) -> ModelSample | None:
     """The node's own sample may predate its last updates, so make a new one."""
-    if not can_sample(run.read_genesis()):
+    genesis = run.read_genesis()
+    sample_model = SPIKING_MODEL.for_run(genesis).sample
+    if sample_model is None or genesis.num_coordinates > MAX_PARAMETERS:
         return None
     merged = read_merged_weights(run.path)
     return clean_sample(sample_model(merged.genesis, merged.theta, merged.digest, merged.records.num_visible))

@@ -16,18 +16,18 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from spikemesh.notices import Code, Level, Notice
 from spikemesh.run.monitor import members, metrics_log, model_sample
-from spikemesh.run.monitor.events import LOG_NAME, ROTATED_LOG_NAME
-from spikemesh.run.monitor.health import Health, Notice, diagnose, find_warnings
+from spikemesh.run.monitor.event_log import LOG_NAME, ROTATED_LOG_NAME
+from spikemesh.run.monitor.health import describe_contact, diagnose, find_notices
 from spikemesh.run.monitor.members import MemberList, read_json
 from spikemesh.run.monitor.metrics_log import Sample, decode_lines, read_metrics_log
 from spikemesh.run.monitor.model_sample import ModelSample
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.monitor.status import FILE_NAME as STATUS_NAME
 from spikemesh.ui.display.formatting import sanitize_line, sanitize_text
-from spikemesh.ui.display.health import HealthText, describe_contact, describe_health
 from spikemesh.utils.files.lock import is_locked
-from spikemesh.utils.units import ID_DIGITS, nats_to_bits
+from spikemesh.utils.units import ID_DIGITS, UNKNOWN_LOSS_UNIT, LossUnit
 
 Value = TypeVar("Value")
 State = dict[str, Any]
@@ -36,8 +36,11 @@ MAX_EVENTS = 50
 MAX_MESSAGE_CHARS = 400
 LOG_TAIL_BYTES = 128 << 10
 
-ALSO_SHOWN_EVENTS = frozenset({"guest_update_judged"})
-HIDDEN_EVENTS = frozenset({"progress_update"})
+ALSO_SHOWN_EVENTS = frozenset({Code.GUEST_UPDATE_JUDGED})
+HIDDEN_EVENTS = frozenset({Code.PROGRESS_UPDATE})
+
+WORKING = frozenset({Code.FOLLOWING, Code.TRAINING, Code.TRAINING_FINISHED})
+"""With these notices, the page shows the node's health in green."""
 
 
 class LoggedEvent(msgspec.Struct, frozen=True):
@@ -45,8 +48,9 @@ class LoggedEvent(msgspec.Struct, frozen=True):
 
     time: datetime.datetime
     event: str
-    is_important: bool
+    level: Level
     message: str
+    hint: str = ""
 
 
 class SealerRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,29 +62,32 @@ class SealerRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
-    """The node's health and its latest statistics. Multiplying a loss by `loss_scale` gives it in `loss_unit`."""
+    """The node's health and its latest statistics."""
 
-    health: HealthText
-    warnings: tuple[HealthText, ...] = ()
-    """The problems and notices besides `health`."""
+    health: Notice
+    color: str = "idle"
+    """The color of `health`: "ok", "idle", "warning" or "error"."""
+    warnings: tuple[Notice, ...] = ()
+    """The current notices besides `health`."""
     sealers: tuple[SealerRow, ...] = ()
     is_running: bool = False
     id: str = ""
     name: str = ""
     run_name: str = ""
     run_id: str = ""
-    is_attached: bool = False
+    can_generate: bool = True
     max_sampled_parameters: int = model_sample.MAX_PARAMETERS
     digest: str = ""
     num_peers: int = 0
     num_relayed: int = 0
     has_bucket: bool = False
-    loss_unit: str = ""
-    loss_scale: float = 1.0
+    loss_unit: LossUnit = UNKNOWN_LOSS_UNIT
     round: int | None = None
     num_rounds: int | None = None
     eta_s: float | None = None
     tokens_per_s: float | None = None
+    metrics: dict[str, float] = {}
+    """The numbers that the latest training step has reported, by name."""
     numbers: dict[str, float] = {}
     """The numeric fields of `NodeStatistics`, by name."""
 
@@ -115,24 +122,19 @@ class StateReader:
         stats = self.read_statistics()
         is_running = is_locked(self.folder)
         sections: State = {name: read() for name, read in self._sections.items()}
-        now_s = time.time()
-        diagnosis = diagnose(
-            stats,
-            is_running=is_running,
-            now_s=now_s,
-            has_stopped_cleanly=any(event.event == "node_stopped" for event in sections["events"][:1]),
+        has_stopped_cleanly = any(event.event == Code.NODE_STOPPED for event in sections["events"][:1])
+        health = diagnose(
+            stats, self.folder, is_running=is_running, now_s=time.time(), has_stopped_cleanly=has_stopped_cleanly
         )
-        health = self._describe(diagnosis)
         if stats is None:
-            return {"node": NodeSection(health=health), **sections}
-        others = [warning for warning in find_warnings(stats, is_running=is_running) if warning != diagnosis]
-        warnings = tuple(map(self._describe, others))
-        node = _describe_node(stats, health, warnings, is_running=is_running)
-        return {"node": node, **sections}
+            return {"node": NodeSection(health=_prepare_notice(health)), **sections}
+        return {"node": _describe_node(stats, health, is_running=is_running), **sections}
 
-    def _describe(self, state: Health | Notice) -> HealthText:
-        text = describe_health(state, self.folder)
-        return HealthText(text.level, _clean_message(text.summary), _clean_message(text.advice))
+
+def _prepare_notice(notice: Notice) -> Notice:
+    """Make the text a sentence, and leave out the fields, which may hold paths and are not shown."""
+    sentence = _clean_message(f"{notice.text[:1].upper()}{notice.text[1:]}.")
+    return Notice(notice.code, notice.level, sentence, _clean_message(notice.hint))
 
 
 def find_changes(old: State, new: State) -> State:
@@ -165,31 +167,36 @@ class _Cached(Generic[Value]):
         return self._entry[1]
 
 
-def _describe_node(
-    stats: NodeStatistics, health: HealthText, warnings: tuple[HealthText, ...], *, is_running: bool
-) -> NodeSection:
+def _describe_node(stats: NodeStatistics, health: Notice, *, is_running: bool) -> NodeSection:
     worker = stats.worker
     training = worker if is_running and worker and worker.state == "training" else None
+    warnings = [notice for notice in find_notices(stats, is_running=is_running) if notice != health]
+    color: str = health.level
+    if health.code in WORKING:
+        color = "ok"
+    elif health.level == "info" or (worker is not None and health == worker.pause_reason):
+        color = "idle"
     return NodeSection(
-        health=health,
-        warnings=warnings,
+        health=_prepare_notice(health),
+        color=color,
+        warnings=tuple(map(_prepare_notice, warnings)),
         sealers=_list_sealers(stats, is_running=is_running),
         is_running=is_running,
         id=stats.id[:ID_DIGITS],
         name=sanitize_line(stats.name),
         run_name=sanitize_line(stats.run_name),
         run_id=stats.run_id[:ID_DIGITS],
-        is_attached=stats.is_attached,
+        can_generate=stats.can_generate,
         digest=stats.digest[:ID_DIGITS],
         num_peers=stats.num_peers if is_running else 0,
         num_relayed=stats.num_relayed if is_running else 0,
         has_bucket=bool(stats.buckets),
-        loss_unit="" if stats.is_attached else "bits per byte",
-        loss_scale=1.0 if stats.is_attached else nats_to_bits(1.0),
+        loss_unit=stats.loss_unit,
         round=worker.round if worker else None,
         num_rounds=worker.num_rounds if worker else None,
         eta_s=training.eta_s if training else None,
         tokens_per_s=training.tokens_per_s if training else None,
+        metrics=training.metrics if training else {},
         numbers=_select_numbers(stats),
     )
 
@@ -242,9 +249,12 @@ def _read_events(path: Path) -> list[LoggedEvent]:
     events = [
         event
         for event in decode_lines(data, LoggedEvent)
-        if (event.is_important or event.event in ALSO_SHOWN_EVENTS) and event.event not in HIDDEN_EVENTS
+        if (event.level != "debug" or event.event in ALSO_SHOWN_EVENTS) and event.event not in HIDDEN_EVENTS
     ]
-    return [msgspec.structs.replace(e, message=_clean_message(e.message)) for e in reversed(events[-MAX_EVENTS:])]
+    return [
+        msgspec.structs.replace(event, message=_clean_message(event.message), hint=_clean_message(event.hint))
+        for event in reversed(events[-MAX_EVENTS:])
+    ]
 
 
 def _read_tail(path: Path, num_bytes: int) -> bytes:

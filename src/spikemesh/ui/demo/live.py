@@ -66,7 +66,7 @@ def render_table(rows: Sequence[Row]) -> Table:
             Text(status.state, "green"),
             ProgressBar(total=1, completed=status.progress, width=12),
             f"{status.round}/{status.num_rounds}",
-            NO_VALUE if status.loss_nats is None else format_bpb(status.loss_nats),
+            NO_VALUE if status.loss is None else format_bpb(status.loss),
             format_compact(status.tokens_per_s),
             Text.assemble(("■ ", f"#{statistics.digest[:6]}"), statistics.digest[:6]),
         )
@@ -79,6 +79,6 @@ def summarize(rows: Sequence[Row]) -> str:
     parts = [f"{sum(row.is_running for row in rows)} workers"]
     if statuses:
         parts.append(f"round {max(status.round for status in statuses)}/{statuses[0].num_rounds}")
-    if losses := [status.loss_nats for status in statuses if status.loss_nats is not None]:
+    if losses := [status.loss for status in statuses if status.loss is not None]:
         parts.append(f"loss {format_bpb(sum(losses) / len(losses))} bpb")
     return " · ".join(parts)

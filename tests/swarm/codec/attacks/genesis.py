@@ -33,8 +33,8 @@ def attacks() -> Iterator[tuple[str, bytes]]:
 def _invalid_fields() -> Iterator[tuple[str, Any]]:
     for name in ("", "x" * 257, None, b"x"):
         yield "name", name
-    for value in (0, 1, None, "torch"):
-        yield "is_attached", value
+    for value in (0, True, None, "x" * 257):
+        yield "architecture", value
     for value in (0, 3, 5, -1, 1 << 70 - 7, None, "4"):
         yield "format", value
     for rules in ({"largest_quantum": 5}, {"x": {"y": [1]}}, {"": 1}, None, [], 1):

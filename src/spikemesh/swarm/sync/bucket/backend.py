@@ -16,9 +16,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportError
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import Verdict
 from spikemesh.swarm.crdt import Record, RecordSet
-from spikemesh.swarm.events import ImportantFailure
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.bucket.blobs import BucketBlobs
 from spikemesh.swarm.sync.bucket.client import BucketClient
@@ -156,7 +156,7 @@ class BucketBackend:
         try:
             await self._repair.run_once()
         except (TransportError, InvalidData, BlobMissing, StoreCorrupt) as error:
-            self._report_failure("bucket repair failed", error)
+            self._report_failure("repair the bucket", error)
 
     async def _poll_forever(self) -> None:
         wait_s = self._config.period_s
@@ -221,14 +221,14 @@ class BucketBackend:
         try:
             await work
         except (TransportError, InvalidData, BlobMissing, StoreCorrupt) as error:
-            self._report_failure("bucket sync failed", error)
+            self._report_failure("sync with the bucket", error)
             self.error = str(error)
             return False
         self.error = None
         return True
 
-    def _report_failure(self, summary: str, error: Exception) -> None:
-        self._context.events.emit(ImportantFailure(peer=str(self), summary=summary, reason=str(error)))
+    def _report_failure(self, action: str, error: Exception) -> None:
+        self._context.events.emit(Notice.failure(Code.BUCKET_FAILED, action, error, url=str(self)))
 
 
 async def _repeat_when_set(is_due: asyncio.Event, work: Callable[[], Awaitable[None]]) -> None:

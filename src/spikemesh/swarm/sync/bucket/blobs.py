@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from spikemesh.swarm.crdt import BlobRef
-from spikemesh.swarm.events import BucketObjectDamaged
 from spikemesh.swarm.sync.backend import NodeContext
-from spikemesh.swarm.sync.bucket.client import BucketClient, Condition, ObjectUnusable
+from spikemesh.swarm.sync.bucket.client import BucketClient, Condition, ObjectUnusable, describe_damaged_object
 from spikemesh.swarm.sync.bucket.layout import Folder, name_by_hash
 from spikemesh.utils.files.scratch import Blob
 
@@ -51,7 +50,7 @@ class BucketBlobs:
             reason = self._failures.pop(digest, None)
             if reason is not None:
                 url = self._client.locate(name_by_hash(Folder.BLOBS, digest))
-                self._context.events.emit(BucketObjectDamaged(peer=url, reason=reason))
+                self._context.events.emit(describe_damaged_object(url, reason))
 
     async def read_local(self, digest: bytes) -> Blob | None:
         """Return this node's copy of a blob, or None unless it has an intact one."""

@@ -14,6 +14,7 @@ from typing import Protocol, TypeVar
 from blake3 import blake3
 
 from spikemesh.errors import InvalidData, TransportError
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Offload
 from spikemesh.swarm.codec import decode_genesis, encode_genesis
 from spikemesh.swarm.codec.records import MAX_GENESIS_BYTES
@@ -66,6 +67,12 @@ class ObjectStore(Protocol):
     def read_range(self, name: str, offset: int, length: int) -> bytes: ...
     def put(self, name: str, data: Blob) -> None: ...
     def delete(self, name: str) -> None: ...
+
+
+def describe_damaged_object(url: str, reason: str) -> Notice:
+    """Return the event for an unusable object in a bucket, which this node cannot repair."""
+    hint = "Ask a member that is up to date to start its node, which repairs the bucket."
+    return Notice.warning(Code.BUCKET_OBJECT_DAMAGED, f"{url} is {reason}", hint=hint, url=url, reason=reason)
 
 
 class BucketClient:

@@ -9,13 +9,13 @@ from functools import lru_cache
 from blake3 import blake3
 
 from spikemesh.errors import InvalidData
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import decode_decision
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES
 from spikemesh.swarm.crdt import Decision, Roster
-from spikemesh.swarm.events import BucketObjectDamaged, ImportantFailure
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.bucket.backoff import Backoff
-from spikemesh.swarm.sync.bucket.client import BucketClient, ObjectUnusable
+from spikemesh.swarm.sync.bucket.client import BucketClient, ObjectUnusable, describe_damaged_object
 from spikemesh.swarm.sync.bucket.layout import Folder, name_by_hash
 
 MAX_UNUSABLE_READS = 16
@@ -69,8 +69,8 @@ class BucketDecisions:
         try:
             await self._context.admission.admit_decisions(wires)
         except InvalidData as error:
-            summary = "could not apply the admin's decisions"
-            self._context.events.emit(ImportantFailure(peer=str(self._client), summary=summary, reason=str(error)))
+            action = "apply the admin's decisions"
+            self._context.events.emit(Notice.failure(Code.DECISIONS_NOT_APPLIED, action, error, url=str(self._client)))
             for wire in wires:
                 self._backoff.postpone(blake3(wire).digest())
 
@@ -80,7 +80,7 @@ class BucketDecisions:
         try:
             wire = await self._client.get_verified(name_by_hash(Folder.DECISIONS, digest), digest, MAX_ROSTER_BYTES)
         except ObjectUnusable as error:
-            self._context.events.emit(BucketObjectDamaged(peer=error.url, reason=error.reason))
+            self._context.events.emit(describe_damaged_object(error.url, error.reason))
             await self._client.request(digest)
             return None
         try:

@@ -14,9 +14,9 @@ import contextlib
 import random
 
 from spikemesh.errors import InvalidData, TransportError
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import MAX_RECORD_BYTES, Verdict, decode_message, decode_stored_record, encode_message
 from spikemesh.swarm.crdt import BlobRef, Record
-from spikemesh.swarm.events import Failure
 from spikemesh.swarm.sync.backend import NodeContext, Validator
 from spikemesh.swarm.sync.bucket.client import BucketClient, ObjectUnusable
 from spikemesh.swarm.sync.bucket.layout import Folder, name_by_hash
@@ -73,7 +73,7 @@ class BucketInbox:
             data = await self._client.get(name, MAX_VERDICT_BYTES)
             message = None if data is None else decode_message(data)
         except InvalidData as error:
-            self._report("ignored a verdict", f"{self._client.locate(name)} is damaged ({error})")
+            self._report("use a verdict", f"{self._client.locate(name)} is damaged ({error})")
             return None
         return message if isinstance(message, Verdict) and message.state != "pending" else None
 
@@ -101,7 +101,7 @@ class BucketInbox:
         try:
             wire = await self._client.get_verified(name, record_id, MAX_RECORD_BYTES)
         except ObjectUnusable as error:
-            self._report("dropped a submission", error.problem)
+            self._report("use a submission", error.problem)
             await self._drop(name)
             return
         if wire is None:
@@ -123,8 +123,9 @@ class BucketInbox:
         with contextlib.suppress(TransportError):  # Junk that cannot be deleted, such as a folder, must not end a poll.
             await self._client.delete(name)
 
-    def _report(self, summary: str, reason: str) -> None:
-        self._context.events.emit(Failure(peer=str(self), summary=summary, reason=reason))
+    def _report(self, action: str, reason: str) -> None:
+        event = Notice.failure(Code.BUCKET_SUBMISSION_FAILED, action, reason, level="debug", url=str(self))
+        self._context.events.emit(event)
 
     def _find_delta_hash(self, wire: bytes) -> bytes | None:
         with contextlib.suppress(InvalidData):
@@ -137,6 +138,6 @@ class BucketInbox:
         try:
             return await self._client.download(name, BlobRef(digest, num_bytes))
         except TransportError as error:
-            self._report("dropped a submission", error.problem)
+            self._report("use a submission", error.problem)
             self._missing_deltas.add(digest)
             raise

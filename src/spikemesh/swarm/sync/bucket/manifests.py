@@ -15,11 +15,10 @@ from spikemesh.errors import InvalidData
 from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
 from spikemesh.swarm.crdt import BlobRef, Manifest, ManifestBody, Rank, SignedManifest
 from spikemesh.swarm.crdt.history import PAGE_RECORDS
-from spikemesh.swarm.events import BucketObjectDamaged
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.bucket.backoff import Backoff
 from spikemesh.swarm.sync.bucket.blobs import BucketBlobs
-from spikemesh.swarm.sync.bucket.client import BucketClient, Condition, ObjectUnusable
+from spikemesh.swarm.sync.bucket.client import BucketClient, Condition, ObjectUnusable, describe_damaged_object
 from spikemesh.swarm.sync.bucket.layout import (
     Folder,
     format_rank,
@@ -84,7 +83,7 @@ class ManifestReader:
         try:
             wire = await self._client.get_verified(f"{folder}/{file_name}", manifest_id, MAX_MANIFEST_BYTES)
         except ObjectUnusable as error:
-            self._context.events.emit(BucketObjectDamaged(peer=error.url, reason=error.reason))
+            self._context.events.emit(describe_damaged_object(error.url, error.reason))
             await self._client.request(manifest_id)
             return None
         try:

@@ -9,11 +9,10 @@ from collections.abc import Callable, Sequence
 from spikemesh.errors import TransportError
 from spikemesh.swarm.codec import MAX_RECORD_BYTES, decode_stored_record
 from spikemesh.swarm.crdt import Manifest, Record, RecordSet
-from spikemesh.swarm.events import BucketObjectDamaged
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.bucket.backoff import SHORT_WAIT_POLLS, Backoff
 from spikemesh.swarm.sync.bucket.blobs import BucketBlobs
-from spikemesh.swarm.sync.bucket.client import BucketClient, ObjectUnusable
+from spikemesh.swarm.sync.bucket.client import BucketClient, ObjectUnusable, describe_damaged_object
 from spikemesh.swarm.sync.bucket.layout import Folder, name_by_hash
 from spikemesh.swarm.sync.downloader import BlobSource
 
@@ -166,6 +165,6 @@ class RecordDownloader:
         for start in range(0, len(record_ids), MAX_CONCURRENT_READS):
             await asyncio.gather(*map(read, record_ids[start : start + MAX_CONCURRENT_READS]))
         for record_id, error in damaged.items():
-            self._context.events.emit(BucketObjectDamaged(peer=error.url, reason=error.reason))
+            self._context.events.emit(describe_damaged_object(error.url, error.reason))
             await self._client.request(record_id)
         return wires

@@ -15,12 +15,12 @@ from collections.abc import Sequence
 from functools import partial
 
 from spikemesh.errors import BlobMissing
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.crdt import BlobRef
-from spikemesh.swarm.events import BucketObjectDamaged, BucketObjectRepaired, BucketWasEmpty
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.bucket.backoff import LONG_WAIT_POLLS, SHORT_WAIT_POLLS, Backoff
 from spikemesh.swarm.sync.bucket.blobs import BucketBlobs
-from spikemesh.swarm.sync.bucket.client import BucketClient, Condition
+from spikemesh.swarm.sync.bucket.client import BucketClient, Condition, describe_damaged_object
 from spikemesh.swarm.sync.bucket.decisions import BucketDecisions
 from spikemesh.swarm.sync.bucket.layout import GENESIS, Folder, name_by_hash
 from spikemesh.swarm.sync.bucket.manifests import BucketManifests
@@ -76,7 +76,10 @@ class BucketRepair:
         """Upload the initial weights and the genesis, unless the bucket has a genesis."""
         genesis = self._context.ledger.genesis
         if await self._client.initialize_run(genesis, partial(self._blobs.read_local, genesis.init_hash)):
-            self._context.events.emit(BucketWasEmpty(peer=str(self._client)))
+            url = str(self._client)
+            text = f"the run was not in {url}, so this node uploaded it"
+            hint = "For a shared disk, check that it is mounted."
+            self._context.events.emit(Notice.info(Code.BUCKET_WAS_EMPTY, text, hint=hint, url=url))
 
     def _get_needed(self) -> NeededObjects:
         ledger = self._context.ledger
@@ -169,16 +172,19 @@ class BucketRepair:
             return True
         url = self._client.locate(suspect.name)
         events = self._context.events
+        reason = condition.value
         content = suspect.content or await self._blobs.read_local(suspect.ref.hash)
         if content is not None:
             await self._client.put(suspect.name, content)
-            events.emit(BucketObjectRepaired(peer=url, reason=condition.value))
+            text = f"{url} was {reason}, so this node uploaded it again"
+            events.emit(Notice.warning(Code.BUCKET_OBJECT_REPAIRED, text, url=url, reason=reason, by_snapshot=False))
             return True
         # Nodes keep only their current chunks and the newest deltas, but these suffice to make the object unnecessary.
         if suspect.is_replaceable and await self._manifests.replace_snapshot(self._rng):
-            events.emit(BucketObjectRepaired(peer=url, reason=condition.value, by_snapshot=True))
+            text = f"{url} was {reason}, so this node uploaded a snapshot that replaces it"
+            events.emit(Notice.warning(Code.BUCKET_OBJECT_REPAIRED, text, url=url, reason=reason, by_snapshot=True))
             return True
-        events.emit(BucketObjectDamaged(peer=url, reason=condition.value))
+        events.emit(describe_damaged_object(url, reason))
         return False
 
     async def _is_still_needed(self, suspect: NeededObject, condition: Condition) -> bool:

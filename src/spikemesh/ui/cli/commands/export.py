@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from spikemesh.lm.loading import read_model_and_run
+from spikemesh.lm.loading import ARCHITECTURE, read_model_and_run
 from spikemesh.run.restore.points import get_run_folder
 from spikemesh.ui.cli.options import COLUMN_HELP, FORCE_OPTION, MODEL_ARGUMENT, Quantization, require_new_file
 from spikemesh.ui.cli.render.text import format_model_size
@@ -77,7 +77,7 @@ def export(
         from spikemesh.run.folder import RunFolder
 
         folder = RunFolder.open_existing(get_run_folder(source))
-        if folder.read_genesis().is_attached:
+        if folder.read_genesis().architecture != ARCHITECTURE:
             if file_format is not Format.SAFETENSORS or quantize is not Quantization.NONE:
                 raise typer.BadParameter(
                     f"{source} is trained with `spikemesh.attach`, so it can be exported only as float32 safetensors. "
@@ -130,7 +130,7 @@ def _check_suffix(out: Path) -> None:
 
 
 def _export_attached(folder: RunFolder, source: Path, out: Path, *, force: bool) -> None:
-    from spikemesh.run.attached_model import ADAPTER_WEIGHTS, export_adapter, export_state_dict
+    from spikemesh.diloco.attached_model import ADAPTER_WEIGHTS, export_adapter, export_state_dict
     from spikemesh.run.merged_weights import read_merged_weights
 
     if folder.read_genesis().model:

@@ -8,10 +8,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from spikemesh.advice import Interface
 from spikemesh.errors import require_extras
 from spikemesh.lm.dataset import describe_dataset
-from spikemesh.lm.loading import read_model_config
+from spikemesh.lm.loading import ARCHITECTURE, read_model_config
 from spikemesh.lm.presets import DEFAULT_PRESET, format_preset, parse_overrides, with_rounds
 from spikemesh.run.config.parsing import MAX_SEED, check_run_name
 from spikemesh.run.folder import RunFolder
@@ -131,8 +130,8 @@ def init(
         raise typer.BadParameter("expected the name of a new folder for the run", param_hint="FOLDER")
     name = parse_option(check_run_name, name, "--name")
     require_extras("node", "train")
+    from spikemesh.diloco.attached_run import is_attached_source
     from spikemesh.lm.create import RunRequest, create_requested_run
-    from spikemesh.run.create import is_attached_source
     from spikemesh.utils.files.hub import check_dataset_exists
 
     check_dataset_exists(data)
@@ -162,7 +161,7 @@ def init(
 
 
 def _print_dataset(corpus: Corpus) -> None:
-    text = describe_dataset(corpus).word_for(Interface.COMMAND_LINE)
+    text = str(describe_dataset(corpus))
     print("\n".join(map(escape_name, text.split("\n"))))
 
 
@@ -181,14 +180,14 @@ def _print_summary(run: RunFolder, request: RunRequest) -> None:
 
     genesis = run.read_genesis()
     print(f"run {run.read_run_id().hex()} in {run.path}")
-    if not genesis.is_attached:
+    if genesis.architecture == ARCHITECTURE:
         layout = read_model_config(genesis).layout
         print(f"the model has {format_model_size(layout.num_weights, layout.num_parameters)}")
     print(f"the admin key is {escape_name(get_admin_key_path(genesis.admin))}")
     print("back it up and keep it secret: whoever has it controls the run, and it cannot be replaced")
     command = f"spikemesh admin sealer {quote_path(run.path)} KEY"
     print(f"once others have joined, name a second sealer, so that the run does not depend on your node: {command}")
-    if genesis.is_attached:
+    if genesis.architecture != ARCHITECTURE:
         print(f"to train it, attach to the new folder: spikemesh.attach(model, optimizer, {str(run.path)!r})")
         return
     saved = run.read_config()

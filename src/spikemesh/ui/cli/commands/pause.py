@@ -12,8 +12,6 @@ from spikemesh.run.config.parsing import parse_duration
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.pause import Pause
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, parse_option
-from spikemesh.ui.cli.render.text import escape_name
-from spikemesh.utils.units import quote_path
 
 
 def pause(
@@ -39,5 +37,4 @@ def pause(
     request = Pause(since_s=now_s, for_s=for_s)
     run.write_pause(request)
     prefix = "" if run.is_running else "the node is not running. Once it starts, "
-    resume_command = f"spikemesh resume {quote_path(escape_name(folder))}"
-    print(f"{prefix}training is paused {request.describe(now_s)}. To continue, run `{resume_command}`")
+    print(f"{prefix}{request.describe(folder, now_s)}")

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 from typing import Annotated
 
-from spikemesh.advice import Interface, add_advice
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.monitor.pause_reasons import find_role_pause
-from spikemesh.run.pause import PausePolicy, describe_pause, get_pause_remedies
+from spikemesh.run.pause import PausePolicy, find_role_pause
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT
 from spikemesh.ui.cli.render.text import escape_name
 from spikemesh.utils.units import quote_path
@@ -32,11 +29,10 @@ def _describe_training(run: RunFolder) -> str:
     """Describe what a running node does now that the requested pause has ended."""
     stats = run.read_statistics()
     config = run.read_config()
-    role_reason = None if stats is None else find_role_pause(stats.role)
+    role_reason = None if stats is None else find_role_pause(stats.role, run.path)
     reason = role_reason or PausePolicy(run.path, config.hours).get_reason()
     if reason:
-        text = f"your pause has ended, but training stays paused {describe_pause(reason, time.time())}"
-        return add_advice(text, get_pause_remedies(reason, escape_name(run.path)), Interface.COMMAND_LINE)
+        return f"your pause has ended, but {reason}"
     is_done = stats is not None and stats.worker is not None and stats.worker.state == "done"
     if is_done or not config.train:
         return "your pause has ended, but this node has nothing to train"

@@ -5,27 +5,31 @@ from __future__ import annotations
 import shutil
 import textwrap
 import time
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated
 
 import msgspec
 
-from spikemesh.advice import Interface, add_advice
 from spikemesh.errors import TicketError
-from spikemesh.run.monitor import health
+from spikemesh.run.monitor.health import STALE_AFTER_S, describe_contact, find_notices, format_age
 from spikemesh.run.monitor.statistics import DatasetStatistics, NodeStatistics, PeerStatistics, WorkerStatistics
 from spikemesh.run.monitor.status import read_statistics
-from spikemesh.run.pause import describe_pause, get_pause_remedies, read_pause
+from spikemesh.run.pause import read_pause
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
 from spikemesh.ui.cli.render.restore_points import build_restore_rows, list_restore_points
 from spikemesh.ui.cli.render.text import escape_name, format_names, print_json
 from spikemesh.ui.cli.streams import can_print
 from spikemesh.ui.display.formatting import draw_sparkline, format_percent
-from spikemesh.ui.display.health import describe_contact, describe_health, format_age
 from spikemesh.utils.files.lock import is_locked
-from spikemesh.utils.units import format_bytes, format_count, format_duration, format_loss, nats_to_bits, quote_path
+from spikemesh.utils.units import (
+    LossUnit,
+    format_bytes,
+    format_count,
+    format_duration,
+    nats_to_bits,
+    quote_path,
+)
 
 NAME_COLUMNS = 15
 """The width of the label column. A 64-digit hash still fits next to a label on an 80-column terminal."""
@@ -67,23 +71,23 @@ def status(
     age_s = now_s - statistics.time_s
     points = list_restore_points(folder, statistics.damaged_restore_points)
     if as_json:
-        fields = {"is_running": is_running, "age_s": round(age_s, 1), "restore_points": points}
+        fields: dict[str, object] = {"is_running": is_running, "age_s": round(age_s, 1), "restore_points": points}
+        fields["notices"] = find_notices(statistics, is_running=is_running)
         print_json(fields | msgspec.to_builtins(statistics))
         return
-    state = health.diagnose(statistics, is_running=is_running, now_s=now_s)
-    print(f"{escape_name(folder)}: {describe_state(state)}")
+    print(f"{escape_name(folder)}: {describe_state(age_s, is_running=is_running)}")
     for name, text in _build_rows(folder, statistics, is_running=is_running, age_s=age_s):
         print(_format_row(name, text))
     for name, line in build_restore_rows(folder, points):  # These are not wrapped, so that paths can be copied.
         print(name.ljust(NAME_COLUMNS) + escape_name(line))
 
 
-def describe_state(state: health.Health) -> str:
-    """Describe whether the node is running."""
-    if isinstance(state, health.Stopped):
-        return f"stopped, last seen {format_age(state.age_s)}"
-    if isinstance(state, health.Unresponsive):
-        return f"running, but its status was last updated {format_age(state.age_s)}"
+def describe_state(age_s: float, *, is_running: bool) -> str:
+    """Describe whether the node is running. It last saved its statistics `age_s` seconds ago."""
+    if not is_running:
+        return f"stopped, last seen {format_age(age_s)}"
+    if abs(age_s) >= STALE_AFTER_S:
+        return f"running, but its status was last updated {format_age(age_s)}"
     return "running"
 
 
@@ -105,9 +109,8 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     yield from _build_swarm_rows(stats, age_s)
     yield from _build_sealer_rows(stats, is_running=is_running)
     yield from _build_unmerged_rows(stats)
-    for warning in health.find_warnings(stats, is_running=is_running):
-        text = describe_health(warning, folder)
-        yield text.level, f"{text.summary} {text.advice}"
+    for notice in find_notices(stats, is_running=is_running):
+        yield notice.level, str(notice)
     yield from _build_resource_rows(stats)
     yield from _build_training_rows(folder, stats, is_running=is_running)
     if is_running and stats.exit_in_s is not None:
@@ -162,35 +165,35 @@ def _describe_peer(peer: PeerStatistics, name: str, age_s: float) -> str:
 
 
 def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: bool) -> Iterator[tuple[str, str]]:
-    show = partial(format_loss, is_attached=stats.is_attached)
+    worker = stats.worker
     now_s = time.time()
     request = read_pause(folder, now_s)
-    activity = health.find_activity(stats)
     if request is not None:  # It also holds while the node is stopped.
-        yield "paused", f"{request.describe(now_s)}. To continue, run spikemesh resume {quote_path(folder)}"
-    elif is_running and isinstance(activity, health.Paused):
-        remedies = get_pause_remedies(activity.reason, folder)
-        yield "paused", add_advice(describe_pause(activity.reason, now_s), remedies, Interface.COMMAND_LINE)
-    worker = stats.worker
+        yield "paused", str(request.describe(folder, now_s))
+    elif is_running and worker is not None and worker.pause_reason is not None:
+        yield "paused", str(worker.pause_reason)
+    has_loss_curve = stats.dataset is not None and stats.dataset.loss_curve_nats
     if worker is not None:
-        yield "training", _describe_training(worker, show, is_running=is_running)
-        if stats.is_attached and worker.merged_loss_nats is not None:
-            yield "merged model", f"held-out loss {show(worker.merged_loss_nats)}"
+        yield "training", _describe_training(worker, stats.loss_unit, is_running=is_running)
+        if worker.metrics:
+            yield "", ", ".join(f"{name.replace('_', ' ')} {value:.4g}" for name, value in worker.metrics.items())
+        if worker.held_out_loss is not None and not has_loss_curve:
+            yield "merged model", f"held-out loss {stats.loss_unit.format(worker.held_out_loss)}"
     if stats.dataset is not None and stats.dataset.num_steps:
         yield "dataset", _describe_dataset(stats.dataset)
         if stats.dataset.loss_curve_nats:
             yield "merged model", _describe_loss_curve(stats.dataset)
-    if isinstance(activity, health.Finished):
+    if worker is not None and worker.state == "done":
         path = quote_path(folder)
-        generate = "" if stats.is_attached else f"spikemesh generate {path}\n"
+        generate = f"spikemesh generate {path}\n" if stats.can_generate else ""
         export = f"spikemesh export {path} -o model.safetensors"
         yield "next steps", f"{generate}{export}\nspikemesh init NEW --from {path}"
 
 
-def _describe_training(worker: WorkerStatistics, show: Callable[[float], str], *, is_running: bool) -> str:
+def _describe_training(worker: WorkerStatistics, unit: LossUnit, *, is_running: bool) -> str:
     has_speed = is_running and worker.state == "training" and worker.tokens_per_s
     speed = f", {worker.tokens_per_s:.0f} tokens/s" if has_speed else ""
-    loss = "" if worker.loss_nats is None else f", loss {show(worker.loss_nats)}"
+    loss = "" if worker.loss is None else f", loss {unit.format(worker.loss)}"
     state = f"{worker.state}, " if is_running or worker.state == "done" else ""
     total = "" if worker.num_rounds is None else f" of {worker.num_rounds}"
     return f"{state}round {worker.round}{total}{speed}{loss}"
@@ -228,9 +231,6 @@ def _build_unmerged_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
         yield "retracted", f"your updates {_format_ids(stats.retracted_updates)}"
     if stats.signers_missing_deltas:
         yield "waiting", f"for updates by {_format_ids(stats.signers_missing_deltas)}. No reachable peer has them"
-    if stats.worker is not None and stats.worker.num_unpublished:
-        count = format_count(stats.worker.num_unpublished, "update")
-        yield "not merged", f"{count} of yours. The last one was {stats.worker.unpublished_reason}"
 
 
 def _format_ids(ids: tuple[str, ...]) -> str:

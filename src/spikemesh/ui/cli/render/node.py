@@ -9,12 +9,12 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 
-from spikemesh.advice import Interface
 from spikemesh.errors import SpikemeshError
+from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.monitor.alerts import ProgressUpdate
-from spikemesh.run.monitor.events import NodeStarted, NodeStopped, encode_event
-from spikemesh.swarm.events import Event, Listener
+from spikemesh.run.monitor.announcer import describe_progress
+from spikemesh.run.monitor.event_log import encode_event
+from spikemesh.swarm.events import Listener
 from spikemesh.ui.cli.render.text import escape_name
 from spikemesh.utils.units import quote_path
 
@@ -53,19 +53,19 @@ class StatusLine:
 def print_events(folder: RunFolder, *, json_lines: bool, verbose: bool, quiet: bool) -> Iterator[Listener]:
     """Yield a listener that prints the events of the node in `folder`.
 
-    By default, only important events are printed. On a terminal, progress appears as a live status line. In a file or
+    By default, debug events are not printed. On a terminal, progress appears as a live status line. In a file or
     pipe, it appears as one line per minute.
 
     Args:
         folder: The folder from which the status line reads the node's statistics.
         json_lines: Print every event as a line of JSON. This takes precedence over the other options.
-        verbose: Print all events, not only the important ones.
+        verbose: Print debug events too.
         quiet: Print nothing.
     """
 
     def filter_events(show: Listener) -> Listener:
-        def listen(event: Event) -> None:
-            if verbose or event.is_important:
+        def listen(event: Notice) -> None:
+            if verbose or event.level != "debug":
                 show(event)
 
         return listen
@@ -94,14 +94,14 @@ def _print_with_status_line(folder: RunFolder) -> Iterator[Listener]:
             with contextlib.suppress(OSError, SpikemeshError):
                 statistics = folder.read_statistics()
                 if statistics is not None:
-                    line.show(ProgressUpdate.from_statistics(statistics).parts)
+                    line.show([*map(escape_name, describe_progress(statistics).fields["parts"])])
 
-    def show(event: Event) -> None:
-        if isinstance(event, NodeStopped):
+    def show(event: Notice) -> None:
+        if event.code == Code.NODE_STOPPED:
             stop()
-        if not isinstance(event, ProgressUpdate):
+        if event.code != Code.PROGRESS_UPDATE:
             line.print(_format_event(event, folder))
-        if isinstance(event, NodeStarted):
+        if event.code == Code.NODE_STARTED:
             started.set()
 
     def stop() -> None:
@@ -132,9 +132,9 @@ def describe_ticket(folder: RunFolder) -> str:
     return f"ticket is {state}; to print it, run `spikemesh ticket {quote_path(escape_name(folder.path))}`"
 
 
-def _format_event(event: Event, folder: RunFolder) -> str:
-    text = "\n".join(map(escape_name, event.word_for(Interface.COMMAND_LINE).split("\n")))
-    return f"{text}\n{describe_ticket(folder)}" if isinstance(event, NodeStarted) else text
+def _format_event(event: Notice, folder: RunFolder) -> str:
+    text = "\n".join(map(escape_name, str(event).split("\n")))
+    return f"{text}\n{describe_ticket(folder)}" if event.code == Code.NODE_STARTED else text
 
 
 def _write(text: str) -> None:

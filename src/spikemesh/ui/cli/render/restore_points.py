@@ -9,8 +9,8 @@ from pathlib import Path
 import msgspec
 
 from spikemesh.errors import StoreError
+from spikemesh.run.monitor.health import format_age
 from spikemesh.run.restore.points import RestorePoint, list_points
-from spikemesh.ui.display.health import format_age
 from spikemesh.utils.units import format_count, quote_path
 
 

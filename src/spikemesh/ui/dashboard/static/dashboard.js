@@ -66,6 +66,11 @@ function describeRoutes(node) {
   return [relayed, node.has_bucket && "and a bucket"].filter(Boolean).join(", ");
 }
 
+/** Turn a name in snake case into a label, such as "Spike rate". */
+function formatLabel(name) {
+  return name.charAt(0).toUpperCase() + name.slice(1).replaceAll("_", " ");
+}
+
 /** Split a text into strings and `code` elements at its backticks. */
 function markCommands(text) {
   return text.split("`").map((part, index) => (index % 2 ? element("code", {}, part) : part));
@@ -76,8 +81,8 @@ function showItems(id, items) {
 }
 
 function showWarnings() {
-  const items = state.node.warnings.map(({ level, summary, advice }) =>
-    element("li", { className: level }, element("strong", {}, summary), " ", ...markCommands(advice)),
+  const items = state.node.warnings.map(({ level, text, hint }) =>
+    element("li", { className: level }, element("strong", {}, text), " ", ...markCommands(hint)),
   );
   showItems("warnings", items);
 }
@@ -93,32 +98,33 @@ function showSealers() {
 function showNode() {
   const { node } = state;
   const { numbers } = node; // This is empty until the node has started.
-  const { level, summary, advice } = node.health;
-  document.title = `${level === "ok" || level === "idle" ? "" : "⚠ "}${node.run_name || "run"} · spikemesh`;
+  const { color, health } = node;
+  document.title = `${color === "ok" || color === "idle" ? "" : "⚠ "}${node.run_name || "run"} · spikemesh`;
   setText("run-name", node.run_name);
   setText("identity", node.id && `run ${node.run_id} · ${formatCount(numbers.num_parameters)} trainable parameters`);
-  byId("health").style.setProperty("--level", `var(--${level})`);
-  setText("summary", summary);
-  setText("advice", advice.replaceAll("`", ""), ...markCommands(advice));
+  byId("health").style.setProperty("--level", `var(--${color})`);
+  setText("summary", health.text);
+  setText("advice", health.hint.replaceAll("`", ""), ...markCommands(health.hint));
   showWarnings();
   showSealers();
 
   const measured = state.metrics_log.findLast((sample) => sample.held_out_loss != null);
   const lossDetail = [
-    node.loss_unit && "bpb",
+    node.loss_unit.symbol,
     measured !== state.metrics_log.at(-1) && `at ${formatTime(measured?.time_s)}`,
   ];
   const round = `${whole.format(node.round)}${node.num_rounds ? ` of ${whole.format(node.num_rounds)}` : ""}`;
   showFacts("totals", [
     measured && [
       "Held-out batch loss",
-      formatLoss(measured.held_out_loss * node.loss_scale),
+      formatLoss(measured.held_out_loss * node.loss_unit.scale),
       lossDetail.filter(Boolean).join(" "),
     ],
     node.round != null && ["Rounds", round, node.eta_s && `${formatDuration(node.eta_s)} left`],
     ["Merged updates", whole.format(numbers.num_updates ?? 0), `${whole.format(numbers.num_own_updates ?? 0)} yours`],
     numbers.num_tokens && ["Merged tokens", formatCount(numbers.num_tokens)],
     node.tokens_per_s && ["Speed", formatCount(node.tokens_per_s), "tokens/s"],
+    ...Object.entries(node.metrics).map(([name, value]) => [formatLabel(name), value.toPrecision(3)]),
     node.is_running && ["Peers", whole.format(node.num_peers), describeRoutes(node)],
     ["Digest", element("code", {}, node.digest || NO_VALUE)],
   ]);
@@ -130,7 +136,7 @@ function showNode() {
     ["Free disk", formatBytes(numbers.free_bytes)],
     ["Peak memory", formatBytes(numbers.peak_rss_bytes)],
   ]);
-  byId("model-section").hidden = node.is_attached || (state.frozen_s && !state.model);
+  byId("model-section").hidden = !node.can_generate || (state.frozen_s && !state.model);
 }
 
 function showMetricsLog() {
@@ -149,18 +155,18 @@ function showMetricsLog() {
 
 function showLoss(samples) {
   const { node } = state;
-  const scale = (loss) => (loss == null ? null : loss * node.loss_scale);
+  const scale = (loss) => (loss == null ? null : loss * node.loss_unit.scale);
   // The held-out loss is repeated until it is measured again. Only the measurements are joined.
   const getLosses = (sample, previous) => [
     scale(sample.loss),
     sample.held_out_loss === previous?.held_out_loss ? undefined : scale(sample.held_out_loss),
   ];
   const hasLoss = samples.some((sample) => (sample.loss ?? sample.held_out_loss) != null);
-  const why = node.is_attached
-    ? "To see it here, call swarm.log(loss=loss, num_tokens=n) in your loop, and pass evaluate= to attach."
-    : "A node measures the loss only while it trains.";
+  const why = node.can_generate
+    ? "A node measures the loss only while it trains."
+    : "To see it here, call swarm.log(loss=loss, num_tokens=n) in your loop, and pass evaluate= to attach.";
   const explanation = "Training loss of this node, and loss of the merged model on one held-out batch.";
-  setText("loss-title", node.loss_unit ? `Loss in ${node.loss_unit}` : "Loss");
+  setText("loss-title", node.loss_unit.name ? `Loss in ${node.loss_unit.name}` : "Loss");
   setText("loss-note", hasLoss ? explanation : `No loss has been recorded. ${why}`);
   byId("loss-charts").hidden = !hasLoss;
   byId("loss-by-tokens").parentElement.hidden = !node.numbers.num_tokens;
@@ -266,12 +272,12 @@ function showModel() {
 }
 
 function showEvents() {
-  const items = state.events.map(({ time, message }) =>
+  const items = state.events.map(({ time, message, hint }) =>
     element(
       "li",
       {},
       element("time", { dateTime: time }, formatTime(Date.parse(time) / 1000)),
-      element("bdi", {}, message),
+      element("bdi", {}, hint ? `${message.replace(/\.$/, "")}. ${hint}` : message),
     ),
   );
   byId("events").replaceChildren(...items);

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -12,11 +12,12 @@ import typer
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.admin.history import LogEntry, read_log
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.pause import YEAR_3000_S
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
 from spikemesh.ui.cli.render.text import print_json, print_table
 from spikemesh.ui.display.progress import show_progress
-from spikemesh.utils.units import ID_DIGITS, format_bytes, nats_to_bits
+from spikemesh.utils.units import ID_DIGITS, format_bytes
 
 
 def log(
@@ -51,25 +52,24 @@ def log(
     elif not entries:
         print("this node has no updates yet")
     else:
-        _print_entries(entries, is_attached=run.read_genesis().is_attached, measure=measure)
+        _print_entries(entries, SPIKING_MODEL.for_run(run.read_genesis()), measure=measure)
 
 
-def _print_entries(entries: Sequence[LogEntry], *, is_attached: bool, measure: bool) -> None:
-    # An attached model's loss has the user's unit, and this command cannot measure it.
-    numbers = ["round", "size", "loss change" if is_attached else "change (bpb)"]
+def _print_entries(entries: Sequence[LogEntry], model: ModelFunctions, *, measure: bool) -> None:
+    unit = model.loss_unit
+    numbers = ["round", "size", f"change ({unit.symbol})" if unit.symbol else "loss change"]
     if measure:
-        numbers.append("loss (bpb)")
-    convert = float if is_attached else nats_to_bits
-    rows = [_format_row(entry, convert, measure=measure) for entry in entries]
+        numbers.append(f"loss ({unit.symbol})" if unit.symbol else "loss")
+    rows = [_format_row(entry, unit.scale, measure=measure) for entry in entries]
     print_table(("update", "time", "worker", "name", "invite", *numbers, ""), rows, right=numbers)
     if any(entry.loss_source == "worker" for entry in entries):
-        hint = "" if measure or is_attached else "; --measure checks it"
+        hint = "" if measure or model.make_evaluator is None else "; --measure checks it"
         print(f"\n* as reported by the worker{hint}")
 
 
-def _format_row(entry: LogEntry, convert: Callable[[float], float], *, measure: bool) -> tuple[object, ...]:
+def _format_row(entry: LogEntry, loss_scale: float, *, measure: bool) -> tuple[object, ...]:
     mark = "*" if entry.loss_source == "worker" else " "
-    loss = "" if entry.loss_nats is None else f"{convert(entry.loss_nats):.4g}"
+    loss = "" if entry.loss_nats is None else f"{loss_scale * entry.loss_nats:.4g}"
     return (
         entry.id[:ID_DIGITS],
         time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(entry.time_s, YEAR_3000_S))),
@@ -78,7 +78,7 @@ def _format_row(entry: LogEntry, convert: Callable[[float], float], *, measure: 
         "(guest)" if entry.is_guest else entry.invite,
         "" if entry.is_guest else entry.round,
         format_bytes(entry.num_bytes),
-        "" if entry.loss_change_nats is None else f"{convert(entry.loss_change_nats):+.3g}{mark}",
+        "" if entry.loss_change_nats is None else f"{loss_scale * entry.loss_change_nats:+.3g}{mark}",
         *([loss] if measure else []),
         "" if entry.state == "merged" else entry.state,
     )

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 
 from spikemesh.errors import InvalidData, SpikemeshError, StoreBusy, StoreError, TicketError, missing_packages
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.monitor.health import find_notices
+from spikemesh.run.pause import find_role_pause
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok, problem
 
@@ -18,7 +20,7 @@ def check_folder(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     checks = {
         "files": check_small_files,
         "keys": check_keys,
-        "membership": check_membership,
+        "health": check_health,
         "folder": check_store,
         "restore points": check_restore_points,
         "training": check_training_state,
@@ -36,7 +38,7 @@ def check_small_files(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Compare the small files with their backups."""
     from spikemesh.run.damage import find_damaged_files
 
-    paths = [] if run.is_running else [damage.peer for damage in find_damaged_files(run)]
+    paths = [] if run.is_running else [damage.fields["path"] for damage in find_damaged_files(run)]
     if paths:
         yield note("files", f"missing or damaged: {', '.join(paths)}", "The node repairs this when it starts.")
 
@@ -51,19 +53,16 @@ def check_keys(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     return iter(())
 
 
-def check_membership(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
-    """Report why the node cannot contribute updates. This only reads the statistics that it last saved."""
+def check_health(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
+    """Report why the node cannot contribute, and its other problems. This only reads the statistics that it saved."""
     statistics = run.read_statistics()
     if statistics is None:
         return
-    if statistics.role == "banned":
-        advice = (
-            f"If the admin gives you a new ticket, run `spikemesh config {run.path} --new-identity` before you use it."
-        )
-        yield note("membership", "the run's admin has banned this node", advice)
-    elif statistics.role in ("follower", "revoked") and run.read_config().train:
-        advice = f"Ask the run's admin for a ticket, and run `spikemesh join TICKET --folder {run.path}`."
-        yield note("membership", "this node has no active invite, so it cannot contribute", advice)
+    role_pause = find_role_pause(statistics.role, run.path)
+    if role_pause is not None and (statistics.role == "banned" or run.read_config().train):
+        yield note("membership", role_pause.text, role_pause.hint)
+    for notice in find_notices(statistics, is_running=run.is_running):
+        yield note("health", notice.text, notice.hint)
 
 
 def check_store(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
@@ -105,8 +104,8 @@ def check_restore_points(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
 def check_training_state(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Check the saved optimizer state, and the files of an attached worker."""
+    from spikemesh.diloco.attached_model import read_local_file, read_progress
     from spikemesh.diloco.rounds.saved_state import open_state
-    from spikemesh.run.attached_model import read_local_file, read_progress
 
     if run.is_running:
         return
@@ -122,10 +121,11 @@ def check_training_state(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
 def check_dataset(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Check that the node's dataset, if it has one, is usable and is the one that the node last trained on."""
+    from spikemesh.lm.loading import ARCHITECTURE
     from spikemesh.lm.worker import TrainingSetup, load_dataset
 
     config = run.read_config()
-    if config.train and config.data and not genesis.is_attached:
+    if config.train and config.data and genesis.architecture == ARCHITECTURE:
         setup = load_dataset(TrainingSetup(config=config, fingerprint=run.read_fingerprint(), is_data_explicit=False))
         yield ok("dataset", f"{setup.data} is usable")
 

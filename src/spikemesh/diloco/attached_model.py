@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 from msgspec import Meta
 
+from spikemesh.diloco.model_functions import ATTACHED
 from spikemesh.errors import InvalidData, ModelMismatch, StoreCorrupt
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import MergedWeights, read_initial_tensors
@@ -81,7 +82,7 @@ class ModelDescription:
 
     def check_matches(self, genesis: Genesis) -> None:
         """Raise `ModelMismatch`, naming the first difference, unless the run trains this model."""
-        if not genesis.is_attached:
+        if genesis.architecture != ATTACHED:
             raise ModelMismatch(
                 "this run trains one of spikemesh's own models.",
                 hint="Join it with `spikemesh join TICKET --folder FOLDER`.",

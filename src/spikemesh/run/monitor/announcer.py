@@ -1,0 +1,133 @@
+"""Turn changes in a running node's statistics into events: new problems, pauses and a periodic progress line."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from spikemesh.notices import Code, Notice
+from spikemesh.run.monitor.health import find_notices
+from spikemesh.run.monitor.statistics import NodeStatistics
+from spikemesh.swarm.roles import Role
+from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_duration, quote_path
+
+POLLS_PER_PROGRESS_UPDATE = 120
+"""The node calls `Announcer.poll` twice a second, so this gives one progress line per minute."""
+
+SUMMARIES = frozenset(
+    {
+        Code.BUCKET_UNREACHABLE,
+        Code.FILES_LOST,
+        Code.NO_PEERS_REACHABLE,
+        Code.PEERS_DIVERGED,
+        Code.RELAY_UNREACHABLE,
+        Code.UPDATE_NOT_MERGED,
+    }
+)
+"""The conditions that only sum up events which the node has already emitted. Announcing them would repeat those."""
+
+
+class Announcer:
+    """Compares successive statistics of the node in `folder`, and reports each change once.
+
+    Args:
+        last_role: The role that the node had when it last stopped, if it has run before.
+        uses_eval_data: Whether the node would validate guests on its dataset if it became a sealer.
+    """
+
+    def __init__(self, folder: Path, last_role: Role | None = None, *, uses_eval_data: bool = False) -> None:
+        self._folder = folder
+        self._role = last_role
+        self._uses_eval_data = uses_eval_data
+        self._topics: set[tuple[object, ...]] = set()
+        self._was_paused = False
+        self._retracted: tuple[str, ...] = ()
+        self._num_removed: int | None = None
+        self._num_polls = 0
+
+    def poll(self, stats: NodeStatistics) -> Iterator[Notice]:
+        """Yield an event for each change since the previous call."""
+        yield from self._poll_removals(stats)
+        yield from self._poll_role(stats)
+        yield from self._poll_conditions(stats)
+        self._num_polls += 1
+        if self._num_polls % POLLS_PER_PROGRESS_UPDATE == 0:
+            yield describe_progress(stats)
+
+    def _poll_removals(self, stats: NodeStatistics) -> Iterator[Notice]:
+        for update in stats.retracted_updates:
+            if update not in self._retracted:
+                text = f"the admin has retracted your update {update[:ID_DIGITS]}"
+                yield Notice.warning(Code.UPDATE_RETRACTED, text, id=update)
+        self._retracted = stats.retracted_updates
+
+        if self._num_removed is not None and stats.num_removed > self._num_removed:
+            yield Notice.warning(
+                Code.UPDATES_REMOVED,
+                f"the admin has removed updates from the model; {stats.num_removed} in all",
+                hint=f"List them with `spikemesh admin log {quote_path(self._folder)}`.",
+                num_removed=stats.num_removed,
+            )
+        self._num_removed = stats.num_removed
+
+    def _poll_role(self, stats: NodeStatistics) -> Iterator[Notice]:
+        if self._role == "sealer" and stats.role != "sealer":
+            yield Notice.warning(Code.SEALER_ROLE_LOST, "this node is no longer a sealer")
+        elif self._role not in (None, "sealer") and stats.role == "sealer":
+            needs_text = stats.sealing.validates_guests and self._uses_eval_data
+            hint = "If its dataset differs from the run's, give it text to validate guests on (--eval-data)."
+            yield Notice.warning(
+                Code.SEALER_ROLE_GAINED,
+                "the admin has named this node as a sealer. Keep it running, because the run relies on its sealers",
+                hint=hint if needs_text else "",
+                needs_text=needs_text,
+            )
+        self._role = stats.role
+
+    def _poll_conditions(self, stats: NodeStatistics) -> Iterator[Notice]:
+        notices = find_notices(stats)
+        pause = None if stats.worker is None else stats.worker.pause_reason
+        if pause is not None:
+            notices.append(pause)
+        for notice in notices:
+            if notice.topic not in self._topics and notice.code not in SUMMARIES:
+                yield notice
+        self._topics = {notice.topic for notice in notices}
+
+        if self._was_paused and pause is None:
+            yield Notice.info(Code.TRAINING_RESUMED, "training resumed")
+        self._was_paused = pause is not None
+
+
+def describe_progress(stats: NodeStatistics) -> Notice:
+    """Sum up training and traffic in one line. The field "parts" has its phrases, most important first."""
+    parts = list(_iter_progress_parts(stats))
+    return Notice.info(Code.PROGRESS_UPDATE, ", ".join(parts), parts=parts)
+
+
+def _iter_progress_parts(stats: NodeStatistics) -> Iterator[str]:
+    worker = stats.worker
+    if worker is not None:
+        if worker.pause_reason is not None:
+            yield worker.pause_reason.text
+        elif worker.state != "training":
+            yield worker.state
+        elif worker.num_rounds is None:
+            yield f"round {worker.round + 1}"
+        else:  # After its last round, a worker is still training until it has evaluated the model.
+            yield f"round {min(worker.round + 1, worker.num_rounds)} of {worker.num_rounds}"
+        if worker.state == "training" and worker.eta_s is not None:
+            yield f"{format_duration(worker.eta_s)} left"
+    if stats.exit_in_s is not None:
+        yield f"stopping in {format_duration(stats.exit_in_s)}"
+    if worker is not None:
+        if worker.loss is not None:
+            summary = f"loss {stats.loss_unit.format(worker.loss)}"
+            if worker.held_out_loss is not None:
+                summary += f" (held-out {stats.loss_unit.format_value(worker.held_out_loss)})"
+            yield summary
+        if worker.state == "training" and worker.tokens_per_s:
+            yield f"{worker.tokens_per_s:.0f} tokens/s"
+    yield format_count(stats.num_peers, "peer")
+    yield format_count(stats.num_updates, "update")
+    yield f"{format_bytes(stats.sent_bytes)} sent, {format_bytes(stats.received_bytes)} received"

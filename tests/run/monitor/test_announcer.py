@@ -1,0 +1,124 @@
+"""Tests for the problems and progress lines that a running node logs."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from spikemesh.lm.health import check_spike_rate
+from spikemesh.notices import Code, Notice
+from spikemesh.run.monitor.announcer import POLLS_PER_PROGRESS_UPDATE, Announcer, describe_progress
+from spikemesh.run.monitor.relay import PERIOD_S, RelayMonitor
+from spikemesh.run.monitor.statistics import WorkerStatistics
+from spikemesh.swarm.events import EventBus
+from spikemesh.swarm.transport.relays import Relays
+from spikemesh.ui.cli.render.node import CLEAR_LINE, StatusLine
+from tests.support.sim import VirtualClock, run_in_virtual_time
+from tests.ui.demo import statistics
+
+MISSING_FOLDER = Path("/nonexistent")
+
+
+def make_statistics(*, spike_rate: float = 0.2, **changes: object) -> Any:
+    """Return made-up statistics of a training node."""
+    worker = WorkerStatistics(
+        state="training",
+        round=11,
+        num_rounds=60,
+        num_tokens=1000,
+        tokens_per_s=512.0,
+        progress=0.2,
+        loss=2.1311,
+        held_out_loss=2.054,
+        eta_s=720.0,
+        notices=tuple(check_spike_rate({"spike_rate": spike_rate})),
+    )
+    fields = {"worker": worker, "num_records": 120, "num_updates": 120, "role": "member"}
+    return replace(statistics.make_statistics(), **fields | changes)
+
+
+def poll_codes(announcer: Announcer, *series: Any) -> list[list[Code]]:
+    return [[event.code for event in announcer.poll(stats)] for stats in series]
+
+
+def test_problem_is_announced_once_even_if_its_numbers_change_and_again_if_it_returns() -> None:
+    healthy = make_statistics()
+    bad = make_statistics(spike_rate=0.001, retracted_updates=("ab" * 32,), free_bytes=10)
+    worse = make_statistics(spike_rate=0.0, retracted_updates=("ab" * 32,), free_bytes=5)
+    codes = [Code.UPDATE_RETRACTED, Code.DISK_NEARLY_FULL, Code.NEURONS_SILENT]
+    assert poll_codes(Announcer(MISSING_FOLDER), healthy, bad, worse, healthy, bad) == [[], codes, [], [], codes]
+
+
+def test_summary_of_earlier_events_is_not_announced() -> None:
+    assert poll_codes(Announcer(MISSING_FOLDER), make_statistics(num_diverged=1, num_peers=0)) == [[]]
+
+
+def test_moderation_is_reported_once() -> None:
+    moderated = make_statistics(num_records=125, role="banned")
+    emitted = poll_codes(Announcer(MISSING_FOLDER), make_statistics(num_records=122), moderated, moderated)
+    assert emitted == [[], [Code.UPDATES_REMOVED, Code.NO_LONGER_MEMBER], []]
+
+
+def test_each_reason_for_a_pause_and_its_end_are_announced_once() -> None:
+    def pause(code: Code | None) -> Any:
+        stats = make_statistics()
+        return replace(stats, worker=replace(stats.worker, pause_reason=code and Notice.warning(code, "paused")))
+
+    reasons = [Code.PAUSED_ON_REQUEST, Code.PAUSED_ON_REQUEST, Code.PAUSED_WHILE_BUSY, None, None]
+    emitted = poll_codes(Announcer(MISSING_FOLDER), *map(pause, reasons))
+    assert emitted == [[Code.PAUSED_ON_REQUEST], [], [Code.PAUSED_WHILE_BUSY], [Code.TRAINING_RESUMED], []]
+
+
+def test_progress_update_once_a_minute() -> None:
+    announcer = Announcer(MISSING_FOLDER)
+    emitted = [event for _ in range(3 * POLLS_PER_PROGRESS_UPDATE) for event in announcer.poll(make_statistics())]
+    assert [event.code for event in emitted] == [Code.PROGRESS_UPDATE] * 3
+
+
+def test_progress_has_the_loss_in_its_unit_and_the_time_limit_and_never_passes_the_last_round() -> None:
+    stats = make_statistics(exit_in_s=5400.0)
+    text = describe_progress(replace(stats, worker=replace(stats.worker, round=60))).text
+    assert "60 of 60" in text and "1 h 30 min" in text and "3.075 bpb" in text and "2.963" in text
+
+
+def test_status_line_fits_the_terminal_and_stays_last() -> None:
+    output = list[str]()
+    line = StatusLine(output.append, lambda: 20)
+    line.show(("round 12 of 60", "much too long for this", "3 p"))
+    line.print("hello")
+    line.show(())
+    assert output == [f"{CLEAR_LINE}round 12 of 60, 3 p", f"{CLEAR_LINE}hello\nround 12 of 60, 3 p", CLEAR_LINE]
+
+
+@pytest.mark.parametrize("is_public", [False, True])
+def test_relay_outage_and_recovery_are_reported_once(is_public: bool) -> None:
+    """Unreachable public relays are no outage until the node is cut off, because a run may be offline on purpose."""
+
+    async def scenario() -> None:
+        clock = VirtualClock()
+        emitted = list[Code]()
+        is_reachable = False
+        is_cut_off = False
+
+        async def wait_for_relay(*, timeout_s: float) -> bool:
+            return is_reachable
+
+        events = EventBus(clock, lambda event: emitted.append(event.code))
+        relays = Relays(("http://relay/",), is_public)
+        monitor = RelayMonitor(relays, wait_for_relay, lambda: is_cut_off, clock, events)
+        task = asyncio.ensure_future(monitor.run())
+        await clock.sleep(4 * PERIOD_S)
+        assert bool(emitted) == bool(monitor.unreachable) == (not is_public)
+        is_cut_off = True
+        await clock.sleep(4 * PERIOD_S)
+        assert emitted == [Code.RELAY_UNREACHABLE] and monitor.unreachable
+        is_reachable = True
+        await clock.sleep(4 * PERIOD_S)
+        assert emitted[1:] == [Code.RELAY_RECONNECTED] and not monitor.unreachable
+        task.cancel()
+
+    run_in_virtual_time(scenario())
