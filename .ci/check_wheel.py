@@ -209,7 +209,6 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         os.environ["SPIKEMESH_PUBLIC_RELAYS"] = "none"
         os.environ["SPIKEMESH_ADMIN_KEYS"] = f"{folder}/admin-keys"
-        os.environ["XDG_CACHE_HOME"] = f"{folder}/cache"
         for check in checks:
             check()
             print(f"{check.__name__}: passed", flush=True)

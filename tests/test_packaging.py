@@ -17,7 +17,6 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from spikemesh.kernels import native
 from spikemesh.lm.model import ModelConfig, SpikingLM
 from spikemesh.ui.cli import SUBCOMMANDS
@@ -103,11 +102,6 @@ def run(*command: str | Path) -> subprocess.CompletedProcess[str]:
     unset = ("PYTHONPATH", "PYTHONDONTWRITEBYTECODE")  # Each command would otherwise compile the bare package again.
     environment = {name: value for name, value in os.environ.items() if name not in unset}
     return subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, env=environment)
-
-
-@pytest.fixture(autouse=True)
-def isolated_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(CACHE_VARIABLE, str(tmp_path / "cache"))
 
 
 @pytest.fixture

@@ -55,12 +55,11 @@ def run_script(python: Path, action: str, folder: Path) -> str:
 
 
 def merge_all(folder: Path) -> None:
-    environment_variables = {**os.environ, "SPIKEMESH_CACHE": str(folder / "c")}
     for case, outputs in MERGES.items():
         for output, options in outputs.items():
             inputs = output.split("-")[0]
             command = [sys.executable, "-m", "spikemesh", "merge", *inputs, "-o", f"out-{output}", *options]
-            subprocess.run(command, check=True, stdout=sys.stderr, env=environment_variables, cwd=folder / case)
+            subprocess.run(command, check=True, stdout=sys.stderr, cwd=folder / case)
 
 
 def main() -> int:

@@ -15,7 +15,6 @@ files. The benchmark takes two minutes on one core.
 from __future__ import annotations
 
 import argparse
-import os
 import tempfile
 import time
 from collections.abc import Sequence
@@ -238,7 +237,6 @@ def report_rates(workspace: Workspace, pair: Pair) -> None:
 
 def measure(report: Report, folder: Path) -> None:
     """Run both scenarios, with scratch files in `folder`."""
-    os.environ.setdefault("SPIKEMESH_CACHE", str(folder / "cache"))
     workspace = Workspace(folder, report)
     start_s = time.process_time()
     forks = train_checkpoints(workspace)

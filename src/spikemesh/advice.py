@@ -73,7 +73,7 @@ class Task(Enum):
         self.command = command
 
 
-IRREGULAR_FLAGS = {"buckets": "--bucket", "search_dirs": "--search-dir", "shard_bytes": "--shard-size"}
+IRREGULAR_FLAGS = {"buckets": "--bucket", "shard_bytes": "--shard-size", "sources": "--source"}
 """The flags that differ from the option's name in Python by more than the dashes."""
 
 NODE_OPTIONS = frozenset({"eval_data", "hours", "keep_gb", "relay", "restore_gb"})

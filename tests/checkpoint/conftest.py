@@ -9,17 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.checkpoint.file_index import CACHE_VARIABLE
-
 MEMORY = Path("/dev/shm")
 
 
 @contextmanager
 def temp_folder() -> Iterator[Path]:
-    """Create a temporary folder (in RAM if possible) with its own file index cache."""
+    """Create a temporary folder (in RAM if possible)."""
     memory = MEMORY if MEMORY.is_dir() else None
-    with tempfile.TemporaryDirectory(dir=memory) as name, pytest.MonkeyPatch.context() as patch:
-        patch.setenv(CACHE_VARIABLE, f"{name}/cache")
+    with tempfile.TemporaryDirectory(dir=memory) as name:
         yield Path(name)
 
 

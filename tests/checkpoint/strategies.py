@@ -144,6 +144,10 @@ def trees(draw: st.DrawFn, sources: Sequence[int], *, weighted: bool) -> Tree:
             return parts[0]
 
 
+def list_leaves(tree: Tree) -> list[int]:
+    return [tree] if isinstance(tree, int) else [leaf for part, _ in tree for leaf in list_leaves(part)]
+
+
 def compute_source_weights(tree: Tree, *, method: str, weight_per_source: bool) -> dict[int, Fraction]:
     """Compute each source's final weight. A subtree's weight is split, applied per source, or multiplied in a sum."""
     if isinstance(tree, int):
@@ -181,7 +185,7 @@ class Workspace:
             "method": self.case.method,
             "dtype": self.case.dtype,
             "weights": weights,
-            "disjoint": True,
+            "keep_unmatched": True,
         }
         return merge(list(paths), **arguments | overrides)
 
@@ -191,7 +195,8 @@ class Workspace:
     def merge_tree(self, tree: Tree, weighted: bool, **overrides: Any) -> MergeReport:
         assert not isinstance(tree, int)
         paths = [self.merge_subtree(part, weighted, **overrides) for part, _ in tree]
-        return self.merge(paths, [weight for _, weight in tree] if weighted else None, **overrides)
+        sources = [self.inputs[i] for part, _ in tree if not isinstance(part, int) for i in list_leaves(part)]
+        return self.merge(paths, [weight for _, weight in tree] if weighted else None, sources=sources, **overrides)
 
     def merge_subtree(self, part: Tree, weighted: bool, **overrides: Any) -> Path:
         if isinstance(part, int):

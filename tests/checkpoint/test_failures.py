@@ -238,7 +238,7 @@ def test_invalid_output_paths_are_rejected(folder: Path, out: str, message: str)
         merge([a], out=folder / out, force=True)
     with pytest.raises(CheckpointError, match="not a valid output name"):
         merge([a], out=".", force=True)
-    assert sorted(path.name for path in folder.iterdir()) in (["a.safetensors"], ["a.safetensors", "cache"])
+    assert sorted(path.name for path in folder.iterdir()) == ["a.safetensors"]
 
 
 @pytest.mark.parametrize("make", ["sub-folder", "code.py", "notes.txt"])
@@ -302,8 +302,8 @@ def test_merged_input_can_be_extended_in_place_but_its_sources_are_kept(folder: 
     a, b, c = write(folder, a={"w": f32(1)}, b={"w": f32(3)}, c={"w": f32(5)})
     merge([a, b], out=(out := folder / "out.safetensors"))
     with pytest.raises(CheckpointError, match=r"would destroy the input .*a\.safetensors"):
-        merge([out, c], out=a, force=True)
-    merge([out, c], out=out, force=True)
+        merge([out, c], sources=[a, b], out=a, force=True)
+    merge([out, c], sources=[a, b], out=out, force=True)
     assert values(read_safetensors(out)["w"]) == [3] and inspect(out).unchanged
 
 
@@ -333,7 +333,7 @@ def test_full_disk_keeps_the_old_output(disk: Path, folder: Path, monkeypatch: p
     merge(paths[:1], out=disk / out)
     before = inspect(disk / out).content_hash
     with pytest.raises(StoreFull, match="No space left while writing"):
-        merge(paths, out=disk / out, force=True, disjoint=True)
+        merge(paths, out=disk / out, force=True, keep_unmatched=True)
     assert inspect(disk / out).content_hash == before
     assert not list_leftovers(disk)
 
@@ -373,7 +373,7 @@ class FaultInjector:
             is_reading = (call == "os.open" and not args[1] & (os.O_CREAT | os.O_WRONLY)) or (
                 call == "Path.open" and not {"x", "w"} & set("".join(args[1:2]))
             )
-            if "cache" in str(args[0]) or is_reading:
+            if is_reading:
                 return real(*args, **kwargs)
             self.count += 1
             if self.count == self.number:
@@ -568,7 +568,11 @@ def test_source_modified_during_merge_is_detected(folder: Path) -> None:
 
     with pytest.raises(InvalidData, match=r"b\.safetensors has changed: expected content hash .*, but read "):
         merge(
-            [folder / "ab.safetensors", c], out=folder / "out.safetensors", num_threads=1, progress=MidMergeHook(change)
+            [folder / "ab.safetensors", c],
+            sources=[a, b],
+            out=folder / "out.safetensors",
+            num_threads=1,
+            progress=MidMergeHook(change),
         )
     assert not (folder / "out.safetensors").exists() and not list_leftovers(folder)
 

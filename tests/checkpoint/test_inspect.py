@@ -12,7 +12,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spikemesh.checkpoint import InspectReport, TensorReport, inspect, merge
-from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
 from spikemesh.kernels import ALL_DTYPES
 from tests.checkpoint import reference
@@ -84,7 +83,7 @@ def test_totals_over_tiles_and_threads(folder: Path) -> None:
     assert report.density == report.num_nonzero / report.num_elements
     assert [tensor.name for tensor in report.tensors] == ["e", "n", "w"]
     assert (report.tensors[2].smallest, report.tensors[2].largest) == (-5, 9)
-    assert report.recipe is None and not report.unchanged and report.source_paths == {}
+    assert report.recipe is None and not report.unchanged
 
 
 def test_non_tensor_entries_are_reported(folder: Path) -> None:
@@ -98,17 +97,13 @@ def write_merge(folder: Path) -> tuple[Path, list[Path]]:
     return merge(paths, out=folder / "out.safetensors", weights=[1, 3], dtype="bf16").out, paths
 
 
-def test_sources_of_merged_file_are_reported(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sources_of_merged_file_are_reported(folder: Path) -> None:
     out, paths = write_merge(folder)
     report = inspect(out)
     assert report.recipe is not None and report.unchanged
     assert (report.recipe.method, report.recipe.dtype) == ("active-mean", "bf16")
-    weights = {report.source_paths[source.content_hash]: source.weight for source in report.recipe.sources}
-    assert weights == {paths[0]: 1, paths[1]: 3}
-    paths[0].unlink()
-    assert set(inspect(out).source_paths.values()) == {None, paths[1]}
-    monkeypatch.setenv(CACHE_VARIABLE, str(folder / "empty"))
-    assert set(inspect(out).source_paths.values()) == {None}
+    weights = {source.content_hash: source.weight for source in report.sources}
+    assert weights == {inspect(paths[0]).content_hash: 1, inspect(paths[1]).content_hash: 3}
 
 
 def test_modified_merge_is_detected(folder: Path) -> None:

@@ -1,4 +1,4 @@
-"""Regression tests for real-world checkpoints: wrapped names, integer buffers, mixed dtypes, NaNs and tied heads."""
+"""Regression tests for real-world checkpoints: integer buffers, mixed dtypes, NaNs and tied heads."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from spikemesh.checkpoint import MergeReport, inspect, merge, replay, verify
+from spikemesh.checkpoint import MergeReport, inspect, merge, verify
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.kernels import ALL_DTYPES
 from tests.checkpoint import reference
@@ -18,7 +18,6 @@ from tests.checkpoint.files import (
     f32,
     i64,
     read_safetensors,
-    to_torch_tensors,
     values,
     write_safetensors,
     write_torch,
@@ -48,122 +47,10 @@ def merge_and_verify(folder: Path, inputs: list[Path], **options: object) -> tup
     return report, read_safetensors(out)
 
 
-# ---- names -----------------------------------------------------------------------------------------------------------
+# ---- empty and unrelated files ---------------------------------------------------------------------------------------
 
 LAYER = {"fc.weight": f32(1, 1), "fc.bias": f32(1)}
 TRIPLE = {"fc.weight": f32(3, 3), "fc.bias": f32(3)}
-
-
-def add_prefix(prefix: str, tensors: Tensors) -> dict[str, Raw]:
-    return {prefix + name: raw for name, raw in tensors.items()}
-
-
-@pytest.mark.parametrize("prefix", ["module.", "_orig_mod.", "module._orig_mod.", "state_dict.", "model.", "net."])
-def test_wrapper_prefix_is_removed_and_reported(folder: Path, prefix: str) -> None:
-    paths = write(folder, plain=LAYER, wrapped=add_prefix(prefix, TRIPLE))
-    report, result = merge_and_verify(folder, paths)
-    assert {name: values(raw) for name, raw in result.items()} == {"fc.weight": [2, 2], "fc.bias": [2]}
-    assert [(path, r.old, r.new) for path, r in report.renamed.items()] == [(str(paths[1]), prefix, "")]
-    assert not report.partial_tensors
-
-
-def test_state_dict_nested_in_training_checkpoint_is_matched(folder: Path) -> None:
-    plain = write_torch(folder / "plain.pt", dict(zip(LAYER, to_torch_tensors(LAYER)["fc"].values(), strict=True)))  # type: ignore[attr-defined]
-    nested = write_torch(
-        folder / "nested.pt",
-        {
-            "net": dict(zip(TRIPLE, to_torch_tensors(TRIPLE)["fc"].values(), strict=True)),  # type: ignore[attr-defined]
-            "optimizer": {"m": to_torch_tensors({"x": f32(5)})["x"], "v": to_torch_tensors({"x": f32(5)})["x"]},
-            "epoch": 4,
-        },
-    )
-    report, result = merge_and_verify(folder, [plain, nested])
-    assert values(result["fc.weight"]) == [2, 2]
-    assert set(report.partial_tensors) == {"optimizer.m", "optimizer.v"}
-    assert report.ignored == {str(nested): {"epoch": "not a tensor"}}
-
-
-def test_compiled_submodule_is_matched(folder: Path) -> None:
-    inside = {"fc._orig_mod.weight": f32(3, 3), "fc._orig_mod.bias": f32(3)}
-    report, result = merge_and_verify(folder, write(folder, plain=LAYER, compiled=inside))
-    assert values(result["fc.weight"]) == [2, 2] and not report.partial_tensors
-
-
-def test_model_prefix_is_kept_if_it_belongs_to_the_model(folder: Path) -> None:
-    """Here `model.` belongs to the model, so the output keeps it and loads like the model with the head."""
-    whole = {"model.a.weight": f32(1), "model.b.weight": f32(1), "lm_head.weight": f32(9)}
-    _, result = merge_and_verify(folder, write(folder, whole=whole, body={"a.weight": f32(3), "b.weight": f32(3)}))
-    assert {name: values(raw) for name, raw in result.items()} == {
-        "model.a.weight": [2],
-        "model.b.weight": [2],
-        "lm_head.weight": [9],
-    }
-
-
-def test_identical_names_are_not_renamed(folder: Path) -> None:
-    _, result = merge_and_verify(folder, write(folder, a=add_prefix("module.", LAYER), b=add_prefix("module.", TRIPLE)))
-    assert sorted(result) == ["module.fc.bias", "module.fc.weight"]
-
-
-def test_backbone_gets_the_prefix_of_the_model_with_a_head(folder: Path) -> None:
-    """Any unambiguous prefix, such as `bert.`, is added, so the output loads like the model with the head."""
-    with_head = {**add_prefix("bert.", TRIPLE), "classifier.weight": f32(9)}
-    paths = write(folder, a=LAYER, b={"fc.weight": f32(5, 5), "fc.bias": f32(5)}, headed=with_head)
-    report, result = merge_and_verify(folder, paths)
-    assert {name: values(raw) for name, raw in result.items()} == {
-        "bert.fc.weight": [3, 3],
-        "bert.fc.bias": [3],
-        "classifier.weight": [9],
-    }
-    assert {(path, r.old, r.new) for path, r in report.renamed.items()} == {(str(p), "", "bert.") for p in paths[:2]}
-    assert set(report.partial_tensors) == {"classifier.weight"}
-    _, result = merge_and_verify(folder, paths[:1], base=paths[2])
-    assert values(result["bert.fc.weight"]) == [1, 1]
-
-
-def test_legacy_suffixes_are_updated(folder: Path) -> None:
-    """Names from early BERT files and from `weight_norm` before PyTorch 2.0 match their current equivalents."""
-    old = {"a.LayerNorm.gamma": f32(1), "a.LayerNorm.beta": f32(2), "b.weight_g": f32(3), "c.LayerNorm.gamma": f32(7)}
-    new = {"a.LayerNorm.weight": f32(3), "a.LayerNorm.bias": f32(4), "b.parametrizations.weight.original0": f32(5)}
-    paths = write(folder, old=old, new=new)
-    report, result = merge_and_verify(folder, paths)
-    assert {name: values(raw) for name, raw in result.items()} == {
-        **dict(zip(new, ([2], [3], [4]), strict=True)),
-        "c.LayerNorm.weight": [7],
-    }
-    (renaming,) = report.renamed.values()
-    assert (".LayerNorm.gamma", ".LayerNorm.weight") in renaming.suffixes and len(renaming.suffixes) == 3
-    _, result = merge_and_verify(folder, paths[:1], base=paths[1])
-    assert values(result["a.LayerNorm.weight"]) == [1]
-    _, result = merge_and_verify(folder, [paths[0], *write(folder, older=old)])
-    assert result.keys() == old.keys()
-
-
-def test_disjoint_inputs_are_rejected_with_a_prefix_hint(folder: Path) -> None:
-    twice = {**add_prefix("first.", LAYER), **add_prefix("second.", LAYER)}
-    a, b, c = write(folder, a=LAYER, b=TRIPLE, c=twice)
-    with pytest.raises(
-        CheckpointError, match=r"c\.safe.* shares no tensor names .*first\.fc\.bias.*extra prefix 'first\.'"
-    ):
-        merge([a, b, c], out=folder / "out.safetensors")
-    report = merge([a, c], out=folder / "out.safetensors", disjoint=True)
-    assert len(report.partial_tensors) == 6
-    assert verify(report.out, []).differences == ()  # type: ignore[arg-type]
-
-
-def test_excluded_tensors_do_not_count_as_shared(folder: Path) -> None:
-    """The models share only the name of their incompatible heads, so excluding it leaves nothing to merge."""
-    a, b = write(folder, a={"bert.w": f32(1), "head": f32(1)}, b={"distil.v": f32(1), "head": f32(1, 2)})
-    with pytest.raises(CheckpointError, match=r"exclude=\['PATTERN'\]"):
-        merge([a, b], out=folder / "out.safetensors")
-    with pytest.raises(CheckpointError, match="shares no tensor names"):
-        merge([a, b], out=folder / "out.safetensors", exclude=["head"])
-
-
-def test_counters_do_not_count_as_shared(folder: Path) -> None:
-    a, b = write(folder, a={"w": f32(1), "step": i64(3)}, b={"v": f32(1), "step": i64(3)})
-    with pytest.raises(CheckpointError, match="shares no tensor names"):
-        merge([a, b], out=folder / "out.safetensors")
 
 
 def test_empty_input_is_rejected(folder: Path) -> None:
@@ -174,17 +61,10 @@ def test_empty_input_is_rejected(folder: Path) -> None:
 # ---- a base ----------------------------------------------------------------------------------------------------------
 
 
-def test_prefixed_base_is_matched(folder: Path) -> None:
-    base, *inputs = write(folder, base={"model.w": f32(1, 2, 3, 4)}, a={"w": f32(1, 2, 3, 8)}, b={"w": f32(1, 6, 3, 4)})
-    report, result = merge_and_verify(folder, inputs, base=base)
-    assert values(result["w"]) == [1, 6, 3, 8]
-    assert report.renamed[str(base)].old == "model."
-
-
 def test_unrelated_base_or_mask_is_rejected(folder: Path) -> None:
     a, b, other = write(folder, a=LAYER, b=TRIPLE, other={"conv.kernel": f32(1)})
     for option in ("base", "mask_from"):
-        with pytest.raises(CheckpointError, match=r"other\.safetensors shares no tensor names with the inputs"):
+        with pytest.raises(CheckpointError, match=r"other\.safetensors has .conv\.kernel"):
             merge([a, b], out=folder / "out.safetensors", **{option: other})  # type: ignore[arg-type]
 
 
@@ -288,7 +168,7 @@ def test_take_copies_tensors_from_one_input(folder: Path) -> None:
 def test_take_from_merged_input_copies_its_merged_values(folder: Path) -> None:
     a, b, c = write(folder, a={"e": f32(1), "w": f32(1)}, b={"e": f32(3), "w": f32(3)}, c={"e": f32(9), "w": f32(8)})
     ab = merge([a, b], out=folder / "ab.safetensors").out
-    report = merge([ab, c], out=folder / "out.safetensors", take=["e=ab"])
+    report = merge([ab, c], sources=[a, b], out=folder / "out.safetensors", take=["e=ab"])
     result = read_safetensors(report.out)
     assert values(result["e"]) == [2] and values(result["w"]) == [4]
     assert verify(report.out, [a, b, c]).differences == ()
@@ -300,18 +180,18 @@ def test_input_that_would_contribute_nothing_is_rejected(folder: Path, options: 
     with pytest.raises(CheckpointError, match=r"b\.safetensors would not contribute to the output"):
         merge([a, b], out=folder / "out.safetensors", base=base, **options)  # type: ignore[arg-type]
     ab = merge([a, b], out=folder / "ab.safetensors").out
-    merge([ab, a], out=folder / "out.safetensors", exclude=["w"])  # Both direct inputs still contribute.
+    merge([ab, a], sources=[b], out=folder / "out.safetensors", exclude=["w"])  # Both direct inputs still contribute.
 
 
 def test_exclude_is_inherited_by_later_merges(folder: Path) -> None:
     a, b, c = write(folder, **{n: {"w": f32(i), "s": f32(i)} for i, n in enumerate("abc", 1)})
     ab = merge([a, b], out=folder / "ab.safetensors", exclude=["s"]).out
-    grouped = merge([ab, c], out=folder / "abc.safetensors").out
+    grouped = merge([ab, c], sources=[a, b], out=folder / "abc.safetensors").out
     assert grouped.read_bytes() == merge([a, b, c], out=folder / "flat.safetensors", exclude=["s"]).out.read_bytes()
     other = merge([b, c], out=folder / "bc.safetensors").out
     with pytest.raises(CheckpointError, match="one uses exclude"):
-        merge([ab, other], out=folder / "out.safetensors")
-    merge([ab, other], out=folder / "out.safetensors", exclude=["s"])
+        merge([ab, other], sources=[a, b, c], out=folder / "out.safetensors")
+    merge([ab, other], sources=[a, b, c], out=folder / "out.safetensors", exclude=["s"])
 
 
 def test_dare_is_rejected_with_a_reason() -> None:
@@ -422,7 +302,7 @@ def test_mixing_tied_and_untied_heads_is_rejected(folder: Path) -> None:
     merge_and_verify(folder, [a, b], take=["lm_head.weight=a"])
 
 
-def test_verify_and_replay_do_not_depend_on_the_tying_of_the_base(folder: Path) -> None:
+def test_verify_does_not_depend_on_the_tying_of_the_base(folder: Path) -> None:
     embedding = {"model.embed_tokens.weight": f32(1, 2, shape=(2, 1))}
     (tuned,) = write(folder, tuned=embedding | {"lm_head.weight": f32(5, 6, shape=(2, 1))})
     (folder / "base").mkdir()
@@ -433,7 +313,6 @@ def test_verify_and_replay_do_not_depend_on_the_tying_of_the_base(folder: Path) 
     with pytest.raises(CheckpointError, match="seems to be tied"):
         merge([tuned], base=base, out=folder / "new.safetensors")
     assert verify(report.out, [tuned], base=base).differences == ()
-    assert replay(report.recipe, out=folder / "replayed.safetensors").checksum == report.checksum
 
 
 # ---- in memory -------------------------------------------------------------------------------------------------------

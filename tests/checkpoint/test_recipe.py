@@ -13,7 +13,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spikemesh.checkpoint import MergeRecipe, MergeReport, merge
-from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from spikemesh.checkpoint.plan.weights import fit_weights, to_fraction, to_integer_weights
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY, DTYPES, METADATA_KEY, Source, parse_weight, read_recipe
 from spikemesh.errors import CheckpointError, InvalidData
@@ -27,6 +26,7 @@ A, B, C = (f"{digit}" * 64 for digit in "abc")
 
 content_hashes = st.sampled_from([A, B, C, "0" * 64])
 source_sets = st.frozensets(st.builds(Source, content_hashes, st.sampled_from(WEIGHTS)), max_size=6)
+prefixes = st.sampled_from([(), ("a.",), ("b.",), ("a.", "b.")])
 
 
 @st.composite
@@ -38,7 +38,7 @@ def compatible_recipes(draw: st.DrawFn, size: int) -> list[MergeRecipe]:
         "base": draw(st.none() | content_hashes),
         "mask": draw(st.none() | content_hashes),
     }
-    return [MergeRecipe(sources=draw(source_sets), **settings) for _ in range(size)]
+    return [MergeRecipe(sources=draw(source_sets), strip_prefix=draw(prefixes), **settings) for _ in range(size)]
 
 
 @given(compatible_recipes(3))
@@ -237,7 +237,7 @@ def get_weights(report: MergeReport) -> dict[str, Fraction]:
 def test_weight_of_merged_input_is_split_among_sources(three_inputs: list[Path], folder: Path) -> None:
     a, b, c = three_inputs
     ab = merge([a, b], out=folder / "ab.safetensors", weights=["0.5", "0.3"]).out
-    grouped = merge([ab, c], out=folder / "1.safetensors", weights=["0.8", "0.2"])
+    grouped = merge([ab, c], sources=[a, b], out=folder / "1.safetensors", weights=["0.8", "0.2"])
     flat = merge(three_inputs, out=folder / "2.safetensors", weights=["0.5", "0.3", "0.2"])
     assert grouped.out.read_bytes() == flat.out.read_bytes()
     assert get_weights(flat) == {"a": 5, "b": 3, "c": 2}
@@ -248,7 +248,7 @@ def test_weight_of_merged_input_is_split_among_sources(three_inputs: list[Path],
 def test_weight_per_source_applies_weight_to_each_source(three_inputs: list[Path], folder: Path) -> None:
     a, b, c = three_inputs
     ab = merge([a, b], out=folder / "ab.safetensors", weights=["0.5", "0.3"]).out
-    grouped = merge([ab, c], out=folder / "1.safetensors", weights=[4, 2], weight_per_source=True)
+    grouped = merge([ab, c], sources=[a, b], out=folder / "1.safetensors", weights=[4, 2], weight_per_source=True)
     assert get_weights(grouped) == {"a": 5, "b": 3, "c": 2}
 
 
@@ -261,19 +261,20 @@ def test_equal_weights_give_midpoint_of_merged_and_plain_input(folder: Path) -> 
     assert plain.read_bytes() == weighted.read_bytes()
     for merged in (plain, weighted):
         for order in ([merged, c], [c, merged]):
-            report = merge(order, out=folder / "out.safetensors", weights=[0.5, 0.5], force=True)
+            report = merge(order, sources=[a, b], out=folder / "out.safetensors", weights=[0.5, 0.5], force=True)
             assert values(read_safetensors(report.out)["w"]) == [11]
-        assert values(read_safetensors(merge([merged, c], out=folder / "o.safetensors", force=True).out)["w"]) == [9]
-    nine = merge([plain, c], out=folder / "out.safetensors", weights=[9, 1], force=True)
+        assert merge([merged, c], sources=[a, b], out=None).tensors["w"] == 9
+    nine = merge([plain, c], sources=[a, b], out=folder / "out.safetensors", weights=[9, 1], force=True)
     assert values(read_safetensors(nine.out)["w"]) == [float(np.float32(6.2))]
-    assert merge([plain, weighted], out=folder / "out.safetensors", force=True).out.read_bytes() == plain.read_bytes()
+    both = merge([plain, weighted], sources=[a, b], out=folder / "out.safetensors", force=True)
+    assert both.out.read_bytes() == plain.read_bytes()
 
 
 def test_unweighted_merged_input_counts_once_per_source(three_inputs: list[Path], folder: Path) -> None:
     a, b, c = three_inputs
     ab = merge([a, b], out=folder / "ab.safetensors", weights=[3, 1]).out
-    assert get_weights(merge([ab, c], out=folder / "1.safetensors")) == {"a": 3, "b": 1, "c": 2}
-    assert get_weights(merge([ab], out=folder / "2.safetensors")) == {"a": 3, "b": 1}
+    assert get_weights(merge([ab, c], sources=[a, b], out=folder / "1.safetensors")) == {"a": 3, "b": 1, "c": 2}
+    assert get_weights(merge([ab], sources=[a, b], out=folder / "2.safetensors")) == {"a": 3, "b": 1}
 
 
 def test_explicit_weights_of_duplicates_add_up(three_inputs: list[Path], folder: Path) -> None:
@@ -283,7 +284,7 @@ def test_explicit_weights_of_duplicates_add_up(three_inputs: list[Path], folder:
     report = merge([a, copy, b], out=folder / "1.safetensors", weights=[1, 2, 3])
     assert get_weights(report) == {"a": 1, "b": 1}
     assert report.copies == {str(copy): str(a)}
-    assert get_weights(merge([ab, a], out=folder / "2.safetensors", weights=[1, 1])) == {"a": 3, "b": 1}
+    assert get_weights(merge([ab, a], sources=[b], out=folder / "2.safetensors", weights=[1, 1])) == {"a": 3, "b": 1}
     for weights, expected in (([0.1, 1], "11/10"), (None, "1")):
         report = merge([a, copy], out=folder / "3.safetensors", weights=weights, method="sum", force=True)
         assert get_weights(report) == {"a": Fraction(expected)}
@@ -297,7 +298,7 @@ def test_remerging_is_idempotent(three_inputs: list[Path], folder: Path) -> None
         [original.out, *three_inputs],
         [three_inputs[2], original.out],
     ):
-        out = merge(inputs, out=folder / "2.safetensors", force=True).out
+        out = merge(inputs, sources=three_inputs, out=folder / "2.safetensors", force=True).out
         assert out.read_bytes() == original.out.read_bytes()
 
 
@@ -307,8 +308,8 @@ def test_merge_rejects_conflicting_source_weights(three_inputs: list[Path], fold
     with pytest.raises(
         CheckpointError, match=r"a\.safetensors occurs twice, .* conflicting weights .* a weight for every input"
     ):
-        merge([folder / "ab.safetensors", a], out=folder / "out.safetensors")
-    merge([folder / "ab.safetensors", a], out=folder / "out.safetensors", weights=[3, 1])
+        merge([folder / "ab.safetensors", a], sources=[b], out=folder / "out.safetensors")
+    merge([folder / "ab.safetensors", a], sources=[b], out=folder / "out.safetensors", weights=[3, 1])
 
 
 def test_merge_rejects_inputs_merged_with_different_methods(three_inputs: list[Path], folder: Path) -> None:
@@ -326,48 +327,48 @@ def test_merge_rejects_inputs_merged_with_different_methods(three_inputs: list[P
     assert set(unexpanded.sources.values()) == set(pair)
 
 
-def test_base_and_mask_are_found_in_file_index(three_inputs: list[Path], folder: Path) -> None:
+def test_base_and_mask_must_be_passed_again(three_inputs: list[Path], folder: Path) -> None:
+    a, b, c = three_inputs
     base = write_safetensors(folder / "base.safetensors", {"w": f32(1, 1, 1, 1)})
     mask = write_safetensors(folder / "mask.safetensors", {"w": f32(0, 0, 0, 1)})
-    extras = {"base": base, "mask_from": mask}
-    flat = merge(three_inputs, out=folder / "flat.safetensors", **extras)
-    merge(three_inputs[:2], out=folder / "ab.safetensors", **extras)
-    grouped = merge([folder / "ab.safetensors", three_inputs[2]], out=folder / "grouped.safetensors")
+    flat = merge(three_inputs, out=folder / "flat.safetensors", base=base, mask_from=mask)
+    ab = merge([a, b], out=folder / "ab.safetensors", base=base, mask_from=mask).out
+    grouped = merge([ab, c], sources=[a, b], out=folder / "grouped.safetensors", base=base, mask_from=mask)
     assert grouped.out.read_bytes() == flat.out.read_bytes()
-    base.write_bytes(base.read_bytes())  # same content, but the file index entry is now outdated
-    with pytest.raises(CheckpointError, match=rf"the base .*content hash {flat.recipe.base}\)\. Pass .*\(base="):
-        merge([folder / "ab.safetensors", three_inputs[2]], out=folder / "grouped.safetensors", force=True)
-    merge([folder / "ab.safetensors", three_inputs[2]], out=folder / "grouped.safetensors", force=True, base=base)
-    assert grouped.out.read_bytes() == flat.out.read_bytes()
+    with pytest.raises(CheckpointError, match=f"{flat.recipe.base[:16]}.*base="):
+        merge([ab, c], sources=[a, b], out=None, mask_from=mask)
+    with pytest.raises(CheckpointError, match=f"{flat.recipe.mask[:16]}.*mask_from="):
+        merge([ab, c], sources=[a, b], out=None, base=base)
     with pytest.raises(CheckpointError, match=r"one uses base .* the same base"):
-        merge([folder / "ab.safetensors", three_inputs[2]], out=folder / "out.safetensors", base=mask, mask_from=mask)
+        merge([ab, c], sources=[a, b], out=None, base=mask, mask_from=mask)
 
 
-def test_missing_sources_are_reported(three_inputs: list[Path], folder: Path) -> None:
+def test_missing_sources_are_named(three_inputs: list[Path], folder: Path) -> None:
     a, b, c = three_inputs
-    original = merge([a, b], out=folder / "ab.safetensors")
-    moved = a.rename(folder / "moved.safetensors")
-    content = next(content for content, path in original.sources.items() if path == a)
+    ab = merge([a, b], out=folder / "ab.safetensors")
+    hashes = {path: content_hash for content_hash, path in ab.sources.items()}
     with pytest.raises(
-        CheckpointError,
-        match=f"cannot find 1 of 3 source .*{content}.*additional inputs.*in a new merge.*no_expand=True",
-    ):
-        merge([original.out, c], out=folder / "out.safetensors")
-    found = merge([original.out, c, moved], out=folder / "out.safetensors")
-    assert found.sources[content] == moved
+        CheckpointError, match=rf"ab\.safetensors.*{hashes[a][:16]}.*sources=.*no_expand=True"
+    ) as caught:
+        merge([ab.out, c], sources=[b], out=folder / "out.safetensors")
+    assert hashes[b][:16] not in str(caught.value) and not (folder / "out.safetensors").exists()
+    moved = a.rename(folder / "moved.safetensors")
+    assert merge([ab.out, c], sources=[b, moved], out=None).sources[hashes[a]] == moved
 
 
-def test_sources_can_be_passed_if_cache_is_lost(
-    three_inputs: list[Path], folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    flat = merge(three_inputs, out=folder / "flat.safetensors")
-    original = merge(three_inputs[:2], out=folder / "ab.safetensors")
-    monkeypatch.setenv(CACHE_VARIABLE, str(folder / "empty"))
-    with pytest.raises(CheckpointError, match="cannot find 2 of 3 source checkpoints"):
-        merge([original.out, three_inputs[2]], out=folder / "out.safetensors")
-    assert (
-        merge([original.out, *three_inputs], out=folder / "out.safetensors").out.read_bytes() == flat.out.read_bytes()
-    )
+def test_sources_can_be_passed_as_inputs(three_inputs: list[Path], folder: Path) -> None:
+    flat = merge(three_inputs, out=folder / "flat.safetensors").out
+    ab = merge(three_inputs[:2], out=folder / "ab.safetensors").out
+    assert merge([ab, *three_inputs], out=folder / "out.safetensors").out.read_bytes() == flat.read_bytes()
+
+
+def test_source_that_would_be_ignored_is_rejected(three_inputs: list[Path], folder: Path) -> None:
+    """The user probably expects it to be merged."""
+    a, b, c = three_inputs
+    ab = merge([a, b], out=folder / "ab.safetensors").out
+    for inputs, sources, no_expand in (([ab], [a, b, c], False), ([a, b], [c], False), ([ab], [c], True)):
+        with pytest.raises(CheckpointError, match=r"c\.safetensors"):
+            merge(inputs, sources=sources, no_expand=no_expand, out=None)
 
 
 def test_modified_merge_is_not_expanded(three_inputs: list[Path], folder: Path) -> None:
@@ -404,8 +405,10 @@ def test_common_metadata_is_inherited_in_any_grouping(folder: Path) -> None:
     for order in ([*paths, no_metadata], [no_metadata, *paths], [no_metadata, paths[2], paths[0], paths[1]]):
         assert merge(order, out=folder / "out.safetensors", force=True).out.read_bytes() == flat.out.read_bytes()
     merge([no_metadata, paths[0], paths[1]], out=folder / "pair.safetensors")
-    paths[0].unlink()  # so that this source is found through its copy
-    grouped = merge([folder / "pair.safetensors", paths[2]], out=folder / "out.safetensors", force=True)
+    sources = [no_metadata, paths[1]]
+    grouped = merge(
+        [folder / "pair.safetensors", paths[2]], sources=sources, out=folder / "out.safetensors", force=True
+    )
     assert grouped.out.read_bytes() == flat.out.read_bytes()
 
 

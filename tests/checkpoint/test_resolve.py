@@ -18,6 +18,10 @@ NAMES = ("q.weight", "q.bias", "k[0].weight", "k[0].bias")
 WEIGHTS = st.sampled_from([1, 3, 0.7, 0.25, 0.703923594419])
 STEP = st.tuples(st.lists(st.integers(0, 9), min_size=2, max_size=2), st.lists(WEIGHTS, min_size=2, max_size=2))
 
+ORIGINALS: dict[Path, list[Path]] = {}
+BASES: dict[Path, Path | None] = {}
+"""The sources and the base of each output of `merge_and_verify`, which later merges must pass again."""
+
 
 def write_three_inputs(folder: Path) -> list[Path]:
     constants = {"a": 1, "b": 3, "c": 8}
@@ -26,8 +30,13 @@ def write_three_inputs(folder: Path) -> list[Path]:
 
 def merge_and_verify(*inputs: Path, **options: Any) -> Path:
     out = inputs[0].with_name(f"merged{len([*inputs[0].parent.iterdir()])}.safetensors")
-    merge(inputs, out=out, **options)
-    assert not verify(out, []).differences
+    originals = {source for path in inputs for source in ORIGINALS.get(path, ())}
+    if "base" not in options:
+        options["base"] = next((BASES[path] for path in inputs if path in BASES), None)
+    report = merge(inputs, out=out, sources=sorted(originals), **options)
+    ORIGINALS[out] = list(report.sources.values())
+    BASES[out] = options["base"]
+    assert not verify(out, ORIGINALS[out], base=BASES[out]).differences
     return out
 
 
@@ -109,4 +118,4 @@ def test_scaled_fp8_is_rejected_even_with_wider_dtype(folder: Path) -> None:
     codes = {"q.weight": Raw("F8_E4M3", (1,), b"\x48"), "q.weight_scale": f32(0.25)}
     scaled = write_safetensors(folder / "scaled.safetensors", codes)
     with pytest.raises(CheckpointError, match="FP8 tensors have different scales"):
-        merge_and_verify(scaled, write_three_inputs(folder)[0], dtype="f32")
+        merge_and_verify(scaled, write_three_inputs(folder)[0], dtype="f32", keep_unmatched=True)

@@ -169,7 +169,9 @@ def test_canceling_values_stay_active(folder: Path) -> None:
     for pair in ((0, 1, 2), (0, 2, 1), (1, 2, 0)):
         first, second, third = (folder / f"{i}.safetensors" for i in pair)
         merge([first, second], out=folder / "pair.safetensors", force=True)
-        report = merge([folder / "pair.safetensors", third], out=folder / "all.safetensors", force=True)
+        report = merge(
+            [folder / "pair.safetensors", third], sources=[first, second], out=folder / "all.safetensors", force=True
+        )
         assert values(read_safetensors(report.out)["w"]) == tenth
 
 
@@ -195,7 +197,7 @@ def test_tensor_in_one_input_is_unchanged(folder: Path, element: str, method: st
     raw = Raw(element, (len(bits),), b"".join(x.to_bytes(form.num_bytes, "little") for x in bits))
     a = write_safetensors(folder / "a.safetensors", {"w": raw})
     empty = write_safetensors(folder / "b.safetensors", {"v": raw})
-    report = merge([a, empty], out=folder / "out.safetensors", method=method, disjoint=True)
+    report = merge([a, empty], out=folder / "out.safetensors", method=method, keep_unmatched=True)
     assert read_safetensors(report.out)["w"] == raw
 
 

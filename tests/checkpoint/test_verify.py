@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Callable
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 from hypothesis import given
 
-from spikemesh.checkpoint import VerifyReport, inspect, merge, open_checkpoint, verify
-from spikemesh.checkpoint.file_index import CACHE_VARIABLE, FileIndex
+from spikemesh.checkpoint import VerifyReport, inspect, merge, verify
+from spikemesh.checkpoint.engine import Engine
 from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY, METADATA_KEY
 from spikemesh.checkpoint.verify import METADATA_PREFIX
@@ -55,10 +54,11 @@ def test_every_merge_verifies(case: Case) -> None:
         except CheckpointError as error:
             assert "are the same checkpoint" in str(error)
             return
-        report = verify(merge_report.out, workspace.inputs, base=workspace.base, mask_from=workspace.mask)
+        extras = {"base": workspace.base, "mask_from": workspace.mask}
+        report = verify(merge_report.out, workspace.inputs, **extras)
         assert report.differences == () and report.recipe == merge_report.recipe
         assert report.num_tensors == merge_report.num_tensors and report.num_bytes == merge_report.bytes_written
-        assert verify(merge_report.out, [], num_threads=1).differences == ()  # found through the file index
+        assert verify(merge_report.out, workspace.inputs[::-1], num_threads=1, **extras).differences == ()
 
 
 def test_verify_detects_every_flipped_byte(inputs: list[Path], folder: Path) -> None:
@@ -194,8 +194,9 @@ def test_verify_accepts_inputs_in_other_file_formats(inputs: list[Path], folder:
 def test_verify_accepts_intermediate_merges(inputs: list[Path], folder: Path) -> None:
     c = write_safetensors(folder / "c.safetensors", {"w": f32(9, 9, 9)})
     pair = merge(inputs, out=folder / "pair.safetensors").out
-    out = merge([pair, c], out=folder / "out.safetensors").out
-    assert verify(out, [pair, c]).differences == ()
+    out = merge([pair, c], sources=inputs, out=folder / "out.safetensors").out
+    assert verify(out, [pair, c, *inputs]).differences == ()
+    assert verify(out, [c, *inputs]).differences == ()
     other = merge(
         [inputs[0], write_safetensors(folder / "d.safetensors", {"w": f32(8, 8, 8)})], out=folder / "other"
     ).out
@@ -205,33 +206,21 @@ def test_verify_accepts_intermediate_merges(inputs: list[Path], folder: Path) ->
     assert verify(unexpanded, [pair, c]).differences == ()
 
 
-def test_verify_finds_omitted_files_in_file_index(
-    inputs: list[Path], folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_verify_names_the_files_that_it_lacks(inputs: list[Path], folder: Path) -> None:
     base = write_safetensors(folder / "base.safetensors", {"w": f32(1, 1, 1)})
     mask = write_safetensors(folder / "mask.safetensors", {"w": f32(1, 0, 1)})
-    merge_report = merge(inputs, out=folder / "out.safetensors", base=base, mask_from=mask)
-    assert verify(merge_report.out, []).differences == ()
-    assert verify(merge_report.out, inputs[:1], base=base).differences == ()
-    with pytest.raises(
-        CheckpointError, match=f"the base differs from .* expected content hash {merge_report.recipe.base}"
-    ):
-        verify(merge_report.out, [], base=mask)
-    with pytest.raises(
-        CheckpointError, match=f"the mask differs from .* expected content hash {merge_report.recipe.mask}"
-    ):
-        verify(merge_report.out, [], mask_from=base)
-    monkeypatch.setenv(CACHE_VARIABLE, str(folder / "empty"))
-    with pytest.raises(
-        CheckpointError, match=rf"the base .*content hash {merge_report.recipe.base}\)\. Pass .*\(base="
-    ):
-        verify(merge_report.out, inputs)
-    with pytest.raises(CheckpointError, match=rf"the mask .*hash {merge_report.recipe.mask}\)\. Pass .*\(mask_from="):
-        verify(merge_report.out, inputs, base=base)
-    monkeypatch.setenv(CACHE_VARIABLE, str(folder / "another"))
-    with pytest.raises(CheckpointError, match="cannot find 1 of 2 source checkpoints"):
-        verify(merge_report.out, inputs[:1], base=base, mask_from=mask)
-    assert verify(merge_report.out, inputs, base=base, mask_from=mask).differences == ()
+    out = merge(inputs, out=folder / "out.safetensors", base=base, mask_from=mask).out
+    cases = [
+        (base, inputs, None, mask),
+        (base, inputs, mask, mask),
+        (mask, inputs, base, None),
+        (mask, inputs, base, base),
+        (inputs[1], inputs[:1], base, mask),
+    ]
+    for lacking, passed_inputs, passed_base, passed_mask in cases:
+        with pytest.raises(CheckpointError, match=inspect(lacking).content_hash[:16]):
+            verify(out, passed_inputs, base=passed_base, mask_from=passed_mask)
+    assert verify(out, inputs, base=base, mask_from=mask).differences == ()
 
 
 def test_verify_rejects_unused_base(inputs: list[Path], folder: Path) -> None:
@@ -241,15 +230,19 @@ def test_verify_rejects_unused_base(inputs: list[Path], folder: Path) -> None:
 
 
 @pytest.mark.parametrize("role", ["base", "mask_from"])
-def test_verify_rejects_base_or_mask_with_wrong_cached_hash(role: str, inputs: list[Path], folder: Path) -> None:
-    """Simulate a write through a memory mapping, which changes neither the size nor the timestamps."""
+def test_verify_rejects_base_or_mask_that_changes_after_it_was_hashed(
+    role: str, inputs: list[Path], folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     extra = write_safetensors(folder / "extra.safetensors", {"w": f32(1, 1, 1), "v": f32(1)})
-    out = folder / "out.safetensors"
-    recipe = merge(inputs, out=out, **{role: extra}).recipe  # type: ignore[arg-type]
-    write_safetensors(extra, {"w": f32(1, 1, 2), "v": f32(1)})
-    with closing(open_checkpoint(extra)) as changed:
-        FileIndex().record(changed, str(recipe.base or recipe.mask))
-    with pytest.raises(InvalidData, match=r"extra\.safetensors has changed: expected content"):
+    out = merge(inputs, out=folder / "out.safetensors", **{role: extra}).out  # type: ignore[arg-type]
+    run = Engine.run
+
+    def change_and_run(engine: Engine, num_threads: int | None) -> None:
+        write_safetensors(extra, {"w": f32(1, 1, 2), "v": f32(1)})
+        run(engine, num_threads)
+
+    monkeypatch.setattr(Engine, "run", change_and_run)
+    with pytest.raises(InvalidData, match=r"extra\.safetensors has changed"):
         verify(out, inputs, **{role: extra})  # type: ignore[arg-type]
 
 
@@ -259,9 +252,7 @@ def test_verify_rejects_modified_input(inputs: list[Path], folder: Path) -> None
     write_safetensors(inputs[0], {"w": f32(1, 2, 4)})
     with pytest.raises(CheckpointError, match=r"a\.safetensors is not a source of this merge"):
         verify(out, inputs)
-    with pytest.raises(CheckpointError, match="cannot find 1 of 2 source checkpoints"):
-        verify(out, [])
-    assert verify(out, [folder / "safe.safetensors"]).differences == ()
+    assert verify(out, [folder / "safe.safetensors", inputs[1]]).differences == ()
 
 
 def test_verify_and_inspect_write_nothing(inputs: list[Path], folder: Path) -> None:

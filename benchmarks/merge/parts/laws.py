@@ -63,8 +63,15 @@ def measure_laws(report: ResumableReport, context: Context) -> None:
         inputs["copy of a"] = Path(shutil.copyfile(inputs["a"], folder / "copy.safetensors"))
         zero = checkpoints.save(folder / "zero.safetensors", {n: v * 0 for n, v in _sample_tensors(0).items()})
         competitors = context.competitors
+        inputs_by_output: dict[Path, Sequence[Path]] = {}
+
+        def merge_with_spikemesh(paths: Sequence[Path], out: Path) -> Run:
+            """Merge the files, and pass the originals of those that are outputs of earlier merges."""
+            inputs_by_output[out] = paths
+            return ours.merge(paths, out, sources=[s for path in paths for s in inputs_by_output.get(path, ())])
+
         tools = [
-            Tool("spikemesh", lambda paths, out: ours.merge(paths, out, keep_cache=True), folder, has_targets=True),
+            Tool("spikemesh", merge_with_spikemesh, folder, has_targets=True),
             Tool("crdt_merge", competitors.crdt_merge, folder, linear=True),
             Tool(
                 "crdt_merge_crdt", lambda paths, out: competitors.crdt_merge(paths, out, crdt=True), folder, linear=True

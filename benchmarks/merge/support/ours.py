@@ -1,8 +1,7 @@
-"""Run and measure spikemesh. Its cache of known files is cleared before each run, unless `keep_cache` is set."""
+"""Run and measure spikemesh."""
 
 from __future__ import annotations
 
-import shutil
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -19,7 +18,7 @@ def merge(
     *,
     method: str = "active-mean",
     weights: Sequence[str] = (),
-    keep_cache: bool = False,
+    sources: Sequence[Path] = (),
     limit_s: float = 600,
 ) -> Run:
     """Measure `spikemesh merge` as a whole process."""
@@ -33,23 +32,16 @@ def merge(
         method,
         "--json",
         *(f"--weight={w}" for w in weights),
+        *(f"--source={path}" for path in sources),
     ]
-    return measure(command, limit_s=limit_s, environment=_prepare_cache(out, keep_cache))
+    return measure(command, limit_s=limit_s)
 
 
 def verify(inputs: Sequence[Path], out: Path, *, limit_s: float = 600) -> Run:
     """Measure `spikemesh verify`, which repeats the merge and compares it bit for bit with `out`."""
-    return measure([*SPIKEMESH, "verify", out, *inputs], limit_s=limit_s, environment=_prepare_cache(out))
+    return measure([*SPIKEMESH, "verify", out, *inputs], limit_s=limit_s)
 
 
 def merge_in_process(inputs: Sequence[Path], out: Path, warm_up: Sequence[Path]) -> Run:
     """Run a script that times `spikemesh.merge` without imports, and prints the result."""
-    return measure([*TIMING_SCRIPT, out, *warm_up, *inputs], environment=_prepare_cache(out))
-
-
-def _prepare_cache(out: Path, keep_cache: bool = False) -> dict[str, str]:
-    """Return the environment variables that put the cache next to `out`."""
-    cache = out.with_name("cache")
-    if not keep_cache:
-        shutil.rmtree(cache, ignore_errors=True)
-    return {"SPIKEMESH_CACHE": str(cache)}
+    return measure([*TIMING_SCRIPT, out, *warm_up, *inputs])

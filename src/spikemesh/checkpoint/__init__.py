@@ -7,7 +7,7 @@ without PyTorch installed.
 - `plan` finds the sources of a merge, decides how to produce each output tensor, and refuses meaningless merges.
 - `engine` streams the tensor data through the merge kernel into a sink, and `job` runs it for one plan.
 - `recipe` is the description of a merge that its output stores.
-- `merge`, `replay`, `verify` and `inspect` are the entry points.
+- `merge`, `verify` and `inspect` are the entry points.
 """
 
 from spikemesh.checkpoint.inspect import InspectReport, TensorReport, inspect
@@ -17,7 +17,6 @@ from spikemesh.checkpoint.io.source import Checkpoint
 from spikemesh.checkpoint.merge import merge, preview
 from spikemesh.checkpoint.plan.options import MergeKwargs
 from spikemesh.checkpoint.recipe import MergeRecipe
-from spikemesh.checkpoint.replay import load_recipe, replay
 from spikemesh.checkpoint.report import MergeReport, PlannedTensor, Preview
 from spikemesh.checkpoint.verify import Difference, VerifyReport, verify
 
@@ -34,10 +33,8 @@ __all__ = [
     "VerifyReport",
     "check_destination",
     "inspect",
-    "load_recipe",
     "merge",
     "open_checkpoint",
     "preview",
-    "replay",
     "verify",
 ]

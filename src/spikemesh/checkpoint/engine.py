@@ -99,12 +99,12 @@ class Engine:
             for tile in iter_tiles(tensor.result.num_elements, CHUNK_BYTES // tensor.smallest_element_bytes):
                 yield partial(self._merge_tile, tensor, tile)
         used = {id(source) for tensor in self._inputs.tensors for source in tensor.operands}
-        for checkpoint, hasher in self.iter_hashes():
+        for checkpoint, hasher in self._iter_hashes():
             for unused in checkpoint.tensors.values():  # unused tensors are still part of the content hash
                 for tile in () if id(unused) in used else iter_tiles(unused.size_bytes, CHUNK_BYTES):
                     yield partial(self._hash_only, unused, tile, hasher)
 
-    def iter_hashes(self) -> Iterator[tuple[Checkpoint, TreeHash]]:
+    def _iter_hashes(self) -> Iterator[tuple[Checkpoint, TreeHash]]:
         """Yield the inputs, the base and the mask, each with its content hash."""
         yield from zip(self._inputs.inputs, self.input_hashes, strict=True)
         for checkpoint, hasher in ((self._inputs.base, self.base_hash), (self._inputs.mask, self.mask_hash)):

@@ -11,7 +11,6 @@ from pathlib import Path
 import numpy as np
 
 from spikemesh.checkpoint.elements import count_infinite
-from spikemesh.checkpoint.file_index import FileIndex
 from spikemesh.checkpoint.io.hashing import CHECKSUM, TreeHash, read_chunks
 from spikemesh.checkpoint.io.loader import open_checkpoint
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
@@ -61,8 +60,6 @@ class InspectReport:
     """The stored description of the merge that produced this checkpoint, or None if there is none."""
     unchanged: bool
     """Whether this is a merged checkpoint whose tensors still match the checksum in its metadata."""
-    source_paths: dict[str, Path | None]
-    """For each entry of `sources`, by content hash: its last known path on this machine, or None if unknown."""
 
     @property
     def sources(self) -> list[Source]:
@@ -146,8 +143,6 @@ def _build_report(
     checkpoint: Checkpoint, stats: dict[str, _TensorStats], content_hash: str, checksum: str
 ) -> InspectReport:
     recipe = read_recipe(checkpoint.metadata, path=checkpoint.path)
-    file_index = FileIndex()
-    file_index.record(checkpoint, content_hash)
     reports = []
     for name, tensor in checkpoint.tensors.items():
         low, high = stats[name].bounds or (0.0, 0.0)
@@ -164,7 +159,6 @@ def _build_report(
                 largest=high,
             )
         )
-    sources = recipe.sources if recipe else ()
     return InspectReport(
         path=checkpoint.path,
         content_hash=content_hash,
@@ -174,5 +168,4 @@ def _build_report(
         ignored=checkpoint.ignored,
         recipe=recipe,
         unchanged=recipe is not None and checkpoint.metadata.get(CHECKSUM_KEY) == checksum,
-        source_paths={source.content_hash: file_index.find(source.content_hash) for source in sources},
     )

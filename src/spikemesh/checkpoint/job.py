@@ -10,33 +10,20 @@ from pathlib import Path
 from spikemesh.checkpoint.context import JobContext, PathLike
 from spikemesh.checkpoint.engine import Engine, Sink
 from spikemesh.checkpoint.hf import model_config
-from spikemesh.checkpoint.hf.auxiliary_files import AuxSelection
+from spikemesh.checkpoint.hf.auxiliary_files import AuxFile
 from spikemesh.checkpoint.io.destination import require_inputs_kept
 from spikemesh.checkpoint.io.filenames import choose_output_stem
 from spikemesh.checkpoint.io.hashing import PLACEHOLDER_HASH
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
 from spikemesh.checkpoint.io.state_dict import MemorySink, require_numpy_dtypes
 from spikemesh.checkpoint.io.writer import CheckpointWriter
-from spikemesh.checkpoint.plan.auxiliary import choose_aux_files
+from spikemesh.checkpoint.plan.auxiliary import choose_aux_folder
 from spikemesh.checkpoint.plan.sources import PreparedMerge
 from spikemesh.checkpoint.plan.tensors import BASE_INDEX, MergedTensor, Plan
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY, METADATA_KEY, MergeRecipe
 from spikemesh.checkpoint.report import MergeReport, PlannedTensor, Preview
 from spikemesh.errors import InvalidData
 from spikemesh.utils.files.capacity import check_space, require_memory
-
-
-@dataclass(frozen=True, kw_only=True)
-class OutputSpec:
-    """Where and how to write the output of a merge."""
-
-    out: Path
-    aux_from: PathLike | None = None
-    """The folder to copy the config and tokenizer from. By default they come from the base model or from an input."""
-    shard_bytes: int | None = None
-    """Maximum size of a shard. None writes a single weight file."""
-    force: bool = False
-    """Whether to overwrite an existing output."""
 
 
 @dataclass(frozen=True)
@@ -46,14 +33,14 @@ class MergeJob:
     context: JobContext
     prepared: PreparedMerge
     recorded: MergeRecipe | None = None
-    """The recipe that is being replayed or verified. None for a new merge."""
+    """The recipe that is being verified. None for a new merge."""
 
     @property
     def outputs(self) -> list[TensorInfo]:
         """The output tensors, widest dtype first, so that each file offset is a multiple of the element size."""
         return sorted((t.result for t in self.prepared.plan.tensors), key=lambda t: (-t.dtype.size_bytes, t.name))
 
-    def preview(self, spec: OutputSpec) -> Preview:
+    def preview(self, out: Path, *, aux_from: PathLike | None) -> Preview:
         """Describe what `write` would do, without computing or writing the output."""
         prepared = self.prepared
         plan = prepared.plan
@@ -63,10 +50,10 @@ class MergeJob:
             base=None if plan.base is None else plan.base.checkpoint.path,
             weights={str(source.checkpoint.path): source.weight for source in prepared.sources},
             copies=prepared.copies,
-            aux_files=choose_aux_files(prepared, spec.out, spec.aux_from, is_replay=self.recorded is not None),
+            aux_files=choose_aux_folder(prepared, out, aux_from),
             tensors=tuple(_preview_tensor(tensor, plan) for tensor in plan.tensors),
             result_bytes=sum(result.size_bytes for result in self.outputs),
-            renamed=plan.renamed,
+            strip_prefix=tuple(prepared.options.strip_prefix),
             warnings=prepared.warnings,
             excluded=plan.excluded,
             ignored=prepared.ignored,
@@ -87,24 +74,26 @@ class MergeJob:
         engine, recipe = self._run(sink, "merging")
         return replace(self._build_report(engine, recipe, None), tensors=sink.state_dict(as_torch=as_torch))
 
-    def write(self, spec: OutputSpec) -> MergeReport:
-        """Run the merge and write the output atomically."""
+    def write(self, out: Path, *, aux_from: PathLike | None, shard_bytes: int | None, force: bool) -> MergeReport:
+        """Run the merge and write the output atomically. The arguments are those of `spikemesh.merge`."""
         prepared = self.prepared
         outputs = self.outputs
-        require_inputs_kept(spec.out, [*prepared.engine_inputs.inputs, *prepared.engine_inputs.extras])
-        aux_files = choose_aux_files(prepared, spec.out, spec.aux_from, is_replay=self.recorded is not None)
+        require_inputs_kept(out, [*prepared.engine_inputs.inputs, *prepared.engine_inputs.extras])
+        aux_folder = choose_aux_folder(prepared, out, aux_from)
+        aux_files = {} if aux_folder is None else aux_folder.files
         common = _find_common_metadata(prepared)
-        check_space(spec.out.parent, sum(result.size_bytes for result in outputs) + aux_files.size_bytes)
+        aux_bytes = sum(file.size_bytes for file in aux_files.values())
+        check_space(out.parent, sum(result.size_bytes for result in outputs) + aux_bytes)
         inputs = prepared.engine_inputs.inputs
         stem = choose_output_stem((c.files[0].path.name, c.path.is_dir()) for c in inputs if c.files)
         writer = CheckpointWriter(
-            spec.out,
+            out,
             outputs,
             _build_metadata(common, _make_placeholder_recipe(prepared), "0" * 32),
-            shard_bytes=spec.shard_bytes,
+            shard_bytes=shard_bytes,
             stem=stem,
-            aux_files=aux_files.files,
-            force=spec.force,
+            aux_files=aux_files,
+            force=force,
         )
         try:
             engine, recipe = self._run(writer, "merging")
@@ -112,12 +101,8 @@ class MergeJob:
             writer.finish(_build_metadata(common, recipe, engine.checksum.hexdigest()), config)
         finally:
             writer.discard()
-        # Remember the path of each input by hash, so that `verify` or a later merge of the output can find it.
-        for checkpoint, hasher in engine.iter_hashes():
-            self.context.file_index.record(checkpoint, hasher.hexdigest())
-        report = self._build_report(engine, recipe, spec.out)
-        self.context.record_output(spec.out, report.checksum)
-        return replace(report, aux_files=aux_files, config_changes=config_changes)
+        report = self._build_report(engine, recipe, out)
+        return replace(report, aux_files=aux_folder, config_changes=config_changes)
 
     def _run(self, sink: Sink, label: str) -> tuple[Engine, MergeRecipe]:
         """Run the engine, check that the files it read have the expected hashes, and build the recipe."""
@@ -128,14 +113,14 @@ class MergeJob:
         engine.run(context.num_threads)
         content_hashes = [hasher.hexdigest() for hasher in engine.input_hashes]
         for source, actual in zip(self.prepared.sources, content_hashes, strict=True):
-            context.require_hash(source.checkpoint, source.content_hash, actual)
+            _require_hash(source.checkpoint, source.content_hash, actual)
         if len(set(content_hashes)) < len(content_hashes):
             raise InvalidData("two inputs changed and became identical while they were being read. Try again.")
         base, mask = (None if hasher is None else hasher.hexdigest() for hasher in (engine.base_hash, engine.mask_hash))
         if self.recorded and inputs.base and base:
-            context.require_hash(inputs.base, self.recorded.base, base)
+            _require_hash(inputs.base, self.recorded.base, base)
         if self.recorded and inputs.mask and mask:
-            context.require_hash(inputs.mask, self.recorded.mask, mask)
+            _require_hash(inputs.mask, self.recorded.mask, mask)
         return engine, self.prepared.build_recipe(content_hashes, base, mask)
 
     def _build_report(self, engine: Engine, recipe: MergeRecipe, out: Path | None) -> MergeReport:
@@ -152,7 +137,6 @@ class MergeJob:
             num_floats=stats.num_floats,
             num_nonzero=stats.nonzero,
             copies=prepared.copies,
-            renamed=prepared.plan.renamed,
             partial_tensors=prepared.plan.partial_tensors,
             from_base=prepared.plan.from_base,
             missing_from_base=prepared.plan.missing_from_base,
@@ -171,16 +155,24 @@ class MergeJob:
         )
 
 
+def _require_hash(checkpoint: Checkpoint, expected: str | None, actual: str) -> None:
+    """Raise `InvalidData` if a file changed between being hashed and being merged. None accepts any hash."""
+    if expected not in (None, actual):
+        raise InvalidData(
+            f"{checkpoint.path} has changed: expected content hash {expected}, but read {actual}. Try again."
+        )
+
+
 def _preview_tensor(tensor: MergedTensor, plan: Plan) -> PlannedTensor:
     is_base = tensor.sources[0][0] == BASE_INDEX
-    tables = [plan.base if index == BASE_INDEX else plan.inputs[index] for index, _ in tensor.sources]
+    tables = plan.tables
     action = "averaged as running statistics" if tensor.is_statistic else "merged"
     return PlannedTensor(
         name=tensor.name,
         dtype=tensor.result.dtype.name,
         shape=tensor.result.shape,
         action="kept from the base" if is_base else "copied" if tensor.copied else action,
-        sources=tuple(str(table.checkpoint.path) for table in tables if table is not None),
+        sources=tuple(str(tables[index].checkpoint.path) for index, _ in tensor.sources),
     )
 
 
@@ -217,16 +209,19 @@ def _combine_metadata(copies: Sequence[Checkpoint]) -> dict[str, str]:
 
 
 def _update_config(
-    aux_files: AuxSelection, outputs: Sequence[TensorInfo], engine: Engine, plan: Plan
+    aux_files: Mapping[str, AuxFile], outputs: Sequence[TensorInfo], engine: Engine, plan: Plan
 ) -> tuple[dict[str, bytes], tuple[model_config.ConfigChange, ...]]:
     """Update config.json to match the output tensors.
 
     Returns:
         The new contents by file name (empty if nothing changed), and the list of changes.
     """
-    text = model_config.read_config(aux_files.files)
+    text = model_config.read_config(aux_files)
     if text is None:
         return {}, ()
-    others = [model_config.read_config(folder.files) for folder in aux_files.inputs]
-    text, changes = model_config.update_config(text, outputs, engine.checksum.is_same, others, plan.excluded)
+    settings = [model_config.load_config(table.checkpoint).get("tie_word_embeddings") for table in plan.inputs]
+    inputs_are_tied = True in settings and False not in settings
+    text, changes = model_config.update_config(
+        text, outputs, engine.checksum.is_same, inputs_are_tied=inputs_are_tied, excluded=plan.excluded
+    )
     return ({model_config.NAME: text} if changes else {}), changes

@@ -87,12 +87,14 @@ class MergeRecipe:
     base's value. The mask file marks the elements at which no value is skipped.
     """
     dtype: str = "keep"
+    strip_prefix: tuple[str, ...] = ()
+    """The prefixes that are removed from the tensor names of all files, in sorted order."""
     exclude: tuple[str, ...] = ()
     take: tuple[Take, ...] = ()
     """If several rules match a tensor name, the last one applies."""
     integers: str = "counters"
     allow_non_finite: bool = False
-    disjoint: bool = False
+    keep_unmatched: bool = False
 
     def join(self, other: MergeRecipe) -> MergeRecipe:
         """Return the union of two recipes. Raise `CheckpointError` if they differ in any of `MATCHING_FIELDS`."""
@@ -109,8 +111,9 @@ class MergeRecipe:
         return replace(
             self,
             sources=self.sources | other.sources,
+            strip_prefix=tuple(sorted({*self.strip_prefix, *other.strip_prefix})),
             allow_non_finite=self.allow_non_finite or other.allow_non_finite,
-            disjoint=self.disjoint or other.disjoint,
+            keep_unmatched=self.keep_unmatched or other.keep_unmatched,
         )
 
     def normalize(self) -> MergeRecipe:
@@ -150,7 +153,7 @@ class MergeRecipe:
         return {name: getattr(self, name) for name in OPTION_FIELDS}
 
 
-OPTION_FIELDS = ("exclude", "take", "integers", "allow_non_finite", "disjoint")
+OPTION_FIELDS = ("strip_prefix", "exclude", "take", "integers", "allow_non_finite", "keep_unmatched")
 """The fields that are serialized only if they differ from their default."""
 MATCHING_FIELDS = ("method", "base", "mask", "dtype", "exclude", "take", "integers")
 """The fields that must be equal for two recipes to be joined."""
@@ -175,11 +178,12 @@ class _RawRecipe(msgspec.Struct, forbid_unknown_fields=True):
     base: str | None = None
     mask: str | None = None
     dtype: str = "keep"
+    strip_prefix: list[str] = []
     exclude: list[str] = []
     take: list[Take] = []
     integers: str = "counters"
     allow_non_finite: bool = False
-    disjoint: bool = False
+    keep_unmatched: bool = False
 
 
 def read_recipe(metadata: Mapping[str, str], *, path: Path | str = "this file") -> MergeRecipe | None:
@@ -219,11 +223,12 @@ def _parse_recipe(raw: _RawRecipe) -> MergeRecipe:
         base=raw.base,
         mask=raw.mask,
         dtype=raw.dtype,
+        strip_prefix=tuple(sorted(set(raw.strip_prefix))),
         exclude=tuple(raw.exclude),
         take=tuple(Take(t.pattern, tuple(map(_parse_hash_or_base, t.content_hashes))) for t in raw.take),
         integers=raw.integers,
         allow_non_finite=raw.allow_non_finite,
-        disjoint=raw.disjoint,
+        keep_unmatched=raw.keep_unmatched,
     )
 
 

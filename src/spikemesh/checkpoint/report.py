@@ -9,8 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from spikemesh.checkpoint.hf import model_config
-from spikemesh.checkpoint.hf.auxiliary_files import AuxSelection
-from spikemesh.checkpoint.hf.tensor_names import Renaming
+from spikemesh.checkpoint.hf.auxiliary_files import AuxFolder
 from spikemesh.checkpoint.recipe import MergeRecipe
 
 
@@ -33,8 +32,6 @@ class MergeReport:
     num_nonzero: int
     copies: Mapping[str, str] = field(default_factory=dict)
     """Maps the path of each duplicate input to the path of the input that has the same tensors."""
-    renamed: Mapping[str, Renaming] = field(default_factory=dict)
-    """For each input path, how that input's tensor names were changed to match the other inputs."""
     partial_tensors: Mapping[str, tuple[str, ...]]
     """Maps each tensor that only some inputs have to the paths of those inputs."""
     from_base: tuple[str, ...] = ()
@@ -59,8 +56,8 @@ class MergeReport:
     """Per integer or boolean tensor, the number of elements that differed between the inputs."""
     weights_rounded: bool = False
     """Whether the merge weights had too many digits and were rounded. `recipe` has the rounded weights."""
-    aux_files: AuxSelection | None = None
-    """The auxiliary files (config, tokenizer and so on) that were copied or skipped. None for a merge in memory."""
+    aux_files: AuxFolder | None = None
+    """The folder that the config, tokenizer and so on were copied from. None without one, or for a merge in memory."""
     config_changes: tuple[model_config.ConfigChange, ...] = ()
     """The entries of config.json that were updated to match the output tensors."""
     bytes_read: int
@@ -97,15 +94,11 @@ class Preview:
     weights: Mapping[str, Fraction]
     """The merge coefficient of each checkpoint, by path."""
     copies: Mapping[str, str]
-    """Maps the path of each input that looks like a duplicate to the path of the input that it duplicates.
-
-    A dry run compares only a sample of their bytes, so the real merge may find that the two inputs differ.
-    """
-    aux_files: AuxSelection
+    aux_files: AuxFolder | None
     tensors: tuple[PlannedTensor, ...]
     result_bytes: int
     """Total size of the output tensors."""
-    renamed: Mapping[str, Renaming]
+    strip_prefix: tuple[str, ...]
     warnings: tuple[str, ...]
     excluded: tuple[str, ...]
     ignored: Mapping[str, Mapping[str, str]]

@@ -17,7 +17,7 @@ from spikemesh.checkpoint.io.safetensors_file import open_safetensors
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
 from spikemesh.checkpoint.io.tiles import Bytes
 from spikemesh.checkpoint.job import MergeJob
-from spikemesh.checkpoint.plan.inputs import InputResolver
+from spikemesh.checkpoint.plan.inputs import prepare_recorded
 from spikemesh.checkpoint.recipe import MergeRecipe, read_recipe
 from spikemesh.errors import CheckpointError, check_is_list
 from spikemesh.utils.progress import SILENT, Progress
@@ -66,12 +66,12 @@ def verify(
 ) -> VerifyReport:
     """Recompute a merge from the recipe in its metadata and compare the result with the file, bit for bit.
 
-    Nothing is written. If the recipe needs a file that is not passed in, that file is read from the path where
-    spikemesh last saw it on this machine.
+    Nothing is written. The options of the merge come from the recipe, so only its files have to be passed.
 
     Args:
         merged: A merged checkpoint.
-        inputs: The checkpoints that `merged` was made from, in any order. May be empty.
+        inputs: All original checkpoints that `merged` was made from, in any order. If it was merged in several steps,
+            these include the inputs of the earlier steps.
         base: The base model of the original merge, if it had one.
         mask_from: The mask file of the original merge, if it had one.
 
@@ -89,7 +89,8 @@ def verify(
         recipe = read_recipe(checkpoint.metadata, path=checkpoint.path)
         if recipe is None:
             raise CheckpointError(f"{merged} has no merge recipe in its metadata, so it cannot be verified.")
-        prepared = InputResolver(context).resolve_recorded(
+        prepared = prepare_recorded(
+            context,
             recipe,
             [Path(path) for path in inputs],
             base=None if base is None else Path(base),

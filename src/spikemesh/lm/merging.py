@@ -188,5 +188,4 @@ def _with_converter(function: Function) -> Function:
 
 merge = _with_converter(checkpoint.merge)
 preview = _with_converter(checkpoint.preview)
-replay = _with_converter(checkpoint.replay)
 verify = _with_converter(checkpoint.verify)

@@ -59,8 +59,7 @@ def test_files_come_from_the_input_with_the_largest_weight(folder: Path) -> None
         assert {name: text for name, text in read_folder(report.out).items() if name in FILES} == {
             name: (c / name).read_bytes() for name in FILES
         }
-        assert report.aux_files.source is not None and report.aux_files.source.folder == c
-        assert report.aux_files.differing == tuple(sorted(FILES))
+        assert report.aux_files.folder == c
 
 
 def test_tie_break_ignores_order_duplicates_and_grouping(folder: Path) -> None:
@@ -69,24 +68,32 @@ def test_tie_break_ignores_order_duplicates_and_grouping(folder: Path) -> None:
     ]
     orders = [merge(order, out=folder / "".join(p.name for p in order)) for order in itertools.permutations(inputs)]
     orders.append(merge([*inputs, inputs[0]], out=folder / "twice"))
-    orders.append(merge([merge(inputs[:2], out=folder / "two").out, inputs[2]], out=folder / "grouped"))
+    for number, (*pair, last) in enumerate(itertools.permutations(inputs)):
+        other = write_model(folder / f"other{number}", make_aux_files(str(number)))
+        first_step = merge(pair, out=folder / f"pair{number}", aux_from=other).out
+        orders.append(merge([first_step, last], sources=pair, out=folder / f"grouped{number}"))
     assert len({tuple(sorted(read_folder(report.out).items())) for report in orders}) == 1
-    sources = {report.aux_files.source.folder.name for report in orders if report.aux_files.source}
+    sources = {report.aux_files.folder.name for report in orders}
     assert len(sources) == 1 and sources < set("ABC")
 
 
-def test_aux_from_overrides_base_which_overrides_inputs(folder: Path) -> None:
+def test_aux_from_overrides_inputs_which_override_the_base(folder: Path) -> None:
     base, a, b, other = (
         write_model(folder / name, make_aux_files(name), value=i) for i, name in enumerate(("base", "a", "b", "other"))
     )
-    (a / "spiece.model").write_text("only a")
-    report = merge([a, b], base=base, out=folder / "M")
-    assert (report.out / "config.json").read_bytes() == (base / "config.json").read_bytes()
-    assert report.aux_files.skipped == {a: {"spiece.model": f"not in {base}"}}
+    assert merge([a, b], base=base, out=folder / "M").aux_files.folder in (a, b)
+    assert merge([a / "model.safetensors"], base=base, out=folder / "from base").aux_files.folder == base
     report = merge([a, b], base=base, aux_from=other, out=folder / "N")
     assert (report.out / "config.json").read_bytes() == (other / "config.json").read_bytes()
     with pytest.raises(CheckpointError, match="has no config files to copy"):
         merge([a, b], aux_from=write_model(folder / "empty", {}), out=folder / "O")
+
+
+def test_files_of_different_folders_are_not_mixed(folder: Path) -> None:
+    a = write_model(folder / "a", make_aux_files("a", "config.json"))
+    b = write_model(folder / "b", make_aux_files("b"), value=3)
+    assert set(read_folder(merge([a, b], weights=[2, 1], out=folder / "M").out)) == {"model.safetensors", "config.json"}
+    assert merge([a, b], out=folder / "N").aux_files.folder == b  # With equal weights, the tokenizer is not lost.
 
 
 # ---- copied and skipped files ----------------------------------------------------------------------------------------
@@ -101,8 +108,7 @@ def test_input_with_extra_layers_provides_the_config(folder: Path) -> None:
         assert read_folder(folder / "out")["config.json"] == read_folder(classifier)["config.json"]
 
 
-def test_classifier_config_wins_over_pretraining_config(folder: Path) -> None:
-    """A pretraining head needs nothing that the classifier's config lacks."""
+def test_config_must_be_chosen_if_no_input_has_all_layers(folder: Path) -> None:
     pretrained, classifier, other = (
         write_model(folder / name, make_aux_files(name)) for name in ("pretrained", "headed", "other")
     )
@@ -110,10 +116,15 @@ def test_classifier_config_wins_over_pretraining_config(folder: Path) -> None:
     for path, size in ((classifier, 3), (other, 2)):
         write_safetensors(path / "model.safetensors", {"w": f32(4, size), "classifier.weight": f32(*range(size))})
         (path / "config.json").write_text(json.dumps({"id2label": {str(i): "" for i in range(size)}}))
-    merge([classifier, pretrained], out=folder / "out")
+    with pytest.raises(CheckpointError, match="aux_from="):
+        merge([classifier, pretrained], out=folder / "out", keep_unmatched=True)
+    merge([classifier, pretrained], out=folder / "out", keep_unmatched=True, aux_from=classifier)
+    merge([classifier, pretrained], out=folder / "out.safetensors", keep_unmatched=True)
+    merge([classifier, pretrained], out=folder / "out", exclude=["cls.*"], force=True)
     assert read_folder(folder / "out")["config.json"] == read_folder(classifier)["config.json"]
     for number, path in ((1, classifier), (2, other)):
-        merge([classifier, other], base=pretrained, take=[f"classifier.*={number}"], out=folder / "out", force=True)
+        rules = {"take": [f"classifier.*={number}"], "exclude": ["cls.*"]}
+        merge([classifier, other], base=pretrained, **rules, out=folder / "out", force=True)
         assert read_folder(folder / "out")["config.json"] == read_folder(path)["config.json"]
 
 
@@ -123,48 +134,36 @@ def test_all_files_that_loaders_read_are_copied(folder: Path) -> None:
     b = write_model(folder / "B", texts, value=3)
     report = merge([a, b], out=folder / "M")
     assert set(read_folder(report.out)) == {"model.safetensors", *texts}
-    assert report.aux_files.skipped == {} and report.aux_files.differing == ()
+    assert report.aux_files.skipped == ()
 
 
-def test_skipped_files_are_reported_with_a_reason(folder: Path) -> None:
-    skipped = {
-        "README.md": auxiliary_files.MODEL_CARD,
-        "training_args.bin": auxiliary_files.TRAINING_ARTIFACT,
-        "trainer_state.json": auxiliary_files.TRAINING_ARTIFACT,
-        "pytorch_model.bin": auxiliary_files.OTHER_WEIGHTS,
-        "model.fp16.safetensors.index.json": auxiliary_files.OTHER_WEIGHTS,
-        "sample.wav": auxiliary_files.UNKNOWN_TYPE,
-        ".env": auxiliary_files.HIDDEN,
-    }
-    folders = {
-        "onnx/model.onnx": auxiliary_files.NESTED_CHECKPOINT,
-        "checkpoint-5/config.json": auxiliary_files.NESTED_CHECKPOINT,
-        "checkpoint-5/model.safetensors": auxiliary_files.NESTED_CHECKPOINT,
-        "wandb/run.json": auxiliary_files.TRAINING_ARTIFACT,
-        ".git/config": auxiliary_files.HIDDEN,
-        "media/x.png": auxiliary_files.NO_USABLE_FILES,
-    }
-    a = write_model(folder / "A", {"config.json": "{}", **dict.fromkeys((*skipped, *folders), "{}")})
+def test_skipped_files_are_reported(folder: Path) -> None:
+    skipped = [
+        *("README.md", "training_args.bin", "trainer_state.json", "pytorch_model.bin"),
+        *("model.fp16.safetensors.index.json", "sample.wav", "media/x.png", ".env"),
+    ]
+    nested = ["onnx/model.onnx", "checkpoint-5/config.json", "checkpoint-5/model.safetensors"]
+    names = ["config.json", *skipped, *nested, "wandb/run.json", ".git/config"]
+    a = write_model(folder / "A", dict.fromkeys(names, "{}"))
     (a / "empty").mkdir()
     os.mkfifo(a / "pipe.json")
     report = merge([a], out=folder / "M")
     assert set(read_folder(report.out)) == {"model.safetensors", "config.json"}
-    expected = skipped | {name.split("/")[0] + "/": reason for name, reason in folders.items()}
-    expected |= {"empty/": auxiliary_files.NO_USABLE_FILES, "pipe.json": auxiliary_files.SPECIAL_FILE}
-    assert report.aux_files.skipped == {a: dict(sorted(expected.items()))}
+    assert set(report.aux_files.skipped) == {*skipped, "wandb/", ".git/", "pipe.json"}
+    assert report.aux_files.submodels == ("checkpoint-5/", "onnx/")
 
 
 def test_single_file_output_reports_skipped_files(folder: Path) -> None:
     a = write_model(folder / "A", make_aux_files("A", "config.json"))
     report = merge([a], out=folder / "M.safetensors")
-    assert report.aux_files.skipped == {a: {"config.json": auxiliary_files.SINGLE_FILE_OUTPUT}}
+    assert report.aux_files.skipped == ("config.json",)
 
 
 def test_folder_without_config_is_not_copied(folder: Path) -> None:
     a = write_model(folder / "A", {"notes.txt": "mine", "accounts.json": "{}"})
     report = merge([a], out=folder / "M")
     assert set(read_folder(report.out)) == {"model.safetensors"}
-    assert report.aux_files.skipped == {a: dict.fromkeys(("accounts.json", "notes.txt"), auxiliary_files.NO_CONFIG)}
+    assert report.aux_files.skipped == ("accounts.json", "notes.txt")
 
 
 # ---- malicious folders -----------------------------------------------------------------------------------------------
@@ -177,28 +176,26 @@ def test_symlinks_are_followed_only_inside_the_folder(folder: Path) -> None:
         folder / "A", {"config.json": "{}", "real.txt": "inside", "sub/x.json": "{}", ".git/config": "token"}
     )
     links = {
-        "absolute.txt": (folder / "private" / "key.txt", auxiliary_files.EXTERNAL_LINK),
-        "relative.txt": (Path("../private/key.txt"), auxiliary_files.EXTERNAL_LINK),
-        "sub/nested.txt": (Path("../../private/key.txt"), auxiliary_files.EXTERNAL_LINK),
-        "passwords.txt": (Path("/etc/passwd"), auxiliary_files.EXTERNAL_LINK),
-        "process.txt": (Path("/proc/self/environ"), auxiliary_files.EXTERNAL_LINK),
-        "folder.txt": (folder / "private", auxiliary_files.EXTERNAL_LINK),
-        "twice.txt": (Path("relative.txt"), auxiliary_files.EXTERNAL_LINK),
-        "token.txt": (Path(".git/config"), auxiliary_files.HIDDEN),
-        "broken.txt": (Path("gone"), auxiliary_files.BROKEN_LINK),
-        "loop.txt": (Path("loop.txt"), auxiliary_files.BROKEN_LINK),
-        "here.json": (folder / "A" / "sub", auxiliary_files.FOLDER_LINK),
+        "absolute.txt": folder / "private" / "key.txt",
+        "relative.txt": Path("../private/key.txt"),
+        "sub/nested.txt": Path("../../private/key.txt"),
+        "passwords.txt": Path("/etc/passwd"),
+        "process.txt": Path("/proc/self/environ"),
+        "folder.txt": folder / "private",
+        "twice.txt": Path("relative.txt"),
+        "token.txt": Path(".git/config"),
+        "broken.txt": Path("gone"),
+        "loop.txt": Path("loop.txt"),
+        "here.json": folder / "A" / "sub",
     }
-    for name, (target, _) in links.items():
+    for name, target in links.items():
         (a / name).symlink_to(target)
     (a / "fine.txt").symlink_to("real.txt")
     report = merge([a], out=folder / "M")
     assert b"secret" not in b"".join(read_folder(report.out).values())
     assert set(read_folder(report.out)) == {"model.safetensors", "config.json", "real.txt", "fine.txt", "sub/x.json"}
     assert (report.out / "fine.txt").read_text() == "inside" and not (report.out / "fine.txt").is_symlink()
-    assert report.aux_files.skipped[a] == dict(
-        sorted({".git/": auxiliary_files.HIDDEN, **{name: reason for name, (_, reason) in links.items()}}.items())
-    )
+    assert set(report.aux_files.skipped) == {".git/", *links}
 
 
 def test_hub_cache_symlinks_are_followed(folder: Path) -> None:
@@ -218,7 +215,7 @@ def test_hub_cache_symlinks_are_followed(folder: Path) -> None:
     result = merge([snapshot], out=folder / "M")
     assert set(read_folder(result.out)) == {"model.safetensors", "config.json", "tokenizer/a.json"}
 
-    assert result.aux_files.skipped == {snapshot: {"beside.txt": auxiliary_files.EXTERNAL_LINK}}
+    assert result.aux_files.skipped == ("beside.txt",)
 
     (folder / "private").mkdir()
     (folder / "private" / "2").write_text("secret")
@@ -240,7 +237,7 @@ def test_unreadable_subfolder_is_skipped(folder: Path, monkeypatch: pytest.Monke
         patch.setattr(os, "scandir", refuse_subfolder)
         report = merge([model], out=folder / "out")
     assert list(report.aux_files.files) == ["config.json"]
-    assert report.aux_files.skipped == {model: {"lost+found/": auxiliary_files.UNREADABLE}}
+    assert report.aux_files.skipped == ("lost+found/",)
 
 
 def test_shorten_cache_paths_is_fast_on_adversarial_text() -> None:
@@ -282,19 +279,16 @@ def test_size_and_count_limits_are_enforced(folder: Path, monkeypatch: pytest.Mo
     a = write_model(folder / "A", {"config.json": "{}"} | {f"b/{i:03}.json": "12345" for i in range(30)})
     with (a / "huge.json").open("wb") as file:
         file.truncate(auxiliary_files.MAX_FILE_BYTES + 1)
-    assert scan_folder(a).skipped == {
-        "huge.json": auxiliary_files.TOO_LARGE,
-        "model.safetensors": auxiliary_files.OTHER_WEIGHTS,
-    }
+    assert scan_folder(a).skipped == ("huge.json", "model.safetensors")
     for limit, value in (("MAX_FILES", 11), ("MAX_BYTES", 52)):
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(auxiliary_files, limit, value)
             result = scan_folder(a)
         assert set(result.files) == {"config.json", *(f"b/{i:03}.json" for i in range(10))}
-        assert list(result.skipped.values()).count(auxiliary_files.OVER_TOTAL_LIMIT) == 20
+        assert len(result.skipped) == 22
     monkeypatch.setattr(auxiliary_files, "MAX_ENTRIES", 10)
     result = scan_folder(a)
-    assert len(result.files) == 7 and auxiliary_files.TOO_MANY_ENTRIES in result.skipped.values()
+    assert list(result.files) == ["config.json"] and "b/" in result.skipped
 
 
 def test_depth_limit_is_enforced(folder: Path) -> None:
@@ -306,7 +300,7 @@ def test_depth_limit_is_enforced(folder: Path) -> None:
         (path / "x.json").write_text("{}")
     result = scan_folder(a, ["model.safetensors"])
     assert set(result.files) == {"config.json", "f/x.json", "f/f/x.json", "f/f/f/x.json"}
-    assert result.skipped == {"f/f/f/f/": auxiliary_files.TOO_DEEP}
+    assert result.skipped == ("f/f/f/f/",)
 
 
 def test_file_changed_after_scan_is_not_copied(folder: Path) -> None:
@@ -353,7 +347,7 @@ def test_common_file_stem_is_kept(folder: Path, weights: str, stem: str, index: 
     names = {f"{stem}-{number:05}-of-00002.safetensors" for number in (1, 2)}
     assert set(read_folder(shards)) == {index, *names, "config.json"}
     assert set(json.loads((shards / index).read_text())["weight_map"].values()) == names
-    remerged = merge([shards, b], out=folder / "again").out
+    remerged = merge([shards, b], sources=[a], out=folder / "again").out
     assert set(read_folder(remerged)) == {weights, "config.json"}
 
 
@@ -416,7 +410,8 @@ def test_tied_weights_stay_tied(folder: Path) -> None:
     assert tied(merge([same], out=folder / "1").out)
     assert not tied(merge([other], out=folder / "2").out)
     assert tied(merge([alone], out=folder / "3").out)
-    assert tied(merge([alone], base=write_lm(folder / "base", False), out=folder / "4").out)
+    base = write_lm(folder / "base", False)
+    assert tied(merge([alone], base=base, aux_from=base, out=folder / "4").out)
 
 
 def test_head_in_only_base_or_only_inputs_is_rejected(folder: Path) -> None:
@@ -535,5 +530,4 @@ def test_unreadable_output_replaces_nothing(folder: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr(writer.OutputFile, "write", damaged)
     with pytest.raises(StoreError, match="was written but cannot be read back"):
         merge([a], out=folder / out, force=True)
-    assert read_folder(folder).keys() == before.keys()
-    assert all(read_folder(folder)[name] == text for name, text in before.items() if not name.startswith("cache"))
+    assert read_folder(folder) == before

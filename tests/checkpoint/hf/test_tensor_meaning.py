@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from spikemesh.checkpoint import merge, preview, replay, verify
+from spikemesh.checkpoint import merge, preview, verify
 from spikemesh.errors import CheckpointError
 
 
@@ -50,7 +50,7 @@ def test_running_statistics_are_averaged(folder: Path, options: dict[str, Any], 
     report = merge([x, y], out=None, **options)
     assert report.statistics == names and report.tensors is not None
     assert [report.tensors[name].item() for name in names] == pytest.approx([expected] * len(names))
-    assert not verify(merge([x, y], out=folder / "out", **options).out or "", []).differences
+    assert not verify(merge([x, y], out=folder / "out", **options).out or "", [x, y], base=options["base"]).differences
 
 
 def test_frozen_statistics_do_not_dilute_a_sum_and_weights_still_add_up() -> None:
@@ -170,7 +170,7 @@ def test_different_settings_need_a_choice_of_config(folder: Path, one: Any, othe
         preview([a], base=b)
     report = merge([a, b], out=folder / "out", aux_from=b)
     assert json.loads((folder / "out" / "config.json").read_text()) == other
-    assert replay(report.recipe, out=folder / "again").checksum == report.checksum
+    assert not verify(report.out, [a, b]).differences
 
 
 def test_equivalent_settings_are_accepted(folder: Path) -> None:

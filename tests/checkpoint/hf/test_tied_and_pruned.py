@@ -1,4 +1,4 @@
-"""Test merging the state dicts that training loops save, with tied weights, pruned weights and nested wrappers."""
+"""Test merging the state dicts that training loops save, with tied and pruned weights."""
 
 from __future__ import annotations
 
@@ -26,33 +26,6 @@ def merge_first_values(inputs: list[dict[str, Any]], **options: Any) -> dict[str
     return actual[0]
 
 
-@pytest.mark.parametrize("model", ["model.module.", "state_dict.", "model._orig_mod."])
-@pytest.mark.parametrize("ema", ["ema.", "ema.module."])
-def test_wrapped_model_is_matched_next_to_unwrapped_optimizer_state(model: str, ema: str) -> None:
-    moments = [f"optimizer.state.0.{name}" for name in ("exp_avg", "exp_avg_sq", "step")]
-    plain = ["model.w", "ema.w", *moments]
-    wrapped = [model + "w", ema + "w", *moments]
-    expected = dict.fromkeys(plain, 2.0) | {"model.head": 3.0}
-    assert merge_first_values([make_state_dict(1, *plain), make_state_dict(3, *wrapped, model + "head")]) == expected
-    changed = merge_first_values(
-        [make_state_dict(2, *plain), make_state_dict(3, *plain)], base=make_state_dict(1, *wrapped), method="sum"
-    )
-    assert changed == dict.fromkeys(plain, 4.0) | {"optimizer.state.0.exp_avg_sq": 2.5}
-
-
-@pytest.mark.parametrize("key", ["model", "state_dict", "module"])
-def test_training_checkpoint_of_a_language_model_gets_the_plain_names(folder: Path, key: str) -> None:
-    """The names of such a model start with `model.`, except for that of its head."""
-    names = ["model.embed_tokens.weight", "model.norm.weight", "lm_head.weight"]
-    plain, *wrapped = paths = [folder / f"{number}.pt" for number in range(3)]
-    for number, path in enumerate(paths):
-        model = {name: torch.full((2,), 2.0 * number + i + 1) for i, name in enumerate(names)}
-        torch.save(model if path == plain else {key: model, "optimizer": {"step": torch.tensor(9.0)}}, path)
-    for report in (merge(paths, out=None), merge(wrapped, base=plain, weights=[0.5, 0.25], method="sum", out=None)):
-        merged = {name: values.flat[0] for name, values in (report.tensors or {}).items() if name != "optimizer.step"}
-        assert merged == dict(zip(names, (3, 4, 5), strict=True))
-
-
 def test_a_tied_weight_is_merged_under_all_its_names() -> None:
     names = ["shared.weight", "encoder.w", "encoder.embed_tokens.weight", "lm_head.weight"]
     biases = ["cls.predictions.bias", "cls.predictions.decoder.bias"]
@@ -63,7 +36,7 @@ def test_a_tied_weight_is_merged_under_all_its_names() -> None:
     assert merge_first_values(inputs) == dict.fromkeys(names, 2.0) | dict.fromkeys(biases, 6.0)
 
 
-def test_lookalikes_of_tied_wrapped_or_pruned_weights_are_unchanged() -> None:
+def test_lookalikes_of_tied_or_pruned_weights_are_unchanged() -> None:
     student = "student.embedding.weight"
     teacher = "teacher.embedding.weight"
     assert (
@@ -71,13 +44,6 @@ def test_lookalikes_of_tied_wrapped_or_pruned_weights_are_unchanged() -> None:
             [make_state_dict(2, student), make_state_dict(4, student)], base=make_state_dict(1, student, teacher)
         )[teacher]
         == 1
-    )
-    assert merge_first_values([make_state_dict(1, "x", "y", "w"), make_state_dict(3, "x", "y", "net.w")])["net.w"] == 3
-    assert (
-        merge_first_values([make_state_dict(1, "e.module.a", "e.module.b"), make_state_dict(3, "e.a", "e.module.b")])[
-            "e.module.b"
-        ]
-        == 2
     )
     assert (
         merge_first_values([make_state_dict(0.25, "w_orig", "w_mask"), make_state_dict(0.75, "w_orig", "w_mask")])[

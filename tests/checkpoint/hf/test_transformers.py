@@ -41,19 +41,48 @@ def assert_loads_as_mean(model_class: Any, merged: Path, inputs: list[Path]) -> 
         assert torch.equal(actual, torch.stack(tensors).mean(0).float()), name
 
 
-def test_backbone_with_legacy_names_merges_with_a_classifier(folder: Path) -> None:
-    """As in the original BERT, the backbone has `LayerNorm.gamma` and lacks the prefix `bert.`."""
-    backbone = save_random(transformers.BertModel(transformers.BertConfig(**BERT)), folder / "backbone")
-    tensors = load_file(backbone / "model.safetensors")
-    legacy = {n.replace("Norm.weight", "Norm.gamma").replace("Norm.bias", "Norm.beta"): t for n, t in tensors.items()}
-    save_file(legacy, backbone / "model.safetensors", {"format": "pt"})
+def test_backbone_merges_with_a_classifier_without_its_prefix(folder: Path) -> None:
+    model = transformers.BertModel(transformers.BertConfig(**BERT), add_pooling_layer=False)
+    backbone = save_random(model, folder / "backbone")
     model_class = transformers.BertForTokenClassification
     tagger = save_random(model_class(transformers.BertConfig(**BERT, num_labels=5)), folder / "tagger")
+    with pytest.raises(CheckpointError, match=r"strip_prefix=\['bert\.'\]"):
+        merge([backbone, tagger], out=folder / "mean")
 
-    merge([backbone, tagger], out=folder / "mean")
+    report = merge([backbone, tagger], out=folder / "mean", strip_prefix=["bert."])
     assert_loads_as_mean(model_class, folder / "mean", [backbone, tagger])
-    merge([tagger], base=backbone, out=folder / "tuned")
+    assert len(report.warnings) == 1  # Other loaders may not restore the prefix.
+    merge([tagger], base=backbone, out=folder / "tuned", strip_prefix=["bert."])
     assert_loads_as_mean(model_class, folder / "tuned", [tagger])
+
+
+def test_tied_head_stays_tied_without_the_prefix(folder: Path) -> None:
+    config = transformers.GPT2Config(**GPT2, n_layer=1)
+    backbone = save_random(transformers.GPT2Model(config), folder / "backbone")
+    lm = save_random(transformers.GPT2LMHeadModel(config), folder / "lm")
+    assert not merge([backbone, lm], out=folder / "out", strip_prefix=["transformer."]).warnings
+    assert_loads_as_mean(transformers.GPT2LMHeadModel, folder / "out", [backbone, lm])
+
+
+def test_untied_head_is_loaded_without_the_prefix_of_its_backbone(folder: Path) -> None:
+    config = transformers.LlamaConfig(**BERT, tie_word_embeddings=False)
+    backbone = save_random(transformers.LlamaModel(config), folder / "backbone")
+    lm = save_random(transformers.LlamaForCausalLM(config), folder / "lm")
+    merge([backbone, lm], out=folder / "out", strip_prefix=["model."])
+    assert_loads_as_mean(transformers.LlamaForCausalLM, folder / "out", [backbone, lm])
+
+
+def test_legacy_names_are_refused(folder: Path) -> None:
+    """The original BERT has `LayerNorm.gamma`. transformers would load only one of the two spellings."""
+    old, new = (save_random(transformers.BertModel(transformers.BertConfig(**BERT)), folder / name) for name in "ab")
+    tensors = load_file(old / "model.safetensors")
+    legacy = {n.replace("Norm.weight", "Norm.gamma").replace("Norm.bias", "Norm.beta"): t for n, t in tensors.items()}
+    save_file(legacy, old / "model.safetensors", {"format": "pt"})
+    with pytest.raises(CheckpointError, match=r"LayerNorm\.gamma"):
+        merge([old, new], out=folder / "out")
+    transformers.BertModel.from_pretrained(old).save_pretrained(folder / "saved again", save_original_format=False)
+    merge([folder / "saved again", new], out=folder / "out")
+    assert_loads_as_mean(transformers.BertModel, folder / "out", [old, new])
 
 
 def test_models_of_different_depth_merge_into_the_deeper_one(folder: Path) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.checkpoint import merge, preview, replay, verify
+from spikemesh.checkpoint import merge, preview, verify
 from spikemesh.checkpoint.hf.vocabulary import read_vocabulary
 from spikemesh.errors import CheckpointError
 from tests.checkpoint.files import f32, read_safetensors, values, write_safetensors
@@ -65,9 +65,10 @@ def test_embedding_with_fewer_rows_than_tokens_is_checked(folder: Path) -> None:
 
 
 def test_vocabulary_is_checked_in_a_later_stage(folder: Path) -> None:
-    merge([write_model(folder / "a", "abc", 1), write_model(folder / "b", "abc", 2)], out=folder / "ab.safetensors")
+    sources = [write_model(folder / "a", "abc", 1), write_model(folder / "b", "abc", 2)]
+    merge(sources, out=folder / "ab.safetensors")
     with pytest.raises(CheckpointError, match="different vocabularies"):
-        merge([folder / "ab.safetensors", write_model(folder / "c", "cba", 3)], out=None)
+        merge([folder / "ab.safetensors", write_model(folder / "c", "cba", 3)], sources=sources, out=None)
 
 
 def test_all_rows_may_be_taken_from_one_input(folder: Path) -> None:
@@ -113,12 +114,11 @@ def test_sentencepiece_models_are_compared(folder: Path) -> None:
     merge(inputs, out=None)
 
 
-def test_verify_and_replay_do_not_depend_on_tokenizer_files(folder: Path) -> None:
+def test_verify_does_not_depend_on_tokenizer_files(folder: Path) -> None:
     inputs = [write_model(folder / "one", "abc", 1), write_model(folder / "other", "abc", 3)]
-    report = merge(inputs, out=folder / "out")
+    merge(inputs, out=folder / "out")
     (folder / "other" / "tokenizer.json").write_text(make_tokenizer_json("cba"))
     assert verify(folder / "out", inputs).differences == ()
-    assert replay(report.recipe, out=folder / "again").checksum == report.checksum
 
 
 @pytest.mark.parametrize(

@@ -278,15 +278,14 @@ def test_config_and_tokenizer_are_copied(folder: Path) -> None:
     for report in orders:
         names = {"model.safetensors", "config.json", "tokenizer.json", "vocab.txt", "merges.txt"}
         assert {path.name for path in report.out.iterdir()} == names
-        assert report.aux_files.differing == ("vocab.txt",)
-        assert (report.out / "vocab.txt").read_text() in ("a", "b")
+        assert (report.out / "vocab.txt").read_text() == "b"
         assert values(read_safetensors(report.out / "model.safetensors")["w"]) == [2]
         for name in names:
             assert (report.out / name).read_bytes() == (orders[0].out / name).read_bytes()
-    remerged = merge([orders[0].out, a], out=folder / "again")
+    remerged = merge([orders[0].out, a], sources=[b], out=folder / "again")
     assert (remerged.out / "vocab.txt").read_bytes() == (orders[0].out / "vocab.txt").read_bytes()
     single = merge([a, b], out=folder / "out.safetensors")
-    assert single.aux_files.differing == ()
+    assert not single.aux_files.files
     bare = merge([a / "model.safetensors", b / "model.safetensors"], out=folder / "bare")
     assert [path.name for path in bare.out.iterdir()] == ["model.safetensors"]
 
@@ -312,7 +311,7 @@ def test_sharded_output_round_trips(folder: Path) -> None:
     one = merge([a], out=folder / "tiny", shard_bytes=1)
     assert len(list(one.out.glob("*.safetensors"))) == len(tensors)
     assert (
-        merge([one.out, parts.out, whole.out], out=folder / "again.safetensors").out.read_bytes()
+        merge([one.out, parts.out, whole.out], sources=[a], out=folder / "again.safetensors").out.read_bytes()
         == whole.out.read_bytes()
     )
 
@@ -333,7 +332,7 @@ def test_file_names_need_not_be_utf8(folder: Path) -> None:
     report = merge([non_utf8, non_utf8], out=Path(os.fsdecode(os.fsencode(folder) + b"/\xfd.safetensors")))
     assert read_safetensors(report.out) == TENSORS
     other = write_safetensors(folder / "b.safetensors", {"w": f32(5, 6)})
-    assert len(merge([report.out, other], out=folder / "out.safetensors").sources) == 2
+    assert len(merge([report.out, other], sources=[non_utf8], out=folder / "out.safetensors").sources) == 2
 
 
 def count_open_files() -> int:

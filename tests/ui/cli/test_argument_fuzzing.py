@@ -232,7 +232,6 @@ class Workdir:
 def workdir(fixture_files: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Workdir]:
     before = Path.cwd()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("SPIKEMESH_CACHE", str(tmp_path_factory.mktemp("cache")))
         stub_networking_and_training(patch)
         yield Workdir(fixture_files, tmp_path_factory.mktemp("typed") / "here")
     os.chdir(before)

@@ -9,14 +9,12 @@ from pathlib import Path
 import pytest
 
 from spikemesh.checkpoint import inspect, merge
-from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from tests.checkpoint.files import Raw, f32, i64, to_torch_tensors, write_safetensors, write_torch
 from tests.ui.cli.conftest import Run
 
 
 @pytest.fixture
 def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setenv(CACHE_VARIABLE, str(tmp_path / "cache"))
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "60")  # The table must ignore this width.
     numbers = {"layers.0.a_rather_long_name_of_a_weight.weight": f32(1, 0, -2.5, float("inf"), shape=(2, 2))}
@@ -84,17 +82,15 @@ def test_shows_the_sources_of_a_merge(run: Run, files: Path) -> None:
     write_safetensors(files / "c.safetensors", {"w": f32(2, -0.0)})
     merge(["b.safetensors", "c.safetensors"], out="out.safetensors", weights=[1, "0.5"], base="b.safetensors")
     content = inspect("b.safetensors").content_hash
-    (files / "c.safetensors").unlink()
     _, stdout, _ = run("inspect", "out.safetensors")
     lines = stdout.splitlines()[3:]
     assert lines[0] == f"Merged by active-mean from 2 checkpoints against the base {content[:16]}:"
-    assert any(line.startswith("  weight 1 ") and line.endswith("  not found on this machine") for line in lines[1:])
-    assert f"  weight 2  hash {content[:16]}  {files.resolve()}/b.safetensors" in lines
+    assert f"  weight 2  hash {content[:16]}" in lines
     result = json.loads(run("inspect", "out.safetensors", "--json")[1])["merged"]
     assert result["base"] == content and result["unchanged"] is True
-    assert {source["weight"]: source["path"] for source in result["sources"]} == {
-        "2": f"{files}/b.safetensors",
-        "1": None,
+    assert {source["weight"]: source["content_hash"] for source in result["sources"]} == {
+        "2": content,
+        "1": inspect("c.safetensors").content_hash,
     }
     with (files / "out.safetensors").open("r+b") as file:
         file.seek(-1, 2)

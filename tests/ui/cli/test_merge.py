@@ -16,7 +16,6 @@ import typer
 
 import spikemesh
 from spikemesh.checkpoint import merge as merge_files
-from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from spikemesh.ui.cli.commands.merge import parse_size
 from tests.checkpoint.files import (
     Raw,
@@ -38,7 +37,6 @@ MALICIOUS_NAME = "w\x1b[2J\x9b\u202e\n"
 
 @pytest.fixture
 def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setenv(CACHE_VARIABLE, str(tmp_path / "cache"))
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "200")
     write_safetensors(tmp_path / "a.safetensors", {"w": f32(1, 0, 3), "ids": i64(1)})
@@ -76,15 +74,13 @@ def test_json_output(run: Run, files: Path) -> None:
     assert len(list((files / "out").glob("*.safetensors"))) == 3
 
 
-def test_reports_ignored_values_underflow_and_differing_files(run: Run, files: Path) -> None:
-    for name, text in (("x", "one"), ("y", "two")):
+def test_reports_ignored_values_and_underflow(run: Run, files: Path) -> None:
+    for name in "xy":
         (files / name).mkdir()
         write_torch(files / name / "pytorch_model.bin", {**to_torch_tensors({name: f32(1e-9)}), "epoch": 1, "lr": 0.1})
-        (files / name / "config.json").write_text(text)
-    _, stdout, _ = run("merge", "x", "y", "-o", "out", "--dtype", "f16", "--disjoint")
+    _, stdout, _ = run("merge", "x", "y", "-o", "out", "--dtype", "f16", "--keep-unmatched")
     assert "Ignored in x: epoch, lr (not a tensor)." in stdout
     assert "2 values were too small for f16 and became zero, in x, y." in stdout
-    assert "Another input has different versions of: config.json." in stdout
 
 
 def test_scaling_a_single_input_requires_sum(run: Run, files: Path) -> None:
@@ -107,30 +103,40 @@ def test_reports_auxiliary_files(run: Run, files: Path) -> None:
         (files / name / "config.json").write_text('{"dtype": "float32"}')
         (files / name / "README.md").write_text(name)
     (files / "y" / "vocab.txt").write_text("only y")
+    write_shards(files / "y" / "onnx", {"w": f32(1)})
     arguments = ("merge", "x", "y", "--weight", "0.9", "--weight", "0.1", "--dtype", "f16", "-o", "out")
     _, stdout, _ = run(*arguments)
-    assert stdout.splitlines()[3:] == [
-        "Config and tokenizer files come from x: config.json.",
-        "Changed dtype in config.json from float32 to float16 to match the tensors.",
-        "Not copied from x, y: README.md (describes the input model, not the merged one).",
-        "Not copied from y: vocab.txt (not in x).",
-    ]
+    assert all(word in stdout for word in ("config.json", "float16", "README.md")) and "vocab.txt" not in stdout
     _, stdout, _ = run(*arguments, "--force", "--json", "--aux-from", "y")
     assert json.loads(stdout)["aux_files"] == {
-        "source": "y",
+        "folder": "y",
         "files": ["config.json", "vocab.txt"],
         "config_changes": [{"key": "dtype", "before": "float32", "after": "float16"}],
-        "differing": [],
-        "skipped": {name: {"README.md": "describes the input model, not the merged one"} for name in "xy"},
+        "skipped": ["README.md", "model.safetensors"],
+        "submodels": ["onnx/"],
     }
-    code, stdout, _ = run(*arguments, "--dry-run")
-    assert code == 0 and stdout.splitlines()[-3:] == [
-        "Config and tokenizer files come from x: config.json.",
-        "Not copied from x, y: README.md (describes the input model, not the merged one).",
-        "Not copied from y: vocab.txt (not in x).",
-    ]
+    code, stdout, _ = run(*arguments, "--dry-run", "--aux-from", "y")
+    assert code == 0 and all(word in stdout for word in ("vocab.txt", "README.md", "onnx/"))
     _, stdout, _ = run(*arguments, "--dry-run", "--json")
     assert json.loads(stdout)["aux_files"]["files"] == ["config.json"]
+
+
+def test_following_the_advice_strips_a_prefix_and_finds_the_sources(run: Run, files: Path) -> None:
+    write_safetensors(files / "c.safetensors", {"module.w": f32(3, 2, 1)})
+    pair = ("a.safetensors", "c.safetensors")
+    code, _, stderr = run("merge", *pair, "-o", "ac.safetensors")
+    assert code == 11 and "--strip-prefix module." in stderr
+    for flags in (["--dry-run"], []):
+        code, stdout, _ = run("merge", *pair, "-o", "ac.safetensors", "--strip-prefix", "module.", *flags)
+        assert code == 0 and "'module.'" in stdout
+    assert values(read_safetensors(files / "ac.safetensors")["w"]) == [2, 2, 2]
+
+    second_step = ("merge", "ac.safetensors", "b.safetensors", "-o", "all.safetensors")
+    code, _, stderr = run(*second_step)
+    assert code == 11 and "--source PATH" in stderr
+    for flags in (["--dry-run"], []):
+        assert run(*second_step, "--source", pair[0], "--source", pair[1], *flags)[0] == 0
+    assert run("verify", "all.safetensors", *pair, "b.safetensors")[0] == 0
 
 
 def test_different_vocabularies_are_refused(run: Run, files: Path) -> None:
@@ -175,7 +181,7 @@ def test_output_suffix_of_another_format_is_rejected(run: Run, files: Path) -> N
 
 def test_long_name_lists_are_truncated(run: Run, files: Path) -> None:
     write_safetensors(files / "c.safetensors", {f"c{i}": f32(i) for i in range(8)})
-    _, stdout, _ = run("merge", "a.safetensors", "c.safetensors", "-o", "out.safetensors", "--disjoint")
+    _, stdout, _ = run("merge", "a.safetensors", "c.safetensors", "-o", "out.safetensors", "--keep-unmatched")
     assert "Kept 10 of 10 tensors although some inputs lack them: c0, c1, c2, c3, c4 and 5 more." in stdout
 
 
@@ -195,7 +201,7 @@ def test_control_characters_in_names_are_escaped(run: Run, files: Path) -> None:
     write_safetensors(files / "c.safetensors", {MALICIOUS_NAME: f32(1e-9)})
     write_torch(files / "d.pt", {MALICIOUS_NAME + "no": 1, **to_torch_tensors({"v": f32(1e-9)})})
     for arguments in (
-        ("merge", "c.safetensors", "d.pt", "-o", "out.safetensors", "--dtype", "f16", "--disjoint"),
+        ("merge", "c.safetensors", "d.pt", "-o", "out.safetensors", "--dtype", "f16", "--keep-unmatched"),
         ("merge", "c.safetensors", "d.pt", "-o", "other.safetensors"),
         ("inspect", "c.safetensors"),
         ("merge", "c.safetensors", "e.safetensors", "-o", "other.safetensors"),
@@ -250,7 +256,7 @@ def test_non_utf8_file_names(run: Run, files: Path) -> None:
             "is a single file, but shards need a folder",
         ),
         (["a.safetensors"], 2, "Missing option"),
-        (["-o", "out"], 2, "expected at least one checkpoint"),
+        (["-o", "out"], 2, "Missing argument"),
     ],
 )
 def test_errors_and_exit_codes(run: Run, files: Path, arguments: list[str], code: int, message: str) -> None:
@@ -367,23 +373,6 @@ def test_python_api_exports_the_same_functions(files: Path) -> None:
     assert spikemesh.merge.__wrapped__ is merge_files
 
 
-@pytest.mark.parametrize(
-    ("arguments", "message"),
-    [
-        (["a.safetensors", "--search-dir", "."], "--search-dir requires --replay"),
-        (
-            ["--replay", "m.safetensors", "--exclude", "v", "--dry-run"],
-            "--exclude, --dry-run: cannot be combined with --replay",
-        ),
-    ],
-)
-def test_inapplicable_options_are_rejected(run: Run, files: Path, arguments: list[str], message: str) -> None:
-    merge_files(["a.safetensors", "b.safetensors"], out="m.safetensors")
-    code, stdout, stderr = run("merge", *arguments, "-o", "out.safetensors")
-    assert (code, stdout) == (2, "") and message in " ".join(stderr.replace("│", " ").split())
-    assert not (files / "out.safetensors").exists()
-
-
 def test_aux_from_must_be_a_folder(run: Run, files: Path) -> None:
     for name in ("gone", "a.safetensors"):
         code, _, stderr = run("merge", "a.safetensors", "b.safetensors", "-o", "out", "--aux-from", name)
@@ -435,5 +424,5 @@ def test_counts_of_one_are_singular(run: Run, files: Path) -> None:
     assert ": 1 tensor, " in stdout and "active-mean of 1 checkpoint in" in stdout
     _, stdout, _ = run("inspect", "m.safetensors")
     assert ": 1 tensor, 1 element, " in stdout and "from 1 checkpoint:" in stdout
-    _, stdout, _ = run("verify", "m.safetensors")
+    _, stdout, _ = run("verify", "m.safetensors", "one.safetensors")
     assert "its 1 input bit for bit (active-mean; 1 tensor, " in stdout

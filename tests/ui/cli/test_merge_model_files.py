@@ -29,7 +29,6 @@ CONFIG = FULL_CONFIG.replace(num_layers=1)
 
 @pytest.fixture(autouse=True)
 def _work_in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("SPIKEMESH_CACHE", str(tmp_path / "cache"))
     monkeypatch.chdir(tmp_path)
 
 
@@ -59,7 +58,7 @@ def test_equal_blocks_give_a_compact_file_that_starts_a_run(run: Run) -> None:
     merged = merge("merged", *inputs)
     assert read_metadata(merged.read_bytes())[WEIGHT_FORMAT_KEY] == "float"
     assert read_bits(expand(merged)) == read_bits(merge("expected", *map(expand, inputs)))
-    assert run("verify", merged)[0] == 0
+    assert run("verify", merged, *inputs)[0] == 0
     for source in (merged, inputs[2]):
         assert run("init", source.stem, "--from", source)[0] == 0
         np.testing.assert_equal(read_model(Path(source.stem)).to_dense(), read_model(source).to_dense())
@@ -75,7 +74,7 @@ def test_c_reads_a_merge_directly_whatever_the_indices_of_its_inputs() -> None:
         assert find_runtime_file(weights) is not None
         expected = Runtime(SpikingLM.from_weights(weights).to_weights()).new_session().feed(b"def ")
         assert np.array_equal(Session(CONFIG, merged.read_bytes()).feed(b"def "), expected)
-        assert not spikemesh.verify(merged, []).differences
+        assert not spikemesh.verify(merged, inputs, base=options.get("base")).differences
 
 
 def test_merge_with_another_layout_has_no_index() -> None:
@@ -94,11 +93,9 @@ def test_different_blocks_are_merged_by_dense_indices(run: Run, changes: dict[st
     merged = merge("merged", a, b, c)
     expected = merge("expected", *map(expand, (a, b, c)))
     assert read_bits(merged) == read_bits(expected) == read_bits(merge("mixed", expand(a), b, c))
-    assert merge("grouped", c, merge("ba", b, a)).read_bytes() == merged.read_bytes()
-    assert merge("regrouped", merge("cb", c, b), a).read_bytes() == merged.read_bytes()
-    assert not spikemesh.verify(merged, []).differences
-    assert run("merge", "--replay", merged, "-o", "again.safetensors")[0] == 0
-    assert Path("again.safetensors").read_bytes() == merged.read_bytes()
+    assert merge("grouped", c, merge("ba", b, a), sources=[a, b]).read_bytes() == merged.read_bytes()
+    assert merge("regrouped", merge("cb", c, b), a, sources=[b, c]).read_bytes() == merged.read_bytes()
+    assert not spikemesh.verify(merged, [a, b, c]).differences
     assert run("generate", merged, "--length", "3")[0] == 0
     with_base = merge("with-base", a, b, base=c, method="sum")
     assert read_bits(with_base) == read_bits(merge("dense-base", expand(a), expand(b), base=expand(c), method="sum"))
@@ -121,7 +118,7 @@ def test_merge_of_different_shuffles_loads_with_density_1(run: Run) -> None:
     assert model.config.density == 1
     torch.testing.assert_close(model.double()(TOKENS)[0], DenseModel(CONFIG, dense)(TOKENS))
 
-    assert run("verify", merged)[0] == 0
+    assert run("verify", merged, *inputs)[0] == 0
     assert run("init", "run", "--from", merged)[0] == 0
     assert run("export", "run", "-o", "out.safetensors")[0] == 0
     np.testing.assert_equal(read_model_file(Path("out.safetensors")).to_dense(), dense)

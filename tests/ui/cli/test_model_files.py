@@ -46,8 +46,7 @@ def parents(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
 
 
 @pytest.fixture
-def merged(parents: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setenv("SPIKEMESH_CACHE", str(tmp_path / "cache"))
+def merged(parents: list[Path], tmp_path: Path) -> Path:
     merge(parents, out=tmp_path / "merged.safetensors")
     return tmp_path / "merged.safetensors"
 

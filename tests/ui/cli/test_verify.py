@@ -8,14 +8,12 @@ from pathlib import Path
 import pytest
 
 from spikemesh.checkpoint import merge
-from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from tests.checkpoint.files import f32, write_safetensors
 from tests.ui.cli.conftest import Run
 
 
 @pytest.fixture
 def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setenv(CACHE_VARIABLE, str(tmp_path / "cache"))
     monkeypatch.chdir(tmp_path)
     for name, numbers in {"a": (1, 0, 3), "b": (3, 2, 0), "base": (1, 1, 1)}.items():
         write_safetensors(tmp_path / f"{name}.safetensors", {f"w{i}": f32(*numbers) for i in range(7)})
@@ -23,14 +21,14 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+INPUTS = ("a.safetensors", "b.safetensors")
 EXTRAS = ("--base", "base.safetensors", "--mask-from", "a.safetensors")
 
 
 def test_intact_file_passes(run: Run, files: Path) -> None:
     expected = "out.safetensors matches its 2 inputs bit for bit (active-mean; 7 tensors, 84 B).\n"
-    assert run("verify", "out.safetensors", "a.safetensors", "b.safetensors", *EXTRAS) == (0, expected, "")
-    assert run("verify", "out.safetensors") == (0, expected, "")
-    code, stdout, _ = run("verify", "out.safetensors", "--json")
+    assert run("verify", "out.safetensors", *INPUTS, *EXTRAS) == (0, expected, "")
+    code, stdout, _ = run("verify", "out.safetensors", *INPUTS, *EXTRAS, "--json")
     assert code == 0 and json.loads(stdout) == {"equal": True, "differences": []}
 
 
@@ -39,7 +37,7 @@ def test_modified_file_fails_and_lists_differences(run: Run, files: Path) -> Non
     for number in range(7):
         data[-12 * number - 1] ^= 0x80  # Flip the sign of each tensor's last element.
     (files / "out.safetensors").write_bytes(data)
-    code, stdout, stderr = run("verify", "out.safetensors")
+    code, stdout, stderr = run("verify", "out.safetensors", *INPUTS, *EXTRAS)
     assert (code, stdout) == (9, "")
     assert stderr.startswith(
         "spikemesh: out.safetensors does not match its inputs: 'w0' differs at element 2 (expected '0000c03f', found "
@@ -47,7 +45,7 @@ def test_modified_file_fails_and_lists_differences(run: Run, files: Path) -> Non
     )
     assert "; 'w4' differs " in stderr and "'w5'" not in stderr
     assert stderr.endswith(", and 2 more. Do not use this file. Run the merge again.\n")
-    code, stdout, stderr = run("verify", "out.safetensors", "--json")
+    code, stdout, stderr = run("verify", "out.safetensors", *INPUTS, *EXTRAS, "--json")
     result = json.loads(stdout)
     assert code == 9 and result["equal"] is False and len(result["differences"]) == 7
     assert result["differences"][0] == {"tensor": "w0", "element": 2, "expected": "0000c03f", "actual": "0000c0bf"}
@@ -56,12 +54,12 @@ def test_modified_file_fails_and_lists_differences(run: Run, files: Path) -> Non
 @pytest.mark.parametrize(
     ("arguments", "code", "message"),
     [
-        (["gone"], 11, "gone does not exist"),
-        (["a.safetensors"], 11, "has no merge recipe in its metadata"),
-        (["out.safetensors", "base.safetensors"], 11, "base.safetensors is not a source of this merge"),
-        (["out.safetensors", "--base", "a.safetensors"], 11, "the base differs from the one in the recipe"),
-        (["cut.safetensors"], 10, "is not a valid safetensors file"),
-        ([], 2, "Missing argument"),
+        (["gone", *INPUTS], 11, "gone does not exist"),
+        (["a.safetensors", *INPUTS], 11, "has no merge recipe in its metadata"),
+        (["out.safetensors", "base.safetensors", *EXTRAS], 11, "base.safetensors is not a source of this merge"),
+        (["out.safetensors", *INPUTS, *EXTRAS, "--base", "a.safetensors"], 11, "the base differs"),
+        (["cut.safetensors", *INPUTS], 10, "is not a valid safetensors file"),
+        (["out.safetensors"], 2, "Missing argument"),
     ],
 )
 def test_errors_and_exit_codes(run: Run, files: Path, arguments: list[str], code: int, message: str) -> None:

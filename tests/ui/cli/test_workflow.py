@@ -24,11 +24,7 @@ PURE_LIF = [
 
 
 @pytest.mark.parametrize("overrides", [[], PURE_LIF], ids=["default", "lif"])
-def test_from_init_to_merging_and_generating(
-    run: Run, text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overrides: list[str]
-) -> None:
-    monkeypatch.setenv("SPIKEMESH_CACHE", str(tmp_path / "cache"))
-
+def test_from_init_to_merging_and_generating(run: Run, text: Path, tmp_path: Path, overrides: list[str]) -> None:
     def run_ok(*arguments: str | Path) -> str:
         code, out, err = run(*arguments)
         assert code == 0, (arguments, err)
@@ -55,8 +51,8 @@ def test_from_init_to_merging_and_generating(
     merged = tmp_path / "merged.safetensors"
     assert f"spikemesh export {folders[0]}" in run("merge", *folders, "-o", merged)[2]
     run_ok("merge", exported, models[1], "-o", merged)
-    run_ok("verify", merged)
-    assert str(exported) in run_ok("inspect", merged)
+    run_ok("verify", merged, exported, models[1])
+    run_ok("inspect", merged)
     assert len(run_ok("generate", merged, "--length", "40", "--temperature", "0")) > 20
 
     run_ok("init", tmp_path / "next", "--from", folders[0])

@@ -25,12 +25,6 @@ DTYPE = re.compile(rb'("(?:torch_)?dtype"\s*:\s*"(?:torch\.)?)(float64|float32|f
 TIED = re.compile(rb'("tie_word_embeddings"\s*:\s*)(true|false)\b')
 OBJECT_START = re.compile(rb'\A(\s*\{\s*)(?=")')
 HEAD = re.compile(r"(.*\.)?lm_head\.weight", re.DOTALL)
-CLASSIFIER = re.compile(r"(classifier(\.out_proj)?|score)\.weight")
-NUM_LABELS = re.compile(rb'("num_labels"\s*:\s*)[0-9]+\b')
-ADDED_LABELS = re.compile(rb'\A(\s*\{\s*)"num_labels": [0-9]+, ')
-"""Matches a `num_labels` key that `_set_num_labels` inserted at the start of the file in an earlier merge."""
-DEFAULT_NUM_LABELS = 2
-"""The number of labels that transformers assumes if the config does not specify one."""
 EMBEDDING = re.compile(r"(.*\.)?(embed_tokens|wte|embed_in|word_embeddings|shared)\.weight", re.DOTALL)
 
 
@@ -68,28 +62,24 @@ def load_config(checkpoint: Checkpoint) -> Mapping[str, object]:
     return config if isinstance(config, dict) else {}
 
 
-def has_labels(files: Mapping[str, AuxFile]) -> bool:
-    """Return whether the `config.json` among `files` names a classifier's labels."""
-    return b'"id2label"' in (read_config(files) or b"")
-
-
 def update_config(
     text: bytes,
     tensors: Sequence[TensorInfo],
     are_same: Callable[[str, str], bool],
-    input_configs: Iterable[bytes | None] = (),
-    excluded: Collection[str] = (),
+    *,
+    inputs_are_tied: bool,
+    excluded: Collection[str],
 ) -> tuple[bytes, tuple[ConfigChange, ...]]:
-    """Correct `dtype`, `tie_word_embeddings` and `num_labels` in a config.
+    """Correct `dtype` and `tie_word_embeddings` in a config.
 
     If the config names a dtype that no tensor has, that name is replaced by the dtype that takes up the most bytes in
-    `tensors`. `num_labels` is updated only if the merge excluded a classifier head.
+    `tensors`.
 
     Args:
         text: The contents of `config.json`.
         tensors: The tensors of the merged model.
         are_same: Returns whether the two merged tensors with these names are bit-identical.
-        input_configs: The configs of the inputs, with None for an input that has none.
+        inputs_are_tied: Whether the inputs' own configs say that their heads are tied.
         excluded: Names of the tensors that the merge left out.
 
     Returns:
@@ -109,7 +99,7 @@ def update_config(
     if sizes:
         dominant = min(sizes, key=lambda name: (-sizes[name], name))
         text = DTYPE.sub(lambda m: change("dtype", m, m[2] if m[2] in sizes else dominant), text)
-    tied = _infer_tied([tensor.name for tensor in tensors], are_same, input_configs, excluded)
+    tied = _infer_tied([tensor.name for tensor in tensors], are_same, inputs_are_tied, excluded)
     if tied is not None:
         # The default of `tie_word_embeddings` varies by architecture, so the config must state the value if the merge
         # excluded the LM head. If the key is missing, insert it with the wrong value. `TIED.sub` below then
@@ -118,51 +108,24 @@ def update_config(
             opposite = b"false" if tied == b"true" else b"true"
             text = OBJECT_START.sub(rb'\1"tie_word_embeddings": ' + opposite + b", ", text)
         text = TIED.sub(lambda m: change("tie_word_embeddings", m, tied), text)
-    if any(map(CLASSIFIER.fullmatch, excluded)):
-        before = _read_num_labels(text)
-        text = _set_num_labels(text, tensors)
-        if _read_num_labels(text) != before:
-            changes[ConfigChange("num_labels", before, _read_num_labels(text))] = None
     return text, tuple(changes)
-
-
-def _read_num_labels(text: bytes) -> str:
-    config = json.loads(text)
-    labels = config.get("id2label")
-    return str(config.get("num_labels", len(labels) if isinstance(labels, dict) else DEFAULT_NUM_LABELS))
-
-
-def _set_num_labels(text: bytes, tensors: Sequence[TensorInfo]) -> bytes:
-    """Set `num_labels` to the number of rows of the classifier.
-
-    If there is no classifier, remove the `num_labels` key that an earlier merge inserted, if any.
-    """
-    text = ADDED_LABELS.sub(rb"\1", text)
-    rows = next((t.shape[0] for t in tensors if CLASSIFIER.fullmatch(t.name) and t.shape), None)
-    if rows is None or str(rows) == _read_num_labels(text):
-        return text
-    if "num_labels" in json.loads(text):
-        return NUM_LABELS.sub(rb"\g<1>%d" % rows, text)
-    return OBJECT_START.sub(rb'\1"num_labels": %d, ' % rows, text)
 
 
 def _infer_tied(
     names: Sequence[str],
     are_same: Callable[[str, str], bool],
-    input_configs: Iterable[bytes | None],
+    inputs_are_tied: bool,
     excluded: Iterable[str],
 ) -> bytes | None:
     """Return the correct JSON value of `tie_word_embeddings`, or None if it cannot be determined.
 
-    The value is false if the LM head differs from the embedding. It is true if the merge removed the head, because a
-    loader would otherwise initialize a head at random. In other cases, the value comes from the input configs,
-    provided that they agree with each other.
+    The value is false if the LM head differs from the embedding. It is true if the merge removed the head or the
+    inputs never stored one, because a loader would otherwise initialize a head at random.
     """
     heads = [name for name in names if HEAD.fullmatch(name)]
     embeddings = [name for name in names if EMBEDDING.fullmatch(name)]
     if heads and embeddings and not any(are_same(head, other) for head in heads for other in embeddings):
         return b"false"
-    if embeddings and not heads and any(map(HEAD.fullmatch, excluded)):
+    if embeddings and not heads and (inputs_are_tied or any(map(HEAD.fullmatch, excluded))):
         return b"true"
-    values = {match[2] for text in input_configs if text is not None for match in TIED.finditer(text)}
-    return values.pop() if len(values) == 1 else None
+    return None

@@ -17,7 +17,7 @@ from functools import partial
 import numpy as np
 
 from spikemesh.checkpoint.elements import to_byte_mask, upcast
-from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS, TensorTable, bias_to_weight_name
+from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS, TensorTable
 from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
 from spikemesh.checkpoint.io.source import Tensor, TensorView
 from spikemesh.checkpoint.io.tiles import Bytes, iter_tiles
@@ -35,7 +35,7 @@ Detection compares every pair of these tensors, so it would be too slow for more
 def add_tied_aliases(tables: Sequence[TensorTable]) -> list[TensorTable]:
     """If one table has a tied weight under several names, add the missing names to the other tables."""
     names = {name for table in tables for name in table.tensors}
-    tieable = sorted(name for name in names if EMBEDDINGS.fullmatch(name) or HEADS.fullmatch(bias_to_weight_name(name)))
+    tieable = sorted(name for name in names if EMBEDDINGS.fullmatch(name) or HEADS.fullmatch(_bias_to_weight(name)))
 
     def is_tied(name: str, other: str) -> bool:
         holders = [table.tensors for table in tables if name in table.tensors]
@@ -50,6 +50,11 @@ def add_tied_aliases(tables: Sequence[TensorTable]) -> list[TensorTable]:
         return replace(table, tensors=tensors)
 
     return [*map(add_aliases, tables)] if len(tieable) <= MAX_TIEABLE else [*tables]
+
+
+def _bias_to_weight(name: str) -> str:
+    """Map `x.bias` to `x.weight`, and return any other name unchanged."""
+    return name.removesuffix(".bias") + ".weight" if name.endswith(".bias") else name
 
 
 def _has_submodel(table: TensorTable, name: str) -> bool:

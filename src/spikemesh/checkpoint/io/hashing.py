@@ -13,7 +13,6 @@ be hashed in any order and on several threads, so a merge hashes its inputs whil
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 
 import msgspec
 from blake3 import blake3
@@ -29,17 +28,11 @@ PLACEHOLDER_HASH = "0" * 64
 """Stands in for a checkpoint's hash until its tensors have been read and the real hash is known."""
 
 
-@dataclass(frozen=True)
-class HashKind:
-    """A named hash function for checkpoints."""
+HashFunction = Callable[[bytes | memoryview], bytes]
 
-    name: str
-    digest: Callable[[bytes | memoryview], bytes]
-
-
-CONTENT = HashKind("content", lambda data: blake3(data).digest())
+CONTENT: HashFunction = lambda data: blake3(data).digest()  # noqa: E731
 """The content hash, which identifies a checkpoint. It is cryptographic, so it cannot be forged."""
-CHECKSUM = HashKind("checksum", xxh3_128_digest)
+CHECKSUM: HashFunction = xxh3_128_digest
 """The checksum, which detects whether a merged file has changed since it was written.
 
 The checksum is ten times as fast as the content hash, but not cryptographic. A cryptographic hash would not be safer:
@@ -50,10 +43,10 @@ the value is stored in the file's own metadata, so an attacker who can edit the 
 class TreeHash:
     """Compute a checkpoint's hash incrementally. Several threads may `add` different chunks at the same time."""
 
-    def __init__(self, tensors: Mapping[str, TensorInfo], kind: HashKind = CONTENT) -> None:
+    def __init__(self, tensors: Mapping[str, TensorInfo], function: HashFunction = CONTENT) -> None:
         self._tensors = tensors
-        self._digest = kind.digest
-        self._digest_size = len(kind.digest(b""))
+        self._digest = function
+        self._digest_size = len(function(b""))
         self._chunk_hashes = {name: bytearray(self._digest_size * count_chunks(tensors[name])) for name in tensors}
 
     def add(self, name: str, start: int, data: Bytes) -> None:
@@ -106,9 +99,9 @@ def read_chunks(
     parallel_for_each(items, read, num_threads=num_threads)
 
 
-def hash_checkpoint(checkpoint: Checkpoint, kind: HashKind, progress: Progress, num_threads: int | None) -> str:
+def hash_checkpoint(checkpoint: Checkpoint, function: HashFunction, progress: Progress, num_threads: int | None) -> str:
     """Read every tensor of a checkpoint and return its hash in hexadecimal."""
-    tree = TreeHash(checkpoint.tensors, kind)
+    tree = TreeHash(checkpoint.tensors, function)
     read_chunks(checkpoint, lambda tensor, start, data: tree.add(tensor.name, start, data), progress, num_threads)
     return tree.hexdigest()
 

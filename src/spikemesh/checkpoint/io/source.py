@@ -92,8 +92,6 @@ class Checkpoint:
     metadata: Mapping[str, str] = field(default_factory=dict)
     ignored: Mapping[str, str] = field(default_factory=dict)
     """The reason why each entry of the files that is not in `tensors` was skipped, by name."""
-    containers: tuple[str, ...] = ()
-    """Name prefixes, such as `model.`, that come from nested dictionaries in a PyTorch file."""
     files: tuple[FileStamp, ...]
     """The state of each weight file and of the shard index (if any), recorded just before the file was opened."""
     resources: ExitStack = field(default_factory=ExitStack, compare=False, repr=False)

@@ -116,15 +116,8 @@ def _build_checkpoint(path: Path, stamp: FileStamp, loaded: Any, entry_sizes: fr
         path=path,
         tensors=dict(sorted(tensors.items())),
         ignored=dict.fromkeys(sorted(ignored), NOT_A_TENSOR),
-        containers=_find_containers(loaded),
         files=(stamp,),
     )
-
-
-def _find_containers(loaded: Any) -> tuple[str, ...]:
-    """Return the prefixes of nested dictionaries, such as `model.` and `optimizer.` in a training checkpoint."""
-    items = loaded.items() if isinstance(loaded, Mapping) else ()
-    return tuple(f"{key}." for key, value in items if isinstance(value, Mapping))
 
 
 def _read_zip_entry_sizes(path: Path, size: int) -> frozenset[int]:

@@ -1,63 +1,48 @@
-"""Choose the folder that a merge copies its auxiliary files (config, tokenizer and so on) from.
+"""Choose the one folder that a merge copies its auxiliary files (config, tokenizer and so on) from.
 
-The candidates are the folders of the sources and of the base. The chosen config must describe all layers of the output.
+Files of different folders are never mixed, so the output's config and tokenizer always belong together.
 """
 
 from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterable
-from fractions import Fraction
+from dataclasses import replace
 from pathlib import Path
 
 from spikemesh.advice import Remedy
-from spikemesh.checkpoint.hf.auxiliary_files import (
-    AuxFolder,
-    AuxSelection,
-    find_aux_files,
-    scan_folder,
-    select_aux_files,
-)
-from spikemesh.checkpoint.hf.model_config import has_labels, read_config
+from spikemesh.checkpoint.hf.auxiliary_files import AuxFolder, scan_folder
+from spikemesh.checkpoint.hf.model_config import read_config
+from spikemesh.checkpoint.hf.tensor_names import TensorTable
 from spikemesh.checkpoint.hf.vocabulary import read_vocabulary
 from spikemesh.checkpoint.io.destination import is_single_file
-from spikemesh.checkpoint.plan.config_checks import (
-    has_class_rows,
-    iter_token_tensors,
-    parse_labels,
-    read_labels,
-    require_same_labels,
-)
-from spikemesh.checkpoint.plan.sources import PreparedMerge, SourceCheckpoint
-from spikemesh.checkpoint.plan.tensors import BASE_INDEX
+from spikemesh.checkpoint.plan.config_checks import iter_token_tensors, parse_labels, read_labels, require_same_labels
+from spikemesh.checkpoint.plan.sources import PreparedMerge
+from spikemesh.checkpoint.plan.tensors import BASE_INDEX, Plan
 from spikemesh.errors import CheckpointError
 from spikemesh.utils.files.hub import resolve_model_path
 
 
-def choose_aux_files(
-    prepared: PreparedMerge, out: Path, aux_from: str | Path | None, *, is_replay: bool
-) -> AuxSelection:
-    """Select the auxiliary files to copy to `out`, and list those that are skipped.
+def choose_aux_folder(prepared: PreparedMerge, out: Path, aux_from: str | Path | None) -> AuxFolder | None:
+    """Return the auxiliary files to copy to `out`, or None if there is no folder to copy them from.
 
-    A replay repeats a merge that was accepted before, so its tokenizer is not checked again.
+    Raises:
+        CheckpointError: If no folder's config describes the output, or if the chosen folder has other labels or
+            another vocabulary than the output's tensors.
     """
-    base = prepared.engine_inputs.base
-    base_files = None if base is None else find_aux_files(base)
-    if aux_from is None:
-        config_sources = _find_label_sources(prepared) or _find_config_sources(prepared)
-        preferred = select_aux_files(_list_candidates(config_sources)).source or base_files
-    else:
-        preferred = _scan_chosen_folder(resolve_model_path(Path(aux_from)))
-        _require_matching_labels(prepared, preferred)
-    candidates = _list_candidates(prepared.sources)
-    selection = select_aux_files(candidates, preferred=preferred, base=base_files, single_file=is_single_file(out))
-    if selection.source is not None and not is_single_file(out) and not is_replay:
-        _require_matching_tokenizer(prepared, selection.source)
-    return selection
+    is_folder = not is_single_file(out)
+    chosen = _choose_folder(prepared, must_fit=is_folder) if aux_from is None else _scan_named_folder(aux_from)
+    if chosen is not None and not is_folder:
+        # A single file has no room for other files. The report still lists those that the user loses.
+        return replace(chosen, files={}, skipped=tuple(sorted([*chosen.files, *chosen.skipped])))
+    if chosen is not None and chosen.files:
+        _require_matching_labels(prepared, chosen)
+        _require_matching_tokenizer(prepared.plan, chosen)
+    return chosen
 
 
-def _scan_chosen_folder(folder: Path) -> AuxFolder:
+def _scan_named_folder(aux_from: str | Path) -> AuxFolder:
+    folder = resolve_model_path(Path(aux_from))
     if not folder.is_dir():
         raise CheckpointError(
             f"{folder} is not a folder.", Remedy("pass the folder with the config and tokenizer", aux_from=...)
@@ -66,6 +51,57 @@ def _scan_chosen_folder(folder: Path) -> AuxFolder:
     if not chosen.files:
         raise CheckpointError(f"{folder} has no config files to copy.", Remedy("pass a model folder", aux_from=...))
     return chosen
+
+
+def _choose_folder(prepared: PreparedMerge, *, must_fit: bool) -> AuxFolder | None:
+    """Return the best folder among those of the inputs and the base. The order of the inputs does not matter."""
+    plan = prepared.plan
+    num_supplied = Counter(index for tensor in plan.tensors for index in tensor.operand_indices)
+    models = []
+    for index, source in enumerate(prepared.sources):
+        models += [(index, checkpoint) for checkpoint in (source.checkpoint, *source.aliases)]
+    if plan.base is not None:
+        models.append((BASE_INDEX, plan.base.checkpoint))
+    merged_inputs = {checkpoint.path for source in prepared.sources for checkpoint in source.merges}
+
+    ranked = []
+    for index, checkpoint in models:
+        # The folder around a checkpoint that was passed as a file may hold unrelated, private files.
+        if not checkpoint.files or not checkpoint.path.is_dir():
+            continue
+        folder = scan_folder(checkpoint.path, [file.path.name for file in checkpoint.files])
+        is_base = index == BASE_INDEX
+        fits = _has_all_tensors(plan.tables[index], plan)
+        rank = (  # The folder with the smallest rank is chosen.
+            not folder.files,
+            not fits,
+            checkpoint.path in merged_inputs,  # Originals come first, so that merging in stages copies the same files.
+            -num_supplied[index],  # If a take rule selects a classifier or embedding, its labels and tokens follow.
+            is_base,  # Fine-tuning can change the labels and the chat template.
+            not read_labels(checkpoint),  # Class names are better than placeholders such as LABEL_0.
+            0 if is_base else -prepared.sources[index].weight,
+            -len(folder.files),
+            folder.compute_digest(),  # The contents break a tie, because names and positions of inputs are arbitrary.
+        )
+        ranked.append((rank, fits, folder))
+    if not ranked:
+        return None
+
+    _, fits, best = min(ranked, key=lambda candidate: candidate[0])
+    if must_fit and best.files and not fits:
+        raise CheckpointError(
+            f"no model folder has all tensors of the output, so a config such as that of {best.folder} may make "
+            "loaders drop some of them.",
+            Remedy("choose the config of the result", aux_from="FOLDER"),
+            Remedy("exclude the extra tensors", exclude=["PATTERN"]),
+        )
+    return best
+
+
+def _has_all_tensors(table: TensorTable, plan: Plan) -> bool:
+    """Return whether a model has every float tensor of the output in the same shape, so that its config fits."""
+    outputs = [tensor.result for tensor in plan.tensors if tensor.dtype.kind == "float"]
+    return all(output.name in table.tensors and table.tensors[output.name].shape == output.shape for output in outputs)
 
 
 def _require_matching_labels(prepared: PreparedMerge, chosen: AuxFolder) -> None:
@@ -78,9 +114,9 @@ def _require_matching_labels(prepared: PreparedMerge, chosen: AuxFolder) -> None
         require_same_labels(tensor.result, [*operands, (chosen.folder, labels)], remedy)
 
 
-def _require_matching_tokenizer(prepared: PreparedMerge, chosen: AuxFolder) -> None:
+def _require_matching_tokenizer(plan: Plan, chosen: AuxFolder) -> None:
     """Reject a tokenizer that numbers the tokens differently from the rows of the output's embedding."""
-    first = next(iter_token_tensors(prepared.plan), None)  # The plan's checks ensure that all have one vocabulary.
+    first = next(iter_token_tensors(plan), None)  # The plan's checks ensure that all have one vocabulary.
     if first is None:
         return
     tensor, expected = first
@@ -91,62 +127,3 @@ def _require_matching_tokenizer(prepared: PreparedMerge, chosen: AuxFolder) -> N
             f"{expected.describe_difference(actual)}.",
             Remedy("copy the one that fits", aux_from=str(expected.path.parent)),
         )
-
-
-def _list_candidates(sources: Iterable[SourceCheckpoint]) -> list[tuple[Fraction, AuxFolder]]:
-    """Return (merge weight, auxiliary files) for the folder of each of these sources.
-
-    If another input duplicates a source or was merged from it, its folder is listed too, with that source's weight.
-    """
-    copies = [(source.weight, copy) for source in sources for copy in (source.checkpoint, *source.aliases)]
-    return [(weight, aux_folder) for weight, copy in copies if (aux_folder := find_aux_files(copy)) is not None]
-
-
-def _find_label_sources(prepared: PreparedMerge) -> list[SourceCheckpoint]:
-    """Return the sources whose config names the classes of the output, unless all configs have the same labels."""
-    labels = [read_labels(source.checkpoint) for source in prepared.sources]
-    base = prepared.engine_inputs.base
-    if len({*labels, *([] if base is None else [read_labels(base)])}) == 1:
-        return []
-    indices = {
-        index
-        for tensor in prepared.plan.tensors
-        for index, _ in tensor.sources
-        if index != BASE_INDEX and has_class_rows(tensor.result, labels[index])
-    }
-    return [prepared.sources[index] for index in sorted(indices)]
-
-
-def _find_config_sources(prepared: PreparedMerge) -> list[SourceCheckpoint]:
-    """Return the sources whose config is likely to describe every layer of the output.
-
-    The first choice is the sources that have probably added a classifier head. Such a source has tensors that the base
-    lacks (or, without a base, that some other source lacks), and its config defines class labels. If there are no such
-    sources, the result depends on whether the merge has a base:
-
-    - With a base, return the sources that have tensors which the base lacks. An empty list means that the base's config
-      should be used.
-    - Without a base, return the sources that contribute to the most output tensors.
-    """
-    base = prepared.plan.base
-    common_names = (
-        set.intersection(*(set(table.tensors) for table in prepared.plan.inputs)) if base is None else base.tensors
-    )
-    tensor_counts = Counter[int]()
-    with_new_tensors = set[int]()
-    for tensor in prepared.plan.tensors:
-        indices = [index for index, _ in tensor.sources if tensor.dtype.kind == "float" and index != BASE_INDEX]
-        tensor_counts.update(indices)
-        with_new_tensors.update(indices if tensor.name not in common_names else ())
-    sources = dict(enumerate(prepared.sources))
-    with_labels = [
-        sources[i]
-        for i in sorted(with_new_tensors)
-        if any(has_labels(aux_folder.files) for _, aux_folder in _list_candidates([sources[i]]))
-    ]
-    max_tensors = max(tensor_counts.values(), default=0)
-    return with_labels or [
-        source
-        for i, source in sources.items()
-        if (i in with_new_tensors if base is not None else tensor_counts[i] == max_tensors)
-    ]

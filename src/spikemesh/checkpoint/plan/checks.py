@@ -6,16 +6,16 @@ An output head is *tied* if it shares its weight matrix with the input embedding
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Collection, Iterator, Sequence, Set
 
 from spikemesh.advice import Remedy
 from spikemesh.checkpoint.hf.adapters import ADAPTER_ADVICE, LORA_FACTOR
 from spikemesh.checkpoint.hf.model_config import load_config
 from spikemesh.checkpoint.hf.quantization import find_scales
-from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS, TensorTable, guess_prefix
+from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS, TensorTable, suggest_prefixes
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
 from spikemesh.checkpoint.plan.config_checks import check_labels, check_vocabularies
+from spikemesh.checkpoint.plan.options import ResolvedOptions
 from spikemesh.checkpoint.plan.tensors import MASK_SUFFIXES, MAX_LISTED, MergedTensor, Plan
 from spikemesh.errors import CheckpointError
 from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME
@@ -29,90 +29,116 @@ LM_HEAD_ARCHITECTURES = ("ForCausalLM", "LMHeadModel", "ForMaskedLM", "ForCondit
 """Suffixes of the transformers architectures that have a language modeling head."""
 
 
-def check_plan(plan: Plan, *, disjoint: bool, recorded: bool = False) -> None:
+def check_plan(plan: Plan, options: ResolvedOptions, *, recorded: bool = False) -> None:
     """Check that a planned merge is meaningful.
 
     Args:
-        disjoint: Whether the user has allowed files that share no tensor names with the other inputs.
-        recorded: Whether this merge repeats an earlier one. If so, labels, vocabularies and the tying of the base are
+        recorded: Whether an earlier merge is being verified. If so, labels, vocabularies and the tying of the base are
             not checked, because the config and tokenizer files may have changed since the earlier merge.
 
     Raises:
-        CheckpointError: If a file shares no tensor names with the other inputs, or if the inputs' tensors differ in
-            meaning: in their FP8 scales, masks, parametrization, tied heads, class labels or vocabularies. Also raised
-            if LoRA factors would be averaged.
+        CheckpointError: If the files have different tensor names, or if their tensors differ in meaning: in their FP8
+            scales, masks, parametrization, tied heads, class labels or vocabularies. Also raised if LoRA factors would
+            be averaged.
     """
-    if not disjoint:
-        _require_shared_names(plan)
+    _require_same_form(plan)  # This comes first, because it explains one cause of differing names.
+    if not options.keep_unmatched:
+        _require_matching_names(plan, options.strip_prefix)
     _reject_lora_factors(plan)
     _require_equal_scales(plan)
     _require_equal_shuffle_seeds(plan)
     _require_consistent_tying(plan, None if recorded else plan.base)
-    _require_same_form(plan)
     if not recorded:
         check_labels(plan)
         check_vocabularies(plan)
 
 
-def _require_shared_names(plan: Plan) -> None:
+def _require_matching_names(plan: Plan, prefixes: Sequence[str]) -> None:
+    """Require that one of the models has every tensor of the output.
+
+    If one model calls a parameter `module.w` and another calls it `w`, the output would hold both, unmerged, and would
+    load as neither model. It is fine, however, if some models only lack tensors, such as a head or the frozen layers.
+    The output then has the names of the most complete model, and loads wherever that model does.
+    """
     for table in plan.inputs:
         if not table.tensors:
             raise CheckpointError(f"{table.checkpoint.path} contains no tensors. Remove it from the inputs.")
-    isolated = _find_isolated_input(plan.inputs, frozenset(plan.excluded))
-    if isolated is not None:
-        others = {name for table in plan.inputs if table is not isolated for name in table.tensors}
-        remedy = Remedy("keep the tensors of all inputs", disjoint=True)
-        raise _make_disjoint_error(isolated, others, "the other inputs", remedy)
+
+    excluded = set(plan.excluded)
+    models = [(table, _get_parameter_names(table) - excluded) for table in plan.tables.values()]
+    all_names = {name for _, names in models for name in names}
+    if not any(all_names <= table.tensors.keys() for table, _ in models):
+        # The error compares the most complete model with one that has further names.
+        largest, largest_names = max(models, key=lambda model: len(model[1]))
+        table, names = next((table, names) for table, names in models if names - largest.tensors.keys())
+        only_ours = names - largest.tensors.keys()
+        only_theirs = largest_names - table.tensors.keys()
+        raise _make_names_error(table, only_ours, largest, only_theirs, prefixes)
+
+    # A base or a mask that matches nothing would be ignored without an error.
     input_names = {name for table in plan.inputs for name in table.tensors}
-    extras = (
-        (plan.base, ("",), Remedy("merge without a base", base=None)),
-        (plan.mask, ("", *MASK_SUFFIXES), Remedy("merge without a mask", mask_from=None)),
-    )
-    for extra, suffixes, remedy in extras:
+    for extra, suffixes in ((plan.base, [""]), (plan.mask, ["", *MASK_SUFFIXES])):
         if extra is not None and not any(name + suffix in extra.tensors for name in input_names for suffix in suffixes):
-            raise _make_disjoint_error(extra, input_names, "the inputs", remedy)
+            raise _make_names_error(extra, extra.tensors, plan.inputs[0], plan.inputs[0].tensors, prefixes)
 
 
-def _find_isolated_input(tables: Sequence[TensorTable], excluded: Set[str]) -> TensorTable | None:
-    """Return an input that shares no tensor names with any other input, not counting excluded tensors."""
-    candidates = [(table, names) for table in tables if (names := _get_mergeable_names(table) - excluded)]
-    if len(candidates) < 2:
-        return None
-    name_counts = Counter(name for _, names in candidates for name in names)
-    return next((table for table, names in candidates if all(name_counts[name] < 2 for name in names)), None)
-
-
-def _get_mergeable_names(table: TensorTable) -> Set[str]:
+def _get_parameter_names(table: TensorTable) -> Set[str]:
     """Return the names of the float tensors, or all names if there are no float tensors.
 
-    Integer tensors are left out because unrelated models can share the name of a counter, such as `step`.
+    Integer tensors are left out because they are counters or buffers such as `position_ids`, which one version of a
+    library saves and another does not.
     """
     floats = {name for name, tensor in table.tensors.items() if tensor.dtype.kind == "float"}
     return floats or table.tensors.keys()
 
 
-def _make_disjoint_error(
-    table: TensorTable, others: Collection[str], others_label: str, remedy: Remedy
+def _make_names_error(
+    table: TensorTable,
+    names: Collection[str],
+    other: TensorTable,
+    other_names: Collection[str],
+    prefixes: Sequence[str],
 ) -> CheckpointError:
-    prefix = guess_prefix(table.tensors, others)
-    guess = f" One set of names seems to have the extra prefix {prefix[:100]!r}." if prefix else ""
-    if any(map(LORA_FACTOR.fullmatch, [*table.tensors, *others])):
-        guess = f" Some of these are the factors of a LoRA adapter. {ADAPTER_ADVICE}"
+    """Build the error for two tables of which each has names that the other lacks."""
+    problem = (
+        f"the tensor names differ. Only {table.checkpoint.path} has {_format_first_names(names)}. "
+        f"Only {other.checkpoint.path} has {_format_first_names(other_names)}."
+    )
+    if any(map(LORA_FACTOR.fullmatch, [*names, *other_names])):
+        return CheckpointError(f"{problem} Some of these are the factors of a LoRA adapter. {ADAPTER_ADVICE}")
+    if suggested := suggest_prefixes(table.checkpoint.tensors, other.checkpoint.tensors, prefixes):
+        return CheckpointError(problem, Remedy("remove the prefix to make them match", strip_prefix=suggested))
     return CheckpointError(
-        f"{table.checkpoint.path} shares no tensor names with {others_label}: it has "
-        f"{_format_first_names(table.tensors)}; they have {_format_first_names(others)}.{guess}",
-        Remedy("pass checkpoints of the same model"),
-        remedy,
+        f"{problem} If these are the same parameters, rename them in one of the models.",
+        Remedy("otherwise, leave out those of one model", exclude=["PATTERN"]),
+        Remedy("keep all of them unmerged", keep_unmatched=True),
     )
 
 
 def _format_first_names(names: Collection[str]) -> str:
-    return ", ".join(name[:200] for name in sorted(names)[:3]) + (", …" if len(names) > 3 else "")
+    first = ", ".join(repr(name[:200]) for name in sorted(names)[:3]) or "no tensors"
+    return f"{first} and {len(names) - 3} more" if len(names) > 3 else first
+
+
+def describe_stripped_submodules(plan: Plan, prefixes: Sequence[str]) -> tuple[str, ...]:
+    """Return a warning if a transformers model loses a prefix that only some of its tensors have.
+
+    Such a prefix, like the `bert.` in `bert.pooler` next to `classifier`, is a part of the model and not a wrapper.
+    """
+    for table in plan.tables.values():
+        has_prefix = {name.startswith(tuple(prefixes)) for name in table.checkpoint.tensors}
+        if has_prefix == {True, False} and "architectures" in load_config(table.checkpoint):
+            return (
+                f"only some tensors of {table.checkpoint.path} had the stripped prefix, so its config may expect that "
+                "prefix. transformers 5 adds the prefix of a backbone when it loads the output. For other loaders, "
+                "load and save the output with transformers 5 first.",
+            )
+    return ()
 
 
 def _require_equal_shuffle_seeds(plan: Plan) -> None:
     """Reject state dicts of spikemesh models in which equal indices stand for different synapses."""
-    tables = plan.inputs if plan.base is None else [*plan.inputs, plan.base]
+    tables = plan.tables.values()
     for name in (tensor.name for tensor in plan.tensors if tensor.name.rpartition(".")[2] == SHUFFLE_SEED_NAME):
         paths = {_read_scale(table.tensors[name]): table.checkpoint.path for table in tables if name in table.tensors}
         if len(paths) > 1:
@@ -125,7 +151,7 @@ def _require_equal_shuffle_seeds(plan: Plan) -> None:
 
 def _require_same_form(plan: Plan) -> None:
     """Reject a weight that is plain in one model and reparametrized in another. The output would hold both forms."""
-    tables = plan.inputs if plan.base is None else [*plan.inputs, plan.base]
+    tables = plan.tables.values()
     names = {tensor.name for tensor in plan.tensors}
     for match in filter(None, map(OTHER_FORMS.fullmatch, sorted(names))):
         plain = match["module"] + "weight"

@@ -12,7 +12,7 @@ from spikemesh.checkpoint.hf.model_config import load_config
 from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS
 from spikemesh.checkpoint.hf.vocabulary import Vocabulary, hash_sentencepiece_model, read_differing_vocabularies
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
-from spikemesh.checkpoint.plan.tensors import BASE_INDEX, MergedTensor, Plan
+from spikemesh.checkpoint.plan.tensors import BASE_INDEX, Plan
 from spikemesh.errors import CheckpointError
 
 NOT_A_CLASSIFIER = "token_type_embeddings.weight"
@@ -107,7 +107,7 @@ def iter_token_tensors(plan: Plan) -> Iterator[tuple[TensorInfo, Vocabulary]]:
     embeddings = [tensor.result for tensor in plan.tensors if EMBEDDINGS.fullmatch(tensor.name)]
     embedding_rows = {embedding.shape[0] for embedding in embeddings if embedding.shape}
     for tensor in plan.tensors:
-        for index in _list_operands(tensor):
+        for index in tensor.operand_indices:
             vocabulary = vocabularies.get(index)
             if vocabulary is not None and _has_token_rows(tensor.result, len(vocabulary.tokens), embedding_rows):
                 yield tensor.result, vocabulary
@@ -134,7 +134,7 @@ def _check_sentencepiece_models(plan: Plan) -> None:
     for tensor in plan.tensors:
         if not _is_named_for_tokens(tensor.name):
             continue
-        for index in _list_operands(tensor):
+        for index in tensor.operand_indices:
             if digest := digests[index]:
                 seen.setdefault(digest, models[index].path)
         if len(seen) > 1:
@@ -157,7 +157,7 @@ def _make_vocabulary_error(tensor: TensorInfo, difference: str) -> CheckpointErr
 
 def check_settings(plan: Plan) -> None:
     """Reject a merge of models whose configs disagree on one of the `SETTINGS`."""
-    merged = {index for tensor in plan.tensors if not tensor.copied for index in _list_operands(tensor)}
+    merged = {index for tensor in plan.tensors if not tensor.copied for index in tensor.operand_indices}
     models = [model for index, model in _list_models(plan).items() if index in merged]
     seen: dict[str, tuple[Checkpoint, object]] = {}
     for model in models:
@@ -173,12 +173,7 @@ def check_settings(plan: Plan) -> None:
 
 
 def _list_models(plan: Plan) -> dict[int, Checkpoint]:
-    tables = {**dict(enumerate(plan.inputs)), BASE_INDEX: plan.base}
-    return {index: table.checkpoint for index, table in tables.items() if table is not None}
-
-
-def _list_operands(tensor: MergedTensor) -> list[int]:
-    return [*(index for index, _ in tensor.sources), *([] if tensor.base is None else [BASE_INDEX])]
+    return {index: table.checkpoint for index, table in plan.tables.items()}
 
 
 def _iter_settings(config: Mapping[str, object], prefix: str = "") -> Iterator[tuple[str, object]]:

@@ -36,11 +36,12 @@ class MergeKwargs(TypedDict, total=False):
     dtype: str | None
     no_expand: bool
     weight_per_source: bool
+    strip_prefix: Sequence[str]
     exclude: Patterns
     take: Patterns
     integers: str | None
     allow_non_finite: bool
-    disjoint: bool
+    keep_unmatched: bool
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,8 +67,13 @@ class MergeOptions:
     For example, if an input with three sources has weight 2, the weights of those sources add up to 6 instead of 2.
     Either way, the ratios between the sources stay as they were in the earlier merge.
     """
+    strip_prefix: Sequence[str] = ()
+    """Prefixes such as "module." to remove from the tensor names of the inputs, the base and the mask.
+
+    A name loses at most one prefix: the longest that matches. The output has the shortened names.
+    """
     exclude: Patterns = ()
-    """Tensors to omit from the output."""
+    """Tensors to omit from the output. These patterns and those of `take` match the names without their prefix."""
     take: Patterns = ()
     """Rules of the form PATTERN=INPUT that take matching tensors from one input only.
 
@@ -77,12 +83,15 @@ class MergeOptions:
     """How to handle integer tensors that differ between the inputs. See `recipe.INTEGER_POLICIES`."""
     allow_non_finite: bool = False
     """If an element is NaN or infinite in only some inputs, write NaN or infinity to the output instead of failing."""
-    disjoint: bool = False
-    """Accept an input, base or mask file that shares no tensor names with the other inputs."""
+    keep_unmatched: bool = False
+    """Keep all tensors even if each checkpoint lacks some of the others' tensors. By default, that is an error."""
 
     def __post_init__(self) -> None:
-        for name in ("exclude", "take"):
+        for name in ("strip_prefix", "exclude", "take"):
             check_is_list(getattr(self, name), f"strings for {name}")
+        for prefix in self.strip_prefix:
+            if not prefix or prefix[-1].isalnum():  # Stripping "module" would turn `module.w` into `.w`.
+                raise ValueError(f"expected a prefix that ends in its separator, such as 'module.', got {prefix!r}")
         if self.method is not None and self.method.startswith(("dare", "della")):
             raise ValueError(
                 f"{self.method} is not supported because it drops values at random, so the result would depend on the "
@@ -137,6 +146,7 @@ class ResolvedOptions:
     method: str = "active-mean"
     dtype: str = "keep"
     weights: Sequence[Fraction]
+    strip_prefix: Sequence[str] = ()
     exclude: Sequence[str] = ()
     take: TakeRules = ()
     integers: str = "counters"
@@ -146,7 +156,7 @@ class ResolvedOptions:
     With `integers="first"`, an integer tensor is taken from the input with the lowest rank.
     """
     allow_non_finite: bool = False
-    disjoint: bool = False
+    keep_unmatched: bool = False
 
     @cached_property
     def _exclude_regex(self) -> re.Pattern[str]:

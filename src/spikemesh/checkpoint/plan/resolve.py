@@ -25,12 +25,14 @@ def resolve_recipe(options: MergeOptions, input_recipes: Sequence[MergeRecipe]) 
     """Build the recipe of the new merge, without its sources and weights.
 
     Each setting comes from `options`, or else from the recipes of the merged inputs, or else from the defaults.
+    The prefixes to strip are those of `options` together with those of all merged inputs.
 
     If the user gives `exclude` patterns, the new recipe has those patterns plus the ones that all merged inputs share.
     If the user gives take rules, the merged inputs' own take rules are kept only if all merged inputs have the same
     rules.
     """
     template = input_recipes[0] if input_recipes else DEFAULT_RECIPE
+    prefixes = {*options.strip_prefix, *(prefix for item in input_recipes for prefix in item.strip_prefix)}
     exclude = template.exclude
     if options.exclude and input_recipes:
         candidates = min(item.exclude for item in input_recipes)
@@ -41,11 +43,12 @@ def resolve_recipe(options: MergeOptions, input_recipes: Sequence[MergeRecipe]) 
         sources=frozenset(),
         method="sum" if options.method == TASK_ARITHMETIC else options.method or template.method,
         dtype=options.dtype or template.dtype,
+        strip_prefix=tuple(sorted(prefixes)),
         exclude=tuple(dict.fromkeys((*exclude, *options.exclude))),
         take=take,
         integers=options.integers or template.integers,
-        allow_non_finite=options.allow_non_finite or template.allow_non_finite,
-        disjoint=options.disjoint or template.disjoint,
+        allow_non_finite=options.allow_non_finite or any(item.allow_non_finite for item in input_recipes),
+        keep_unmatched=options.keep_unmatched or any(item.keep_unmatched for item in input_recipes),
     )
 
 
@@ -119,12 +122,13 @@ def build_resolved_options(
         method=new_recipe.method,
         dtype=new_recipe.dtype,
         weights=weights,
+        strip_prefix=new_recipe.strip_prefix,
         exclude=new_recipe.exclude,
         take=take,
         integers=new_recipe.integers,
         ranks=[content_hashes.index(source.content_hash or "") for source in sources] or range(len(weights)),
         allow_non_finite=new_recipe.allow_non_finite,
-        disjoint=new_recipe.disjoint,
+        keep_unmatched=new_recipe.keep_unmatched,
     )
 
 

@@ -10,7 +10,7 @@ from spikemesh.advice import Remedy
 from spikemesh.checkpoint.conversion import Conversion
 from spikemesh.checkpoint.io.loader import describe_single_shards
 from spikemesh.checkpoint.io.source import Checkpoint, TensorView
-from spikemesh.checkpoint.plan.checks import describe_spectral_norm
+from spikemesh.checkpoint.plan.checks import describe_spectral_norm, describe_stripped_submodules
 from spikemesh.checkpoint.plan.options import ResolvedOptions
 from spikemesh.checkpoint.plan.tensors import BASE_INDEX, MergedTensor, Plan
 from spikemesh.checkpoint.recipe import BASE, MergeRecipe, Source, Take
@@ -91,7 +91,12 @@ class PreparedMerge:
     def warnings(self) -> tuple[str, ...]:
         """Reasons why the output may not be the model that the user expects."""
         files = [*self.engine_inputs.inputs, *self.engine_inputs.extras]
-        return (*describe_single_shards(files), *self.conversion.warnings, *describe_spectral_norm(self.plan))
+        return (
+            *describe_single_shards(files),
+            *self.conversion.warnings,
+            *describe_spectral_norm(self.plan),
+            *describe_stripped_submodules(self.plan, self.options.strip_prefix),
+        )
 
     def build_recipe(self, content_hashes: Sequence[str], base: str | None, mask: str | None) -> MergeRecipe:
         """Build the recipe from the content hashes of the sources, the base and the mask file."""
@@ -102,6 +107,7 @@ class PreparedMerge:
             base=base,
             mask=mask,
             dtype=options.dtype,
+            strip_prefix=tuple(options.strip_prefix),
             exclude=tuple(options.exclude),
             take=tuple(
                 Take(pattern, (BASE,) if BASE_INDEX in indices else tuple(sorted(content_hashes[i] for i in indices)))
@@ -109,7 +115,7 @@ class PreparedMerge:
             ),
             integers=options.integers,
             allow_non_finite=options.allow_non_finite,
-            disjoint=options.disjoint,
+            keep_unmatched=options.keep_unmatched,
         )
 
 

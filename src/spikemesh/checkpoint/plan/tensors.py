@@ -6,27 +6,19 @@ this module are the merge's sources, and a weight is always a merge coefficient.
 The default method, the active mean, averages only the inputs that have changed an element from the base, or from zero
 if there is no base. The optional mask file marks the elements at which all inputs count anyway.
 
-A *table* holds one checkpoint's tensors, renamed so that corresponding tensors have the same name in all tables.
+A *table* holds one checkpoint's tensors under the names that they have in the output.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from itertools import compress
 
 from spikemesh.advice import Remedy
 from spikemesh.checkpoint.hf.quantization import find_integer_scale
-from spikemesh.checkpoint.hf.tensor_names import (
-    Renaming,
-    TensorTable,
-    align_prefixes,
-    compile_patterns,
-    rename_to_match,
-    strip_nested_wrappers,
-    unify_names,
-)
+from spikemesh.checkpoint.hf.tensor_names import TensorTable, compile_patterns, make_table
 from spikemesh.checkpoint.hf.tied_and_pruned import (
     PRUNING_MASK_SUFFIX,
     add_tied_aliases,
@@ -88,6 +80,12 @@ class MergedTensor:
         return [tensor for _, tensor in self.sources] + extras
 
     @property
+    def operand_indices(self) -> list[int]:
+        """The index of each input that this tensor is computed from, and `BASE_INDEX` if it also needs the base."""
+        indices = [index for index, _ in self.sources]
+        return indices if self.base is None else [*indices, BASE_INDEX]
+
+    @property
     def smallest_element_bytes(self) -> int:
         """The smallest element size among everything that is read or written for this tensor.
 
@@ -111,7 +109,6 @@ class Plan:
     from_base: tuple[str, ...] = ()
     taken: frozenset[str] = frozenset()
     """Names of the tensors that a take rule matches."""
-    renamed: Mapping[str, Renaming] = field(default_factory=dict)
     pruned: tuple[str, ...] = ()
 
     def add_copy(self, tensor: Tensor) -> Plan:
@@ -119,6 +116,12 @@ class Plan:
         index, _ = self.tensors[0].sources[0]
         copy = MergedTensor(result=tensor, dtype=tensor.dtype, sources=((index, tensor),), copied=True)
         return replace(self, tensors=sorted([*self.tensors, copy], key=lambda planned: planned.name))
+
+    @property
+    def tables(self) -> dict[int, TensorTable]:
+        """The tables of the inputs by index, and that of the base under `BASE_INDEX`."""
+        tables = dict(enumerate(self.inputs))
+        return tables if self.base is None else tables | {BASE_INDEX: self.base}
 
     @property
     def missing_from_base(self) -> tuple[str, ...]:
@@ -152,20 +155,28 @@ def plan_merge(
     """Match tensor names across the inputs, the base and the mask, and plan every output tensor.
 
     Raises:
-        CheckpointError: If tensors are incompatible, or if a pattern matches no tensor.
+        CheckpointError: If tensors are incompatible, or if a prefix or a pattern matches no tensor.
     """
-    all_tables = _build_tables(inputs, base, options)
+    # Step 1: remove the prefixes that the user named. All files lose the same prefixes, so a tensor's new name does not
+    # depend on which other files take part, or on their order.
+    models = [*inputs] if base is None else [*inputs, base]
+    _require_prefixes_match(options.strip_prefix, models if mask is None else [*models, mask])
+    all_tables = [make_table(model, options.strip_prefix) for model in models]
+    mask_table = None if mask is None else make_table(mask, options.strip_prefix)
+
+    # Step 2: one file may store a weight as `weight_orig` and `weight_mask`, and another as a plain `weight`. One file
+    # may store a tied weight under both of its names, and another under only one. Give all tables the same form.
     pruned = {name for table in all_tables for name in find_pruned(table)}
     all_tables = add_tied_aliases(apply_pruning_masks(all_tables))
     tables = all_tables[: len(inputs)]
     base_table = None if base is None else all_tables[-1]
-    input_names = {name for table in tables for name in table.tensors}
-    mask_table = None if mask is None else rename_to_match(mask, input_names, MASK_SUFFIXES)
+
+    # Step 3: tensors with equal names are now the same parameter. Each name becomes one output tensor, which is
+    # computed from the tables that have the name. `checks` later refuses the plan if that would mix two spellings.
     planner = _Planner(tables, base_table, mask_table, options)
     pruning_masks = {name + PRUNING_MASK_SUFFIX for name in pruned}
     planned = planner.plan_tensors()
     planned = [_make_mask_union(tensor) if tensor.name in pruning_masks else tensor for tensor in planned]
-    used_tables = [table for table in (*tables, base_table, mask_table) if table is not None]
     return Plan(
         tensors=planned,
         inputs=tables,
@@ -174,17 +185,17 @@ def plan_merge(
         excluded=tuple(planner.excluded),
         from_base=tuple(t.name for t in planned if t.sources[0][0] == BASE_INDEX),
         taken=frozenset(t.name for t in planned if options.get_allowed_sources(t.name) is not None),
-        renamed={str(table.checkpoint.path): table.renaming for table in used_tables if table.renaming},
         pruned=tuple(sorted(pruned)),
     )
 
 
-def _build_tables(inputs: Sequence[Checkpoint], base: Checkpoint | None, options: ResolvedOptions) -> list[TensorTable]:
-    """Return a table for each input and then for the base, with tensors renamed so that equivalent names match."""
-    all_tables = align_prefixes(inputs if base is None else [*inputs, base])
-    if not options.disjoint:
-        all_tables = strip_nested_wrappers(all_tables, references=all_tables[: len(inputs)])
-    return unify_names(all_tables, disjoint=options.disjoint)
+def _require_prefixes_match(prefixes: Sequence[str], checkpoints: Sequence[Checkpoint]) -> None:
+    """Reject a prefix that no tensor name starts with, because it is probably a typo."""
+    names = {name for checkpoint in checkpoints for name in checkpoint.tensors}
+    for prefix in prefixes:
+        if not any(name.startswith(prefix) for name in names):
+            first = ", ".join(name[:200] for name in sorted(names)[:MAX_LISTED])
+            raise CheckpointError(f"no tensor name starts with {prefix[:200]!r}. The first names are {first}.")
 
 
 def _make_mask_union(mask: MergedTensor) -> MergedTensor:

@@ -41,7 +41,7 @@ def inspect(
     """Describe a checkpoint.
 
     This lists each tensor's dtype, shape, fraction of nonzero values, range, and number of NaN and infinite values. For
-    the output of `spikemesh merge`, it also lists the checkpoints that were merged.
+    the output of `spikemesh merge`, it also lists the content hashes of the checkpoints that were merged.
     """
     from spikemesh.checkpoint import inspect as run
 
@@ -104,10 +104,7 @@ def _build_recipe_json(report: InspectReport) -> dict[str, object] | None:
         **select_fields(recipe, "method", "dtype", "base", "mask"),
         **recipe.get_options(),
         "unchanged": report.unchanged,
-        "sources": [
-            {"content_hash": s.content_hash, "weight": s.weight, "path": report.source_paths[s.content_hash]}
-            for s in report.sources
-        ],
+        "sources": report.sources,
     }
 
 
@@ -142,5 +139,4 @@ def _print_report(report: InspectReport) -> None:
         + (":" if report.unchanged else ", and modified since:")
     )
     for source in report.sources:
-        path = escape_name(report.source_paths[source.content_hash] or "not found on this machine")
-        print(f"  weight {source.weight}  hash {source.content_hash[:16]}  {path}")
+        print(f"  weight {source.weight}  hash {source.content_hash[:16]}")

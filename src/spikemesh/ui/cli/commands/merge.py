@@ -6,7 +6,6 @@ In this module, a *weight* is an input's merge coefficient, not a model paramete
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -29,7 +28,7 @@ UNITS = {"": 1, "B": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
 OUTPUT = "Output"
 METHOD = "Merge method"
 TENSORS = "Individual tensors"
-REPLAY = "Previous merges"
+EARLIER = "Previous merges"
 
 
 def _describe_methods() -> str:
@@ -60,13 +59,13 @@ def _option(section: str, text: str, *flags: str) -> Any:
 
 def merge(
     inputs: Annotated[
-        list[Path] | None,
+        list[Path],
         typer.Argument(
             metavar="INPUTS...",
             help="Checkpoints: .safetensors, .pt, .bin or .index.json files, folders, or `storybook` for the shipped "
             "model.",
         ),
-    ] = None,
+    ],
     *,
     out: Annotated[
         Path,
@@ -82,8 +81,8 @@ def merge(
         Path | None,
         _option(
             OUTPUT,
-            "Copy the config and tokenizer files from this folder. By default, they come from the --base model. If "
-            "there is no --base, they come from the input with the most layers.",
+            "Copy the config and tokenizer files from this folder. By default, they come from one input that has all "
+            "tensors of the output.",
         ),
     ] = None,
     force: Annotated[bool, _option(OUTPUT, "Replace an existing checkpoint at --out.", "--force")] = False,
@@ -113,6 +112,14 @@ def merge(
             METHOD,
             "A checkpoint of masks that mark where zeros are real values. Normally zeros are skipped, so merging 4 "
             "and 0 gives 4. Where the mask is nonzero, it gives 2. Each mask has the name and shape of its tensor.",
+        ),
+    ] = None,
+    strip_prefix: Annotated[
+        list[str] | None,
+        _option(
+            TENSORS,
+            "Remove this prefix, such as `module.`, from the tensor names of all files, so that they match. The output "
+            "has the shortened names. Repeat the option for several prefixes.",
         ),
     ] = None,
     exclude: Annotated[
@@ -145,37 +152,41 @@ def merge(
             "--allow-non-finite",
         ),
     ] = False,
-    disjoint: Annotated[
-        bool, _option(TENSORS, "Allow inputs that have no tensor name in common, and keep all tensors.", "--disjoint")
+    keep_unmatched: Annotated[
+        bool,
+        _option(
+            TENSORS,
+            "Keep all tensors even if each input lacks some tensors of the others, such as different heads. By "
+            "default, one input or the --base model must have every tensor.",
+            "--keep-unmatched",
+        ),
     ] = False,
+    source: Annotated[
+        list[Path] | None,
+        _option(
+            EARLIER,
+            "An original checkpoint of an input that is itself the output of a merge. Such an input is replaced by its "
+            "originals, so pass this option once for each of them.",
+        ),
+    ] = None,
     no_expand: Annotated[
         bool,
         _option(
-            REPLAY,
+            EARLIER,
             "Treat an input that is itself the output of a merge as an ordinary checkpoint. By default, such an input "
-            "is replaced by the original checkpoints that it was merged from, which must still be on disk.",
+            "is replaced by the original checkpoints that it was merged from, which must be passed with --source.",
             "--no-expand",
         ),
     ] = False,
     weight_per_source: Annotated[
         bool,
         _option(
-            REPLAY,
+            EARLIER,
             "If an input is itself the output of a merge, give its full --weight to each of the original checkpoints "
             "that it was merged from. By default, the --weight is divided among those checkpoints.",
             "--weight-per-source",
         ),
     ] = False,
-    replay: Annotated[Path | None, _option(REPLAY, "Repeat the merge that produced this checkpoint.")] = None,
-    search_dir: Annotated[
-        Path | None,
-        typer.Option(
-            file_okay=False,
-            rich_help_panel=REPLAY,
-            help="Search this folder for the inputs that --replay needs. Inputs are recognized by a hash "
-            "of their tensors, so renamed files are found too.",
-        ),
-    ] = None,
 ) -> None:
     """Merge checkpoints.
 
@@ -187,39 +198,24 @@ def merge(
     """
     treat_termination_as_interrupt()  # Partial output is then cleaned up.
     shard_bytes = None if shard_size is None else parse_size(shard_size)
-    inputs = [find_model(path) for path in inputs or ()]
+    inputs = [find_model(path) for path in inputs]
+    sources = [find_model(path) for path in source or ()]
     base = base and find_model(base)
     options: MergeKwargs = {
         "method": method,
         "dtype": dtype,
         "no_expand": no_expand,
         "weight_per_source": weight_per_source,
+        "strip_prefix": strip_prefix or (),
         "exclude": exclude or (),
         "take": take or (),
         "integers": integers,
         "allow_non_finite": allow_non_finite,
-        "disjoint": disjoint,
+        "keep_unmatched": keep_unmatched,
     }
-    from spikemesh.checkpoint import check_destination, load_recipe
+    from spikemesh.checkpoint import check_destination
     from spikemesh.lm import merging
 
-    if replay is not None:
-        reject_with_replay({**options, "mask_from": mask_from, "dry_run": dry_run, "base": base, "weight": weight})
-        with show_progress(hidden=as_json) as progress, usage_errors():
-            report = merging.replay(
-                load_recipe(replay),
-                inputs,
-                out=out,
-                search_dirs=[] if search_dir is None else [search_dir],
-                aux_from=aux_from,
-                shard_bytes=shard_bytes,
-                force=force,
-                progress=progress,
-            )
-        print_merge_report(report, as_json=as_json)
-        return
-    if search_dir is not None:
-        raise typer.BadParameter("--search-dir requires --replay. Otherwise, pass the inputs directly.")
     check_destination(out, force=force or dry_run)
     is_scaled = len(inputs) == 1 and base is not None and any(text.strip() != "1" for text in weight or ())
     if is_scaled and method not in ("sum", "task-arithmetic"):
@@ -229,9 +225,17 @@ def merge(
             param_hint="--weight",
         )
     if dry_run:
-        with usage_errors():
+        with show_progress(hidden=as_json) as progress, usage_errors():
             plan = merging.preview(
-                inputs, out=out, base=base, mask_from=mask_from, weights=weight, aux_from=aux_from, **options
+                inputs,
+                out=out,
+                sources=sources,
+                base=base,
+                mask_from=mask_from,
+                weights=weight,
+                aux_from=aux_from,
+                progress=progress,
+                **options,
             )
         print_dry_run(plan, as_json=as_json)
         return
@@ -239,6 +243,7 @@ def merge(
         report = merging.merge(
             inputs,
             out=out,
+            sources=sources,
             base=base,
             mask_from=mask_from,
             weights=weight,
@@ -249,14 +254,3 @@ def merge(
             **options,
         )
     print_merge_report(report, as_json=as_json)
-
-
-def reject_with_replay(options: Mapping[str, object]) -> None:
-    """Raise a usage error that names every option in `options` that is set, so that none is silently ignored."""
-    flags = [f"--{name.replace('_', '-')}" for name, value in options.items() if value]
-    if flags:
-        raise typer.BadParameter(
-            f"{', '.join(flags)}: cannot be combined with --replay, whose recipe already defines the merge. You can "
-            "still pass input paths and these options: --search-dir, --out, --aux-from, --shard-size, --force and "
-            "--json."
-        )

@@ -17,12 +17,12 @@ from spikemesh.utils.units import format_bytes, format_count
 def verify(
     out: Annotated[Path, typer.Argument(metavar="MERGED", help="A checkpoint written by `spikemesh merge`.")],
     inputs: Annotated[
-        list[Path] | None,
+        list[Path],
         typer.Argument(
             metavar="INPUTS...",
-            help="The inputs of the merge. An omitted input is looked for at the path where spikemesh last read it.",
+            help="All original checkpoints of the merge, in any order.",
         ),
-    ] = None,
+    ],
     base: Annotated[Path | None, typer.Option(help="The model that was passed to `merge --base`, if any.")] = None,
     mask_from: Annotated[
         Path | None, typer.Option(help="The file that was passed to `merge --mask-from`, if any.")
@@ -36,7 +36,7 @@ def verify(
     """
     from spikemesh.lm.merging import verify as run
 
-    inputs = [find_model(path) for path in inputs or ()]
+    inputs = [find_model(path) for path in inputs]
     base = base and find_model(base)
     with show_progress(hidden=as_json) as progress:
         report = run(out, inputs, base=base, mask_from=mask_from, progress=progress)

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 from spikemesh.ui.cli.render.auxiliary_files import build_aux_json, print_aux_files
 from spikemesh.ui.cli.render.text import (
     describe_ignored,
-    describe_renaming,
     escape_name,
     format_names,
     print_json,
@@ -26,7 +25,8 @@ if TYPE_CHECKING:
 def print_dry_run(plan: Preview, *, as_json: bool) -> None:
     """Print what a merge would do."""
     if as_json:
-        result = {field.name: getattr(plan, field.name) for field in fields(plan)} | build_aux_json(plan.aux_files)
+        result = {field.name: getattr(plan, field.name) for field in fields(plan)}
+        result["aux_files"] = build_aux_json(plan.aux_files)
         print_json(result)
     else:
         _print_plan(plan)
@@ -37,7 +37,7 @@ def _print_inputs(weights: Mapping[str, Fraction], copies: Mapping[str, str]) ->
     for path, weight in weights.items():
         print(f"  weight {weight}  {escape_name(path)}")
     for path, original in copies.items():
-        print(f"{escape_name(path)} looks like a copy of {escape_name(original)}.")
+        print(f"{escape_name(path)} is a copy of {escape_name(original)}.")
 
 
 def _print_tensors(tensors: Sequence[PlannedTensor]) -> None:
@@ -55,8 +55,8 @@ def _print_plan(plan: Preview) -> None:
         f"{plan.method} of {format_count(len(plan.weights), 'checkpoint')}. Nothing was written."
     )
     _print_inputs(plan.weights, plan.copies)
-    for path, renaming in plan.renamed.items():
-        print(f"Would rename tensors of {escape_name(path)}: {describe_renaming(renaming)}.")
+    if plan.strip_prefix:
+        print(f"Would remove from the start of tensor names: {', '.join(map(repr, plan.strip_prefix))}.")
     _print_tensors(plan.tensors)
     if plan.excluded:
         print(f"Would exclude {format_count(len(plan.excluded), 'tensor')}: {format_names(plan.excluded)}.")

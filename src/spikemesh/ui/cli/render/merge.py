@@ -9,7 +9,6 @@ from spikemesh.ui.cli.render.auxiliary_files import build_aux_json, print_aux_fi
 from spikemesh.ui.cli.render.text import (
     describe_copy,
     describe_ignored,
-    describe_renaming,
     escape_name,
     format_names,
     print_json,
@@ -39,11 +38,11 @@ def _build_json(report: MergeReport) -> dict[str, object]:
             for source in sorted(report.recipe.sources)
         ],
         **report.recipe.get_options(),
-        **select_fields(report, "weights_rounded", "copies", "renamed"),
+        **select_fields(report, "weights_rounded", "copies"),
         **select_fields(report, "num_tensors", "density", "partial_tensors", "from_base", "missing_from_base"),
         **select_fields(report, "pruned", "excluded", "integer_conflicts", "non_finite", "ignored", "underflows"),
         **select_fields(report, "statistics", "warnings"),
-        **build_aux_json(report.aux_files, report.config_changes),
+        "aux_files": build_aux_json(report.aux_files, report.config_changes),
         **select_fields(report, "bytes_read", "bytes_written", "seconds"),
     }
 
@@ -73,8 +72,8 @@ def _iter_notes(report: MergeReport) -> Iterator[str]:
         yield describe_copy(path, original)
     if recipe.base is not None and recipe.base in report.sources:
         yield f"{escape_name(report.sources[recipe.base])} is identical to the base, so it contributes no change."
-    for path, renaming in report.renamed.items():
-        yield f"Renamed tensors of {escape_name(path)}: {describe_renaming(renaming)}."
+    if recipe.strip_prefix:
+        yield f"Removed from the start of tensor names: {', '.join(map(repr, recipe.strip_prefix))}."
     if report.weights_rounded:
         yield "The merge weights had too many digits for exact arithmetic and were rounded to the values above."
     partial = report.partial_tensors

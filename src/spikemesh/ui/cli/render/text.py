@@ -5,15 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from spikemesh.advice import Advised, Interface
 from spikemesh.utils.files.hub import shorten_cache_paths
-
-if TYPE_CHECKING:
-    from spikemesh.checkpoint.hf.tensor_names import Renaming
 
 MAX_LISTED = 5
 
@@ -32,18 +28,6 @@ def format_names(names: Collection[str]) -> str:
     """List the first few names and count the rest, as in `a, b, c, d, e and 3 more`."""
     more = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
     return ", ".join(map(escape_name, islice(names, MAX_LISTED))) + more
-
-
-def describe_renaming(renaming: Renaming) -> str:
-    """Describe how a checkpoint's tensors were renamed, as in `removed prefix 'module.'`."""
-    parts = []
-    if renaming.old != renaming.new:
-        if renaming.old:
-            parts.append(f"removed prefix {renaming.old!r}")
-        if renaming.new:
-            parts.append(f"added prefix {renaming.new!r}")
-    parts += [f"replaced {old!r} with {new!r}" for old, new in renaming.suffixes]
-    return ", ".join(parts)
 
 
 def describe_copy(path: str, original: str) -> str:
