@@ -65,7 +65,7 @@ def test_three_nodes_train_one_model(tmp_path: Path) -> None:
 
 def test_one_thread_builds_and_uses_the_trainer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     names = {
-        Trainer: ["__init__", "evaluate", "train_step", "state"],
+        Trainer: ["__init__", "compute_loss", "train_step", "state"],
         OuterOptimizer: ["rebase", "compute_update"],
         train: ["plan_training"],
     }

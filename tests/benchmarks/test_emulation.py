@@ -54,7 +54,7 @@ def test_updates_are_late_by_the_time_of_publishing(task: Task) -> None:
     second = emulation.Volunteer(workers[1], 1.0, time=4.0, delays=delays)
     rebases: list[tuple[int, float]] = []
     for index, volunteer in enumerate((first, second)):
-        volunteer.worker.outer_optimizer.rebase = partial(  # type: ignore[method-assign]
+        volunteer.worker.learner.outer.rebase = partial(  # type: ignore[method-assign]
             lambda index, volunteer, _: rebases.append((index, volunteer.time)), index, volunteer
         )
     [*emulation.run_swarm([first, second], config, 0.0)]

@@ -52,14 +52,12 @@ class NoiseTrainer(FakeTrainer):
         self.live = self.base
 
     def rebase(self, theta: Vector) -> None:
-        self.reset(theta)
+        self.outer.reset(theta)
 
     def train_step(self, progress: float) -> FakeStepReport:
-        self.round_steps += 1
         return FakeStepReport(loss=1.0)
 
     def compute_update(self, num_workers: int, staleness: float) -> RoundResult:
-        self.round_steps = 0
         noise = np.random.default_rng().standard_normal(NUM_COORDINATES, np.float32) / 1000
         kept = select_top_k(noise, 0.5)
         delta = QuantizedDelta.from_values(noise[kept], kept, NUM_COORDINATES, TOP_K, GENESIS.fixed_point_exponent)
@@ -87,7 +85,7 @@ async def make_worker(session: NodeSession, _: training_side.TrainingSetup) -> W
     trainer = NoiseTrainer()
     worker = Worker(
         node=session.node,
-        loop=lambda worker: asyncio.to_thread(trainer.run, StepHook(trainer, worker)),
+        loop=lambda worker: asyncio.to_thread(trainer.run, StepHook(trainer.learner, worker)),
         plan=TrainingPlan(num_rounds=NUM_ROUNDS, inner_steps=trainer.inner_steps),
         folder=session.folder.path,
     )

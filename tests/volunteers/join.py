@@ -128,7 +128,7 @@ async def _make_fake_volunteer(session: NodeSession, training: TrainingSetup) ->
     trainer = FakeTrainer(training.config.seed)
     return Worker(
         node=session.node,
-        loop=lambda volunteer: asyncio.to_thread(trainer.run, StepHook(trainer, volunteer)),
+        loop=lambda volunteer: asyncio.to_thread(trainer.run, StepHook(trainer.learner, volunteer)),
         plan=TrainingPlan(num_rounds=NUM_ROUNDS, inner_steps=trainer.inner_steps),
         folder=session.folder.path,
     )

@@ -66,18 +66,20 @@ def measure_training(emit: Emit) -> None:
         emit("round_s", time.thread_time() - round_starts_s[-1])
         original(*args)
 
-    def check_scale(original: Callable[..., None], self: OuterOptimizer, change: float) -> None:
-        emit("scale_ratio", change / self.max_change)
-        original(self, change)
+    def check_scale(original: Callable[..., None], self: OuterOptimizer, change: float, max_change: float) -> None:
+        emit("scale_ratio", change / max_change)
+        original(self, change, max_change)
 
-    def compute_update(original: Callable[..., Any], self: OuterOptimizer, *args: Any, **kwargs: Any) -> Any:
-        evaluate = self._evaluate
+    def compute_update(original: Callable[..., Any], *args: Any, evaluate: Callable[[], float], **options: Any) -> Any:
         losses = []
-        self._evaluate = lambda: losses.append(evaluate()) or losses[-1]
+
+        def evaluate_and_record() -> float:
+            losses.append(evaluate())
+            return losses[-1]
+
         try:
-            return original(self, *args, **kwargs)
+            return original(*args, evaluate=evaluate_and_record, **options)
         finally:
-            self._evaluate = evaluate
             if losses:
                 emit("loss_ratio", losses[1] / losses[0])
 
@@ -106,7 +108,7 @@ def attack(emit: Emit, scales: Sequence[float], lr_factor: float = -1) -> None:
     scale_cycle = itertools.cycle(scales)
 
     def compute_update(original: Callable[..., Any], self: OuterOptimizer, *args: Any, **kwargs: Any) -> Any:
-        self._evaluate = None
+        kwargs["evaluate"] = None
         self._check_scale = lambda *_: None
         update = original(self, *args, **kwargs)
         weight = max(1, round(update.weight * next(scale_cycle)))

@@ -82,11 +82,11 @@ class SleepingTrainer(Trainer):
     def _sleep(self, *_: object) -> StepResult:
         self._waited_s += time.perf_counter() - self._step_end_s
         inner_steps = self.train_config.inner_steps
-        if self.round_steps == inner_steps // 2:
+        if self.learner.round_steps == inner_steps // 2:
             self._finish_measuring_round()
             self._receive(1 + self.step // inner_steps)
             self._change_weights()
-        elif self.round_steps == inner_steps - 1:
+        elif self.learner.round_steps == inner_steps - 1:
             self.waits.rebase_s.append(self._waited_s)
             self._waited_s = 0.0
         if self._hook.job is not None:  # The other steps would only make the benchmark longer.
@@ -95,9 +95,9 @@ class SleepingTrainer(Trainer):
         return StepResult(loss=1.0, grad_norm=1.0, num_tokens=1)
 
     def _finish_measuring_round(self) -> None:
-        if self._hook.publishing_s is not None:  # Otherwise this is the first round.
+        if self.step > self.train_config.inner_steps:  # Otherwise this is the first round.
             self.waits.round_s.append(self._waited_s)
-            self.waits.publishing_s.append(self._hook.publishing_s)
+            self.waits.publishing_s.append(self.learner.round_length.publishing_s)
         self._waited_s = 0.0
         if len(self.waits.round_s) == NUM_ROUNDS:
             raise _Finished

@@ -72,9 +72,9 @@ def _train_rank(mode: Mode, folder: Path, rank: int) -> None:
     local_updates = []
     compute_update = OuterOptimizer.compute_update
 
-    def record_update(outer: OuterOptimizer, *args: float) -> object:
+    def record_update(outer: OuterOptimizer, *args: float, **options: object) -> object:
         local_updates.append(torch.from_numpy(outer.live[:] - outer.merged[:]))
-        return compute_update(outer, *args)
+        return compute_update(outer, *args, **options)
 
     def compute_loss(batch: Tensor) -> Tensor:
         return (model(batch) - batch.sum(1, keepdim=True).sin()).square().mean()

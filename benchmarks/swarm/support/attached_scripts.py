@@ -138,7 +138,7 @@ def _run_script(plan: WorkerPlan, argv: list[str]) -> None:
 
     def kill_if_due(swarm: module.Swarm) -> None:
         # The node's own count is exact, whereas `Run.statistics` can be half a second old.
-        if swarm._node._jobs.worker.rounds._seq >= plan.kill_after_updates:
+        if swarm._node._service.worker.rounds._seq >= plan.kill_after_updates:
             folder.with_suffix(".killed").write_text(str(swarm.step))
             os.kill(os.getpid(), signal.SIGKILL)
 

@@ -22,9 +22,11 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from benchmarks.model.support.baselines import Shape, Transformer
+from spikemesh.diloco.learner import Learner, LocalModel, RoundSummary
 from spikemesh.diloco.outer import OuterConfig, OuterOptimizer, ParameterVector
-from spikemesh.diloco.outer.result import Participation, RoundResult
+from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.diloco.outer.step import compress
+from spikemesh.diloco.round_length import RoundLength
 from spikemesh.diloco.rounds.participation import Activity, estimate_participation, skip_to_swarm
 from spikemesh.lm.data import Corpus, Text, sample_batch, take_eval_sequences
 from spikemesh.lm.model import SpikingLM
@@ -32,6 +34,7 @@ from spikemesh.lm.train import TrainConfig, Trainer, held_out_loss
 from spikemesh.lm.train.device import DevicePlan
 from spikemesh.lm.train.evaluation import EVAL_BYTES
 from spikemesh.swarm.codec import WEIGHT_ONE, encode_delta
+from spikemesh.utils.coordinates import Vector
 from tests.support.deltas import decode_delta, select_top_k
 
 Floats = npt.NDArray[np.float32]
@@ -46,19 +49,16 @@ class Worker(Protocol):
     """The part of `Trainer` that the emulation uses."""
 
     model: nn.Module
-    outer_optimizer: OuterOptimizer
+    learner: Learner
 
     def train(self, num_steps: int, progress: float) -> object: ...
-    def end_round(self) -> None: ...
-    def make_update(self, participation: Participation) -> RoundResult: ...
-    def update_model(self) -> None: ...
 
 
-class TransformerWorker:
+class TransformerWorker(LocalModel):
     """Trains a plain transformer with `torch.optim.AdamW`, as a user's own training loop would."""
 
     def __init__(self, model: Transformer, config: TrainConfig, outer: OuterConfig, text: Text, seed: int) -> None:
-        self.outer_optimizer = OuterOptimizer(ParameterVector(model), outer)
+        self.learner = Learner(self, OuterOptimizer(ParameterVector(model), outer), RoundLength(config.inner_steps))
         self.model = model
         groups = [
             {"params": [values for values in model.parameters() if values.ndim == 2], "weight_decay": 0.1},
@@ -75,12 +75,14 @@ class TransformerWorker:
         for index in range(num_steps):
             self._step(progress + index / self._config.num_steps)
 
-    def end_round(self) -> None: ...
+    def summarize_round(self, num_steps: int, num_workers: int) -> RoundSummary:
+        return RoundSummary()
 
-    def update_model(self) -> None: ...
+    def compute_loss(self, theta: Vector) -> None:
+        """Return no loss. The emulation measures the merged weights itself."""
 
-    def make_update(self, participation: Participation) -> RoundResult:
-        return self.outer_optimizer.compute_update(*participation)
+    def reset(self) -> None:
+        self.optimizer.state.clear()
 
     def _step(self, progress: float) -> None:
         """Take one step, with linear warmup and cosine decay."""
@@ -221,24 +223,24 @@ class Volunteer:
         if self.is_publishing:
             self.is_publishing = False
             self._receive()
-        self.worker.update_model()
+        self.worker.learner.update_model()
         if not self._receive():
             return
         if self.delays.rebase:
             self.job_steps = self.delays.rebase - 1
         else:
-            self.worker.update_model()
+            self.worker.learner.update_model()
 
     def _receive(self) -> bool:
         """Rebase the outer optimizer on the updates that have arrived. Return whether there were any."""
         arrived = [item for item in self.inbox if item[0] <= self.time]
         if arrived:
             self.inbox = [item for item in self.inbox if item[0] > self.time]
-            theta = self.worker.outer_optimizer.merged.copy()
+            theta = self.worker.learner.outer.merged.copy()
             for _, signer, delta in arrived:
                 delta.add_to(theta)
                 self.activity[signer] += 1
-            self.worker.outer_optimizer.rebase(theta)
+            self.worker.learner.outer.rebase(theta)
         return bool(arrived)
 
     def keep_up(self, others: Sequence[Volunteer], inner_steps: int) -> None:
@@ -252,8 +254,8 @@ class Volunteer:
         self.round_starts = self.round_starts[1], dict(self.activity)
         self.is_publishing = True
         self.job_steps = self.delays.publishing
-        self.worker.end_round()
-        return self.worker.make_update(participation)
+        learner = self.worker.learner
+        return learner.compute_update(learner.end_round(participation))
 
 
 def stagger(workers: Sequence[Worker], inner_steps: int, delays: Delays = NO_DELAYS) -> list[Volunteer]:
@@ -272,7 +274,7 @@ def run_swarm(volunteers: Sequence[Volunteer], config: TrainConfig, latency: flo
         config: Provides the number and length of the rounds.
         latency: The time that an update takes to reach the other volunteers.
     """
-    theta = volunteers[0].worker.outer_optimizer.merged.copy()
+    theta = volunteers[0].worker.learner.outer.merged.copy()
     sent_bytes = 0
     unfinished = {str(index).encode(): volunteer for index, volunteer in enumerate(volunteers)}
     while unfinished:
@@ -309,14 +311,14 @@ def _iter_local_updates(workers: Sequence[Worker], config: TrainConfig, theta: F
     """For each round, train all workers from `theta` [A] and yield their changes. The caller updates `theta`."""
     for index in range(config.num_rounds):
         for worker in workers:
-            worker.outer_optimizer.reset(theta)
+            worker.learner.outer.reset(theta)
             worker.train(config.inner_steps, index / config.num_rounds)
         yield [ParameterVector(worker.model)[:] - theta for worker in workers]
 
 
 def run_diloco(workers: Sequence[Worker], config: TrainConfig, outer_lr: float, momentum: float) -> Snapshot:
     """Train with synchronous, uncompressed DiLoCo (Douillard et al. 2023), whose outer step is Nesterov's."""
-    theta = workers[0].outer_optimizer.merged.copy()
+    theta = workers[0].learner.outer.merged.copy()
     velocity = np.zeros_like(theta)
     for local_updates in _iter_local_updates(workers, config, theta):
         mean = np.mean(local_updates, axis=0)
@@ -330,7 +332,7 @@ def run_sparseloco(workers: Sequence[Worker], config: TrainConfig, outer_lr: flo
 
     It gets our 4-bit codec and our ranking of changes, so that only the outer step differs.
     """
-    outer = workers[0].outer_optimizer
+    outer = workers[0].learner.outer
     theta = outer.merged.copy()
     sent_bytes = 0
     errors = [np.zeros_like(theta) for _ in workers]

@@ -1,11 +1,18 @@
 """Trains any PyTorch model as a worker of a run, in the manner of DiLoCo (Douillard et al. 2023).
 
-Modules:
-    hook: What a training loop does after each optimizer step. Start here.
+The built-in trainer and `attach` share these two classes. Start with them:
+    hook: `StepHook` decides after each optimizer step whether a round ends, or new merged weights are due.
+    learner: `Learner` then does that work on the model's weights.
+
+They use these modules:
     outer: The outer optimizer, which turns local training into a compressed update.
-    attached: `attach`, which connects the user's own model and loop to the hook.
-    mirror: The float32 copy of the weights, on which jobs work in the background.
-    loop_calls: Lets such jobs have the loop's thread touch the model.
+    rounds: The node's side, which counts rounds and publishes updates.
+    round_length: Chooses the number of steps per round.
+    drift_correction: The rules for workers whose data differs.
+    mirror, job_thread, loss_requests: Let that work run in the background, on a copy of the weights.
+
+The remaining modules connect other code:
+    attached: `attach`, for the user's own model and loop.
     ranks: The processes of `torchrun` that act as one worker.
     attached_model: Compares and exports an attached model, without torch.
     attached_run: Starts a new run from the weights of an attached one.

@@ -50,11 +50,13 @@ class Mirror:
     Attributes:
         values: The flat parameter vector [A].
         spans: The coordinates of each trainable parameter, by name.
+        is_lent: Whether the model has other weights than its own. It stays True if Ctrl-C interrupts the end of `lend`.
     """
 
     def __init__(self, model: MirroredModel, masks: Mapping[str, Tensor], theta: Vector) -> None:
         self._model = model
         self._masks = masks
+        self.is_lent = False
         self.values: Floats = np.empty(theta.shape, np.float32)
         for span in iter_tiles(len(self.values)):
             self.values[span] = theta[span]
@@ -92,12 +94,14 @@ class Mirror:
     def lend(self, theta: Vector) -> Iterator[None]:
         """Load the weights `theta` [A] into the model for the duration of a `with` block. The copy is not used."""
         self._model.stash()
+        self.is_lent = True
         try:
             for name, span in self.spans.items():
                 self._write(name, torch.from_numpy(np.require(theta[span], requirements="W")))
             yield
         finally:
             self._model.unstash()
+            self.is_lent = False
 
     def _write(self, name: str, values: Tensor) -> None:
         shape = self._model.trainable[name].shape

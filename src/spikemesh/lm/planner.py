@@ -18,7 +18,7 @@ from typing import Literal
 
 import msgspec
 
-from spikemesh.diloco.hook import MAX_LAG
+from spikemesh.diloco.round_length import MAX_LAG
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.lm.size import SizeEstimate, estimate_footprint, estimate_size
 from spikemesh.run.capacity import MAX_HOST_BYTES, VALUE_BYTES, Footprint

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import os
-from concurrent.futures import Executor, Future
+from concurrent.futures import Executor
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from spikemesh.diloco.hook import Job, StepHook, run_now
+from spikemesh.diloco.hook import StepHook, run_now
+from spikemesh.diloco.job_thread import JobThread
 from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
 from spikemesh.errors import DataError, join_sentences, require_extras
 from spikemesh.lm.dataset import STANDARD_LIBRARY, describe_dataset, describe_shard, is_same_dataset, make_fingerprint
@@ -209,25 +210,24 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
         get_pause_reason=pauses.get_reason,
         loss_unit=session.model.loss_unit,
         check_metrics=check_spike_rate,
-        check_loss=lambda detector: asyncio.wrap_future(thread.submit(detector.check, trainer.evaluate)),
+        check_loss=lambda detector: asyncio.wrap_future(thread.submit(detector.check, trainer.learner.measure_loss)),
     )
 
 
 async def run_loop(trainer: Trainer, thread: Executor, worker: Worker, *, niceness: int = 0) -> None:
     """Run the trainer's loop in `thread`, which has built it. Return once the loop and its last job have ended."""
-    job_thread = make_low_priority_thread(niceness)
-
-    def start_in_background(job: Job) -> Future[bool]:
-        return job_thread.submit(asyncio.run, job)
-
-    hook = StepHook(trainer, worker, start_in_background if trainer.in_background else run_now)
+    learner = trainer.learner
+    jobs = JobThread(make_low_priority_thread(niceness))
+    hook = StepHook(learner, worker, run_now if learner.mirror is None else jobs.start)
     try:
         await asyncio.wrap_future(thread.submit(trainer.run, hook))
     except BaseException:
-        worker.rounds.stop()  # A job may be waiting for the end of a pause, or for a verdict.
+        # A job may be waiting for a loss, for the end of a pause, or for a verdict.
+        learner.loss_requests.close()
+        worker.rounds.stop()
         raise
     finally:
-        await asyncio.to_thread(job_thread.shutdown)
+        await jobs.close()
 
 
 def build_trainer(session: NodeSession, training: TrainingSetup) -> Trainer:

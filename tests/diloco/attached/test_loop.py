@@ -281,9 +281,9 @@ def test_round_is_published_in_the_background(tmp_path: Path, monkeypatch: pytes
     has_stepped = threading.Event()
     compute_update = OuterOptimizer.compute_update
 
-    def wait_and_compute(*args: Any) -> Any:
+    def wait_and_compute(*args: Any, **options: Any) -> Any:
         assert has_stepped.wait(HANG_S)
-        return compute_update(*args)
+        return compute_update(*args, **options)
 
     monkeypatch.setattr(OuterOptimizer, "compute_update", wait_and_compute)
     loop = Loop()

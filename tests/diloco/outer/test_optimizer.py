@@ -62,6 +62,7 @@ def run_round(
     workers: list[OuterOptimizer],
     train: Callable[[np.ndarray], np.ndarray | float],
     finishing: list[OuterOptimizer] | None = None,
+    **options: Any,
 ) -> np.ndarray:
     """Let the `finishing` workers (by default all) train and publish at once. Return the change of the merged weights.
 
@@ -70,7 +71,7 @@ def run_round(
     change = np.zeros(SIZE, np.float32)
     for worker in finishing or workers:
         move(worker, train(get_live(worker)))
-        update = worker.compute_update(len(workers))
+        update = worker.compute_update(len(workers), **options)
         change += to_dense(update) * np.float32(update.weight / WEIGHT_ONE)
     for worker in workers:
         worker.rebase(worker.merged + change)
@@ -142,23 +143,23 @@ def test_top_k_is_relative_to_the_learning_rate() -> None:
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_scale_check_counts_only_the_current_round(restarts: bool) -> None:
-    optimizer = make_optimizer(1 / 64, max_change=0.011)
+    optimizer = make_optimizer(1 / 64)
     for _ in range(20):
-        run_round([optimizer], lambda _: 0.01)
-    assert np.mean(get_live(optimizer) - optimizer.merged) > 5 * optimizer.max_change
+        run_round([optimizer], lambda _: 0.01, max_change=0.011)
+    assert np.mean(get_live(optimizer) - optimizer.merged) > 5 * 0.011
     if restarts:
         state = optimizer.state()
-        optimizer = make_optimizer(1 / 64, max_change=0.011, merged=optimizer.merged)
+        optimizer = make_optimizer(1 / 64, merged=optimizer.merged)
         optimizer.load_state(read_tensor_file(write_tensors(state)))
-    run_round([optimizer], lambda _: 0.01)
-    with pytest.raises(UpdateWithheld, match="learning rate explains at most"):
-        run_round([optimizer], lambda _: 0.02)
+    run_round([optimizer], lambda _: 0.01, max_change=0.011)
+    with pytest.raises(UpdateWithheld):
+        run_round([optimizer], lambda _: 0.02, max_change=0.011)
 
 
 def test_loss_check_compares_merged_weights_with_and_without_the_update() -> None:
-    optimizer = make_optimizer(evaluate=lambda: 1000 + float(get_live(optimizer).sum()))
+    optimizer = make_optimizer()
     move(optimizer, np.abs(make_noise(0)))
-    update = optimizer.compute_update(4)
+    update = optimizer.compute_update(4, evaluate=lambda: 1000 + float(get_live(optimizer).sum()))
     assert update.loss_change == pytest.approx(to_dense(update).sum() * update.weight / WEIGHT_ONE, rel=1e-4)
     assert get_live(optimizer).all(), "the check does not lose the unsent changes"
 
@@ -168,7 +169,6 @@ def test_reset_makes_a_worker_like_a_new_one() -> None:
     new = make_optimizer()
     for seed in range(5):
         move(used, make_noise(seed))
-        used.num_tokens += 1
         used.compute_update(16)
     used.reset(make_noise(9))
     new.rebase(make_noise(9))
@@ -180,7 +180,7 @@ def test_merged_weights_are_loaded_temporarily_even_if_the_block_fails() -> None
     optimizer.rebase(make_noise(0))
     move(optimizer, make_noise(1))
     before = write_tensors(optimizer.state())
-    with pytest.raises(KeyError), optimizer.use_merged_weights():
+    with pytest.raises(KeyError), optimizer.use_weights(optimizer.merged):
         assert np.array_equal(get_live(optimizer), make_noise(0))
         raise KeyError
     assert write_tensors(optimizer.state()) == before
@@ -224,11 +224,11 @@ def test_memory_does_not_grow_with_the_model(monkeypatch: pytest.MonkeyPatch, tm
     def measure_peak_bytes(size: int) -> int:
         live = ParameterVector(nn.ParameterDict({name: torch.zeros(size // 2) for name in "ab"}))
         config = OuterConfig(topk_fraction=1.0)
-        optimizer = OuterOptimizer(live, config, merged=Zeros(size), evaluate=lambda: 1.0, scratch_folder=tmp_path)
+        optimizer = OuterOptimizer(live, config, merged=Zeros(size), scratch_folder=tmp_path)
         move(optimizer, 0.01)
         tracemalloc.start()  # It traces NumPy's arrays, but not the model's tensors.
         try:
-            optimizer.compute_update(4)
+            optimizer.compute_update(4, evaluate=lambda: 1.0)
             optimizer.rebase(Zeros(size))
             write_file_atomic(tmp_path / "state", append_checksum(iter_tensor_file_parts(optimizer.state())))
             with open_state(tmp_path / "state") as state:

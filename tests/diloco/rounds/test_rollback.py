@@ -36,7 +36,7 @@ def test_rollback_discards_the_unfinished_round_and_the_optimizer_state(
         task = asyncio.ensure_future(volunteer.run())
         await mesh.clock.sleep(6 * ROUND_S)
         await mesh.settle(3)
-        assert trainer.round_steps == 2
+        assert trainer.learner.round_steps == 2
         if restart != "never":
             task.cancel()  # This saves the unfinished round.
             await asyncio.wait([task])
@@ -53,14 +53,14 @@ def test_rollback_discards_the_unfinished_round_and_the_optimizer_state(
             trainer.seed += 100  # This trainer ignores the weights, so it would repeat the delta of round 1.
             task = asyncio.ensure_future(volunteer.run())
             await mesh.clock.sleep(ROUND_S)
-            assert trainer.round_steps == (2 if restart == "before the rollback arrives" else 0)
+            assert trainer.learner.round_steps == (2 if restart == "before the rollback arrives" else 0)
             await mesh.connect(1)
             await mesh.settle(1)
         is_held = False
         num_steps = trainer.step
         await mesh.wait_until(lambda: volunteer.statistics().state == "training", timeout_s=ROUND_S)
         await mesh.clock.sleep(0.1)
-        assert (trainer.round_steps, volunteer.statistics().round) == (0, 1)
+        assert (trainer.learner.round_steps, volunteer.statistics().round) == (0, 1)
         assert trainer.num_resets == (restart != "after the rollback arrives")
         np.testing.assert_array_equal(trainer.live, restored)
         await task

@@ -176,7 +176,7 @@ def test_stop_during_compression_still_publishes_the_round(tmp_path: Path) -> No
 
         def stop_and_compute(*participation: Any) -> Any:
             task.cancel()
-            trainer.update_model = update_model  # type: ignore[method-assign]
+            trainer.learner.update_model = update_model  # type: ignore[method-assign]
             return compute_update(*participation)
 
         trainer.compute_update = stop_and_compute  # type: ignore[method-assign, assignment]
@@ -201,7 +201,7 @@ def test_restart_resumes_after_the_last_published_round(tmp_path: Path, lost: st
         else:
             await worker.run()
         published = node.ledger.records.get_latest(node.id).seq
-        state = trainer.state()
+        state = trainer.learner.state()
         await cluster.stop(1)
         if lost == "the newest state":
             (tmp_path / "node-1" / "optimizer" / f"0-{published}.safetensors").unlink()
@@ -230,7 +230,7 @@ def test_folder_holds_two_optimizer_states_during_a_save_and_one_at_rest(tmp_pat
             before_saves.append([path.stem for path in folder.glob("*.safetensors")])
             return [np.zeros(1, np.uint8)]
 
-        trainer.state = lambda: get_state() | {"probe": LazyTensor(np.dtype(np.uint8), (1,), list_files)}
+        trainer.state = lambda copy: get_state(copy=copy) | {"probe": LazyTensor(np.dtype(np.uint8), (1,), list_files)}
         await worker.run()
         assert before_saves == [[], ["0-1"], ["0-2"]]
         assert [path.stem for path in folder.iterdir()] == ["0-3"]
@@ -296,7 +296,7 @@ def test_clean_shutdown_resumes_mid_round(tmp_path: Path) -> None:
         node = await cluster.start(1)
         worker, restarted = make_worker(cluster, node, 1, num_rounds=1)
         await resume(node, restarted, tmp_path / "node-1")
-        assert restarted.round_steps == restarted.step == 2
+        assert restarted.learner.round_steps == restarted.step == 2
         np.testing.assert_allclose(restarted.live, trainer.live, atol=1e-8)
         await worker.run()
         assert restarted.step == 3  # Only the rest of the round is trained.

@@ -119,14 +119,14 @@ def test_the_smallest_plan_running_out_of_memory_is_a_clear_error(make_trainer: 
 
 def test_evaluation_also_recovers_from_running_out_of_memory(make_trainer: MakeTrainer, text: Bytes) -> None:
     trainer = make_trainer(held_out=text[:999])
-    expected = trainer.evaluate()
+    expected = trainer.learner.evaluate()
 
     def refuse_large_batches(_: object, inputs: tuple[torch.Tensor]) -> None:
         if len(inputs[0]) > 2:
             raise OUT_OF_MEMORY[0]
 
     trainer.model.register_forward_pre_hook(refuse_large_batches)
-    assert trainer.evaluate() == pytest.approx(expected) and trainer.plan.micro_batch == 2
+    assert trainer.learner.evaluate() == pytest.approx(expected) and trainer.plan.micro_batch == 2
 
 
 def test_other_errors_are_not_retried(make_trainer: MakeTrainer) -> None:

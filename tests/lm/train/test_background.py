@@ -112,19 +112,19 @@ class Session:
         """Make a job in the background wait before it calls a method."""
         method = getattr(owner, name)
 
-        def wait_and_call(*args: Any) -> Any:
-            if self.trainer.in_background:
+        def wait_and_call(*args: Any, **options: Any) -> Any:
+            if self.trainer.learner.mirror is not None:
                 hang.wait_until(lambda: until() or self.worker.rounds.is_interrupted, lambda: self.trainer.step)
-            return method(*args)
+            return method(*args, **options)
 
         setattr(owner, name, wait_and_call)
 
     def is_loop_ahead(self) -> bool:
         is_last_round = self.worker.rounds.num_completed == CONFIG.num_rounds - 1
-        return is_last_round or self.trainer.round_steps >= LAG_STEPS
+        return is_last_round or self.trainer.learner.round_steps >= LAG_STEPS
 
     def hold_compression(self) -> None:
-        self.hold(self.trainer.outer_optimizer, "compute_update", self.is_loop_ahead)
+        self.hold(self.trainer.learner.outer, "compute_update", self.is_loop_ahead)
 
 
 MakeSession = Callable[..., Session]
@@ -187,7 +187,7 @@ def test_loop_trains_on_during_a_rebase(make_session: MakeSession, initial_weigh
     for session in sessions:
 
         def receive(session: Session = session) -> None:
-            session.hold(session.trainer.outer_optimizer, "rebase", lambda: session.trainer.step >= CONFIG.inner_steps)
+            session.hold(session.trainer.learner.outer, "rebase", lambda: session.trainer.step >= CONFIG.inner_steps)
             session.call_node(receive_foreign_update(session.node, 1))
 
         def read_weights(session: Session = session) -> None:
@@ -227,12 +227,13 @@ def test_state_is_that_of_the_end_of_the_round_although_it_is_saved_later(
     assert_same_training(second, reference, initial_weights)
 
 
-def test_failing_loop_releases_the_job_that_needs_it(make_session: MakeSession, tmp_path: Path) -> None:
+def test_round_is_published_although_the_loop_fails_before_it_can_measure_a_loss(make_session: MakeSession) -> None:
     session = make_session()
+    session.before_run = lambda: session.hold(session.trainer.learner.outer, "compute_update", lambda: False)
     session.actions[CONFIG.inner_steps + 1] = crash
     with pytest.raises(Crash):
         session.run()
-    assert not session.records and not [*tmp_path.glob("*/optimizer/*")]
+    assert [(record.body.round, record.body.loss_change) for record in session.records] == [(1, None)]
 
 
 def test_error_of_a_job_ends_the_loop(make_session: MakeSession) -> None:

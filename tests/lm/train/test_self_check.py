@@ -35,15 +35,15 @@ def apply_update(theta: np.ndarray, update: RoundResult) -> np.ndarray:
 def train_round(trainer: Trainer, number: int) -> RoundResult | None:
     """Train a round as a volunteer does. Return its update, or None if it was withheld."""
     config = trainer.train_config
-    base = trainer.outer_optimizer.merged.copy()
+    base = trainer.learner.outer.merged.copy()
     trainer.train(config.inner_steps, number / config.num_rounds)
     try:
         update = finish_round(trainer, num_workers=1)
     except UpdateWithheld:
-        trainer.outer_optimizer.reset(base)
-        trainer.reset_training_state()
+        trainer.learner.reset(base)
+        trainer.learner.update_model()
         return None
-    trainer.outer_optimizer.rebase(apply_update(base, update))
+    trainer.learner.outer.rebase(apply_update(base, update))
     return update
 
 
@@ -126,7 +126,7 @@ def test_round_that_spans_a_restart_is_not_withheld(make_trainer: MakeTrainer, t
     first = make_trainer()
     second = make_trainer()
     first.train(train_config.inner_steps, 0.3)
-    second.load_state(round_trip_state(first))
+    second.learner.load_state(round_trip_state(first))
     assert finish_round(second, 1) == finish_round(first, 1)
 
 
@@ -157,12 +157,12 @@ def test_gradient_ascent_is_withheld_only_with_an_evaluator(
 
 def test_update_reports_the_change_of_loss_that_merging_it_causes(make_trainer: MakeTrainer, text: Bytes) -> None:
     trainer = make_trainer(held_out=text)
-    before = trainer.evaluate()
-    base = trainer.outer_optimizer.merged.copy()
+    before = trainer.learner.evaluate()
+    base = trainer.learner.outer.merged.copy()
     trainer.train(3, 0.3)
     update = finish_round(trainer, num_workers=2)
-    trainer.outer_optimizer.rebase(apply_update(base, update))
-    after = trainer.evaluate()
+    trainer.learner.outer.rebase(apply_update(base, update))
+    after = trainer.learner.evaluate()
     assert before is not None and after is not None and after < before
     assert update.loss_change == pytest.approx(after - before, abs=1e-5)
 
@@ -171,16 +171,16 @@ def test_reset_leaves_no_trace_of_earlier_training(make_trainer: MakeTrainer, tr
     """Only the position in the data remains. The weights, both optimizers and the neuron states start over."""
     config = train_config.replace(tbptt_sequences=4)
     trainers = [make_trainer(train_config=config) for _ in range(2)]
-    theta = trainers[0].outer_optimizer.merged + make_remote_update(trainers[0], 1)
+    theta = trainers[0].learner.outer.merged + make_remote_update(trainers[0], 1)
     for seed, trainer in enumerate(trainers):
-        trainer.outer_optimizer.rebase(theta + 10 * make_remote_update(trainer, seed))
+        trainer.learner.outer.rebase(theta + 10 * make_remote_update(trainer, seed))
         train_round(trainer, 1)
         trainer.train(2, 0.5)
     ParameterVector(trainers[1].model).copy_(np.full_like(theta, np.nan))
     for trainer in trainers:
-        trainer.outer_optimizer.reset(theta)
-        trainer.reset_training_state()
-        assert trainer.round_steps == 0 and np.array_equal(get_live_weights(trainer), theta)
+        trainer.learner.reset(theta)
+        trainer.learner.update_model()
+        assert trainer.learner.round_steps == 0 and np.array_equal(get_live_weights(trainer), theta)
     steps: list[Any] = []
     for trainer in trainers:
         steps += trainer.train(3, 0.5)

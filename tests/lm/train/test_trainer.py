@@ -28,50 +28,50 @@ def get_live_weights(trainer: Trainer) -> np.ndarray:
 
 def round_trip_state(trainer: Trainer) -> dict[str, np.ndarray]:
     """Return the trainer's state after writing it to a file and reading it back."""
-    return read_tensor_file(write_tensors(trainer.state()))
+    return read_tensor_file(write_tensors(trainer.learner.state()))
 
 
 def finish_round(trainer: Trainer, num_workers: int) -> RoundResult:
     """End the round and compute its update, as the step hook does."""
-    trainer.end_round()
-    return trainer.make_update(Participation(num_workers, staleness=0.0))
+    ended = trainer.learner.end_round(Participation(num_workers, staleness=0.0))
+    return trainer.learner.compute_update(ended)
 
 
 def make_remote_update(trainer: Trainer, seed: int) -> np.ndarray:
     rng = np.random.default_rng(seed)
-    return (rng.standard_normal(trainer.outer_optimizer.num_coordinates) * 0.01).astype(np.float32)
+    return (rng.standard_normal(trainer.learner.outer.num_coordinates) * 0.01).astype(np.float32)
 
 
 def test_rebase_preserves_local_update(make_trainer: MakeTrainer) -> None:
     trainer = make_trainer()
     trainer.train(2, 0.1)
-    local_update = get_live_weights(trainer) - trainer.outer_optimizer.merged
+    local_update = get_live_weights(trainer) - trainer.learner.outer.merged
     assert np.count_nonzero(local_update) > len(local_update) // 2
-    merged = trainer.outer_optimizer.merged + make_remote_update(trainer, 1)
-    trainer.outer_optimizer.rebase(merged)
-    assert np.array_equal(trainer.outer_optimizer.merged, merged)
+    merged = trainer.learner.outer.merged + make_remote_update(trainer, 1)
+    trainer.learner.outer.rebase(merged)
+    assert np.array_equal(trainer.learner.outer.merged, merged)
     np.testing.assert_allclose(get_live_weights(trainer) - merged, local_update, atol=1e-6)
 
 
 def test_merged_weights_apply_to_the_next_step(make_trainer: MakeTrainer) -> None:
     trainer = make_trainer()
     isolated = make_trainer()
-    merged = trainer.outer_optimizer.merged + make_remote_update(trainer, 2)
+    merged = trainer.learner.outer.merged + make_remote_update(trainer, 2)
     losses = trainer.train(1, 0.1)
-    trainer.outer_optimizer.rebase(merged)
+    trainer.learner.outer.rebase(merged)
     losses += trainer.train(2, 0.1)
     isolated_losses = isolated.train(1, 0.1) + isolated.train(2, 0.1)
     assert losses[0].loss == isolated_losses[0].loss and losses[1].loss != isolated_losses[1].loss
     assert [s.step for s in losses] == [1, 2, 3]
     assert all(0 < s.spike_rate < 1 and s.num_tokens == 4 * 32 for s in losses)
-    assert np.array_equal(trainer.outer_optimizer.merged, merged)
+    assert np.array_equal(trainer.learner.outer.merged, merged)
 
 
 def test_compute_update_sends_top_k(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
     trainer = make_trainer()
     trainer.train(3, 0.1)
-    base = trainer.outer_optimizer.merged.copy()
-    local_update = get_live_weights(trainer) - trainer.outer_optimizer.merged
+    base = trainer.learner.outer.merged.copy()
+    local_update = get_live_weights(trainer) - trainer.learner.outer.merged
     update = finish_round(trainer, num_workers=4)
     assert (update.num_tokens, update.weight) == (3 * 4 * 32, compute_update_weight(0.25, 4))
     delta = decode_delta(update.delta, num_coordinates=len(base))
@@ -85,8 +85,6 @@ def test_compute_update_sends_top_k(make_trainer: MakeTrainer, train_config: Tra
     sent_values = delta.dequantize(-26)
     error = np.linalg.norm(sent_values - local_update[delta.indices]) / np.linalg.norm(local_update[delta.indices])
     assert error < 0.1
-    with pytest.raises(ValueError, match=r"call train\(\) first"):
-        finish_round(trainer, num_workers=4)
 
 
 def test_first_round_uses_swarm_beta1(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
@@ -106,7 +104,7 @@ def test_swarm_beta1_applies_only_with_peers_and_survives_restart(
     deltas = []
     for swarm_beta1 in (0.0, 0.7):
         trainer = make_trainer(train_config=train_config.replace(swarm_beta1=swarm_beta1))
-        trainer.load_state(round_trip_state(first))
+        trainer.learner.load_state(round_trip_state(first))
         trainer.train(2, 0.5)
         deltas.append(finish_round(trainer, num_workers).delta)
     assert (deltas[0] == deltas[1]) == (num_workers == 1)
@@ -116,13 +114,13 @@ def test_resume_is_bit_exact(make_trainer: MakeTrainer) -> None:
     first = make_trainer()
     first.train(3, 0.0)
     finish_round(first, 2)
-    first.outer_optimizer.rebase(first.outer_optimizer.merged + make_remote_update(first, 3))
+    first.learner.outer.rebase(first.learner.outer.merged + make_remote_update(first, 3))
     first.train(2, 0.25)  # mid-round: live and base differ
     state = round_trip_state(first)
     resumed = make_trainer()
     for trainer in (first, resumed):
-        trainer.outer_optimizer.rebase(first.outer_optimizer.merged)  # A node that starts does this first.
-    resumed.load_state(state)
+        trainer.learner.outer.rebase(first.learner.outer.merged)  # A node that starts does this first.
+    resumed.learner.load_state(state)
     for trainer in (first, resumed):
         trainer.train(2, 0.4)
     updates = finish_round(first, 2), finish_round(resumed, 2)
@@ -139,13 +137,13 @@ def test_evaluate_measures_the_merged_weights_without_side_effects(make_trainer:
     other = make_trainer()
     merged = make_trainer()
     sequences = take_eval_sequences(text, num_bytes=4 * 32, seq_len=32)
-    assert other.evaluate() is None
+    assert other.learner.evaluate() is None
     for _ in range(2):
-        assert evaluating.evaluate() == evaluate_loss(merged.model, sequences)
+        assert evaluating.learner.evaluate() == evaluate_loss(merged.model, sequences)
         for trainer in (evaluating, other):
             trainer.train(2, 0.1)
             finish_round(trainer, 1)
-    assert write_tensors(evaluating.state()) == write_tensors(other.state())
+    assert write_tensors(evaluating.learner.state()) == write_tensors(other.learner.state())
 
 
 def test_load_state_rejects_invalid_state(make_trainer: MakeTrainer) -> None:
@@ -155,11 +153,12 @@ def test_load_state_rejects_invalid_state(make_trainer: MakeTrainer) -> None:
         {},
         state | {"local_update": state["local_update"][:-1]},
         state | {"local_update": state["local_update"].astype(np.float64)},
-        state | {"steps": np.array([-1, 0])},
+        state | {"step": np.array([-1])},
+        state | {"learner.counters": np.array([0, -1, 0])},
         state | {"local_update": np.full_like(state["local_update"], np.nan)},
     ):
         with pytest.raises(InvalidData):
-            trainer.load_state(bad_state)
+            trainer.learner.load_state(bad_state)
 
 
 def test_training_lowers_the_loss(make_trainer: MakeTrainer) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from contextlib import AsyncExitStack
+from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
@@ -14,14 +14,16 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.diloco.hook import StepHook
+from spikemesh.diloco.learner import Learner, LocalModel, RoundSummary
 from spikemesh.diloco.outer import OuterOptimizer
-from spikemesh.diloco.outer.result import Participation, RoundResult
+from spikemesh.diloco.outer.result import RoundResult
+from spikemesh.diloco.round_length import RoundLength
 from spikemesh.diloco.rounds.manager import never_pause
 from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Offload, run_inline
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta
-from spikemesh.swarm.crdt import Genesis, RecordSet
+from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import BUDGET_BYTES, Ledger
 from spikemesh.swarm.ledger.store_protocol import NodeStorage
@@ -145,8 +147,8 @@ class FakeStepReport:
         return {"spike_rate": 0.1}
 
 
-class NumpyTrainer:
-    """A fake `Learner` that is its own outer optimizer. It adds seeded noise to its weights, and records calls."""
+class NumpyTrainer(LocalModel):
+    """A fake model that adds seeded noise to its weights, and records calls. It publishes them without momentum."""
 
     def __init__(self, seed: int, inner_steps: int = 3) -> None:
         self.seed = seed
@@ -154,17 +156,15 @@ class NumpyTrainer:
         self.base = THETA0.copy()
         self.live = THETA0.copy()
         self.step = 0
-        self.round_steps = self.num_resets = 0
+        self.num_resets = 0
         self.rebased_on: list[npt.NDArray[np.float32]] = []
         self.updates: list[tuple[int, float]] = []
         self.progress: list[float] = []
         self.loss: float | None = None
+        self.outer = FakeOuterOptimizer(self)
+        self.learner = Learner(self, cast(OuterOptimizer, self.outer), RoundLength(inner_steps), can_evaluate=True)
 
-    @property
-    def outer_optimizer(self) -> OuterOptimizer:
-        return cast(OuterOptimizer, self)
-
-    def evaluate(self, theta: Vector | None = None, /) -> float | None:
+    def compute_loss(self, theta: Vector) -> float | None:
         return self.loss
 
     def rebase(self, theta: Vector) -> None:
@@ -172,12 +172,7 @@ class NumpyTrainer:
         self.base = theta[:]
         self.rebased_on.append(theta[:])
 
-    def reset(self, theta: Vector) -> None:
-        self.live = theta[:]
-        self.base = theta[:]
-
-    def reset_training_state(self) -> None:
-        self.round_steps = 0
+    def reset(self) -> None:
         self.num_resets += 1
 
     def train_step(self, progress: float) -> FakeStepReport:
@@ -185,19 +180,10 @@ class NumpyTrainer:
         noise = np.random.default_rng([self.seed, self.step]).standard_normal(NUM_COORDINATES)
         self.live = self.live + noise.astype(np.float32) * np.float32(0.01)
         self.step += 1
-        self.round_steps += 1
         return FakeStepReport(loss=1.0 / self.step)
 
-    @property
-    def is_round_over(self) -> bool:
-        return self.round_steps >= self.inner_steps
-
-    def end_round(self) -> None: ...
-
-    def update_model(self) -> None: ...
-
-    def make_update(self, participation: Participation, records: RecordSet) -> RoundResult:
-        return self.compute_update(*participation)
+    def summarize_round(self, num_steps: int, num_workers: int) -> RoundSummary:
+        return RoundSummary()
 
     def compute_update(self, num_workers: int, staleness: float) -> RoundResult:
         self.updates.append((num_workers, staleness))
@@ -207,17 +193,45 @@ class NumpyTrainer:
             update[indices], indices, NUM_COORDINATES, TOP_K, GENESIS.fixed_point_exponent
         )
         self.live = self.base.copy()
-        self.round_steps = 0
         return RoundResult(
             delta=encode_delta(delta), weight=max(1, 4096 // num_workers), num_tokens=8, num_sent=len(indices)
         )
 
-    def state(self) -> dict[str, npt.NDArray[Any]]:
-        return {"local_update": self.live - self.base, "steps": np.array([self.step, self.round_steps])}
+    def state(self, *, copy: bool) -> dict[str, npt.NDArray[Any]]:
+        return {"step": np.array([self.step])}
 
-    def load_state(self, state: Mapping[str, Vector], /) -> None:
-        self.live = self.base + state["local_update"][:]
-        self.step, self.round_steps = (int(number) for number in state["steps"][:])
+    def load_state(self, state: Mapping[str, Vector]) -> None:
+        self.step = int(state["step"][:][0])
+
+
+class FakeOuterOptimizer:
+    """Works on the weights of a `NumpyTrainer`, whose `rebase` and `compute_update` tests may replace."""
+
+    def __init__(self, trainer: NumpyTrainer) -> None:
+        self._trainer = trainer
+
+    @property
+    def merged(self) -> Vector:
+        return self._trainer.base
+
+    def use_weights(self, theta: Vector) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def rebase(self, theta: Vector) -> None:
+        self._trainer.rebase(theta)
+
+    def reset(self, theta: Vector) -> None:
+        self._trainer.live = theta[:]
+        self._trainer.base = theta[:]
+
+    def compute_update(self, num_workers: int, staleness: float, **_: object) -> RoundResult:
+        return self._trainer.compute_update(num_workers, staleness)
+
+    def state(self) -> dict[str, npt.NDArray[Any]]:
+        return {"local_update": self._trainer.live - self._trainer.base}
+
+    def load_state(self, state: Mapping[str, Vector]) -> None:
+        self._trainer.live = self._trainer.base + state["local_update"][:]
 
 
 def make_virtual_volunteer(
@@ -240,11 +254,11 @@ def make_virtual_volunteer(
             hook.sync()
 
     async def run_loop(volunteer: Worker) -> None:
-        hook = StepHook(trainer, volunteer, asyncio.ensure_future)
+        hook = StepHook(trainer.learner, volunteer, asyncio.ensure_future)
         hook.start()
         await wait_for_jobs(hook)
         while not hook.is_done:
-            if spend_round is not None and trainer.round_steps == 0:
+            if spend_round is not None and trainer.learner.round_steps == 0:
                 await spend_round()
                 hook.sync()
                 await wait_for_jobs(hook)

@@ -12,13 +12,10 @@ Modules:
     description: Describes a model for a new run, and chooses the run's numeric ranges.
     tensors: Lists a model's trainable parameters, frozen parameters and buffers.
     model: Reads, writes and evaluates the model, on all ranks of `torch.distributed`.
-    learner: Connects the model, its copy and the outer optimizer for the step hook.
-    round_length, company: Choose how long a round is, and how a worker with different data publishes it.
+    local_model: Gives the learner the model, its buffers and its held-out loss.
     buffers: Loads and publishes the buffers that the run shares.
     local_state: Watches and saves the tensors that it does not share.
     arrays: Converts tensors of any dtype and layout.
-    background: Runs the hook's jobs.
-    losses: Queues the weights that the user's thread must evaluate.
     step_log: Collects the metrics of `Swarm.log`.
     hooks: Observes `optimizer.step()` and `load_state_dict()`.
 """

@@ -58,10 +58,6 @@ class AttachedModel:
     def can_evaluate(self) -> bool:
         return self._evaluate is not None
 
-    @property
-    def is_stashed(self) -> bool:
-        return bool(self._stash)
-
     def follow(self) -> None:
         """On a rank other than 0, carry out commands until rank 0 calls `release`."""
         operations: dict[Operation, Callable[..., object]] = {

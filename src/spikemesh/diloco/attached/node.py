@@ -10,24 +10,22 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from pathlib import Path
 
+import msgspec
 from torch import Tensor
 
 from spikemesh.diloco.attached.description import describe_model
-from spikemesh.diloco.attached.learner import AttachedLearner
-from spikemesh.diloco.attached.losses import LossRequests, report_final_loss
+from spikemesh.diloco.attached.local_model import AttachedLocalModel
 from spikemesh.diloco.attached.model import AttachedModel
-from spikemesh.diloco.attached.round_length import RoundLength
 from spikemesh.diloco.attached.start import Settings, check_arguments, create_or_resume, is_ticket, join, read_ticket
 from spikemesh.diloco.attached.step_log import StepLog
 from spikemesh.diloco.attached.training import AttachedTraining, Service
+from spikemesh.diloco.drift_correction import DriftCorrection
 from spikemesh.diloco.hook import StepHook
-from spikemesh.diloco.loop_calls import make_loop_error
-from spikemesh.diloco.rounds.worker import StepReport
-from spikemesh.errors import TicketError
+from spikemesh.errors import DataError, SpikemeshError, StoreError, TicketError
 from spikemesh.utils.units import quote_path
 
 logger = logging.getLogger("spikemesh")
@@ -64,17 +62,15 @@ class AttachedNode:
     The constructor creates or joins the run, and loads the run's weights into the model.
     """
 
-    learner: AttachedLearner
-
     def __init__(self, model: AttachedModel, run: str | Path, folder: Path | None, settings: Settings) -> None:
         check_arguments(run, folder, settings.node_options)
         self._settings = settings
-        self._losses = LossRequests(lambda theta: self.learner.compute_loss(theta), may_evaluate=model.can_evaluate)
-        self._training = AttachedTraining(describe_model(model), self._losses, settings.sync_every)
+        self._training = AttachedTraining(describe_model(model), settings.sync_every, can_evaluate=model.can_evaluate)
         self._step_log = StepLog()
         self._has_reported_failure = False
+        self._is_closing = False
+        self._evaluation_error: BaseException | None = None
         with contextlib.ExitStack() as undo:
-            undo.callback(self._losses.close)
             if is_ticket(run):
                 self._thread, summary = join(run, folder, self._training, settings)
             else:
@@ -86,7 +82,7 @@ class AttachedNode:
             self.ticket = read_ticket(self.folder)
             self._wait_for_workers()
             undo.pop_all()
-        self.data_seed = self._session.derive_data_seed(self.learner.step)
+        self.data_seed: int = self._service.session.derive_data_seed(self.learner.step)
 
     def _start_training(self, model: AttachedModel) -> None:
         """Wait until the node has caught up with the run, and load the merged weights into the model."""
@@ -94,20 +90,27 @@ class AttachedNode:
             if not self._thread.may_train:
                 raise self._explain_failed_start()
             time.sleep(POLL_S)
-        ledger = service.session.node.ledger
-        replica = ledger.replica
-        self.digest = replica.digest.hex()
-        theta = ledger.materialize(replica.accumulator)
-        round_length = RoundLength.for_run(ledger.genesis, self._settings.sync_every)
-        self.learner = AttachedLearner(model, service.session, theta, round_length, self._losses.ask)
-        self.learner.buffers.load(replica)
+        round_length = self._training.make_round_length(service.session.node.ledger.genesis)
+        self._model = AttachedLocalModel(model, service.session, round_length)
+        self.learner = self._model.learner
         self._training.learner = self.learner
         self._start_hook(service)
 
     def _start_hook(self, service: Service) -> None:
-        self._session, self._jobs = service
-        self._hook = StepHook(self.learner, self._jobs.worker, self._jobs.start)
-        self._hook.start()
+        """Train for the node of `service` from now on."""
+        session = service.session
+        self._service = service
+        self._model.node = session.node
+        self.learner.drift_correction = DriftCorrection(session.node, self.learner.outer, session.folder.path)
+        self._hook = StepHook(self.learner, service.worker, service.jobs.start)
+        try:
+            self._hook.start()
+        except SpikemeshError as error:  # Like the error of a job, it stops the node and not the user's loop.
+            service.jobs.fail(error)
+
+    @property
+    def digest(self) -> str:
+        return self._model.digest
 
     def _explain_failed_start(self) -> BaseException:
         error = self._thread.ended.exception() if self._thread.ended.done() else None
@@ -117,7 +120,7 @@ class AttachedNode:
         return TicketError("the ticket has no invite. Ask the run's admin for a ticket with an invite.")
 
     def _wait_for_workers(self) -> None:
-        node = self._session.node
+        node = self._service.session.node
 
         def is_group_complete() -> bool:
             num_others = sum(peer.is_training for peer in node.find_members())
@@ -154,32 +157,41 @@ class AttachedNode:
             time.sleep(poll_s)
             self._sync()
 
-    def _sync(self, report: StepReport | None = None) -> None:
-        """Measure the losses that other threads are waiting for, and call the hook. `report` describes a new step."""
-        self._losses.answer()
-        service = self._training.service
-        if not self.learner.is_mirror_intact:
-            self._jobs.fail(make_loop_error())
-        elif service is not None and service.jobs is not self._jobs:  # The node has restarted with a new key.
-            self.learner.use_session(service.session)
-            self._start_hook(service)
-        if not self._jobs.is_open:
+    def _sync(self) -> None:
+        """Measure the losses that other threads are waiting for, and call the hook."""
+        with self._keep_evaluation_error():
+            self.learner.loss_requests.answer()
+        latest_service = self._training.service
+        if not self.learner.is_intact:
+            self._service.jobs.fail(DataError("the training loop was interrupted while its weights were replaced"))
+        elif latest_service is not None and latest_service is not self._service:  # The node has a new key.
+            self._start_hook(latest_service)
+        if not self._service.is_open:
             return
-        if report is None:
-            self._hook.sync()
-        else:
-            self._hook.after_step(report)
-        detector = self._jobs.worker.detector
-        if self.learner.is_finishing and self._hook.job is None and detector.is_check_due:
-            detector.check(self._losses.measure)
+        self._hook.sync()
+        if self.learner.is_finishing and self._hook.job is None and self._service.worker.detector.is_check_due:
+            self._check_merged_loss()
+
+    def _check_merged_loss(self) -> None:
+        with self._keep_evaluation_error():
+            self._service.worker.detector.check(self.learner.measure_loss)
+
+    @contextlib.contextmanager
+    def _keep_evaluation_error(self) -> Iterator[None]:
+        """While closing, postpone an error in `evaluate`, or Ctrl-C, so that the last round is still published."""
+        try:
+            yield
+        except BaseException as error:
+            if not self._is_closing:
+                raise
+            self._evaluation_error = error
+            self.learner.can_evaluate = False
 
     def _is_too_far_ahead(self) -> bool:
         """Return whether the loop must wait for a job before it takes another step."""
-        is_ahead = self._hook.is_too_far_ahead(self.learner.round_length.max_lag_steps)
-        return is_ahead and not self._jobs.worker.rounds.is_blocked
+        return self._hook.is_too_far_ahead and not self._service.worker.rounds.is_blocked
 
     def log(self, loss: float | Tensor | None, num_tokens: int) -> None:
-        self.learner.num_tokens += num_tokens
         self._step_log.num_tokens += num_tokens
         if loss is not None:
             self._step_log.record_loss(loss)
@@ -187,13 +199,10 @@ class AttachedNode:
     def after_step(self) -> None:
         round_length = self.learner.round_length
         round_length.end_step(time.monotonic())
-        self.learner.step += 1
-        self._sync(self._step_log.take_report())
+        self._hook.count_step(self._step_log.take_report())
+        self._sync()
         end_s = time.monotonic() + MAX_WAIT_S
         self._wait_while(lambda: self._is_too_far_ahead() and time.monotonic() < end_s, POLL_S)
-        if self._hook.publishing_s is not None:
-            round_length.record_publishing(self._hook.publishing_s)
-            self._hook.publishing_s = None
         round_length.start_step(time.monotonic())
         if not self._is_running() and not self._has_reported_failure:
             self._has_reported_failure = True
@@ -205,11 +214,12 @@ class AttachedNode:
         learner = self.learner
         timeout_s = self._settings.exit_timeout_s
         blocked_s = timeout_s if ending is Ending.FINISHED else min(timeout_s, MAX_BLOCKED_AFTER_ERROR_S)
-        self._losses.keep_errors()
-        if ending is Ending.ABANDONED:
-            self._losses.may_evaluate = False
+        self._is_closing = True
+        if ending is Ending.ABANDONED or learner.has_evaluation_failed:
+            learner.can_evaluate = False
+        learner.round_tokens += self._step_log.take_report().num_tokens  # They were logged after the last step.
         try:
-            if not learner.has_stepped and learner.mirror.has_model_changed():
+            if not self._model.has_stepped and self._model.mirror.has_model_changed():
                 logger.warning(
                     "spikemesh: the weights have changed, but the optimizer that was passed to `attach` took no step. "
                     "Nothing was published, and the model keeps its weights"
@@ -223,23 +233,29 @@ class AttachedNode:
         finally:
             self.abort()
         self._thread.ended.result()
-        learner.finish()
+        self._model.finish()
         if is_flushed:
-            self._load_merged_weights()
-            report_final_loss(self._jobs.worker, self._losses, self.folder)
+            self._model.load_merged_model()
+            self._report_final_loss()
         else:
             logger.warning("spikemesh: the last round was not published, so the model keeps this worker's own weights")
-        if self._losses.kept_error is not None and ending is Ending.FINISHED:  # Else it would hide the loop's error.
-            raise self._losses.kept_error
+        if self._evaluation_error is not None and ending is Ending.FINISHED:  # Else it would hide the loop's error.
+            raise self._evaluation_error
         return self
 
-    def _load_merged_weights(self) -> None:
-        ledger = self._session.node.ledger
-        replica = ledger.replica
-        self.learner.outer_optimizer.reset(ledger.materialize(replica.accumulator))
-        self.learner.mirror.overwrite_model()
-        self.learner.buffers.load(replica)
-        self.digest = replica.digest.hex()
+    def _report_final_loss(self) -> None:
+        """Measure the final model, save the result for `status`, and warn if it is clearly worse than the best."""
+        if not self.learner.can_evaluate:
+            return
+        self._check_merged_loss()
+        statistics = self._service.worker.statistics()
+        with contextlib.suppress(StoreError):  # The warning does not depend on the disk.
+            saved = self.folder.read_statistics()
+            if saved is not None:
+                self.folder.write_statistics(msgspec.structs.replace(saved, worker=statistics))
+        rise = self._service.worker.detector.describe_regression()
+        if rise is not None:
+            logger.warning("spikemesh: at the end, %s", rise)
 
     def _publish_last_round(self, timeout_s: float) -> bool:
         """Return whether all training has been published, or was discarded by a rollback or the self-check."""
@@ -253,19 +269,19 @@ class AttachedNode:
             return not (is_publishing or has_unpublished_steps or was_cut_short)
 
         def has_timed_out() -> bool:
-            return self._jobs.worker.rounds.is_blocked and time.monotonic() > end_s
+            return self._service.worker.rounds.is_blocked and time.monotonic() > end_s
 
         self._sync()
         self._wait_while(lambda: not (is_flushed() or has_timed_out()))
         return is_flushed()
 
     def _wait_for_delivery(self, *, wait_for_others: bool) -> None:
-        delivery = self._thread.submit(self._session.node.finish_training(wait_for_others=wait_for_others))
+        delivery = self._thread.submit(self._service.session.node.finish_training(wait_for_others=wait_for_others))
         timeout_s = self._settings.exit_timeout_s
         start_s = time.monotonic()
 
         def has_failed() -> bool:
-            return wait_for_others and self._losses.kept_error is not None
+            return wait_for_others and self._evaluation_error is not None
 
         def wait_until(end_s: float) -> None:
             self._wait_while(lambda: not (delivery.done() or has_failed()) and time.monotonic() < end_s)
@@ -288,5 +304,6 @@ class AttachedNode:
     def abort(self) -> None:
         """Stop the node without touching the model."""
         self._thread.request_stop()
-        self._losses.close()
+        if self._training.learner is not None:
+            self._training.learner.loss_requests.close()
         self._thread.wait_until_ended()

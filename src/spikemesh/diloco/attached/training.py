@@ -2,28 +2,36 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Literal, NamedTuple
 
-from spikemesh.diloco.attached.background import JobThread
-from spikemesh.diloco.attached.learner import AttachedLearner
-from spikemesh.diloco.attached.losses import LossRequests
-from spikemesh.diloco.attached.round_length import RoundLength
-from spikemesh.diloco.attached_model import ModelDescription
+from spikemesh.diloco.attached_model import AttachConfig, ModelDescription
+from spikemesh.diloco.job_thread import JobThread
+from spikemesh.diloco.learner import Learner
 from spikemesh.diloco.outer.disagreement import DRIFT_BYTES
 from spikemesh.diloco.outer.step import Floats
+from spikemesh.diloco.round_length import RoundLength
 from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
 from spikemesh.notices import Notice
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.crdt import Genesis
 
+STOP_POLL_S = 0.05
+
 
 class Service(NamedTuple):
     """What a node offers to the user's loop, until it stops or restarts."""
 
     session: NodeSession
+    worker: Worker
     jobs: JobThread
+
+    @property
+    def is_open(self) -> bool:
+        return self.jobs.error is None and not self.worker.rounds.is_stopping
 
 
 class AttachedTraining:
@@ -35,19 +43,19 @@ class AttachedTraining:
             a new key, because a copy of its folder is using the old one.
     """
 
-    def __init__(self, description: ModelDescription, losses: LossRequests, sync_every: int | Literal["auto"]) -> None:
+    def __init__(self, description: ModelDescription, sync_every: int | Literal["auto"], *, can_evaluate: bool) -> None:
         self.description = description
-        self._losses = losses
         self._sync_every = sync_every
-        self.learner: AttachedLearner | None = None
+        self._can_evaluate = can_evaluate
+        self.learner: Learner | None = None
         self.service: Service | None = None
 
     @property
     def evaluator(self) -> Callable[[Floats], float] | None:
-        return self._evaluate if self._losses.may_evaluate else None
+        return self._evaluate if self._can_evaluate else None
 
     def _evaluate(self, theta: Floats) -> float:
-        loss = None if self.learner is None else self._losses.ask(theta)
+        loss = None if self.learner is None else self.learner.evaluate(theta)
         if loss is None:
             raise TimeoutError  # The guest then submits its update again.
         return loss
@@ -61,17 +69,29 @@ class AttachedTraining:
         self.description.check_matches(genesis)
         return self
 
+    def make_round_length(self, genesis: Genesis) -> RoundLength:
+        """Interpret the argument `sync_every` of `attach`."""
+        if self._sync_every != "auto":
+            return RoundLength(self._sync_every)
+        config = AttachConfig.from_dict(genesis.train)
+        return RoundLength(config.sync_every, is_fixed=config.is_fixed)
+
     async def make_worker(self, session: NodeSession) -> Worker:
         pauses = PausePolicy(session.folder.path)
-        round_length = RoundLength.for_run(session.node.ledger.genesis, self._sync_every)
+        round_length = self.make_round_length(session.node.ledger.genesis)
 
         def get_pause_reason() -> Notice | None:
             is_finishing = self.learner is not None and self.learner.is_finishing
             return None if is_finishing else pauses.get_reason()
 
         async def serve_loop(worker: Worker) -> None:
-            self.service = Service(session, JobThread(worker))
-            await self.service.jobs.serve()
+            # The user's thread runs the loop, so the node only waits until it stops itself, or until a job fails.
+            service = Service(session, worker, JobThread(ThreadPoolExecutor(1, thread_name_prefix="outer step")))
+            self.service = service
+            while service.is_open:
+                await asyncio.sleep(STOP_POLL_S)
+            worker.rounds.stop()
+            await service.jobs.close()
 
         return Worker(
             node=session.node,

@@ -102,7 +102,7 @@ class Disagreement:
     def record_update(self, result: RoundResult) -> None:
         """Note what this worker has sent."""
         outer = self._outer
-        delta = open_delta(result.delta, num_coordinates=outer.num_coordinates, max_buffer_bytes=len(outer.buffers))
+        delta = open_delta(result.delta, num_coordinates=outer.num_coordinates, max_buffer_bytes=len(result.delta))
         sample = np.concatenate([self._decode(delta, span) for span in self._meter.spans])
         self._meter.record_own_update(sample * np.float32(result.weight / WEIGHT_ONE))
         if self._drift is not None:

@@ -93,10 +93,7 @@ class OuterOptimizer:
         fixed_point_exponent: Every value in an update is an integer multiple of `2 ** fixed_point_exponent`.
         lr_multipliers: The relative learning rates. By default all are 1. Top-k selection ranks each change divided by
             its multiplier. Otherwise the changes to a tensor with a small learning rate would rarely be sent.
-        max_change: The largest plausible root-mean-square change of the parameters in one round, after dividing each
-            by its learning-rate multiplier. A larger update is withheld.
-        max_change_advice: A sentence that tells the user how to raise `max_change`, if that is possible.
-        evaluate: Returns the held-out loss of the live weights, or None. With it, a clearly harmful update is withheld.
+        max_change_advice: A sentence that tells the user how to raise the limit of the self-check, if that is possible.
         merged: The merged weights [A], as for `rebase`. By default, a copy of the live weights.
         scratch_folder: Where large temporary files go (see `Scratch`).
 
@@ -114,9 +111,7 @@ class OuterOptimizer:
         *,
         fixed_point_exponent: int = -26,
         lr_multipliers: Sequence[LrMultiplier] = (),
-        max_change: float = math.inf,
         max_change_advice: str = "",
-        evaluate: Callable[[], float | None] | None = None,
         merged: Vector | None = None,
         scratch_folder: Path | None = None,
     ) -> None:
@@ -127,17 +122,10 @@ class OuterOptimizer:
         self._lr_multipliers = [multiplier for multiplier in lr_multipliers if multiplier.factor]
         self._exponent = fixed_point_exponent
         self._max_change_advice = max_change_advice
-        self._evaluate = evaluate
         self._scratch_folder = scratch_folder
-        self.max_change = max_change
-        """The limit of the scale check. Set it before `compute_update` to make it follow a learning-rate schedule."""
         self._merged: Vector = _keep(live[:] if merged is None else merged)
         self._num_rounds = 0  # Since the last reset.
         self._kept_change = 0.0  # The size of the local update at the start of this round, in units of `max_change`.
-        self.num_tokens = 0
-        """Tokens trained on since the last `compute_update`. The training loop increments it."""
-        self.buffers = b""
-        """The encoded values of buffers that the next update carries. The training loop sets them."""
 
     @property
     def merged(self) -> Vector:
@@ -157,7 +145,6 @@ class OuterOptimizer:
         """Make `theta` [A] both the merged and the live weights, like a worker that has just joined."""
         self._overwrite_live(theta)
         self._merged = _keep(theta)
-        self.num_tokens = 0
         self._num_rounds = 0
         self._kept_change = 0.0
 
@@ -168,19 +155,30 @@ class OuterOptimizer:
             self.live[span] = theta[span]
 
     @contextmanager
-    def use_merged_weights(self, theta: Vector | None = None) -> Iterator[None]:
-        """Replace the live weights by the merged weights, or by `theta` [A], within a `with` block."""
+    def use_weights(self, theta: Vector) -> Iterator[None]:
+        """Replace the live weights by `theta` [A] within a `with` block. Large ones wait on disk meanwhile."""
         dtype = self.live.dtype
         stash = Scratch(dtype.itemsize * self.num_coordinates, self._scratch_folder)
         for span in iter_tiles(self.num_coordinates):
             stash.write(dtype.itemsize * span.start, self.live[span].data)
         try:
-            self._overwrite_live(self._merged if theta is None else theta)
+            self._overwrite_live(theta)
             yield
         finally:
             self._overwrite_live(StoredVector(stash.read, 0, dtype, (self.num_coordinates,)))
 
-    def compute_update(self, num_workers: int, staleness: float = 0.0, scale: float = 1.0) -> RoundResult:
+    def compute_update(
+        self,
+        num_workers: int,
+        staleness: float = 0.0,
+        *,
+        weight_scale: float = 1.0,
+        is_dense: bool = False,
+        max_change: float = math.inf,
+        evaluate: Callable[[], float | None] | None = None,
+        num_tokens: int = 0,
+        buffers: bytes = b"",
+    ) -> RoundResult:
         """End the round: move the largest changes out of the live weights and into an update for publishing.
 
         Once published, the update becomes part of the merged weights, and the next `rebase` brings it back. The
@@ -191,24 +189,35 @@ class OuterOptimizer:
                 update's `weight`.
             staleness: How many rounds this worker fell behind the others during this round. A large staleness
                 lowers the update's `weight`.
-            scale: A further factor of the `weight`, which never exceeds 1.
+            weight_scale: A further factor of the `weight`, which never exceeds 1.
+            is_dense: Whether to send all changes, instead of the config's fraction.
+            max_change: The largest plausible root-mean-square change of the parameters in this round, after dividing
+                each by its learning-rate multiplier. A larger update is withheld.
+            evaluate: Returns the held-out loss of the live weights, or None. With it, a clearly harmful update is
+                withheld.
+            num_tokens: The number of tokens in this round.
+            buffers: The encoded values of the buffers that the update carries.
 
         Raises:
             UpdateWithheld: If the update is not finite, far out of scale or clearly harmful. Call `reset` afterward.
         """
-        fraction = self.config.topk_fraction
+        fraction = 1.0 if is_dense else self.config.topk_fraction
         size = self.num_coordinates
-        weight = compute_update_weight(fraction, num_workers, staleness, scale)
+        weight = compute_update_weight(fraction, num_workers, staleness, weight_scale)
+
+        # The first pass over the weights measures the changes, and finds the threshold for the largest ones.
         top_k = TiledTopK(fraction)
         change = self._measure_local_update(top_k)
-        self._check_scale(change.scaled_rms - self._kept_change)
+        self._check_scale(change.scaled_rms - self._kept_change, max_change)
+
+        # The second pass takes those out of the live weights, and encodes them.
         self._num_rounds += 1
         momentum = compute_momentum(fraction, num_workers, self._num_rounds)
-        encoded = encode_tiles(self._extract_tiles(top_k, momentum), size, self._scratch_folder, self.buffers)
-        delta = open_delta(encoded, num_coordinates=size, max_buffer_bytes=len(self.buffers))
-        loss_change = self._check_loss(delta, weight)
-        num_tokens = self.num_tokens
-        self.num_tokens = 0
+        tiles = self._extract_tiles(top_k, fraction, momentum)
+        encoded = encode_tiles(tiles, size, self._scratch_folder, buffers)
+
+        delta = open_delta(encoded, num_coordinates=size, max_buffer_bytes=len(buffers))
+        loss_change = None if evaluate is None else self._check_loss(delta, weight, evaluate)
         return RoundResult(
             delta=encoded,
             weight=weight,
@@ -234,12 +243,12 @@ class OuterOptimizer:
             largest = max(largest, local_update.max(), -local_update.min())
         return _ChangeSize(scaled_rms=math.sqrt(sum_of_squares / self.num_coordinates), largest=largest)
 
-    def _extract_tiles(self, top_k: TiledTopK, momentum: float) -> Iterator[QuantizedDelta]:
+    def _extract_tiles(self, top_k: TiledTopK, fraction: float, momentum: float) -> Iterator[QuantizedDelta]:
         """Yield what each tile sends, and leave the rest of its local update in the live weights."""
         sum_of_squares = 0.0
         for span, local_update in self._iter_local_update():
             indices = top_k.select(self._divide_by_lr(local_update, span))
-            sent = compress(local_update, indices, self.config.topk_fraction, self._exponent)
+            sent = compress(local_update, indices, fraction, self._exponent)
             keep_remainder_(local_update, sent.indices, sent.dequantize(self._exponent), momentum)
             sum_of_squares += _sum_squares(self._divide_by_lr(local_update, span))
             self.live[span] = self._merged[span] + local_update
@@ -256,29 +265,27 @@ class OuterOptimizer:
                 result[start:stop] /= np.float32(multiplier.factor)
         return result
 
-    def _check_scale(self, change: float) -> None:
+    def _check_scale(self, change: float, max_change: float) -> None:
         """Check by how much the local update has grown in this round. The weights have moved at least that far."""
         if not math.isfinite(change):
             raise UpdateWithheld(
                 "the weights are no longer finite. The likely cause is a learning rate that is too high, an overflow "
                 "in fp16 or faulty hardware"
             )
-        if change > self.max_change + ROUNDING_TOLERANCE:
+        if change > max_change + ROUNDING_TOLERANCE:
             advice = f". {self._max_change_advice}" if self._max_change_advice else ""
             raise UpdateWithheld(
                 f"the weights changed by {change:.2g}, but the run's learning rate explains at most "
-                f"{self.max_change:.2g}. The likely cause is an optimizer with a higher learning rate than the run's"
+                f"{max_change:.2g}. The likely cause is an optimizer with a higher learning rate than the run's"
                 + advice
             )
 
-    def _check_loss(self, delta: PackedDelta, weight: int) -> float | None:
+    def _check_loss(self, delta: PackedDelta, weight: int, evaluate: Callable[[], float | None]) -> float | None:
         """Return how adding the weighted `delta` changes the merged model's loss."""
-        if self._evaluate is None:
-            return None
-        with self.use_merged_weights():
-            before = self._evaluate()
+        with self.use_weights(self._merged):
+            before = evaluate()
             self._add_to_live(delta, weight)
-            after = self._evaluate()
+            after = evaluate()
         if before is None or after is None:
             return None
         if not math.isfinite(before):
@@ -308,7 +315,7 @@ class OuterOptimizer:
         shape = (self.num_coordinates,)
         return {
             "local_update": LazyTensor(dtype, shape, lambda: (tile for _, tile in self._iter_local_update())),
-            "counters": np.array([self.num_tokens, self._num_rounds], np.int64),
+            "num_rounds": np.array([self._num_rounds], np.int64),
             "kept_change": np.array([self._kept_change], np.float64),
         }
 
@@ -322,13 +329,13 @@ class OuterOptimizer:
         """
         spec: StateSpec = {
             "local_update": (self.live.shape, np.float32),
-            "counters": ((2,), np.int64),
+            "num_rounds": ((1,), np.int64),
             "kept_change": ((1,), np.float64),
         }
         check_state(state, spec)
         for span in iter_tiles(self.num_coordinates):
             self.live[span] = self._merged[span] + state["local_update"][span]
-        self.num_tokens, self._num_rounds = state["counters"][:].tolist()
+        self._num_rounds = state["num_rounds"][:].item()
         self._kept_change = state["kept_change"][:].item()
 
 

@@ -277,13 +277,13 @@ class RoundManager:
             await self._node.clock.sleep(PAUSE_POLL_S)
         self.pause_reason = None
 
-    async def measure_participation(self) -> Participation:
+    def measure_participation(self) -> Participation:
         """End the round, and estimate who took part in it. Call `publish` or `withhold` next."""
         node = self._node
         self._is_guest = node.role == "guest"
         latest = self.records.get_latest(node.id)
         own = node.id if latest is None or latest.guest is None else latest.guest.virtual_worker
-        activity = await node.offload(count_activity, self._ledger.records)
+        activity = count_activity(self._ledger.records)
         num_training_peers = sum(peer.is_training for peer in node.find_members())
         starts = self._round_starts
         self._round_starts = (starts[1], activity)

@@ -1,15 +1,17 @@
-"""Choose the number of steps per round of an attached model, for `sync_every="auto"`."""
+"""The number of steps per round. It is fixed, or grows if publishing is slow, as with `sync_every="auto"`."""
 
 from __future__ import annotations
 
 import math
 import statistics
 from collections import deque
-from typing import Literal
 
-from spikemesh.diloco.attached_model import AttachConfig
-from spikemesh.diloco.hook import MAX_LAG
-from spikemesh.swarm.crdt import Genesis
+MAX_LAG = 0.25
+"""The fraction of a round that the loop may train while the previous round is being published.
+
+The outer step overshoots on purpose, by its momentum, and relies on the next round to correct that. Its result must
+therefore reach the model early in that round.
+"""
 
 MAX_AUTO_STEPS = 500
 """The round length of DiLoCo (Douillard et al. 2023). Longer rounds cost loss."""
@@ -32,21 +34,13 @@ class RoundLength:
         num_steps: The length of the current round.
     """
 
-    def __init__(self, min_steps: int, *, is_fixed: bool) -> None:
+    def __init__(self, min_steps: int, *, is_fixed: bool = True) -> None:
         self.num_steps = min_steps
         self._min_steps = min_steps
         self._max_steps = min_steps if is_fixed else max(min_steps, MAX_AUTO_STEPS)
         self._step_start_s: float | None = None
         self._step_times_s: deque[float] = deque(maxlen=NUM_STEP_TIMES)
         self._publishing_times_s: deque[float] = deque(maxlen=NUM_PUBLISHING_TIMES)
-
-    @classmethod
-    def for_run(cls, genesis: Genesis, sync_every: int | Literal["auto"]) -> RoundLength:
-        """Interpret the argument `sync_every` of `attach`."""
-        if sync_every != "auto":
-            return cls(sync_every, is_fixed=True)
-        config = AttachConfig.from_dict(genesis.train)
-        return cls(config.sync_every, is_fixed=config.is_fixed)
 
     @property
     def max_lag_steps(self) -> int:
@@ -69,7 +63,8 @@ class RoundLength:
     def record_publishing(self, duration_s: float) -> None:
         """Note the local work that a round's end has taken, without waiting for other nodes. Update `num_steps`."""
         self._publishing_times_s.append(duration_s)
-        step_s = statistics.median(self._step_times_s or [0.0])
+        step_times_s = self._step_times_s.copy()  # The loop's thread may be adding one.
+        step_s = statistics.median(step_times_s or [0.0])
         if step_s > 0:
             lag_steps = self.publishing_s / step_s if self.publishing_s > HARMLESS_PUBLISHING_S else 0.0
             self.num_steps = max(self._min_steps, min(math.ceil(lag_steps / MAX_LAG), self._max_steps))

@@ -11,14 +11,15 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
+from pathlib import Path
 
 from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.diloco.outer.disagreement import Arrivals, Disagreement
-from spikemesh.diloco.outer.result import Participation, RoundResult
+from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.errors import BlobMissing, StoreCorrupt
-from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import WEIGHT_ONE
 from spikemesh.swarm.crdt import RecordSet
+from spikemesh.swarm.node import Node
 
 logger = logging.getLogger("spikemesh")
 
@@ -29,11 +30,16 @@ MAX_SOLO_WEIGHT = SOLO_GAIN / 3
 """A solo round ends when it reaches this weight, at a third of the run's steps."""
 
 
-class Company:
-    """The other workers, as seen from an attached one."""
+class DriftCorrection:
+    """Compares one worker's updates with the others', and limits them while the two point in different directions.
 
-    def __init__(self, session: NodeSession, outer: OuterOptimizer) -> None:
-        self._session = session
+    Args:
+        scratch_folder: Where a large drift is kept (see `Scratch`).
+    """
+
+    def __init__(self, node: Node, outer: OuterOptimizer, scratch_folder: Path) -> None:
+        self._node = node
+        self._scratch_folder = scratch_folder
         self._outer = outer
         self._has_warned = False
         self._had_peers = False  # Whether one was training when the last round ended.
@@ -41,18 +47,18 @@ class Company:
 
     def reset(self) -> None:
         """Forget all that was learned from other workers' updates."""
-        records = self._session.node.ledger.records
+        records = self._node.ledger.records
         self._records = records  # Those at the end of the last round.
-        latest = records.get_latest(self._session.node.id)
+        latest = records.get_latest(self._node.id)
         self._disagrees = latest is not None and latest.disagrees
-        self._is_divided = self._disagrees or self._do_others_disagree(records)
+        self._does_anyone_disagree = self._disagrees or self._do_others_disagree(records)
         self._disagreement = Disagreement(
             self._outer,
-            fixed_point_exponent=self._session.node.ledger.genesis.fixed_point_exponent,
-            scratch_folder=self._session.folder.path,
+            fixed_point_exponent=self._node.ledger.genesis.fixed_point_exponent,
+            scratch_folder=self._scratch_folder,
         )
 
-    # --- In the user's thread
+    # --- In the loop's thread
 
     def find_solo_weight(self, *, round_steps: int, own_steps: int, usual_steps: int) -> float | None:
         """Return the weight that the current round would get as a solo round, or None if it is not one.
@@ -73,9 +79,14 @@ class Company:
         run_steps = own_steps + usual_steps * self._count_others(self._records)
         return SOLO_GAIN * round_steps / run_steps
 
+    @staticmethod
+    def may_end_round(solo_weight: float | None) -> bool:
+        """Return whether a round that has the usual number of steps ends now. A solo round is longer."""
+        return solo_weight is None or solo_weight >= MAX_SOLO_WEIGHT
+
     def _is_solo(self) -> bool:
-        node = self._session.node
-        if not self._is_divided or node.role == "guest" or not self._count_others(self._records):
+        node = self._node
+        if not self._does_anyone_disagree or node.role == "guest" or not self._count_others(self._records):
             return False
         if self._has_training_peers():
             return False
@@ -85,40 +96,43 @@ class Company:
         return self._count_others(node.ledger.records) <= self._count_others(self._records)
 
     def _has_training_peers(self) -> bool:
-        return any(peer.is_training for peer in self._session.node.find_members())
+        return any(peer.is_training for peer in self._node.find_members())
 
     def _count_others(self, records: RecordSet) -> int:
-        return records.num_visible - records.counts.get(self._session.node.id, 0)
+        return records.num_visible - records.counts.get(self._node.id, 0)
 
     # --- In jobs
 
-    def make_update(self, participation: Participation, records: RecordSet, solo_weight: float | None) -> RoundResult:
-        """Call `OuterOptimizer.compute_update`. `records` are those of the merged weights."""
+    def correct_local_update(self, records: RecordSet, *, is_solo: bool) -> None:
+        """Before `OuterOptimizer.compute_update`, cancel the drift if any worker disagrees with the others.
+
+        Args:
+            records: The records that make up the merged weights.
+            is_solo: Whether this is a solo round, whose weight limits it instead.
+        """
         arrivals = self._find_arrivals(records)
         if arrivals is None:
             self.reset()
             arrivals = Arrivals(total_weight=0.0, has_others=False)
         self._records = records
-        disagreement = self._disagreement
-        measured = disagreement.measure(arrivals)
-        if measured is not None:
-            self._disagrees = measured
-        self._is_divided = self._disagrees or self._do_others_disagree(records)
-        if self._is_divided and solo_weight is None:
-            disagreement.cancel_drift(arrivals)
+        disagrees = self._disagreement.measure(arrivals)
+        if disagrees is not None:
+            self._disagrees = disagrees
+        self._does_anyone_disagree = self._disagrees or self._do_others_disagree(records)
+        if self._does_anyone_disagree and not is_solo:
+            self._disagreement.cancel_drift(arrivals)
         else:
-            disagreement.forget_drift()
-        if solo_weight is None:
-            result = self._outer.compute_update(participation.num_workers, participation.staleness)
-        else:
-            result = self._outer.compute_update(1, 0.0, solo_weight)
+            self._disagreement.forget_drift()
+
+    def record_update(self, result: RoundResult) -> RoundResult:
+        """Note what this worker sends. Return the update with a flag that tells the others whether it disagrees."""
         self._had_peers = self._has_training_peers()
-        disagreement.record_update(result)
+        self._disagreement.record_update(result)
         return replace(result, disagrees=self._disagrees)
 
     def _do_others_disagree(self, records: RecordSet) -> bool:
         """Return whether the latest update of another member disagrees, even if that member has left."""
-        keys = (key for key in records.counts if key != self._session.node.id and records.is_member(key))
+        keys = (key for key in records.counts if key != self._node.id and records.is_member(key))
         return any(update is not None and update.disagrees for update in map(records.get_latest, keys))
 
     def _find_arrivals(self, records: RecordSet) -> Arrivals | None:
@@ -131,5 +145,5 @@ class Company:
             return None
         return Arrivals(
             total_weight=sum(update.weight for update in updates) / WEIGHT_ONE,
-            has_others=any(update.worker != self._session.node.id for update in updates),
+            has_others=any(update.worker != self._node.id for update in updates),
         )

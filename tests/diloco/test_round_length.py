@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.diloco.attached import round_length as module
-from spikemesh.diloco.attached.round_length import MAX_AUTO_STEPS, RoundLength
-from tests.diloco.attached.support import Loop
+from spikemesh.diloco import round_length as module
+from spikemesh.diloco.round_length import MAX_AUTO_STEPS, RoundLength
+from tests.diloco.support import Loop
 
 
 def choose(step_s: float, publishing_times_s: Sequence[float]) -> RoundLength:

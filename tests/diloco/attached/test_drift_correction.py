@@ -42,7 +42,7 @@ def read_updates(swarm: spikemesh.Swarm) -> list[Update]:
 
 def train_in_turns(loops: list[Puller], swarms: list[spikemesh.Swarm], num_rounds: int) -> None:
     """Let each loop train a round once both nodes have all earlier ones."""
-    nodes = [swarm._node._session.node for swarm in swarms if swarm._node is not None]
+    nodes = [swarm._node._service.session.node for swarm in swarms if swarm._node is not None]
     for loop in loops * num_rounds:
         expected = nodes[0].ledger.records.num_visible + 1
         loop.train(ROUND_STEPS)
@@ -63,7 +63,7 @@ def test_lone_worker_takes_over_slowly_only_if_the_data_differs(
     ticket = swarm.invite()
     with leaver.attach(ticket, folder=tmp_path / "leaver", exit_timeout_s=hang.HANG_S) as other:
         train_in_turns([stayer, leaver], [swarm, other], NUM_SHARED_ROUNDS)
-    node = swarm._node._session.node  # type: ignore[union-attr]
+    node = swarm._node._service.session.node  # type: ignore[union-attr]
     hang.wait_until(lambda: not any(peer.is_training for peer in node.find_members()), lambda: "it has not left")
     if who_goes_on != "same worker":
         swarm.close()
@@ -98,7 +98,7 @@ def test_retracted_poison_does_not_return_through_the_drift(tmp_path: Path) -> N
         list(poisoner.model.parameters())[1].detach().add_(0.5)
         train_in_turns([honest, poisoner], [swarm, other], 3)
         assert honest.weights[SIZE:].any() and any(update.disagrees for update in read_updates(swarm))
-        poisoner_id = other._node._session.node.id  # type: ignore[union-attr]
+        poisoner_id = other._node._service.session.node.id  # type: ignore[union-attr]
         other.close()
         records = read_records(swarm.run.path)
         swarm.run.retract([record.id.hex() for record in records.iter_visible() if record.body.worker == poisoner_id])

@@ -1,0 +1,134 @@
+"""Give the learner the user's model: its limits, its buffers and its held-out loss."""
+
+from __future__ import annotations
+
+import logging
+
+import torch
+
+from spikemesh.diloco.attached.buffers import SharedBuffers
+from spikemesh.diloco.attached.description import find_lr_multipliers, find_peak_lr
+from spikemesh.diloco.attached.local_state import LocalState
+from spikemesh.diloco.attached.model import AttachedModel
+from spikemesh.diloco.attached_model import AttachConfig, format_names, unpack_masks
+from spikemesh.diloco.learner import Learner, LocalModel, RoundSummary
+from spikemesh.diloco.mirror import Mirror
+from spikemesh.diloco.outer import LrMultiplier, OuterConfig, OuterOptimizer
+from spikemesh.diloco.outer.result import RoundResult
+from spikemesh.diloco.round_length import RoundLength
+from spikemesh.run.session import NodeSession
+from spikemesh.utils.coordinates import Vector
+
+logger = logging.getLogger("spikemesh")
+
+
+class AttachedLocalModel(LocalModel):
+    """The user's model and optimizers. The constructor loads the run's merged weights and buffers into the model.
+
+    Attributes:
+        learner: The learner of this model.
+        node: The node that the model trains for. Replace it if the node restarts with a new key.
+        digest: The digest of the merged model that was last loaded completely.
+    """
+
+    def __init__(self, model: AttachedModel, session: NodeSession, round_length: RoundLength) -> None:
+        self.node = session.node
+        ledger = session.node.ledger
+        genesis = ledger.genesis
+        self._model = model
+        self._config = AttachConfig.from_dict(genesis.train)
+        self._initial_lr = find_peak_lr(model.optimizers)
+        self._peak_lr = self._initial_lr  # The highest learning rate that the schedule has reached.
+        self._has_clipped = False
+
+        replica = ledger.replica
+        theta = ledger.materialize(replica.accumulator)
+        masks = {name: torch.from_numpy(mask) for name, mask in unpack_masks(genesis, session.initial_weights).items()}
+        self.mirror = Mirror(model, masks, theta)
+        multipliers = zip(self.mirror.spans.values(), find_lr_multipliers(model), strict=True)
+        outer = OuterOptimizer(
+            self.mirror.values,
+            OuterConfig.from_dict(genesis.outer),
+            fixed_point_exponent=genesis.fixed_point_exponent,
+            lr_multipliers=[LrMultiplier(span, factor) for span, factor in multipliers],
+            merged=theta,
+            scratch_folder=session.folder.path,
+            max_change_advice="To allow it, start a new run with a larger `max_change`",
+        )
+        for name, mask in masks.items():
+            model.write_mask(name, mask)
+        self.mirror.overwrite_model()
+
+        self._buffers = SharedBuffers(model, genesis, session.initial_weights)
+        self._local = LocalState(model, session.folder, genesis)
+        self._local.start()
+        self._buffers.load(replica)
+        self.digest = replica.digest.hex()
+        self.learner = Learner(
+            self,
+            outer,
+            round_length,
+            mirror=self.mirror,
+            can_evaluate=model.can_evaluate,
+            saves_state=False,  # Saving the unsent changes would take longer than publishing the rest.
+            step=self._local.step,
+        )
+        self._first_step = self._local.step
+
+    @property
+    def has_stepped(self) -> bool:
+        """Whether the loop has taken a step since `attach`."""
+        return self.learner.step > self._first_step
+
+    def summarize_round(self, num_steps: int, num_workers: int) -> RoundSummary:
+        self._local.check()
+        # The run's limit holds for a round of `sync_every` steps at the initial learning rate.
+        num_rounds = max(num_steps, self.learner.round_length.num_steps) / self._config.sync_every
+        max_change = self._config.max_change * num_rounds * self._peak_lr / self._initial_lr
+        if self.node.role == "guest":  # A sealer cannot validate buffers.
+            return RoundSummary(max_change)
+        return RoundSummary(max_change, self._buffers.collect_changes().encode())
+
+    def compute_loss(self, theta: Vector) -> float:
+        # Trained buffers, such as BatchNorm's statistics, would not fit the initial weights.
+        return self._model.evaluate(with_initial_buffers=theta is self.node.ledger.theta0)
+
+    def reset(self) -> None:
+        self._model.reset_training_state()
+        self._buffers.load(self.node.ledger.replica)
+
+    def note_new_weights(self) -> None:
+        replica = self.node.ledger.replica
+        if self._buffers.reset != replica.records.manifest.body.reset:  # They may hold what has been retracted.
+            self._buffers.load(replica)
+        self._peak_lr = max(self._peak_lr, find_peak_lr(self._model.optimizers))
+
+    def note_update(self, result: RoundResult, step: int) -> None:
+        if result.is_clipped and not self._has_clipped:
+            self._has_clipped = True
+            logger.warning(
+                "spikemesh: some weights changed by more than this run's updates can hold, so the merged model will "
+                "lag behind. Start a new run with `max_change` above %.2g",
+                self._config.max_change,
+            )
+        self._local.save_step(step)
+
+    def finish(self) -> None:
+        """After the node has stopped, compare and save the tensors that are not shared."""
+        self._local.finish(has_stepped=self.has_stepped)
+        changed = {} if self.has_stepped else self._buffers.collect_changes().arrays
+        if changed:
+            logger.warning(
+                "spikemesh: discarded your changes to %s, because the optimizer took no step. Change buffers after the "
+                "`with` block, or take a step to publish them",
+                format_names(changed),
+            )
+
+    def load_merged_model(self) -> None:
+        """After the node has stopped, replace the model's weights and buffers by the merged ones."""
+        ledger = self.node.ledger
+        replica = ledger.replica
+        self.learner.outer.reset(ledger.materialize(replica.accumulator))
+        self.mirror.overwrite_model()
+        self._buffers.load(replica)
+        self.digest = replica.digest.hex()

@@ -1,0 +1,304 @@
+"""The learner, which turns a model's local training into updates, and brings the merged weights into the model.
+
+Its outer optimizer works in one of two places:
+
+- **On the model itself.** That needs no second copy of the weights, but the training loop has to wait for it.
+- **On a `Mirror`,** which is a float32 copy. The work can then run in a background thread while the loop trains on.
+  The model and the mirror exchange their changes only between two jobs. The model therefore never lacks the changes
+  that are on their way into the merged weights.
+
+Only the loop's thread ever touches the model.
+
+Shape letters: A is the number of trainable parameters.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+import numpy as np
+
+from spikemesh.diloco.loss_requests import LossRequests
+from spikemesh.diloco.outer.optimizer import OuterOptimizer, State, check_state
+from spikemesh.diloco.outer.result import Participation, RoundResult
+from spikemesh.diloco.round_length import RoundLength
+from spikemesh.swarm.codec import Tensors
+from spikemesh.utils.coordinates import Vector
+
+if TYPE_CHECKING:
+    from spikemesh.diloco.drift_correction import DriftCorrection
+    from spikemesh.diloco.mirror import Mirror
+    from spikemesh.swarm.crdt import RecordSet
+
+
+class RoundSummary(NamedTuple):
+    """What only the model knows about a round.
+
+    Attributes:
+        max_change: The limit of the self-check. See `OuterOptimizer.compute_update`.
+        buffers: The encoded values of the buffers that the update carries.
+    """
+
+    max_change: float = math.inf
+    buffers: bytes = b""
+
+
+class LocalModel(Protocol):
+    """A model with its inner optimizer. The learner calls all methods but `note_update` in the loop's thread.
+
+    A subclass inherits the methods that it has no use for.
+    """
+
+    def summarize_round(self, num_steps: int, num_workers: int) -> RoundSummary:
+        """Describe the round of `num_steps` that has just ended, and prepare the inner optimizer for the next."""
+
+    def compute_loss(self, theta: Vector) -> float | None:
+        """Return the model's held-out loss. The learner has loaded the weights `theta` [A] into the model."""
+
+    def reset(self) -> None:
+        """Forget the inner optimizer's state, because the model has gone back to the merged weights."""
+
+    def note_new_weights(self) -> None:
+        """React to the learner having changed the model's weights."""
+        return None
+
+    def note_update(self, result: RoundResult, step: int) -> None:
+        """In the job's thread, react to an update that is about to be published. Its round has ended at `step`."""
+        return None
+
+    def state(self, *, copy: bool) -> Tensors:
+        """Return the 1-D tensors that `load_state` needs. Without `copy`, they are saved before the next step."""
+        return {}
+
+    def load_state(self, state: State) -> None:
+        """Restore `state()`, or raise `InvalidData`. The vectors are valid only during this call."""
+        return None
+
+
+@dataclass(frozen=True, kw_only=True)
+class EndedRound:
+    """All that a job needs to know about a round, so that the loop can already train the next one."""
+
+    participation: Participation
+    summary: RoundSummary
+    step: int
+    num_tokens: int
+    is_last: bool
+    solo_weight: float | None
+    """The weight of a solo round (see `drift_correction`), or None for an ordinary round."""
+    inner_state: Tensors
+    """The state of the model's inner optimizer at the end of the round."""
+
+
+class Learner:
+    """One worker's model, as the step hook sees it.
+
+    Args:
+        model: The model and its inner optimizer.
+        outer: The outer optimizer. Its live weights are those of `mirror`, or else those of the model itself.
+        round_length: Says how many steps a round has.
+        mirror: The copy of the weights, if jobs run in the background.
+        can_evaluate: Whether the model has held-out data. Without it, the self-check tests only an update's size.
+        saves_state: Whether each round saves the unsent changes and the inner optimizer's state, so that training
+            can resume exactly. That writes at least 4 bytes per parameter.
+        step: The number of steps of earlier sessions.
+
+    Attributes:
+        round_steps: The number of steps in the current round.
+        round_tokens: The number of tokens in the current round.
+        drift_correction: Set this to apply the rules for workers with different data.
+        is_finishing: Set this to make the current round the last.
+        has_evaluation_failed: Whether the latest measurement of a loss has raised an exception.
+    """
+
+    def __init__(
+        self,
+        model: LocalModel,
+        outer: OuterOptimizer,
+        round_length: RoundLength,
+        *,
+        mirror: Mirror | None = None,
+        can_evaluate: bool = False,
+        saves_state: bool = True,
+        step: int = 0,
+    ) -> None:
+        self.model = model
+        self.outer = outer
+        self.round_length = round_length
+        self.mirror = mirror
+        self.can_evaluate = can_evaluate
+        self.saves_state = saves_state
+        self.drift_correction: DriftCorrection | None = None
+        self.loss_requests = LossRequests(self.measure_loss)
+
+        self.step = step
+        self.round_steps = 0
+        self.round_tokens = 0
+        self.is_finishing = False
+        self.has_evaluation_failed = False
+        self._needs_last_round = False  # Whether a step was taken, and the last round has not ended yet.
+        self._is_reset_due = False
+        self._is_updating_model = False
+
+    # --- In the loop's thread. Only the first four may be used while a job runs.
+
+    def count_step(self, num_tokens: int) -> None:
+        self.step += 1
+        self.round_steps += 1
+        self.round_tokens += num_tokens
+        self._needs_last_round = True
+
+    @property
+    def is_round_over(self) -> bool:
+        if self.is_finishing:
+            # Even a last round without steps has something to send: what the earlier rounds have left unsent.
+            return self._needs_last_round
+        if self.round_steps < self.round_length.num_steps:
+            return False
+        return self.drift_correction is None or self.drift_correction.may_end_round(self._find_solo_weight())
+
+    @property
+    def is_intact(self) -> bool:
+        """False if an exception, such as Ctrl-C, has left the model with a mix of weights, which must not be sent."""
+        is_lent = self.mirror is not None and self.mirror.is_lent
+        return not (self._is_updating_model or is_lent)
+
+    def measure_loss(self, theta: Vector) -> float | None:
+        """Return the held-out loss of the weights `theta` [A], or None without held-out data."""
+        if not self.can_evaluate:
+            return None
+        lend_model = self.outer.use_weights if self.mirror is None else self.mirror.lend
+        self.has_evaluation_failed = True
+        with lend_model(theta):
+            loss = self.model.compute_loss(theta)
+        self.has_evaluation_failed = False
+        return loss
+
+    def update_model(self) -> None:
+        """Bring the result of the last job into the model."""
+        self._is_updating_model = True
+        if self._is_reset_due:
+            if self.mirror is not None:
+                self.mirror.overwrite_model()  # This also discards the steps that the loop took during the job.
+            self.model.reset()
+            self.round_steps = 0
+            self.round_tokens = 0
+            self._is_reset_due = False
+        elif self.mirror is not None:
+            self.mirror.exchange()
+        self.model.note_new_weights()
+        self._is_updating_model = False
+
+    def end_round(self, participation: Participation) -> EndedRound:
+        """Start the next round, and return the one that has ended. Pass it to `compute_update`."""
+        self.update_model()  # The mirror needs the round's last steps.
+        summary = self.model.summarize_round(self.round_steps, participation.num_workers)
+        # With a mirror, the inner optimizer takes further steps before its state is saved.
+        inner_state = self.model.state(copy=self.mirror is not None)
+        ended = EndedRound(
+            participation=participation,
+            summary=summary,
+            step=self.step,
+            num_tokens=self.round_tokens,
+            is_last=self.is_finishing,
+            solo_weight=self._find_solo_weight(),
+            inner_state=inner_state,
+        )
+        self.round_steps = 0
+        self.round_tokens = 0
+        if self.is_finishing:
+            self._needs_last_round = False
+        return ended
+
+    def _find_solo_weight(self) -> float | None:
+        if self.drift_correction is None:
+            return None
+        return self.drift_correction.find_solo_weight(
+            round_steps=self.round_steps, own_steps=self.step, usual_steps=self.round_length.num_steps
+        )
+
+    def state(self) -> Tensors:
+        """Return what `load_state` needs to continue in the middle of this round. Save it before the next step."""
+        self.update_model()
+        counters = np.array([self.step, self.round_steps, self.round_tokens], np.int64)
+        return {**self.outer.state(), **self.model.state(copy=False), "learner.counters": counters}
+
+    def load_state(self, state: State) -> None:
+        """Restore `state()` or `get_state_after(...)`, on top of the current merged weights.
+
+        Raises:
+            InvalidData: If the state is damaged or belongs to a different model.
+        """
+        if not self.saves_state:
+            return
+        check_state(state, {"learner.counters": ((3,), np.int64)})
+        self.outer.load_state(state)
+        if self.mirror is not None:
+            self.mirror.overwrite_model()
+        self.model.load_state(state)
+        self.step, self.round_steps, self.round_tokens = state["learner.counters"][0:3].tolist()
+
+    # --- In jobs
+
+    def compute_update(self, ended: EndedRound, records: RecordSet | None = None) -> RoundResult:
+        """Compress a round's changes.
+
+        Args:
+            ended: The result of `end_round`.
+            records: The records that make up the merged weights. Only the drift correction needs them.
+
+        Raises:
+            UpdateWithheld: If the update fails the self-check. Call `reset` afterward.
+        """
+        is_solo = ended.solo_weight is not None
+        correction = self.drift_correction
+        if correction is not None:
+            assert records is not None
+            correction.correct_local_update(records, is_solo=is_solo)
+        participation = Participation(num_workers=1, staleness=0.0) if is_solo else ended.participation
+        result = self.outer.compute_update(
+            participation.num_workers,
+            participation.staleness,
+            weight_scale=1.0 if ended.solo_weight is None else ended.solo_weight,
+            is_dense=ended.is_last or is_solo,  # No round follows soon that could send the rest.
+            max_change=ended.summary.max_change,
+            evaluate=self._evaluate_live_weights if self.can_evaluate else None,
+            num_tokens=ended.num_tokens,
+            buffers=ended.summary.buffers,
+        )
+        if correction is not None:
+            result = correction.record_update(result)
+        self.model.note_update(result, ended.step)
+        return result
+
+    def get_state_after(self, ended: EndedRound) -> Tensors:
+        """After `compute_update`, return the state from which training continues if the update is published."""
+        if not self.saves_state:
+            return {}
+        counters = np.array([ended.step, 0, 0], np.int64)
+        return {**self.outer.state(), **ended.inner_state, "learner.counters": counters}
+
+    def reset(self, theta: Vector) -> None:
+        """Continue from the merged weights `theta` [A] like a worker that has just joined. Call `update_model` next."""
+        self.outer.reset(theta)
+        if self.drift_correction is not None:
+            self.drift_correction.reset()
+        self._is_reset_due = True
+
+    def evaluate(self, theta: Vector | None = None, /) -> float | None:
+        """Return the held-out loss of `theta` [A], by default of the merged weights, or None if there is none.
+
+        With a mirror, this waits until the loop's thread has measured the loss between two steps.
+        """
+        if theta is None:
+            theta = self.outer.merged
+        if self.mirror is None or not self.can_evaluate:
+            return self.measure_loss(theta)
+        return self.loss_requests.ask(theta)
+
+    def _evaluate_live_weights(self) -> float | None:
+        if self.mirror is None:
+            return self.model.compute_loss(self.outer.live)  # They are the model's own weights.
+        return self.loss_requests.ask(self.outer.live)
