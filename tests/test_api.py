@@ -142,12 +142,12 @@ def test_workers_with_the_default_options_read_different_batches(
 def test_node_never_trains_on_data_that_nobody_chose(tmp_path: Path) -> None:
     created = spikemesh.create(tmp_path / "first", preset="tiny", rounds=1, data=DATA)
     with spikemesh.join(created, train=False, **OPTIONS) as first:
-        with pytest.raises(spikemesh.errors.DataError, match="data="):
+        with pytest.raises(spikemesh.errors.DataError, match="--data"):
             spikemesh.join(first.ticket, tmp_path / "second", **OPTIONS)
         assert not (tmp_path / "second").exists()
         spikemesh.join(first.ticket, tmp_path / "second", train=False, **OPTIONS).leave()
     fine_tuning = spikemesh.create(tmp_path / "third", init_from="storybook")
-    with pytest.raises(spikemesh.errors.DataError, match="data="):
+    with pytest.raises(spikemesh.errors.DataError, match="--data"):
         spikemesh.join(fine_tuning, **OPTIONS)
 
 

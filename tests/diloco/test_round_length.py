@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from spikemesh.diloco import round_length as module
 from spikemesh.diloco.round_length import MAX_AUTO_STEPS, RoundLength
-from tests.diloco.support import Loop
+from tests.diloco.attached.support import Loop
 
 
 def choose(step_s: float, publishing_times_s: Sequence[float]) -> RoundLength:
