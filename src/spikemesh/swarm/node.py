@@ -279,7 +279,7 @@ class Node:
         timeout_s = EXCHANGE_TIMEOUT_S + self.ledger.num_coordinates // MIN_MERGED_PER_S
         async with _give_up_after(timeout_s):
             while not any(bucket.error is None for bucket in self.buckets):
-                members = self.find_members()
+                members = self._drop_departed(self.find_members())
                 if not members or any(peer.set_digest == self.ledger.records.digest for peer in members):
                     return
                 await self.gossip.exchange(members[0])
@@ -292,12 +292,12 @@ class Node:
         A member that has crashed may be restarted, and so is waited for too. The caller must therefore set a timeout.
         """
         # Peers must see this node's final records before they see that it has finished, or they could leave too early.
-        exchanges = [self.gossip.exchange(peer) for peer in self.find_members()]
+        exchanges = [self.gossip.exchange(peer) for peer in self._drop_departed(self.find_members())]
         polls = [bucket.sync() for bucket in self.buckets]
         await asyncio.gather(*exchanges, *polls)
         self.is_training = False
         members = self._list_known_members() if wait_for_others else self.find_members()
-        await asyncio.gather(*(self.gossip.greet(peer.address) for peer in members))
+        await asyncio.gather(*(self.gossip.greet(peer.address) for peer in self._drop_departed(members)))
         if wait_for_others:
             await self._wait_for_unfinished_members()
         await self.wait_until_fetched()
@@ -314,11 +314,17 @@ class Node:
         return [peer for peer in self.peers.list_recent(MAX_PEERS) if self.peers.is_member(peer.address.id)]
 
     def _find_unfinished_members(self) -> list[Peer]:
-        return [
-            peer
-            for peer in self._list_known_members()
-            if peer.is_training or (peer.set_digest != self.ledger.records.digest and peer.failures < GONE_FAILURES)
-        ]
+        """Return the members that still train, and those that have finished and may still fetch what they lack."""
+        members = self._list_known_members()
+        training = [peer for peer in members if peer.is_training]
+        finished = self._drop_departed([peer for peer in members if not peer.is_training])
+        digest = self.ledger.records.digest
+        return training + [peer for peer in finished if peer.set_digest != digest and peer.failures < GONE_FAILURES]
+
+    def _drop_departed(self, peers: list[Peer]) -> list[Peer]:
+        """Leave out the peers that have shut down cleanly. Each request to one would delay the exit by a timeout."""
+        departed = self.transport.statistics().departed
+        return [peer for peer in peers if peer.address.id not in departed]
 
     async def _greet(self, contacts: tuple[PeerAddress, ...], *, is_patient: bool) -> list[PeerAddress]:
         """Return the contacts that respond.

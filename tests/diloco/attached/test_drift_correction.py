@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -27,10 +26,6 @@ class Puller(Loop):
         model = nn.ParameterList([torch.zeros(SIZE), torch.zeros(SIZE)])
         super().__init__(model, torch.optim.SGD(model.parameters(), lr=0.02))
         self.target = torch.randn(SIZE, generator=torch.Generator().manual_seed(target_seed))
-
-    def attach(self, run: str | Path, **options: Any) -> spikemesh.Swarm:
-        """By default, do not wait on exit. A node would spend seconds on dialing a peer that has left."""
-        return super().attach(run, **{"exit_timeout_s": 0, **options})
 
     def compute_loss(self) -> Tensor:
         return (next(self.model.parameters()) - self.target).square().sum() / 2
@@ -61,7 +56,7 @@ def test_lone_worker_takes_over_slowly_only_if_the_data_differs(
     buckets = [tmp_path / "bucket"]
     swarm = stayer.attach(tmp_path / "stayer", buckets=buckets)
     ticket = swarm.invite()
-    with leaver.attach(ticket, folder=tmp_path / "leaver", exit_timeout_s=hang.HANG_S) as other:
+    with leaver.attach(ticket, folder=tmp_path / "leaver") as other:
         train_in_turns([stayer, leaver], [swarm, other], NUM_SHARED_ROUNDS)
     node = swarm._node._service.session.node  # type: ignore[union-attr]
     hang.wait_until(lambda: not any(peer.is_training for peer in node.find_members()), lambda: "it has not left")
@@ -92,7 +87,7 @@ def test_retracted_poison_does_not_return_through_the_drift(tmp_path: Path) -> N
     poisoner = Puller(1)
     with (
         honest.attach(tmp_path / "honest") as swarm,
-        poisoner.attach(swarm.invite(), folder=tmp_path / "poisoner", exit_timeout_s=hang.HANG_S) as other,
+        poisoner.attach(swarm.invite(), folder=tmp_path / "poisoner") as other,
     ):
         train_in_turns([honest, poisoner], [swarm, other], 2)
         list(poisoner.model.parameters())[1].detach().add_(0.5)

@@ -9,6 +9,7 @@ import pytest
 
 from spikemesh.swarm.codec import Hello, decode_message
 from spikemesh.swarm.node import Node
+from spikemesh.swarm.transport import TransportStatistics
 from tests.support.sim.fixtures import make_update
 from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
 
@@ -35,6 +36,23 @@ def test_workers_leave_with_equal_digests_before_the_timeout(seed: int) -> None:
         assert len({*await asyncio.gather(*(work(cluster, *pair) for pair in enumerate(nodes)))}) == 1
 
     run_in_cluster(None, scenario, link=lambda *_: rng.choice([0.001, 0.02, 0.3]))
+
+
+@pytest.mark.parametrize("wait_for_others", [False, True])
+def test_exit_does_not_wait_for_a_peer_that_has_said_goodbye(wait_for_others: bool) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        stayer = await cluster.start(0, is_training=True)
+        leaver = await cluster.start(1, stayer, is_training=True)
+        await leaver.finish_training(wait_for_others=False)
+        assert await stayer.publish(*make_update(0, 1))
+        # From now on, a request to the leaver lasts until its timeout.
+        leaver.handler = lambda *_: asyncio.Event().wait()  # type: ignore[assignment]
+        stayer.transport.statistics = lambda: TransportStatistics(departed={leaver.id})  # type: ignore[method-assign]
+        start_s = cluster.clock.monotonic_s()
+        await stayer.finish_training(wait_for_others=wait_for_others)
+        assert cluster.clock.monotonic_s() - start_s < 2.0
+
+    run_in_cluster(None, scenario)
 
 
 def test_delayed_greeting_does_not_hide_that_a_peer_has_finished() -> None:

@@ -63,15 +63,17 @@ def test_request_on_dead_connection_is_retried_on_new_one(p2p_world, run, spawn,
     run(p2p_world, scenario)
 
 
-def test_connection_from_restarted_peer_is_reused(p2p_world, run):
+def test_connection_from_restarted_peer_is_reused(p2p_world, run, eventually):
     async def scenario(world):
         key = world.make_key()
         a = await world.start_node()
         b = await world.start_node(key=key)
         await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
         await b.close()
+        await eventually(lambda: a.statistics().departed == {b.address.id})
         again = await world.start_node(key=key)
         await again.request(a.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
+        assert not a.statistics().departed
         num_opened = a.statistics().num_connections_opened
         await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
         assert a.statistics().num_connections_opened == num_opened  # The peer's connection was reused.
@@ -189,6 +191,7 @@ def test_idle_connections_are_closed_and_opened_again(p2p_world, run, eventually
         b = await world.start_node()
         await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
         await eventually(lambda: a.statistics().num_connections == b.statistics().num_connections == 0)
+        assert not a.statistics().departed and not b.statistics().departed
         await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
         assert a.statistics().num_connections_opened == 2
 

@@ -12,7 +12,7 @@ that handles requests must therefore be idempotent, as CRDT operations are.
 from __future__ import annotations
 
 import struct
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Set
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Literal, Protocol
@@ -104,6 +104,8 @@ class TransportStatistics:
     wire_received_bytes: int = 0
     routes: Mapping[bytes, Route] = field(default_factory=dict)
     """The route to each peer that is connected now."""
+    departed: Set[bytes] = frozenset()
+    """The peers that have closed their transport, and have not connected since. Dialing them would only time out."""
 
 
 class Transport(Protocol):

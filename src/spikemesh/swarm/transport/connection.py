@@ -45,6 +45,9 @@ limit, requests that are waiting for a permit could fill the connection's buffer
 STREAM_ABORTED = 1
 """The QUIC error code with which a stream is aborted."""
 
+GOODBYE = b"shutting down"
+"""The reason with which a node closes its connections when it stops."""
+
 
 class WireBytes(NamedTuple):
     """Counts of UDP payload bytes."""
@@ -91,6 +94,11 @@ class Connection:
     @property
     def is_open(self) -> bool:
         return self._quic.close_reason() is None
+
+    @property
+    def has_peer_departed(self) -> bool:
+        """Whether the peer has closed this connection because it is shutting down."""
+        return GOODBYE.decode() in (self._quic.close_reason() or "")
 
     def wire_bytes(self) -> WireBytes:
         """Return the UDP payload bytes sent and received. This also works after the connection is closed."""

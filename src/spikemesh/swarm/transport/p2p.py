@@ -242,6 +242,7 @@ class P2PTransport:
             wire_sent_bytes=self._wire_bytes.sent,
             wire_received_bytes=self._wire_bytes.received,
             routes=self._pool.find_routes(),
+            departed=frozenset(self._pool.departed),
         )
 
     async def close(self) -> None:

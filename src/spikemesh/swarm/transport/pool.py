@@ -11,7 +11,7 @@ from collections.abc import Callable
 from spikemesh.errors import PeerUnreachable
 from spikemesh.swarm.transport.base import Limits, MemberCheck, PeerAddress, Route
 from spikemesh.swarm.transport.binding import IROH_ERRORS
-from spikemesh.swarm.transport.connection import Connection, WireBytes
+from spikemesh.swarm.transport.connection import GOODBYE, Connection, WireBytes
 from spikemesh.swarm.transport.dialing import Dialer
 from spikemesh.swarm.transport.inflight import retrieve_exception
 from spikemesh.swarm.transport.uplink import Uplink
@@ -71,6 +71,8 @@ class ConnectionPool:
         self._closed_sent_bytes = 0
         self._closed_received_bytes = 0
         self.num_opened = 0
+        self.departed: dict[bytes, None] = {}
+        """The peers that have said goodbye on their last connection, oldest first."""
 
     def __len__(self) -> int:
         return sum(len(connections) for connections in self._connections.values())
@@ -107,6 +109,7 @@ class ConnectionPool:
         connections = self._connections.setdefault(connection.peer_id, [])
         connections.append(connection)
         self.num_opened += 1
+        self.departed.pop(connection.peer_id, None)
         self._dialer.record_connection(connection.peer_id)
         for old in connections[: -self._limits.max_connections_per_peer]:
             self.remove(old, b"too many connections")
@@ -132,6 +135,10 @@ class ConnectionPool:
         connections.remove(connection)
         if not connections:
             del self._connections[connection.peer_id]
+            if connection.has_peer_departed:
+                self.departed[connection.peer_id] = None
+            if len(self.departed) > self._limits.max_connections:  # Keys are free, so the list must have a limit.
+                del self.departed[next(iter(self.departed))]
         connection.close(reason)
         sent, received = connection.wire_bytes()
         self._closed_sent_bytes += sent
@@ -191,4 +198,4 @@ class ConnectionPool:
         for dial in [*self._dials.values()]:
             dial.cancel()
         for connection in self.all():
-            self.remove(connection, b"closed")
+            self.remove(connection, GOODBYE)
