@@ -26,7 +26,9 @@ def read_result(benchmark: str, name: str) -> float:
 
 def test_readme_and_documentation_are_short() -> None:
     assert len(README.split()) <= 800
-    assert sum(len(page.read_text().split()) for page in (ROOT / "docs").rglob("*.md")) <= 50_000
+    # The specifications have no limit, because they must give the reason for each rule.
+    pages = [page for page in (ROOT / "docs").rglob("*.md") if page.parent.name != "design"]
+    assert sum(len(page.read_text().split()) for page in pages) <= 40_000
 
 
 def test_sample_is_what_the_shipped_model_writes() -> None:
