@@ -29,8 +29,10 @@ from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.rounds.regressions import Evaluate
 from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
 from spikemesh.lm import worker as training_side
+from spikemesh.lm.dataset import STANDARD_LIBRARY
 from spikemesh.lm.loading import ARCHITECTURE
 from spikemesh.lm.worker import TrainingSetup
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import save_admin_key
 from spikemesh.run.session import NodeSession
@@ -106,6 +108,7 @@ def create_fake_run(path: Path, theta0: npt.NDArray[np.float32] = THETA0) -> Run
         founder = Identity.load_or_create(path).id
     save_admin_key(admin)
     folder.write_invite(invite)
+    folder.write_config(NodeConfig())
     folder.write_genesis(
         Genesis(
             name="cheap",
@@ -116,6 +119,7 @@ def create_fake_run(path: Path, theta0: npt.NDArray[np.float32] = THETA0) -> Run
             model={},
             train={},
             outer={},
+            dataset=STANDARD_LIBRARY,
             tensors=(TensorSpec("w", theta0.shape, theta0.size, False),),
             init_hash=blake3(initial_weights).digest(),
             init_bytes=len(initial_weights),
