@@ -129,7 +129,7 @@ def create_fake_run(path: Path, theta0: npt.NDArray[np.float32] = THETA0) -> Run
 
 
 async def _make_fake_volunteer(session: NodeSession, training: TrainingSetup) -> Worker:
-    trainer = FakeTrainer(training.config.seed)
+    trainer = FakeTrainer(training.config.seed or 0)
     return Worker(
         node=session.node,
         loop=lambda volunteer: asyncio.to_thread(trainer.run, StepHook(trainer.learner, volunteer)),
