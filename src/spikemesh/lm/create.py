@@ -255,8 +255,8 @@ class PretrainedModel:
             source_values |= flatten_sections({"train": genesis.train, "outer": genesis.outer})
         else:
             preset = preset or find_closest_preset(config)
-            base = load_preset(preset)
-            source_values |= flatten_sections({"train": base.train.to_dict(), "outer": base.outer.to_dict()})
+            configs = load_preset(preset)
+            source_values |= flatten_sections({"train": configs.train.to_dict(), "outer": configs.outer.to_dict()})
         new_config, train_config, outer_config = build_preset({**source_values, **overrides})
         if _get_function_key(new_config) != _get_function_key(config):
             new = {name: value for name, value in overrides.items() if source_values.get(name, value) != value}

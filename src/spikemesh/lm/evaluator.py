@@ -17,7 +17,7 @@ SEQUENCE_BYTES = 512
 MIN_SAMPLE_BYTES = 2048
 MAX_SAMPLE_BYTES = 16_384
 MAX_SAMPLE_COST = 1 << 34
-"""Within the limits above, the sample has at most this many bytes times trainable parameters."""
+"""The limit on the sample's bytes times the model's trainable parameters. `MIN_SAMPLE_BYTES` takes precedence."""
 
 
 def make_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
@@ -35,8 +35,11 @@ def make_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
     model_config = read_model_config(genesis)
     path = config.eval_data or config.data
     corpus = Corpus.load(decode_path(path) if path else None, column=config.column)
+    # A larger model gets a smaller sample, so that judging an update does not take too long.
     num_bytes = max(MIN_SAMPLE_BYTES, min(MAX_SAMPLE_BYTES, MAX_SAMPLE_COST // genesis.num_coordinates))
-    text = corpus.train_text if config.eval_data and not corpus.has_validation_split else corpus.held_out_text
+    text = corpus.held_out_text
+    if config.eval_data and not corpus.has_validation_split:
+        text = corpus.train_text  # Nobody trains on this dataset, so the sample may come from its larger part.
     sample = [
         row.astype(np.uint8).tobytes() for row in take_eval_sequences(text, num_bytes=num_bytes, seq_len=SEQUENCE_BYTES)
     ]

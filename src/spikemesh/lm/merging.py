@@ -43,8 +43,11 @@ def convert_model_files(models: Sequence[Checkpoint], mask: Checkpoint | None) -
     configs = {model.path: config for model in models if (config := read_config(model)) is not None}
     _require_same_architecture(configs)
     _reject_sparse_state_dicts(models, configs)
-    # Any of the configs would do. Taking the first in sorted order makes the choice independent of input order.
-    config = min(configs.values(), key=_encode_config) if all(model.path in configs for model in models) else None
+    config = None
+    if all(model.path in configs for model in models):
+        # Any of the configs would do. Taking the first in sorted order makes the choice independent of input order.
+        config = min(configs.values(), key=_encode_config)
+    # The output can stay compact only if all files are compact, and store the same connections in the same places.
     patterns = {_get_pattern(file) for file in files}
     is_dense = config is None or len(patterns) > 1 or None in patterns
     metadata: dict[str, str | None] = {} if config is None else {**build_model_metadata(config)}

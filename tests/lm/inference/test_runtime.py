@@ -25,10 +25,11 @@ from spikemesh.lm.model.quantization import QuantizedTensor, WeightFormat
 from spikemesh.lm.model.runtime_file import build_runtime_file
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.size import estimate_session_bytes
-from spikemesh.lm.train import AdamW, TrainConfig, evaluate_loss, train_step
+from spikemesh.lm.train import AdamW, TrainConfig, evaluate_loss
 from tests.hang import HANG_S
 from tests.kernels.implementations import COMPILED, using
 from tests.lm.inference.reference import assert_runtime_matches_torch, generate_in_torch, make_random_weights
+from tests.lm.train.reference import train_step
 
 TEXT = np.frombuffer(Path(argparse.__file__).read_bytes(), np.uint8)
 

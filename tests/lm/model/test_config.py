@@ -13,9 +13,10 @@ from spikemesh.errors import InvalidData
 from spikemesh.lm.inference import Runtime, generate
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize, read_model_file
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.train import AdamW, TrainConfig, train_step
+from spikemesh.lm.train import AdamW, TrainConfig
 from tests.lm.model.conftest import FULL_CONFIG, LIF_CONFIG
 from tests.lm.model.test_init import record_events
+from tests.lm.train.reference import train_step
 
 
 def assert_training_lowers_the_loss(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> None:

@@ -7,7 +7,8 @@ import torch
 
 from spikemesh.lm.data import sample_batch
 from spikemesh.lm.model import ModelConfig, initialize
-from spikemesh.lm.train import AdamW, TrainConfig, train_step
+from spikemesh.lm.train import AdamW, TrainConfig
+from tests.lm.train.reference import train_step
 
 GOLDEN = (5.55517, 5.55599, 4.29572, 3.04117, 2.42778, 2.19775, 1.93773, 1.52997)
 TOLERANCE = 1e-2

@@ -10,7 +10,7 @@ from spikemesh.lm.data import sample_batch
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.model import ModelConfig, Role, initialize
 from spikemesh.lm.train import AdamW, TrainConfig
-from spikemesh.lm.train.step import train_step
+from tests.lm.train.reference import train_step
 
 
 @pytest.mark.parametrize("width", [32, 64, 128])

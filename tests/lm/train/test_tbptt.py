@@ -13,10 +13,11 @@ from spikemesh.lm.data import sample_batch
 from spikemesh.lm.data.corpus import INTERLEAVE_STEPS, TBPTTBatch, sample_tbptt_batch
 from spikemesh.lm.data.documents import Bytes, ConcatenatedText, Text, find_document_starts, read_sequences
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
-from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, Trainer, train_step
+from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, Trainer
 from spikemesh.lm.train.memory import count_carried_state_bytes
 from spikemesh.lm.train.step import forward_with_resets
 from tests.lm.model.conftest import CONFIGS
+from tests.lm.train.reference import train_step
 
 SPAN_OPTIONS = {"batch_size": 4, "seq_len": 16, "span_sequences": 5}
 

@@ -129,7 +129,10 @@ def _check_destination(out: Path, *, force: bool) -> None:
         raise CheckpointError("the export cannot replace the current folder. Name a new folder, such as my-model.")
     with os_errors("reading", out):
         names = {entry.name for entry in out.iterdir()} if out.exists() else set()
-    if others := names - FILE_NAMES if f"{MODULE}.py" in names else names:
+    # A file such as README.md may be replaced only if it belongs to an earlier export, which has the model's code.
+    is_export = f"{MODULE}.py" in names
+    others = names - FILE_NAMES if is_export else names
+    if others:
         raise CheckpointError(f"{out} contains {min(others)}, which is not from an export. Choose another name.")
     if names and not force:
         raise CheckpointError(f"{out} already exists.", hint="Choose another name, or replace it (--force).")

@@ -56,6 +56,7 @@ def continue_text(session: Session, sampler: Sampler, num_bytes: int) -> Iterato
     """Yield up to `num_bytes` sampled bytes, each once the session has read it. End with a whole character."""
     for num_remaining in range(num_bytes, 0, -1):
         byte = session.sample(sampler)
+        # In UTF-8, the first byte of a character says how many bytes it has.
         character_length = 1 + (byte >= 0xC0) + (byte >= 0xE0) + (byte >= 0xF0)
         if character_length > num_remaining:
             return

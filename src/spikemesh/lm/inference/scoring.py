@@ -43,6 +43,7 @@ def score_documents(runtime: Runtime, documents: Iterable[LazyBytes], progress: 
             block = bytes(document[start : start + BLOCK_BYTES])
             score.total_nats += session.score(block)
             score.num_bytes += len(block)
+            # A word that continues from the previous block has already been counted.
             score.num_words += len((last_byte + block).split()) - len(last_byte.split())
             last_byte = block[-1:]
             progress.advance(len(block))

@@ -74,10 +74,11 @@ def _parse_compact(config: ModelConfig, arrays: Mapping[str, npt.NDArray[Any]], 
         raise InvalidData(f"the tensors are for shuffle_seed {seed}, but the config has {layout.shuffle_seed}")
     for name in stored:
         require_finite(name, arrays[name])
-    scales = {name: arrays.get(name + SCALE_SUFFIX) for name in layout.compact_shapes}
-    return ModelWeights(
-        config, {name: arrays[name] if s is None else QuantizedTensor(arrays[name], s) for name, s in scales.items()}
-    )
+    tensors: dict[str, Floats | QuantizedTensor] = {}
+    for name in layout.compact_shapes:
+        scale = arrays.get(name + SCALE_SUFFIX)
+        tensors[name] = arrays[name] if scale is None else QuantizedTensor(arrays[name], scale)
+    return ModelWeights(config, tensors)
 
 
 def write_model_file(path: Path, weights: ModelWeights, *, dense: bool = False) -> None:

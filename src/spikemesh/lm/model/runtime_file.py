@@ -24,6 +24,7 @@ def find_runtime_file(weights: ModelWeights) -> mmap.mmap | None:
     """Return the file from which `read_model_file` mapped all of `weights`, or None unless its index is correct."""
     arrays = weights.arrays
     check_stored_shapes(arrays, get_stored_shapes(weights.config.layout, weights.weight_format))
+    # The weights may have been converted or replaced since they were read. All must still be views of one file.
     file, *others = map(_find_mapping, arrays.values())
     if file is None or any(other is not file for other in others):
         return None
@@ -31,6 +32,7 @@ def find_runtime_file(weights: ModelWeights) -> mmap.mmap | None:
     start = HEADER_LENGTH.size + json_bytes
     if start % 8:
         return None
+    # Compute the index for the places where the arrays really are, and compare it with the one that C would read.
     start_address = np.frombuffer(file, np.uint8).ctypes.data + start
     offsets = {name: array.ctypes.data - start_address for name, array in arrays.items()}
     index = build_index(weights.config, weights.weight_format, offsets).tobytes()

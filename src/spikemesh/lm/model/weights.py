@@ -79,7 +79,9 @@ class ModelWeights(NamedTuple):
     def weight_format(self) -> WeightFormat:
         """How the tensors are quantized. In `int4`, some tensors have 8 bits."""
         dtypes = {t.values.dtype for t in self.tensors.values() if isinstance(t, QuantizedTensor)}
-        return "int4" if np.dtype(np.uint8) in dtypes else "int8" if dtypes else "float"
+        if not dtypes:
+            return "float"
+        return "int4" if np.dtype(np.uint8) in dtypes else "int8"  # Only packed 4-bit integers are stored as uint8.
 
     @property
     def arrays(self) -> dict[str, npt.NDArray[Any]]:
@@ -99,7 +101,7 @@ class ModelWeights(NamedTuple):
 
     def check_quantizable(self, weight_format: WeightFormat) -> None:
         """Raise `CheckpointError` if quantizing to `weight_format` would round the weights a second time."""
-        if len({weight_format, self.weight_format} - {"float"}) > 1:
+        if self.weight_format != "float" and weight_format not in ("float", self.weight_format):
             raise CheckpointError(
                 f"the model is already quantized to {self.weight_format}. Use it as it is, or quantize the float32 "
                 f"model to {weight_format}. If you have none, exporting this model without quantizing gives one."

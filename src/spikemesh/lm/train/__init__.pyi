@@ -3,7 +3,6 @@ from .config import TrainConfig
 from .device import DevicePlan, plan_training
 from .evaluation import EVAL_BYTES, EVAL_SEQ_LEN, evaluate_loss, held_out_loss
 from .ngram_baseline import bigram_loss
-from .step import train_step
 from .tbptt import TBPTTRunner
 from .trainer import Trainer
 
@@ -19,5 +18,4 @@ __all__ = [
     "evaluate_loss",
     "held_out_loss",
     "plan_training",
-    "train_step",
 ]

@@ -76,7 +76,8 @@ def accumulate_gradients(
         loss = loss * (len(part.tokens) / len(batch.tokens))
         (loss * loss_scale).backward()  # type: ignore[no-untyped-call]
         losses.append(loss.detach())
-        states += [] if state is None else [state]
+        if state is not None:
+            states.append(state)
     return torch.stack(losses).sum(), ModelState.concat(states) if states else None
 
 

@@ -80,9 +80,12 @@ class DevicePlan:
         )
 
     def __str__(self) -> str:
-        checkpointing = ", activation checkpointing" * self.checkpointing
-        fused = ", fused kernels" * self.fused
-        return f"{self.device}, {self.precision}, micro-batch {self.micro_batch}{checkpointing}{fused}"
+        parts = [self.device, self.precision, f"micro-batch {self.micro_batch}"]
+        if self.checkpointing:
+            parts.append("activation checkpointing")
+        if self.fused:
+            parts.append("fused kernels")
+        return ", ".join(parts)
 
 
 def plan_training(
@@ -124,12 +127,17 @@ def plan_training(
         micro_batch=min(micro_batch or batch_size, batch_size),
         fused=allow_fused and _can_fuse(config, device, precision),
     )
-    gpu_moment_bytes = estimate_moment_bytes(layout, train_config.moment_bits) if device == "cuda" else None
-    host_bytes = estimate_host_bytes(layout.num_parameters, gpu_moment_bytes=gpu_moment_bytes) * is_worker
+
+    # Besides training, the node needs main memory for exchanging updates, and perhaps for judging them.
+    host_bytes = 0
+    if is_worker:
+        gpu_moment_bytes = estimate_moment_bytes(layout, train_config.moment_bits) if device == "cuda" else None
+        host_bytes += estimate_host_bytes(layout.num_parameters, gpu_moment_bytes=gpu_moment_bytes)
     if judges_guests:
         host_bytes += JUDGING_COPIES * WEIGHT_BYTES * layout.num_parameters
     available_bytes = available_memory_bytes()
     free_bytes = _get_free_device_bytes(device, available_bytes - host_bytes)
+
     if micro_batch:
         return replace(plan, checkpointing=plan.estimate_bytes(config, train_config) > free_bytes)
     for candidate in iter_candidates(plan):
@@ -138,6 +146,8 @@ def plan_training(
         margin = (1 - USABLE_FRACTION) * available_bytes if device == "cpu" and candidate.micro_batch > 1 else 0
         if needed_bytes + margin <= free_bytes and host_bytes <= available_bytes:
             return candidate
+
+    # Even the last and smallest candidate does not fit. Say which kind of memory is short.
     if device == "cuda" and needed_bytes > free_bytes:
         needs = f"{format_bytes(needed_bytes)} of GPU memory, but only {format_bytes(free_bytes)} is usable"
         hint = "Close other programs that use the GPU, or train on the CPU (--device cpu)."
@@ -203,10 +213,11 @@ def select_precision(name: str, device: str, layout: ModelLayout) -> str:
     Raises:
         SpikemeshError: The precision is not supported.
     """
-    if name == "auto" and device == "cpu" and layout.num_parameters < SMALL_MODEL_PARAMETERS:
-        return "fp32"
+    if name == "auto" and device == "cpu":
+        is_large = layout.num_parameters >= SMALL_MODEL_PARAMETERS
+        return "bf16" if is_large and _has_native_bf16(device) else "fp32"
     if name == "auto":
-        return "bf16" if _has_native_bf16(device) else "fp32" if device == "cpu" else "fp16"
+        return "bf16" if _has_native_bf16(device) else "fp16"
     if name == "bf16" and device == "cuda" and not _has_native_bf16(device):
         raise SpikemeshError(
             f"the {torch.cuda.get_device_name()} does not support bf16.", hint="Use fp16 (--precision fp16)."
@@ -215,7 +226,8 @@ def select_precision(name: str, device: str, layout: ModelLayout) -> str:
 
 
 def _has_device(name: str) -> bool:
-    return (torch.cuda.is_available() if name == "cuda" else torch.backends.mps.is_available()) and _can_compute(name)
+    is_available = torch.cuda.is_available() if name == "cuda" else torch.backends.mps.is_available()
+    return is_available and _can_compute(name)
 
 
 def _can_compute(device: str) -> bool:

@@ -1,4 +1,4 @@
-"""One step of a worker's local training: the next-byte loss, gradient clipping and AdamW.
+"""The parts of a training step: the next-byte loss, gradient clipping and the optimizer's step.
 
 The caller passes in the learning rate. The schedule follows the progress of the whole distributed run instead of this
 process's step count, so a worker that joins late uses the same learning rate as the others.
@@ -14,7 +14,7 @@ from itertools import pairwise
 
 import torch
 import torch.nn.functional as F
-from torch import Tensor, nn
+from torch import Tensor
 
 from spikemesh.lm.model import FusedModel, ModelState, SpikingLM
 from spikemesh.lm.train.adamw import AdamW
@@ -28,17 +28,6 @@ class StepResult:
     loss: float
     grad_norm: float
     num_tokens: int
-
-
-def train_step(
-    model: SpikingLM, optimizer: AdamW, sequences: Tensor, lr: float, train_config: TrainConfig
-) -> StepResult:
-    """Take one optimizer step on the next-byte loss of `sequences` [B, L + 1]."""
-    loss = next_byte_loss(model, sequences)
-    loss.backward()  # type: ignore[no-untyped-call]
-    grad_norm = nn.utils.get_total_norm([values.grad for values in model.parameters() if values.grad is not None])
-    clip_and_step(model, optimizer, grad_norm, lr, train_config)
-    return StepResult(loss.item(), float(grad_norm), sequences[:, 1:].numel())
 
 
 def clip_and_step(model: SpikingLM, optimizer: AdamW, grad_norm: Tensor, lr: float, train_config: TrainConfig) -> None:

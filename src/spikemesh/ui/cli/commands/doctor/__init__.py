@@ -1,6 +1,6 @@
 """`spikemesh doctor`: check whether this machine can take part in a run.
 
-`command` runs the checks in `machine` and `network` and prints their results. Each check returns a `Finding`.
+`command` runs the checks in `machine`, `folder` and `network`, and prints their results, which are `Finding`s.
 `bench` measures the training speed instead.
 """
 

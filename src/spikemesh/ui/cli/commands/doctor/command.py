@@ -14,14 +14,14 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from spikemesh.errors import StoreError, TicketError
 from spikemesh.run.config.parsing import check_bind, check_ticket_prefix, find_folder
 from spikemesh.run.folder import RunFolder
-from spikemesh.swarm.crdt import Genesis
 from spikemesh.ui.cli.arguments import refuse_options
 from spikemesh.ui.cli.commands.doctor import machine
 from spikemesh.ui.cli.commands.doctor.bench import run_benchmark
 from spikemesh.ui.cli.commands.doctor.finding import Finding, ok
-from spikemesh.ui.cli.commands.doctor.folder import check_folder, load_genesis
+from spikemesh.ui.cli.commands.doctor.folder import check_folder
 from spikemesh.ui.cli.options import (
     BUCKET_HELP,
     DEVICE_HELP,
@@ -127,11 +127,7 @@ def _run_checks(
     yield machine.check_version()
     yield ok("kernels", f"compiled for {instruction_set}")
     if run_folder.has_genesis:
-        genesis = load_genesis(run_folder)
-        if isinstance(genesis, Genesis):
-            yield from check_folder(run_folder, genesis)
-        else:
-            yield genesis
+        yield from check_folder(run_folder)
     yield machine.check_memory(available_memory_bytes())
     yield from machine.check_disk(run_folder.path)
     bind = bind or run_folder.read_config().bind
@@ -143,43 +139,40 @@ def _run_checks(
 
 def _resolve_target(run: str | None, folder: Path | None, options: Mapping[str, object]) -> tuple[RunFolder, Contacts]:
     """Return the node's folder and the peers, buckets and relay that it would contact if it joined with `options`."""
-    from spikemesh.ui.cli.commands.doctor.network import Contacts
-
-    if run is None:
-        return RunFolder(folder or Path()), Contacts(run_id=None, relay=str(options.get("relay", "")))
-    path = find_folder(run)
-    if path is None:
-        return _resolve_ticket(run, folder, options)
-    run_folder = RunFolder.open_existing(path)
-    node_config = run_folder.read_config().with_options(options)
-    contacts = Contacts(
-        run_id=_read_run_id(run_folder),
-        peers=[peer for peer in run_folder.read_peers() if peer.addresses or peer.relay_url],
-        buckets=node_config.bucket,
-        relay=node_config.relay,
-        has_run=True,
-    )
-    return run_folder, contacts
-
-
-def _resolve_ticket(text: str, folder: Path | None, options: Mapping[str, object]) -> tuple[RunFolder, Contacts]:
     from spikemesh.swarm.codec import decode_ticket
     from spikemesh.swarm.sync.peers import to_peer_address
     from spikemesh.ui.cli.commands.doctor.network import Contacts
 
-    ticket = decode_ticket(str(check_ticket_prefix(text)))
-    run_id = ticket.run_id
-    peers = tuple(map(to_peer_address, ticket.peers))
-    run_folder = RunFolder(folder or Path("runs") / run_id.hex()[:12])
-    run_folder.require_joinable(run_id)
-    node_config = run_folder.read_config().with_ticket(ticket).with_options(options)
-    dialable = [peer for peer in peers if peer.addresses or peer.relay_url]
-    return run_folder, Contacts(run_id=run_id, peers=dialable, buckets=node_config.bucket, relay=node_config.relay)
+    if run is None:
+        return RunFolder(folder or Path()), Contacts(run_id=None, relay=str(options.get("relay", "")))
 
-
-def _read_run_id(run_folder: RunFolder) -> bytes | None:
-    """Return the run ID, or None if the genesis is corrupt. `_run_checks` reports a corrupt genesis separately."""
-    return None if isinstance(load_genesis(run_folder), Finding) else run_folder.read_run_id()
+    path = find_folder(run)
+    run_id: bytes | None
+    if path is None:  # `run` is a ticket, and the node would join in a folder that may not exist yet.
+        ticket = decode_ticket(str(check_ticket_prefix(run)))
+        run_id = ticket.run_id
+        run_folder = RunFolder(folder or Path("runs") / run_id.hex()[:12])
+        run_folder.require_joinable(run_id)
+        node_config = run_folder.read_config().with_ticket(ticket).with_options(options)
+        peers = [to_peer_address(peer) for peer in ticket.peers]
+    else:
+        run_folder = RunFolder.open_existing(path)
+        node_config = run_folder.read_config().with_options(options)
+        peers = list(run_folder.read_peers())
+        try:
+            run_folder.read_genesis()
+        except (TicketError, StoreError):  # `check_folder` reports this.
+            run_id = None
+        else:
+            run_id = run_folder.read_run_id()
+    contacts = Contacts(
+        run_id=run_id,
+        peers=[peer for peer in peers if peer.addresses or peer.relay_url],
+        buckets=node_config.bucket,
+        relay=node_config.relay,
+        has_run=path is not None,
+    )
+    return run_folder, contacts
 
 
 def _print_findings(findings: list[Finding]) -> None:

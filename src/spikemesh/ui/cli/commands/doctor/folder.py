@@ -13,8 +13,13 @@ from spikemesh.swarm.crdt import Genesis
 from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok, problem
 
 
-def check_folder(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
-    """Run all checks of the folder. An error in one does not prevent the others."""
+def check_folder(run: RunFolder) -> Iterator[Finding]:
+    """Run all checks of the folder. They need its genesis, but any other error does not prevent the next check."""
+    try:
+        genesis = run.read_genesis()
+    except (TicketError, StoreError) as error:
+        yield problem("run", error)
+        return
     if missing_packages("node"):  # `check_version` reports this.
         return
     checks = {
@@ -50,7 +55,7 @@ def check_keys(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     load_identity(run)
     run.read_invite()
     load_admin_key(genesis)
-    return iter(())
+    return iter(())  # Each call above raises if its file is unusable, so there is nothing else to report.
 
 
 def check_health(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
@@ -144,11 +149,3 @@ def check_capacity(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
             training = TrainingSetup(config=config).accept_run(genesis)
     check_join(run.path, genesis, state_bytes=training.state_bytes if training else None, config=config)
     yield ok("capacity", f"the memory and the disk suffice to {'train' if training else 'store'} this run's model")
-
-
-def load_genesis(run: RunFolder) -> Genesis | Finding:
-    """Return the run's genesis, or an error finding if it cannot be read."""
-    try:
-        return run.read_genesis()
-    except (TicketError, StoreError) as error:
-        return problem("run", error)

@@ -240,6 +240,7 @@ async def _probe_bucket(url: str, run_id: bytes) -> ProbeResult:
 def _explain_no_reply(peer: PeerAddress, *, has_relays: bool) -> str:
     """Return the most specific explanation available for why `peer` did not reply."""
     send_errors = {_find_send_error(address) for address in peer.addresses}
+    # This machine is to blame only if sending to each of the peer's addresses fails in the same way.
     common_error = send_errors.pop() if len(send_errors) == 1 else None
     if common_error is not None:
         return common_error
@@ -268,17 +269,17 @@ def _find_send_error(address: str) -> str | None:
     return None
 
 
-def _report_probe(result: ProbeResult) -> Finding:
-    if result.problem is None:
-        route = "" if result.route is None else f" ({result.route})"
-        return ok(result.name, f"is reachable{route} and has the run")
-    return note(result.name, result.problem, "")
-
-
 def report_peers(results: Sequence[ProbeResult], contacts: Contacts) -> list[Finding]:
     """Return a finding for each peer and bucket, and a summary. One reachable contact is enough to join."""
     num_reached = sum(result.problem is None for result in results)
-    findings = [_report_probe(result) for result in results]
+    findings = []
+    for result in results:
+        if result.problem is None:
+            route = "" if result.route is None else f" ({result.route})"
+            findings.append(ok(result.name, f"is reachable{route} and has the run"))
+        else:  # This is only a note, because another contact may work.
+            findings.append(note(result.name, result.problem, ""))
+
     if not results and not contacts.has_run:
         error = TicketError("this ticket has no address, because its run is in a bucket, such as a shared folder")
         advice = "Ask where the bucket is. Check it with `--bucket`, and run `spikemesh join TICKET --bucket PATH`."
