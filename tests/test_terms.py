@@ -14,7 +14,11 @@ DECISION = "docs/decisions/051-terms.md"
 SWARM = ("src/spikemesh/swarm", "src/spikemesh/run", "docs/design/membership.md", "docs/design/wire-format.md")
 """Elsewhere, a model has heads and training has epochs."""
 
-MEMBERSHIP = ("src/spikemesh/swarm", "src/spikemesh/run/admin", "docs/design/membership.md", "docs/design/bucket.md")
+MEMBERSHIP = (
+    "src/spikemesh/swarm",
+    "src/spikemesh/run/admin",
+    *(f"docs/design/{page}.md" for page in ("membership", "bucket", "store", "restore-points", "threat-model")),
+)
 """Elsewhere, a checkpoint merge and an adapter have a base."""
 
 RETIRED = [
@@ -26,7 +30,7 @@ RETIRED = [
     (r"(?<!transport\.)(?<!`)bases?(?![0-9-]| class| model|config|exception)", "history reset", MEMBERSHIP),
     ("closures?", "invite revocation", SWARM),
     ("(clos(e|es|ed|ing)( the| an| its)?|open)[ _]invites?", "revoked or active invite", ("src", "docs")),
-    ("slots?(?!=True|__)", "permit or virtual worker", (*MEMBERSHIP, "src/spikemesh/diloco", "docs/design/limits.md")),
+    ("slots?(?!=True|__)", "permit or virtual worker", (*SWARM, "src/spikemesh/diloco", "docs/design")),
     ("history", "metrics log", ("src/spikemesh/ui/dashboard", "src/spikemesh/run/monitor/metrics_log.py")),
     ("epochs?", "rollback id", SWARM),
     ("heads?", "manifest", SWARM),
