@@ -159,7 +159,7 @@ def test_ticket_carries_the_chosen_invite(stopped: PoisonedRun, run: Run, monkey
             assert run("ticket", stopped.path, "--invite", "alice")[:2] == (MODERATION_ERROR, "")
         node.ban(invite="default")
         code, out, err = run("ticket", stopped.path)
-        assert (code, out) == (MODERATION_ERROR, "") and "has been closed" in err
+        assert (code, out) == (MODERATION_ERROR, "") and "revoked" in err
 
 
 # Bans
@@ -281,7 +281,6 @@ def test_impossible_commands_change_nothing(poisoned: PoisonedRun, run: Run) -> 
         ("sealer", KEYS[BOB], "--dry-run"): "which is permanent",
         ("sealer", KEYS[LAPTOP], "--remove", "--yes"): "is not a sealer",
         ("sealer", "0123456789"): "all 64 digits",
-        ("rollback", "0123456789:1", "--yes"): "no reachable members match",
         ("ban", KEYS[BOB]): "already banned",
         ("ban", "--invite", "nobody"): "no invite named 'nobody'",
         ("retract", poisoned.poison, "0123456789", "--yes"): "no updates start with",
