@@ -9,7 +9,9 @@ import shutil
 import signal
 import tempfile
 import threading
+from pathlib import Path
 
+import pytest
 from hypothesis import HealthCheck, settings
 
 settings.register_profile(
@@ -40,6 +42,26 @@ os.environ.setdefault("TRITON_INTERPRET", "1")
 # The pytest-xdist workers already use all cores. This must be set before torch is imported, also in subprocesses.
 if "PYTEST_XDIST_WORKER" in os.environ:
     os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+
+def is_long_file(path: Path) -> bool:
+    """Return whether a test file has the line that marks all of its tests as long."""
+    return path.match("test_*.py") and "pytestmark = pytest.mark.long" in path.read_text().splitlines()
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Keep `make test` from importing a file whose tests are all long, because its imports can take many seconds."""
+    if config.getoption("markexpr") == "not long" and is_long_file(collection_path):
+        return True
+    return None  # Let pytest decide.
+
+
+def pytest_pycollect_makemodule(module_path: Path, parent: pytest.Collector) -> pytest.Module:
+    """Mark every file that `make test` ignores, so that `make test-long` runs it even if it reassigns `pytestmark`."""
+    module = pytest.Module.from_parent(parent, path=module_path)
+    if is_long_file(module_path):
+        module.add_marker("long")
+    return module
 
 
 def pytest_collection() -> None:

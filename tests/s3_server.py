@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import boto3
 import pytest
-from moto.server import ThreadedMotoServer
 
 
 @contextmanager
 def s3_server() -> Iterator[str]:
     """Run the server on a free port and yield its URL."""
+    from moto.server import ThreadedMotoServer  # Slow to import, and only long tests need it.
+
     server = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
     server.start()
     host, port = server.get_host_and_port()
@@ -35,5 +35,7 @@ def use_s3(monkeypatch: pytest.MonkeyPatch, endpoint: str) -> None:
 
 def make_bucket(name: str) -> str:
     """Create a bucket on the configured server and return the URL of a folder in it."""
+    import boto3
+
     boto3.client("s3").create_bucket(Bucket=name)
     return f"s3://{name}/some/folder"

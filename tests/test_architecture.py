@@ -559,6 +559,7 @@ def test_checker_accepts_valid_code(path: str, source: str) -> None:
 TORCH_FREE = ["kernels", "checkpoint", *SWARM.split(), "diloco.rounds.worker", "run.join", "run.admin.commands", "api"]
 
 
+@pytest.mark.long
 def test_no_torch_below_training() -> None:
     code = (
         "import importlib, sys\n"
@@ -570,6 +571,7 @@ def test_no_torch_below_training() -> None:
     assert result.returncode == 0, result.stderr
 
 
+@pytest.mark.long
 def test_importing_the_package_loads_no_heavy_dependency() -> None:
     code = (
         "import sys, spikemesh\n"
@@ -580,6 +582,7 @@ def test_importing_the_package_loads_no_heavy_dependency() -> None:
     assert result.returncode == 0, result.stderr
 
 
+@pytest.mark.long
 def test_crdt_loads_no_network_or_event_loop() -> None:
     code = (
         "import sys, numpy, msgspec, blake3\n"

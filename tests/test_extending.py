@@ -26,6 +26,8 @@ from tests.hang import HANG_S
 from tests.support.sim.fixtures import make_update
 from tests.swarm.node.cluster import Cluster, run_in_cluster
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).parent.parent
 GUIDE = ROOT / "docs" / "how-to" / "extend.md"
 EDIT = re.compile(r"^`([\w./]+)`:\n\n```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -95,7 +97,6 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Project:
     return Project(path)
 
 
-@pytest.mark.long
 def test_examples_pass_lint_and_import_rules(project: Project) -> None:
     files = [name for name, _, _ in read_edits() if name.endswith(".py")]
     ruff = shutil.which("ruff", path=str(Path(sys.executable).parent)) or "ruff"
@@ -135,7 +136,6 @@ def test_merge_method_changes_three_source_files_and_appears_in_the_help(project
     assert "unanimous" in project.run_cli("merge", "--help")
 
 
-@pytest.mark.long
 def test_compiled_merge_method_matches_the_oracle(project: Project, tmp_path: Path) -> None:
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet"]
     options = ["--no-deps", "--no-index", "--no-build-isolation", "-C", f"build-dir={tmp_path / 'build'}"]

@@ -13,6 +13,7 @@ ROOT = Path(__file__).parent.parent
 STEP = ROOT / ".ci" / "step"
 
 
+@pytest.mark.long
 def test_step_is_reported_before_and_after_it_runs() -> None:
     result = subprocess.run([sys.executable, STEP, "1/3", "75", "torch", "echo", "hi"], capture_output=True, text=True)
     before, output, after = result.stdout.splitlines()
@@ -20,6 +21,7 @@ def test_step_is_reported_before_and_after_it_runs() -> None:
     assert after.startswith("[1/3] torch: done in") and result.returncode == 0
 
 
+@pytest.mark.long
 def test_failed_step_reports_and_returns_its_exit_code() -> None:
     command = [sys.executable, STEP, "2/3", "9", "compiler", "sh", "-c", "exit 7"]
     result = subprocess.run(command, capture_output=True, text=True)
@@ -38,6 +40,7 @@ def test_time_left(elapsed_s: float, expected: str) -> None:
     assert runpy.run_path(str(STEP))["format_progress"](elapsed_s, 75.0) == expected
 
 
+@pytest.mark.long
 def test_every_slow_command_reports_progress() -> None:
     command = ["make", "--dry-run", "--always-make", "develop", "wheel"]
     plan = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()

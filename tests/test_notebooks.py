@@ -20,6 +20,8 @@ from nbformat import NotebookNode
 import spikemesh
 from tests.hang import HANG_S, wait_until
 
+pytestmark = pytest.mark.long
+
 NOTEBOOKS = Path(__file__).parent.parent / "notebooks"
 NUM_ROUNDS = 40
 
@@ -60,7 +62,6 @@ def test_notebook_is_valid_has_no_outputs_and_uses_only_the_public_api(path: Pat
     assert set(re.findall(r"\bspikemesh\.(\w+)", code)) <= set(spikemesh.__all__)
 
 
-@pytest.mark.long
 def test_training_notebook_learns_and_shows_its_figures(tmp_path: Path) -> None:
     notebook = make_client("train.ipynb", tmp_path, FOLDER="run", PRESET="tiny", ROUNDS=10).execute()
 
@@ -75,7 +76,6 @@ def test_training_notebook_learns_and_shows_its_figures(tmp_path: Path) -> None:
     assert [base64.b64decode(image)[:4] for image in images] == [b"\x89PNG"] * 2
 
 
-@pytest.mark.long
 def test_gpu_notebook_prints_its_report(tmp_path: Path) -> None:
     printed = get_printed(make_client("gpu.ipynb", tmp_path, PRESET="tiny", DEVICE="cpu", STEPS=1).execute())
     for row in ("versions .*torch 2", "fused kernels +not used", "plain speed .* bytes/s"):
@@ -93,7 +93,6 @@ def run_and_signal(client: NotebookClient, number: signal.Signals, when: Callabl
         assert isinstance(execution.exception(), DeadKernelError if number == signal.SIGKILL else CellExecutionError)
 
 
-@pytest.mark.long
 def test_joining_notebook_loses_no_published_update(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     bucket = tmp_path / "bucket"
     disk = tmp_path / "disk"

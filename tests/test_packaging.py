@@ -47,6 +47,7 @@ def test_torch_with_the_wrong_integer_remainder_is_excluded() -> None:
     assert "2.7.1" not in torch.specifier
 
 
+@pytest.mark.long
 def test_failed_build_fails_the_installation_with_advice(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "pip", "wheel", ROOT, "--no-deps", "--no-index", "--no-build-isolation"]
     command += ["-C", f"build-dir={tmp_path / 'build'}", "-w", tmp_path]
@@ -133,6 +134,7 @@ for sys.argv[1:] in commands:
 """A script that runs commands while hiding all packages except the listed ones."""
 
 
+@pytest.mark.long
 def test_merging_inference_and_help_need_no_other_packages(inputs: list[Path], tmp_path: Path) -> None:
     out = tmp_path / "out.safetensors"
     model = SpikingLM(ModelConfig(d_model=32, d_ff=8)).save_pretrained(tmp_path / "model")

@@ -19,6 +19,7 @@ def test_tests_turn_public_relays_off() -> None:
     assert os.environ[VARIABLE] == "none"
 
 
+@pytest.mark.long
 def test_benchmarks_turn_public_relays_off() -> None:
     environment = {name: value for name, value in os.environ.items() if name != VARIABLE}
     command = [sys.executable, "-c", f"import benchmarks, os; print(os.environ['{VARIABLE}'])"]

@@ -93,6 +93,7 @@ def commit_ratio(folder: Path, value: float) -> None:
     (folder / f"trial.{SETS[-1]}.json").write_text(json.dumps(document))
 
 
+@pytest.mark.long
 def test_results_of_other_sets_are_kept_and_a_regression_is_reported(tmp_path: Path) -> None:
     commit_ratio(tmp_path, 3.1)
     committed = json.dumps({"set": "sve", "date": "2026-01-02", "hardware": {"cpu": "Another"}, "results": []})

@@ -53,6 +53,7 @@ def test_failed_worker_raises_with_its_exit_code() -> None:
         pass
 
 
+@pytest.mark.long
 def test_each_kernel_is_compared_with_the_generic_build() -> None:
     lines = run_benchmark("neuron_kernels", "--only", "each_kernel", "--rounds", "1")
     kernels = {"lif_forward", "lif_backward", "select", "quantize", "encode", "accumulate", "combine"}

@@ -15,6 +15,7 @@ from tests.hang import HANG_S
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 
 
+@pytest.mark.long
 def test_private_memory_of_children_counts():
     child = "x = bytes([1]) * 150_000_000; import time; time.sleep(2)"
     parent = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {child!r}])"
@@ -23,6 +24,7 @@ def test_private_memory_of_children_counts():
     assert 150_000_000 < run.peak_bytes < 250_000_000
 
 
+@pytest.mark.long
 def test_cpu_time_of_threads_and_children_counts():
     child = "import time\nwhile time.process_time() < 0.3: pass"
     parent = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {child!r}])"

@@ -16,6 +16,7 @@ from tests.hang import HANG_S
 BENCHMARKS = find_benchmarks()
 
 
+@pytest.mark.long
 def test_listing_describes_every_benchmark_without_importing_torch() -> None:
     command = [sys.executable, "-X", "importtime", "-m", "benchmarks"]
     process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=HANG_S, check=True)

@@ -6,12 +6,15 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 from benchmarks import ROOT
 from tests.hang import HANG_S
 
 RESULTS = ROOT / "benchmarks" / "results"
 
 
+@pytest.mark.long
 def test_small_swarms_meet_the_targets() -> None:
     command = [sys.executable, "-m", "benchmarks", "swarm_scale", "--nodes", "10", "50"]
     process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=HANG_S, check=False)

@@ -17,6 +17,7 @@ ROOT = Path(__file__).parents[2]
 KEYS = {"name", "value", "unit", "target", "holds", "note"}
 
 
+@pytest.mark.long
 def test_wire_benchmark_meets_its_targets() -> None:
     process = subprocess.run(
         [sys.executable, "-m", "benchmarks", "wire"],

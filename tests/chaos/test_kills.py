@@ -31,6 +31,8 @@ from tests.volunteers.audit import audit
 from tests.volunteers.join import create_fake_run
 from tests.volunteers.processes import ControlledVolunteer
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).parent.parent.parent
 SEED = 5
 NUM_VOLUNTEERS = 5
@@ -184,7 +186,6 @@ class Swarm:
         return self.ends, [member.statistics() for member in self.members]
 
 
-@pytest.mark.long
 def test_repeated_kills_lose_and_duplicate_nothing(
     server: ForkServer, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

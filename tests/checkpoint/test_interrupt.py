@@ -18,6 +18,8 @@ from tests.checkpoint.files import Raw, list_leftovers, write_safetensors
 from tests.checkpoint.slow_merge import TILE_MESSAGE
 from tests.hang import HANG_S, wait_until
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).parent.parent.parent
 NUM_TILES = 20
 NUM_ELEMENTS = NUM_TILES * CHUNK_BYTES // 4

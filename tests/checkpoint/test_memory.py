@@ -6,10 +6,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from spikemesh.checkpoint import inspect
 from spikemesh.utils.files.safetensors_header import Entry, pack_header
 from tests.checkpoint.files import write_torch
 from tests.hang import HANG_S
+
+pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parent.parent.parent
 MB = 1 << 20

@@ -10,8 +10,9 @@ import pytest
 
 from tests.hang import HANG_S
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.long
+
 def test_workers_on_a_simulated_device() -> None:
     cases = Path(__file__).with_name("simulated_cases.py")
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", cases]

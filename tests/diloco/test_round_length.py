@@ -38,6 +38,7 @@ def test_one_slow_round_changes_nothing() -> None:
     assert choose(0.1, [3.0, 3.0, 60.0]).num_steps == choose(0.1, [3.0]).num_steps > 50
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("creator", "expected"), [("auto", 1), (50, 3)])
 def test_joiner_lengthens_rounds_unless_the_creator_has_fixed_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, creator: object, expected: int

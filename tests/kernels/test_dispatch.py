@@ -12,6 +12,8 @@ from spikemesh.kernels import native
 from tests.hang import HANG_S
 from tests.kernels.implementations import COMPILED
 
+pytestmark = pytest.mark.long
+
 SCRIPT = """
 import numpy as np
 from spikemesh.kernels import ALL_DTYPES, Method, combine, instruction_set, scan

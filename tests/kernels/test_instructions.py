@@ -11,7 +11,8 @@ from tests.kernels.driver import native_driver, require_commands
 from tests.kernels.implementations import COMPILED
 from tests.machine import skip_unsupported
 
-pytestmark = pytest.mark.long  # Compiling the kernels takes over a minute.
+# Compiling the kernels takes over a minute.
+pytestmark = pytest.mark.long
 
 TOLERANCE = 1.15
 """Allows for other compilers and versions of the C library."""

@@ -14,7 +14,8 @@ import pytest
 
 from tests.kernels.driver import native_driver, require_commands
 
-pytestmark = pytest.mark.long  # Compiling the kernels takes over a minute.
+# Compiling the kernels takes over a minute.
+pytestmark = pytest.mark.long
 
 # https://sourceware.org/binutils/docs/binutils/nm.html
 WEAK = "VWu"

@@ -109,6 +109,7 @@ def test_command_says_how_to_measure_an_unknown_speed(run: Run) -> None:  # noqa
     assert json.loads(run("plan", "--preset", "nano", "--json")[1])["timing"] is None
 
 
+@pytest.mark.long
 def test_command_needs_no_optional_package() -> None:
     block = "import sys; sys.modules.update(torch=None, iroh=None, cryptography=None)"
     script = f"{block}; from spikemesh.ui.cli import main; main()"

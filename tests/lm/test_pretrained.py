@@ -46,6 +46,7 @@ def test_the_card_describes_this_file() -> None:
     assert " ".join(sample.split()) in " ".join(card.replace("\n>", "\n").split())
 
 
+@pytest.mark.long
 def test_generate_needs_neither_arguments_nor_torch() -> None:
     script = "import sys; sys.modules['torch'] = None; from spikemesh.__main__ import main; main()"
     result = subprocess.run([sys.executable, "-c", script, "generate"], capture_output=True, text=True, check=True)

@@ -9,11 +9,15 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from spikemesh.ui.demo.processes import LocalSwarm
 from tests.hang import HANG_S
 from tests.network.lab import PUBLIC_PORT, Host, Lab, both_ways, run
 from tests.volunteers.join import create_fake_run
 from tests.volunteers.processes import ControlledVolunteer
+
+pytestmark = pytest.mark.long
 
 NO_UDP_OUT = "table ip wall { chain out { type filter hook output priority filter; meta l4proto udp drop; }\n}\n"
 

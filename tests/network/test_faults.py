@@ -29,6 +29,8 @@ from tests.volunteers.processes import (
     wait_until_equal,
 )
 
+pytestmark = pytest.mark.long
+
 HEAL_PERIODS = 3
 """The number of gossip periods within which all nodes must converge after a network change."""
 
@@ -59,7 +61,6 @@ def wait_converged(volunteers: Sequence[ControlledVolunteer], num_periods: int |
     return wait_until_equal(volunteers, num_periods)
 
 
-@pytest.mark.long
 def test_gossip_routes_around_one_way_link(lab: Lab, tmp_path: Path) -> None:
     """Packets from the second host to the third are dropped, but the first host can reach both."""
     hosts = [lab.host("one"), lab.host("two"), lab.host("three")]
@@ -72,7 +73,6 @@ def test_gossip_routes_around_one_way_link(lab: Lab, tmp_path: Path) -> None:
         wait_converged(volunteers)
 
 
-@pytest.mark.long
 def test_swarm_converges_after_address_change(lab: Lab, tmp_path: Path) -> None:
     """The node that moved must reconnect to the volunteers that have public addresses."""
     hosts = [lab.host("mover"), lab.host("public"), lab.host("home", nat=True)]
@@ -155,7 +155,6 @@ def test_join_reports_unresponsive_contact(stack: ExitStack, tmp_path: Path) -> 
         assert "did not" in stderr or "cannot connect to" in stderr
 
 
-@pytest.mark.long
 def test_node_with_unresponsive_peers_trains_alone(stack: ExitStack, tmp_path: Path) -> None:
     """The nodes keep training, and a new volunteer can still join them."""
     volunteers = []

@@ -6,8 +6,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.hang import HANG_S
 from tests.network.lab import Host, Lab, both_ways, run
+
+pytestmark = pytest.mark.long
 
 PROBE = str(Path(__file__).with_name("probe.py"))
 PORT = "4400"

@@ -19,6 +19,8 @@ from tests.network.test_faults import make_workers, start_and_connect, wait_conv
 from tests.volunteers.join import create_fake_run
 from tests.volunteers.processes import ROOT, ControlledVolunteer, train_more_rounds, wait_for
 
+pytestmark = pytest.mark.long
+
 PORT = 3340
 
 
@@ -70,7 +72,6 @@ def test_relay_is_passed_on_by_ticket(relay: RelayProcess, crew: list[Controlled
     wait_converged(crew)
 
 
-@pytest.mark.long
 def test_swarm_converges_after_relay_restart(
     relay: RelayProcess, crew: list[ControlledVolunteer], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -85,7 +86,6 @@ def test_swarm_converges_after_relay_restart(
         print(f"\n{took_s:.1f} s to equal digests after a relay came back")  # noqa: T201
 
 
-@pytest.mark.long
 def test_doctor_probes_through_relay(
     lab: Lab, relay: RelayProcess, crew: list[ControlledVolunteer], tmp_path: Path
 ) -> None:
@@ -117,7 +117,6 @@ def wait_for_homes(crew: list[ControlledVolunteer], relays: list[RelayProcess]) 
     wait_for(lambda: read_homes() == [relay.url for relay in relays], crew)
 
 
-@pytest.mark.long
 def test_homes_connect_without_options_and_after_moving(lab: Lab, tmp_path: Path) -> None:
     """Neither NAT lets a packet in, and the two nodes never have the same home relay."""
     homes = [lab.host("left", nat=True), lab.host("right", nat=True)]

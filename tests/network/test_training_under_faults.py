@@ -36,6 +36,8 @@ from tests.volunteers.processes import (
     wait_until_equal,
 )
 
+pytestmark = pytest.mark.long
+
 PERIOD_S = GossipConfig().period_s
 DEGRADED_PERIODS = 15
 """The number of gossip periods within which all nodes must converge under packet loss or delay."""
@@ -121,7 +123,6 @@ def scenario(lab: Lab, tmp_path: Path) -> Iterator[Scenario]:
         yield scenario
 
 
-@pytest.mark.long
 def test_five_volunteers_converge_through_network_faults(
     scenario: Scenario, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

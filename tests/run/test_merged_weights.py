@@ -60,6 +60,7 @@ def test_every_state_matches_the_ledger(folder: Path, monkeypatch: pytest.Monkey
     assert read_state(folder) == describe_ledger(ledger)
 
 
+@pytest.mark.long
 def test_reading_a_node_that_publishes_and_prunes_and_is_then_killed(folder: Path, tmp_path: Path) -> None:
     log = tmp_path / "states"
     seen = list[str]()
@@ -111,6 +112,7 @@ def test_seal_and_prune_in_the_middle_of_a_read(
         assert read_state(folder) == describe_ledger(ledger) and not caplog.records
 
 
+@pytest.mark.long
 def test_reading_in_the_nodes_process_keeps_the_database_locked(folder: Path) -> None:
     code = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute('SELECT * FROM record')"
     with open_ledger(folder):
@@ -185,6 +187,7 @@ def test_only_copy_of_a_model_is_not_discarded_when_its_database_is_lost(tmp_pat
     assert spikemesh.generate(run) == text
 
 
+@pytest.mark.long
 def test_node_that_does_not_train_has_a_model_without_optional_packages(tmp_path: Path) -> None:
     run = spikemesh.create(tmp_path / "a", preset="tiny", rounds=2)
     initial_text = spikemesh.generate(run)

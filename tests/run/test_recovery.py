@@ -225,6 +225,7 @@ def test_doctor_takes_the_bucket_that_a_ticket_leaves_out(text: Path, tmp_path: 
     assert run(*command, "--bucket", tmp_path / "shared")[0] == 0
 
 
+@pytest.mark.long
 def test_attached_run_continues_with_its_buffers_and_its_options(tmp_path: Path, run: Run) -> None:  # noqa: F811
     old = RunFolder(tmp_path / "old")
     new = RunFolder(tmp_path / "new")

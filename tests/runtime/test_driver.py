@@ -16,14 +16,12 @@ from tests.lm.inference.reference import assert_runtime_matches_torch
 from tests.runtime.models import BASE
 from tests.runtime.programs import RUNTIME, TARGETS, WARNINGS, build_driver, run
 
+pytestmark = pytest.mark.long
+
 Command = list[str | Path]
 
 TEXT = "Once upon a time, in 1812,\nZoë saw 3 € upon a time-worn stair. ".encode() * 3
-OTHER_TARGETS = [
-    "clang",
-    pytest.param("aarch64", marks=pytest.mark.long),
-    pytest.param("arm32", marks=pytest.mark.long),
-]
+OTHER_TARGETS = ["clang", "aarch64", "arm32"]
 
 
 def build(name: str, folders: pytest.TempPathFactory) -> Command:

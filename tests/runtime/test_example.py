@@ -17,6 +17,8 @@ from tests.lm.inference.reference import make_random_weights
 from tests.runtime.models import BASE
 from tests.runtime.programs import RUNTIME, WARNINGS, run
 
+pytestmark = pytest.mark.long
+
 GUIDE = RUNTIME.parent / "docs" / "how-to" / "c-runtime.md"
 (BUILD_COMMAND,) = re.findall(r"^// +(cc .+)", (RUNTIME / "example.c").read_text(), re.MULTILINE)
 

@@ -10,6 +10,8 @@ from tests.kernels.driver import require_commands
 from tests.runtime.fuzzing import COMMANDS, fuzz, measure_coverage
 from tests.runtime.programs import RUNTIME
 
+pytestmark = pytest.mark.long
+
 NUM_FILES = 10_000
 BUGS = {
     "no bounds check": ("num_bytes <= loader->size - offset", "true", "heap-buffer-overflow"),
@@ -38,7 +40,6 @@ def test_damaged_files_cause_no_finding(tmp_path: Path) -> None:
     assert measure_coverage(tmp_path) > 0.98
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("bug", BUGS)
 def test_planted_bug_is_found(bug: str, tmp_path: Path) -> None:
     correct, wrong, report = BUGS[bug]

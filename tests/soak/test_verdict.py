@@ -92,6 +92,7 @@ input("leaked\\n")
 """
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_samples_show_what_a_real_process_leaks() -> None:
     samples = []

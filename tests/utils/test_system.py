@@ -182,6 +182,7 @@ assert node.statistics().num_updates == 1
 """
 
 
+@pytest.mark.long
 def test_commands_work_without_linux_only_calls(tmp_path: Path) -> None:
     inputs = [write_safetensors(tmp_path / f"{n}.safetensors", {"w": f32(n, 0, 2)}) for n in (1, 3)]
     merged = tmp_path / "merged"
@@ -199,6 +200,7 @@ def test_commands_work_without_linux_only_calls(tmp_path: Path) -> None:
     assert result.returncode == 0, result.stderr
 
 
+@pytest.mark.long
 def test_windows_gets_one_sentence_that_recommends_wsl() -> None:
     program = "import sys; sys.modules.update(fcntl=None, resource=None); from spikemesh.__main__ import main; main()"
     result = subprocess.run([sys.executable, "-c", program, "--help"], capture_output=True, text=True, timeout=HANG_S)

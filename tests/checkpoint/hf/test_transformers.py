@@ -14,6 +14,8 @@ from safetensors.torch import load_file, save_file
 from spikemesh.checkpoint import merge, preview
 from spikemesh.errors import CheckpointError
 
+pytestmark = pytest.mark.long
+
 BERT = {"vocab_size": 20, "hidden_size": 8, "intermediate_size": 12, "num_hidden_layers": 1, "num_attention_heads": 2}
 GPT2 = {"vocab_size": 20, "n_embd": 8, "n_head": 2, "n_positions": 16, "bos_token_id": 0, "eos_token_id": 0}
 

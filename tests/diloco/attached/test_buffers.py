@@ -28,6 +28,8 @@ from spikemesh.swarm.codec import decode_buffers
 from tests.diloco.attached.support import Loop, make_model
 from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.long
+
 Log = pytest.LogCaptureFixture
 
 

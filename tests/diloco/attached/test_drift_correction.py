@@ -14,6 +14,8 @@ from spikemesh.swarm.crdt import WEIGHT_ONE, Update
 from tests import hang
 from tests.diloco.attached.support import Loop
 
+pytestmark = pytest.mark.long
+
 SIZE = 256
 ROUND_STEPS = 3
 NUM_SHARED_ROUNDS = 6

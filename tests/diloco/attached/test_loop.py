@@ -26,6 +26,8 @@ from tests.hang import HANG_S
 from tests.swarm.codec.test_messages import TICKET
 from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.long
+
 QUANTIZATION_ERROR = 0.15
 OPTIMIZERS = sorted(
     name

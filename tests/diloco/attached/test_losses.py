@@ -18,6 +18,8 @@ from tests import hang
 from tests.diloco.attached.support import LOOPBACK, Loop
 from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.long
+
 CENTERS = 0.8 * torch.randn(4, 8, generator=torch.Generator().manual_seed(0))
 """The classes overlap, so the loss of one batch is noisy."""
 FIRST_HALF = [0, 1]

@@ -20,6 +20,8 @@ from spikemesh.errors import StoreBusy
 from tests import hang
 from tests.diloco.attached.support import INPUTS, LOOPBACK, TARGETS, Loop, get_relative_error, make_model
 
+pytestmark = pytest.mark.long
+
 GUIDE = Path(__file__).parents[3] / "docs" / "how-to" / "attach.md"
 FOREVER_S = 10 * hang.HANG_S
 

@@ -16,6 +16,8 @@ from spikemesh.errors import ModelMismatch
 from tests.diloco.attached.support import LOOPBACK, Loop
 from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.long
+
 TOKENS = torch.arange(256).view(64, 4) % 61
 
 

@@ -32,6 +32,7 @@ from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
 from tests.volunteers.join import create_fake_run
 
 
+@pytest.mark.long
 def test_docstring_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert doctest.testmod(swarm_module) == (0, 5)
@@ -59,6 +60,7 @@ def test_workers_start_together_and_end_with_the_same_weights(tmp_path: Path, mo
     assert len(swarms[0].run.log()) == 2 + 3 + 4 and loops[0].compute_loss() < initial_loss
 
 
+@pytest.mark.long
 def test_worker_says_that_it_resumes_without_its_group(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     loop = Loop(make_model(0))
     with loop.attach(tmp_path / "run"):
@@ -68,6 +70,7 @@ def test_worker_says_that_it_resumes_without_its_group(tmp_path: Path, caplog: p
         assert "does not wait until 2 are connected" in caplog.text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_half_precision_keeps_updates_below_its_resolution(tmp_path: Path, dtype: torch.dtype) -> None:
     """Each update is a third of the weights' resolution. They must add up, and the receiver must not undo them."""
@@ -101,6 +104,7 @@ def record_downloads(monkeypatch: pytest.MonkeyPatch) -> dict[bytes, bytes]:
     return blobs
 
 
+@pytest.mark.long
 def test_only_unpruned_weights_are_on_the_wire(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The sender changes its pruned weights too, and without top-k selection nothing else could hold them back."""
     blobs = record_downloads(monkeypatch)
@@ -130,6 +134,7 @@ def test_only_unpruned_weights_are_on_the_wire(tmp_path: Path, monkeypatch: pyte
     torch.testing.assert_close(sent, change[is_kept], rtol=0.2, atol=0)
 
 
+@pytest.mark.long
 def test_joining_adopts_the_masks_and_pruned_weights_stay_zero(tmp_path: Path, run: Run) -> None:  # noqa: F811
     first, second, exported = (Loop(make_model(seed)) for seed in range(3))
     for loop in (first, second, exported):
@@ -152,6 +157,7 @@ def make_full_model(*, width: int = 8, tie: bool = True, freeze: bool = True) ->
     return model.append(nn.Linear(width, 2).requires_grad_(not freeze))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("make", "message"),
     [
@@ -171,11 +177,13 @@ def test_different_model_is_refused(tmp_path: Path, make: Callable[[], nn.Module
     assert torch.equal(other.weights, before) and not (tmp_path / "second").exists()
 
 
+@pytest.mark.long
 def test_base_model_may_be_loaded_in_half_precision(tmp_path: Path) -> None:
     for dtype in (torch.float32, torch.bfloat16, torch.float16):
         Loop(make_full_model(width=64).to(dtype)).attach(tmp_path).close()
 
 
+@pytest.mark.long
 def test_node_that_never_trained_exports_the_whole_model(tmp_path: Path, run: Run) -> None:  # noqa: F811
     loop = Loop(make_full_model())
     out = tmp_path / "model.safetensors"
@@ -192,6 +200,7 @@ def test_node_that_never_trained_exports_the_whole_model(tmp_path: Path, run: Ru
     torch.testing.assert_close(load_file(out), dict(loop.model.state_dict()), rtol=0, atol=0)
 
 
+@pytest.mark.long
 def test_commands_use_the_unit_of_the_loss_or_say_what_they_need(tmp_path: Path, run: Run) -> None:  # noqa: F811
     loop = Loop()
     folder = tmp_path / "run"
@@ -214,6 +223,7 @@ def test_commands_use_the_unit_of_the_loss_or_say_what_they_need(tmp_path: Path,
         assert code == 2 and "Omit --format and --quantize" in " ".join(err.split())
 
 
+@pytest.mark.long
 def test_run_that_cannot_be_joined_is_explained(tmp_path: Path) -> None:
     with pytest.raises(ModelMismatch, match=r"spikemesh join TICKET"):
         Loop().attach(create_fake_run(tmp_path / "builtin").path)
@@ -230,6 +240,7 @@ def test_run_that_cannot_be_joined_is_explained(tmp_path: Path) -> None:
             loop.attach(tmp_path / "fourth")
 
 
+@pytest.mark.long
 def test_banned_worker_keeps_its_own_weights(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     loop = Loop()
     plain = Loop()
@@ -245,6 +256,7 @@ def test_banned_worker_keeps_its_own_weights(tmp_path: Path, caplog: pytest.LogC
     assert torch.equal(loop.weights, plain.weights) and "keeps this worker's own weights" in caplog.text
 
 
+@pytest.mark.long
 def test_worker_that_is_banned_in_its_last_round_keeps_its_own_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -264,6 +276,7 @@ def test_worker_that_is_banned_in_its_last_round_keeps_its_own_weights(
     torch.testing.assert_close(loop.weights, trained, rtol=0, atol=1e-6)
 
 
+@pytest.mark.long
 def test_workers_exchange_through_a_bucket_without_meeting(tmp_path: Path) -> None:
     first = Loop()
     second = Loop(make_model(seed=1))
@@ -274,6 +287,7 @@ def test_workers_exchange_through_a_bucket_without_meeting(tmp_path: Path) -> No
         assert torch.equal(second.weights, first.weights)
 
 
+@pytest.mark.long
 def test_guest_is_judged_by_evaluate_and_never_waits_for_the_admin(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

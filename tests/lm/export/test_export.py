@@ -29,6 +29,8 @@ from tests.run.moderated import add_update, create_tiny_run, make_noise, train
 from tests.test_docs_examples import ROOT, iter_commands
 from tests.ui.cli.conftest import Run
 
+pytestmark = pytest.mark.long
+
 PAGE = (ROOT / "docs" / "how-to" / "hugging-face.md").read_text()
 HOSTILE_NAMES = ["`<script>x</script>", "a|b` [x](http://y) \\", '` ![](x) "\U0001d400": &lt;']
 
@@ -56,7 +58,6 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return make_model(FULL_CONFIG).save_pretrained(tmp_path_factory.mktemp("source"))
 
 
-@pytest.mark.long
 def test_example_runs_and_logits_match_without_spikemesh(tmp_path: Path) -> None:
     ours = make_model(FULL_CONFIG)
     export_model(ours, tmp_path)
@@ -68,7 +69,6 @@ def test_example_runs_and_logits_match_without_spikemesh(tmp_path: Path) -> None
     assert int((errors <= 1e-4).sum()) >= len(TOKENS) - 1, "rounding may change an event, but only rarely"
 
 
-@pytest.mark.long
 def test_lm_eval_matches_our_loss(text: Path, tmp_path: Path) -> None:
     overrides = {"model.d_model": 64, "model.d_ff": 128, "model.fast_weight_heads": 1, "train.inner_steps": 24}
     trained = train(create_tiny_run(tmp_path / "run", text, preset="nano", overrides=overrides))

@@ -24,6 +24,8 @@ from spikemesh.lm.model.weights import ModelWeights
 from tests.lm.export.conftest import SOURCE, TOKENS, export_model, load_model, make_model
 from tests.lm.model.conftest import FULL_CONFIG, VARIANTS
 
+pytestmark = pytest.mark.long
+
 PROMPTS = [row[: 3 + 2 * index] for index, row in enumerate(TOKENS[:4])]
 
 
@@ -74,7 +76,6 @@ def test_quantized_model_and_weights_outside_the_blocks(ours: SpikingLM, tmp_pat
         torch.testing.assert_close(load_model(file.parent / "hf").double()(TOKENS[:, :16]).logits, expected)
 
 
-@pytest.mark.long
 def test_copy_window_slides_in_a_state_of_fixed_size(tmp_path: Path) -> None:
     ours = make_model(FULL_CONFIG.replace(num_layers=1, fast_weight_heads=0, word_embedding=False))
     ours.copy_head.decay_logit.fill_(12)

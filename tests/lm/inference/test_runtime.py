@@ -312,6 +312,7 @@ def test_invalid_tokens_are_rejected(weights: ModelWeights) -> None:
         runtime.new_session().feed(b"")
 
 
+@pytest.mark.long
 def test_runtime_runs_without_torch() -> None:
     code = (
         "import sys\n"

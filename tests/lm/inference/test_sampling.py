@@ -39,6 +39,7 @@ def test_same_seed_gives_same_text(runtime: Runtime) -> None:
     assert 3 <= len(generate(runtime, b"", num_bytes=6)) <= 6
 
 
+@pytest.mark.long
 def test_seed_gives_the_same_text_as_the_example_program(tmp_path: Path) -> None:
     require_commands("cc")
     weights = make_random_weights(FULL_CONFIG).quantize("int8")

@@ -81,6 +81,7 @@ for failing_rank, name in (1, "data_parallel.check_device"), (1, backward), (0, 
 """
 
 
+@pytest.mark.long
 def test_every_rank_reports_why_one_of_them_cannot_train(tmp_path: Path) -> None:
     """Rank 1 refuses to start, then rank 1 fails in a step, and then rank 0 does."""
     command = [sys.executable, "-c", FAILING_RANKS, tmp_path / "store"]

@@ -199,6 +199,7 @@ def make_model() -> torch.nn.Module:
     return model
 
 
+@pytest.mark.long
 def test_an_attached_model_continues_from_a_restore_point(tmp_path: Path, run: Run) -> None:
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)

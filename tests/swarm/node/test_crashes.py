@@ -13,10 +13,11 @@ from tests.hang import HANG_S
 from tests.machine import faults_library
 from tests.swarm.store.conftest import folder  # noqa: F401  A RAM disk keeps the sweep fast.
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).parents[3]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("fault", ["kill", "torn", "EIO", "ENOSPC"])
 def test_fault_at_any_disk_call_leaves_a_consistent_history(
     tmp_path: Path,

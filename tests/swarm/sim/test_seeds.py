@@ -23,6 +23,7 @@ def simulate_in_subprocess(seed: int, hash_seed: int) -> str:
     return output.strip()
 
 
+@pytest.mark.long
 def test_same_seed_gives_the_same_trace_across_processes() -> None:
     assert simulate_in_subprocess(3, hash_seed=1) == simulate_in_subprocess(3, hash_seed=2) != ""
 

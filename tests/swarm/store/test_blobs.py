@@ -142,6 +142,7 @@ def test_open_removes_leftovers_and_leaves_other_files(folder: Path) -> None:
     assert all(path.exists() for path in others)
 
 
+@pytest.mark.long
 def test_second_process_gets_store_busy(store: Store) -> None:
     code = (
         "import sys; from pathlib import Path; from spikemesh.swarm.store import Store; Store.open(Path(sys.argv[1]))"

@@ -22,7 +22,6 @@ from tests.swarm.store.trace import parse_calls
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
-LONG_ERRORS = [pytest.param(mode, marks=pytest.mark.long) for mode in ("ENOSPC", "EIO+", "EDQUOT+", "EFBIG+")]
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +46,8 @@ def test_kill_at_any_call_loses_no_acknowledged_write(faults: Path, mode: str, f
     assert int(run_crash(faults, mode, folder)) > 100
 
 
-@pytest.mark.parametrize("mode", ["EIO", "ENOSPC+", *LONG_ERRORS])
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["EIO", "EIO+", "ENOSPC", "ENOSPC+", "EDQUOT+", "EFBIG+"])
 def test_error_at_any_call_changes_nothing_and_retry_succeeds(faults: Path, mode: str, folder: Path) -> None:
     num_calls, num_failed = map(int, run_crash(faults, mode, folder).split())
     assert num_calls > 100
@@ -84,6 +84,7 @@ def test_writes_are_synced_before_acknowledgment(faults: Path, folder: Path) -> 
     assert num_acknowledged >= 13 * num_runs
 
 
+@pytest.mark.long
 def test_store_survives_kills_at_random_times(folder: Path) -> None:
     """Send SIGKILL to a worker process after a few records and a random delay, eight times."""
     num_done = 0

@@ -84,6 +84,7 @@ class FaultyBucket:
         self.inner.delete(name)
 
 
+@pytest.mark.long
 def test_nodes_converge_over_a_real_s3_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with s3_server() as endpoint:
         use_s3(monkeypatch, endpoint)

@@ -134,7 +134,7 @@ def run_in(world: World, scenario: Callable[[World], Awaitable[None]]) -> None:
         asyncio.run(run_and_close())
 
 
-KINDS = ["memory", "p2p"]
+KINDS = ["memory", pytest.param("p2p", marks=pytest.mark.long)]
 
 
 @pytest.fixture(params=KINDS)

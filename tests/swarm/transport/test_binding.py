@@ -116,6 +116,7 @@ def test_unknown_binding_warns_once_and_is_not_patched(module, reason):
     assert getattr(getattr(module, "_UniffiRustBufferBuilder", None), "write", None) is before
 
 
+@pytest.mark.long
 def test_iroh_errors_capture_no_backtrace():
     """An abandoned dial raises an error on the event loop, and capturing a backtrace would block it for 0.3 s."""
     code = (

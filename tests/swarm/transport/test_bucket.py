@@ -26,11 +26,11 @@ def endpoint() -> Iterator[str]:
         yield url
 
 
-@pytest.fixture(params=["folder", "s3"])
-def url(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, endpoint: str) -> str:
+@pytest.fixture(params=["folder", pytest.param("s3", marks=pytest.mark.long)])
+def url(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     if request.param == "folder":
         return str(tmp_path / "bucket")
-    use_s3(monkeypatch, endpoint)
+    use_s3(monkeypatch, request.getfixturevalue("endpoint"))
     return make_bucket(f"bucket-{next(NUMBERS)}")
 
 
@@ -120,6 +120,7 @@ def test_folder_errors_become_transport_errors(tmp_path: Path) -> None:
         bucket.put("x/y", b"z")
 
 
+@pytest.mark.long
 def test_s3_errors_become_transport_errors(monkeypatch: pytest.MonkeyPatch, endpoint: str) -> None:
     use_s3(monkeypatch, endpoint)
     with pytest.raises(TransportError, match="could not write a to"):
@@ -149,6 +150,7 @@ def test_unknown_scheme_is_reported() -> None:
         Bucket("nosuch://a/b")
 
 
+@pytest.mark.long
 def test_missing_package_error_gives_install_command() -> None:
     """This runs in a subprocess because fsspec caches the file systems that it has imported."""
     code = "import sys; sys.modules['s3fs'] = None; from spikemesh.swarm.transport.bucket import Bucket; Bucket('s3://a/b')"

@@ -13,6 +13,8 @@ from spikemesh.swarm.transport.base import HEADER, FrameKind
 from tests.hang import HANG_S
 from tests.swarm.transport.test_hostile_peers import bind_raw_endpoint, connect_raw
 
+pytestmark = pytest.mark.long
+
 LARGE = bytes(2 << 20)
 """More than QUIC buffers for a stream that nobody reads."""
 PATIENT = {"receive_timeout_s": 10 * HANG_S, "idle_timeout_s": 10 * HANG_S}

@@ -13,6 +13,8 @@ from spikemesh.swarm.transport import Limits, PeerAddress
 from spikemesh.swarm.transport.base import HEADER, FrameKind
 from tests.hang import HANG_S
 
+pytestmark = pytest.mark.long
+
 
 async def bind_raw_endpoint():
     """Bind a plain iroh endpoint that is free to violate the protocol."""

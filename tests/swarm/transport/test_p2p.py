@@ -20,6 +20,8 @@ from spikemesh.swarm.transport import Limits
 from spikemesh.swarm.transport.p2p import P2PTransport
 from tests.hang import HANG_S
 
+pytestmark = pytest.mark.long
+
 DIAL_S = 2.0
 
 

@@ -145,6 +145,7 @@ def test_invalid_limits_are_rejected(mbit):
         check_max_mbit(mbit)
 
 
+@pytest.mark.long
 def test_rate_limited_peers_stay_connected(p2p_world, run):
     """The pauses between the pieces of a message must not make the connection look dead."""
 

@@ -21,6 +21,7 @@ def relayed_address(url, node):
     return PeerAddress(id=node.address.id, relay_url=url)
 
 
+@pytest.mark.long
 def test_request_through_relay(p2p_world, run):
     async def scenario(world):
         async def handler(peer, request):
@@ -39,6 +40,7 @@ def test_request_through_relay(p2p_world, run):
     run(p2p_world, scenario)
 
 
+@pytest.mark.long
 def test_node_works_directly_while_its_relays_are_silent(p2p_world, run):
     """This is a network without internet access. The relay never answers, so waiting for it would hang."""
 
@@ -59,6 +61,7 @@ def test_node_works_directly_while_its_relays_are_silent(p2p_world, run):
     run(p2p_world, scenario)
 
 
+@pytest.mark.long
 def test_sweep_reaches_last_relay_after_request_has_given_up(p2p_world, run, eventually):
     async def scenario(world):
         async with AsyncExitStack() as stack:
@@ -76,6 +79,7 @@ def test_sweep_reaches_last_relay_after_request_has_given_up(p2p_world, run, eve
     run(p2p_world, scenario)
 
 
+@pytest.mark.long
 def test_other_node_at_peers_address_does_not_hide_peer(p2p_world, run):
     """The other node answers first, because the peer's home relay is tried only after a delay."""
 
@@ -113,6 +117,7 @@ def test_failed_sweeps_of_only_the_latest_peers_are_remembered():
     assert len(dialer._failed_sweeps) < 2000
 
 
+@pytest.mark.long
 def test_only_own_relay_is_contacted(p2p_world, run):
     """A peer can advertise any URL, so following it would let the peer make this node connect anywhere."""
 

@@ -75,6 +75,7 @@ def test_invalid_argument_is_rejected_during_parsing(
     assert {path.name for path in tmp_path.iterdir()} == {"loop", "p.txt"}
 
 
+@pytest.mark.long
 def test_exit_on_eof_requires_pipe_or_terminal(new_run: RunFolder) -> None:
     """This must be detected before the node starts."""
     command = [*SPIKEMESH, "join", new_run.path, "--exit-on-eof"]
@@ -112,6 +113,7 @@ def test_busy_requested_port_is_an_error(run: Run, new_run: RunFolder) -> None:
     assert code == 4 and f"127.0.0.1:{port}" in err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 @pytest.mark.parametrize("arguments", [("--version",), ("status", "--help")])
 def test_full_stdout_is_an_error_and_closed_stdout_is_not(arguments: tuple[str, ...], unbuffered: str) -> None:
@@ -125,6 +127,7 @@ def test_full_stdout_is_an_error_and_closed_stdout_is_not(arguments: tuple[str, 
         assert result.stderr.count("\n") == (code == 5) and ("standard output" in result.stderr) == (code == 5)
 
 
+@pytest.mark.long
 def test_broken_pipe_prints_no_error() -> None:
     reader, writer = os.pipe()
     os.close(reader)
@@ -134,6 +137,7 @@ def test_broken_pipe_prints_no_error() -> None:
     assert result.returncode == 1 and result.stderr == ""
 
 
+@pytest.mark.long
 def test_ascii_terminal_without_color(tmp_path: Path) -> None:
     name = tmp_path / "ü\udcff.safetensors"
     for environment in ({"LANG": "C", "LC_ALL": "C", "NO_COLOR": "1"}, {"PYTHONIOENCODING": "ascii", "TERM": "dumb"}):
@@ -144,6 +148,7 @@ def test_ascii_terminal_without_color(tmp_path: Path) -> None:
             assert b"\x1b" not in result.stdout + result.stderr and b"Traceback" not in result.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("arguments", [("status", "nowhere"), ("--version",)])
 def test_invalid_kernels_variable_is_usage_error(arguments: tuple[str, ...]) -> None:
     command = [*SPIKEMESH, *arguments]
@@ -191,6 +196,7 @@ def test_dataset_is_validated_before_connecting_or_writing(
         assert code == 8 and message in err and not (tmp_path / "node").exists()
 
 
+@pytest.mark.long
 def test_loading_dataset_imports_no_torch() -> None:
     code = (
         "import sys; from spikemesh.lm.data import Corpus; Corpus.load(sys.argv[1]); sys.exit('torch' in sys.modules)"

@@ -15,6 +15,8 @@ from tests.run.moderated import LOOPBACK
 from tests.s3_server import make_bucket, s3_server, use_s3
 from tests.ui.cli.conftest import Run
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(params=["folder", "s3"])
 def bucket(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:

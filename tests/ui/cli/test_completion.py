@@ -56,6 +56,7 @@ def test_candidates(run: Run, monkeypatch: pytest.MonkeyPatch, shell: str, line:
     assert (code, err, sorted(candidates)) == (0, "", sorted(expected))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("shell", "line", "expected"),
     [("bash", "", SUBCOMMANDS), ("bash", "init --", ["init"]), ("zsh", "join --", ["join"])],
@@ -67,6 +68,7 @@ def test_completion_imports_only_what_it_needs(shell: str, line: str, expected: 
     assert set(re.findall(r"import 'spikemesh\.ui\.cli\.commands\.(\w+)'", result.stderr)) == set(expected)
 
 
+@pytest.mark.long
 def test_tab_completes_in_bash(tmp_path: Path) -> None:
     (tmp_path / "corpus.txt").touch()
     environment = os.environ | {"HOME": str(tmp_path), "PATH": f"{SCRIPT.parent}:{os.environ['PATH']}", "TERM": "dumb"}

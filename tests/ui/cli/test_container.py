@@ -61,6 +61,7 @@ def test_admin_key_is_saved_in_the_volume(
     assert path.is_relative_to(tmp_path) and path.is_file()
 
 
+@pytest.mark.long
 def test_node_exits_on_sigterm_as_pid_1(tmp_path: Path) -> None:
     """PID 1 ignores SIGTERM unless it installs a handler, and a wrapping shell would not forward the signal."""
     unshare = ["unshare", "--pid", "--fork", "--kill-child"]

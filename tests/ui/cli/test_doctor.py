@@ -82,6 +82,7 @@ def test_text_output(run: Run, tmp_path: Path) -> None:
     assert not (tmp_path / "new").exists()
 
 
+@pytest.mark.long
 def test_doctor_imports_no_torch() -> None:
     code = (
         "import sys, spikemesh.ui.cli as cli; sys.argv = ['spikemesh', 'doctor', '--bind', '127.0.0.1:0']\n"
@@ -293,6 +294,7 @@ def test_ticket_without_address_fails_like_join(doctor: Callable[..., Report], r
     assert code == run("join", *arguments)[0] == 3 and "join TICKET --bucket" in findings["peers"]["advice"]
 
 
+@pytest.mark.long
 def test_peer_in_same_or_different_run(doctor: Callable[..., Report], tmp_path: Path) -> None:
     member = ControlledVolunteer(tmp_path / "volunteer", ["--bind", "127.0.0.1:0"])
     create_fake_run(member.folder.path)
@@ -316,6 +318,7 @@ def _decode_peer(ticket: str) -> PeerAddress:
     return to_peer_address(decode_ticket(ticket).peers[0])
 
 
+@pytest.mark.long
 def test_silent_peer(doctor: Callable[..., Report], node: RunFolder, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.network.silent_peer", "127.0.0.1:0", node.read_run_id().hex()]
     process = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True)

@@ -124,6 +124,7 @@ def test_memory_does_not_grow_with_the_data(model: Path, tmp_path: Path, monkeyp
     assert peaks[1] < 1.2 * peaks[0]
 
 
+@pytest.mark.long
 def test_eval_works_without_torch(model: Path, tmp_path: Path) -> None:
     (tmp_path / "text").write_bytes(TEXT[:200])
     code = "import sys; sys.modules['torch'] = None; from spikemesh.ui.cli import main; main()"

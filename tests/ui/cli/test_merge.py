@@ -312,6 +312,7 @@ def test_parse_size_rejects_invalid_text(text: str) -> None:
         parse_size(text)
 
 
+@pytest.mark.long
 def test_help_lists_options_without_heavy_imports(files: Path) -> None:
     process = subprocess.run(
         [sys.executable, "-X", "importtime", "-m", "spikemesh", "merge", "--help"], capture_output=True, text=True
@@ -333,6 +334,7 @@ def test_help_lists_options_without_heavy_imports(files: Path) -> None:
     assert not imported & {"torch", "numpy", "safetensors"}
 
 
+@pytest.mark.long
 def test_progress_bar_appears_only_on_a_terminal(files: Path) -> None:
     """The bar goes to stderr, and the final report only to stdout."""
     command = [

@@ -132,6 +132,7 @@ def test_generate_quantizes(run: Run, parents: list[Path]) -> None:
     assert run("generate", parents[0], "--quantize", "int2")[0] == 2
 
 
+@pytest.mark.long
 def test_generate_loads_no_torch(parents: list[Path]) -> None:
     code = (
         "import sys\n"

@@ -50,6 +50,7 @@ def get_relays(volunteer: ControlledVolunteer) -> str:
     return decode_ticket(volunteer.wait_for_ticket()).relays
 
 
+@pytest.mark.long
 def test_most_recent_relay_is_saved(run: Callable[..., tuple[int, str, str]], tmp_path: Path) -> None:
     """The option overrides the ticket's relays, and these override the saved ones."""
     bind = ["--bind", "127.0.0.1:0"]

@@ -10,6 +10,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from spikemesh.errors import StoreFull, TransportError
 from spikemesh.ui.cli.exit_codes import EXIT_CODES
 from tests.hang import HANG_S
@@ -30,6 +32,7 @@ def test_unit_restarts_only_after_errors_that_may_go_away() -> None:
     assert set(read_setting("RestartPreventExitStatus")) == permanent_codes
 
 
+@pytest.mark.long
 def test_unit_is_valid(tmp_path: Path) -> None:
     program, *arguments = read_setting("ExecStart")
     assert arguments[0] == "join" and not [*check_spikemesh_call(arguments)]

@@ -39,6 +39,7 @@ def close_stdin(process: subprocess.Popen[bytes]) -> None:
     process.stdin.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "request_stop",
     [send_signal(signal.SIGINT), send_signal(signal.SIGTERM), send_signal(signal.SIGHUP), close_stdin],
@@ -79,6 +80,7 @@ HANGS = "(lambda *_: print('now', flush=True) or time.sleep(3600))"
 """Source code of a function that blocks, like importing torch from a slow disk."""
 
 
+@pytest.mark.long
 def test_shutdown_does_not_wait_for_slow_startup(tmp_path: Path, text: Path) -> None:
     folder = create_fake_run(tmp_path / "node").path
     process = start_join(
@@ -91,6 +93,7 @@ def test_shutdown_does_not_wait_for_slow_startup(tmp_path: Path, text: Path) -> 
     assert process.returncode == 0 and "shutting down…" in out and "stopped with" in out
 
 
+@pytest.mark.long
 def test_second_signal_exits_immediately(tmp_path: Path, text: Path) -> None:
     folder = create_fake_run(tmp_path / "node").path
     process = start_join(
@@ -110,6 +113,7 @@ def test_second_signal_exits_immediately(tmp_path: Path, text: Path) -> None:
         pass
 
 
+@pytest.mark.long
 def test_interrupted_join_leaves_no_folder(tmp_path: Path) -> None:
     silent = PeerAddress(id=Identity(bytes(31) + b"\1").id, addresses=("127.0.0.1:9",))
     ticket = encode_ticket(bytes(32), [silent])
@@ -121,6 +125,7 @@ def test_interrupted_join_leaves_no_folder(tmp_path: Path) -> None:
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.long
 def test_closed_terminal_causes_graceful_shutdown(tmp_path: Path) -> None:
     """Writes to the closed terminal fail, and that must not crash the node."""
     folder = create_fake_run(tmp_path / "node").path

@@ -107,6 +107,7 @@ def test_status_and_generate_print_text_and_json(finished_run: Path, tmp_path: P
     assert json.loads(run("generate", folder, "--length", "5", "--json")[1])["prompt"] == "def "
 
 
+@pytest.mark.long
 def test_join_resumes_after_ctrl_c_and_exits_with_code_0(finished_run: Path, tmp_path: Path, text: Path) -> None:
     """The fixture has stopped this node with SIGINT too. The copy forgets its peers, or it would wait for them."""
     shutil.copytree(finished_run / "node-2", tmp_path / "node", ignore=shutil.ignore_patterns("peers.json"))
@@ -139,6 +140,7 @@ def test_invalid_ticket_is_reported(tmp_path: Path, run: Run) -> None:
     assert code == 3 and "spikemesh init" in get_error_line(err)
 
 
+@pytest.mark.long
 def test_unreachable_peer_is_reported(finished_run: Path, tmp_path: Path) -> None:
     from spikemesh.swarm.codec import encode_ticket
     from spikemesh.swarm.transport import PeerAddress
@@ -151,6 +153,7 @@ def test_unreachable_peer_is_reported(finished_run: Path, tmp_path: Path) -> Non
     assert not (tmp_path / "node").exists()
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs to limit a running process")
 def test_full_disk_is_reported_and_loses_no_records(tmp_path: Path, text: Path) -> None:
     """A file size limit simulates a full disk. Once it is lifted, the node resumes."""
@@ -256,6 +259,7 @@ def test_demo_stops_cleanly_starts_over_and_compares(tmp_path: Path, text: Path)
     assert_no_secrets(first, out, again.stdout, again.stderr, *files)
 
 
+@pytest.mark.long
 def test_workers_exit_when_demo_is_killed(tmp_path: Path, text: Path) -> None:
     """After SIGKILL the demo cannot stop its workers, so they must exit on their own and release their folders."""
     command = [sys.executable, "-m", "spikemesh", "demo", "--preset", "tiny", "--data", str(text), "--folder"]
@@ -275,6 +279,7 @@ def test_workers_exit_when_demo_is_killed(tmp_path: Path, text: Path) -> None:
     hang.wait_until(all_exited, lambda: locked)
 
 
+@pytest.mark.long
 def test_help_works() -> None:
     result = spikemesh("--help")
     assert result.returncode == 0 and "Exit codes" in result.stdout

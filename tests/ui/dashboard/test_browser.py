@@ -29,6 +29,8 @@ from tests.ui.dashboard.conftest import HOSTILE_NAME, NUM_ROUNDS
 from tests.ui.demo.statistics import make_statistics, make_troubled_sealing
 from tests.volunteers.processes import ControlledVolunteer, start_all, train_more_rounds, wait_until_equal
 
+pytestmark = pytest.mark.long
+
 BLUE = re.compile("--blue")
 ORANGE = re.compile("--orange")
 
@@ -152,7 +154,6 @@ def start_dashboard(folder: Path, bind: str) -> Iterator[str]:
             process.kill()
 
 
-@pytest.mark.long
 def test_page_follows_a_partition_a_kill_and_restarts(page: Page, lab: Lab, text: Path, tmp_path: Path) -> None:
     run = spikemesh.create(tmp_path / "ada", data=text, preset="tiny", rounds=10_000)
     names = ("ada", "grace", HOSTILE_NAME)

@@ -30,6 +30,8 @@ from tests.support.playground import (
     wait_for_text,
 )
 
+pytestmark = pytest.mark.long
+
 PROMPT = "Once upon a time"
 HOSTILE = "<img src=x onerror=hacked=1>"
 DOCUMENT = "The cat sat on the mat.\nThe café sat on the cat.\n".encode() * 2
@@ -216,7 +218,6 @@ def test_bad_files_keep_the_previous_model(page: Page, url: str, model: Path, tm
     check_accessibility(page)
 
 
-@pytest.mark.long
 def test_dropped_model_with_835_layers_runs(page: Page, url: str, tmp_path: Path) -> None:
     path = write_model(tmp_path / "deep", num_layers=417, d_model=12, d_ff=4, ngram_dim=4, fast_weight_heads=0)
     open_idle_worker(page, url)
